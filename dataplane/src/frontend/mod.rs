@@ -27,6 +27,7 @@ mod slots;
 #[cfg(test)]
 pub(crate) mod tests;
 mod threads;
+mod traffic;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -42,6 +43,7 @@ pub use request::{Kind, RANGES_MAX, Range, Request};
 pub use server::{Export, ServeError, listen};
 pub use sigbus::MAPPINGS_MAX;
 pub use slots::SEGS_MAX;
+pub use traffic::Traffic;
 
 /// Bytes of a sector, the unit of addresses in requests.
 pub const SECTOR: u64 = 512;
@@ -140,7 +142,7 @@ pub(crate) fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
-/// What session and queues of a device share. Written rarely.
+/// What session and queues of a device share.
 #[derive(Debug)]
 pub struct Shared {
     /// Fixed properties.
@@ -151,6 +153,8 @@ pub struct Shared {
     write_through: AtomicBool,
     /// See [`Counters`].
     pub counters: Counters,
+    /// See [`Traffic`].
+    pub traffic: Traffic,
 }
 
 impl Shared {
@@ -160,6 +164,7 @@ impl Shared {
             write_back: AtomicBool::new(false),
             write_through: AtomicBool::new(true),
             counters: Counters::default(),
+            traffic: Traffic::default(),
             serial: serial(&config.name),
             config,
         }

@@ -13,6 +13,7 @@ const SAMPLE_MAX: Duration = Duration::from_secs(1);
 pub(super) struct Clock {
     started: Instant,
     now: u64,
+    now_us: u64,
     next_tick: u64,
     next_connect: u64,
     /// When [`Clock::sample`] was last called, microseconds.
@@ -24,6 +25,7 @@ impl Clock {
         Clock {
             started: Instant::now(),
             now: 0,
+            now_us: 0,
             next_tick: 0,
             next_connect: 0,
             sampled_us: 0,
@@ -36,9 +38,16 @@ impl Clock {
         self.now
     }
 
+    /// Microseconds since the reactor started, when the clock was last read or sampled.
+    #[inline]
+    pub(super) fn now_us(&self) -> u64 {
+        self.now_us
+    }
+
     /// Reads the clock.
     pub(super) fn read(&mut self) {
-        self.now = self.started.elapsed().as_millis() as u64;
+        self.now_us = self.started.elapsed().as_micros() as u64;
+        self.now = self.now_us / 1000;
     }
 
     /// A tick is due.
@@ -64,7 +73,7 @@ impl Clock {
     pub(super) fn sample(&mut self) -> u64 {
         let now = self.started.elapsed().as_micros() as u64;
         let passed = (now - self.sampled_us).min(SAMPLE_MAX.as_micros() as u64);
-        self.sampled_us = now;
+        (self.sampled_us, self.now_us) = (now, now);
         passed
     }
 

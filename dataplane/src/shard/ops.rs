@@ -64,6 +64,8 @@ struct Op {
     failed: bool,
     /// When the window was first given to the mirror, or had to wait for buffers.
     since: Option<u64>,
+    /// When the request was taken from its queue, microseconds.
+    begun_us: u64,
 }
 
 /// All operations of a reactor.
@@ -98,6 +100,7 @@ impl Ops {
             flushing: false,
             failed: false,
             since: None,
+            begun_us: 0,
         };
         Ops {
             slots: (0..max).map(|_| idle()).collect(),
@@ -142,6 +145,7 @@ impl Shard {
         op.request = request;
         op.guest = request.data;
         op.range = 0;
+        op.begun_us = self.clock.now_us();
         (op.flushing, op.failed, op.since) = (false, false, None);
         (op.at, op.len) = (request.sector * crate::frontend::SECTOR, 0);
         op.left = match request.kind {
@@ -313,7 +317,8 @@ impl Shard {
         } else {
             Completion::Ok
         };
-        self.queues.complete(op.queue, op.request.head, completion);
+        let took_us = self.clock.now_us() - op.begun_us;
+        self.queues.complete(op.queue, &op.request, completion, took_us);
     }
 
     fn free(&mut self, id: u32) {

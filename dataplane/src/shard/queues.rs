@@ -111,9 +111,10 @@ impl Queues {
 
     /// Answers a request; the driver sees it after the turn's publish.
     #[inline]
-    pub(super) fn complete(&mut self, id: u32, head: u16, completion: Completion) {
+    pub(super) fn complete(&mut self, id: u32, request: &Request, completion: Completion, took_us: u64) {
         let slot = self.slot(id);
-        slot.queue.complete(head, completion);
+        slot.queue.shared().traffic.record(request, took_us);
+        slot.queue.complete(request.head, completion);
         if !slot.dirty {
             slot.dirty = true;
             self.dirty.push(id);
@@ -309,7 +310,7 @@ impl Shard {
                         self.begin(id, volume, request);
                     } else {
                         self.stats.requests += 1;
-                        self.queues.complete(id, request.head, Completion::Ok);
+                        self.queues.complete(id, &request, Completion::Ok, 0);
                     }
                 }
             } else if self.clock.now().saturating_sub(slot.last_work) > QUEUE_SPIN_MS
