@@ -11,6 +11,8 @@ use crate::{Args, Measure, load, median_and_range};
 
 const BUSY: usize = 8;
 const IDLE: usize = 1000;
+/// How often each server gets the load in a run.
+const TURNS: u32 = 4;
 
 /// An attached device without requests.
 struct Idle {
@@ -35,8 +37,8 @@ fn attach(socket: &Path) -> Result<Idle> {
     })
 }
 
-fn start(args: &Args, devices: usize) -> Result<(Server, Vec<PathBuf>)> {
-    let dir = std::env::temp_dir().join(format!("unibody-bench-devices-{}", std::process::id()));
+fn start(args: &Args, name: &str, devices: usize) -> Result<(Server, Vec<PathBuf>)> {
+    let dir = std::env::temp_dir().join(format!("unibody-bench-{name}-{}", std::process::id()));
     std::fs::create_dir_all(&dir)?;
     let sockets: Vec<PathBuf> = (0..devices).map(|n| dir.join(format!("{n}.sock"))).collect();
     let mut flags = vec!["--disk".to_owned(), "mem:24G".to_owned()];
@@ -75,8 +77,7 @@ fn cpu_seconds(pid: u32) -> Result<f64> {
 
 /// Runs a load on these devices. Returns its requests per second.
 fn run_load(args: &Args, sockets: &[PathBuf]) -> Result<f64> {
-    let seconds = args.seconds.to_string();
-    load(args, sockets, &["--fill", "--bs", "64K"])?;
+    let seconds = (args.seconds / f64::from(TURNS)).to_string();
     let flags = [
         "--rw",
         "randread",
@@ -90,38 +91,44 @@ fn run_load(args: &Args, sockets: &[PathBuf]) -> Result<f64> {
     Measure::Iops.read_from(&load(args, sockets, &flags)?, "randread")
 }
 
+/// Three servers run side by side: one with the idle devices, and two equal ones without. The load goes to them in turns. The
+/// ratio of the equal ones shows how much of a difference is the machine's.
 pub(crate) fn measure(args: &Args) -> Result<Vec<String>> {
-    let (mut alone, mut among, mut memory, mut idle_cpu) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let (mut among, mut control, mut memory, mut idle_cpu) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for _ in 0..args.runs.max(1) {
-        let (server, sockets) = start(args, BUSY)?;
-        let few = resident_kib(server.pid())?;
-        alone.push(run_load(args, &sockets)?);
-        drop(server);
-
-        let (server, sockets) = start(args, BUSY + IDLE)?;
+        let (alone, twin) = (start(args, "alone", BUSY)?, start(args, "twin", BUSY)?);
+        let (server, sockets) = start(args, "among", BUSY + IDLE)?;
         let idle = sockets[BUSY..]
             .iter()
             .map(|socket| attach(socket))
             .collect::<Result<Vec<_>>>()
             .context("attaching idle devices")?;
         // This includes the memory that a volume takes before a client attaches.
-        memory.push((resident_kib(server.pid())? - few) / IDLE as f64);
+        memory.push((resident_kib(server.pid())? - resident_kib(alone.0.pid())?) / IDLE as f64);
         std::thread::sleep(Duration::from_secs(1));
         let (seconds, start) = (args.seconds.max(2.0), cpu_seconds(server.pid())?);
         std::thread::sleep(Duration::from_secs_f64(seconds));
         idle_cpu.push((cpu_seconds(server.pid())? - start) / seconds * 100.0);
-        among.push(run_load(args, &sockets[..BUSY])?);
+        for busy in [&sockets[..BUSY], &alone.1, &twin.1] {
+            load(args, busy, &["--fill", "--bs", "64K"])?;
+        }
+        for _ in 0..TURNS {
+            let crowded = run_load(args, &sockets[..BUSY])?;
+            let base = run_load(args, &alone.1)?;
+            among.push(crowded / base * 100.0);
+            control.push(run_load(args, &twin.1)? / base * 100.0);
+        }
         drop(idle);
     }
-    let ((a, a_text), (b, b_text)) = (median_and_range(&mut among), median_and_range(&mut alone));
+    let ((share, share_text), (_, control_text)) =
+        (median_and_range(&mut among), median_and_range(&mut control));
     let ((kib, kib_text), (percent, percent_text)) =
         (median_and_range(&mut memory), median_and_range(&mut idle_cpu));
     let verdict = |reached: bool| if reached { "reached" } else { "missed" };
     Ok(vec![
         format!(
-            "| 8 busy at depth 32 among 1,000 devices, random read | IOPS | {a_text} | {b_text} (the 8 alone) | {:.2} | 0.9 | {} |\n",
-            a / b,
-            verdict(a / b >= 0.9)
+            "| 8 busy at depth 32 among 1,000 devices, random read | % of the 8 alone | {share_text} | {control_text} (8 others alone) | | 95 | {} |\n",
+            verdict(share >= 95.0)
         ),
         format!(
             "| resident memory of an idle volume with its device attached | KiB | {kib_text} | | | 64 | {} |\n",

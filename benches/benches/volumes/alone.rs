@@ -1,0 +1,76 @@
+//! Many volumes on a node by itself: restart, `status`, one more volume, and what they cost while idle.
+
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+use crate::node::{Bench, SIZE, TIMEOUT, measure_idle, row, seconds};
+
+pub(crate) fn measure(bench: &Bench) {
+    let (state, control) = (bench.place("state"), bench.place("state/control.sock"));
+    let disks = ["d0", "d1"].map(|disk| bench.place(disk));
+    for disk in &disks {
+        bench.run(&["disk", "format", disk, "--size", "1T"]);
+    }
+    let serve = [
+        "serve", "--disk", &disks[0], "--disk", &disks[1], "--state", &state,
+    ];
+    let create = |number: usize| {
+        let name = format!("v{number}");
+        let socket = bench.place(&format!("{name}.sock"));
+        let spec = json!({"command": "volume-create", "name": name, "size": SIZE, "mirror": 2, "stripe_width": 1,
+            "socket": socket});
+        ask(Path::new(&control), &spec);
+    };
+    let mut node = bench.start(&serve);
+    let begun = Instant::now();
+    (0..bench.volumes).for_each(create);
+    row(
+        "one node: all volumes created, one after the other",
+        seconds(begun),
+    );
+    node.stop();
+    let begun = Instant::now();
+    let mut node = bench.start(&serve);
+    row("one node: from the start to `ready`", seconds(begun));
+    let status = json!({"command": "status"});
+    while !is_served(&ask(Path::new(&control), &status), bench.volumes) {
+        assert!(begun.elapsed() < TIMEOUT, "volumes are not served");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    row(
+        "one node: from the start until all volumes are served",
+        seconds(begun),
+    );
+    let begun = Instant::now();
+    bench.run(&["status", "--control", &control]);
+    row("one node: `status`", seconds(begun));
+    let begun = Instant::now();
+    create(bench.volumes);
+    row("one node: one more volume", seconds(begun));
+    measure_idle(std::slice::from_ref(&node));
+    node.stop();
+}
+
+fn is_served(status: &Value, volumes: usize) -> bool {
+    let all = status["volumes"]
+        .as_array()
+        .expect("the status should have a list of volumes");
+    all.len() == volumes && all.iter().all(|volume| volume["state"] == "healthy")
+}
+
+/// Sends a request to the control socket of a node by itself. Returns the answer.
+fn ask(control: &Path, request: &Value) -> Value {
+    let mut socket = UnixStream::connect(control).expect("the node should accept connections");
+    writeln!(socket, "{request}").expect("the node should accept the request");
+    let mut answer = String::new();
+    BufReader::new(socket)
+        .read_line(&mut answer)
+        .expect("the node should answer");
+    let answer: Value = serde_json::from_str(&answer).expect("the answer should be JSON");
+    assert!(answer.get("error").is_none(), "{request}: {answer}");
+    answer["ok"].clone()
+}

@@ -1,0 +1,113 @@
+//! The time from the start of a node's process to the first completed write, after an orderly end and after a crash.
+//!
+//! Opening a disk reads all of its records, so the time that `dd` takes to read them is printed beside each figure.
+
+use std::process::Command;
+use std::time::Instant;
+
+use unibody_dataplane::ids::EXTENT;
+use unibody_dataplane::store::layout::Layout;
+
+use crate::guest::Guest;
+use crate::node::{Bench, Node, seconds};
+
+const GIB: u64 = 1 << 30;
+const TIB: u64 = 1 << 40;
+
+/// A node with one volume of one replica. Sizes are bytes.
+struct Case {
+    name: &'static str,
+    disks: usize,
+    disk: u64,
+    volume: u64,
+    /// Each extent of so many bytes of the volume is written, and so has a record.
+    written: u64,
+}
+
+pub(crate) fn measure(bench: &Bench) {
+    let case = |name, disks, disk, volume, written| Case {
+        name,
+        disks,
+        disk,
+        volume,
+        written,
+    };
+    let cases = match bench.quick {
+        true => vec![case("1 GiB", 1, GIB, GIB, GIB / 16)],
+        // A disk has room for thin chunks of four times its size.
+        false => vec![
+            case("64 GiB, a full disk of 17 GiB", 1, 17 * GIB, 64 * GIB, 16 * GIB),
+            case("64 GiB, empty disks of 18 TiB", 2, 9 * TIB, 64 * GIB, 0),
+            case("64 TiB, empty disks of 18 TiB", 2, 9 * TIB, 64 * TIB, 0),
+        ],
+    };
+    for case in cases {
+        measure_case(bench, &case);
+    }
+}
+
+fn measure_case(bench: &Bench, case: &Case) {
+    let dir = tempfile::tempdir_in(&bench.dir).expect("a temporary directory should be created");
+    let place = |name: &str| dir.path().join(name).display().to_string();
+    let disks: Vec<_> = (0..case.disks).map(|n| place(&format!("d{n}"))).collect();
+    let (state, socket) = (place("state"), place("v.sock"));
+    let volume = format!("v,size={},mirror=1,socket={socket}", case.volume);
+    let mut serve = vec!["serve", "--state", &state, "--volume", &volume];
+    for disk in &disks {
+        bench.run(&["disk", "format", disk, "--size", &case.disk.to_string()]);
+        serve.extend(["--disk", disk]);
+    }
+    let mut node = bench.start(&serve);
+    Guest::connect(&socket).write((0..=case.written).step_by(EXTENT));
+    for (how, end) in [
+        ("an orderly end", Node::stop as fn(&mut Node)),
+        ("a crash", Node::kill),
+    ] {
+        let (mut first_write, mut reading) = (Vec::new(), Vec::new());
+        for _ in 0..3 {
+            end(&mut node);
+            reading.push(read_records(&disks, case.disk));
+            let begun = Instant::now();
+            node = bench.start(&serve);
+            Guest::connect(&socket).write([case.volume / 2]);
+            first_write.push(seconds(begun));
+        }
+        let (first_write, reading) = (median_and_range(first_write), median_and_range(reading));
+        println!(
+            "| {}: first write after {how} | {first_write} s; reading the records: {reading} s |",
+            case.name
+        );
+    }
+}
+
+/// Seconds that `dd` takes to read the records of all disks at once, past the page cache.
+fn read_records(disks: &[String], bytes: u64) -> f64 {
+    let layout = Layout::plan(0, bytes, None).expect("the disk should be large enough");
+    let begun = Instant::now();
+    std::thread::scope(|scope| {
+        for disk in disks {
+            let mut dd = Command::new("dd");
+            dd.args([
+                "of=/dev/null",
+                "bs=1M",
+                "iflag=direct,skip_bytes,count_bytes",
+                "status=none",
+            ])
+            .arg(format!("if={disk}"))
+            .arg(format!("skip={}", layout.records))
+            .arg(format!("count={}", layout.data - layout.records));
+            scope.spawn(move || assert!(dd.status().expect("`dd` should be installed").success()));
+        }
+    });
+    seconds(begun)
+}
+
+fn median_and_range(mut times: Vec<f64>) -> String {
+    times.sort_by(f64::total_cmp);
+    format!(
+        "{:.2} [{:.2} - {:.2}]",
+        times[times.len() / 2],
+        times[0],
+        times[times.len() - 1]
+    )
+}
