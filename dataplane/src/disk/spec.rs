@@ -115,8 +115,8 @@ fn doubled(text: &str) -> String {
     text.replace(',', ",,")
 }
 
-/// Reads a number of bytes: `4096`, `64K`, `2G`, `1.5 TiB`. Units are powers of 1024, whether written `G`, `GB` or
-/// `GiB`, in any case. A fraction is rounded down to whole blocks.
+/// Reads a number of bytes: `4096`, `64K`, `2G`, `1.5 TiB`. Units are powers of 1024, whether written `G`, `GB`,
+/// `Gi` or `GiB`, in any case. A fraction is rounded down to whole blocks.
 ///
 /// # Errors
 /// [`SpecError::Size`], also for zero and for more than 2^63.
@@ -129,11 +129,11 @@ fn size(text: &str) -> Option<u64> {
     let (number, unit) = text.split_at(text.find(|c| !is_number(c)).unwrap_or(text.len()));
     let shift = match unit.trim_start().to_ascii_uppercase().as_str() {
         "" | "B" => 0,
-        "K" | "KB" | "KIB" => 10,
-        "M" | "MB" | "MIB" => 20,
-        "G" | "GB" | "GIB" => 30,
-        "T" | "TB" | "TIB" => 40,
-        "P" | "PB" | "PIB" => 50,
+        "K" | "KB" | "KI" | "KIB" => 10,
+        "M" | "MB" | "MI" | "MIB" => 20,
+        "G" | "GB" | "GI" | "GIB" => 30,
+        "T" | "TB" | "TI" | "TIB" => 40,
+        "P" | "PB" | "PI" | "PIB" => 50,
         _ => return None,
     };
     let bytes = match number.split_once('.') {
@@ -223,6 +223,7 @@ mod tests {
             ("64K", 65536),
             ("1m", 1 << 20),
             ("3GiB", 3 << 30),
+            ("512Mi", 512 << 20),
             ("1T", 1 << 40),
             ("10GB", 10 << 30),
             ("10 gb", 10 << 30),
