@@ -346,7 +346,7 @@ impl ChunkEntry {
     /// From the 64 bytes of an entry; `None` where they make no sense.
     pub fn decode(b: &[u8]) -> Option<Self> {
         let state = match get_u16(b, 0) {
-            0 => return b[..CHUNK_ENTRY].iter().all(|&x| x == 0).then(ChunkEntry::default),
+            0 => return (b[..CHUNK_ENTRY] == [0; CHUNK_ENTRY]).then(ChunkEntry::default),
             1 => ChunkState::Live,
             2 => ChunkState::Dropping,
             _ => return None,
@@ -482,7 +482,8 @@ impl Record {
     #[inline]
     pub fn decode(seed: &Seed, slot: u32, b: &[u8]) -> Result<Self, RecordDamaged> {
         let b: &[u8; RECORD] = b[..RECORD].try_into().expect("a record's bytes");
-        if b.iter().all(|&x| x == 0) {
+        // A comparison of arrays is vectorised, and a loop that ends early is not. Opening a disk checks every record.
+        if *b == [0; RECORD] {
             return Ok(Record::Free);
         }
         if seed.record_crc(slot, &b[..124]) != get_u32(b, 124) {

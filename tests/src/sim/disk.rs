@@ -112,7 +112,7 @@ pub(crate) fn scatter(data: Payload, bytes: &[u8]) {
 }
 
 fn content(bytes: &[u8]) -> Content {
-    if bytes.iter().all(|&b| b == 0) {
+    if bytes == [0; BLOCK] {
         return None;
     }
     Some(Rc::new(

@@ -123,7 +123,7 @@ fn word(bytes: &[u8], at: usize) -> u64 {
 /// The id of the write that a sector's content comes from.
 pub(crate) fn writer_of(bytes: &[u8], sector: u64) -> Result<u64, String> {
     let id = word(bytes, 0);
-    if bytes.iter().all(|&b| b == 0) {
+    if bytes == [0; SECTOR] {
         return Ok(0);
     }
     let mut expected = [0; SECTOR];
