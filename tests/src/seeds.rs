@@ -12,6 +12,9 @@ use unibody_dataplane::planted::{self, Bug};
 
 use crate::sim::{Run, Stats};
 
+/// Default number of chunks of a large volume.
+const LARGE_CHUNKS: u32 = 200;
+
 /// A simulator and the test binary that runs it.
 #[derive(Debug)]
 pub struct Simulator {
@@ -133,6 +136,29 @@ impl Simulator {
             let missed: Vec<_> = probes.iter().filter(|probe| !stats.saw(probe)).collect();
             assert!(missed.is_empty(), "never reached: {missed:?}");
         }
+    }
+
+    /// Runs seeds with a large volume. `run` gets the seed, the number of chunks and whether to trace. `UNIBODY_CHUNKS` sets
+    /// that number; only then does `UNIBODY_SEEDS` apply, since these runs are slow.
+    ///
+    /// # Panics
+    /// If a seed finds a violation.
+    pub fn large(&self, default: Range<u64>, run: fn(u64, u32, bool) -> Run) {
+        let chosen = number("UNIBODY_CHUNKS");
+        let chunks = chosen.map_or(LARGE_CHUNKS, |chunks| chunks as u32);
+        let trace = std::env::var("UNIBODY_TRACE").is_ok();
+        for_each_seed(chosen.and(selected_seeds()).unwrap_or(default), |seed| {
+            let run = crate::sim::guarded(move || run(seed, chunks, trace));
+            println!("seed {seed}: {} events", run.stats.events);
+            if let Err(error) = run.verdict {
+                panic!(
+                    "seed {seed}: {error:.1500}\n  replay: UNIBODY_CHUNKS={chunks} UNIBODY_SEEDS={seed}..{} UNIBODY_TRACE=1 \
+                     cargo test -p unibody-tests --test {} large -- --nocapture",
+                    seed + 1,
+                    self.test
+                );
+            }
+        });
     }
 
     /// Checks that the simulator finds each planted bug of `within` in that number of seeds, beginning with seed zero.

@@ -165,6 +165,15 @@ fn no_seed_finds_a_violation_and_seeds_replay() {
 }
 
 #[test]
+fn no_seed_finds_a_violation_with_a_large_volume() {
+    CLUSTER.large(0..16, |seed, chunks, trace| {
+        let mut profile = Profile::draw(seed);
+        profile.base = profile.base.with_chunks(chunks);
+        cluster::run(profile, trace)
+    });
+}
+
+#[test]
 fn seeds_that_once_found_a_bug_pass() {
     CLUSTER.regressions(REGRESSIONS);
 }

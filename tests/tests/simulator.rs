@@ -109,6 +109,13 @@ fn no_seed_finds_a_violation_and_every_seed_replays() {
 }
 
 #[test]
+fn no_seed_finds_a_violation_with_a_large_volume() {
+    NODE.large(0..16, |seed, chunks, trace| {
+        sim::run(Profile::draw(seed).with_chunks(chunks), trace)
+    });
+}
+
+#[test]
 fn seeds_that_once_found_a_bug_pass() {
     NODE.regressions(REGRESSIONS);
 }

@@ -39,7 +39,7 @@ impl Cluster {
             self.step()?;
         }
         self.heal()?;
-        let until = self.now + HEAL_MS * 1000;
+        let until = self.now + (HEAL_MS + self.profile.base.rebuild_ms()) * 1000;
         let mut quiet = 0;
         while quiet < 2 {
             let second = self.now + 1_000_000;

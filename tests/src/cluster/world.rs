@@ -275,7 +275,7 @@ impl Cluster {
     /// A cluster before its first event.
     pub(super) fn new(profile: Profile, trace: bool) -> Self {
         let mut random = Random::new(profile.seed);
-        let size = u64::from(profile.base.width) * unibody_dataplane::ids::CHUNK;
+        let size = u64::from(profile.base.chunks()) * unibody_dataplane::ids::CHUNK;
         let load = Guest::new(&profile.base, size, &mut random);
         let mut cluster = Cluster {
             random,
@@ -317,7 +317,7 @@ impl Cluster {
             cluster.add_site(node);
         }
         let width = profile.base.width;
-        let chunks = planner::plan_chunks(&cluster.raft.state, width, profile.base.mirror)
+        let chunks = planner::plan_chunks(&cluster.raft.state, profile.base.chunks(), profile.base.mirror)
             .expect("there should be enough nodes for a plan");
         cluster.commit_now(Command::CreateVolume {
             name: NAME.into(),

@@ -22,15 +22,11 @@ use unibody_dataplane::memory::Payload;
 use unibody_dataplane::store::layout::Layout;
 use unibody_dataplane::store::{FormatOptions, Store};
 
+use super::blocks::{Blocks, Content};
 use super::random::Random;
 
 /// Bytes that a device writes atomically.
 pub const SECTOR: usize = 512;
-
-/// A block's bytes.
-type Bytes = [u8; BLOCK];
-/// `None` reads as zeros.
-type Content = Option<Rc<Bytes>>;
 
 /// A fault of one I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,13 +59,13 @@ struct Cached {
 
 /// The whole content of a disk at some time.
 #[derive(Clone, Debug)]
-pub struct Image(Vec<Content>);
+pub struct Image(Blocks);
 
 /// One virtual disk.
 #[derive(Debug)]
 pub struct VirtualDisk {
-    now: Vec<Content>,
-    durable: Vec<Content>,
+    now: Blocks,
+    durable: Blocks,
     cached: Vec<Cached>,
     order: u64,
     volatile: bool,
@@ -138,8 +134,8 @@ impl VirtualDisk {
     pub fn new(bytes: u64, volatile: bool) -> Self {
         let blocks = (bytes / BLOCK as u64) as usize;
         VirtualDisk {
-            now: vec![None; blocks],
-            durable: if volatile { vec![None; blocks] } else { Vec::new() },
+            now: Blocks::new(blocks),
+            durable: Blocks::new(blocks),
             cached: Vec::new(),
             order: 0,
             volatile,
@@ -475,9 +471,7 @@ impl VirtualDisk {
 
     /// The blocks that are not empty, in order.
     pub fn used(&self) -> Vec<u64> {
-        (0..self.blocks())
-            .filter(|&b| self.now[b as usize].is_some())
-            .collect()
+        self.now.used().collect()
     }
 
     /// Makes the disk disappear after this number of further calls of [`BlockIo`], or never.
@@ -530,6 +524,11 @@ impl BlockIo for VirtualDisk {
             }
         }
         Ok(())
+    }
+
+    fn known_zero(&mut self, offset: u64, len: u64) -> bool {
+        let blocks = offset as usize / BLOCK..((offset + len) as usize).div_ceil(BLOCK);
+        self.now.are_untouched(blocks)
     }
 
     fn flush(&mut self) -> Result<(), IoError> {

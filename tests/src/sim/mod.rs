@@ -13,12 +13,13 @@
 //! The modules:
 //!
 //! * `random`: random numbers. `profile`: the parameters that a seed draws.
-//! * `world`: events, messages, the control state. `disk`: virtual disks. `work`: guests.
+//! * `world`: events, messages, the control state. `disk`, `blocks`: virtual disks. `work`: guests.
 //! * `process`: disks, process and power fail and return. `older`: disks that are replaced by older copies of themselves.
 //! * `oracle`: the checks at the end. `script`: short scripts with a crash at every device write.
 //!
 //! Threads, clocks, sockets, io_uring and virtqueues are not simulated. Other tests use the real ones.
 
+mod blocks;
 pub mod disk;
 mod older;
 pub(crate) mod oracle;

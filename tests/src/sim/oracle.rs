@@ -58,7 +58,7 @@ impl World {
     /// Ends the faults, waits until the node has healed, and runs the checks.
     pub(super) fn heal_and_check(&mut self) -> Checked {
         self.heal();
-        let until = self.now + HEAL_MS * 1000;
+        let until = self.now + (HEAL_MS + self.profile.rebuild_ms()) * 1000;
         let mut quiet = 0;
         while quiet < 3 {
             let second = self.now + 1_000_000;

@@ -1,6 +1,7 @@
 //! The parameters of a run that a seed draws: the configuration, the load and the faults.
 
 use unibody_dataplane::disk::{Io, IoError};
+use unibody_dataplane::ids::CHUNK;
 use unibody_dataplane::mirror::Limits;
 
 use super::disk::Mishap;
@@ -37,6 +38,8 @@ pub struct Profile {
     pub unit: u64,
     /// Stripe width, chunks.
     pub width: u32,
+    /// Size of the volume, in rows of `width` chunks.
+    pub rows: u32,
     /// Journal of each disk, bytes.
     pub journal_bytes: u64,
     /// Record cache of each disk, bytes.
@@ -209,6 +212,7 @@ impl Profile {
             mirror,
             unit: r.pick(&[64 << 10, 128 << 10, 1 << 20]),
             width: r.range(1, 3) as u32,
+            rows: 1,
             journal_bytes: r.pick(&[64 << 10, 96 << 10, 128 << 10, 256 << 10, 1 << 20]),
             cache_bytes: r.pick(&[32 << 10, 48 << 10, 64 << 10, 256 << 10]),
             volatile: r.below(4) != 0,
@@ -263,9 +267,41 @@ impl Profile {
         }
     }
 
-    /// How many chunks the mirror prepares at a tick: one, or all.
+    /// How many chunks the mirror prepares at a tick: few, or as many as in production.
     pub(crate) fn prepare(&self) -> u32 {
-        if self.depth > 4 { 1 } else { 1_024 }
+        if self.depth > 4 {
+            self.rows.div_ceil(128)
+        } else {
+            1_024
+        }
+    }
+
+    /// Number of chunks of the new volume.
+    pub(crate) fn chunks(&self) -> u32 {
+        self.rows * self.width
+    }
+
+    /// Additional virtual time that a large volume gets to heal, milliseconds: all its chunks may have to be rebuilt.
+    pub(crate) fn rebuild_ms(&self) -> u64 {
+        u64::from(self.chunks() - self.width) * 5_000
+    }
+
+    /// The same run with a volume of at least `chunks` chunks, and disks that each have room for all of them. Scrub and
+    /// comparison go at the pace of production, so the run ends before they do. Damage that only they would find is left
+    /// out.
+    pub fn with_chunks(self, chunks: u32) -> Self {
+        Profile {
+            rows: chunks.div_ceil(self.width),
+            // The chunk table has four entries for each chunk's worth of space.
+            disk_bytes: (u64::from(chunks) + 16) * CHUNK * 9 / 32,
+            scrub_ms: 14 * 24 * 3_600_000,
+            compare_ms: 6 * 3_600_000,
+            damage: Damage::None,
+            rot: 0,
+            weak: 0,
+            stray: 0,
+            ..self
+        }
     }
 
     /// Draws the fault of an I/O, with its name. `strays`: whether writes of this disk may be lost or misdirected.

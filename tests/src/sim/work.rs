@@ -20,6 +20,8 @@ use super::world::{Checked, Event, World, note};
 
 /// Sectors of a block.
 pub(crate) const SECTORS: u64 = (BLOCK / SECTOR) as u64;
+/// Number of rows of a large volume that the load uses.
+const BUSY_ROWS: u64 = 5;
 
 /// A guest's operation.
 pub(super) struct Op {
@@ -97,7 +99,13 @@ impl Guest {
         } else {
             self.blocks
         });
-        let (mut first, mut end) = (block * SECTORS, end * SECTORS);
+        // In a large volume the same pattern is used in some rows that are far apart.
+        let row = match profile.rows > 1 && block != self.last {
+            true => random.below(BUSY_ROWS) * u64::from(profile.rows) / BUSY_ROWS,
+            false => 0,
+        };
+        let shift = row * u64::from(profile.width) * unibody_dataplane::ids::CHUNK / BLOCK as u64;
+        let (mut first, mut end) = ((shift + block) * SECTORS, (shift + end) * SECTORS);
         if kind == OpKind::Write && random.one_in(3) {
             first += random.below(SECTORS);
             end = (first + 1 + random.below(end - first)).min(end);

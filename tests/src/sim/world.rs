@@ -236,9 +236,9 @@ impl World {
         for _ in 0..profile.disks {
             nodes.push(Self::fresh_node(&profile, &mut random, &mut control));
         }
-        let size = u64::from(profile.width) * unibody_dataplane::ids::CHUNK;
-        let chunks =
-            planner::plan_chunks(&control, profile.width, profile.mirror).expect("too few disks for a plan");
+        let size = u64::from(profile.chunks()) * unibody_dataplane::ids::CHUNK;
+        let chunks = planner::plan_chunks(&control, profile.chunks(), profile.mirror)
+            .expect("too few disks for a plan");
         control
             .apply(&Command::CreateVolume {
                 name: NAME.into(),

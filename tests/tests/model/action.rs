@@ -2,7 +2,7 @@
 
 use super::control::Change;
 
-/// A step of the model. Its numbers are a node, a replica, or a node and then replicas.
+/// A step of the model. Fields are indexes: the node first, if any, then replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Action {
     /// A node becomes the owner of the volume, in place of the current owner.
@@ -42,7 +42,7 @@ pub(crate) enum Action {
 pub(crate) enum Event {
     /// A write was acknowledged after a replica was removed.
     AcknowledgedDegraded,
-    /// A write was acknowledged, and flushed before, with one replica left.
+    /// With one replica left, a write was flushed and then acknowledged.
     AcknowledgedAlone,
     /// A write was acknowledged while a promotion was undecided.
     AcknowledgedPending,
