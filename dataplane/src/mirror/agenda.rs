@@ -1,14 +1,14 @@
-//! Which chunks have something to do, so that no event has to go through all of them.
+//! Work lists of chunks, so that no event has to scan all chunks.
 //!
-//! A chunk that changes becomes *due* (`touch`; `refresh` calls it). Before the event is over, `attend`
-//! handles each due chunk once: its replicas are trusted, created or prepared as far as possible, and the
-//! lists below note what it needs from the control state and whether it has regions to make equal. A chunk
-//! that has to wait is in the list of what it waits for, and becomes due again when that comes: its disk
-//! (`Disk::replicas`), a flush of the disk (`Disk::unflushed`), the end of an old request, a point in time.
+//! A chunk that changes becomes *due* (`touch`; `refresh` calls it). Before the event ends, `attend` processes each due
+//! chunk once. It trusts, creates or prepares the replicas as far as possible, and records in the lists below which
+//! proposals and resyncs the chunk needs. A blocked chunk is listed under the event that it waits for, and becomes due
+//! again on that event: the return of its disk (`Disk::replicas`), a flush of the disk (`Disk::unflushed`), the end of
+//! an old request, or a deadline.
 //!
-//! The lists hold chunk numbers, never actions: what to do follows from the state of the chunk when its turn
-//! comes. Builds with debug assertions check all chunks after each event (`audit`) and abort if one has
-//! something to do and is in no list.
+//! The lists hold chunk numbers, never actions: the action is derived from the chunk's state when it is processed.
+//! Builds with debug assertions check all chunks after each event (`audit`) and abort if a chunk with pending work is
+//! in no list.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,28 +18,28 @@ use super::set::{ChunkSet, Turns};
 /// Limit of replicas that are created at the same time. Replicas that an operation waits for do not count.
 pub(super) const CREATING_MAX: u32 = 64;
 
-/// Chunks by what they wait for.
+/// Chunks, grouped by the event that they wait for.
 #[derive(Debug, Default)]
 pub(super) struct Agenda {
-    /// They changed and were not attended to yet.
+    /// Chunks that changed and are not processed yet.
     pub(super) due: ChunkSet,
-    /// What their replicas need from the control state, by the disk concerned.
+    /// Chunks that need a proposal, by kind of change and disk.
     pub(super) changes: BTreeMap<(ChangeKind, u16), ChunkSet>,
-    /// They wait until fewer than [`CREATING_MAX`] replicas are being created.
+    /// Chunks that wait until fewer than [`CREATING_MAX`] replicas are being created.
     pub(super) to_make: ChunkSet,
     /// Number of replicas that are being created.
     pub(super) creating: u32,
-    /// Not prepared since the volume was attached, see `attach`. They are in no other list.
+    /// Chunks not prepared since the volume was attached, see `attach`. They are in no other list.
     pub(super) unprepared: ChunkSet,
-    /// At attach: they wait for replicas that may still come, or for the decision to go on without them.
+    /// During attach: chunks that wait for missing replicas, or for the decision to continue without them.
     pub(super) undecided: ChunkSet,
-    /// Something of them was refused and is asked for again later.
+    /// Chunks with a refused request or proposal that is retried later.
     pub(super) put_off: Turns,
-    /// A replica can be created again only after old requests to it have ended.
+    /// Chunks with a replica that can be recreated only after old requests to it have ended.
     pub(super) blocked: ChunkSet,
-    /// They wait until a point in time.
+    /// Chunks that wait for a deadline, as (deadline, chunk).
     pub(super) later: BTreeSet<(u64, u32)>,
-    /// A chunk changed since `recheck_all` last ran; `changed_in_use`: one with operations under way did.
+    /// A chunk changed since `recheck_all` last ran. `changed_in_use` is the same for chunks with operations in flight.
     pub(super) changed: bool,
     pub(super) changed_in_use: bool,
     #[cfg(debug_assertions)]
@@ -47,7 +47,7 @@ pub(super) struct Agenda {
 }
 
 impl Agenda {
-    /// When the next chunk becomes due because of the time.
+    /// The earliest deadline of any chunk.
     pub(super) fn next_time(&self) -> u64 {
         self.later.first().map_or(u64::MAX, |&(at, _)| at)
     }

@@ -1,4 +1,4 @@
-//! What happens when a replica answers a request of a piece.
+//! Handles the replies to the requests of a piece.
 
 use crate::ids::BLOCK;
 use crate::memory::Payload;
@@ -24,7 +24,7 @@ impl Mirror {
         self.ops[piece.op as usize].data.advance(piece.skip as usize)
     }
 
-    /// A request of a piece was answered, or ended without an answer because its disk is gone.
+    /// Handles the end of a piece's request. `reply` is `None` if the disk is gone.
     pub(super) fn piece_reply(&mut self, pending: Pending, reply: Option<Reply>, out: &mut Vec<Effect>) {
         let (p, slot) = match pending.purpose {
             Purpose::Piece { piece, slot } | Purpose::Edge { piece, slot, .. } => (piece, slot),
@@ -42,7 +42,7 @@ impl Mirror {
             self.refused(c, slot, pending.incarnation, status, p, out);
         }
         if self.pieces[p].stage == Stage::Ended {
-            self.sync_queue.tasks_due = true; // Its region may be waited for.
+            self.sync_queue.tasks_due = true; // A resync task may be waiting for this request to end.
             return self.piece_released(p, out);
         }
         if let Purpose::Edge { edge, .. } = pending.purpose {
@@ -51,7 +51,7 @@ impl Mirror {
                     self.edge_reply(p, edge, holes != 0, bad != 0, out);
                 }
                 _ => {
-                    // As for a read below: the replica is gone, which says nothing of the block.
+                    // As for a read below: the replica is unreachable, but its block may be intact.
                     self.pieces[p].tried &= !bit;
                     self.edge_reply(p, edge, false, true, out);
                 }
@@ -65,8 +65,7 @@ impl Mirror {
                 self.recheck_piece(p, out);
             }
             (PieceKind::Read, _) => {
-                // The replica is gone, which says nothing of the blocks: it may be asked again once it is
-                // back.
+                // The replica is unreachable, but its blocks may be intact. It may be tried again when it returns.
                 self.pieces[p].tried &= !bit;
                 self.recheck_piece(p, out);
             }
@@ -95,7 +94,7 @@ impl Mirror {
         self.slot_refused(c, slot, incarnation, status, out);
     }
 
-    /// The slot has another replica now: answers of the former one do not count for it.
+    /// Clears a slot from the masks of all pieces, so that replies of its former replica do not count for the new one.
     pub(super) fn forget_slot(&mut self, c: u32, slot: usize) {
         if self.chunks[c as usize].pieces == 0 {
             return;

@@ -1,13 +1,13 @@
-//! From the first seal to the first I/O, and the preparation of chunks behind it.
+//! Attach, from the first seal to the first I/O, and the background preparation of chunks afterwards.
 //!
-//! A volume is served as soon as every disk with in-sync replicas was sealed or waited for, and it is known
-//! whether a loss of power took acknowledged writes. Neither needs a look at every chunk: chunks with the
-//! same list of replicas share the answer, and there are few different lists. Only unusual chunks are decided
-//! one by one before the first I/O. These have a replica on a disk that is away, on a disk that lost its
-//! power while another one did not, a replica that is missing, or one with lost records.
+//! A volume is served as soon as every disk with in-sync replicas is sealed or has timed out, and it is known whether a
+//! power loss destroyed acknowledged writes. Neither check visits every chunk: chunks with the same list of replicas
+//! have the same result, and there are few different lists. Only *unusual* chunks are examined individually before the
+//! first I/O. A chunk is unusual if one of its replicas is missing, has lost records, is on an unreachable disk, or is
+//! on a disk that lost power while another one did not.
 //!
-//! All others stay *unprepared*: in service, but not examined yet. A chunk is prepared when an operation
-//! comes to it (`load`), and some are at each tick, until none is left.
+//! All other chunks stay *unprepared*: in service, but not examined yet. A chunk is prepared when an operation first
+//! accesses it (`load`). Each tick also prepares a batch, until none is left.
 //!
 //! Invariants:
 //! * An unprepared chunk has no operation. Its disks are as they were at [`Effect::Attached`]: the chunks of
@@ -29,18 +29,18 @@ use super::piece::Stage;
 use super::tally::Tally;
 use super::{Effect, Mirror, Phase};
 
-/// Preparing goes on in the background only while fewer created replicas than this wait to be recorded.
+/// Background preparation pauses while this many new replicas wait to be recorded in the control state.
 const UNRECORDED_MAX: u32 = 65_536;
 
 impl Mirror {
-    /// Begins to serve if it is known what can be served and what was lost.
+    /// Starts serving once it is known which replicas are usable and whether writes were lost.
     pub(super) fn try_to_serve(&mut self, out: &mut Vec<Effect>) {
         let sealed = self.disks.iter().all(|disk| disk.counted == 0 || disk.sealed);
         if !sealed && !self.has_waited_for_replicas() && !planted::on(Bug::SkipSeal) {
             return;
         }
         if self.start_unusual() {
-            // They are attended to first.
+            // Process the unusual chunks first.
             self.agenda.changed = true;
             return;
         }
@@ -86,7 +86,7 @@ impl Mirror {
         }
     }
 
-    /// Loads the unusual chunks, see the module. Returns false if there are none left.
+    /// Loads the unusual chunks, as defined in the module header. Returns false if none is left.
     fn start_unusual(&mut self) -> bool {
         let mut unusual = Vec::new();
         let disks = self.disks.iter().zip(self.forgetful());
@@ -105,7 +105,7 @@ impl Mirror {
         !unusual.is_empty()
     }
 
-    /// Whether a replica that the disk does not have was there once.
+    /// For a replica that the disk does not hold: whether it existed before, as opposed to not being created yet.
     fn is_missed(&self, c: u32, disk: &Disk) -> bool {
         let list = &self.config.chunks[c as usize];
         let mut in_sync = list.iter().filter(|slot| slot.state == SlotState::InSync);
@@ -124,7 +124,7 @@ impl Mirror {
         self.disk_of(slot).is_some_and(kept) || planted::on(Bug::OldBootIsSame)
     }
 
-    /// For each disk: it has lost its power, and with it writes that another replica may still have.
+    /// For each disk, whether a power loss may have destroyed writes that another replica still has.
     fn forgetful(&self) -> Vec<bool> {
         let mut disks = vec![false; self.disks.len()];
         for (list, _) in self.config.chunks.lists() {
@@ -141,8 +141,8 @@ impl Mirror {
         disks
     }
 
-    /// Whether acknowledged writes may be gone from a chunk with these replicas. All in-sync ones have to be
-    /// there.
+    /// Whether a chunk with these replicas may have lost acknowledged writes. False unless the disks of all in-sync
+    /// replicas are sealed.
     fn has_lost_power(&self, list: &[Slot]) -> bool {
         let mut in_sync = list.iter().filter(|slot| slot.state == SlotState::InSync);
         let there = |slot: &Slot| self.disk_of(slot).is_some_and(|disk| disk.sealed);
@@ -154,7 +154,7 @@ impl Mirror {
         in_sync.clone().any(|slot| slot.lost) || !fresh && !in_sync.any(|slot| self.keeps(slot))
     }
 
-    /// What an unprepared chunk with these replicas adds to the counts.
+    /// The contribution of an unprepared chunk with these replicas to the volume's counts.
     pub(super) fn tally_of(&self, list: &[Slot]) -> Tally<u16> {
         let mut tally = Tally {
             unready: 1,
@@ -162,7 +162,7 @@ impl Mirror {
         };
         for slot in list {
             match slot.state {
-                // Otherwise the chunk would be unusual, and prepared.
+                // The replica is trusted: otherwise the chunk would be unusual and already prepared.
                 SlotState::InSync if self.reported_loss.is_some() => tally.in_sync += 1,
                 SlotState::InSync => tally.lost += 1,
                 SlotState::Stale => tally.stale += 1,
@@ -182,7 +182,7 @@ impl Mirror {
         (0..lists.numbers()).map(tally).collect()
     }
 
-    /// Prepares some of the chunks that no operation has come to yet.
+    /// Prepares a batch of the chunks that no operation has accessed yet.
     pub(super) fn prepare_some(&mut self) {
         if self.phase != Phase::Serving || !self.goes_on_preparing() {
             return;
@@ -201,7 +201,7 @@ impl Mirror {
         }
     }
 
-    /// There are chunks to prepare, and preparing is not ahead of creating and recording replicas.
+    /// Whether chunks are left to prepare, and the backlog of replicas to create and record allows more.
     pub(super) fn goes_on_preparing(&self) -> bool {
         let first = (ChangeKind::Record, 0);
         let unrecorded = self.agenda.changes.range(first..=(ChangeKind::Record, u16::MAX));

@@ -1,4 +1,4 @@
-//! Does what chunks have to do, in the order of the agenda (`agenda`).
+//! Processes the chunks on the work lists (`agenda`).
 
 use crate::config::{SLOTS_MAX, SlotState};
 use crate::planted::{self, Bug};
@@ -9,11 +9,11 @@ use super::piece::Stage;
 use super::set::ChunkSet;
 use super::{Effect, Mirror, Phase};
 
-/// Limit of chunks that become due at one tick because of the time; the others follow at the next ticks.
+/// Most chunks that a timer makes due in one tick. The rest follow in later ticks.
 const TIMELY_MAX: usize = 4096;
 
 impl Mirror {
-    /// Makes a chunk due that changed. An unprepared chunk is not: preparing it handles everything.
+    /// Marks a changed chunk as due. Unprepared chunks are skipped, because their preparation covers all changes.
     #[inline]
     pub(super) fn touch(&mut self, c: u32) {
         if self.agenda.unprepared.contains(c) {
@@ -33,7 +33,7 @@ impl Mirror {
         matches!(self.phase, Phase::Attaching | Phase::Serving | Phase::Draining)
     }
 
-    /// Attends to all chunks that are due, and to those whose replicas can be created now.
+    /// Processes all due chunks, and those whose replicas can be created now.
     pub(super) fn attend(&mut self, out: &mut Vec<Effect>) {
         while self.is_active()
             && let Some(c) = self.next_due()
@@ -49,7 +49,7 @@ impl Mirror {
         }
     }
 
-    /// There is a chunk to attend to now.
+    /// Whether a chunk can be processed now.
     pub(super) fn has_due(&self) -> bool {
         !self.agenda.due.is_empty() || self.agenda.creating < CREATING_MAX && !self.agenda.to_make.is_empty()
     }
@@ -59,7 +59,7 @@ impl Mirror {
         next.or_else(|| (self.agenda.creating < CREATING_MAX).then(|| self.agenda.to_make.pop())?)
     }
 
-    /// Notes what the chunk needs and what it waits for.
+    /// Enters the chunk in the work lists that match its state.
     fn note(&mut self, c: u32, out: &mut Vec<Effect>) {
         self.recount(c);
         for i in 0..SLOTS_MAX {
@@ -92,7 +92,7 @@ impl Mirror {
         }
     }
 
-    /// Notes what the replica in the slot needs from the control state.
+    /// Records which proposal the replica in the slot needs.
     pub(super) fn set_change(&mut self, c: u32, i: usize, change: Option<ChangeKind>) {
         let slot = &mut self.chunks[c as usize].slots[i];
         let (disk, old) = (slot.disk, std::mem::replace(&mut slot.change, change));
@@ -112,7 +112,7 @@ impl Mirror {
         }
     }
 
-    /// Something of the chunk was refused, and may be accepted later.
+    /// Whether a request or proposal for the chunk was refused and should be retried.
     pub(super) fn is_put_off(&self, c: u32) -> bool {
         let chunk = &self.chunks[c as usize];
         let refused = |lost| !matches!(lost, ReplicaFault::No | ReplicaFault::Disk);
@@ -121,7 +121,7 @@ impl Mirror {
             || chunk.readable() == 0 && slots.any(|slot| refused(slot.lost)) && self.is_fresh(c)
     }
 
-    /// Tries again what was put off.
+    /// Retries the chunks in `put_off`.
     pub(super) fn retry(&mut self) {
         for _ in 0..TIMELY_MAX {
             let Some(c) = self.agenda.put_off.next() else {
@@ -144,7 +144,7 @@ impl Mirror {
         (self.agenda.changed, self.agenda.changed_in_use) = (true, true);
     }
 
-    /// Makes chunks due that waited for the present time.
+    /// Marks the chunks whose deadline has passed as due.
     pub(super) fn watch_chunks(&mut self) {
         for _ in 0..TIMELY_MAX {
             match self.agenda.later.first() {
@@ -161,7 +161,7 @@ impl Mirror {
         }
     }
 
-    /// Ends the time in which an attach waits for replicas that others can replace.
+    /// Ends the attach's wait for missing replicas that are not indispensable.
     pub(super) fn decide_now(&mut self) {
         let undecided = std::mem::take(&mut self.agenda.undecided);
         self.touch_all(&undecided);
@@ -198,7 +198,7 @@ impl Mirror {
         self.touch(c);
     }
 
-    /// Does for the chunk what can be done now.
+    /// Trusts, prepares and creates the chunk's replicas as far as currently possible.
     pub(super) fn advance(&mut self, c: u32, out: &mut Vec<Effect>) {
         let chunk = &self.chunks[c as usize];
         if chunk.in_sync & chunk.lost != 0 {
@@ -208,7 +208,7 @@ impl Mirror {
         if !chunk.ready && chunk.in_sync != 0 && chunk.in_sync & chunk.lost == 0 {
             self.prepare(c, out);
         }
-        // A rebuild begins when the disk is there: the replica is created, or found as it was.
+        // A rebuild starts once the disk is sealed. The create request leaves an existing replica unchanged.
         for i in 0..SLOTS_MAX {
             let slot = &self.chunks[c as usize].slots[i];
             let begin = slot.used

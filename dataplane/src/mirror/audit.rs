@@ -1,4 +1,4 @@
-//! Checks all chunks after an event, in builds with debug assertions: none may have been forgotten.
+//! Checks after an event that no chunk with pending work is missing from the work lists. Debug assertions only.
 
 use super::Mirror;
 use super::agenda::Agenda;
@@ -6,13 +6,13 @@ use super::set::ChunkSet;
 use super::tally::Tally;
 
 impl Mirror {
-    /// Checks that each chunk is as the lists say and has nothing to do. Nothing else goes through all
+    /// Asserts that each chunk matches the work lists and can make no further progress. This is the only scan of all
     /// chunks.
     pub(super) fn audit(&mut self) {
         // Large volumes are checked once in 4096 events.
         self.agenda.audits += 1;
         let often = self.chunks.len() <= 64 || self.agenda.audits.is_multiple_of(4096);
-        // Chunks that are due by the time may wait for the next tick.
+        // Chunks whose deadline has passed may wait for the next tick.
         let late = self.agenda.next_time() <= self.now;
         if !self.is_active() || !often || late {
             return;
@@ -22,7 +22,7 @@ impl Mirror {
         let mut tally = Tally::default();
         for c in 0..self.chunks.len() as u32 {
             if self.agenda.unprepared.contains(c) {
-                assert!(!self.chunks.is_loaded(c), "nobody prepares chunk {c}");
+                assert!(!self.chunks.is_loaded(c), "chunk {c} is loaded but unprepared");
                 tally.exchange(Tally::default(), self.tally_of(&self.config.chunks[c as usize]));
                 continue;
             }
@@ -39,7 +39,7 @@ impl Mirror {
             let idle = out.is_empty() && self.agenda.due.is_empty() && lists(&self.agenda) == before;
             assert!(
                 idle,
-                "chunk {c} was forgotten: {out:?}, {:?}",
+                "chunk {c} has work but was not due: {out:?}, {:?}",
                 self.chunks[c as usize]
             );
             let chunk = &self.chunks[c as usize];
@@ -49,27 +49,27 @@ impl Mirror {
                 let listed = change.is_none() || list.is_some_and(|list| list.contains(c));
                 assert!(
                     change == slot.change && listed,
-                    "chunk {c} slot {i} changes {change:?} in vain: {chunk:?}"
+                    "chunk {c} slot {i} needs {change:?} but is not listed for it: {chunk:?}"
                 );
                 let replicas = &self.disks[usize::from(slot.disk)].replicas;
-                assert!(replicas.contains(c), "chunk {c} is not known to be on its disk");
+                assert!(replicas.contains(c), "chunk {c} is missing from its disk's set");
             }
             let compared = !self.may_compare(c) || self.compares.chunks.contains(c);
             assert!(
                 compared && (!self.has_work(c) || self.sync_queue.chunks.contains(c)),
-                "nobody makes chunk {c} equal: {chunk:?}"
+                "chunk {c} needs a resync but is not queued: {chunk:?}"
             );
             assert!(
                 !self.is_put_off(c) || self.agenda.put_off.contains(c),
-                "chunk {c} is refused for ever"
+                "chunk {c} was refused but is not queued for a retry"
             );
-            assert_eq!(chunk.tally(), chunk.counted, "chunk {c} is counted as it was");
+            assert_eq!(chunk.tally(), chunk.counted, "chunk {c} has outdated counts");
             tally.exchange(Tally::default(), chunk.counted);
             if given_back {
                 self.unload(c);
                 assert!(
                     !self.chunks.is_loaded(c),
-                    "chunk {c} was given back and is not idle"
+                    "chunk {c} was unloaded but is not idle"
                 );
             }
         }

@@ -9,17 +9,17 @@ use crate::planted::{self, Bug};
 
 use super::tally::Tally;
 
-/// What a replica needs from the control state, the most urgent first.
+/// The proposal that a replica needs, the most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ChangeKind {
     Stale {
         no_space: bool,
     },
-    /// Record its boot: it was created for the first time, and an operation waits until that is recorded.
+    /// Record the boot of a newly created replica. An operation is waiting for the commit.
     First,
     Promote,
     Rebuild,
-    /// The same, while no operation waits.
+    /// Like `First`, but no operation is waiting.
     Record,
     Renew,
 }
@@ -32,17 +32,17 @@ pub(super) const REPAIRED_MS: u64 = 60_000;
 pub(super) enum ReplicaFault {
     #[default]
     No,
-    /// Its disk is away, or is back and the replica was not judged yet.
+    /// The disk is unreachable, or has returned and the replica is not evaluated yet.
     Disk,
-    /// It lacks data and has to become stale.
+    /// The replica lacks data and must become stale.
     Data,
-    /// Its disk had no room, so it has to become stale.
+    /// The disk was full, so the replica must become stale.
     NoSpace,
-    /// It does not keep what is written to it, so it has to become stale.
+    /// The replica does not retain written data and must become stale.
     Rotten,
-    /// Its disk may have forgotten writes and another one has not, so it has to become stale.
+    /// The disk may have lost writes that another disk still has, so the replica must become stale.
     Doubted,
-    /// It leaves a request unanswered though its disk answers others, so it has to become stale.
+    /// A request to the replica hangs while its disk answers others, so the replica must become stale.
     Late,
 }
 
@@ -80,33 +80,33 @@ pub(super) struct Slot {
     pub(super) lost: ReplicaFault,
     /// The control state refused a change; it is proposed again later.
     pub(super) refused: bool,
-    /// Its promotion is proposed: writes require it, reads do not use it.
+    /// Promotion is proposed but not decided. Writes require the replica; reads do not use it.
     pub(super) pending: bool,
-    /// It is being rebuilt and its chunk exists. Regions in `clean` are equal and take every write.
+    /// The replica is rebuilding and exists on its disk. Regions in `clean` are equal and receive every write.
     pub(super) active: bool,
     pub(super) clean: u64,
-    /// It is being rebuilt and all regions are clean: the `seq` that has to be flushed before its promotion.
+    /// Set when a rebuild has copied all regions: the `seq` that must be flushed before promotion.
     pub(super) flush_want: Option<u64>,
     pub(super) not_before: u64,
     pub(super) creating: bool,
     pub(super) present: bool,
     pub(super) doubtful: u64,
-    /// Records of it were missing when its disk was sealed.
+    /// The replica lacked records when its disk was sealed.
     pub(super) suspect: bool,
     pub(super) counted: bool,
     pub(super) faulty: bool,
     pub(super) alone: bool,
-    /// What it needs from the control state.
+    /// The proposal that the replica needs.
     pub(super) change: Option<ChangeKind>,
     /// The `seq` of its last answered write, or of its seal if it may have unflushed writes of an earlier
     /// owner.
     pub(super) last_write: u64,
-    /// It was lost while it had acknowledged writes that were not flushed.
+    /// The replica was lost while it had acknowledged, unflushed writes.
     pub(super) lost_unflushed: bool,
     pub(super) last_repair: LastRepair,
-    /// It was dropped as rotten: everything copied to it is read back before it counts as equal.
+    /// The replica was dropped as rotten. Data copied to it is read back before it counts as equal.
     pub(super) rotten: bool,
-    /// It may be used only after all of its regions were given up, since its former content is lost.
+    /// The chunk's former content is lost, so the replica is usable only after all its regions are given up.
     pub(super) begins_lost: bool,
 }
 
@@ -170,27 +170,26 @@ impl Slot {
 pub(super) struct Chunk {
     pub(super) slots: [Slot; SLOTS_MAX],
     pub(super) ready: bool,
-    /// It was ready once under this owner, so acknowledged writes may depend on it.
+    /// The chunk has been ready under this owner, so it may hold acknowledged writes.
     pub(super) served: bool,
-    /// Regions that have to be made equal before their next use.
+    /// Regions that need a resync before their next use.
     pub(super) unsettled: u64,
-    /// Regions being made equal.
+    /// Regions locked by a resync task.
     pub(super) locked: u64,
     /// Regions to be verified, and regions to be compared in the background.
     pub(super) check: u64,
     pub(super) compare: u64,
-    /// Every in-sync replica has another boot than when it was last trusted: content of a device may be
-    /// adopted.
+    /// The disk of every in-sync replica was reopened since it was last trusted, so raw device content may be adopted.
     pub(super) rebooted: bool,
     /// Regions that were given up, among those that this owner has compared.
     pub(super) given_up: u64,
-    /// Number of pieces that are under way or have requests out.
+    /// Number of pieces that are in flight or have outstanding requests.
     pub(super) pieces: u32,
-    /// What it adds to the counts of the volume.
+    /// The chunk's current contribution to the volume's counts.
     pub(super) counted: Tally<u16>,
-    /// The region after the one that was made equal last.
+    /// Round-robin cursor: the region after the one last picked for a resync.
     pub(super) turn: u8,
-    /// Making regions equal is put off until then.
+    /// No resync starts before this time.
     pub(super) pause_until: u64,
     // Masks of slots, derived from the slots.
     pub(super) in_sync: u8,
@@ -202,7 +201,7 @@ pub(super) struct Chunk {
 }
 
 impl Chunk {
-    /// Derives the masks from the slots. `is_sealed`: whether a disk is.
+    /// Derives the masks from the slots. `is_sealed` tells whether the disk with a given index is sealed.
     pub(super) fn derive(&mut self, is_sealed: impl Fn(u16) -> bool) {
         (
             self.in_sync,
@@ -234,7 +233,7 @@ impl Chunk {
         }
     }
 
-    /// Slots whose replicas must have a write to the region, and those of them that can be asked now.
+    /// The slots required for a write to the region, and the subset that is not lost.
     #[inline]
     pub(super) fn targets(&self, region: u8) -> (u8, u8) {
         let mut need = self.in_sync | self.pending;
@@ -286,12 +285,12 @@ impl Chunk {
             .fold(0, |regions, slot| regions | !slot.clean)
     }
 
-    /// Regions to be made equal, without those that are only to be compared.
+    /// Regions that need a resync, excluding those that only await a background comparison.
     pub(super) fn regions(&self) -> u64 {
         self.unsettled | self.check | self.unclean_regions()
     }
 
-    /// Every in-sync replica is on a disk that can be reached.
+    /// Whether every in-sync replica is trusted and exists on a reachable disk.
     pub(super) fn all_present(&self) -> bool {
         self.in_sync & (self.lost | !self.reachable) == 0
     }
@@ -303,7 +302,7 @@ impl Chunk {
         rebuilding && slot.active && slot.clean == !0 && self.ready && self.unsettled == 0
     }
 
-    /// What the chunk adds to the counts.
+    /// The chunk's contribution to the volume's counts.
     pub(super) fn tally(&self) -> Tally<u16> {
         let mut tally = Tally::default();
         for slot in self.slots.iter().filter(|slot| slot.used) {

@@ -4,13 +4,13 @@ use super::chunk::Chunk;
 use super::set::ChunkSet;
 use super::slab::{NIL, Slab};
 
-/// In tests every access to a chunk is counted.
+/// The table of loaded chunks. Test builds count every access.
 #[derive(Debug, Default)]
 pub(super) struct Chunks {
-    /// Place of each chunk in `loaded`, or [`NIL`].
+    /// Index of each chunk in `loaded`, or [`NIL`].
     places: Vec<u32>,
     loaded: Slab<Chunk>,
-    /// Number of the chunk at each place, and the place that `next_loaded` visits next.
+    /// The chunk number at each index of `loaded`, and the index that `next_loaded` visits next.
     numbers: Vec<u32>,
     next: u32,
     /// `Chunk::rebooted` of the chunks that are not loaded.
@@ -61,7 +61,7 @@ impl Chunks {
         self.loaded.give(place);
     }
 
-    /// Visits all places in turn and returns the chunk there, if there is one.
+    /// Advances a round-robin cursor over `loaded` and returns the chunk there, if any.
     pub(super) fn next_loaded(&mut self) -> Option<u32> {
         let place = self.next % self.loaded.len().max(1);
         self.next = place + 1;

@@ -1,4 +1,4 @@
-//! Plans what each extent of a region becomes once all digests are there (`plan`), and begins the changes.
+//! Once all digests of a region have arrived, plans the content of each extent (`plan`) and starts the changes.
 
 use crate::ids::{BLOCKS_PER_EXTENT, EXTENTS_PER_REGION};
 use crate::memory::Arena;
@@ -11,7 +11,7 @@ use super::requests::Step;
 use super::task::Stage;
 use super::{Effect, Mirror};
 
-/// Limit of rounds of digests for one region. More mean that something keeps going wrong, and it is put off.
+/// Most rounds of digests for one region. Needing more indicates a persistent fault, and the resync is postponed.
 const PASSES_MAX: u8 = 5;
 
 impl Mirror {
@@ -46,9 +46,9 @@ impl Mirror {
                 })
             });
             let views: [View<'_>; VIEWS_MAX] =
-                std::array::from_fn(|i| views[i].or(views[0]).expect("a member"));
-            let mut planned = plan(&views[..n], terms).expect("an in-sync member");
-            // The plan counts views; here its results are assigned to slots.
+                std::array::from_fn(|i| views[i].or(views[0]).expect("a task has members"));
+            let mut planned = plan(&views[..n], terms).expect("a task has an in-sync member");
+            // The plan is indexed by view. Translate its indexes to slots.
             let (mut install, mut repairs) = ([None; VIEWS_MAX], 0);
             for (i, (&slot, blocks)) in views_at[..n].iter().zip(planned.install).enumerate() {
                 install[usize::from(slot)] = blocks;
@@ -71,7 +71,7 @@ impl Mirror {
         let lost = std::array::from_fn(|e| task.plans[e].lost);
         let before = std::mem::replace(&mut task.lost, lost);
         if task.passes < PASSES_MAX && lost.iter().zip(before).any(|(now, before)| now & !before != 0) {
-            // A single read may be wrong: a block is lost only if the next read says so, too.
+            // A read error may be transient. A block is lost only if a second read also fails.
             task.verify = true;
             return self.begin_digests(t, out);
         }
@@ -109,8 +109,8 @@ impl Mirror {
             slots(task.in_sync).any(changed)
         };
         if task.plans.iter().any(differs) {
-            // Nothing may read the region before its replicas are equal, and no later version may become
-            // stable: if this owner ends now, one replica may have the result, and only its dirty mark tells.
+            // Block reads of the region and freeze the stable version until the replicas are equal. If this owner dies
+            // now, only one replica may have the result, and only its dirty mark reveals that.
             let region = task.region;
             self.unsettle(c, region);
         }
@@ -119,7 +119,8 @@ impl Mirror {
         }
     }
 
-    /// Tells replicas that unknown blocks of the region are lost; with `undo`, that none is unknown any more.
+    /// Marks the region's unknown blocks as lost on `members`. With `undo`, removes the mark because none is unknown
+    /// any more.
     pub(super) fn give_up_region(&mut self, t: usize, members: u8, undo: bool, out: &mut Vec<Effect>) {
         let task = &mut self.tasks[t];
         task.stage = Stage::GivingUp;

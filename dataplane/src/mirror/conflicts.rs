@@ -1,13 +1,13 @@
-//! The conflict queue: which pieces hold blocks, and which wait.
+//! The conflict queue: block locks for pieces.
 //!
-//! An open-addressing table keyed by (chunk, extent). An entry lists the pieces that hold blocks of the extent and those
-//! that wait, in order of arrival. Writes hold their blocks alone, reads share: a write also waits for reads, so that a
-//! read that meets a bad block can be repeated at another replica without a write in between.
+//! An open-addressing table keyed by (chunk, extent). An entry lists the pieces that hold blocks of the extent and
+//! those that wait, in order of arrival. Writes lock exclusively and reads share. A write also waits for reads, so that
+//! a read that finds a bad block can be retried on another replica without a write in between.
 //!
-//! A region that is being made equal, or must be before its first use, is *held*: its pieces wait in the same lists. Callers say
-//! whether it is. A piece waits only for pieces that came before it, so there is no deadlock.
+//! A region is *held* during a resync, or while it needs one before its next use. Its pieces wait in the same lists;
+//! callers pass this state as `held`. A piece waits only for earlier pieces, so there is no deadlock.
 //!
-//! Pieces that got their blocks are *runnable*, in that order.
+//! Pieces become *runnable* in the order in which they acquire their blocks.
 
 use std::collections::VecDeque;
 
@@ -41,7 +41,7 @@ const FREE: Entry = Entry {
     reads: 0,
 };
 
-/// The table. At most half full; it doubles when that is passed and never shrinks.
+/// The hash table. It doubles when it is half full, and never shrinks.
 #[derive(Debug, Default)]
 struct Table {
     entries: Vec<Entry>,
@@ -107,7 +107,7 @@ impl Table {
         }
     }
 
-    /// Frees a place and closes the gap, so that no search ends early.
+    /// Removes an entry and shifts later ones back, so that no probe sequence ends early.
     fn remove(&mut self, mut hole: usize) {
         let mask = self.entries.len() - 1;
         let mut i = hole;
@@ -118,7 +118,7 @@ impl Table {
                 break;
             }
             let home = self.home(key);
-            // It may move into the hole unless its home lies after the hole.
+            // The entry may move into the hole unless its home bucket lies after the hole.
             if (i.wrapping_sub(home) & mask) >= (i.wrapping_sub(hole) & mask) {
                 self.entries[hole] = self.entries[i];
                 hole = i;
@@ -134,7 +134,7 @@ fn blocks(piece: &Piece) -> BlockMask {
     block_mask(piece.first, piece.count)
 }
 
-/// Whether a piece has to wait for those that hold these blocks.
+/// Whether a piece must wait for the holders of the blocks in `writes` and `reads`.
 #[inline]
 fn conflicts(writes: BlockMask, reads: BlockMask, kind: PieceKind, mask: BlockMask) -> bool {
     if kind == PieceKind::Read {
@@ -186,7 +186,7 @@ impl Conflicts {
         !self.runnable.is_empty()
     }
 
-    /// The piece takes its blocks and is runnable, or waits.
+    /// Locks the piece's blocks and makes it runnable, or queues it if it must wait.
     pub(super) fn enter(&mut self, pieces: &mut Pieces, p: u32, held: bool) {
         let piece = &pieces[p];
         let (kind, mask) = (piece.kind, blocks(piece));
@@ -222,14 +222,14 @@ impl Conflicts {
         self.runnable.push_back(p);
     }
 
-    /// The piece gives its blocks back, and others go on.
+    /// Unlocks the piece's blocks and wakes waiting pieces.
     pub(super) fn leave(&mut self, pieces: &mut Pieces, p: u32, held: bool) {
         self.drop_blocks(pieces, p);
         self.wake(pieces, pieces[p].chunk, pieces[p].extent, held);
     }
 
-    /// Takes the piece from those that hold blocks of its extent, and counts anew which blocks are held. Returns the place
-    /// of the entry, and whether the piece held blocks at all.
+    /// Removes the piece from the lock holders of its extent and recomputes the masks of held blocks. Returns the index
+    /// of the entry, and whether the piece was a holder.
     fn drop_blocks(&mut self, pieces: &mut Pieces, p: u32) -> (usize, bool) {
         let i = self
             .table
@@ -258,7 +258,7 @@ impl Conflicts {
         (i, held)
     }
 
-    /// Lets the waiting pieces of an extent go on that nothing is in the way of any more.
+    /// Makes the waiting pieces of an extent runnable if they no longer conflict.
     pub(super) fn wake(&mut self, pieces: &mut Pieces, chunk: u32, extent: u16, held: bool) {
         let Some(i) = self.table.find(chunk, extent) else {
             return;
@@ -302,7 +302,7 @@ impl Conflicts {
         }
     }
 
-    /// Takes a piece that waits out of its queue; others may go on.
+    /// Removes a waiting piece from its queue and wakes the pieces that it blocked.
     pub(super) fn stop_waiting(&mut self, pieces: &mut Pieces, p: u32, held: bool) {
         let i = self
             .table
@@ -318,10 +318,10 @@ impl Conflicts {
         self.wake(pieces, pieces[p].chunk, pieces[p].extent, held);
     }
 
-    /// Puts a piece that holds blocks back to the front of those that wait.
+    /// Unlocks the piece's blocks and puts it at the front of the wait queue.
     pub(super) fn step_back(&mut self, pieces: &mut Pieces, p: u32) {
         let (i, held) = self.drop_blocks(pieces, p);
-        // One that waits already would follow itself, and the next search through the list would never end.
+        // Queueing a piece twice would create a cycle, and the next walk of the list would never end.
         assert!(held, "a piece that steps back holds blocks of its extent");
         let entry = &mut self.table.entries[i];
         (pieces[p].next, pieces[p].stage) = (entry.wait_head, Stage::Waiting);

@@ -73,7 +73,7 @@ impl Mirror {
         memory.payload(e * BLOCKS_PER_EXTENT + b)
     }
 
-    /// A run of blocks was read. If it is not what the digest promised, the task asks for digests again.
+    /// Handles the read of a run of blocks. If the data does not match the digest, the task requests new digests.
     pub(super) fn copied(
         &mut self,
         t: usize,

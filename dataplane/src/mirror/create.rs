@@ -1,5 +1,4 @@
-//! Creates replicas: of chunks that were never written, of chunks to be rebuilt, and replicas that begin
-//! lost.
+//! Creates replicas: for new chunks, for rebuilds, and for chunks whose content is lost (`begins_lost`).
 
 use crate::config::SlotState;
 use crate::ids::REGIONS_PER_CHUNK;
@@ -16,7 +15,7 @@ impl Mirror {
         if self.chunks[c as usize].slots[i].creating {
             return;
         }
-        // A chunk with operations does not wait for others.
+        // A chunk with waiting operations is exempt from the limit.
         if self.agenda.creating >= CREATING_MAX && self.chunks[c as usize].pieces == 0 {
             self.agenda.to_make.insert(c);
             return;
@@ -32,9 +31,8 @@ impl Mirror {
         self.send_slot(c, i as u8, purpose, request, out);
     }
 
-    /// Takes the next step of a replica that begins lost: its regions are given up one after the other, then
-    /// it is created once more, which is answered when all of that is durable. Returns false if no step is
-    /// left.
+    /// Sends the next request that initializes a `begins_lost` replica: one `GiveUp` per region, then a second
+    /// `CreateChunk`, which is answered once the marks are durable. Returns false if no step is left.
     pub(super) fn begin_lost(&mut self, pending: &Pending, out: &mut Vec<Effect>) -> bool {
         let Purpose::Create { chunk: c, slot, lost } = pending.purpose else {
             return false;

@@ -1,6 +1,7 @@
-//! The disks that replicas of the volume are on, as this owner knows them.
+//! The owner's view of the disks that hold the volume's replicas.
 //!
-//! A disk is up when the driver says so, and *sealed* when it has answered `Seal`: nothing else is sent before.
+//! A disk is *up* when the driver reports it reachable, and *sealed* once it has answered `Seal`. No other request is
+//! sent to it before that.
 
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
@@ -20,20 +21,20 @@ pub(super) struct Disk {
     pub(super) uuid: DiskUuid,
     pub(super) up: bool,
     pub(super) sealed: bool,
-    /// It is sealed, and is being sealed again with the next generation (`renew`).
+    /// The disk is sealed, and a seal with the next generation is in flight (`renew`).
     pub(super) resealing: bool,
-    /// Requests to it that are held back (`versions`).
+    /// Number of requests held back for a generation change (`versions`).
     pub(super) held: u32,
     pub(super) boot: BootId,
     pub(super) power: PowerId,
-    /// It is on this node, and preferred for reads.
+    /// The disk is on this node, and preferred for reads.
     pub(super) near: bool,
-    /// Requests that it has not answered.
+    /// Number of outstanding requests.
     pub(super) out: u32,
     pub(super) progress: u64,
-    /// When the newest request that it has answered was sent.
+    /// The latest send time of any answered request.
     pub(super) answered: u64,
-    /// The same for requests that change something.
+    /// Like `answered`, but only for requests that modify a replica.
     pub(super) changed: u64,
     /// The last value given to [`Mirror::at_work`](super::Mirror::at_work), and when it last changed.
     pub(super) activity: u64,
@@ -43,21 +44,22 @@ pub(super) struct Disk {
     pub(super) counted: u32,
     /// Of these, the number of replicas that are lost, and neither dropped nor trusted again.
     pub(super) faulty: u32,
-    /// Number of replicas here without which nothing of their chunk could be read.
+    /// Number of in-sync replicas here whose chunk has no other readable replica.
     pub(super) alone: u32,
     /// Chunks with a replica here.
     pub(super) replicas: ChunkSet,
     /// Chunks that wait for a flush here.
     pub(super) unflushed: ChunkSet,
-    /// What it told of unprepared chunks when it was sealed.
+    /// The part of the seal reply that concerns unprepared chunks.
     pub(super) found: Found,
     pub(super) last_write: u64,
     pub(super) flushed_to: u64,
     pub(super) flushing: bool,
     pub(super) flush_again: bool,
-    /// The stable version that it was last told. A seal does not tell it, and may have reached a new boot.
+    /// The stable version last sent to the disk. A seal resets it, because a seal does not convey the stable version
+    /// and the disk may have been reopened.
     pub(super) heard: Version,
-    /// It was lost while it had acknowledged writes that were not flushed.
+    /// The disk was lost while it had acknowledged, unflushed writes.
     pub(super) lost_unflushed: bool,
 }
 
@@ -94,22 +96,22 @@ impl Disk {
         }
     }
 
-    /// Whether everything that it answered up to `want` is durable.
+    /// Whether all writes that the disk answered up to sequence number `want` are durable.
     pub(super) fn is_flushed(&self, want: u64) -> bool {
         self.flushed_to >= want || self.last_write <= self.flushed_to
     }
 }
 
-/// All disks that the volume ever had a replica on or was told of. The table only grows.
+/// All disks that ever held a replica of the volume or were reported by the driver. The table only grows.
 #[derive(Debug, Default)]
 pub(super) struct Disks {
     list: Vec<Disk>,
-    /// Their places in `list`.
+    /// The index of each disk in `list`.
     places: BTreeMap<DiskUuid, u16>,
 }
 
 impl Disks {
-    /// The place of a disk, which is added if it is new.
+    /// The index of a disk. Adds the disk if it is new.
     pub(super) fn place(&mut self, uuid: DiskUuid) -> u16 {
         if let Some(d) = self.find(uuid) {
             return d;
@@ -120,22 +122,22 @@ impl Disks {
         d
     }
 
-    /// The place of a disk that the volume has a replica on.
+    /// The index of a disk that holds a replica of the volume.
     pub(super) fn known(&self, uuid: DiskUuid) -> u16 {
         self.places[&uuid]
     }
 
-    /// Whether every disk that counts has flushed everything that was answered up to `want`.
+    /// Whether every disk with in-sync or rebuilding replicas has flushed all writes answered up to `want`.
     pub(super) fn are_flushed(&self, want: u64) -> bool {
         self.list.iter().all(|disk| {
-            // No flush brings back what a disk lost: it may not stay in sync, and flushes wait until that is
-            // decided.
+            // A flush can not restore writes that the disk lost. Flushes wait until it is decided whether its replicas
+            // stay in sync.
             let forgot = disk.faulty > 0 && disk.lost_unflushed;
             disk.counted == 0 || disk.is_flushed(want) && !forgot
         })
     }
 
-    /// The place of a disk, if it is there.
+    /// The index of a disk, if it is in the table.
     pub(super) fn find(&self, uuid: DiskUuid) -> Option<u16> {
         self.places.get(&uuid).copied()
     }
@@ -154,14 +156,14 @@ impl DerefMut for Disks {
     }
 }
 
-/// What a disk said of unprepared chunks when it was sealed.
+/// The part of a disk's seal reply that concerns unprepared chunks.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Found {
-    /// It has its replica of these chunks.
+    /// The chunks whose replica exists on the disk.
     pub(super) held: ChunkSet,
     /// Replicas with doubtful regions or missing records, by chunk.
     pub(super) marked: Vec<Held>,
-    /// The `seq` at that time.
+    /// The `seq` at the time of the seal.
     seq: u64,
 }
 
@@ -185,7 +187,7 @@ impl Found {
     }
 
     pub(super) fn tell(&self, c: u32, slot: &mut Slot) {
-        // For a replica that begins lost it is unknown how many regions were given up.
+        // A `begins_lost` replica counts as missing, because it is unknown how many of its regions were given up.
         slot.present = self.held.contains(c) && !slot.begins_lost;
         if let Ok(at) = self.marked.binary_search_by_key(&c, |held| held.chunk.key.chunk) {
             (slot.doubtful, slot.suspect) = (self.marked[at].doubtful, self.marked[at].suspect);

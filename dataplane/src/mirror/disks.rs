@@ -1,5 +1,5 @@
-//! Disks appear, are sealed, fall silent and are lost. When the driver says that a disk is down, every
-//! request to it has ended and none uses memory of the mirror any more.
+//! The lifecycle of a disk: up, sealed, timed out, lost. The driver reports a disk as down only after every request to
+//! it has ended and none uses memory of the mirror.
 
 use crate::ids::DiskUuid;
 use crate::planted::{self, Bug};
@@ -63,11 +63,11 @@ impl Mirror {
             self.load_all_on(d as u16);
         }
         let disk = &mut self.disks[d];
-        // A new boot may have lost what was answered and not flushed, and the same boot may have done what it
-        // could not answer. So the disk needs a flush in any case.
+        // The disk always needs a flush. After a new boot it may have lost answered, unflushed writes. In the same boot
+        // it may have executed writes whose replies were lost.
         disk.last_write = self.flushes.count_answer();
         if self.phase == Phase::Serving {
-            // The flush comes soon, so that nothing counts as unflushed for long.
+            // Schedule that flush, so that the disk does not count as unflushed for long.
             self.flushes.want_round(self.now);
         }
         (disk.sealed, disk.boot, disk.power) = (true, sealed.boot, sealed.power);
@@ -79,13 +79,13 @@ impl Mirror {
         self.agenda.changed = true;
     }
 
-    /// The disk is not used any more until it is sealed again.
+    /// Takes the disk out of use until it is sealed again.
     pub(super) fn lose_disk(&mut self, d: usize) {
         if self.disks[d].sealed {
             self.load_all_on(d as u16);
             let disk = &mut self.disks[d];
             (disk.sealed, disk.resealing) = (false, false);
-            // A flush since an earlier loss has not brought back what was lost then.
+            // Keep the flag from an earlier loss: flushes since then have not restored those writes.
             let still = disk.lost_unflushed && disk.faulty > 0;
             disk.lost_unflushed = still || disk.counted > 0 && disk.last_write > disk.flushed_to;
             self.lose_replicas(d as u16);
@@ -117,8 +117,8 @@ impl Mirror {
         }
     }
 
-    /// The process or its machine stood still. Answers may have arrived meanwhile, and requests are younger
-    /// than the clock says: every timeout begins anew.
+    /// Restarts all timeouts after a pause of the process or machine. Replies may have arrived during the pause, so it
+    /// does not count as waiting time.
     pub(super) fn stood_still(&mut self, now: u64) {
         self.timeouts.awake = now;
         self.unreadable.values_mut().for_each(|seen| seen.looked = now);
@@ -130,9 +130,9 @@ impl Mirror {
         }
     }
 
-    /// Tells that a disk is at work for any volume: `activity` grows as long as it is. Where this is known,
-    /// it is called before each [`Mirror::tick`], since requests of this volume may wait for flushes of
-    /// others.
+    /// Reports a disk's activity counter, which grows while the disk works for any volume. A driver that has the
+    /// counter calls this before each [`Mirror::tick`], because requests of this volume may wait behind flushes of
+    /// other volumes.
     pub fn at_work(&mut self, disk: DiskIndex, activity: u64) {
         let disk = &mut self.disks[usize::from(disk.0)];
         if std::mem::replace(&mut disk.activity, activity) != activity {
@@ -152,7 +152,7 @@ impl Mirror {
         }
     }
 
-    /// A disk does not answer: it is given up until it was down.
+    /// Abandons an unresponsive disk. It stays abandoned until the driver reports it down.
     pub(super) fn abandon(&mut self, d: usize, out: &mut Vec<Effect>) {
         if !std::mem::replace(&mut self.disks[d].abandoned, true) {
             out.push(Effect::Abandon {

@@ -1,7 +1,7 @@
 //! Memory for the edge blocks of unaligned writes: a pair of blocks for each piece that reads its edges.
 //!
-//! There are [`Limits::edges`](super::Limits::edges) pairs, and one more for each pair that a late read may still write to. Pairs are
-//! made when they are first needed and stay. A piece that finds none waits its turn here.
+//! There are [`Limits::edges`](super::Limits::edges) pairs, plus one for each pair that a late read may still write to.
+//! Pairs are allocated on first use and kept. If none is free, pieces queue here.
 
 use std::collections::VecDeque;
 
@@ -37,17 +37,17 @@ impl EdgeMemory {
         Some(self.pairs.len() as u16 - 1)
     }
 
-    /// The pair is free; no request carries it.
+    /// Frees a pair that no request refers to.
     pub(super) fn give(&mut self, pair: u16) {
         self.free.push(pair);
     }
 
-    /// Nobody needs the pair any more, but a read that is still out may write to it.
+    /// Counts a pair that its piece has released, but that an outstanding read may still write to.
     pub(super) fn give_late(&mut self) {
         self.late += 1;
     }
 
-    /// The last read that could write to such a pair has ended.
+    /// Frees a pair counted by `give_late`, after its last read has ended.
     pub(super) fn late_read_ended(&mut self, pair: u16) {
         self.late -= 1;
         self.free.push(pair);
@@ -71,7 +71,7 @@ impl EdgeMemory {
         self.waiting.retain(|&waiting| waiting != piece);
     }
 
-    /// The piece whose turn it is now that a pair is free.
+    /// Dequeues the next piece that waits for a pair.
     pub(super) fn next_waiting(&mut self) -> Option<u32> {
         self.waiting.pop_front()
     }

@@ -92,7 +92,7 @@ impl Mirror {
                 && piece.edges == edges
                 && piece.stage == Stage::Merging
         });
-        // There is none if the operation has failed meanwhile.
+        // No piece is found if the operation has failed meanwhile.
         if let Some(p) = found {
             let piece = &mut self.pieces[p];
             if let Some(crc) = head {
@@ -115,8 +115,7 @@ impl Mirror {
         self.pump(out);
     }
 
-    /// The piece does not need the memory of its edges any more. If a disk may still write to it, it becomes
-    /// free when these reads have ended.
+    /// Releases the piece's edge memory. If reads into it are outstanding, it is freed when they have ended.
     pub(super) fn give_edges(&mut self, p: u32, out: &mut Vec<Effect>) {
         let pair = std::mem::replace(&mut self.pieces[p].edge_pair, NO_PAIR);
         if pair == NO_PAIR {
@@ -132,7 +131,7 @@ impl Mirror {
         self.next_edges(out);
     }
 
-    /// A read of an edge has ended that nobody waited for any more.
+    /// Handles the end of an abandoned edge read.
     pub(super) fn late_edge(&mut self, pair: u16, out: &mut Vec<Effect>) {
         let carries = Purpose::LateEdge { pair };
         if !self.requests.iter().any(|pending| pending.purpose == carries) {

@@ -1,14 +1,14 @@
-//! How pieces end, and operations with them.
+//! Completion of pieces and operations.
 //!
-//! A piece that has ended may still have requests out to a lost disk. Its operation is then answered before
-//! its memory is free. A successful read is the exception: it waits, since the disk may still write to the
-//! memory that the guest is about to use.
+//! A finished piece may still have outstanding requests to a lost disk. Its operation is then answered before its
+//! memory is free. A successful read is the exception: it waits, since the disk may still write to the memory that the
+//! guest is about to use.
 
 use super::piece::Stage;
 use super::{Effect, Mirror, OpError, OpId, OpKind};
 
 impl Mirror {
-    /// A piece that holds its blocks has ended.
+    /// Finishes a piece that holds its blocks.
     pub(super) fn finish(&mut self, p: u32, error: Option<OpError>, out: &mut Vec<Effect>) {
         self.writes.remove(&mut self.pieces, p);
         self.leave(p);
@@ -42,13 +42,14 @@ impl Mirror {
         self.pieces.give(p);
     }
 
-    /// The operation is answered when no piece of it is under way.
+    /// Answers the operation if none of its pieces is in flight.
     pub(super) fn maybe_done(&mut self, id: u32, out: &mut Vec<Effect>) {
         let op = &mut self.ops[id as usize];
         if op.left > 0 || op.next < op.end || op.answered {
             return;
         }
-        // The disk may still overwrite what a read returned. A failed read returned nothing.
+        // An outstanding request may still overwrite the data of a successful read. A failed read has no data to
+        // protect.
         if op.kind == OpKind::Read && op.result.is_none() && op.held > 0 {
             return;
         }
@@ -70,7 +71,7 @@ impl Mirror {
         });
     }
 
-    /// A request of a piece that had ended is over: its memory may be free now.
+    /// Handles the end of a request whose piece has already finished. The last such request releases the memory.
     pub(super) fn piece_released(&mut self, p: u32, out: &mut Vec<Effect>) {
         if self.pieces[p].out > 0 {
             return;

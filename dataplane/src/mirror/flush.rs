@@ -1,7 +1,6 @@
 //! Flushes disks: for a flush of the guest, for a write while only one replica is left, and regularly.
 //!
-//! A disk has at most one flush under way, which everyone who waits shares. `flushes` keeps who waits and
-//! what is stable.
+//! A disk has at most one flush in flight, shared by all waiters. `flushes` tracks the waiters and the stable version.
 
 use crate::ids::Version;
 use crate::planted::{self, Bug};
@@ -20,8 +19,7 @@ impl Mirror {
             return false;
         }
         if disk.last_write <= disk.flushed_to {
-            // Everything is flushed. That is noted now, or a write that is answered later would delay earlier
-            // flushes.
+            // Nothing is unflushed. Record that now, or a write that is answered later would delay earlier flushes.
             self.flushed_to(d, covers);
             return false;
         }
@@ -34,8 +32,8 @@ impl Mirror {
         true
     }
 
-    /// Tells the disks what is stable, once nothing is under way. Regions with writes beyond the version that
-    /// a disk knows stay dirty when it is closed. Returns whether there is a flush to wait for.
+    /// Sends the final stable version to the disks once nothing is in flight. When a disk is closed, regions with
+    /// writes above its last stable version stay dirty. Returns whether there is a flush to wait for.
     pub(super) fn tell_stable(&mut self, out: &mut Vec<Effect>) -> bool {
         self.begin_round(out);
         self.flush_progress(out);
@@ -51,7 +49,7 @@ impl Mirror {
         told
     }
 
-    /// Everything that the disk answered up to `seq` is durable.
+    /// Records that all writes that the disk answered up to `seq` are durable.
     pub(super) fn flushed_to(&mut self, d: usize, seq: u64) {
         let disk = &mut self.disks[d];
         disk.flushed_to = disk.flushed_to.max(seq);
@@ -61,7 +59,7 @@ impl Mirror {
         }
     }
 
-    /// A disk has done a flush.
+    /// Handles a completed flush of a disk.
     pub(super) fn flushed(&mut self, d: usize, covers: u64, out: &mut Vec<Effect>) {
         if !self.disks[d].sealed {
             return;
@@ -71,7 +69,10 @@ impl Mirror {
             self.flush_disk(d, out);
         }
         for _ in 0..self.flushes.pieces() {
-            let p = self.flushes.next_piece().expect("counted");
+            let p = self
+                .flushes
+                .next_piece()
+                .expect("the loop is bounded by the queue length");
             let piece = &self.pieces[p];
             if usize::from(piece.flush_disk) == d && self.disks[d].is_flushed(piece.want) {
                 self.finish(p, None, out);
@@ -82,7 +83,7 @@ impl Mirror {
         self.flush_progress(out);
     }
 
-    /// A guest's flush begins.
+    /// Starts a guest's flush.
     pub(super) fn submit_flush(&mut self, op: u32, out: &mut Vec<Effect>) {
         if planted::on(Bug::FlushEarly) {
             return self.flush_done(op, None, out);
@@ -95,20 +96,20 @@ impl Mirror {
         self.flush_progress(out);
     }
 
-    /// Answered writes are gone that were never flushed. Waiting flushes fail for that, or else the next one
-    /// does.
+    /// Fails the waiting flushes after acknowledged, unflushed writes were lost. If none covers these writes, the next
+    /// flush fails.
     pub(super) fn fail_flushes(&mut self, out: &mut Vec<Effect>) {
         while let Some(op) = self.flushes.next_failed() {
             self.flush_done(op, Some(OpError::Io), out);
         }
     }
 
-    /// Begins a round of flushes of all disks, unless one is under way (`flushes`).
+    /// Begins a round of flushes of all disks, unless one is in progress (`flushes`).
     pub(super) fn begin_round(&mut self, out: &mut Vec<Effect>) {
         if !self.flushes.has_round() {
             let version = if self.tally.unready > 0 || self.unsettled > 0 {
-                // A replica may have a write of an earlier owner, or a failed one, that others lack. Only its
-                // dirty mark tells, so it has to stay.
+                // One replica may have a failed write, or a write of an earlier owner, that the others lack. Only its
+                // dirty mark reveals that, and a higher stable version would clear the mark.
                 self.flushes.stable()
             } else {
                 let oldest = self.writes.oldest(&self.pieces);
@@ -123,7 +124,7 @@ impl Mirror {
         }
     }
 
-    /// Answers the flushes of the guest that all disks have done, and ends the round if it is done.
+    /// Answers the guest flushes that all disks have completed, and ends the round if it is complete.
     pub(super) fn flush_progress(&mut self, out: &mut Vec<Effect>) {
         if self.phase != Phase::Attaching {
             while let Some(op) = self.flushes.next_done(|want| self.disks.are_flushed(want)) {
@@ -133,7 +134,7 @@ impl Mirror {
         self.flushes.end_round(|want| self.disks.are_flushed(want));
     }
 
-    /// A replica answered a write.
+    /// Assigns the next `seq` to a write that a replica has answered.
     pub(super) fn count_write(&mut self, pending: &Pending, c: u32, slot: u8) {
         let seq = self.flushes.count_answer();
         self.disks[usize::from(pending.disk)].last_write = seq;
@@ -160,7 +161,7 @@ impl Mirror {
         if self.flushes.is_round_due(self.now, self.limits.unstable_ms) {
             self.begin_round(out);
         }
-        // A disk that was lost while it flushed, and is trusted again, has to be asked again.
+        // Repeat the flush of a disk that was lost while flushing and is trusted again.
         if let Some(want) = self.flushes.wanted() {
             for d in 0..self.disks.len() {
                 let disk = &self.disks[d];

@@ -1,9 +1,11 @@
-//! What of the volume is durable, what is stable, and who waits for a flush.
+//! Tracks durability, the stable version, and the operations and pieces that wait for a flush.
 //!
-//! `seq` counts the writes that any replica answered. A flush of a disk covers all up to the `seq` at which it was sent.
+//! `seq` counts the write replies of all replicas. A flush of a disk covers the writes up to the `seq` at which it was
+//! sent.
 //!
-//! A *round* flushes every disk. When it is done, every write up to its version is *stable*: on all replicas that count, or on none.
-//! Disks are told, and take regions without later writes for clean. So while replicas may differ anywhere, what is stable stays.
+//! A *round* flushes every disk. When it completes, every write up to its version is *stable*: it is on all required
+//! replicas or on none. Disks receive the stable version and mark regions without later writes as clean. The stable
+//! version therefore must not advance while replicas may differ anywhere.
 
 use std::collections::VecDeque;
 
@@ -12,7 +14,7 @@ use crate::ids::Version;
 #[derive(Clone, Copy, Debug)]
 struct Round {
     covers: u64,
-    /// What is stable when it is done.
+    /// The stable version once the round completes.
     version: Version,
 }
 
@@ -21,15 +23,15 @@ pub(super) struct Flushes {
     seq: u64,
     stable: Version,
     round: Option<Round>,
-    /// Bytes that were answered since the last round began, and since when there are such.
+    /// Bytes written since the last round began, and the time of the first such write.
     unstable_bytes: u64,
     unstable_since: Option<u64>,
-    /// Flush operations that wait, in order, with the `seq` that each wants to be durable.
+    /// Waiting flush operations in order, each with the `seq` that must become durable.
     ops: VecDeque<(u32, u64)>,
-    /// Writes up to this `seq` were answered, never flushed, and are gone: the operations that wait for them fail, or else the next
-    /// one. Zero: there are none.
+    /// Acknowledged, unflushed writes up to this `seq` were lost; zero if none were. The flushes that wait for them
+    /// fail, or else the next flush does.
     lost: u64,
-    /// Pieces whose write waits until their last replica has flushed it.
+    /// Written pieces that wait for a flush of their only replica.
     pieces: VecDeque<u32>,
 }
 
@@ -54,7 +56,7 @@ impl Flushes {
         self.seq
     }
 
-    /// A replica answered a write.
+    /// Counts a write reply and returns its `seq`.
     #[inline]
     pub(super) fn count_answer(&mut self) -> u64 {
         self.seq += 1;
@@ -66,7 +68,7 @@ impl Flushes {
         self.stable
     }
 
-    /// Nothing is unflushed, and nobody waits for a flush.
+    /// Whether all writes are flushed and no flush is pending.
     pub(super) fn is_idle(&self) -> bool {
         self.unstable_since.is_none() && self.round.is_none() && self.ops.is_empty()
     }
@@ -85,7 +87,7 @@ impl Flushes {
         (self.unstable_bytes, self.unstable_since) = (0, None);
     }
 
-    /// Replicas may differ somewhere: the round under way makes nothing stable.
+    /// Keeps the current round from advancing the stable version, because replicas may differ.
     pub(super) fn keep_stable(&mut self) {
         if let Some(round) = &mut self.round {
             round.version = self.stable;
@@ -99,12 +101,12 @@ impl Flushes {
         }
     }
 
-    /// There is something to be flushed, soon.
+    /// Starts the timer for the next round, unless it is running.
     pub(super) fn want_round(&mut self, now: u64) {
         self.unstable_since.get_or_insert(now);
     }
 
-    /// Counts answered bytes. True: there are so many that a round is to begin.
+    /// Counts written bytes. Returns true if they exceed `max` and a round should begin.
     #[inline]
     pub(super) fn count_bytes(&mut self, bytes: u64, now: u64, max: u64) -> bool {
         self.unstable_bytes += bytes;
@@ -112,7 +114,7 @@ impl Flushes {
         self.unstable_bytes > max && self.round.is_none()
     }
 
-    /// Something has been unflushed for so long that a round is to begin.
+    /// Whether a round should begin because a write has been unflushed for `max_ms`.
     pub(super) fn is_round_due(&self, now: u64, max_ms: u64) -> bool {
         let since = self.unstable_since;
         self.round.is_none() && since.is_some_and(|since| now.saturating_sub(since) >= max_ms)
@@ -120,13 +122,13 @@ impl Flushes {
 
     // ---- who waits -------------------------------------------------------------------------------------------------
 
-    /// The least `seq` that somebody wants to be durable.
+    /// The lowest `seq` that a flush operation or the round waits for.
     pub(super) fn wanted(&self) -> Option<u64> {
         let op = self.ops.front().map(|&(_, want)| want);
         op.into_iter().chain(self.round.map(|round| round.covers)).min()
     }
 
-    /// The operation waits for all that was answered so far.
+    /// Queues a flush operation that covers all writes answered so far.
     pub(super) fn add_op(&mut self, op: u32) {
         self.ops.push_back((op, self.seq));
     }
@@ -135,13 +137,13 @@ impl Flushes {
         self.ops.retain(|&(waiting, _)| waiting != op);
     }
 
-    /// Takes the next operation if what it waits for is durable.
+    /// Dequeues the next operation if the writes that it covers are durable.
     pub(super) fn next_done(&mut self, is_durable: impl Fn(u64) -> bool) -> Option<u32> {
         let done = self.ops.pop_front_if(|&mut (_, want)| is_durable(want));
         done.map(|(op, _)| op)
     }
 
-    /// Answered writes up to `seq` are gone and were never flushed.
+    /// Records that acknowledged, unflushed writes up to `seq` were lost.
     pub(super) fn lose(&mut self, seq: u64) {
         self.lost = self.lost.max(seq);
     }
@@ -150,12 +152,12 @@ impl Flushes {
         self.lost > 0
     }
 
-    /// Whether a new flush fails for what was lost. It tells the guest, so the next one does not.
+    /// Whether a new flush must fail because writes were lost. Clears the loss, so that the guest is told once.
     pub(super) fn take_loss(&mut self) -> bool {
         std::mem::take(&mut self.lost) > 0
     }
 
-    /// Takes the next of the operations that fail for what was lost.
+    /// Dequeues the next operation that fails because writes were lost.
     pub(super) fn next_failed(&mut self) -> Option<u32> {
         let (op, want) = self.ops.pop_front()?;
         if want >= self.lost {
@@ -164,7 +166,7 @@ impl Flushes {
         Some(op)
     }
 
-    /// A piece waits for the flush of its last replica.
+    /// Queues a piece that waits for a flush of its only replica.
     pub(super) fn add_piece(&mut self, piece: u32) {
         self.pieces.push_back(piece);
     }

@@ -108,15 +108,15 @@ impl Mirror {
         let old = slot.state;
         slot.recorded = new.boot;
         slot.state = new.state;
-        // Its boot is recorded only after all of it was given up, so it is there.
+        // The replica exists: its boot is recorded only after all its regions were given up.
         slot.present |= slot.begins_lost && !new.lost;
         slot.begins_lost = new.lost;
         match (old, new.state) {
             (SlotState::Rebuilding, SlotState::InSync) => {
-                // Either it is trusted, or it was lost while its promotion was undecided.
+                // The replica is either trusted, or was lost while its promotion was undecided.
                 (slot.boot, slot.power, slot.rotten) = (new.boot, new.power, false);
-                // Its missing records were copied to it, unless it was lost since and may have forgotten
-                // more.
+                // The rebuild restored the missing records. A replica that was lost since may lack others, and stays
+                // suspect.
                 slot.suspect &= slot.lost != ReplicaFault::No;
                 (slot.active, slot.clean, slot.flush_want) = (false, 0, None);
             }

@@ -1,5 +1,4 @@
-//! What happens to requests that are not answered in time: first other replicas are asked, in the end the
-//! operation fails.
+//! Handles overdue requests: other replicas are tried first, and finally the operation times out.
 
 use crate::ids::Version;
 
@@ -10,14 +9,14 @@ use super::requests::{Purpose, Step};
 use super::{Effect, Mirror, OpError, OpKind};
 
 impl Mirror {
-    /// Whether a request that began at `since` has had as much time as an operation gets at present,
-    /// including resubmissions because of late disks. Time in which the process stood still does not count.
+    /// Whether a request that began at `since` has used up the current operation timeout, including resubmissions
+    /// because of late disks. Pauses of the process do not count.
     pub fn has_waited(&self, since: u64) -> bool {
         self.timeouts.have_passed(since, self.now, &self.limits)
     }
 
     pub(super) fn watch_ops(&mut self, out: &mut Vec<Effect>) {
-        // Nothing is late while the next generation is waited for.
+        // Operations do not time out while they wait for the next generation.
         if self.ops.live() == 0 || self.versions.quiescing {
             return;
         }
@@ -34,13 +33,12 @@ impl Mirror {
         }
     }
 
-    /// Looks for requests that a disk does not answer, and asks others. Requests to a lost disk are repeated
-    /// elsewhere if another replica has the data. So are requests that a disk leaves unanswered while it
-    /// answers much later ones. A write or copy costs the disk this replica; for a read the region is
-    /// compared first.
+    /// Finds stuck requests and works around them if another replica has the data. A request is stuck if its disk is
+    /// lost or has answered much later requests. A stuck write or copy makes the replica lost. A stuck read is retried
+    /// on another replica, and its region is compared before any replica is dropped.
     ///
-    /// A disk that is only slow answers roughly in order, and keeps its replicas. Requests that change
-    /// something may wait for a flush or two while reads overtake them, so they get more time.
+    /// A disk that is merely slow answers roughly in order, and keeps its replicas. Modifying requests get more time,
+    /// because they may wait for a flush or two while reads overtake them.
     pub(super) fn pass_by(&mut self, out: &mut Vec<Effect>) {
         for i in 0..self.requests.places() {
             let Some(&pending) = self.requests.get(i) else {
@@ -93,8 +91,8 @@ impl Mirror {
             }
             let sealed = self.disks[d].sealed;
             if sealed && others & !lacking == 0 {
-                // No other replica has the data. After a long wait the disk is cut off and opened again, with
-                // its data.
+                // No other replica has the data. After a long wait, abandon the disk so that it is reopened with its
+                // data.
                 if overtaken > FLUSH_SILENCES * self.limits.silent_ms {
                     self.pass_by_disk(d, out);
                 }
@@ -103,8 +101,8 @@ impl Mirror {
             if let (true, Purpose::Piece { piece, .. } | Purpose::Edge { piece, .. }) =
                 (reads, pending.purpose)
             {
-                // The others may lack the block, too. Comparing the region tells, and drops the replica if
-                // that hangs as well.
+                // The other replicas may lack the block too. A comparison of the region finds out, and drops this
+                // replica if it hangs again.
                 self.check_region(piece);
                 self.ask_elsewhere(piece, out);
             } else if present && sealed && chunk.lost & bit == 0 {
@@ -114,16 +112,15 @@ impl Mirror {
         }
     }
 
-    /// A disk that completes no flush or no change any more counts as silent, if every chunk on it has
-    /// another replica.
+    /// Abandons a disk that no longer completes flushes or writes, provided that every chunk on it has another replica.
     fn pass_by_disk(&mut self, d: usize, out: &mut Vec<Effect>) {
         if self.disks[d].alone == 0 {
             self.abandon(d, out);
         }
     }
 
-    /// Begins a read anew that a disk leaves unanswered. The disk may still write to the old memory. Memory
-    /// of the driver is replaced by the driver, see [`OpError::Late`].
+    /// Restarts a stuck read in other memory, because the disk may still write to the old buffer. If the buffer belongs
+    /// to the driver, the driver replaces it, see [`OpError::Late`].
     fn ask_elsewhere(&mut self, p: u32, out: &mut Vec<Effect>) {
         if self.pieces[p].stage == Stage::EdgeRead {
             self.give_edges(p, out);
@@ -140,7 +137,7 @@ impl Mirror {
         }
     }
 
-    /// Fails an operation. A write that reached some replicas leaves its region to be compared before the next I/O.
+    /// Fails an operation. If a write may have reached some replicas, its region is compared before the next I/O.
     pub(super) fn cancel(&mut self, id: u32, error: OpError, out: &mut Vec<Effect>) {
         let op = &mut self.ops[id as usize];
         if !op.live || op.answered {
@@ -163,7 +160,7 @@ impl Mirror {
                     self.stop_waiting(p);
                     self.ended(p, Some(error), out);
                 }
-                // It runs next, and ends there if the phase says so.
+                // The piece is runnable. `run` fails it if the mirror is fenced or has failed.
                 Stage::Ready => {}
                 Stage::EdgeWait => {
                     self.edges.stop_waiting(p);

@@ -5,24 +5,24 @@ use crate::ids::Version;
 #[cfg(doc)]
 use super::Mirror;
 
-/// Pieces of one operation that are under way at a time: enough for 1 MiB at any block offset.
+/// Most pieces of one operation in flight: enough for 1 MiB at any block offset.
 pub const WINDOW: u32 = 17;
 
 /// Limits that the driver sets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Operations at the same time. Their ids are below it.
+    /// Most concurrent operations. Operation ids are below this value.
     pub ops: u32,
-    /// Pieces of unaligned writes that read their edges at a time.
+    /// Most pieces of unaligned writes that read their edges concurrently.
     pub edges: u16,
-    /// Regions being made equal at a time, 1 to 64.
+    /// Most concurrent resync tasks, 1 to 64.
     pub sync: u16,
     /// An operation fails after this time without progress; zero: never. See [`Mirror::shorten_timeouts`].
     pub io_timeout_ms: u64,
-    /// A disk is lost that answers nothing for this time. One that is known to be at work has ten times as
-    /// long, see [`Mirror::at_work`].
+    /// A disk is lost if it answers no request for this long. A disk that is known to be active gets ten times as long,
+    /// see [`Mirror::at_work`].
     pub silent_ms: u64,
-    /// At attach, how long to wait for replicas that others can replace.
+    /// How long an attach waits for missing replicas that are not indispensable.
     pub attach_wait_ms: u64,
     /// How long acknowledged writes may stay unflushed.
     pub unstable_ms: u64,
@@ -32,9 +32,9 @@ pub struct Limits {
     pub scrub_ms: u64,
     /// Each owner compares the regions that are not in doubt once, spread over this time; zero: at once.
     pub compare_ms: u64,
-    /// So many chunks that no operation has come to begin to be prepared at each tick; at least 1.
+    /// Number of chunks that each tick starts to prepare in the background; at least 1.
     pub prepare: u32,
-    /// After this many versions the next generation is asked for; after twice as many, writes wait for it.
+    /// After this many versions the owner requests the next generation; after twice as many, writes wait for it.
     pub versions: u64,
 }
 

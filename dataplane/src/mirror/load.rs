@@ -1,14 +1,13 @@
-//! Chunks are kept in memory only while they have something to do.
+//! Keeps a chunk in memory only while it is in use or has pending work.
 //!
-//! The state of an *idle* chunk follows from its list of replicas, its disks and a few bits. Idle means
-//! ready, equal, without operations and without anything else that only the chunk knows. A [`Chunk`] is made
-//! when somebody needs it (`load`), and dropped after it was attended to and is idle. So memory and time
-//! depend on what is in use, not on the size of the volume.
+//! A chunk is *idle* if it is ready, its replicas are equal, it has no operations, and its whole state can be derived
+//! from its list of replicas, its disks and a few bits. A [`Chunk`] is built on demand (`load`), and dropped if it is
+//! idle after processing. Memory and time therefore depend on the working set, not on the size of the volume.
 //!
 //! Invariants:
-//! * Whoever accesses `chunks` has loaded the chunk, or knows that it is not idle: an operation, a lock or a
-//!   request that changes it keeps it loaded.
-//! * Loading an idle chunk gives the state in which it was dropped, and nothing to do. `audit` checks that.
+//! * Code that accesses `chunks` must have loaded the chunk or know that it is not idle. An operation, a lock or a
+//!   modifying request keeps a chunk loaded.
+//! * Loading an idle chunk restores the state in which it was dropped and creates no work. `audit` checks that.
 //! * Unprepared chunks are not loaded either (`attach`). Loading one prepares it.
 
 use crate::config::{Change, SLOTS_MAX, Slot as Committed, SlotState};
@@ -17,12 +16,12 @@ use super::Mirror;
 use super::chunk::{ChangeKind, Chunk, ReplicaFault, Slot};
 use super::tally::Tally;
 
-/// At each tick this part of the loaded chunks is checked for idle ones, and at least `LOADED_MIN`.
+/// Each tick checks one in `LOADED_PART` of the loaded chunks for idleness, and at least `LOADED_MIN`.
 const LOADED_MIN: u32 = 16;
 const LOADED_PART: u32 = 64;
 
 impl Mirror {
-    /// Has to be called before a chunk is used or changed.
+    /// Loads the chunk if necessary. Call this before using or changing a chunk.
     #[inline]
     pub(super) fn load(&mut self, c: u32) {
         if !self.chunks.is_loaded(c) {
@@ -143,7 +142,7 @@ impl Mirror {
         })
     }
 
-    /// Drops some idle chunks: the end of an operation does not look at its chunk.
+    /// Drops some idle chunks. This is needed because finishing an operation does not check whether its chunk is idle.
     pub(super) fn unload_some(&mut self) {
         if !self.is_active() {
             return;
@@ -180,7 +179,7 @@ impl Mirror {
         true
     }
 
-    /// Whether the chunk is idle and has what was proposed for it.
+    /// Whether the chunk is unloaded and the configuration already contains the proposed `MarkInSync`.
     pub(super) fn is_recorded(&self, c: u32, change: &Change) -> bool {
         let Change::MarkInSync { disk, boot, .. } = change else {
             return false;

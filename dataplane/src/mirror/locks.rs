@@ -1,4 +1,4 @@
-//! How pieces take the blocks that they work on, and give them back: the conflict queue (`conflicts`) and the regions that are held.
+//! Locks and unlocks the blocks of pieces, based on the conflict queue (`conflicts`) and on held regions.
 
 use crate::ids::EXTENTS_PER_REGION;
 
@@ -7,7 +7,7 @@ use super::requests::Purpose;
 use super::{Mirror, Phase};
 
 impl Mirror {
-    /// The piece takes its blocks and runs next, or waits.
+    /// Locks the piece's blocks and makes it runnable, or queues it if it must wait.
     pub(super) fn enter(&mut self, p: u32) {
         let (chunk, region) = self.pieces[p].place();
         let held = self.is_held(chunk, region);
@@ -17,19 +17,20 @@ impl Mirror {
         }
     }
 
-    /// Whether pieces in the region have to wait, whatever else is under way there.
+    /// Whether all pieces in the region must wait, even without a conflict.
     #[inline]
     fn is_held(&self, chunk: u32, region: u8) -> bool {
         self.is_starting() || self.chunks[chunk as usize].hold() >> region & 1 != 0
     }
 
-    /// Nothing is served before the attach is complete: only then does the driver know what was lost with the power.
+    /// Whether the attach is incomplete. No I/O is served until then, because the driver must first learn whether a
+    /// power loss destroyed writes.
     #[inline]
     fn is_starting(&self) -> bool {
         matches!(self.phase, Phase::New | Phase::Attaching)
     }
 
-    /// Gives the piece's blocks back and lets others go on.
+    /// Unlocks the piece's blocks and wakes waiting pieces.
     pub(super) fn leave(&mut self, p: u32) {
         let (c, region) = self.pieces[p].place();
         let chunk = &self.chunks[c as usize];
@@ -39,21 +40,22 @@ impl Mirror {
         self.conflicts.leave(&mut self.pieces, p, held);
     }
 
-    /// Takes a piece that waits out of its queue.
+    /// Removes a waiting piece from its queue.
     pub(super) fn stop_waiting(&mut self, p: u32) {
         let (chunk, region) = self.pieces[p].place();
         let held = self.is_held(chunk, region);
         self.conflicts.stop_waiting(&mut self.pieces, p, held);
     }
 
-    /// Puts a piece that holds blocks back to the front of those that wait.
+    /// Unlocks the piece's blocks and puts it at the front of the wait queue.
     pub(super) fn step_back(&mut self, p: u32) {
         self.conflicts.step_back(&mut self.pieces, p);
         let (chunk, region) = self.pieces[p].place();
         self.sync_queue.tasks_due |= self.chunks[chunk as usize].locked >> region & 1 != 0;
     }
 
-    /// Whether no piece holds a block of the region, and none that was given up may still change one on a replica that counts.
+    /// Whether no piece holds a block of the region, and no abandoned write to it may still land on a trusted in-sync
+    /// or rebuilding replica.
     pub(super) fn region_quiet(&self, chunk: u32, region: u8) -> bool {
         let there = &self.chunks[chunk as usize];
         let counts = (there.in_sync | there.pending | there.active) & !there.lost;
@@ -69,7 +71,7 @@ impl Mirror {
         self.conflicts.is_region_free(chunk, region)
     }
 
-    /// Whether something that nobody waits for any more may still change a replica.
+    /// Whether an outstanding request, even an abandoned one, may still modify the replica.
     pub(super) fn may_change(&self, c: u32, slot: usize) -> bool {
         let there = &self.chunks[c as usize].slots[slot];
         self.requests.iter().any(|pending| {
@@ -78,7 +80,7 @@ impl Mirror {
         })
     }
 
-    /// The chunk of which a request for this may change a replica.
+    /// The chunk that a request with this purpose may modify.
     pub(super) fn changed_by(&self, purpose: Purpose) -> Option<u32> {
         match purpose {
             Purpose::Piece { piece, .. } if self.pieces[piece].kind != PieceKind::Read => {
@@ -89,7 +91,7 @@ impl Mirror {
         }
     }
 
-    /// Lets everything that waited for the region go on, in order.
+    /// Wakes the pieces that wait for the region, in order.
     pub(super) fn wake_region(&mut self, chunk: u32, region: u8) {
         let held = self.is_held(chunk, region);
         let first = u16::from(region) * EXTENTS_PER_REGION as u16;

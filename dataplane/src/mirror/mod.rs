@@ -1,36 +1,37 @@
-//! One volume's replication, on its owner: calls and answers go in, effects come out.
+//! Replication of one volume, run by its owner: a state machine that takes calls and replies and emits effects.
+//! `docs/glossary.md` defines the terms.
 //!
-//! What it promises:
-//! * A write is acknowledged when every required replica has it. Between the loss of a required replica and
-//!   the commit that removes it, nothing that needs it is acknowledged.
+//! Guarantees:
+//! * A write is acknowledged when every required replica has it. If a required replica is lost, writes that need it
+//!   wait for the commit that removes it.
 //! * Operations on a block are serial.
 //! * Before the first I/O to a region its in-sync replicas are equal.
 //! * A replica is promoted only when it is equal, flushed, and has had every write since.
 //!
 //! [`Mirror`] consists of parts, each in a file of its own that knows nothing of `Mirror`:
 //! * `types`, `limits`: the interface. `slab`, `set`: tables and sets of chunks.
-//! * `piece`: operations and their pieces. `conflicts`: which pieces hold blocks and which wait.
-//!   `write_order`: writes under way. `edge_memory`: memory for edges of unaligned writes.
-//! * `disk`: disks. `requests`: requests to them. `flushes`: what is durable and who waits for that.
-//!   `versions`: versions of writes.
-//! * `chunk`, `chunk_table`: chunks and their replicas. `agenda`: chunks with something to do. `tally`:
-//!   counts for the status.
-//! * `task`, `sync_queue`, `schedule`: regions that are made equal, wait for that, or have their turn in the
-//!   background. `plan`: what an extent becomes. `timeouts`: how long operations wait.
+//! * `piece`: operations and their pieces. `conflicts`: block locks. `write_order`: writes in flight. `edge_memory`:
+//!   memory for the edge blocks of unaligned writes.
+//! * `disk`: disks. `requests`: requests to them. `flushes`: durability and flush waiters. `versions`: versions of
+//!   writes.
+//! * `chunk`, `chunk_table`: chunks and their replicas. `agenda`: chunks with pending work. `tally`: counts for the
+//!   status.
+//! * `task`, `sync_queue`, `schedule`: running, queued and background resyncs of regions. `plan`: the target content of
+//!   an extent in a resync. `timeouts`: the timeout of operations.
 //!
-//! All other files are steps, methods of `Mirror` that no file imports:
-//! * An operation: `submit`, `locks`, then `read`, or `edges` and `write`, then `answers` and `finish`.
-//!   `late`: what is not answered in time. `prefetch_hint`: memory to fetch ahead.
+//! All other files only add methods to `Mirror`, and no file imports them:
+//! * An operation: `submit`, `locks`, then `read`, or `edges` and `write`, then `answers` and `finish`. `late`: overdue
+//!   requests. `prefetch_hint`: memory to prefetch.
 //! * Disks: `disks`, `send`, `flush`, `replicas`.
 //! * Chunks: `attach`, `load`, `attend` (checked by `audit`), `trust`, `create`. `propose` and `follow`: the
 //!   control state. `renew`: the next generation.
-//! * Making replicas equal: `regions`, `sync`, `compare`, `copy`, `repair`, and `scrub` for the background.
+//! * Resync: `regions`, `sync`, `compare`, `copy`, `repair`, and `scrub` for the background.
 //! * `status`, and `rest`: when no tick is needed.
 //!
-//! Bounds: `Limits::ops` operations, [`WINDOW`] pieces for each, a request per piece and replica,
-//! `Limits::sync` regions being made equal with 1 MiB of private memory each, and `Limits::edges` unaligned
-//! pieces. Of the last two there are as many more as have requests hanging at disks that were given up.
-//! Tables grow to their bound once and stay.
+//! Bounds: `Limits::ops` operations, [`WINDOW`] pieces for each, a request per piece and replica, `Limits::sync` resync
+//! tasks with 1 MiB of private memory each, and `Limits::edges` unaligned pieces. Tasks and edge buffers that are only
+//! kept for requests stuck at abandoned disks do not count towards these limits. Tables grow up to their bound and
+//! never shrink.
 //!
 //! Deliberately absent: clocks, threads, randomness, hashing with a random order, network, knowledge of local
 //! and remote.
@@ -116,7 +117,7 @@ pub use types::{DiskIndex, Effect, MirrorStatus, OpError, OpId, OpKind, Phase, R
 use versions::Versions;
 use write_order::WriteOrder;
 
-/// One volume's replication. The module explains the parts.
+/// The replication state machine of one volume.
 #[derive(Debug)]
 pub struct Mirror {
     config: VolumeConfig,
@@ -136,12 +137,12 @@ pub struct Mirror {
     writes: WriteOrder,
     versions: Versions,
     timeouts: Timeouts,
-    /// The lease is sure: reads need no confirmation.
+    /// The lease is known to be valid, so reads need no confirmation.
     leased: bool,
     confirms: u32,
     flushes: Flushes,
     edges: EdgeMemory,
-    // Making equal.
+    // Resync.
     tasks: Vec<Task>,
     sync_queue: SyncQueue,
     /// Regions that can not be copied, because no in-sync replica can read a block at the moment.
@@ -152,10 +153,9 @@ pub struct Mirror {
     proposed: Option<Proposal>,
     retry_at: u64,
     power_lost: bool,
-    /// What [`Effect::Attached`] reported of `power_lost`; none before the volume is served.
+    /// The value of `power_lost` that [`Effect::Attached`] reported; `None` before the volume is served.
     reported_loss: Option<bool>,
-    /// Regions that have to be made equal before their next use. While there are any, the stable version
-    /// stays.
+    /// Number of regions that need a resync before their next use. The stable version advances only while this is zero.
     unsettled: u64,
     counts: Counts,
 }
@@ -209,18 +209,18 @@ impl Mirror {
         mirror
     }
 
-    /// The configuration that it follows.
+    /// The committed configuration that the mirror follows.
     pub fn config(&self) -> &VolumeConfig {
         &self.config
     }
 
-    /// Where it is in its life.
+    /// The current lifecycle phase.
     pub fn phase(&self) -> Phase {
         self.phase
     }
 
-    /// Whether no operation is under way and no request is out. Then nobody uses its memory or that of its
-    /// operations, and no answer to it is on its way.
+    /// Whether no operation and no request is in flight. If so, no disk uses memory of the mirror or of its operations,
+    /// and no more replies will arrive.
     pub fn is_quiet(&self) -> bool {
         self.ops.live() == 0 && self.requests.is_empty()
     }
@@ -235,8 +235,8 @@ impl Mirror {
         self.disks.iter().map(|disk| disk.uuid)
     }
 
-    /// Begins: every disk is sealed, then the volume is served. Regions that may differ are compared before
-    /// their first I/O. Operations may be submitted at once.
+    /// Attaches the volume: seals every disk, then starts serving. Regions that may differ are compared before their
+    /// first I/O. Operations may be submitted at once.
     pub fn attach(&mut self, out: &mut Vec<Effect>) {
         assert_eq!(self.phase, Phase::New, "a mirror is attached once");
         self.phase = Phase::Attaching;
@@ -248,14 +248,14 @@ impl Mirror {
         self.pump(out);
     }
 
-    /// Tells the outcome of the proposal that is out.
+    /// Handles the outcome of the pending proposal.
     pub fn decided(&mut self, outcome: Outcome, out: &mut Vec<Effect>) {
         self.outcome(outcome, out);
         self.pump(out);
     }
 
-    /// The configuration was changed by others: the volume was resized, a replica moved, or the number of
-    /// copies changed.
+    /// Applies a configuration that this owner did not propose: the volume was resized, a replica moved, or the number
+    /// of copies changed.
     ///
     /// A configuration older than the present one is ignored.
     pub fn reconfigured(&mut self, config: VolumeConfig, out: &mut Vec<Effect>) {
@@ -271,14 +271,14 @@ impl Mirror {
         }
     }
 
-    /// A request was answered. Answers to unknown requests are counted and ignored.
+    /// Handles the reply to a request. Replies to unknown requests are counted and ignored.
     pub fn replied(&mut self, id: RequestId, reply: Reply, out: &mut Vec<Effect>) {
         self.answer(id, reply, out);
         self.pump(out);
     }
 
-    /// Tells the time, in milliseconds of the caller's clock. To be called about every 100 ms, unless
-    /// [`Mirror::rests_until`] says otherwise; calling it more often does no harm.
+    /// Advances the time, in milliseconds of the caller's clock. Call this about every 100 ms, unless
+    /// [`Mirror::rests_until`] allows a pause; more calls do no harm.
     pub fn tick(&mut self, now_ms: u64, out: &mut Vec<Effect>) {
         if now_ms.saturating_sub(self.now) > self.limits.silent_ms / 2 {
             self.stood_still(now_ms);
@@ -302,13 +302,13 @@ impl Mirror {
         self.pump(out);
     }
 
-    /// Shortens the timeout of operations to ten seconds while somebody waits for all of them to end.
+    /// Caps the timeout of operations at ten seconds. The driver sets this while it waits for all operations to end.
     pub fn shorten_timeouts(&mut self, short_timeouts: bool) {
         self.timeouts.short = short_timeouts;
     }
 
-    /// Ends: operations under way finish, disks are flushed, then comes [`Effect::Detached`]. A disk that
-    /// hangs may use memory even after that, until [`Mirror::is_quiet`].
+    /// Detaches the volume: finishes the operations in flight, flushes the disks, then emits [`Effect::Detached`]. A
+    /// hung disk may use memory even after that, until [`Mirror::is_quiet`].
     pub fn detach(&mut self, out: &mut Vec<Effect>) {
         match self.phase {
             Phase::New => {
@@ -330,7 +330,7 @@ impl Mirror {
         }
     }
 
-    /// Does everything that has become possible.
+    /// Runs all pending work until no more progress is possible.
     fn pump(&mut self, out: &mut Vec<Effect>) {
         loop {
             while let Some(p) = self.conflicts.next_runnable() {
@@ -364,7 +364,7 @@ impl Mirror {
         }
     }
 
-    /// Ends when everything is answered, apart from requests to lost disks: see [`Mirror::is_quiet`].
+    /// Completes the detach once all requests are answered, except those to lost disks: see [`Mirror::is_quiet`].
     fn drain(&mut self, out: &mut Vec<Effect>) {
         if self.ops.iter().any(Op::waits) || self.tasks.iter().any(Task::works) || self.proposed.is_some() {
             return;
@@ -374,7 +374,7 @@ impl Mirror {
             .iter()
             .any(|d| d.counted > 0 && d.last_write > d.flushed_to);
         if waiting {
-            // Only a reachable disk can still be flushed. The next owner proposes the others stale.
+            // Only reachable disks can be flushed. The next owner proposes to mark the replicas on the others stale.
             let mut sent = false;
             for d in 0..self.disks.len() {
                 if self.disks[d].sealed {
@@ -393,7 +393,7 @@ impl Mirror {
         }
     }
 
-    /// Ends at once: every operation fails.
+    /// Stops the mirror at once and fails every operation.
     fn end(&mut self, phase: Phase, out: &mut Vec<Effect>) {
         if matches!(self.phase, Phase::Fenced | Phase::Failed | Phase::Detached) {
             return;
@@ -424,7 +424,7 @@ impl Mirror {
         version
     }
 
-    /// Names the replica in a slot to its disk.
+    /// The reference by which requests address the replica in a slot.
     pub(super) fn chunk_ref(&self, c: u32, slot: u8) -> ChunkRef {
         ChunkRef {
             key: ChunkKey {

@@ -1,7 +1,7 @@
-//! Operations and their pieces while they are under way.
+//! The state of in-flight operations and their pieces.
 //!
-//! An operation is cut into pieces, each in one extent. An operation is named by its id, a piece by its place
-//! in the table.
+//! An operation is split into pieces, each within one extent. An operation is identified by its id, a piece by its
+//! index in the table.
 
 use std::ops::{Deref, DerefMut};
 
@@ -21,15 +21,15 @@ pub(super) enum PieceKind {
     Zero,
 }
 
-/// Where a piece is on its way.
+/// The processing stage of a piece.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// It waits in the queue of its extent.
+    /// Queued for the blocks of its extent.
     #[default]
     Waiting,
-    /// It holds its blocks and runs next.
+    /// Holds its blocks and is runnable.
     Ready,
-    /// It waits for memory for its edges.
+    /// Waits for edge memory.
     EdgeWait,
     /// Its edges are being read.
     EdgeRead,
@@ -37,11 +37,11 @@ pub(super) enum Stage {
     Merging,
     /// Its requests are at the replicas.
     Sent,
-    /// It was read without a lease: every required replica is asked whether this owner is still the owner.
+    /// Read without a lease. Every required replica must confirm the owner's generation.
     Confirming,
-    /// It was written, and the only replica left is being flushed.
+    /// Written, and waits for a flush of the only remaining replica.
     Flushing,
-    /// It has ended, but has requests out.
+    /// Finished, but with outstanding requests.
     Ended,
 }
 
@@ -56,19 +56,19 @@ pub(super) struct Piece {
     pub(super) stage: Stage,
     /// Slots whose answer is required and missing.
     pub(super) need: u8,
-    /// Slots with a request out.
+    /// Slots with an outstanding request.
     pub(super) sent: u8,
     pub(super) acked: u8,
     pub(super) no_space: u8,
-    /// Requests out, to present and to former slots.
+    /// Number of outstanding requests, including those to replicas that were replaced.
     pub(super) out: u8,
     /// Slots that a read was tried at.
     pub(super) tried: u8,
     pub(super) bad: BlockMask,
     pub(super) lost: BlockMask,
-    /// Its region was made equal for it, since no in-sync replica had what it reads.
+    /// The piece has already triggered a resync of its region, because no in-sync replica could read its blocks.
     pub(super) compared: bool,
-    /// It goes back to the queue when nothing of it is out.
+    /// Requeue the piece once it has no outstanding requests.
     pub(super) again: bool,
     pub(super) version: Version,
     /// The first version that it was sent with, see `write_order`.
@@ -83,7 +83,7 @@ pub(super) struct Piece {
     pub(super) edges_left: u8,
     /// Its pair of blocks in `EdgeMemory`.
     pub(super) edge_pair: u16,
-    /// Number of its present confirmation, so that answers to others are recognised.
+    /// Identifies the current round of confirmations, so that replies to earlier rounds are ignored.
     pub(super) turn: u32,
     pub(super) next: u32,
     pub(super) older: u32,
@@ -98,12 +98,12 @@ impl Piece {
         (self.chunk, region as u8)
     }
 
-    /// Whether it is a write that covers a block in part.
+    /// Whether the piece is a write that covers only part of a block.
     pub(super) fn has_edges(&self) -> bool {
         self.edges != 0
     }
 
-    /// Whether it waits for data of a replica.
+    /// Whether the piece waits for data from a replica.
     pub(super) fn reads(&self) -> bool {
         self.stage == Stage::EdgeRead || self.stage == Stage::Sent && self.kind == PieceKind::Read
     }
@@ -159,7 +159,7 @@ pub(super) struct Op {
     pub(super) head: bool,
     pub(super) tail: bool,
     pub(super) result: Option<OpError>,
-    /// Number of pieces under way, and of pieces that have ended with requests out.
+    /// Number of pieces in flight (`left`), and of finished pieces with outstanding requests (`held`).
     pub(super) left: u32,
     pub(super) held: u32,
     /// When it last made progress.
@@ -167,7 +167,7 @@ pub(super) struct Op {
 }
 
 impl Op {
-    /// Whether it waits for its answer.
+    /// Whether the operation is live and not answered yet.
     pub(super) fn waits(&self) -> bool {
         self.live && !self.answered
     }
@@ -192,7 +192,7 @@ impl Default for Op {
     }
 }
 
-/// The operations, by their ids. There are as many as were ever under way at a time.
+/// The operations, indexed by id. The table grows with the peak number of concurrent operations.
 #[derive(Debug, Default)]
 pub(super) struct Ops {
     list: Vec<Op>,
@@ -200,7 +200,7 @@ pub(super) struct Ops {
 }
 
 impl Ops {
-    /// How many are not answered yet, or have memory that is not free.
+    /// Number of operations that are unanswered or whose memory is still in use.
     pub(super) fn live(&self) -> u32 {
         self.live
     }
@@ -219,7 +219,7 @@ impl Ops {
         self.live += 1;
     }
 
-    /// The operation is answered and its memory free.
+    /// Frees the id of an operation that is answered and whose memory is no longer in use.
     pub(super) fn end(&mut self, id: u32) {
         self.list[id as usize].live = false;
         self.live -= 1;

@@ -1,10 +1,10 @@
-//! Decides what an extent becomes, given what every replica has of it. Pure functions.
+//! Computes the target content of an extent from the digests of its replicas. Pure functions.
 //!
-//! The in-sync replica with the highest version wins. A replica that is being rebuilt can win only if no
-//! in-sync one knows what there was, and if it was equal already. A block that is bad at the winner comes
-//! from a replica whose data matches the first of these: the winner's record, the newest other in-sync
-//! record, and, only if the caller allows adoption, whatever a device returned. If there is none, the block
-//! is recorded lost, or left as it is where nothing depends on it.
+//! The in-sync replica with the highest version wins. A rebuilding replica can win only if it was already equal in the
+//! region and all in-sync replicas have unknown blocks. For a block that is bad on the winner, the sources are, in
+//! order: data that matches the winner's record, data that matches the newest other in-sync record, and, only if the
+//! caller allows adoption, any data that a device returned. A block without a source is recorded as lost, or left
+//! unchanged if no other replica depends on it.
 //!
 //! Two records without data and without lost blocks are equal whatever their versions, since a store may
 //! forget the record of an empty extent at any time.
@@ -17,17 +17,17 @@ use crate::replica::{ExtentDigest, ExtentImage};
 /// Limit of replicas that take part.
 pub(super) const VIEWS_MAX: usize = crate::config::SLOTS_MAX;
 
-/// What one replica has.
+/// One replica's view of the extent.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct View<'a> {
     pub(super) digest: &'a ExtentDigest,
     pub(super) in_sync: bool,
-    /// It is being rebuilt, and was equal in the region once and had every write since.
+    /// The replica is rebuilding, was made equal in this region, and has received every write since.
     pub(super) whole: bool,
     pub(super) suspect: bool,
 }
 
-/// What a plan depends on in addition to the views.
+/// Inputs of a plan other than the views.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Terms {
     /// All replicas rebooted and have the region in doubt: content of a device may be adopted.
@@ -44,14 +44,14 @@ pub(super) enum Source {
     None,
     /// The replica's block is good.
     Good(u8),
-    /// What the device returned, whatever the record of the replica says.
+    /// The raw device content, regardless of the replica's record.
     Raw(u8),
 }
 
-/// What to do about an extent.
+/// The changes that make an extent equal on all replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Plan {
-    /// The record that it gets. If `changed`, it takes a new version.
+    /// The target record. If `changed` is set, it needs a new version.
     pub(super) image: ExtentImage,
     /// No replica has exactly this content.
     pub(super) changed: bool,
@@ -82,7 +82,7 @@ fn same(a: &ExtentImage, b: &ExtentImage) -> bool {
             && (0..BLOCKS_PER_EXTENT).all(|i| a.valid >> i & 1 == 0 || a.crcs[i] == b.crcs[i])
 }
 
-/// Blocks without data that may have had some, as far as the replica knows.
+/// Holes that may have held data before the replica lost records.
 fn unknown(digest: &ExtentDigest) -> BlockMask {
     digest.bad & !digest.image.valid & !digest.image.lost
 }
@@ -185,9 +185,8 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
                 write |= 1 << b;
             }
         }
-        // An unknown hole alone is no reason to install: settling the region makes it known. Zeros are a
-        // reason if another replica knows them and this one does not, since its region may have been given
-        // up.
+        // An unknown hole alone needs no install, because settling the region resolves it. But a block that is known to
+        // be zero elsewhere and unknown here needs one, because this replica's region may have been given up.
         let unsure = plan.image.zero & !there.zero & unknown(view.digest) | plan.unknown & there.zero != 0;
         let forgotten = planted::on(Bug::RebuildForgetsTrims) && !view.in_sync && empty(&plan.image);
         if (plan.changed || !same(there, &plan.image) || write != 0 || unsure) && !forgotten {
@@ -198,11 +197,11 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
     Some(plan)
 }
 
-/// What a block becomes.
+/// The target content of a block.
 enum Choice {
-    /// Data from there, with this checksum.
+    /// Data from this source, with this checksum.
     Data(Source, u32),
-    /// It is a hole: no acknowledged write ever hit it.
+    /// A hole: the block never received an acknowledged write.
     Hole,
 }
 
@@ -228,8 +227,8 @@ fn choose(views: &[View<'_>], order: &[u8], b: usize, wanted: Option<u32>, terms
             }
         }
     }
-    // An older state that is intact will do: if the write of the block had been acknowledged, this replica
-    // would have it. The same holds for a rebuilding replica that was equal.
+    // An intact older state is acceptable: if the write of the block had been acknowledged, this replica would have it.
+    // The same holds for a rebuilding replica that was equal.
     for (i, digest) in in_sync().chain(others().filter(|&(i, _)| views[usize::from(i)].whole)) {
         if good(digest, b) {
             return Some(Choice::Data(Source::Good(i), digest.image.crcs[b]));
@@ -299,7 +298,7 @@ mod tests {
         plan(&views, terms).unwrap()
     }
 
-    /// It lost the record of the extent.
+    /// The digest of a replica that lost the extent's record.
     fn forgot() -> ExtentDigest {
         ExtentDigest {
             bad: !0,
@@ -309,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_in_sync_knows_comes_from_one_that_was_equal_or_is_unknown() {
+    fn unknown_blocks_are_restored_only_from_a_replica_that_was_equal() {
         let (sole, other) = (forgot(), digest(9, &[(0, 1)]));
         for whole in [false, true] {
             let view = |digest, in_sync| View {
@@ -328,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn zeros_of_one_that_is_being_made_are_no_answer_to_what_is_unknown() {
+    fn zeros_on_a_rebuilding_replica_do_not_resolve_unknown_blocks() {
         let (sole, mut other) = (forgot(), digest(9, &[]));
         other.image.zero = !0;
         let plan = plan_of(&[(&sole, true), (&other, false)], false);
@@ -336,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn zeros_are_not_adopted_where_they_may_be_what_was_lost() {
+    fn zeros_are_not_adopted_in_a_given_up_region() {
         let torn = bad(digest(9, &[(0, 5)]), 0, Some(crc32c(&[0; BLOCK])));
         for given_up in [false, true] {
             let view = View {
@@ -358,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn the_highest_version_wins_and_only_what_differs_is_sent() {
+    fn the_highest_version_wins_and_only_differing_blocks_are_sent() {
         let (a, b) = (digest(7, &[(0, 1), (1, 2)]), digest(9, &[(0, 1), (1, 3)]));
         let plan = plan_of(&[(&a, true), (&b, true)], false);
         assert_eq!((plan.image, plan.changed), (b.image, false));
@@ -416,13 +415,13 @@ mod tests {
         assert_eq!(
             plan.image.valid & 1 & !plan.image.lost,
             plan.image.valid & 1,
-            "a lost block is no hole"
+            "a lost block must not become a hole"
         );
         assert_eq!(plan.image.zero & 1, 0);
     }
 
     #[test]
-    fn adoption_only_where_allowed_and_never_of_the_unreadable() {
+    fn adoption_needs_permission_and_a_readable_block() {
         let a = bad(digest(9, &[(0, 5)]), 0, None);
         let b = bad(digest(9, &[(0, 5)]), 0, Some(6));
         let plan = plan_of(&[(&a, true), (&b, true)], true);
@@ -432,7 +431,7 @@ mod tests {
         assert_eq!(
             (plan.lost, plan.install[0]),
             (0, None),
-            "nobody depends on it: it stays as it is"
+            "the block stays unchanged while no other replica depends on it"
         );
         let target = digest(0, &[]);
         let plan = plan_of(&[(&a, true), (&b, true), (&target, false)], false);
@@ -440,9 +439,9 @@ mod tests {
         assert_eq!(plan.install[..3], [Some(0), Some(0), Some(0)]);
     }
 
-    /// Damage took the only copy in sync back to an older record; the data, written in place, is newer.
+    /// Corruption reverted the only in-sync replica to an older record. Its data, written in place, is newer.
     #[test]
-    fn a_copy_that_was_equal_helps_whether_or_not_the_old_record_is_full() {
+    fn an_equal_rebuilding_replica_repairs_a_reverted_record_with_or_without_holes() {
         for blocks in [15, 16] {
             let record = |version, first| {
                 let rest = (1..blocks).map(|b| (b, b as u32 + 100));
@@ -450,7 +449,7 @@ mod tests {
                 digest(version, &list)
             };
             let mut sole = bad(record(8, 8), 0, Some(9));
-            // The region is suspect: what has no data is unknown.
+            // The region is suspect, so its holes are unknown.
             let holes = !sole.image.valid;
             sole.bad |= holes;
             sole.unreadable |= holes;

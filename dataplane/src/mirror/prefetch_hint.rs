@@ -1,7 +1,6 @@
-//! Tells which replicas an operation will ask, before it begins, so that the memory they need can be fetched
-//! ahead.
+//! Predicts which replicas an operation will access, so that the driver can prefetch the memory that they need.
 //!
-//! This is only a hint: nothing is locked or changed, and whoever uses it must be right if it is wrong.
+//! This is only a hint. Nothing is locked or changed, and callers must work correctly if the prediction is wrong.
 
 use super::{DiskIndex, Mirror};
 use crate::ids::BLOCK;

@@ -1,7 +1,7 @@
 //! Proposals to the control state: one at a time, derived from the present state of the chunks.
 //!
-//! The agenda lists chunks, not proposals. When a chunk changes, so does what it needs, so an outdated
-//! proposal is never made.
+//! The agenda lists chunks, not proposals. A proposal is built from the chunks' current state, so it is never outdated
+//! when it is made.
 
 use crate::config::{Change, Outcome, Proposal, SlotState};
 use crate::ids::BootId;
@@ -17,16 +17,17 @@ const PROMOTE_MAX: usize = 64;
 const CHANGE_MAX: usize = 4096;
 
 impl Mirror {
-    /// Proposes the most urgent change, for the disk with the lowest index. Changes that nothing waits for
-    /// are proposed for the disk with most of them, and only in full proposals while more are to come.
+    /// Proposes the most urgent change, for the disk with the lowest index. `Record` and `Renew` block no operation and
+    /// are batched: the disk with the most chunks goes first, and only full batches are proposed while preparation
+    /// continues.
     pub(super) fn propose(&mut self, out: &mut Vec<Effect>) {
         if self.proposed.is_some() || !self.is_active() {
             return;
         }
         let may = |change: ChangeKind| match self.phase {
             Phase::Draining => matches!(change, ChangeKind::Stale { .. } | ChangeKind::First),
-            // Recording new boots has to wait until a loss of power was reported: the next owner could not
-            // detect it any more.
+            // Record new boots only after any power loss has been reported. Once they are recorded, the next owner can
+            // not detect the loss.
             Phase::Attaching => change != ChangeKind::Renew,
             _ => true,
         };
@@ -96,8 +97,7 @@ impl Mirror {
         out.push(Effect::Propose(proposal));
     }
 
-    /// What the replica in the slot needs from the control state. `propose` decides whether that can be
-    /// proposed in the present phase.
+    /// The proposal that the replica in the slot needs. `propose` decides whether the current phase allows it.
     pub(super) fn change_for(&self, c: u32, i: usize) -> Option<ChangeKind> {
         let chunk = &self.chunks[c as usize];
         let slot = &chunk.slots[i];
@@ -109,8 +109,7 @@ impl Mirror {
         let no_space = slot.lost.elsewhere();
         match slot.state {
             SlotState::InSync if slot.lost != ReplicaFault::No => {
-                // This replica may have what the remaining ones lack, as long as all of them may have lost
-                // records.
+                // Keep this replica while all trusted ones are suspect: it may have records that they lost.
                 let whole = |slot: u8| !chunk.slots[usize::from(slot)].suspect;
                 let needed =
                     slot.lost == ReplicaFault::Disk && chunk.unsettled != 0 && !slots(trusted).any(whole);
@@ -140,7 +139,7 @@ impl Mirror {
         }
     }
 
-    /// Flushes a replica that is equal everywhere, which its promotion waits for.
+    /// Flushes a fully copied replica, which is a precondition of its promotion.
     pub(super) fn see_to_flush(&mut self, c: u32, i: usize, out: &mut Vec<Effect>) {
         let chunk = &self.chunks[c as usize];
         let slot = &chunk.slots[i];
@@ -208,11 +207,11 @@ impl Mirror {
                         slot.state == SlotState::InSync && slot.recorded == *boot
                     }
                 };
-                // It is proposed again after a while, not at once.
+                // A refused change is retried after a delay.
                 slot.refused |= committed && !happened;
                 if slot.state == SlotState::Rebuilding && slot.lost == ReplicaFault::Disk {
-                    // It was lost while its promotion was undecided, and was not promoted: the rebuild begins
-                    // anew when it is back.
+                    // The replica was lost while its promotion was undecided, and was not promoted. The rebuild
+                    // restarts when its disk returns.
                     (slot.lost, slot.clean) = (ReplicaFault::No, 0);
                 }
                 if slot.state == SlotState::Rebuilding {

@@ -1,5 +1,5 @@
-//! Reads: one replica is asked, then others if blocks are bad there. While the lease is not sure, the result
-//! is confirmed.
+//! Reads go to one replica, then to others for blocks that are bad there. If the lease may have expired, all required
+//! replicas must confirm the generation afterwards.
 
 use crate::ids::{BLOCK, BlockMask, block_mask};
 use crate::planted::{self, Bug};
@@ -9,9 +9,8 @@ use super::piece::{PieceKind, Stage};
 use super::requests::{Pending, Purpose};
 use super::{Effect, Mirror, OpError};
 
-/// A disk of this node may have this many more requests out than one of another node before the other one is
-/// read. The network costs both nodes more than the disk's own work, and a disk does dozens of requests at a
-/// time.
+/// A remote disk is read only when the local one has this many more outstanding requests. The network costs both nodes
+/// more than the disk access itself, and a disk handles dozens of requests concurrently.
 pub(super) const FAR: u32 = 32;
 
 impl Mirror {
@@ -56,8 +55,8 @@ impl Mirror {
         self.send_slot(c, slot, Purpose::Piece { piece: p, slot }, request, out);
     }
 
-    /// No in-sync replica has what the piece reads, but a rebuilding one that was equal there may. Once per
-    /// piece the region is made equal, and the piece waits for that.
+    /// Called when no in-sync replica can read the piece's blocks. A rebuilding replica that is equal in the region may
+    /// have them, so the piece is requeued behind a resync, at most once. Returns whether it was requeued.
     pub(super) fn compare_first(&mut self, p: u32) -> bool {
         let (c, region) = self.pieces[p].place();
         let equal = self.chunks[c as usize].equal(region);
@@ -69,8 +68,8 @@ impl Mirror {
         true
     }
 
-    /// The replicas that may be asked next. After the comparison that includes rebuilding ones, since in-sync
-    /// ones may not have kept what was copied to them.
+    /// The replicas to try next. After `compare_first` they include rebuilding ones, because the in-sync ones may not
+    /// have retained the repaired data.
     pub(super) fn sources(&self, p: u32) -> u8 {
         let (c, region) = self.pieces[p].place();
         let (chunk, piece) = (&self.chunks[c as usize], &self.pieces[p]);
@@ -80,7 +79,7 @@ impl Mirror {
         }
     }
 
-    /// The piece waits for its region again, and then reads all of its blocks.
+    /// Requeues the piece, to read all of its blocks again.
     fn read_again(&mut self, p: u32) {
         let piece = &mut self.pieces[p];
         (piece.again, piece.tried) = (false, 0);
@@ -90,7 +89,7 @@ impl Mirror {
         self.recheck_region(c, region);
     }
 
-    /// The candidate whose disk has the fewest requests out.
+    /// The candidate whose disk has the fewest outstanding requests.
     pub(super) fn least_loaded(&self, c: u32, mut candidates: u8) -> Option<u8> {
         let mut best: Option<(u32, u8)> = None;
         while candidates != 0 {
@@ -139,8 +138,8 @@ impl Mirror {
         if self.leased || planted::on(Bug::ReadUnconfirmed) {
             return self.finish(p, None, out);
         }
-        // Another owner may have sealed a replica before this one answered. A later owner seals a replica
-        // that is required here before it writes, so asking all of them after the read tells.
+        // A newer owner may have sealed a replica before this read completed. Before it writes, a newer owner seals at
+        // least one replica that is required here, so asking all of them after the read detects it.
         let chunk = &self.chunks[c as usize];
         let required = chunk.in_sync | chunk.pending;
         self.confirms = self.confirms.wrapping_add(1);
@@ -194,8 +193,7 @@ impl Mirror {
         self.recheck_piece(p, out);
     }
 
-    /// Tells whether the lease is sure, so that reads may be answered by one replica. An owner begins with a
-    /// lease.
+    /// Sets whether the lease is known to be valid, in which case one replica suffices for a read. Initially true.
     pub fn set_leased(&mut self, leased: bool, out: &mut Vec<Effect>) {
         self.leased = leased;
         if leased {
@@ -247,7 +245,7 @@ impl Mirror {
     pub(super) fn recheck_piece(&mut self, p: u32, out: &mut Vec<Effect>) {
         match (self.pieces[p].kind, self.pieces[p].stage) {
             (_, Stage::Confirming) if !self.pieces[p].again => self.confirm(p, out),
-            // The region may be made equal to something else than what was read.
+            // A resync may replace the data that was read.
             (_, Stage::Confirming) => self.read_again(p),
             (PieceKind::Read, Stage::Sent) if self.pieces[p].out == 0 => {
                 if self.pieces[p].again {

@@ -1,6 +1,5 @@
-//! Decides which region is made equal next: first regions that operations wait for, then regions that
-//! differ or have to be repaired or copied, then regions that are only compared (`scrub`). Chunks take
-//! turns, and so do the regions of a chunk.
+//! Selects the next region to resync: first regions that operations wait for, then regions that differ or need a repair
+//! or copy, then background comparisons (`scrub`). Chunks are served round-robin, and so are the regions of a chunk.
 
 use crate::ids::REGIONS_PER_CHUNK;
 
@@ -8,8 +7,7 @@ use super::task::PAUSE_MS;
 use super::{Mirror, Phase};
 
 impl Mirror {
-    /// Lets the pieces that wait in a region go on, or asks for the region if it has to be made equal
-    /// first.
+    /// Wakes the pieces that wait in a region, or prioritizes its resync if it needs one first.
     pub(super) fn recheck_region(&mut self, c: u32, region: u8) {
         if !self.chunks[c as usize].ready || self.chunks[c as usize].pieces == 0 {
             return;
@@ -21,14 +19,14 @@ impl Mirror {
         }
     }
 
-    /// The replicas of the region may differ: nothing uses it before they are equal.
+    /// Blocks I/O to a region until a resync, because its replicas may differ.
     pub(super) fn unsettle(&mut self, c: u32, region: u8) {
         self.load(c);
         self.add_unsettled(c, 1 << region);
         self.queue_work(c);
     }
 
-    /// The rebuilding ones among these replicas lack something of the region, and get it later.
+    /// Marks the region to be copied again to the rebuilding replicas among `slots`.
     pub(super) fn unclean(&mut self, c: u32, slots: u8, region: u8) {
         for (i, slot) in self.chunks[c as usize].slots.iter_mut().enumerate() {
             if slots >> i & 1 != 0 && slot.active {
@@ -39,7 +37,7 @@ impl Mirror {
         self.touch(c);
     }
 
-    /// Notes regions that have to be made equal. The stable version does not grow before they are.
+    /// Marks regions as unsettled. The stable version does not advance until they are resynced.
     pub(super) fn add_unsettled(&mut self, c: u32, regions: u64) {
         let chunk = &mut self.chunks[c as usize];
         self.unsettled += u64::from((regions & !chunk.unsettled).count_ones());
@@ -59,18 +57,18 @@ impl Mirror {
         }
     }
 
-    /// Puts a chunk in the queue, since it has regions to be made equal.
+    /// Queues a chunk that has regions to resync.
     pub(super) fn queue_work(&mut self, c: u32) {
         self.sync_queue.chunks.insert(c);
     }
 
-    /// Whether the chunk has regions to be made equal, and nothing is in the way.
+    /// Whether the chunk has a region whose resync can start now.
     pub(super) fn has_work(&self, c: u32) -> bool {
         let chunk = self.chunks.get(c as usize);
         chunk.is_some_and(|chunk| chunk.regions() & !chunk.locked != 0) && self.may_sync(c)
     }
 
-    /// Puts off making regions of the chunk equal.
+    /// Postpones the chunk's resyncs.
     pub(super) fn pause(&mut self, c: u32) {
         self.chunks[c as usize].pause_until = self.now + PAUSE_MS;
         self.touch(c);
@@ -83,7 +81,7 @@ impl Mirror {
             || self.compares.may_begin()
     }
 
-    /// Whether the chunk has regions to be compared, and nothing is in the way.
+    /// Whether the chunk has a region whose background comparison can start now.
     pub(super) fn may_compare(&self, c: u32) -> bool {
         let chunk = &self.chunks[c as usize];
         chunk.compare & !chunk.locked != 0 && self.may_sync(c)
@@ -91,16 +89,20 @@ impl Mirror {
 
     pub(super) fn may_sync(&self, c: u32) -> bool {
         let chunk = &self.chunks[c as usize];
-        // A replica whose promotion is undecided may be in sync already. It must take part, or it would
-        // be trusted later as it is.
+        // A replica whose promotion is undecided may already be in sync. It must take part, or it would later be
+        // trusted without a comparison.
         let required = chunk.in_sync | chunk.pending;
         chunk.ready && chunk.in_sync != 0 && required & chunk.lost == 0 && chunk.pause_until <= self.now
     }
 
-    /// Takes the next region to be made equal. The last value says whether it is to be verified.
+    /// Picks the next region to resync, as (chunk, region, whether to verify its data).
     pub(super) fn pick(&mut self) -> Option<(u32, u8, bool)> {
         for _ in 0..self.sync_queue.wanted.len() {
-            let (c, region) = self.sync_queue.wanted.pop_front().expect("counted");
+            let (c, region) = self
+                .sync_queue
+                .wanted
+                .pop_front()
+                .expect("the queue is not empty");
             let Some(chunk) = self.chunks.get(c as usize) else {
                 continue;
             };
@@ -108,7 +110,7 @@ impl Mirror {
             if wanted && self.may_sync(c) {
                 return Some((c, region, chunk.check >> region & 1 != 0));
             } else if wanted {
-                // It stays in the queue: whoever waits for it asks only once.
+                // Keep the region queued, because a waiting piece requests it only once.
                 self.sync_queue.wanted.push_back((c, region));
             }
         }
@@ -117,7 +119,7 @@ impl Mirror {
         }
         while let Some(c) = self.sync_queue.chunks.next() {
             if !self.has_work(c) {
-                // It comes back when the chunk changes.
+                // The chunk is queued again when it changes.
                 self.sync_queue.chunks.remove(c);
                 continue;
             }
@@ -143,8 +145,8 @@ impl Mirror {
         None
     }
 
-    /// Regions take turns. New ones are marked all the time, so always taking the lowest would leave the
-    /// last for ever.
+    /// Picks one of `regions` round-robin. Regions are marked continually, so always picking the lowest would starve
+    /// the highest.
     fn take_turn(&mut self, c: u32, regions: u64) -> (u32, u8, bool) {
         let chunk = &mut self.chunks[c as usize];
         let turn = u32::from(chunk.turn);

@@ -4,16 +4,16 @@
 //! while I/O goes on. After twice as many, requests wait for it, so no version is used twice or exceeds its
 //! bits.
 //!
-//! The control state gives the next generation to the same owner. From then on proposals carry it, since
-//! those of the old one are refused. Replicas still know the old one: new requests are held back (`versions`)
-//! until every trusted disk has answered what is out. Then each disk is sealed again and gets its held
-//! requests in order, so no request of the old generation follows the seal of the new one. A held write keeps
-//! its version, which is between all earlier writes and all of the new generation.
+//! The control state gives the next generation to the same owner. Proposals carry it from then on, because the old one
+//! is refused. The replicas are still sealed with the old one, so new requests are held back (`versions`) until every
+//! trusted disk has answered its outstanding requests. Then each disk is sealed again and gets its held requests in
+//! order, so no request of the old generation follows the new seal. A held write keeps its version, which sorts after
+//! all earlier writes and before all writes of the new generation.
 //!
-//! Lost disks are not waited for: they are sealed when they return. A seal of the old generation that is
-//! answered late does not count, and is repeated.
+//! The switch does not wait for lost disks: they are sealed when they return. A late reply to a seal of the old
+//! generation is ignored, and the seal is repeated.
 //!
-//! Deliberately absent: comparing replicas. The owner stays the same, and so does what it knows of them.
+//! Replicas are deliberately not compared: the owner is the same, so its knowledge of them stays valid.
 
 use std::collections::VecDeque;
 
@@ -64,7 +64,7 @@ impl Mirror {
         self.versions.quiescing |= self.versions.used() >= 2 * self.limits.versions;
     }
 
-    /// Changes to the new generation once nothing of the old one is out.
+    /// Switches to the new generation once no request of the old one is outstanding.
     pub(super) fn switch_generation(&mut self, out: &mut Vec<Effect>) {
         let quiet = self.disks.iter().all(|disk| !disk.sealed || disk.out == 0);
         if !self.versions.quiescing || self.config.generation == self.versions.generation() || !quiet {
@@ -73,7 +73,7 @@ impl Mirror {
         self.versions.switch(self.config.generation);
         self.counts.renewals += 1;
         let now = self.now;
-        // Operations that waited for this are not late.
+        // Time spent waiting for the switch does not count towards timeouts.
         self.ops.iter_mut().for_each(|op| op.progress = now);
         for d in 0..self.disks.len() {
             self.disks[d].resealing = self.disks[d].sealed;
@@ -129,8 +129,8 @@ impl Mirror {
         self.versions.held = kept;
     }
 
-    /// The owner drains: operations under way finish under the present generation, unless the next one is
-    /// already there.
+    /// Called on detach. Operations in flight finish under the current generation, unless the next one is already
+    /// committed.
     pub(super) fn stop_renewing(&mut self) {
         if self.versions.quiescing && self.config.generation == self.versions.generation() {
             self.versions.quiescing = false;

@@ -1,5 +1,4 @@
-//! Blocks that replicas can not read or do not keep: when a block is lost, and when a replica is given up for
-//! it.
+//! Decides when an unreadable block is recorded as lost, and when a replica that does not retain repairs is dropped.
 
 use crate::ids::EXTENTS_PER_REGION;
 
@@ -10,12 +9,12 @@ use super::task::{PAUSE_MS, Unreadable};
 
 /// A block is lost after it was unreadable for this long: the path to a drive may come back, with its data.
 const UNREADABLE_MS: u64 = 20_000;
-/// The time between two attempts counts for at most this much.
+/// The interval between two attempts adds at most this much to the time for which a block was unreadable.
 const LOOK_MS: u64 = UNREADABLE_MS / 4;
-/// How often a block is repaired before its replica is given up.
+/// How often a block is repaired before its replica is dropped.
 const REPAIRS_MAX: u8 = 2;
-/// Whether the plan copies a block from this replica to another one that no other in-sync replica has
-/// complete.
+/// Whether the replica is needed as a source: the plan copies a block from it, and no other in-sync replica has the
+/// complete extent.
 fn gives(plan: &Plan, slot: u8, in_sync: u8) -> bool {
     if slots(in_sync & !(1 << slot)).any(|other| plan.install[usize::from(other)].is_none()) {
         return false;
@@ -29,7 +28,7 @@ fn gives(plan: &Plan, slot: u8, in_sync: u8) -> bool {
 }
 
 impl Mirror {
-    /// Whether the plan loses a block that may become readable again. The region is then put off.
+    /// Whether the plan would record a block as lost that may become readable again. If so, postpones the resync.
     pub(super) fn may_be_readable(&mut self, t: usize) -> bool {
         let task = &mut self.tasks[t];
         let unreadable = |e: usize| {
@@ -57,8 +56,7 @@ impl Mirror {
         hope
     }
 
-    /// Looks for replicas that do not keep what is written to them. Returns true if one was given up, and the
-    /// task with it.
+    /// Looks for replicas that do not retain repairs. Returns true if one was marked lost, which also fails the task.
     pub(super) fn give_up_rotten(&mut self, t: usize) -> bool {
         let now = self.now;
         let task = &mut self.tasks[t];

@@ -1,5 +1,4 @@
-//! Updates the replicas on a disk when the disk tells what it holds, and when it is lost. `trust` decides
-//! which ones are trusted.
+//! Updates the replicas on a disk when the disk is sealed or lost. `trust` decides which ones are trusted.
 
 use crate::config::SlotState;
 use crate::replica::Sealed;
@@ -27,7 +26,7 @@ impl Mirror {
         }
     }
 
-    /// A disk was sealed and told what it holds. `again`: it was in service before.
+    /// Applies the list of replicas in a seal reply. `again` means that the disk was already sealed.
     pub(super) fn replicas_found(&mut self, d: u16, sealed: &Sealed, again: bool) {
         let seq = self.flushes.seq();
         let mut from = 0;
@@ -57,7 +56,8 @@ impl Mirror {
             if let Some(slot) =
                 slots.find(|slot| slot.used && slot.disk == d && slot.incarnation == there.incarnation)
             {
-                // For a replica that begins lost it is unknown how many regions were given up.
+                // A `begins_lost` replica counts as missing, because it is unknown how many of its regions were given
+                // up.
                 slot.present = !slot.begins_lost;
                 slot.doubtful |= held.doubtful;
                 slot.suspect = held.suspect;
@@ -77,7 +77,7 @@ impl Mirror {
         }
     }
 
-    /// The disk is lost, and with it every replica on it.
+    /// Marks the replicas on a lost disk as lost.
     pub(super) fn lose_replicas(&mut self, d: u16) {
         let flushed_to = self.disks[usize::from(d)].flushed_to;
         let mut from = 0;
@@ -102,7 +102,7 @@ impl Mirror {
         self.tasks
             .iter_mut()
             .for_each(|task| task.fail_on(|c| replicas.contains(c)));
-        // When the disk is back its blocks are tried anew.
+        // Unreadable blocks get a new grace period when the disk returns.
         let chunks = &self.chunks;
         self.unreadable.retain(|&(c, _), _| {
             let mut slots = chunks[c as usize].slots.iter();
@@ -111,7 +111,7 @@ impl Mirror {
         self.agenda.changed = true;
     }
 
-    /// Single replicas of a chunk are lost, though their disks are not.
+    /// Marks individual replicas of a chunk as lost. Their disks stay in use.
     pub(super) fn lose_slots(&mut self, c: u32, slots: u8, why: ReplicaFault) {
         self.load(c);
         for (i, slot) in self.chunks[c as usize].slots.iter_mut().enumerate() {

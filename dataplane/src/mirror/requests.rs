@@ -1,7 +1,7 @@
-//! The requests to replicas that have not ended, and how an answer finds its own.
+//! The table of pending requests to replicas, which matches replies to requests.
 //!
-//! The id of a request is its place in the table and the turn of that place. The turn changes each time the place is used
-//! again, so that a late answer to an earlier request is recognised.
+//! A request id consists of a table index (the *place*) and that entry's reuse counter (the *turn*). The counter
+//! identifies a late reply to an earlier request with the same index.
 
 use crate::ids::Generation;
 
@@ -20,7 +20,7 @@ pub(super) enum Purpose {
     Create {
         chunk: u32,
         slot: u8,
-        /// Of a replica that begins lost: how many of its regions were given up, and one more when it was created again.
+        /// Progress of a `begins_lost` replica: the number of regions given up, plus one for the final `CreateChunk`.
         lost: u8,
     },
     Drop,
@@ -33,7 +33,7 @@ pub(super) enum Purpose {
         slot: u8,
         edge: u8,
     },
-    /// A read of an edge that nobody waits for any more. It may still write to this pair of blocks.
+    /// An abandoned edge read. It may still write to this pair of blocks.
     LateEdge {
         pair: u16,
     },
@@ -96,13 +96,13 @@ impl Step {
     }
 }
 
-/// A request that has not ended: it is out, or held back while the generation changes (`versions`).
+/// A request that is outstanding, or held back while the generation changes (`versions`).
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Pending {
-    /// Of its place in the table, see [`Requests::add`].
+    /// Reuse counter of the table entry, see [`Requests::add`].
     pub(super) turn: u16,
     pub(super) disk: u16,
-    /// In whose name it was made. Only seals need it.
+    /// The generation in which the request was made. Only seals need it.
     pub(super) generation: Generation,
     /// Incarnation of the replica it is for.
     pub(super) incarnation: u32,
@@ -111,7 +111,7 @@ pub(super) struct Pending {
     pub(super) at: u64,
 }
 
-/// Bits of a request id that are its place; the turn has the others.
+/// The low bits of a request id hold the table index; the others hold the reuse counter.
 const PLACE_BITS: u32 = 20;
 const TURN_MAX: u16 = (1 << (u32::BITS - PLACE_BITS)) - 1;
 
@@ -123,7 +123,7 @@ fn place(id: RequestId) -> u32 {
 }
 
 impl Requests {
-    /// Adds a request, and gives its place another turn.
+    /// Adds a request and increments the reuse counter of its entry.
     #[inline]
     pub(super) fn add(&mut self, pending: Pending) -> RequestId {
         let i = self.0.take();
@@ -133,20 +133,20 @@ impl Requests {
         RequestId(u32::from(turn) << PLACE_BITS | i)
     }
 
-    /// Where the request is, unless it has ended.
+    /// The table index of the request, unless it has ended.
     #[inline]
     pub(super) fn find(&self, id: RequestId) -> Option<u32> {
         let i = place(id);
         (self.0.is_used(i) && u32::from(self.0[i].turn) == id.0 >> PLACE_BITS).then_some(i)
     }
 
-    /// A request that has not ended, as its id names it.
+    /// The request with this id, which must still be pending.
     #[inline]
     pub(super) fn named(&mut self, id: RequestId) -> &mut Pending {
         &mut self.0[place(id)]
     }
 
-    /// The request at a place, if there is one.
+    /// The request at a table index, if any.
     #[inline]
     pub(super) fn get(&self, i: u32) -> Option<&Pending> {
         self.0.is_used(i).then(|| &self.0[i])
@@ -158,7 +158,7 @@ impl Requests {
         self.0[i]
     }
 
-    /// Places are below this.
+    /// The exclusive upper bound of table indexes.
     pub(super) fn places(&self) -> u32 {
         self.0.len()
     }
@@ -171,7 +171,7 @@ impl Requests {
         (0..self.0.len()).filter_map(|i| self.get(i))
     }
 
-    /// The piece gives its pair of edge blocks back: reads into it that are still out are nobody's.
+    /// Detaches the outstanding edge reads from a piece that releases its pair of edge blocks.
     pub(super) fn make_late(&mut self, piece: u32, pair: u16) {
         for i in 0..self.0.len() {
             if self.0.is_used(i)

@@ -1,14 +1,13 @@
-//! When a volume needs no tick. There are many volumes, and most do nothing most of the time.
+//! Lets an idle volume skip ticks. A node has many volumes, and most are idle most of the time.
 //!
-//! Invariant: whatever is left for a later tick either prevents a mirror from resting, or limits how long it
-//! rests.
+//! Invariant: any work deferred to a later tick either prevents skipping ticks or limits how long they are skipped.
 
 use super::task::Task;
 use super::{Mirror, Phase};
 
 impl Mirror {
-    /// Until when no [`Mirror::tick`] is needed unless something else is called; `None`: each one is needed.
-    /// To be asked after a tick. Whoever leaves ticks out has to call [`Mirror::woken`] before the next call.
+    /// The time until which [`Mirror::tick`] can be skipped if no other method is called; `None` if every tick is
+    /// needed. Call this after a tick. A driver that skips ticks must call [`Mirror::woken`] before any other method.
     pub fn rests_until(&self) -> Option<u64> {
         match self.phase {
             Phase::New | Phase::Detached | Phase::Fenced | Phase::Failed if self.is_quiet() => {
@@ -36,14 +35,14 @@ impl Mirror {
             && self.agenda.changes.is_empty()
             && self.agenda.put_off.is_empty()
             && tally.lost + tally.stale + tally.rebuilding + tally.unready == 0;
-        // What is missing comes back by an event, or is tried again at `retry_at`.
+        // An unhealthy volume recovers through an event, or through the retry at `retry_at`.
         let again = if whole { u64::MAX } else { self.retry_at };
         let due = again.min(self.scrub_due()).min(self.compare_due());
         Some(due.min(self.agenda.next_time()))
     }
 
-    /// Has to be called first after ticks were left out because of [`Mirror::rests_until`]. Nothing was late
-    /// meanwhile.
+    /// Must be the first call after ticks were skipped because of [`Mirror::rests_until`]. The skipped time causes no
+    /// timeouts.
     pub fn woken(&mut self, now_ms: u64) {
         self.now = self.now.max(now_ms);
     }

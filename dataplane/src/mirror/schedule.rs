@@ -1,20 +1,20 @@
-//! When regions have their turn in the background: to be compared, and to be verified. What that is for is told in `scrub`.
+//! Paces the background comparison and verification of regions. `scrub` explains their purpose.
 //!
-//! Times are in microseconds: the largest volume has more than one region a millisecond.
+//! Times are in microseconds, because the largest volume needs more than one region per millisecond.
 
 use super::set::Turns;
 
 /// Most regions that are compared in a row.
 const COMPARES_MAX: u64 = 1_024;
-/// How far behind its time the scrub may be: a few ticks.
+/// How far the scrub may lag behind its schedule: a few ticks.
 const DEBT_US: u64 = 1_000_000;
 
-/// Regions that are only to be compared: nothing speaks against them.
+/// Paces the routine comparison of regions that are not in doubt.
 #[derive(Debug)]
 pub(super) struct Compares {
     /// Chunks with such regions.
     pub(super) chunks: Turns,
-    /// How many regions may be compared now, and since when that was counted.
+    /// How many comparisons may start now, and the time up to which this budget was accrued.
     left: u64,
     at: u64,
 }
@@ -29,7 +29,7 @@ impl Compares {
         }
     }
 
-    /// A region may begin.
+    /// Whether a comparison may start.
     pub(super) fn may_begin(&self) -> bool {
         self.left > 0 && !self.chunks.is_empty()
     }
@@ -38,24 +38,24 @@ impl Compares {
         self.left -= 1;
     }
 
-    /// All regions may begin at once.
+    /// Removes the rate limit.
     pub(super) fn let_all_begin(&mut self) {
         self.left = u64::MAX;
     }
 
-    /// None may begin, and the time counts from now on.
+    /// Resets the budget to zero as of `now`.
     pub(super) fn restart(&mut self, now: u64) {
         (self.at, self.left) = (now, 0);
     }
 
-    /// Lets regions begin, one for each `share` of time.
+    /// Adds one comparison to the budget for each `share` of elapsed time.
     pub(super) fn pace(&mut self, now: u64, share: u64) {
         let more = now.saturating_sub(self.at) / share;
         self.at += more * share;
         self.left = (self.left + more).min(COMPARES_MAX);
     }
 
-    /// When the next region may begin, in milliseconds.
+    /// When the next comparison may start, in milliseconds.
     pub(super) fn due_ms(&self, share: u64) -> u64 {
         match self.chunks.is_empty() {
             true => u64::MAX,
@@ -64,7 +64,7 @@ impl Compares {
     }
 }
 
-/// The region of the volume that is verified next, and since when it is due.
+/// The next region of the volume to verify, and when it is due.
 #[derive(Debug, Default)]
 pub(super) struct Scrub {
     region: u64,
@@ -85,12 +85,12 @@ impl Scrub {
         self.at.div_ceil(1_000)
     }
 
-    /// What was missed, standing still or attaching, is not made up for in a burst.
+    /// Limits the backlog, so that a process pause or an attach is not followed by a burst.
     pub(super) fn forgive(&mut self, now: u64, delay: u64) {
         self.at = self.at.max(now.saturating_sub(delay + DEBT_US));
     }
 
-    /// The next of so many regions if it is due, and `delay` has passed since.
+    /// The next of the volume's `regions`, if it has been due for at least `delay`.
     pub(super) fn next(&mut self, now: u64, share: u64, delay: u64, regions: u64) -> Option<u64> {
         if now < self.at + delay {
             return None;

@@ -1,14 +1,14 @@
-//! Verifies and compares regions in the background: rot of data that is never read stays unnoticed until the
-//! last good copy is gone.
+//! Verifies and compares regions in the background. Otherwise corruption of data that is never read would go unnoticed
+//! until the last good copy is gone.
 //!
-//! Regions are verified one at a time, evenly over [`Limits::scrub_ms`]: all replicas of a region are read,
-//! checked and compared, and what is bad or different is written again (`sync`). Operations on the region
-//! wait for some milliseconds. A region is due after half of its share of the time. While the guest is busy
-//! it waits for up to the other half, so that a quiet moment is used if there is one.
+//! Regions are verified one at a time, evenly over [`Limits::scrub_ms`]: all replicas of a region are read, checked and
+//! compared, and bad or differing blocks are rewritten (`sync`). Operations on the region wait for some milliseconds. A
+//! region is due after half of its share of the period. While the guest is busy, the scrub waits up to the other half
+//! for an idle moment.
 //!
-//! Each owner also compares the records of all disks, since one of them may be an older copy of itself.
-//! Regions in doubt are made equal before their next use; the others follow within [`Limits::compare_ms`].
-//! What an earlier owner has compared is not known. A volume that was never written has nothing to compare.
+//! Each owner also compares the records of all disks, because a disk may have been rolled back to an older image.
+//! Regions in doubt are resynced before their next use; the others follow within [`Limits::compare_ms`]. The progress
+//! of earlier owners is not known. A volume that was never written has nothing to compare.
 //!
 //! An owner begins at a place that depends on its generation, so that a volume that is attached often does
 //! not verify the same regions each time.
@@ -17,7 +17,7 @@ use super::{Mirror, Phase};
 use crate::ids::REGIONS_PER_CHUNK;
 
 impl Mirror {
-    /// Where the turns begin, of so many places.
+    /// A start position below `of`, derived from the generation.
     fn draw(&self, of: u64) -> u64 {
         u64::from(self.config.generation.0).wrapping_mul(0x9e37_79b9_7f4a_7c15) % of
     }
@@ -32,7 +32,7 @@ impl Mirror {
         self.chunks.len() as u64 * REGIONS_PER_CHUNK as u64
     }
 
-    /// Lets the next regions be compared if it is their turn.
+    /// Updates the budget for background comparisons.
     pub(super) fn pace_compares(&mut self) {
         let now = self.now * 1_000;
         if self.limits.compare_ms == 0 {
@@ -63,7 +63,7 @@ impl Mirror {
         }
     }
 
-    /// Lets the next regions be verified if it is their turn.
+    /// Queues the regions that are due for verification.
     pub(super) fn scrub(&mut self) {
         let regions = self.regions();
         if self.limits.scrub_ms == 0 || self.phase != Phase::Serving || regions == 0 {

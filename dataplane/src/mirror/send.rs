@@ -92,7 +92,7 @@ impl Mirror {
         pending
     }
 
-    /// A request that could change a replica has ended: a new replica may be created in its place.
+    /// Called when a modifying request has ended: the chunk may be waiting for that to recreate a replica.
     #[inline]
     fn unblock(&mut self, chunk: Option<u32>) {
         if let Some(c) = chunk
@@ -135,7 +135,7 @@ impl Mirror {
                 Some(Reply::Sealed(sealed)) => self.sealed(d, &sealed),
                 Some(_) => {
                     self.counts.odd += 1;
-                    // The disk can not be sealed, and what waits for it would wait for ever.
+                    // The disk can not be sealed. Mark it lost, or its held requests would wait for ever.
                     self.lose_disk(d);
                 }
                 None => {}

@@ -9,7 +9,7 @@ pub(super) struct ChunkSet {
 }
 
 impl ChunkSet {
-    /// Returns true if it was not there.
+    /// Returns true if `c` was not in the set.
     pub(super) fn insert(&mut self, c: u32) -> bool {
         let (word, bit) = (c as usize / 64, 1 << (c % 64));
         if word >= self.bits.len() {
@@ -23,7 +23,7 @@ impl ChunkSet {
         new
     }
 
-    /// Returns true if it was there.
+    /// Returns true if `c` was in the set.
     pub(super) fn remove(&mut self, c: u32) -> bool {
         let (word, bit) = (c as usize / 64, 1 << (c % 64));
         if !self.contains(c) {
@@ -51,7 +51,7 @@ impl ChunkSet {
         self.len
     }
 
-    /// The first one from `from` on.
+    /// The lowest member that is at least `from`.
     pub(super) fn next(&self, from: u32) -> Option<u32> {
         let word = from as usize / 64;
         let rest = self.bits.get(word)? >> (from % 64);
@@ -69,12 +69,12 @@ impl ChunkSet {
         Some(word as u32 * 64 + self.bits[word].trailing_zeros())
     }
 
-    /// The first one from `from` on, and from the beginning if there is none.
+    /// Like `next`, but wraps around.
     pub(super) fn next_around(&self, from: u32) -> Option<u32> {
         self.next(from).or_else(|| self.next(0))
     }
 
-    /// Removes and returns the first one.
+    /// Removes and returns the lowest member.
     pub(super) fn pop(&mut self) -> Option<u32> {
         let c = self.next(0)?;
         self.remove(c);
@@ -98,11 +98,11 @@ impl ChunkSet {
     }
 }
 
-/// Chunks that take turns: a chunk comes again only after all others.
+/// A set of chunks that is visited round-robin.
 #[derive(Debug, Default)]
 pub(super) struct Turns {
     chunks: ChunkSet,
-    /// The next turn is that of this chunk, or of the first one after it in the set.
+    /// The cursor: the first member at or after this number is visited next.
     next: u32,
 }
 
@@ -111,7 +111,7 @@ impl Turns {
         self.chunks.next_around(self.next)
     }
 
-    /// Sets whose turn is next.
+    /// Moves the cursor.
     pub(super) fn go_to(&mut self, c: u32) {
         self.next = c;
     }
@@ -145,13 +145,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_set_has_what_was_put_in_and_not_taken_out(steps in prop::collection::vec((any::<bool>(), 0u32..20_000, 0u32..20_000), 1..200)) {
+        fn matches_a_btree_set(steps in prop::collection::vec((any::<bool>(), 0u32..20_000, 0u32..20_000), 1..200)) {
             let (mut set, mut model) = (ChunkSet::default(), BTreeSet::new());
             for (insert, c, from) in steps {
                 if insert {
                     prop_assert_eq!(set.insert(c), model.insert(c));
                 } else {
-                    // One that is there, or any.
+                    // Prefer a number that is in the set.
                     let c = model.range(c..).next().copied().unwrap_or(c);
                     prop_assert_eq!(set.remove(c), model.remove(&c));
                 }

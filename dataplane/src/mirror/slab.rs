@@ -1,4 +1,4 @@
-//! A table with stable indexes and a free list: what is in it is named by its index and never moves.
+//! A table with a free list. An item keeps its index for as long as it is in use.
 
 /// No index.
 pub(super) const NIL: u32 = u32::MAX;
@@ -21,7 +21,7 @@ impl<T> Default for Slab<T> {
 }
 
 impl<T: Default> Slab<T> {
-    /// Takes a place; what was there last is still there.
+    /// Allocates an entry and returns its index. A reused entry keeps its previous content.
     #[inline]
     pub(super) fn take(&mut self) -> u32 {
         let i = self.free.pop().unwrap_or_else(|| {
@@ -35,7 +35,7 @@ impl<T: Default> Slab<T> {
 
     #[inline]
     pub(super) fn give(&mut self, i: u32) {
-        assert!(self.used[i as usize], "a place is given back once");
+        assert!(self.used[i as usize], "slab entry freed twice");
         self.used[i as usize] = false;
         self.free.push(i);
     }

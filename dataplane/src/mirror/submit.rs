@@ -1,8 +1,7 @@
-//! Begins operations of the guest: each is cut into pieces, which take their blocks and go to the replicas.
+//! Starts guest operations: splits each into pieces, which lock their blocks and are sent to the replicas.
 //!
-//! A piece lies in one extent, and ends when every required replica has answered. What is required is looked
-//! up again whenever a replica changes. So the loss of a replica holds a piece up exactly until the control
-//! state has dropped the replica.
+//! A piece lies in one extent, and ends when every required replica has answered. The required set is recomputed
+//! whenever a replica changes, so a lost replica delays a piece exactly until the control state has dropped it.
 
 use crate::geometry::Piece as Place;
 use crate::ids::{BLOCK, block_mask};
@@ -18,9 +17,10 @@ const LEN_MAX: u64 = 1 << 20;
 impl Mirror {
     /// Begins an operation on bytes `offset..offset + len` of the volume.
     ///
-    /// Reads and writes are at most 1 MiB. Reads are whole blocks. For a write, `data` is private memory that covers all
-    /// blocks touched, guest bytes in place, and `crcs` has one checksum for each (those of unaligned edge blocks are not
-    /// looked at). What breaks these rules is answered with [`OpError::Invalid`]; an id in use is a caller's bug.
+    /// Reads and writes are at most 1 MiB. Reads are whole blocks. For a write, `data` is private memory that covers
+    /// all blocks touched, with the guest's bytes at their offset. `crcs` has one checksum per block; those of
+    /// unaligned edge blocks are ignored. An operation that breaks these rules fails with [`OpError::Invalid`]. Passing
+    /// an id that is in use is a bug in the caller.
     #[allow(clippy::too_many_arguments)]
     pub fn submit(
         &mut self,
@@ -86,7 +86,7 @@ impl Mirror {
         self.pump(out);
     }
 
-    /// Cuts the operation into pieces, as many as may be under way.
+    /// Splits further pieces off the operation, until `WINDOW` are in flight.
     pub(super) fn feed(&mut self, id: u32, crcs: &[u32]) {
         let first = self.ops[id as usize].next;
         while self.ops[id as usize].left < WINDOW {
@@ -122,7 +122,7 @@ impl Mirror {
             let chunk = &mut self.chunks[place.chunk as usize];
             chunk.pieces += 1;
             if !chunk.ready {
-                // An operation waits for it, so it comes earlier.
+                // An operation now waits for the chunk, which raises its priority.
                 self.touch(place.chunk);
             }
             let piece = &mut self.pieces[p];
@@ -146,7 +146,7 @@ impl Mirror {
         }
     }
 
-    /// Sends a piece that holds its blocks on its way.
+    /// Starts the I/O of a piece that holds its blocks.
     pub(super) fn run(&mut self, p: u32, out: &mut Vec<Effect>) {
         if self.pieces[p].stage != Stage::Ready {
             return;

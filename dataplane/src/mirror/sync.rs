@@ -1,7 +1,7 @@
-//! Makes the replicas of a region equal: at attach, for a rebuild, a repair or a scrub.
+//! Resync tasks, which make the replicas of a region equal: at attach, and for a rebuild, a repair or a scrub.
 //!
-//! A task locks its region: new operations wait, and those under way finish. It asks all members for digests,
-//! plans each extent (`compare`, `plan`), copies what is missing (`copy`), and asks again until the digests
+//! A task locks its region: new operations wait, and those in flight finish. The task requests digests from all
+//! members, plans each extent (`compare`, `plan`), copies the missing blocks (`copy`), and repeats until the digests
 //! are equal. A region that was in doubt is then flushed and settled. Only then is it unlocked.
 //!
 //! Members are all in-sync replicas, which must all be trusted, and all rebuilding ones. Later writes are
@@ -12,8 +12,7 @@
 //! replicas differed can not be used before they are equal; repairing bad data under a correct record does
 //! not block it.
 //!
-//! If a lost disk leaves a task waiting, the task keeps its memory and its place in the table, and another
-//! one takes over.
+//! A task with requests stuck at a lost disk keeps its memory and its table entry, and another task takes over.
 //!
 //! A block that no in-sync replica can read is recorded lost after a while, and a replica that does not keep
 //! its data is given up (`repair`).
@@ -42,7 +41,7 @@ impl Mirror {
         let busy = self.tasks.iter().filter(|task| task.works()).count();
         for _ in busy..usize::from(self.limits.sync) {
             let Some((c, region, verify)) = self.pick() else {
-                // Few of many volumes copy anything at a time, so idle tasks keep no memory.
+                // Free the memory of idle tasks: a node has many volumes, and few of them copy at any time.
                 for task in self.tasks.iter_mut().filter(|task| task.stage == Stage::Idle) {
                     task.memory = None;
                 }
@@ -242,7 +241,7 @@ impl Mirror {
         }
     }
 
-    /// The digests are equal.
+    /// Completes a region whose digests are equal, after a flush if one is needed.
     pub(super) fn finish_region(&mut self, t: usize, out: &mut Vec<Effect>) {
         let task = &self.tasks[t];
         if task.in_doubt == 0 && !task.installed && !task.last_repair {
@@ -297,7 +296,7 @@ impl Mirror {
         self.recheck_region(c, region);
     }
 
-    /// Ends a task that can not go on, once nothing of it is out to a replica that counts.
+    /// Ends a failed task once it has no outstanding request to a trusted in-sync or rebuilding replica.
     pub(super) fn give_up(&mut self, t: usize) {
         let task = &self.tasks[t];
         let c = task.chunk;
@@ -315,7 +314,7 @@ impl Mirror {
         self.unlock(t);
     }
 
-    /// A replica of the chunk changed its state: tasks on the chunk begin anew.
+    /// Fails the chunk's tasks after a replica changed state. Their regions are resynced again.
     pub(super) fn fail_tasks(&mut self, c: u32) {
         self.tasks.iter_mut().for_each(|task| task.fail_on(|on| on == c));
         self.agenda.changed = true;

@@ -1,4 +1,4 @@
-//! Regions that wait to be made equal; see `regions` for their order.
+//! Regions that wait for a resync; see `regions` for their order.
 
 use std::collections::VecDeque;
 
@@ -8,8 +8,8 @@ use super::set::Turns;
 pub(super) struct SyncQueue {
     /// Regions that operations wait for, each once, in order.
     pub(super) wanted: VecDeque<(u32, u8)>,
-    /// Chunks with regions to be made equal.
+    /// Chunks with regions to resync.
     pub(super) chunks: Turns,
-    /// A task may go on, or another one begin.
+    /// A waiting task may be able to continue, or a new one to start.
     pub(super) tasks_due: bool,
 }

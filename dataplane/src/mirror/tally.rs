@@ -1,4 +1,4 @@
-//! Counts for the status. They are updated when something changes, so nothing goes through all chunks.
+//! Counts for the status. They are updated incrementally, so that the status needs no scan of all chunks.
 
 /// Counters since `new`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -48,7 +48,8 @@ impl Tally<u64> {
 }
 
 impl Tally<u16> {
-    /// Derives the remaining counts of a chunk with so many replicas; `served`: it was ready once.
+    /// Derives the remaining counts of a chunk with `copies` replicas. `served` means that the chunk has been ready
+    /// before.
     pub(super) fn finish(&mut self, copies: u16, served: bool) {
         let waits = self.unready > 0 && (served || self.lost > 0);
         self.unavailable = u16::from(self.in_sync == 0 || waits);

@@ -8,7 +8,7 @@ use super::chunk::slots_where;
 use super::plan::{Plan, VIEWS_MAX};
 use super::requests::Step;
 
-/// How long a region that can not be made equal is put off.
+/// Delay before a failed resync is retried.
 pub(super) const PAUSE_MS: u64 = 500;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub(super) enum Stage {
     Copying,
     Flushing,
     Settling,
-    /// It has ended and unlocked its region, but has requests out to lost disks.
+    /// Finished and unlocked, but with outstanding requests to lost disks.
     Ending,
 }
 
@@ -36,12 +36,12 @@ pub(super) struct Task {
     pub(super) in_sync: u8,
     pub(super) out: [u32; VIEWS_MAX],
     pub(super) failed: bool,
-    /// A read did not return what the digest promised: the next digests verify all data.
+    /// A read did not match the digest, so the next digests verify all data.
     pub(super) surprised: bool,
     pub(super) installed: bool,
     /// Blocks that were lost according to the last digests.
     pub(super) lost: [BlockMask; EXTENTS_PER_REGION],
-    /// Nothing of the region is unknown any more. That is recorded after the next flush.
+    /// The region has no unknown blocks left. Its given-up mark is removed after the next flush.
     pub(super) undo: bool,
     /// Bad data of an in-sync replica was repaired.
     pub(super) last_repair: bool,
@@ -60,12 +60,12 @@ pub(super) struct Task {
 }
 
 impl Task {
-    /// Whether it makes a region equal. Otherwise it is free, or waits for answers that it does not need.
+    /// Whether the task is resyncing a region, as opposed to being free or waiting for abandoned requests.
     pub(super) fn works(&self) -> bool {
         !matches!(self.stage, Stage::Idle | Stage::Ending)
     }
 
-    /// Fails the task if it works on such a chunk. The region is done again.
+    /// Fails the task if `on` is true for its chunk. The region is resynced again.
     pub(super) fn fail_on(&mut self, on: impl Fn(u32) -> bool) {
         self.failed |= self.works() && on(self.chunk);
     }
@@ -89,7 +89,7 @@ impl Task {
     }
 }
 
-/// A region with an unreadable block: when it was last tried, and for how long in all.
+/// A region with an unreadable block: the time of the last attempt, and the total time spent retrying.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Unreadable {
     pub(super) looked: u64,

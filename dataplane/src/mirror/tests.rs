@@ -1,4 +1,4 @@
-//! Single scenes that the simulators meet too rarely, played step by step.
+//! Step-by-step tests of scenarios that the simulators reach too rarely.
 
 mod attach;
 mod late;
@@ -17,13 +17,13 @@ use crate::replica::{ExtentDigest, Request};
 use scene::Scene;
 
 #[test]
-fn a_write_that_the_survivor_flushed_meanwhile_is_answered_when_the_silent_disk_is_out() {
+fn a_write_flushed_on_the_survivor_completes_when_the_silent_disk_is_dropped() {
     let mut scene = Scene::new();
     scene.pass(0, 500);
     scene.silent.push(DiskIndex(1));
     let arena = Arena::new(1).unwrap();
     scene.submit(0, OpKind::Write, &arena);
-    // The owner flushes by itself after a second, well before the disk counts as silent.
+    // The periodic flush runs after one second, well before the disk times out.
     scene.pass(500, 2_500);
     assert_eq!(
         scene.done,
@@ -35,7 +35,7 @@ fn a_write_that_the_survivor_flushed_meanwhile_is_answered_when_the_silent_disk_
     assert_eq!(
         scene.done,
         [(OpId(0), Ok(()), false)],
-        "the other replica has it, flushed; the silent disk still has its memory"
+        "the write is durable on the survivor, but the silent disk still holds its buffer"
     );
     assert!(!scene.mirror.is_quiet());
 }
@@ -59,14 +59,14 @@ fn without_a_lease_a_read_is_answered_when_every_required_replica_confirmed() {
     scene.read(1, &arena);
     scene.read(2, &arena);
     assert_eq!(scene.done.len(), 1);
-    // A lease that is sure again is enough.
+    // Regaining the lease completes the reads.
     scene.mirror.set_leased(true, &mut scene.out);
     scene.play();
     assert_eq!(scene.done.len(), 3);
     scene.mirror.set_leased(false, &mut scene.out);
     scene.read(3, &arena);
     assert_eq!(scene.done.len(), 3);
-    // And so is the commit that the silent replica is required no more.
+    // The read also completes when the silent replica is committed as stale.
     scene.pass(100, 5_000);
     assert_eq!(scene.config.chunks[0][1].state, SlotState::Stale);
     assert_eq!(scene.done.len(), 4);
@@ -74,7 +74,7 @@ fn without_a_lease_a_read_is_answered_when_every_required_replica_confirmed() {
 }
 
 #[test]
-fn an_owner_that_was_replaced_returns_nothing_it_read() {
+fn a_fenced_owner_fails_its_unconfirmed_reads() {
     for lease_comes_back in [false, true] {
         let mut scene = Scene::new();
         let arena = Arena::new(1).unwrap();
@@ -110,9 +110,9 @@ fn reads_stay_on_this_node_until_its_disk_has_a_queue() {
     );
 }
 
-/// The process was stopped, or its machine: what disks answered meanwhile has not been looked at.
+/// After a pause of the process or machine, replies may have arrived that the owner has not processed yet.
 #[test]
-fn an_owner_that_stood_still_waits_anew_for_its_disks() {
+fn disk_timeouts_restart_after_an_owner_pause() {
     let mut scene = Scene::new();
     scene.pass(0, 500);
     scene.silent.push(DiskIndex(1));
@@ -123,19 +123,19 @@ fn an_owner_that_stood_still_waits_anew_for_its_disks() {
     assert_eq!(
         scene.config.chunks[0][1].state,
         SlotState::InSync,
-        "the disk has been waited for since it goes on"
+        "the timeout should restart when the owner resumes"
     );
     scene.pass(42_000, 44_000);
     assert_eq!(
         scene.config.chunks[0][1].state,
         SlotState::Stale,
-        "and it is silent indeed"
+        "the disk should be dropped when the restarted timeout expires"
     );
 }
 
-/// A disk that is closed afterwards has nothing in doubt.
+/// With the final stable version, a disk that is closed afterwards has no region in doubt.
 #[test]
-fn a_detach_tells_the_disks_that_all_is_stable() {
+fn detach_sends_the_final_stable_version_to_all_disks() {
     for writes in 0..2 {
         let mut scene = Scene::new();
         let arena = Arena::new(1).unwrap();
@@ -151,10 +151,10 @@ fn a_detach_tells_the_disks_that_all_is_stable() {
     }
 }
 
-/// A write that is sent again, since a replica is back, may still be on another one with its first version alone. Were that
-/// called stable, that replica would take the region for clean, and nobody would compare it after the owner's end.
+/// When a write is resent because a replica returned, another replica may have only its first version. If that version
+/// became stable, the replica would mark the region clean, and the next owner would not compare it.
 #[test]
-fn a_write_sent_again_is_not_stable_with_its_first_version() {
+fn the_first_version_of_a_resent_write_does_not_become_stable() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.writes_lost.push(DiskIndex(1));
@@ -171,9 +171,9 @@ fn a_write_sent_again_is_not_stable_with_its_first_version() {
     assert_eq!(scene.mirror.status().stable, Version::new(Generation(1), 1));
 }
 
-/// It may have carried out a write whose answer was lost with the connection.
+/// The disk may have executed a write whose reply was lost with the connection.
 #[test]
-fn a_disk_that_is_back_with_its_boot_is_flushed() {
+fn a_disk_that_returns_with_the_same_boot_is_flushed() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.undecided = true;
@@ -186,7 +186,7 @@ fn a_disk_that_is_back_with_its_boot_is_flushed() {
     assert_eq!(scene.flushes[1], before + 1);
 }
 
-/// What it had answered and not flushed is gone, and no flush of it brings that back.
+/// The disk has lost its acknowledged, unflushed writes, and flushing it can not restore them.
 #[test]
 fn a_flush_waits_until_a_disk_that_lost_power_is_dropped() {
     for times in [1, 2] {
@@ -215,9 +215,9 @@ fn a_flush_waits_until_a_disk_that_lost_power_is_dropped() {
     }
 }
 
-/// Both disks are away, and the one that comes back first has lost records: the other one has what it lacks.
+/// Both disks go down. The first to return has lost records that the other one still has.
 #[test]
-fn a_disk_that_lost_records_does_not_go_on_without_one_that_did_not() {
+fn a_replica_with_lost_records_waits_for_the_intact_replica() {
     for power in [true, false] {
         let arena = Arena::new(1).unwrap();
         let mut scene = Scene::settled(&arena);
@@ -230,7 +230,7 @@ fn a_disk_that_lost_records_does_not_go_on_without_one_that_did_not() {
         scene.suspect.push((DiskIndex(0), 0));
         scene.disk_comes(1);
         scene.pass(2_100, 6_000);
-        assert_eq!(scene.proposed, [], "neither is given up");
+        assert_eq!(scene.proposed, [], "neither replica should be dropped");
         assert_eq!(scene.done, []);
         scene.power_losses[1] += u128::from(!power);
         scene.disk_comes(2);
@@ -239,14 +239,18 @@ fn a_disk_that_lost_records_does_not_go_on_without_one_that_did_not() {
         let mut in_sync = scene.config.chunks[0]
             .iter()
             .map(|slot| slot.state == SlotState::InSync);
-        assert_eq!(in_sync.next_back(), Some(true), "the sound one stays in sync");
+        assert_eq!(
+            in_sync.next_back(),
+            Some(true),
+            "the intact replica stays in sync"
+        );
         assert_eq!(scene.done, [(OpId(1), Ok(()), true)]);
     }
 }
 
-/// It has every acknowledged write but for a block: better than nothing.
+/// A rotten replica has all acknowledged data except its bad block, which is better than no replica.
 #[test]
-fn a_rotten_replica_goes_on_when_it_is_the_last() {
+fn a_rotten_replica_serves_if_it_is_the_last_one() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.undecided = true;
@@ -261,9 +265,9 @@ fn a_rotten_replica_goes_on_when_it_is_the_last() {
     assert_eq!(scene.done, [(OpId(1), Ok(()), true)]);
 }
 
-/// A replica that is rebuilt has a write that the others lack, because they were away: it is copied before they count as equal.
+/// One replica has a write that the other missed while it was down. They count as equal only after a resync.
 #[test]
-fn a_write_that_ends_while_its_chunk_is_looked_at_anew_leaves_its_region_to_be_compared() {
+fn a_write_that_times_out_during_replica_recovery_unsettles_its_region() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.undecided = true;
@@ -281,9 +285,9 @@ fn a_write_that_ends_while_its_chunk_is_looked_at_anew_leaves_its_region_to_be_c
     assert_ne!(scene.mirror.unsettled, 0);
 }
 
-/// What a write that was given up may still do, it does before its region is compared: afterwards nobody would look again.
+/// A timed-out write may still land, so the comparison must wait for it.
 #[test]
-fn a_region_is_not_compared_while_a_write_that_was_given_up_is_on_its_way() {
+fn a_region_is_not_compared_while_a_timed_out_write_is_in_flight() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.writes_lost = vec![DiskIndex(0), DiskIndex(1)];
@@ -294,7 +298,7 @@ fn a_region_is_not_compared_while_a_write_that_was_given_up_is_on_its_way() {
             scene.digests = 0;
         }
         scene.pass(now, now + 900);
-        // The disks answer other things.
+        // The disks keep answering other requests.
         let (far, out) = (4 << 20, &mut scene.out);
         let zero = OpKind::Zero { unmap: false };
         scene
@@ -312,7 +316,7 @@ fn a_region_is_not_compared_while_a_write_that_was_given_up_is_on_its_way() {
     assert_ne!(scene.digests, 0);
 }
 
-/// A bad block is no error while a replica that may have it is lost for the moment.
+/// A read of a bad block waits while a replica that may have the block is temporarily lost.
 #[test]
 fn a_bad_block_is_read_from_a_replica_that_comes_back() {
     for comes_back in [true, false] {
@@ -332,7 +336,8 @@ fn a_bad_block_is_read_from_a_replica_that_comes_back() {
     }
 }
 
-/// The write waits for the flush of its only replica, which is replaced and dies: it is written to the one that took over.
+/// A write waits for the flush of its only replica. That replica is replaced and its disk fails, so the write is resent
+/// to the replacement.
 #[test]
 fn a_write_does_not_wait_for_the_flush_of_a_replica_that_was_replaced() {
     let arena = Arena::new(1).unwrap();
@@ -342,7 +347,7 @@ fn a_write_does_not_wait_for_the_flush_of_a_replica_that_was_replaced() {
     scene.flushes_lost.push(DiskIndex(0));
     scene.submit(0, OpKind::Write, &arena);
     scene.play();
-    assert_eq!(scene.done, [], "one copy is left: it is flushed first");
+    assert_eq!(scene.done, [], "a write to the only replica waits for a flush");
     scene.replace(0, 3);
     scene.config.config += 1;
     scene.mirror.reconfigured(scene.config.clone(), &mut scene.out);
@@ -352,9 +357,9 @@ fn a_write_does_not_wait_for_the_flush_of_a_replica_that_was_replaced() {
     assert_eq!(scene.done, [(OpId(0), Ok(()), true)]);
 }
 
-/// What waits for a region while the volume is let go is not forgotten because the region could not be compared at once.
+/// A read waits for a region that can not be compared yet. A detach must still let the read complete.
 #[test]
-fn a_detach_waits_for_regions_that_are_to_be_compared() {
+fn detach_completes_reads_that_wait_for_a_resync() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.undecided = true;
@@ -377,7 +382,7 @@ fn few_versions() -> Limits {
     }
 }
 
-/// Review rule 6. Writes are always under way, and none fails.
+/// Writes are in flight during every generation change, and none fails.
 #[test]
 fn a_new_generation_is_taken_under_a_running_guest() {
     let mut scene = Scene::with(few_versions());
@@ -398,15 +403,15 @@ fn a_new_generation_is_taken_under_a_running_guest() {
         scene.mirror.status()
     );
     assert_eq!(scene.obeys[..2], [scene.config.generation; 2]);
-    // The guest ends as under any other generation.
+    // Detach works as usual after a generation change.
     scene.mirror.detach(&mut scene.out);
     scene.play();
     assert_eq!(scene.mirror.phase(), Phase::Detached);
 }
 
-/// What waits for a new generation goes to each disk in the order in which it was asked.
+/// Requests held back for a generation change reach each disk in their original order.
 #[test]
-fn what_waited_for_a_new_generation_is_sent_in_order() {
+fn requests_held_for_a_new_generation_are_sent_in_order() {
     let mut scene = Scene::with(few_versions());
     let arena = Arena::new(1).unwrap();
     for op in 0..24u32 {
@@ -428,16 +433,16 @@ fn what_waited_for_a_new_generation_is_sent_in_order() {
     assert!(scene.mirror.status().renewals > 0);
 }
 
-/// A disk falls silent while requests of the old generation are out: it is dropped in the name of the new one, and not waited
-/// for a moment longer.
+/// A disk hangs with requests of the old generation outstanding. It is dropped by a proposal of the new generation, and
+/// the switch stops waiting for it at once.
 #[test]
-fn a_silent_disk_does_not_keep_a_new_generation_away() {
+fn a_silent_disk_does_not_block_a_generation_change() {
     let mut scene = Scene::with(few_versions());
     let arena = Arena::new(1).unwrap();
     scene.pass(0, 500);
     scene.silent.push(DiskIndex(1));
     for op in 0..12 {
-        // Different blocks, so that all are out at once.
+        // Use different blocks, so that all writes are in flight at once.
         let at = u64::from(op) * BLOCK as u64;
         scene.mirror.submit(
             OpId(op),
@@ -457,8 +462,8 @@ fn a_silent_disk_does_not_keep_a_new_generation_away() {
     assert!(scene.config.generation > Generation(1));
 }
 
-/// Without a majority there is no new generation: at the end of the versions I/O waits, longer than it waits for anything
-/// else, and goes on.
+/// Without a quorum the owner gets no new generation. When the versions run out, I/O waits without a timeout and
+/// resumes when the quorum returns.
 #[test]
 fn at_the_end_of_a_generation_io_waits_and_does_not_fail() {
     let mut scene = Scene::with(few_versions());
@@ -474,7 +479,7 @@ fn at_the_end_of_a_generation_io_waits_and_does_not_fail() {
         "{answered} writes before the versions were used up"
     );
     scene.pass(0, 30_000);
-    assert_eq!(scene.done.len(), answered, "nothing goes on, nothing fails");
+    assert_eq!(scene.done.len(), answered, "no write should complete or fail");
     scene.no_majority = false;
     scene.pass(30_000, 33_000);
     assert_eq!(scene.done.len(), 40);
@@ -482,7 +487,8 @@ fn at_the_end_of_a_generation_io_waits_and_does_not_fail() {
 }
 
 impl Scene {
-    /// The first block of the volume is there, once everything was promoted; the second disk's copy of it may have rotted.
+    /// Builds disk `d`'s digest of a region from `first` and the injected faults, such as rot of the first block on the
+    /// second disk.
     fn digests(&self, d: usize, request: &Request) -> [ExtentDigest; EXTENTS_PER_REGION] {
         let mut extents = [ExtentDigest::default(); EXTENTS_PER_REGION];
         if matches!(request, Request::Digest { region: 0, .. }) && self.first[d].valid != 0 {
@@ -514,7 +520,7 @@ impl Scene {
     }
 }
 
-/// Nobody reads it: the scrub finds it, within its period, and not before the quiet volume's turn.
+/// The guest never reads the bad block. The scrub finds it within one period, at the pace of an idle volume.
 #[test]
 fn rot_at_rest_is_found_and_repaired_by_the_scrub_alone() {
     for scrub_ms in [0, 128_000] {
@@ -535,7 +541,7 @@ fn rot_at_rest_is_found_and_repaired_by_the_scrub_alone() {
         }
         assert!(!scene.rotted, "{status:?}");
         assert_eq!((status.blocks_repaired, status.read_repairs), (1, 0));
-        // One region a second: a quiet volume takes half of the time that it has.
+        // One region per second: an idle volume is scrubbed in half of the period.
         assert!((62..=66).contains(&status.regions_verified), "{status:?}");
         assert_eq!(scene.done, [(OpId(0), Ok(()), true)]);
     }
@@ -543,7 +549,7 @@ fn rot_at_rest_is_found_and_repaired_by_the_scrub_alone() {
 
 #[test]
 #[should_panic(expected = "steps back holds blocks")]
-fn a_piece_that_waits_does_not_step_back() {
+fn step_back_panics_for_a_waiting_piece() {
     let (mut conflicts, mut pieces) = (Conflicts::default(), Slab::<Piece>::default());
     let p = pieces.take();
     conflicts.enter(&mut pieces, p, true);

@@ -1,20 +1,20 @@
-//! How long operations wait.
+//! The timeout of operations.
 
 use super::limits::Limits;
 
-/// How long an operation waits when somebody waits for its end.
+/// The timeout while `short` is set.
 const SHORT_MS: u64 = 10_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Timeouts {
-    /// Somebody waits for all operations to end.
+    /// The driver is waiting for all operations to end.
     pub(super) short: bool,
-    /// Since when the process has not stood still: nothing has waited for longer than that.
+    /// The end of the last process pause. Earlier waiting time does not count.
     pub(super) awake: u64,
 }
 
 impl Timeouts {
-    /// How long an operation waits at present.
+    /// The current timeout of an operation.
     pub(super) fn io_ms(&self, limits: &Limits) -> u64 {
         let most = match limits.io_timeout_ms {
             0 => u64::MAX,
@@ -23,7 +23,7 @@ impl Timeouts {
         if self.short { most.min(SHORT_MS) } else { most }
     }
 
-    /// Who waits since then has waited for as long as an operation does.
+    /// Whether a wait that began at `since` has reached the timeout.
     pub(super) fn have_passed(&self, since: u64, now: u64, limits: &Limits) -> bool {
         now.saturating_sub(since.max(self.awake)) >= self.io_ms(limits)
     }

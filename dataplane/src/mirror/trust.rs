@@ -1,12 +1,12 @@
 //! Decides which replicas of a chunk are trusted: at attach, after a loss and return, and after a new
 //! configuration. Also decides what has to be compared before the chunk is served.
 //!
-//! An in-sync replica is *lost* from the moment something is wrong with it until it is trusted again or
-//! committed stale. Meanwhile nothing that needs it is acknowledged. It is trusted again
-//! * if its disk has the same boot: nothing was forgotten;
-//! * if no replica of the chunk kept its boot: when its disk is in the same power cycle, or, if no disk is
-//!   and all have answered, together with all others. The chunk is then ready only after its doubtful regions
-//!   were compared.
+//! An in-sync replica is *lost* from its first fault until it is trusted again or committed as stale. Meanwhile no
+//! operation that requires it is acknowledged. It is trusted again in these cases:
+//! * Its disk has the same boot, so it has lost no state.
+//! * No replica of the chunk kept its boot, but this one's disk is in the same power cycle. If no disk is, all replicas
+//!   are trusted together once all have answered. Either way, the regions in doubt are compared before the chunk is
+//!   used.
 //!
 //! At attach every replica begins lost, with the boot that the configuration recorded, so the same rules
 //! apply.
@@ -29,8 +29,8 @@ impl Mirror {
         let mut changed = false;
         for (i, slot) in chunk.slots.iter_mut().enumerate() {
             let bit = 1u8 << i;
-            // Nothing is acknowledged before faulty replicas are dropped, so they may go on if no better one
-            // is left.
+            // No write is acknowledged before a faulty replica is dropped, so it can serve again if no better one is
+            // left.
             let last = trusted == 0 && (slot.present || !self.disks[usize::from(slot.disk)].sealed);
             let has_all = slot.lost.elsewhere() || slot.lost == ReplicaFault::Doubted;
             let counts = slot.lost == ReplicaFault::Disk || has_all && last;
@@ -42,8 +42,7 @@ impl Mirror {
                 silent |= bit;
                 continue;
             }
-            // A replica that was recorded and is missing has lost its data. Created anew it would claim that
-            // all was zeros.
+            // A recorded replica that is missing has lost its data. If it were recreated, it would read as all zeros.
             if !slot.present && (!fresh || slot.recorded != BootId::default()) {
                 slot.lost = ReplicaFault::Data;
                 changed = true;
@@ -61,8 +60,8 @@ impl Mirror {
                 });
             let same = slot.boot == disk.boot || planted::on(Bug::OldBootIsSame);
             if trusted != 0 {
-                // Others serve, so only a replica that forgot nothing may join them, and none whose removal
-                // is proposed.
+                // Other replicas are serving. This one may rejoin only if it lost no state and its removal is not
+                // proposed.
                 if (same || fresh) && !faulty {
                     (slot.boot, slot.power, slot.lost) = (disk.boot, disk.power, ReplicaFault::No);
                     changed = true;
@@ -80,13 +79,12 @@ impl Mirror {
         if trusted == 0 && back != 0 {
             let waited = self.phase != Phase::Attaching || self.has_waited_for_replicas();
             let all = silent == 0 || planted::on(Bug::SkipSeal);
-            // Replicas that may have forgotten something do not go on alone while a better one may still
-            // come.
+            // Do not continue with only replicas that may have lost data while a better one may still return.
             if all || kept & clean != 0 && waited {
                 self.agenda.undecided.remove(c);
                 let sure = if kept == 0 { back } else { kept };
                 let (chosen, power_lost) = match sure & clean {
-                    // A replica that lost power still has what was flushed.
+                    // A replica that lost power still has its flushed data.
                     0 => (sure | back & clean, kept == 0 || back & clean != 0),
                     sound => (sound, kept == 0),
                 };
@@ -104,12 +102,12 @@ impl Mirror {
         }
     }
 
-    /// Whether an attach has waited long enough for replicas that others can replace.
+    /// Whether the attach's wait for missing replicas has timed out.
     pub(super) fn has_waited_for_replicas(&self) -> bool {
         self.now.saturating_sub(self.started) >= self.limits.attach_wait_ms
     }
 
-    /// A chunk without a trusted replica goes on with those in `chosen`, of those in `back`.
+    /// Trusts the `chosen` subset of the returned replicas (`back`), for a chunk that has no trusted replica.
     pub(super) fn choose(&mut self, c: u32, chosen: u8, back: u8, power_lost: bool, out: &mut Vec<Effect>) {
         let served = self.chunks[c as usize].served;
         let fresh = self.is_fresh(c);
@@ -118,13 +116,13 @@ impl Mirror {
         let mut same = true;
         for i in 0..SLOTS_MAX {
             let slot = &mut self.chunks[c as usize].slots[i];
-            // It may lack acknowledged writes of an earlier owner until it is trusted.
+            // A replica that is not chosen may lack acknowledged writes of an earlier owner, until it is trusted.
             slot.lost_unflushed |= !served && slot.state == SlotState::InSync && chosen >> i & 1 == 0;
             if back >> i & 1 == 0 {
                 continue;
             }
             let disk = &self.disks[usize::from(slot.disk)];
-            // For writes of an earlier owner this is known only for the whole disk.
+            // Unflushed writes of an earlier owner are tracked only per disk.
             let forgot = if served {
                 slot.lost_unflushed
             } else {
@@ -132,21 +130,22 @@ impl Mirror {
             };
             unflushed |= forgot && !planted::on(Bug::OldBootIsSame);
             if chosen >> i & 1 == 0 {
-                // It has to become stale. If the control state drops the chosen ones instead, it is judged
+                // The replica must become stale. If the control state drops the chosen ones instead, it is evaluated
                 // again.
                 if slot.boot == disk.boot {
                     slot.lost = ReplicaFault::Doubted;
                 }
                 continue;
             }
-            // A guest that outlived its owner was told that its writes were done.
+            // Report lost content like a power loss: a guest that outlived the previous owner relies on its
+            // acknowledged writes.
             self.power_lost |= slot.begins_lost;
             rebooted &= slot.boot != disk.boot;
             same &= slot.boot == disk.boot;
             (slot.boot, slot.power, slot.lost) = (disk.boot, disk.power, ReplicaFault::No);
         }
         let chunk = &mut self.chunks[c as usize];
-        // A guest that outlived its owner was told at attach that nothing was lost.
+        // Writes are lost that a running guest relies on: this owner acknowledged them, or reported no loss at attach.
         if power_lost && unflushed && (served || self.reported_loss == Some(false)) {
             return self.end(Phase::Failed, out);
         }
@@ -158,8 +157,8 @@ impl Mirror {
         chunk.ready = false;
         self.flushes.keep_stable();
         if !fresh {
-            // This is needed even if all boots are the recorded ones, since the former owner may not have
-            // finished comparing.
+            // Compare even if all boots match the recorded ones, because the previous owner may not have finished
+            // comparing.
             chunk.compare = !0;
         }
         let pieces = if chunk.pieces == 0 { 0 } else { self.pieces.len() };
@@ -186,7 +185,7 @@ impl Mirror {
             })
     }
 
-    /// All in-sync replicas are trusted: missing ones of a new chunk are created, then the chunk is ready.
+    /// Creates the missing replicas of a new chunk, then marks the chunk ready. All in-sync replicas must be trusted.
     pub(super) fn prepare(&mut self, c: u32, out: &mut Vec<Effect>) {
         let fresh = self.is_fresh(c);
         let mut missing = false;

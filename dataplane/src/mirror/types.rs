@@ -8,7 +8,7 @@ use crate::replica::{Header, Request};
 #[cfg(doc)]
 use super::{Limits, Mirror};
 
-/// Names an operation to whoever submitted it: a dense index below [`Limits::ops`].
+/// Identifies an operation. The submitter chooses it: a dense index below [`Limits::ops`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId(pub u32);
 
@@ -16,11 +16,11 @@ pub struct OpId(pub u32);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DiskIndex(pub u16);
 
-/// Names a request to a replica.
+/// Identifies a request to a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u32);
 
-/// What a guest asks for.
+/// The kind of a guest operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpKind {
     /// Read whole blocks into the payload.
@@ -29,8 +29,8 @@ pub enum OpKind {
     Write,
     /// Make a range read as zeros.
     Zero {
-        /// The guest only hints (discard): a range that covers no whole block is dropped. Without it the range must be
-        /// whole blocks; the driver writes zeros for the rest.
+        /// The operation is a discard hint, so partial blocks are ignored. If false, the range must be whole blocks;
+        /// the driver writes zeros for the rest.
         unmap: bool,
     },
     /// Make everything acknowledged so far durable.
@@ -46,38 +46,38 @@ pub enum OpError {
     NoSpace,
     /// No replica could be reached, or no change committed, for [`Limits::io_timeout_ms`].
     TimedOut,
-    /// A disk leaves a read unanswered, and others have the data: submit it again, with other memory unless
-    /// this was released. [`Mirror::has_waited`] tells when to give up.
+    /// The read is stuck at one disk, and other replicas have the data. Submit it again, with a new buffer unless the
+    /// old one was released. [`Mirror::has_waited`] tells when to give up.
     Late,
-    /// This owner does not serve any more: it was detached or fenced, or replicas forgot acknowledged writes.
+    /// This owner no longer serves the volume: it was detached or fenced, or the replicas lost acknowledged writes.
     Gone,
     /// Outside the volume, unaligned, too long, or an id in use.
     Invalid,
 }
 
-/// What the driver is to do, in order.
+/// An action for the driver. Effects must be carried out in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Send a request to a disk, after all earlier ones to that disk; answer with [`Mirror::replied`].
     Send {
-        /// To which disk.
+        /// The destination.
         disk: DiskIndex,
-        /// What to call the answer.
+        /// The id to pass back with the reply.
         id: RequestId,
-        /// Goes with it.
+        /// The header to send with the request.
         header: Header,
         /// The request.
         request: Request,
     },
     /// Fill with zeros: blocks of a read that hold no data.
     ZeroFill {
-        /// Where.
+        /// The memory to fill.
         data: Payload,
         /// Bytes.
         len: u32,
     },
-    /// Complete an unaligned write's private buffer with what its edge blocks hold, then call [`Mirror::merged`] with
-    /// the same edges. May come once with both edges or once for each.
+    /// Fill the rest of an unaligned write's private buffer from its edge blocks, then call [`Mirror::merged`] with the
+    /// same edges. Emitted once for both edges, or once for each.
     Merge {
         /// The write.
         op: OpId,
@@ -86,21 +86,21 @@ pub enum Effect {
         /// Content of the block the write ends in.
         tail: Option<Payload>,
     },
-    /// Answer the operation. Comes exactly once for each.
+    /// Answer the operation. Emitted exactly once per operation.
     Done {
-        /// Which.
+        /// The operation.
         op: OpId,
         /// How it ended.
         result: Result<(), OpError>,
-        /// Its memory and its id are free again; else [`Effect::Release`] will say so.
+        /// The operation's memory and id are free again. If false, [`Effect::Release`] follows.
         released: bool,
     },
     /// No request carries the memory of this operation any more.
     Release {
-        /// Which.
+        /// The operation.
         op: OpId,
     },
-    /// Ask the control state; answer with [`Mirror::decided`].
+    /// Submit a proposal to the control state, and pass the outcome to [`Mirror::decided`].
     Propose(Proposal),
     /// The volume is served. Operations on chunks without a trusted replica wait, and so do flushes.
     Attached {
@@ -108,24 +108,24 @@ pub enum Effect {
         /// may be gone. If the guest was running then, the driver fails the device.
         power_lost: bool,
     },
-    /// A disk is silent: cut it off, then call [`Mirror::disk_down`] once it can not touch memory of the
-    /// mirror any more.
+    /// A disk is unresponsive. Disconnect it, then call [`Mirror::disk_down`] once it can no longer access memory of
+    /// the mirror.
     Abandon {
-        /// Which.
+        /// The disk.
         disk: DiskIndex,
     },
-    /// Many versions of this generation are used: take the next one for this owner and call
-    /// [`Mirror::renewed`]. This is repeated from time to time until then.
+    /// The generation is running out of versions. Obtain the next one for this owner and call [`Mirror::renewed`].
+    /// Repeated periodically until then.
     NewGeneration,
     /// Another owner has the volume. All operations have failed; no more I/O.
     Fenced,
-    /// The last replicas of a chunk forgot acknowledged writes: all I/O fails until the volume is attached anew.
+    /// The last replicas of a chunk lost acknowledged writes. All I/O fails until the volume is attached again.
     Failed,
     /// The mirror has ended after [`Mirror::detach`]: everything is answered and flushed.
     Detached,
 }
 
-/// The phase of a mirror's life.
+/// The lifecycle phase of a mirror.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     /// Not attached yet.
@@ -147,7 +147,7 @@ pub enum Phase {
 /// The status of a mirror for people and metrics. Counters count since `new`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MirrorStatus {
-    /// Life.
+    /// The lifecycle phase.
     pub phase: Phase,
     /// Replicas in sync and reachable.
     pub in_sync: u32,
@@ -159,7 +159,8 @@ pub struct MirrorStatus {
     pub rebuilding: u32,
     /// Chunks without a reachable in-sync replica, and those that wait for a decision on one.
     pub unavailable: u32,
-    /// Chunks that are not ready, the unavailable ones among them. The others are prepared when an operation comes, or in time.
+    /// Chunks that are not ready, including unavailable ones. The rest are prepared on first access or in the
+    /// background.
     pub unready: u32,
     /// Some chunk has fewer in-sync replicas than slots.
     pub degraded: bool,
@@ -169,30 +170,30 @@ pub struct MirrorStatus {
     pub regions_to_rebuild: u64,
     /// Bytes sent to replicas to make them equal.
     pub bytes_synced: u64,
-    /// Blocks found bad by reads and answered from elsewhere.
+    /// Bad blocks that reads found and retried on another replica.
     pub read_repairs: u64,
-    /// Regions that were read and compared on all replicas, because it was their turn or a read had found a bad block.
+    /// Regions that were read and compared on all replicas, by the scrub or after a read found a bad block.
     pub regions_verified: u64,
     /// Blocks of in-sync replicas that were found bad or different, and written anew.
     pub blocks_repaired: u64,
     /// Generations that were taken under a running guest.
     pub renewals: u64,
-    /// Blocks whose content was adopted after all replicas lost power (one content for all, reported).
+    /// Blocks whose raw content was adopted and copied to all replicas after all of them lost power.
     pub blocks_adopted: u64,
     /// Blocks recorded lost.
     pub blocks_lost: u64,
     /// Address in the volume (chunk, block in chunk) of the last block adopted or lost.
     pub last_damaged: Option<(u32, u32)>,
-    /// Operations failed for want of a valid copy.
+    /// Operations that failed because no valid copy existed.
     pub errors_io: u64,
-    /// Operations failed for want of room.
+    /// Operations that failed for lack of space.
     pub errors_no_space: u64,
-    /// Operations failed by time.
+    /// Operations that timed out.
     pub errors_timeout: u64,
-    /// Answers that belong to no request, or do not fit it.
+    /// Replies that match no request, or have the wrong type for it.
     pub answers_odd: u64,
-    /// Everything up to here is flushed on all in-sync replicas.
+    /// All writes up to this version are flushed on all in-sync replicas.
     pub stable: Version,
-    /// Operations under way.
+    /// Operations in flight.
     pub ops: u32,
 }

@@ -1,6 +1,7 @@
-//! The versions that this owner gives to writes, and what is held back while it takes the next generation (`renew`).
+//! Assigns versions to writes, and holds requests back during a generation change (`renew`).
 //!
-//! A version is used once. The generation here is the one that replicas obey: the committed one may be newer for a while.
+//! Each version is used once. The generation here is the one that the replicas are sealed with; the committed one may
+//! be newer for a while.
 
 use std::collections::VecDeque;
 
@@ -16,7 +17,7 @@ pub(super) struct Versions {
     used: u64,
     /// The next generation was asked for.
     pub(super) asked: bool,
-    /// Requests are held back until none of this generation is out.
+    /// New requests are held back until no request of this generation is outstanding.
     pub(super) quiescing: bool,
     /// Requests that are held back, in order.
     pub(super) held: VecDeque<(RequestId, Request)>,
@@ -54,7 +55,7 @@ impl Versions {
         self.last()
     }
 
-    /// Nothing of the old generation is out any more.
+    /// Switches to a new generation. No request of the old one may be outstanding.
     pub(super) fn switch(&mut self, generation: Generation) {
         (self.generation, self.used) = (generation, 0);
         (self.asked, self.quiescing) = (false, false);

@@ -1,4 +1,4 @@
-//! Writes: all required replicas get the write, again if one returns, and it is done when all have it.
+//! A write is sent to all required replicas and completes when all have it. It is resent if a lost replica returns.
 
 use crate::ids::Version;
 use crate::planted::{self, Bug};
@@ -55,7 +55,7 @@ impl Mirror {
         }
     }
 
-    /// Decides how a write goes on after answers came or replicas changed.
+    /// Completes, fails or resends a write after replies arrived or replicas changed.
     pub(super) fn settle(&mut self, p: u32, out: &mut Vec<Effect>) {
         if self.pieces[p].stage != Stage::Sent || self.pieces[p].kind == PieceKind::Read {
             return;
@@ -68,7 +68,7 @@ impl Mirror {
         let piece = &mut self.pieces[p];
         piece.need &= required;
         if piece.acked & required == 0 {
-            // All replicas that were required may have been replaced by others, which do not have it.
+            // All required replicas may have been replaced by others that lack the write.
             piece.need = required;
         }
         if planted::on(Bug::AckAtFirst) && piece.acked & in_sync != 0 {
@@ -84,8 +84,8 @@ impl Mirror {
             return;
         }
         if piece.again {
-            // Only lost disks have requests of it. It is written again when its chunk is ready. Some replicas
-            // may have it, and it may fail in the end.
+            // The piece has outstanding requests only at lost disks, and is resent when its chunk is ready. Its region
+            // needs a resync, because some replicas may have the write and the retry may fail.
             (piece.again, piece.need, piece.acked, piece.no_space) = (false, 0, 0, 0);
             if piece.since != Version::ZERO {
                 self.unsettle(c, region);
@@ -97,11 +97,11 @@ impl Mirror {
         }
         let refused = piece.no_space & piece.need;
         if refused != 0 && piece.need & !refused & lost == 0 {
-            // A replica whose promotion is undecided counts as in sync: it may be already.
+            // A replica whose promotion is undecided counts as in sync, because the promotion may already be committed.
             let have = piece.acked & (in_sync | pending);
             if have != 0 {
-                // A replica without room is given up if an in-sync one has the write. While that one is lost
-                // or its promotion undecided, the control state may still drop it instead.
+                // Drop the full replicas only if a trusted in-sync replica has the write. If the replica with the write
+                // is lost or its promotion is undecided, the control state may still drop that one instead.
                 let (holds, fulls) = (have & in_sync & !lost, refused & !lost);
                 if holds != 0 && fulls != 0 {
                     self.lose_slots(c, fulls, ReplicaFault::NoSpace);
@@ -109,8 +109,8 @@ impl Mirror {
                 return;
             }
             if piece.need == refused {
-                // No replica that counts has room, and none was changed. What a rebuilding replica took is
-                // copied again.
+                // No in-sync replica has room, and none was modified. If a rebuilding replica accepted the write, its
+                // region is copied again.
                 let acked = piece.acked;
                 if acked != 0 {
                     self.unclean(c, acked, region);
@@ -121,9 +121,9 @@ impl Mirror {
         }
         let missing = piece.need & !lost & !piece.no_space;
         if missing != 0 {
-            // A replica is back: all get the write again, with a new version. With the old one it could
-            // follow a newer write to other blocks of the extent, and the versions of the replicas would
-            // differ. `write_order` keeps its first version, since some replica may have only that.
+            // A replica has returned, so resend the write to all replicas with a new version. With the old version it
+            // could follow a newer write to other blocks of the extent, and the replicas' versions would differ.
+            // `write_order` keeps the first version, because some replica may have only that.
             (piece.acked, piece.no_space, piece.version) = (0, 0, Version::ZERO);
             self.send_write(p, out);
         }
@@ -132,8 +132,8 @@ impl Mirror {
     fn written(&mut self, p: u32, out: &mut Vec<Effect>) {
         let (c, region) = self.pieces[p].place();
         if self.pieces[p].kind == PieceKind::Zero && self.chunks[c as usize].given_up >> region & 1 != 0 {
-            // This may have been the last lost block of the region. Until that is compared, zeros take up
-            // space there.
+            // This may have been the region's last lost block. Zeroed blocks occupy space until a comparison removes
+            // the given-up mark.
             self.check_region(p);
         }
         if let Some(slot) = self.chunks[c as usize].sole()
@@ -141,7 +141,7 @@ impl Mirror {
         {
             let disk = self.chunks[c as usize].slots[usize::from(slot)].disk;
             let want = self.flushes.seq();
-            // The disk may have flushed it while it waited for a replica that is gone now.
+            // The disk may already have flushed the write while the piece waited for a replica that is now dropped.
             if !self.disks[usize::from(disk)].is_flushed(want) {
                 let piece = &mut self.pieces[p];
                 (piece.stage, piece.want, piece.flush_disk) = (Stage::Flushing, want, disk);

@@ -1,7 +1,7 @@
-//! The writes under way, in the order of the first version that each was sent with.
+//! The writes in flight, ordered by the first version that each was sent with.
 //!
-//! Everything below the oldest of them has ended, so that is what a flush can make stable. A write that is sent again gets a new version
-//! and keeps its place: some replica may have it with the first version alone.
+//! All writes below the oldest one have ended, so a flush can make them stable. A resent write gets a new version but
+//! keeps its position, because some replica may have only the first version.
 
 use crate::ids::Version;
 
@@ -25,7 +25,7 @@ impl Default for WriteOrder {
 }
 
 impl WriteOrder {
-    /// Adds a write that has its version, unless it is there.
+    /// Appends a write that has a version, unless it is already listed.
     pub(super) fn add(&mut self, pieces: &mut Slab<Piece>, p: u32) {
         let piece = &mut pieces[p];
         if piece.since != Version::ZERO {
@@ -39,7 +39,7 @@ impl WriteOrder {
         self.newest = p;
     }
 
-    /// Removes a write if it is there. It has no version any more.
+    /// Removes a write if it is listed, and clears its version.
     pub(super) fn remove(&mut self, pieces: &mut Slab<Piece>, p: u32) {
         let piece = &mut pieces[p];
         if piece.since == Version::ZERO {
@@ -57,7 +57,7 @@ impl WriteOrder {
         }
     }
 
-    /// The first version of the oldest write under way.
+    /// The first version of the oldest write in flight.
     pub(super) fn oldest(&self, pieces: &Slab<Piece>) -> Option<Version> {
         (self.oldest != NIL).then(|| pieces[self.oldest].since)
     }

@@ -1,16 +1,16 @@
-//! What is served before everything is ready, and what has to be known first.
+//! Tests of attach: serving I/O before all chunks are ready, and the checks that must come first.
 
 use super::*;
 use crate::config::Change;
 
-/// Where a chunk begins.
+/// The byte range of a chunk's first block.
 fn at(chunk: u64) -> std::ops::Range<u64> {
     let from = chunk << 26;
     from..from + BLOCK as u64
 }
 
 impl Scene {
-    /// A volume that was written to, under a new owner; these disks are there.
+    /// Writes to a volume, then attaches it under a new owner with only the disks in `there` up.
     fn attached_anew(chunks: &[&[u128]], there: &[u128], limits: Limits) -> Self {
         let arena = Arena::new(1).unwrap();
         let mut scene = Scene::of(Limits::default(), chunks);
@@ -55,31 +55,27 @@ fn an_operation_is_served_before_the_other_chunks_are_ready() {
         assert_eq!(
             scene.mirror.status().stable,
             nothing,
-            "marks of others would be lost"
+            "a higher stable version would clear the dirty marks of unprepared chunks"
         );
         scene.pass(0, 25_000);
         assert_eq!(scene.mirror.status().unready, 0);
         assert_ne!(scene.mirror.status().stable, Version::ZERO);
         let recorded = |slot: &crate::config::Slot| slot.boot != Default::default();
         assert!(scene.config.chunks.iter().flatten().all(recorded));
-        assert_eq!(
-            scene.mirror.chunks.loaded(),
-            0,
-            "what has nothing to do is not kept"
-        );
+        assert_eq!(scene.mirror.chunks.loaded(), 0, "idle chunks should be unloaded");
     }
 }
 
-/// The disk has acknowledged writes of the owner before in its cache, for all that is known.
+/// The missing disk may have acknowledged writes of the previous owner in its cache.
 #[test]
-fn a_chunk_without_a_replica_holds_up_its_operations_and_flushes_alone() {
+fn an_unavailable_chunk_blocks_only_its_own_operations_and_flushes() {
     let arena = Arena::new(1).unwrap();
     for power_lost in [false, true] {
         let mut scene = Scene::attached_anew(&[&[1], &[3]], &[1], Limits::default());
         scene.submit_at(0, OpKind::Write, at(0), &arena);
         scene.submit_at(1, OpKind::Read, at(1), &arena);
         scene.pass(0, 1_500);
-        assert_eq!(scene.done, [], "the disk may come yet");
+        assert_eq!(scene.done, [], "the attach still waits for the missing disk");
         scene.pass(1_600, 4_000);
         assert_eq!(scene.done, [(OpId(0), Ok(()), true)]);
         assert_eq!(scene.mirror.status().unavailable, 1);
@@ -100,9 +96,9 @@ fn a_chunk_without_a_replica_holds_up_its_operations_and_flushes_alone() {
     }
 }
 
-/// A guest that outlived its owner is told before its first I/O, though nobody has looked at most chunks.
+/// A guest that outlived its owner must learn of the loss before its first I/O, while most chunks are unprepared.
 #[test]
-fn a_loss_of_power_is_told_at_once() {
+fn a_power_loss_is_reported_at_attach() {
     for lost in [&[][..], &[1], &[1, 2]] {
         let limits = Limits {
             prepare: 1,
@@ -118,9 +114,9 @@ fn a_loss_of_power_is_told_at_once() {
     }
 }
 
-/// It was ready before the disk of its stale replica came, and had nothing more to do.
+/// The chunk is already ready and unloaded when the disk with its stale replica comes up.
 #[test]
-fn a_disk_that_comes_while_others_are_waited_for_has_its_replicas_brought_up_to_date() {
+fn a_stale_replica_is_rebuilt_if_its_disk_comes_up_during_attach() {
     let mut scene = Scene::attached_anew(&[&[1, 2], &[3]], &[1, 2, 3], Limits::default());
     scene.pass(0, 2_000);
     scene.disk_goes(2);
@@ -140,7 +136,8 @@ fn a_disk_that_comes_while_others_are_waited_for_has_its_replicas_brought_up_to_
 }
 
 impl Scene {
-    /// The same, and the first disk has lost its power since. There is a chunk on the third disk alone.
+    /// Like `attached_anew`, but the first disk has lost power if `power_lost` is set. One chunk is only on the third
+    /// disk.
     fn of_which_one_lost_power(power_lost: bool, there: &[u128]) -> Self {
         let limits = Limits {
             prepare: 1,
@@ -157,9 +154,9 @@ impl Scene {
     }
 }
 
-/// All that the first disk forgot was on the second one.
+/// Only the second disk has the writes that the first disk lost.
 #[test]
-fn a_guest_does_not_go_on_without_what_only_a_disk_had_that_was_given_up() {
+fn the_volume_fails_if_the_only_disk_with_its_unflushed_writes_is_dropped() {
     for (there, power_lost) in [(false, false), (false, true), (true, false), (true, true)] {
         let disks: &[u128] = if there { &[1, 2, 3] } else { &[1, 3] };
         let mut scene = Scene::of_which_one_lost_power(power_lost, disks);
@@ -177,13 +174,13 @@ fn a_guest_does_not_go_on_without_what_only_a_disk_had_that_was_given_up() {
         scene.mirror.reconfigured(scene.config.clone(), &mut scene.out);
         scene.play();
         let phase = if power_lost { Phase::Failed } else { Phase::Serving };
-        assert_eq!(scene.mirror.phase(), phase, "there at the attach: {there}");
+        assert_eq!(scene.mirror.phase(), phase, "disk 2 up at attach: {there}");
     }
 }
 
-/// Else the disk could take the place of the one that has what was flushed.
+/// Otherwise the disk that lost power could later be chosen over the one that has the flushed data.
 #[test]
-fn no_flush_is_answered_while_a_disk_counts_that_forgot_something() {
+fn flushes_wait_while_a_disk_that_lost_writes_is_in_sync() {
     for power_lost in [false, true] {
         let mut scene = Scene::of_which_one_lost_power(power_lost, &[1, 2, 3]);
         scene.flush(0);
@@ -194,9 +191,9 @@ fn no_flush_is_answered_while_a_disk_counts_that_forgot_something() {
     }
 }
 
-/// What it had was not lost, and nobody has looked at most of it yet.
+/// The disk has lost no data, and most of its chunks are still unprepared.
 #[test]
-fn a_flush_does_not_wait_because_a_disk_went_and_came_during_the_attach() {
+fn a_disk_reconnect_during_attach_does_not_block_flushes() {
     let mut scene = Scene::of_which_one_lost_power(false, &[1, 2]);
     scene.disk_goes(2);
     scene.disk_comes(2);
@@ -207,7 +204,7 @@ fn a_flush_does_not_wait_because_a_disk_went_and_came_during_the_attach() {
 }
 
 #[test]
-fn a_loss_of_power_after_a_flush_loses_nothing_that_nobody_has_looked_at() {
+fn a_power_loss_after_a_flush_does_not_fail_unprepared_chunks() {
     let limits = Limits {
         prepare: 1,
         ..Limits::default()
@@ -222,9 +219,9 @@ fn a_loss_of_power_after_a_flush_loses_nothing_that_nobody_has_looked_at() {
     assert_eq!(scene.mirror.phase(), Phase::Serving);
 }
 
-/// Its flush is overtaken by what others ask of it, and each of its replicas has another one.
+/// Later requests overtake the disk's flush, and every chunk on the disk has another replica.
 #[test]
-fn a_disk_that_flushes_no_more_is_given_up_before_all_chunks_are_ready() {
+fn a_disk_with_a_stuck_flush_is_abandoned_before_all_chunks_are_ready() {
     let limits = Limits {
         prepare: 1,
         ..Limits::default()
@@ -239,9 +236,9 @@ fn a_disk_that_flushes_no_more_is_given_up_before_all_chunks_are_ready() {
     assert_eq!(scene.done, [(OpId(0), Ok(()), true)]);
 }
 
-/// Else the end of a large volume would never be compared if it is often attached anew.
+/// Otherwise the end of a large volume that is reattached often would never be compared.
 #[test]
-fn each_owner_begins_to_compare_at_another_place() {
+fn each_owner_starts_comparing_at_a_different_chunk() {
     let limits = Limits {
         prepare: 4,
         compare_ms: 200 * 64 * 1_000,

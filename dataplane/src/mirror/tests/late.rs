@@ -1,10 +1,10 @@
-//! A disk hangs, or one of its I/Os does: what needs no answer of it goes on. The disk is not down meanwhile, and memory that it
-//! was given stays with it.
+//! Tests with a hung disk or a single hung request. Work that does not need the reply must continue. The disk is not
+//! reported down meanwhile, so it keeps the buffers of its requests.
 
 use super::*;
 use crate::ids::REGIONS_PER_CHUNK;
 
-/// The first disk hangs. What was asked of it before is asked of the other one, in other memory.
+/// The first disk hangs. Its read is retried on the other disk, with a new buffer.
 #[test]
 fn a_read_does_not_wait_for_a_disk_that_hangs() {
     let arena = Arena::new(1).unwrap();
@@ -17,13 +17,13 @@ fn a_read_does_not_wait_for_a_disk_that_hangs() {
     assert_eq!(scene.done[1..], [(OpId(2), Ok(()), true)]);
     assert!(
         !scene.mirror.is_quiet(),
-        "the disk has the memory of the first read"
+        "the hung disk still holds the buffer of the first read"
     );
     scene.disk_goes(1);
     assert!(scene.mirror.is_quiet());
 }
 
-/// Nor do writes that cover a block in part and have read its rest there; however many.
+/// Unaligned writes complete although their edge reads hang, even if there are more writes than edge buffers.
 #[test]
 fn an_edge_is_read_elsewhere_when_its_disk_hangs() {
     let arena = Arena::new(1).unwrap();
@@ -38,13 +38,13 @@ fn an_edge_is_read_elsewhere_when_its_disk_hangs() {
     scene.pass(2_100, 8_000);
     assert_eq!(scene.done.len(), 2 * edges as usize);
     assert!(scene.done.iter().all(|(_, result, _)| result.is_ok()));
-    // What comes after all does no harm.
+    // The stuck reads finally end, which frees their buffers.
     scene.disk_goes(1);
     assert!(scene.mirror.is_quiet());
     assert_eq!(scene.mirror.edges.late(), 0);
 }
 
-/// After a crash the regions are compared, one at a time here, when a disk hangs.
+/// A disk hangs while regions are compared after a crash, with a limit of one resync task.
 #[test]
 fn regions_are_made_equal_while_a_disk_hangs() {
     let limits = Limits {
@@ -70,9 +70,9 @@ fn regions_are_made_equal_while_a_disk_hangs() {
     assert_eq!(scene.mirror.status().regions_unsettled, 0);
 }
 
-/// A disk answers, but for one write: that is not failed for it.
+/// A disk answers all requests except one write. That write must still succeed.
 #[test]
-fn a_write_that_one_of_two_disks_leaves_unanswered_ends() {
+fn a_write_stuck_on_one_of_two_disks_succeeds() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.mirror.limits = Limits::default();
@@ -85,9 +85,9 @@ fn a_write_that_one_of_two_disks_leaves_unanswered_ends() {
     assert_eq!(scene.config.chunks[0][1].state, SlotState::Stale);
 }
 
-/// Flushes take long there, and the write needs two of them: others go past it.
+/// The write waits for two slow flushes on one disk while other requests overtake it.
 #[test]
-fn a_write_that_waits_for_flushes_costs_no_replica() {
+fn a_write_delayed_by_flushes_does_not_drop_the_replica() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.mirror.limits = Limits::default();
@@ -104,9 +104,9 @@ fn a_write_that_waits_for_flushes_costs_no_replica() {
     assert_eq!(scene.config.chunks[0][1].state, SlotState::InSync);
 }
 
-/// It is given up as a whole, and not chunk by chunk, each when it is written next.
+/// The whole disk is abandoned at once, instead of each replica at its next write.
 #[test]
-fn a_disk_that_makes_no_change_any_more_is_given_up() {
+fn a_disk_that_completes_no_writes_is_abandoned() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::of(Limits::default(), &[&[1, 2], &[1, 2]]);
     scene.submit(0, OpKind::Write, &arena);
@@ -123,9 +123,9 @@ fn a_disk_that_makes_no_change_any_more_is_given_up() {
     assert_eq!(scene.config.chunks[1][1].state, SlotState::Stale);
 }
 
-/// Nor is a read.
+/// A disk answers all requests except one read. That read must succeed on a retry.
 #[test]
-fn a_read_that_one_of_two_disks_leaves_unanswered_is_asked_elsewhere() {
+fn a_read_stuck_on_one_of_two_disks_is_retried_on_the_other() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.reads_lost.push(DiskIndex(0));
@@ -139,7 +139,7 @@ fn a_read_that_one_of_two_disks_leaves_unanswered_is_asked_elsewhere() {
 }
 
 impl Scene {
-    /// Reads that were left unanswered are answered after all.
+    /// Answers the stuck reads.
     pub(super) fn answer_reads(&mut self) {
         for id in std::mem::take(&mut self.stuck) {
             let reply = Reply::Read {
@@ -153,7 +153,7 @@ impl Scene {
         self.play();
     }
 
-    /// A second in which the disks have other things to do, and do them.
+    /// Runs one second in which the disks complete an unrelated request.
     fn busy(&mut self, now: u64) {
         let (far, zero) = (self.config.size - BLOCK as u64, OpKind::Zero { unmap: false });
         let out = &mut self.out;
@@ -165,9 +165,10 @@ impl Scene {
     }
 }
 
-/// Nor does a region wait that is being made equal; nor the replica that left it so, which is brought up to date again.
+/// A resync continues without the replica whose read is stuck. That replica is rebuilt later, with the read still
+/// outstanding.
 #[test]
-fn a_region_does_not_wait_for_one_answer_of_a_busy_disk() {
+fn a_resync_does_not_wait_for_a_stuck_request_on_a_busy_disk() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::of(Limits::default(), &[&[1, 2, 3], &[1, 2]]);
     scene.submit(0, OpKind::Write, &arena);
@@ -192,10 +193,11 @@ fn a_region_does_not_wait_for_one_answer_of_a_busy_disk() {
     scene.answer_reads();
 }
 
-/// The other copy has a bad block there. A guest meets it, or would if it were asked there, or a comparison does, which misses the
-/// good copy's digest or its block. The disk is given up in the end, so that its region does not wait for ever.
+/// One replica has a bad block, and a request to the good replica hangs: a guest read (after or before trying the bad
+/// replica), or the read or digest of a resync. The disk is finally abandoned, so that the region does not stay
+/// blocked.
 #[test]
-fn the_only_copy_of_a_block_is_not_given_up_for_a_late_answer() {
+fn the_only_good_copy_of_a_block_is_not_dropped_for_a_late_reply() {
     for case in [
         "bad block met",
         "good copy asked first",
@@ -243,9 +245,9 @@ fn the_only_copy_of_a_block_is_not_given_up_for_a_late_answer() {
     }
 }
 
-/// A hung disk is dropped and another takes its slot: a late write to the first says nothing of the second.
+/// A hung disk is dropped and another takes its slot. A write stuck on the old disk must not affect the new replica.
 #[test]
-fn a_replica_is_built_while_the_one_before_it_hangs() {
+fn a_replica_is_rebuilt_while_a_write_to_its_predecessor_hangs() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.silent.push(DiskIndex(1));
@@ -263,10 +265,10 @@ fn a_replica_is_built_while_the_one_before_it_hangs() {
     assert_eq!(scene.done[1..], [(OpId(2), Ok(()), true)]);
 }
 
-/// The write waits for the flush of the last replica, which goes and comes back: it is sent again, though a disk that counts no
-/// more still has it.
+/// A write waits for the flush of the last replica, whose disk reconnects. The write is resent although it is still
+/// outstanding on a dropped disk.
 #[test]
-fn a_write_is_sent_again_though_a_dropped_disk_still_has_it() {
+fn a_write_is_resent_while_still_outstanding_on_a_dropped_disk() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.silent.push(DiskIndex(1));
@@ -282,9 +284,9 @@ fn a_write_is_sent_again_though_a_dropped_disk_still_has_it() {
     assert_eq!(scene.done, [(OpId(1), Ok(()), false)]);
 }
 
-/// Nobody has the data for the moment. Whoever wants to end the guest does not wait as long as the guest does.
+/// No replica is reachable. A running guest gets the full timeout; a guest that is being stopped gets the short one.
 #[test]
-fn a_read_waits_long_unless_its_end_is_waited_for() {
+fn a_read_gets_the_full_timeout_unless_timeouts_are_shortened() {
     for short_timeouts in [false, true] {
         let arena = Arena::new(1).unwrap();
         let mut scene = Scene::settled(&arena);
@@ -303,7 +305,7 @@ fn a_read_waits_long_unless_its_end_is_waited_for() {
 
 /// No disk has room for a new volume, until another one is deleted.
 #[test]
-fn a_replica_that_was_never_made_is_made_when_there_is_room() {
+fn replica_creation_is_retried_until_there_is_room() {
     let mut scene = Scene::new();
     for slot in scene.config.chunks.edit(0).iter_mut() {
         (slot.boot, slot.power) = Default::default();
@@ -321,9 +323,9 @@ fn a_replica_that_was_never_made_is_made_when_there_is_room() {
     assert_eq!(scene.mirror.status().unready, 0);
 }
 
-/// The volume can go to another node; its memory stays where it is until the disk has ended.
+/// The volume can move to another node. Its memory stays allocated until the disk is down.
 #[test]
-fn a_volume_is_let_go_while_a_disk_hangs() {
+fn detach_completes_while_a_disk_hangs() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.silent.push(DiskIndex(1));
@@ -338,8 +340,8 @@ fn a_volume_is_let_go_while_a_disk_hangs() {
     assert!(scene.mirror.is_quiet());
 }
 
-/// The only copy can not be read for a moment while another one is made: nothing is given up for that. If it stays so, the rest
-/// is copied all the same.
+/// A block of the only in-sync replica is unreadable during a rebuild. A transient error loses nothing. After a
+/// permanent one, the other blocks are still copied.
 #[test]
 fn a_block_is_lost_only_if_it_stays_unreadable() {
     for stays in [false, true] {
@@ -359,13 +361,14 @@ fn a_block_is_lost_only_if_it_stays_unreadable() {
     }
 }
 
-/// Two short times in which the only copy can not be read are not one long one, whatever else is to be done meanwhile.
+/// Two short periods in which the only copy is unreadable do not add up, even if the chunk has other resync work in
+/// between.
 #[test]
-fn what_could_be_read_meanwhile_is_not_lost() {
+fn a_successful_read_resets_the_unreadable_timer() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.rebuilds = true;
-    // A region that somebody is at all the time.
+    // Keep one region locked throughout.
     (scene.chunk(0).locked, scene.chunk(0).check) = (1 << 5, 1 << 5);
     for start in [2_100, 42_100] {
         scene.disk_goes(2);
@@ -381,9 +384,9 @@ fn what_could_be_read_meanwhile_is_not_lost() {
     }
 }
 
-/// A scrub that is behind its time marks regions as fast as they are verified, and keeps none from its turn.
+/// A scrub that is behind schedule marks regions as fast as they are verified. Every region must still be picked.
 #[test]
-fn each_region_has_its_turn() {
+fn no_region_is_starved() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     let mut had = 0;
@@ -397,15 +400,15 @@ fn each_region_has_its_turn() {
     assert_eq!(had, !0);
 }
 
-/// Each read that lies at the disk, not only the first.
+/// All reads stuck at the disk are retried, not only the first.
 #[test]
-fn every_read_of_a_chunk_is_asked_elsewhere() {
+fn every_stuck_read_of_a_chunk_is_retried() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::of(Limits::default(), &[&[1, 2], &[1, 2]]);
     scene.submit(0, OpKind::Write, &arena);
     scene.pass(0, 2_000);
     scene.reads_lost.push(DiskIndex(0));
-    // In turns: the least loaded disk is asked.
+    // The reads alternate between the disks, because each goes to the least loaded one.
     for op in 0..4 {
         let at = u64::from(op) * BLOCK as u64;
         scene.submit_at(op, OpKind::Read, at..at + BLOCK as u64, &arena);
@@ -422,9 +425,9 @@ fn every_read_of_a_chunk_is_asked_elsewhere() {
     }
 }
 
-/// What hangs at the replica before it changes nothing of the new one, be it a comparison.
+/// A digest request that is stuck on the old replica can not modify the new one.
 #[test]
-fn a_replica_is_built_while_a_comparison_hangs_at_the_one_before_it() {
+fn a_replica_is_rebuilt_while_a_digest_of_its_predecessor_hangs() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.digests_lost.push(DiskIndex(1));
@@ -441,9 +444,9 @@ fn a_replica_is_built_while_a_comparison_hangs_at_the_one_before_it() {
     assert_eq!(scene.config.chunks[0][1].state, SlotState::InSync);
 }
 
-/// A disk that answers reads and writes and no flush is given up, if another one has everything.
+/// A disk that answers reads and writes but no flushes is abandoned, if another disk has all its data.
 #[test]
-fn a_flush_does_not_wait_for_a_disk_that_leaves_it_lying() {
+fn a_flush_stuck_on_one_of_two_disks_succeeds() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.mirror.limits = Limits::default();
@@ -457,7 +460,7 @@ fn a_flush_does_not_wait_for_a_disk_that_leaves_it_lying() {
     assert_eq!(scene.config.chunks[0][1].state, SlotState::Stale);
 }
 
-/// The disk has more to do than it can, and answers in the order in which it was asked: nothing is wrong with it.
+/// The disk is overloaded but answers in order, so it is not faulty.
 #[test]
 fn a_disk_that_is_only_slow_keeps_its_replicas() {
     let arena = Arena::new(1).unwrap();
@@ -475,13 +478,13 @@ fn a_disk_that_is_only_slow_keeps_its_replicas() {
         }
         scene.pass(2_000 + second * 1_000, 2_900 + second * 1_000);
     }
-    assert_eq!(scene.stuck.len(), 8, "the last was asked eight seconds ago");
+    assert_eq!(scene.stuck.len(), 8, "the backlog should be eight seconds");
     assert_eq!(scene.config.chunks[0][1].state, SlotState::InSync);
 }
 
-/// The volume asks for one write, which waits for flushes that others keep the disk busy with.
+/// The volume's only write waits behind flushes of other volumes on the same disk.
 #[test]
-fn a_disk_that_works_for_others_is_waited_for() {
+fn a_disk_busy_with_other_volumes_gets_a_longer_timeout() {
     for (works_until, gone_at) in [(10_000, 12), (60_000, 32)] {
         let arena = Arena::new(1).unwrap();
         let mut scene = Scene::settled(&arena);
@@ -500,9 +503,9 @@ fn a_disk_that_works_for_others_is_waited_for() {
     }
 }
 
-/// The process stood still, and the answers are there when it goes on, behind its clock.
+/// After a process pause, the owner sees the clock jump before it sees the replies that arrived meanwhile.
 #[test]
-fn an_owner_that_stood_still_gives_up_no_replica_for_a_late_answer() {
+fn an_owner_pause_does_not_drop_a_replica() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.reads_lost.push(DiskIndex(0));
@@ -514,9 +517,9 @@ fn an_owner_that_stood_still_gives_up_no_replica_for_a_late_answer() {
     assert_eq!(scene.config.chunks[0][0].state, SlotState::InSync);
 }
 
-/// Nobody answers it any more, and somebody waits until nothing of it is out.
+/// Requests of a fenced owner would go unanswered, and the driver waits until none is outstanding.
 #[test]
-fn an_owner_that_was_replaced_asks_for_nothing() {
+fn a_fenced_owner_sends_no_requests() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.submit(1, OpKind::Write, &arena);
@@ -531,9 +534,9 @@ fn an_owner_that_was_replaced_asks_for_nothing() {
     assert!(scene.mirror.is_quiet());
 }
 
-/// A replica is being built on it: that goes on there when the disk is back, and nowhere else.
+/// The rebuild continues on the same disk when it returns, instead of moving to another disk.
 #[test]
-fn a_disk_that_falls_silent_keeps_what_is_built_on_it() {
+fn a_silent_disk_keeps_its_rebuilding_replica() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.disk_goes(2);
@@ -541,6 +544,6 @@ fn a_disk_that_falls_silent_keeps_what_is_built_on_it() {
     scene.digests_lost.push(DiskIndex(1));
     scene.disk_comes(2);
     scene.pass(2_100, 12_000);
-    assert!(!scene.mirror.disks[1].sealed, "it was given up");
+    assert!(!scene.mirror.disks[1].sealed, "the disk should be abandoned");
     assert_eq!(scene.config.chunks[0][1].state, SlotState::Rebuilding);
 }

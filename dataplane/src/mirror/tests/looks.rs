@@ -1,4 +1,4 @@
-//! How many chunks each event looks at: as many as changed, however large the volume is.
+//! Checks that the number of chunk accesses per event depends on the changed chunks, not on the size of the volume.
 
 use super::scene::Scene;
 use super::*;
@@ -40,7 +40,7 @@ fn looks(scene: &mut Scene, event: impl FnOnce(&mut Scene)) -> u64 {
 /// Checks all chunks, however many there are.
 #[cfg(debug_assertions)]
 fn audit(scene: &mut Scene) {
-    // The next audit is one that large volumes have, too.
+    // Large volumes are audited only every 4096th time. Make the next audit such a one.
     scene.mirror.agenda.audits = 4095;
     scene.mirror.audit();
 }
@@ -54,9 +54,9 @@ fn config_with_another_copy(scene: &Scene) -> VolumeConfig {
     config
 }
 
-/// And it forgets none of the others, however many there are.
+/// An audit after each event also checks that no other chunk has unlisted work.
 #[test]
-fn an_event_looks_at_the_chunks_that_it_changes() {
+fn an_event_accesses_only_the_chunks_that_it_changes() {
     let arena = Arena::new(1).unwrap();
     type Event<'a> = (&'a str, Box<dyn Fn(&mut Scene) + 'a>);
     let events: Vec<Event<'_>> = vec![
@@ -77,7 +77,7 @@ fn an_event_looks_at_the_chunks_that_it_changes() {
             Box::new(|scene| assert_eq!(scene.mirror.status().lost, 0)),
         ),
         (
-            "a bad block, which is made good",
+            "a bad block is repaired",
             Box::new(|scene| {
                 scene.rotten = vec![DiskIndex(0)];
                 scene.submit(3, OpKind::Read, &arena);
@@ -89,7 +89,7 @@ fn an_event_looks_at_the_chunks_that_it_changes() {
             }),
         ),
         (
-            "a disk is lost and given up",
+            "a disk is lost and dropped",
             Box::new(|scene| {
                 scene.disk_goes(3);
                 scene.pass(6_000, 7_000);
@@ -97,7 +97,7 @@ fn an_event_looks_at_the_chunks_that_it_changes() {
             }),
         ),
         (
-            "it returns and is brought up to date",
+            "the disk returns and is rebuilt",
             Box::new(|scene| {
                 scene.disk_comes(3);
                 scene.pass(7_000, 9_000);
@@ -136,9 +136,9 @@ fn an_event_looks_at_the_chunks_that_it_changes() {
     }
 }
 
-/// What concerns all chunks looks at each of them a few times, and forgets none.
+/// An event that affects all chunks accesses each a constant number of times, and misses none.
 #[test]
-fn an_attach_and_the_loss_of_a_disk_look_at_each_chunk_a_few_times() {
+fn attach_and_disk_loss_access_each_chunk_a_few_times() {
     let per_chunk = |times: usize| {
         let chunks = SMALL * times;
         let mut scene = volume(chunks);
@@ -157,9 +157,9 @@ fn an_attach_and_the_loss_of_a_disk_look_at_each_chunk_a_few_times() {
     }
 }
 
-/// However many before them are refused again each time.
+/// Chunks that are refused repeatedly must not starve the chunks after them.
 #[test]
-fn all_chunks_that_were_put_off_have_their_turn() {
+fn all_postponed_chunks_are_retried() {
     let chunks = 10_000;
     let mut mirror = volume(chunks as usize).mirror;
     let mut tried = std::collections::BTreeSet::new();

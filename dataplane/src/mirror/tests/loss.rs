@@ -1,11 +1,11 @@
-//! What was lost with the power of several disks, and what was not.
+//! Tests of when data counts as lost, after power losses and damage on several disks.
 
 use super::*;
 use crate::config::{Change, Slot};
 use crate::ids::{BootId, PowerId};
 
 impl Scene {
-    /// Disks lose their power and are back, before the control state has decided anything.
+    /// Power-cycles the disks before the control state commits any proposal.
     fn power_fails(&mut self, disks: &[u128]) {
         self.undecided = true;
         for &disk in disks {
@@ -19,18 +19,18 @@ impl Scene {
     }
 }
 
-/// There was nothing to lose.
+/// Without writes, a power loss destroys nothing.
 #[test]
-fn an_owner_that_wrote_nothing_outlives_the_power_of_its_disks() {
+fn an_owner_without_writes_survives_a_power_loss_of_all_disks() {
     let mut scene = Scene::new();
     scene.power_fails(&[1, 2]);
     scene.pass(0, 500);
     assert_eq!(scene.mirror.phase(), Phase::Serving);
 }
 
-/// Chunk 1 has unflushed writes, and a copy that kept them; chunk 0 lost all copies' power, and had nothing.
+/// All replicas of chunk 0 lose power, while chunk 1 keeps one. Only unflushed writes to chunk 0 fail the volume.
 #[test]
-fn what_one_chunk_could_have_lost_is_not_held_against_another() {
+fn unflushed_writes_are_tracked_per_chunk() {
     for at in [0, 256 << 10] {
         let arena = Arena::new(1).unwrap();
         let mut scene = Scene::of(Limits::default(), &[&[1, 2], &[2, 3]]);
@@ -46,12 +46,13 @@ fn what_one_chunk_could_have_lost_is_not_held_against_another() {
     }
 }
 
-/// Whatever the marks say, and also with the boots that are recorded: the owner before may not have come to the end.
+/// The comparison runs even without dirty marks and with unchanged boots, because the previous owner may not have
+/// finished its own.
 #[test]
-fn each_owner_compares_what_was_ever_written() {
+fn each_owner_compares_all_written_chunks() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
-    assert_eq!(scene.digests, 0, "its replicas were just made");
+    assert_eq!(scene.digests, 0, "new replicas need no comparison");
     for opened in [0, 1] {
         scene.openings[1] += opened;
         scene.digests = 0;
@@ -61,13 +62,13 @@ fn each_owner_compares_what_was_ever_written() {
         scene.mirror.attach(&mut scene.out);
         scene.play();
         scene.pass(0, 1_000);
-        assert_ne!(scene.digests, 0, "opened anew: {opened}");
+        assert_ne!(scene.digests, 0, "reopened: {opened}");
     }
 }
 
-/// Replicas were found different, and the comparison is interrupted before anything was copied: nobody reads one or the other.
+/// A resync finds that the replicas differ and is interrupted before it copies anything. Neither replica may be read.
 #[test]
-fn what_was_found_different_is_not_read_before_it_is_equal() {
+fn differing_replicas_are_not_read_before_their_resync() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.first[1] = Default::default();
@@ -75,7 +76,7 @@ fn what_was_found_different_is_not_read_before_it_is_equal() {
     scene.chunk(0).check = 1;
     scene.mirror.queue_work(0);
     scene.pass(2_100, 2_200);
-    assert!(!scene.stuck.is_empty(), "the copy is being made");
+    assert!(!scene.stuck.is_empty(), "the copy should be in flight");
     let stable = scene.mirror.status().stable;
     scene.undecided = true;
     scene.disk_goes(2);
@@ -91,9 +92,10 @@ fn what_was_found_different_is_not_read_before_it_is_equal() {
     assert!(scene.mirror.status().stable >= stable);
 }
 
-/// It lacks records since, and nobody has heard yet whether it is in sync. The copy that has everything goes, and comes back.
+/// A replica loses records while its promotion is undecided. Then the disk of the complete replica goes down. The
+/// complete replica must stay in sync.
 #[test]
-fn what_a_replica_forgot_while_its_promotion_was_undecided_is_not_lost() {
+fn the_intact_replica_is_kept_if_another_loses_records_during_promotion() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::equal_and_rebuilding(&arena);
     scene.undecided = true;
@@ -111,10 +113,10 @@ fn what_a_replica_forgot_while_its_promotion_was_undecided_is_not_lost() {
     assert_eq!(scene.config.chunks[0][0].state, SlotState::InSync);
 }
 
-/// A volume waits for its other chunk. The only copy of this one that is in sync loses its power, while its owner has not heard yet
-/// whether another one, which has everything, is in sync as well.
+/// While the volume waits for its second chunk, the only in-sync replica of the first chunk loses power. Another
+/// replica has all the data, but its promotion is undecided.
 #[test]
-fn what_a_replica_has_whose_promotion_is_undecided_is_not_given_up() {
+fn no_power_loss_is_reported_if_a_replica_under_promotion_has_the_data() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::of(Limits::default(), &[&[1, 2], &[3]]);
     scene.submit(0, OpKind::Write, &arena);
@@ -122,7 +124,7 @@ fn what_a_replica_has_whose_promotion_is_undecided_is_not_given_up() {
     scene.config.chunks.edit(0)[1].state = SlotState::Stale;
     scene.rebuilds = true;
     scene.mirror = Mirror::new(scene.config.clone(), Limits::default());
-    // Somebody is in the sixth region, so that the replica is not promoted before nobody decides any more.
+    // Lock the sixth region, to delay the promotion until the control state stops deciding.
     (scene.chunk(0).locked, scene.chunk(0).check) = (1 << 5, 1 << 5);
     scene.disk_comes(1);
     scene.disk_comes(2);
@@ -151,19 +153,19 @@ fn what_a_replica_has_whose_promotion_is_undecided_is_not_given_up() {
     assert!(!scene.mirror.power_lost);
 }
 
-/// Those who wait for a region need not wait for a replica that can not be made equal there for the moment.
+/// If operations wait for a region, its resync skips a rebuilding replica to which it can not be copied at the moment.
 #[test]
 fn a_replica_that_was_left_out_of_a_comparison_does_not_count_as_equal() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::equal_and_rebuilding(&arena);
-    // The disk with the only copy in sync falls silent over a write, which fails in the end; the other one has it.
+    // The only in-sync replica goes down, so a write times out. The rebuilding replica has the write.
     scene.disk_goes(1);
     scene.submit(1, OpKind::Write, &arena);
     scene.pass(5_100, 17_000);
     assert_eq!(scene.done, [(OpId(1), Err(OpError::TimedOut), true)]);
     scene.first[1].crcs[0] = 7;
     assert_ne!(scene.first[0].version, scene.first[1].version);
-    // It is back with its boot; the block can not be read for a moment.
+    // The disk returns with the same boot, but the block is temporarily unreadable.
     scene.unreadable = true;
     scene.disk_comes(1);
     scene.pass(17_100, 20_000);
@@ -171,22 +173,22 @@ fn a_replica_that_was_left_out_of_a_comparison_does_not_count_as_equal() {
     scene.chunk(0).locked &= !(1 << 5);
     scene.pass(20_100, 40_000);
     assert_eq!(scene.config.chunks[0][1].state, SlotState::InSync);
-    assert_eq!(scene.first[0], scene.first[1], "in sync and not equal");
+    assert_eq!(scene.first[0], scene.first[1], "in-sync replicas must be equal");
 }
 
 #[test]
-fn a_block_is_not_lost_for_one_wrong_read() {
+fn one_corrupt_read_does_not_mark_a_block_lost() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.disk_goes(2);
     scene.rebuilds = true;
     scene.first[1] = Default::default();
-    // Somebody is at the first region until the replica is being made.
+    // Lock the first region until the rebuild has started.
     scene.chunk(0).locked = 1;
     scene.disk_comes(2);
     scene.pass(2_100, 4_000);
     assert_eq!(scene.config.chunks[0][1].state, SlotState::Rebuilding);
-    // It is its turn to be verified.
+    // Schedule the region for verification.
     scene.flicker.set(true);
     (scene.chunk(0).locked, scene.chunk(0).check) = (0, 1);
     scene.mirror.touch(0);
@@ -195,9 +197,9 @@ fn a_block_is_not_lost_for_one_wrong_read() {
     assert_eq!([scene.first[0].lost, scene.first[1].lost], [0, 0]);
 }
 
-/// Two looks at a block that its disk can not read for a moment are far apart.
+/// Two attempts to read a temporarily unreadable block are far apart.
 #[test]
-fn time_in_which_nobody_looked_makes_no_block_lost() {
+fn time_without_read_attempts_does_not_mark_a_block_lost() {
     for meanwhile in ["the disk is away", "the host sleeps", "others are looked at"] {
         let arena = Arena::new(1).unwrap();
         let mut scene = Scene::settled(&arena);
@@ -227,9 +229,9 @@ fn time_in_which_nobody_looked_makes_no_block_lost() {
     }
 }
 
-/// A third disk comes and goes all the time; the block can be read as little as before.
+/// A third disk reconnects repeatedly while the block stays unreadable. The rebuild must still finish.
 #[test]
-fn a_copy_is_not_kept_waiting_for_a_bad_block_by_a_disk_that_does_not_have_it() {
+fn a_flapping_disk_without_the_block_does_not_reset_the_unreadable_timer() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::of(Limits::default(), &[&[1, 2, 3]]);
     scene.submit(0, OpKind::Write, &arena);
@@ -250,10 +252,10 @@ fn a_copy_is_not_kept_waiting_for_a_bad_block_by_a_disk_that_does_not_have_it() 
     assert_eq!(scene.first[1].lost, 1);
 }
 
-/// The only copy in sync can not read it, and may not keep it when it is written anew; another one is equal there, and is being made
-/// still.
+/// The only in-sync replica can not read a block, and may not retain its repair. A rebuilding replica is already equal
+/// in that region.
 #[test]
-fn nothing_fails_for_a_block_that_an_equal_copy_has() {
+fn io_to_a_bad_block_succeeds_if_an_equal_rebuilding_replica_has_it() {
     for (kind, bytes) in [(OpKind::Read, 0..BLOCK as u64), (OpKind::Write, 512..1024)] {
         for keeps in [true, false] {
             let arena = Arena::new(1).unwrap();
@@ -271,11 +273,11 @@ fn nothing_fails_for_a_block_that_an_equal_copy_has() {
 
 /// A read meets a bad block while its region is about to be compared for another reason.
 #[test]
-fn a_bad_block_that_is_met_before_a_comparison_is_repaired() {
+fn a_bad_block_found_just_before_a_comparison_is_repaired() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.rotted = true;
-    // The first disk is busy with one read, so the second one is asked for the other, and takes its time.
+    // The first disk is busy with one read, so the other read goes to the second disk, which also delays its reply.
     scene.reads_lost = vec![DiskIndex(0), DiskIndex(1)];
     scene.read(1, &arena);
     scene.read(2, &arena);
@@ -299,9 +301,9 @@ fn a_bad_block_that_is_met_before_a_comparison_is_repaired() {
     assert!(!scene.rotted, "{:?}", scene.mirror.status());
 }
 
-/// The only copy lost its power while a block was overwritten: the data is there, its record is not.
+/// The only replica lost power during an overwrite. The new data reached the disk, but its record did not.
 #[test]
-fn damage_in_one_chunk_costs_no_block_of_another() {
+fn damage_in_one_chunk_loses_no_block_of_another() {
     for damaged in [0, 1] {
         let arena = Arena::new(1).unwrap();
         let mut scene = Scene::of(Limits::default(), &[&[1], &[1]]);
@@ -315,15 +317,15 @@ fn damage_in_one_chunk_costs_no_block_of_another() {
         scene.disk_comes(1);
         scene.mirror.attach(&mut scene.out);
         scene.play();
-        // Both chunks look the same here, but for the damage.
+        // The two chunks differ only in the damage.
         scene.pass(0, 3_000);
         assert_eq!(scene.mirror.status().blocks_adopted, 1);
     }
 }
 
-/// Records of one chunk are gone on a disk: its replica of another chunk is as good as before.
+/// A disk has lost records of one chunk. Its replica of another chunk is unaffected.
 #[test]
-fn damage_in_one_chunk_costs_no_replica_of_another() {
+fn damage_in_one_chunk_drops_no_replica_of_another() {
     for damaged in [0, 1] {
         let arena = Arena::new(1).unwrap();
         let mut scene = Scene::of(Limits::default(), &[&[1, 2], &[1]]);
@@ -342,9 +344,9 @@ fn damage_in_one_chunk_costs_no_replica_of_another() {
     }
 }
 
-/// Each of two copies has a bad block that the other one has, and one of them does not keep what is written anew.
+/// Each of two replicas has a bad block that is intact on the other. One of them does not retain repairs.
 #[test]
-fn a_rotten_replica_gives_what_only_it_has_before_it_goes() {
+fn unique_blocks_are_copied_from_a_rotten_replica_before_it_is_dropped() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     for copy in &mut scene.first[..2] {
@@ -363,7 +365,7 @@ fn a_rotten_replica_gives_what_only_it_has_before_it_goes() {
     assert_eq!(scene.bad[0], 0);
 }
 
-/// Neither of two copies keeps one block, each another one: what one has bad the other has. A third one may have both.
+/// Two replicas each fail to retain a different block. They are dropped only if a third replica has both blocks.
 #[test]
 fn rotten_replicas_that_need_each_other_stay() {
     for copies in [2, 3] {
@@ -394,9 +396,9 @@ fn rotten_replicas_that_need_each_other_stay() {
     }
 }
 
-/// It lacked records once, and was made anew since. Its neighbour dies while a region of theirs has to be compared.
+/// A replica lost records and was then rebuilt. The other replica's disk fails while a region is unsettled.
 #[test]
-fn a_replica_that_was_made_anew_needs_no_other_for_what_it_once_lacked() {
+fn a_rebuilt_replica_is_no_longer_suspect() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.rebuilds = true;
@@ -412,9 +414,9 @@ fn a_replica_that_was_made_anew_needs_no_other_for_what_it_once_lacked() {
     assert_eq!(scene.config.chunks[0][0].state, SlotState::Stale);
 }
 
-/// All blocks of a region that was given up are there again, the last one by a copy.
+/// All blocks of a given-up region are restored, the last one by a copy.
 #[test]
-fn nothing_counts_as_found_again_before_it_is_durable() {
+fn the_given_up_mark_is_removed_only_after_a_flush() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     for copy in &mut scene.first[..2] {
@@ -429,7 +431,7 @@ fn nothing_counts_as_found_again_before_it_is_durable() {
 }
 
 impl Scene {
-    /// The copies are gone for good, and the operator has said so: these disks take over.
+    /// Simulates the operator declaring the replicas permanently lost. `successors` are the disks that replace them.
     fn begins_lost(&mut self, successors: &[u128]) {
         self.config.config += 1;
         let incarnation = self.config.config;
@@ -450,10 +452,10 @@ impl Scene {
     }
 }
 
-/// Under a running guest. The successor loses its disk when all of it is given up and that is not recorded yet: nobody knows any more
-/// how far that was. What waits for the chunk meanwhile is on no disk.
+/// The guest keeps running. The successor's disk goes down after all regions are given up but before that is committed,
+/// so the progress is unknown. Waiting operations must reach no disk meanwhile.
 #[test]
-fn a_replica_that_begins_lost_is_used_only_when_all_of_it_was_given_up() {
+fn a_begins_lost_replica_is_used_only_after_all_regions_are_given_up() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.disk_goes(1);
@@ -476,9 +478,9 @@ fn a_replica_that_begins_lost_is_used_only_when_all_of_it_was_given_up() {
     assert_ne!(scene.newest[2], Version::ZERO);
 }
 
-/// Whoever wrote it learns it at the flush: from the one that waits, or from the next one, and from that alone.
+/// Exactly one flush reports the loss to the guest: the waiting one, or else the next one.
 #[test]
-fn a_flush_fails_when_what_it_is_for_was_lost() {
+fn a_flush_fails_if_its_writes_were_lost() {
     for (waits, unflushed) in [(true, true), (false, true), (false, false)] {
         let arena = Arena::new(1).unwrap();
         let mut scene = Scene::settled(&arena);
@@ -507,9 +509,9 @@ fn a_flush_fails_when_what_it_is_for_was_lost() {
     }
 }
 
-/// The first flush was asked for before the last write was done, and says nothing of it.
+/// The first flush was submitted before the last write completed, so its failure does not cover that write.
 #[test]
-fn each_write_that_was_lost_fails_a_flush_that_is_for_it() {
+fn each_lost_write_fails_a_flush_that_covers_it() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.flushes_lost = vec![DiskIndex(0), DiskIndex(1)];
@@ -534,9 +536,9 @@ fn each_write_that_was_lost_fails_a_flush_that_is_for_it() {
     assert_eq!(scene.done, [lost(2), lost(4), (OpId(5), Ok(()), true)]);
 }
 
-/// The owner ended meanwhile, and its guest did not. What the guest had not flushed it has to hear of from the next one.
+/// The guest outlives its owner, so the next owner must report the loss of the guest's unflushed writes.
 #[test]
-fn a_guest_that_outlives_its_owner_hears_of_what_was_given_up() {
+fn a_new_owner_reports_a_given_up_chunk_as_a_power_loss() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.disk_goes(1);
@@ -551,9 +553,9 @@ fn a_guest_that_outlives_its_owner_hears_of_what_was_given_up() {
     assert!(scene.mirror.power_lost);
 }
 
-/// Another owner may have written since, to those that took over.
+/// Another owner may have written to the replacement replicas since the read.
 #[test]
-fn what_was_read_from_copies_that_are_gone_is_not_confirmed_by_nobody() {
+fn an_unconfirmed_read_is_repeated_if_all_its_replicas_are_replaced() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.mirror.set_leased(false, &mut scene.out);
@@ -572,9 +574,10 @@ fn what_was_read_from_copies_that_are_gone_is_not_confirmed_by_nobody() {
     assert_eq!(scene.done, [(OpId(1), Ok(()), true)]);
 }
 
-/// Two take over. One is recorded, and loses its chunk before the other one is: empty it would say that all was zeros.
+/// Of two successors, one is recorded and loses its chunk before the other is recorded. If it were recreated empty, it
+/// would read as all zeros.
 #[test]
-fn a_successor_that_lost_its_chunk_is_not_made_as_if_nothing_had_been_there() {
+fn a_successor_that_lost_its_chunk_is_not_recreated_empty() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::of(Limits::default(), &[&[1], &[2], &[3]]);
     scene.submit(0, OpKind::Write, &arena);
@@ -583,13 +586,16 @@ fn a_successor_that_lost_its_chunk_is_not_made_as_if_nothing_had_been_there() {
     scene.undecided = true;
     scene.begins_lost(&[2, 3]);
     assert_eq!(scene.given_up, [0, !0, !0]);
-    let first = scene.proposed.pop().expect("both are there");
+    let first = scene.proposed.pop().expect("a proposal should be pending");
     scene.commit(&first.change);
     let recorded = Outcome::Committed(scene.config.clone());
     scene.mirror.decided(recorded, &mut scene.out);
     scene.play();
     let slots = scene.config.chunks[0].to_vec();
-    let at = slots.iter().position(|slot| !slot.lost).expect("it is recorded");
+    let at = slots
+        .iter()
+        .position(|slot| !slot.lost)
+        .expect("one slot should be recorded");
     let disk = slots[at].disk;
     scene.config.chunks.edit(0)[at].boot = BootId::default();
     scene.disk_goes(disk.0);

@@ -1,9 +1,9 @@
-//! Writes that some replica has no room for.
+//! Tests of writes that a replica refuses for lack of space.
 
 use super::*;
 use crate::replica::Status;
 
-/// The disk that took the write is lost before the other one refuses it. The other one has everything that was acknowledged.
+/// The disk that accepted the write is lost before the full disk refuses it. The full disk has all acknowledged writes.
 #[test]
 fn a_replica_without_room_serves_when_the_one_that_took_the_write_is_dropped() {
     let arena = Arena::new(1).unwrap();
@@ -37,7 +37,7 @@ fn a_write_waits_while_the_promotion_of_the_only_replica_with_room_is_undecided(
     scene.chunk(0).locked = 0;
     scene.mirror.touch(0);
     scene.pass(5_100, 6_000);
-    assert_eq!(scene.proposed.len(), 1, "the promotion");
+    assert_eq!(scene.proposed.len(), 1, "the promotion should be pending");
     scene.no_room.push(DiskIndex(0));
     scene.submit(1, OpKind::Write, &arena);
     scene.play();
@@ -48,7 +48,7 @@ fn a_write_waits_while_the_promotion_of_the_only_replica_with_room_is_undecided(
     assert_eq!(states, [SlotState::Stale, SlotState::InSync]);
 }
 
-/// Everything was copied, and only a flush is missing, when a write reaches the new replica alone and fails.
+/// The rebuild only waits for its final flush when a write fails that only the new replica accepted.
 #[test]
 fn a_region_is_copied_again_after_a_failed_write_to_a_rebuilding_replica() {
     let arena = Arena::new(1).unwrap();

@@ -1,4 +1,4 @@
-//! A volume of one chunk on two disks, and a driver that carries out what its mirror asks for.
+//! The test fixture: a mirror with a driver that simulates its disks and the control state.
 
 use super::super::*;
 use crate::config::{Change, Slot, SlotState};
@@ -29,50 +29,50 @@ pub(super) struct Scene {
     pub(super) unreadable: bool,
     /// Blocks of the first extent that each disk can not read until they are written.
     pub(super) bad: [u16; 3],
-    /// The first disk returns something else for the first block, once.
+    /// The first disk returns corrupt data for the first block, once.
     pub(super) flicker: std::cell::Cell<bool>,
     /// The first disk has newer data in the first block than its record says, and the region in doubt.
     pub(super) torn: bool,
     /// Disks with a bad block.
     pub(super) rotten: Vec<DiskIndex>,
-    /// Regions that every disk says are dirty.
+    /// Regions that every disk reports as dirty.
     pub(super) dirty: u64,
-    /// What each disk has of the first extent.
+    /// Each disk's record of the first extent.
     pub(super) first: [ExtentImage; 3],
     /// Stale replicas are brought up to date.
     pub(super) rebuilds: bool,
-    /// The control state takes its time.
+    /// Proposals stay pending until `decide` is called.
     pub(super) undecided: bool,
     pub(super) proposed: Vec<Proposal>,
-    /// Flushes each disk was asked for.
+    /// Number of flush requests per disk.
     pub(super) flushes: [u32; 3],
-    /// Disks that obey a later owner.
+    /// Disks that a newer owner has sealed.
     pub(super) sealed_by_another: Vec<DiskIndex>,
     pub(super) done: Vec<(OpId, Result<(), OpError>, bool)>,
-    /// What each disk was last told to be stable.
+    /// The stable version that each disk last received.
     pub(super) heard: [Version; 3],
-    /// The generation that each disk obeys, and the newest version it was given.
+    /// The generation that each disk is sealed with, and the newest version that it received.
     pub(super) obeys: [Generation; 3],
     pub(super) newest: [Version; 3],
-    /// No new generation is to be had.
+    /// Requests for a new generation are ignored.
     pub(super) no_majority: bool,
-    /// The second disk's copy of the first block rotted, which only a digest that looks can tell.
+    /// The first block is corrupt on the second disk. Only a verifying digest detects that.
     pub(super) rotted: bool,
-    /// Writes whenever a seal is out.
+    /// If set, a write from this buffer is submitted whenever a seal is in flight.
     pub(super) guest: Option<Arena>,
-    /// How often each disk has lost its power, and was opened anew with it kept.
+    /// How often each disk has lost power, and how often it was reopened without a power loss.
     pub(super) power_losses: [u128; 3],
     pub(super) openings: [u128; 3],
-    /// Writes that were not answered, and digests of the first region that were asked for.
+    /// The unanswered requests, and the number of digest requests for the first region.
     pub(super) stuck: Vec<RequestId>,
     pub(super) digests: u32,
-    /// Replicas of which records are gone: the disk, the chunk.
+    /// Replicas that have lost records, as (disk, chunk).
     pub(super) suspect: Vec<(DiskIndex, u32)>,
-    /// Regions that each disk was told to be lost, of any chunk.
+    /// The regions given up on each disk, in any chunk.
     pub(super) given_up: [u64; 3],
     /// Disks with data that was copied to them and not flushed.
     copied: [bool; 3],
-    /// Every disk has every block of the first region but for those of the first extent.
+    /// On every disk, all extents of the first region after the first extent are full.
     pub(super) filled: bool,
 }
 
@@ -161,7 +161,7 @@ impl Scene {
     /// Carries out the effects: disks that are not silent answer at once, proposals are committed.
     pub(super) fn play(&mut self) {
         while !self.out.is_empty() {
-            // Seals are answered last: nothing may follow one before its answer.
+            // Answer seals last, to check that no request follows a seal before its reply.
             let mut seals = Vec::new();
             for effect in std::mem::take(&mut self.out) {
                 match effect {
@@ -194,7 +194,7 @@ impl Scene {
                         if request == Request::Seal {
                             seals.push((d, header.generation, id));
                         } else {
-                            assert_eq!(header.generation, self.obeys[d], "a store would refuse that");
+                            assert_eq!(header.generation, self.obeys[d], "wrong generation for this disk");
                             self.heard[d] = header.stable;
                         }
                         if let Request::Write { version, span, .. } = request {
@@ -206,7 +206,10 @@ impl Scene {
                             }
                         }
                         if let Request::GiveUp { region, undo, .. } = request {
-                            assert!(!undo || !self.copied[d], "neither the data nor the mark may last");
+                            assert!(
+                                !undo || !self.copied[d],
+                                "mark removed before the copy was flushed"
+                            );
                             self.given_up[d] = self.given_up[d] & !(1 << region) | u64::from(!undo) << region;
                         }
                         if let Request::Install { image, write, .. } = request {
@@ -267,7 +270,7 @@ impl Scene {
                 let early = |effect: &Effect| matches!(effect, Effect::Send { disk, .. } if sealing(*disk));
                 assert!(
                     !self.out.iter().any(early),
-                    "sent to a disk that has not obeyed yet"
+                    "request sent to a disk before its seal was answered"
                 );
             }
             for (d, generation, id) in seals {
@@ -284,7 +287,7 @@ impl Scene {
         }
     }
 
-    /// The replicas that a disk has: those that were written once, and those that begin lost, however far that has come.
+    /// The replicas on a disk: those with a recorded boot, and `begins_lost` ones at any stage of initialization.
     fn held_by(&self, disk: DiskIndex) -> Vec<Held> {
         let uuid = self.mirror.disk(disk);
         let slots = (0..).zip(&self.config.chunks).flat_map(|(chunk, slots)| {
@@ -310,7 +313,7 @@ impl Scene {
         .collect()
     }
 
-    /// What was asked of the control state is committed, or is not.
+    /// Commits or rejects the pending proposals.
     pub(super) fn decide(&mut self, commit: bool) {
         self.undecided = false;
         for proposal in std::mem::take(&mut self.proposed) {
@@ -342,7 +345,7 @@ impl Scene {
         self.play();
     }
 
-    /// A volume with a write behind it, everything flushed, at two seconds.
+    /// A volume with one completed and flushed write. The clock is at two seconds.
     pub(super) fn settled(arena: &Arena) -> Self {
         let mut scene = Scene::new();
         scene.submit(0, OpKind::Write, arena);
@@ -357,7 +360,7 @@ impl Scene {
         &mut self.mirror.chunks[c as usize]
     }
 
-    /// Another disk gets the place of a replica of the first chunk.
+    /// Moves a slot of the first chunk to another disk.
     pub(super) fn replace(&mut self, slot: usize, disk: u128) {
         let slot = &mut self.config.chunks.edit(0)[slot];
         (slot.disk, slot.incarnation) = (DiskUuid(disk), 2);
@@ -398,7 +401,7 @@ impl Scene {
             .submit(OpId(op), kind, bytes.start, len, data, crcs, out);
     }
 
-    /// Lets time pass in the steps in which a driver would tell it.
+    /// Advances the time in ticks of 100 ms, as a driver would.
     pub(super) fn pass(&mut self, from: u64, to: u64) {
         for now in (from..=to).step_by(100) {
             self.mirror.tick(now, &mut self.out);
@@ -406,7 +409,8 @@ impl Scene {
         }
     }
 
-    /// The second disk is back and its replica is made: equal everywhere, and not promoted yet, for somebody is busy in the sixth region.
+    /// A volume whose second replica is rebuilding and already has all data. The sixth region is locked, which delays
+    /// the promotion.
     pub(super) fn equal_and_rebuilding(arena: &Arena) -> Self {
         let mut scene = Scene::settled(arena);
         scene.rebuilds = true;
