@@ -1,4 +1,4 @@
-//! Where the answer to a request goes: to a volume or a link, on which reactor. Packed into the request's tag.
+//! The return address of a request, packed into its tag.
 
 use crate::ids::VolumeIndex;
 use crate::store;
@@ -12,7 +12,7 @@ pub(super) enum To {
     Link { link: u16, slot: u16 },
 }
 
-/// See the module.
+/// The destination of a reply: a reactor, and a volume or link on it.
 #[derive(Clone, Copy)]
 pub(super) struct Address {
     pub(super) shard: usize,

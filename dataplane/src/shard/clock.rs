@@ -1,15 +1,15 @@
-//! The time as a reactor counts it. The clock is read once a turn at most, and on few turns.
+//! A reactor's cached time. The system clock is read at most once per turn, and not at all on most turns.
 
 use std::time::{Duration, Instant};
 
-/// How often stores and mirrors are told the time, milliseconds.
+/// Interval between ticks of stores and mirrors, milliseconds.
 const TICK_MS: u64 = 50;
 /// How often volumes look again for disks that they have no route to, milliseconds.
 const CONNECT_MS: u64 = 1000;
-/// Most time that is counted at once as a disk's. A process that was stopped for longer would only measure itself.
+/// Most busy time that one sample adds to a disk. A longer interval would measure a pause of the process, not the disk.
 const SAMPLE_MAX: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// The cached time, and the deadlines of periodic work.
 pub(super) struct Clock {
     started: Instant,
     now: u64,
@@ -50,17 +50,17 @@ impl Clock {
         self.now = self.now_us / 1000;
     }
 
-    /// A tick is due.
+    /// Whether a tick is due.
     pub(super) fn is_tick_due(&self) -> bool {
         self.now >= self.next_tick
     }
 
-    /// A tick begins.
+    /// Schedules the next tick.
     pub(super) fn begin_tick(&mut self) {
         self.next_tick = self.now + TICK_MS;
     }
 
-    /// True once in [`CONNECT_MS`].
+    /// Returns true once per [`CONNECT_MS`].
     pub(super) fn take_connect(&mut self) -> bool {
         let due = self.now >= self.next_connect;
         if due {

@@ -1,4 +1,5 @@
-//! Commands of the control threads. They are rare, and none may block the reactor: what takes time is only begun here.
+//! Handles commands from the control threads. Commands are rare and must not block the reactor, so slow work is only
+//! started here.
 
 use crate::messages::Command;
 use crate::status::ShardStatus;
@@ -47,7 +48,7 @@ impl Shard {
             }
             Command::StopQueue(key, back) => {
                 self.queues.stop(key, back);
-                // Nothing of it may be in flight, and then it is given back now.
+                // If the queue has no request in flight, this returns it at once.
                 self.publish_queues();
             }
             Command::AddNode(node, reply) => {

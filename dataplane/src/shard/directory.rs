@@ -1,6 +1,6 @@
-//! Which disks can be reached, here or at the other end of a link, and which volumes use them.
+//! Tracks the reachable disks, local and remote, and the volumes that use them.
 //!
-//! When a disk comes or goes, only the volumes that use it are told: each disk has a list of them.
+//! Each disk has a list of its volumes, so that only they are notified when it goes up or down.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,23 +9,23 @@ use crate::messages::DiskUp;
 
 use super::Shard;
 
-/// The way to a replica's disk.
+/// The route to a replica's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Route {
-    /// A disk of this node, in one opening. Its number is used again by the next opening. A volume may not know yet that
-    /// the disk was closed and opened again, and a request for the earlier opening must not reach the later one.
+    /// A local disk in a specific boot. The next boot reuses the index, and a volume may not know yet that the disk was
+    /// reopened. The boot id keeps a request for the earlier boot from reaching the later one.
     Near(DiskIndex, BootId),
-    /// A disk of the node at the other end of a link, by that node's number for it, in one stay.
+    /// A remote disk, by link and by the peer's index for it. `stay` identifies one period in which it is reachable.
     Far { link: u16, disk: u16, stay: u32 },
 }
 
-/// See the module.
+/// The reachable local disks, and the volumes that use each local or remote disk.
 #[derive(Debug)]
 pub(super) struct Directory {
     /// The disks of this node that can be reached, on whatever reactor.
     disks: Vec<Option<DiskUp>>,
     by_uuid: BTreeMap<DiskUuid, DiskIndex>,
-    /// The volumes with a disk in their table.
+    /// For each disk, the volumes that have it in their table.
     users: BTreeMap<DiskUuid, BTreeSet<VolumeIndex>>,
     /// Volumes that have no route to some disk of theirs.
     incomplete: BTreeSet<VolumeIndex>,
@@ -41,7 +41,7 @@ impl Directory {
         }
     }
 
-    /// A disk of this node can be reached.
+    /// Records a local disk as reachable.
     pub(super) fn add(&mut self, up: DiskUp) {
         self.disks[usize::from(up.index.0)] = Some(up);
         self.by_uuid.insert(up.uuid, up.index);
@@ -74,7 +74,7 @@ impl Directory {
         self.users.get(&uuid).into_iter().flatten().copied().collect()
     }
 
-    /// A volume is about to be forgotten; these are the disks of its table.
+    /// Removes a volume from the users of `disks`, the disks in its table.
     pub(super) fn remove_user(&mut self, index: VolumeIndex, disks: impl Iterator<Item = DiskUuid>) {
         self.incomplete.remove(&index);
         for uuid in disks {
@@ -95,7 +95,7 @@ impl Shard {
         self.connect_users(up.uuid);
     }
 
-    /// A disk can be reached, here or elsewhere: volumes that have no route to it take this one.
+    /// Connects the volumes that use a disk which has become reachable, unless they already have a route to it.
     pub(super) fn connect_users(&mut self, uuid: DiskUuid) {
         for index in self.directory.users(uuid) {
             self.connect(index);
@@ -121,7 +121,7 @@ impl Shard {
         }
     }
 
-    /// A volume's route to a disk ends, if it is the one that is meant.
+    /// Removes a volume's route to a disk if it matches `is_it`, and reports the disk as down to the mirror.
     pub(super) fn end_route(&mut self, index: VolumeIndex, uuid: DiskUuid, is_it: impl Fn(Route) -> bool) {
         let Some(volume) = self.volumes.get_mut(index) else {
             return;
@@ -137,7 +137,7 @@ impl Shard {
         }
     }
 
-    /// Makes the disks of a volume's table known to it, as far as they are up, here or at the other end of a link.
+    /// Finds routes to the volume's unconnected disks, local or remote, and reports these disks as up to the mirror.
     pub(super) fn connect(&mut self, index: VolumeIndex) {
         let Some(volume) = self.volumes.get_mut(index) else {
             return;
@@ -149,8 +149,8 @@ impl Shard {
                 self.directory.users.entry(uuid).or_default().insert(index);
             }
             let route = &mut volume.routes[number];
-            // If the disk moved here from another node, the mirror has to know first that it is down there: this may be
-            // another opening, which has to be sealed.
+            // Keep an existing route even if the disk moved here from another node. The mirror must first see the disk
+            // go down, because it may have a new boot that needs a seal.
             if route.is_some() {
                 continue;
             }

@@ -1,8 +1,8 @@
-//! Which disks of this node are at work. A volume that waits long for a disk must not take it for silent while it
-//! serves others.
+//! Tracks which disks of this node are active, so that a waiting volume does not time out a disk that is busy with
+//! other volumes.
 //!
-//! The reactor of a disk counts the ticks at which the disk was at work. The owners on all reactors see whether that
-//! count grows.
+//! A disk's reactor counts the ticks in which the disk was active. Mirrors on all reactors check whether that count
+//! grows.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -12,7 +12,7 @@ use crate::mirror;
 use super::Shard;
 use super::directory::Route;
 
-/// For each disk of the node, at how many ticks it was at work.
+/// For each disk of the node, the number of ticks in which it was active.
 #[derive(Debug)]
 pub(crate) struct DiskActivity([AtomicU64; DISKS_MAX]);
 
@@ -23,8 +23,8 @@ impl Default for DiskActivity {
 }
 
 impl Shard {
-    /// Counts a tick for each disk here that is at work: it has completed something since the last tick, or has only a
-    /// flush in hand, which may take long.
+    /// Counts a tick for each active disk of this reactor. A disk is active if it completed an I/O since the last tick,
+    /// or if its only I/O in flight is a flush, which may take long.
     pub(super) fn sample_disk_activity(&mut self) {
         self.local_disks.for_each_store(|disk, served| {
             let before = std::mem::replace(&mut served.ios_seen, served.work.ios);
@@ -35,7 +35,7 @@ impl Shard {
         });
     }
 
-    /// Tells a volume's mirror which of its disks are at work.
+    /// Passes the activity counters of a volume's local disks to its mirror.
     pub(super) fn tell_disk_activity(&mut self, index: VolumeIndex) {
         let Some(volume) = self.volumes.get_mut(index) else {
             return;

@@ -1,10 +1,10 @@
-//! Until when the owners here may answer a read from one replica.
+//! The node's lease: the time until which this reactor's volumes may answer a read from one replica.
 //!
-//! The lease comes through the mailbox, after everything that the control threads sent before it. So if a volume got
-//! another owner, its owner here is told that first, and never uses a lease that was granted afterwards.
+//! The lease arrives through the mailbox, after all earlier commands. If a volume has a new owner, its mirror therefore
+//! learns that first, and never uses a lease that was granted afterwards.
 //!
-//! Invariant: a volume that is not this node's any more has no lease, however long the node has one. The next
-//! owner does not wait for a lease to run out, since the volume had no owner.
+//! Invariant: a volume that this node no longer owns has no lease, even while the node has one. An ownerless volume
+//! gets its next owner without waiting for a lease to expire.
 
 use crate::boot_time::BootTime;
 use crate::config::VolumeConfig;
@@ -12,9 +12,9 @@ use crate::ids::VolumeIndex;
 
 use super::Shard;
 
-/// What a reactor knows of the lease.
+/// A reactor's view of the lease.
 pub(super) struct Lease {
-    /// Its end. `None`: it does not end, since there is only one node.
+    /// The expiry time. `None` on a standalone node, whose lease never expires.
     until: Option<BootTime>,
     /// Whether it held at the last check.
     held: bool,
@@ -38,14 +38,14 @@ impl Shard {
         self.check_lease();
     }
 
-    /// Checks whether the lease still holds. This is done after the answer to a read has come, since the process may
-    /// have been stopped for any time before that.
+    /// Checks whether the lease is still valid. This must follow the arrival of a read's reply, because the process may
+    /// have been paused for any length of time before that.
     #[inline]
     pub(super) fn check_lease(&mut self) {
         let held = self.lease.until.is_none_or(|until| (self.lease.clock)() < until);
         if held != self.lease.held {
             self.lease.held = held;
-            // Volumes that are not awake have no reads in hand, and are told when they wake.
+            // Sleeping volumes have no reads in flight, and are updated when they wake.
             for position in 0..self.schedule.awake().len() {
                 self.tell_of_lease(self.schedule.awake()[position]);
             }
@@ -58,7 +58,7 @@ impl Shard {
         self.with_mirror(index, |mirror, out| mirror.set_leased(leased, out));
     }
 
-    /// A volume is not this node's any more.
+    /// Withdraws the lease from a volume that this node no longer owns, and applies its new configuration.
     pub(super) fn disown(&mut self, index: VolumeIndex, config: VolumeConfig) {
         if let Some(volume) = self.volumes.get_mut(index) {
             volume.ours = false;
@@ -119,13 +119,13 @@ mod tests {
     }
 
     #[test]
-    fn that_a_volume_was_taken_is_heard_before_the_next_lease() {
+    fn an_owner_change_is_applied_before_the_next_lease() {
         let (plane, mut shard) = scene();
         plane.reconfigured(V, config(2, 2));
         plane.set_lease(BootTime::now() + LONG);
-        // The reactor is past its mailbox in this turn, with answers to reads in hand.
+        // Simulate a turn that has already read its mailbox and now handles replies to reads.
         shard.check_lease();
-        assert!(!is_leased(&shard), "the lease was heard of first");
+        assert!(!is_leased(&shard), "the lease overtook the owner change");
         shard.take_messages();
         assert_eq!(shard.volumes.get(V).unwrap().mirror.phase(), Phase::Fenced);
     }
@@ -155,6 +155,6 @@ mod tests {
         assert!(is_leased(&shard));
         SUSPENDED.set(LONG);
         shard.check_lease();
-        assert!(!is_leased(&shard), "as soon as an answer to a read comes");
+        assert!(!is_leased(&shard), "the next check should detect the expiry");
     }
 }

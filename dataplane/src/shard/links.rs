@@ -1,6 +1,6 @@
-//! The links of a reactor: the ends in `wire`, driven through the reactor's ring.
+//! The links of a reactor: drives the clients and servers of `wire` through the reactor's ring.
 //!
-//! The control threads bring connections, and bring another one when a connection has ended.
+//! The control threads supply connections, and replace a connection when it ends.
 //!
 //! Deliberately absent: connecting and accepting (control threads), knowledge of addresses.
 
@@ -23,7 +23,7 @@ use super::address::{Address, To};
 use super::directory::Route;
 use link::{Became, End, Link, RECEIVED};
 
-/// Links of one reactor.
+/// Most links of one reactor.
 pub(super) const LINKS_MAX: usize = 1024;
 
 /// All links of a reactor. A link keeps its number until it ends; then the number is used again.
@@ -31,7 +31,7 @@ pub(super) struct Links {
     all: Vec<Option<Box<Link>>>,
     /// Effects of clients that concern volumes, with the link.
     news: VecDeque<(u16, client::Effect)>,
-    // Kept to be used again.
+    // Scratch vectors, kept to avoid allocations.
     effects: Vec<client::Effect>,
     jobs: Vec<Job>,
 }
@@ -59,7 +59,7 @@ impl Links {
         Some(at as u16)
     }
 
-    /// Adds a link. `None`: there are [`LINKS_MAX`].
+    /// Adds a link. Returns `None` if there are already [`LINKS_MAX`].
     fn add(&mut self, node: NodeId, reactor: u16, end: End, now: u64) -> Option<u16> {
         let link = Link {
             node,
@@ -87,7 +87,7 @@ impl Links {
         Some(at as u16)
     }
 
-    /// A disk with this uuid at the other end of a link, which can be asked now.
+    /// The route to the remote disk with this uuid, if it is reachable.
     pub(super) fn reach(&self, uuid: DiskUuid) -> Option<Route> {
         self.all.iter().enumerate().find_map(|(link, there)| {
             let End::Client(client) = &there.as_ref()?.end else {
@@ -102,17 +102,18 @@ impl Links {
         })
     }
 
-    /// Everything that the links wait for will be announced by the ring. To be called after [`Shard::poll_links`].
+    /// Whether every event that the links wait for will arrive as a ring completion. Call this after
+    /// [`Shard::poll_links`].
     pub(super) fn may_sleep(&self) -> bool {
         self.news.is_empty() && self.all.iter().flatten().all(|link| link.settled)
     }
 
-    /// There is something for `carry` to do.
+    /// Whether client effects are queued for `carry`.
     pub(super) fn has_news(&self) -> bool {
         !self.news.is_empty()
     }
 
-    /// There is a connection, which may have I/O under way.
+    /// Whether any link has a connection, and so may have I/O in flight.
     fn busy(&self) -> bool {
         self.all.iter().flatten().any(|link| link.socket.is_some())
     }
@@ -141,8 +142,8 @@ impl Shard {
     pub(super) fn add_client(&mut self, node: NodeId) -> std::io::Result<()> {
         let reactor = self.number as u16;
         if let Some(at) = self.links.find(node, reactor, true) {
-            // It was about to be removed.
-            self.links.get(at).expect("found").leaving = false;
+            // The link was being removed. Keep it.
+            self.links.get(at).expect("the link was just found").leaving = false;
             return Ok(());
         }
         let end = End::Client(Box::new(Client::new()?));
@@ -157,14 +158,14 @@ impl Shard {
         Ok(())
     }
 
-    /// A connection that this node dialed for this reactor.
+    /// Takes over a connection that this node dialed for this reactor.
     pub(super) fn dialed(&mut self, fd: OwnedFd, peer: Peer) {
         if let Some(at) = self.links.find(peer.node, self.number as u16, true) {
             self.bring(at, fd, peer);
         }
     }
 
-    /// A connection that a reactor of another node dialed.
+    /// Takes over a connection that a reactor of another node dialed.
     pub(super) fn accepted(&mut self, fd: OwnedFd, peer: Peer, reactor: u16) {
         let at = match self.links.find(peer.node, reactor, false) {
             Some(at) => at,
@@ -183,16 +184,16 @@ impl Shard {
         self.bring(at, fd, peer);
     }
 
-    /// The next connection of a link: it begins when the present one has ended.
+    /// Replaces a link's connection. The new one starts when the current one has ended.
     fn bring(&mut self, at: u16, fd: OwnedFd, peer: Peer) {
-        let link = self.links.get(at).expect("found before");
+        let link = self.links.get(at).expect("the caller passes an existing link");
         link.leaving = false;
         link.next = Some((fd, peer));
         link.give_up(|| "the peer connected anew".into());
         self.poll_link(at);
     }
 
-    /// No more links with a node: its disks are down for this reactor.
+    /// Closes all links with a node. Its disks go down for this reactor.
     pub(super) fn forget_node(&mut self, node: NodeId) {
         for at in 0..self.links.all.len() as u16 {
             if let Some(link) = self.links.get(at)
@@ -215,7 +216,7 @@ impl Shard {
         }
     }
 
-    /// Sends a request to a disk at the other end of a link. False: there will be no answer.
+    /// Sends a request to a remote disk. Returns false if no reply will follow.
     pub(super) fn send_far(
         &mut self,
         tag: u64,
@@ -234,21 +235,21 @@ impl Shard {
         client.ask(tag, u32::from(volume.0), (disk, stay), header, request)
     }
 
-    /// A volume abandons its requests to a far disk.
+    /// Abandons a volume's requests to a remote disk.
     pub(super) fn abandon_far(&mut self, volume: VolumeIndex, at: u16, disk: u16) {
         let mut effects = std::mem::take(&mut self.links.effects);
         if let Some(link) = self.links.get(at)
             && let End::Client(client) = &mut link.end
             && client.abandon(u32::from(volume.0), disk, &mut effects)
         {
-            // Memory is being read by a send that may never end by itself.
+            // A send that may never finish is reading the volume's memory, so close the connection.
             link.give_up(|| "a disk is silent in the middle of a send".into());
         }
         self.take_effects(at, &mut effects);
         self.links.effects = effects;
     }
 
-    /// An answer to a job that came by a link.
+    /// Passes the reply to a peer's request to the link's server.
     pub(super) fn answer_far(&mut self, link: u16, slot: u16, reply: Reply) {
         let mut jobs = std::mem::take(&mut self.links.jobs);
         if let Some(link) = self.links.get(link)
@@ -275,7 +276,7 @@ impl Shard {
         }
     }
 
-    /// Something happened on a connection.
+    /// Handles the completion of a send or receive.
     pub(super) fn connection_event(&mut self, event: reactor::Event) {
         let at = event.tag.owner as u16;
         let (mut jobs, mut effects) = (
@@ -294,7 +295,7 @@ impl Shard {
             }
             let again = matches!(event.result, r if r == -libc::EINTR || r == -libc::EAGAIN);
             if socket.over.is_some() || again {
-                // The result has no meaning.
+                // Ignore the result: the connection is closing, or the call is retried.
             } else if event.result <= 0 {
                 let result = event.result;
                 link.give_up(|| match result {
@@ -325,7 +326,7 @@ impl Shard {
         (self.links.jobs, self.links.effects) = (jobs, effects);
     }
 
-    /// Receives and sends on all connections, as far as there is anything to do.
+    /// Starts the pending receives and sends of all connections.
     pub(super) fn poll_links(&mut self) {
         for at in 0..self.links.all.len() as u16 {
             self.poll_link(at);
@@ -368,7 +369,7 @@ impl Shard {
         }
     }
 
-    /// Tells the volumes which far disks came or went.
+    /// Notifies the volumes of remote disks that went up or down.
     pub(super) fn carry_news(&mut self) -> bool {
         let mut moved = false;
         while let Some((link, news)) = self.links.news.pop_front() {
@@ -419,7 +420,7 @@ impl Shard {
 }
 
 fn offer(up: &DiskUp) -> Option<Offer> {
-    // A disk that keeps nothing has nothing to send.
+    // Null disks store no data and are not offered to peers.
     (!up.null).then_some(Offer {
         uuid: up.uuid,
         boot: up.boot,

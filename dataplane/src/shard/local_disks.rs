@@ -1,4 +1,4 @@
-//! The disks of this reactor: their stores and devices, how they are driven, and how they come and go.
+//! Adds, drives and removes the disks of this reactor, each with its store and device.
 
 use std::collections::VecDeque;
 use std::io;
@@ -15,9 +15,9 @@ use crate::store::{self, Position, Store};
 use super::Shard;
 use super::address::Address;
 
-/// How long a reactor that is to end waits for its disks.
+/// How long a stopping reactor waits for its disks.
 const LAST_IO: Duration = Duration::from_millis(500);
-/// Replicas dropped a tick.
+/// Most replicas dropped per tick.
 const DROPS: usize = 64;
 const TAKEN_OUT: &str = "taken out of service";
 
@@ -26,16 +26,17 @@ pub(super) struct Served {
     pub(super) boot: BootId,
     pub(super) store: Box<Store>,
     pub(super) disk: Box<dyn Disk>,
-    /// I/Os that the device had no room for yet: the end of another makes some. Bounded by what a store has outstanding.
+    /// I/Os that wait for room in the device's queue, which each completion makes. Bounded by the store's outstanding
+    /// I/Os.
     pub(super) waiting: VecDeque<(Token, Io)>,
     pub(super) work: DeviceWork,
-    /// I/Os that it had completed at the last tick.
+    /// The number of completed I/Os at the last tick.
     pub(super) ios_seen: u64,
     /// Replicas to be dropped, with the generation under which that is done.
     drops: VecDeque<(ChunkRef, Generation)>,
-    /// Something was asked of the store since its batch was last closed.
+    /// The store was called since its batch was last closed.
     pub(super) touched: bool,
-    /// Why it has failed. It is removed when its last I/O has ended.
+    /// Why the disk failed. It is removed when its last I/O has ended.
     ending: Option<String>,
     closed: bool,
     /// Gets the disk's position when it is closed.
@@ -43,7 +44,7 @@ pub(super) struct Served {
 }
 
 impl Served {
-    /// Drops some of them.
+    /// Drops a batch of the replicas in `drops`.
     pub(super) fn drop_some(&mut self, out: &mut Vec<store::Effect>) {
         for _ in 0..DROPS {
             let Some(&(chunk, generation)) = self.drops.front() else {
@@ -56,12 +57,12 @@ impl Served {
         }
     }
 
-    /// The store has ended: the disk is removed as soon as it has nothing in hand.
+    /// Marks the store as failed. The disk is removed once no I/O is in flight.
     pub(super) fn fail(&mut self, reason: impl FnOnce() -> String) {
         self.ending.get_or_insert_with(reason);
     }
 
-    /// The store is closed: the same.
+    /// Marks the store as closed. The disk is removed once no I/O is in flight.
     pub(super) fn closed(&mut self) {
         self.closed = true;
     }
@@ -74,17 +75,17 @@ impl Served {
     }
 }
 
-/// A disk of the node, as this reactor has it.
+/// This reactor's entry for a disk of the node.
 pub(super) enum LocalDisk {
     /// The disk belongs to another reactor, or is gone.
     Absent,
-    /// With a store.
+    /// A disk with a store.
     Store(Box<Served>),
-    /// The disk keeps nothing.
+    /// A null disk, which stores nothing.
     Null(Box<DiskUp>),
 }
 
-/// See the module.
+/// The disks of this reactor, by their index on the node.
 pub(super) struct LocalDisks {
     all: Vec<LocalDisk>,
     /// The disks that have a store.
@@ -139,12 +140,12 @@ impl LocalDisks {
         }
     }
 
-    /// Requests that a disk is to answer.
+    /// Whether any store has requests in flight.
     pub(super) fn has_in_hand(&self) -> bool {
         self.stores().any(|(_, served)| !served.store.idle())
     }
 
-    /// Stores and devices, for as long as a device may use their memory.
+    /// Returns the stores and devices. The caller keeps them for as long as a device may use their memory.
     pub(super) fn into_stores(self) -> impl Iterator<Item = Box<Served>> {
         self.all.into_iter().filter_map(|disk| match disk {
             LocalDisk::Store(served) => Some(served),
@@ -199,7 +200,7 @@ impl Shard {
                 let reason = TAKEN_OUT.into();
                 self.tell(Event::DiskFailed { disk, reason });
             }
-            // It has failed by itself meanwhile, and that was reported.
+            // The disk has already failed, and that was reported.
             LocalDisk::Absent => {}
         }
     }
@@ -219,7 +220,7 @@ impl Shard {
         }
     }
 
-    /// Replicas that no volume has any more are dropped with the next ticks.
+    /// Queues replicas that no longer belong to any volume. The following ticks drop them.
     pub(super) fn drop_chunks(&mut self, disk: DiskIndex, chunks: Vec<ChunkRef>, generation: Generation) {
         if let Some(served) = self.local_disks.store_mut(disk) {
             served
@@ -228,7 +229,7 @@ impl Shard {
         }
     }
 
-    /// Submits what devices had no room for, and removes disks that have ended.
+    /// Polls the devices, submits waiting I/Os, and removes failed or closed disks.
     pub(super) fn poll_disks(&mut self) -> bool {
         let mut worked = false;
         let mut position = 0;
@@ -278,8 +279,9 @@ impl Shard {
         }
     }
 
-    /// Counts the time since this was last done for each disk that has something in hand now. On each tick that is a sample;
-    /// after a sleep it is exact, since nothing came or went in it. No I/O costs a look at the clock.
+    /// Adds the time since the last call to the busy time of each disk with I/O in flight. On a tick this is a
+    /// statistical sample. After a sleep it is exact, because no I/O started or ended meanwhile. Sampling avoids a
+    /// clock read per I/O.
     pub(super) fn sample_disks(&mut self) {
         let passed = self.clock.sample();
         self.local_disks.for_each_store(|_, served| {
@@ -289,7 +291,7 @@ impl Shard {
         });
     }
 
-    /// Waits a little for what the disks have in hand, and takes them off the ring. False: it took too long.
+    /// Waits briefly for the I/Os in flight, then detaches the disks from the ring. Returns false on timeout.
     pub(super) fn wait_for_disks(&mut self) -> bool {
         let begun = Instant::now();
         while self

@@ -1,7 +1,7 @@
 //! Messages to and from a reactor.
 //!
-//! A reactor never waits for room in another one's mailbox: what does not fit stays here until the next turn. That is bounded
-//! by the requests in flight.
+//! A reactor never waits for room in another reactor's mailbox. Messages that do not fit stay in an outbox until the
+//! next turn. The requests in flight bound their number.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use crate::messages::Message;
 use crate::reactor::Ring;
 use crate::reactor::mailbox::{Receiver, Sender, Waker};
 
-/// See the module.
+/// A reactor's inbox, and its outboxes to all reactors.
 pub(super) struct Mailboxes {
     /// Wakes this reactor.
     waker: Arc<Waker>,
@@ -56,12 +56,12 @@ impl Mailboxes {
         self.outboxes[reactor].push_back(message);
     }
 
-    /// Everything posted is in the other reactors' mailboxes.
+    /// Whether all outboxes are empty.
     pub(super) fn is_flushed(&self) -> bool {
         self.outboxes.iter().all(VecDeque::is_empty)
     }
 
-    /// Puts what was posted into the other reactors' mailboxes, as far as there is room, and wakes them.
+    /// Moves as many posted messages as fit into the other reactors' mailboxes, and wakes these reactors.
     pub(super) fn flush(&mut self, ring: &mut Ring) {
         for (peer, outbox) in self.peers.iter().zip(&mut self.outboxes) {
             if outbox.is_empty() {

@@ -1,18 +1,18 @@
-//! One reactor's work: what it owns and what it does in a turn.
+//! The state and main loop of one reactor.
 //!
-//! A turn: take messages, poll the guests' queues, carry requests from the owners to the replicas and answers back until
-//! nothing moves, give the kernel what it is to do, publish what was completed. Run to completion: nothing in a turn
-//! blocks, takes a lock, or (in steady state) allocates.
+//! A *turn* is one iteration of the loop. It receives messages, polls the guests' queues, routes requests and replies
+//! between owners and replicas until none is left, publishes completions, and submits I/O to the kernel. A turn runs to
+//! completion: it never blocks, takes a lock, or (in steady state) allocates.
 //!
 //! * `queues`, `ops`: a guest's request from descriptor to completion
-//! * `volumes`, `schedule`, `lease`: the owners here, which of them are told the time, and whether they have the lease
-//! * `local_disks`, `disk_activity`: the disks here, and which disks of the node are at work
+//! * `volumes`, `schedule`, `lease`: this reactor's volumes, which of them get ticks, and whether they have the lease
+//! * `local_disks`, `disk_activity`: this reactor's disks, and which disks of the node are active
 //! * `directory`: which disks a volume can reach
 //! * `route`: requests from owners to replicas, replies back, on this reactor and across; `address`: where a reply goes
 //! * `links`: the connections to and from other nodes
-//! * `mailboxes`, `command`: messages to and from other threads, and what the control threads want done
+//! * `mailboxes`, `command`: messages to and from other threads, and commands of the control threads
 //!
-//! Invariant: memory that a request carries stays its owner's until the mirror has released it, however late.
+//! Invariant: a request's memory is not reused or freed until the mirror releases it, however long that takes.
 
 mod address;
 mod clock;
@@ -59,22 +59,22 @@ use schedule::Schedule;
 use volumes::Volumes;
 use work::Work;
 
-/// Requests a reactor's ring takes a turn.
+/// Size of the ring's submission queue: most requests per turn.
 const RING_ENTRIES: u32 = 1024;
-/// Guests' requests in hand on one reactor. More wait in the guests' queues.
+/// Most guest requests in flight on one reactor. Further ones wait in the guests' queues.
 const OPS_MAX: usize = 4096;
 /// Messages taken in a turn, so that a flood of them does not starve the queues.
 const MESSAGES_MAX: usize = 256;
-/// How long a reactor sleeps at most while a disk or a peer has something to answer.
+/// Longest sleep while requests are in flight at a disk or peer.
 const SLEEP: Duration = Duration::from_millis(50);
-/// How long it sleeps at most otherwise.
+/// Longest sleep otherwise.
 const SLEEP_IDLE: Duration = Duration::from_millis(500);
-/// Of so many turns in a row without work one reads the clock.
+/// An idle reactor reads the clock once in this many turns.
 const IDLE_BLIND: u32 = 8;
 
 /// A reactor. Each field has its invariants and methods in the file of its type.
 ///
-/// The order of the fields counts: they are dropped in it, and disks may have I/O in the memory of links.
+/// The order of the fields matters: they are dropped in this order, and disk I/O may use memory of the links.
 pub(crate) struct Shard {
     number: usize,
     ring: Ring,
@@ -98,14 +98,14 @@ pub(crate) struct Shard {
     /// The wake flag is not watched, so the reactor must not sleep.
     deaf: bool,
     stopping: bool,
-    /// Turns without work since the last with some.
+    /// Consecutive turns without work.
     idle_turns: u32,
     stats: ReactorStats,
 }
 
 /// The memory of a reactor that has ended. Disks of other reactors may still be using it.
 pub(crate) struct StoppedReactor {
-    /// Its disks have nothing in hand, so they use no memory, here or elsewhere.
+    /// The reactor's disks have no I/O in flight, so they use no memory of any reactor.
     pub(crate) quiet: bool,
     _memory: Vec<Box<dyn Send>>,
 }
@@ -165,8 +165,8 @@ impl Shard {
         })
     }
 
-    /// Runs the loop until [`Command::Stop`](crate::messages::Command::Stop). The result is to be kept until all
-    /// reactors have ended, and for good if one of them was not quiet then.
+    /// Runs the loop until [`Command::Stop`](crate::messages::Command::Stop). The caller must keep the result until all
+    /// reactors have stopped, and leak it if any of them is not `quiet`.
     pub(crate) fn run(mut self) -> StoppedReactor {
         let mut idle = IdlePolicy::default();
         while !self.stopping {
@@ -178,7 +178,7 @@ impl Shard {
             } else {
                 self.idle_turns.wrapping_add(1)
             };
-            // Reading the clock takes as long as looking for work: most idle turns do only the latter.
+            // Reading the clock costs as much as polling for work, so most idle turns skip it.
             let blind = !self.idle_turns.is_multiple_of(IDLE_BLIND);
             if !blind
                 && idle.turn(worked, || self.prospect(), Instant::now) == Idle::Sleep
@@ -218,7 +218,7 @@ impl Shard {
         if worked {
             self.carry();
         }
-        // The clock is read once a turn at most, and on few of them: a tick may be late by some microseconds.
+        // The clock is read at most once per turn and skipped on most turns, so a tick may be some microseconds late.
         let look = self.idle_turns.is_multiple_of(IDLE_BLIND);
         if !worked && look || self.stats.turns.is_multiple_of(64) {
             self.clock.read();
@@ -289,7 +289,7 @@ impl Shard {
         worked
     }
 
-    /// Tells stores and mirrors the time.
+    /// Ticks the stores and mirrors, and runs other periodic work.
     fn tick(&mut self) {
         self.sample_disks();
         self.clock.begin_tick();
@@ -316,12 +316,13 @@ impl Shard {
         self.forget_volumes();
     }
 
-    /// Tells the control threads. They may have gone, and then the reactor is about to be stopped.
+    /// Sends an event to the control threads. A failure is ignored: if they have exited, the reactor is about to be
+    /// stopped.
     fn tell(&self, event: Event) {
         self.events.send(event).ok();
     }
 
-    /// Requests that a disk or a peer is to answer.
+    /// Whether requests are in flight at a disk or peer.
     fn has_in_hand(&self) -> bool {
         self.ops.active() > 0 || self.local_disks.has_in_hand()
     }
@@ -336,7 +337,7 @@ impl Shard {
         }
     }
 
-    /// Nothing is in hand that would not announce itself by the ring or the wake flag.
+    /// Whether all pending work will wake the reactor through the ring or the wake flag.
     fn may_sleep(&self) -> bool {
         !self.deaf
             && !self.queues.any_dirty()
@@ -349,7 +350,7 @@ impl Shard {
                 .any(|(_, served)| served.disk.must_poll())
     }
 
-    /// Arms everything that can wake the reactor, looks once more, and blocks.
+    /// Arms all wake-ups, checks for work once more, and blocks.
     fn sleep(&mut self) {
         self.mailboxes.waker().arm();
         let found = self.arm_queues();
@@ -364,7 +365,7 @@ impl Shard {
         self.mailboxes.waker().disarm();
     }
 
-    /// Blocks until the ring has something, or for so long.
+    /// Blocks until the ring has a completion, for at most `limit`.
     fn wait(&mut self, limit: Duration) {
         if let Err(error) = self.ring.wait(Some(limit)) {
             ring_failed(&error);
@@ -372,7 +373,7 @@ impl Shard {
     }
 }
 
-/// Without its ring a reactor can neither finish nor fail what it has in hand.
+/// Panics, because without its ring a reactor can neither complete nor fail its requests in flight.
 #[cold]
 fn ring_failed(error: &io::Error) -> ! {
     panic!("io_uring has failed: {error}");

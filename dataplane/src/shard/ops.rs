@@ -1,12 +1,12 @@
 //! Operations: a guest's request from when it is taken from its queue until its descriptor is given back.
 //!
-//! A request is carried out in windows of at most 1 MiB, one after the other, so that what it needs is bounded. A write's
-//! window is copied once into private buffers, with the checksums computed on the copy; a read's goes to guest memory
-//! directly if no I/O can outlive the request, and otherwise to private buffers first.
+//! A request is processed in sequential *windows* of at most 1 MiB, which bounds its memory. A write window is copied
+//! once into private buffers, and the checksums are computed on the copy. A read window goes directly to guest memory
+//! if no I/O can outlive the request, and otherwise through private buffers.
 //!
 //! * `windows`: the windows of reads, writes and zeroing
-//! * `lend`: private buffers, and who waits for them
-//! * `names`: the mirror's names for windows
+//! * `lend`: private buffers, and the operations that wait for them
+//! * `names`: the ids under which windows are submitted to the mirror
 
 mod lend;
 mod names;
@@ -27,15 +27,15 @@ pub(super) use names::{Holder, Names};
 /// Blocks of the longest window: it may begin and end inside a block.
 const BLOCKS_MAX: usize = REQUEST_MAX / BLOCK + 1;
 
-/// What an operation still has to do when its present window is done.
+/// The state of an operation slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Free,
-    /// A window is with the mirror.
+    /// The mirror is processing a window.
     Active,
     /// Waits for buffers.
     Waiting,
-    /// The window is done but a request still carries its memory, which can not be left behind.
+    /// The window is done, but an outstanding request still uses memory that can not be detached from the operation.
     Lingering,
 }
 
@@ -54,7 +54,7 @@ struct Op {
     /// Guest memory of the window.
     guest: Payload,
     lent: Option<Lent>,
-    /// The mirror's name for the window.
+    /// The id under which the window was submitted to the mirror.
     name: OpId,
     /// Next range of a discard or write-zeroes.
     range: u32,
@@ -114,7 +114,7 @@ impl Ops {
         self.free.len()
     }
 
-    /// Operations in hand.
+    /// Number of operations in flight.
     pub(super) fn active(&self) -> usize {
         self.slots.len() - self.free.len()
     }
@@ -127,7 +127,7 @@ fn pad(at: u64) -> usize {
 }
 
 impl Shard {
-    /// Takes a request. The caller has made sure that there is a slot.
+    /// Starts a guest request. The caller has checked that a slot is free.
     pub(super) fn begin(&mut self, queue: u32, volume: VolumeIndex, request: Request) {
         self.stats.requests += 1;
         self.wake(volume);
@@ -138,7 +138,7 @@ impl Shard {
             .ops
             .free
             .pop()
-            .expect("the caller polled for no more than there is room for");
+            .expect("the caller checked that a slot is free");
         let op = &mut self.ops.slots[id as usize];
         op.volume = volume;
         op.queue = queue;
@@ -169,7 +169,7 @@ impl Shard {
             Kind::In | Kind::Out if op.left > 0 => {
                 op.at += u64::from(op.len);
                 op.guest = op.guest.advance(op.len as usize);
-                // With its edges filled up to whole blocks a window still fits into the longest request.
+                // An unaligned window must still fit into `REQUEST_MAX` when it is padded to whole blocks.
                 let max = if pad(op.at) == 0 {
                     REQUEST_MAX
                 } else {
@@ -215,8 +215,8 @@ impl Shard {
         self.apply_mirror(index);
     }
 
-    /// The window has waited for as long as its volume allows. The time counts from when a window of the volume was
-    /// last done: while others are done, this one only waits for its turn.
+    /// Whether the window has reached its volume's timeout. The time counts from the volume's last completed window,
+    /// because a window is merely queued while others complete.
     fn has_waited(&self, id: u32) -> bool {
         let op = &self.ops.slots[id as usize];
         let Some(volume) = self.volumes.get(op.volume) else {
@@ -226,19 +226,19 @@ impl Shard {
         volume.mirror.has_waited(since)
     }
 
-    /// The mirror is done with the window; `released`: with its memory and its name too.
+    /// Handles the mirror's completion of a window. `released` means that its memory and id are free too.
     pub(super) fn done(&mut self, id: u32, result: Result<(), OpError>, released: bool) {
         let again = result == Err(OpError::Late) && !self.has_waited(id);
         let op = &mut self.ops.slots[id as usize];
         debug_assert_eq!(op.state, State::Active);
         if again {
-            // The window is done again.
+            // Retry the window.
             op.left += u64::from(op.len);
             op.len = 0;
         } else {
             op.failed |= result.is_err();
             op.since = None;
-            // A failed window does not count. Otherwise all windows that hang would time out one after the other.
+            // A failed window does not count as progress. Otherwise stuck windows would time out one after the other.
             if result.is_ok()
                 && op.lent.is_some()
                 && let Some(volume) = self.volumes.get_mut(op.volume)
@@ -250,8 +250,8 @@ impl Shard {
             let (mut skip, mut left, mut guest) = (pad(op.at), op.len as usize, op.guest);
             for seg in self.lending.pool.segs(lent) {
                 let take = left.min(seg.len as usize - skip);
-                // SAFETY: the piece is lent to this operation and was filled; guest memory is kept by the queue until the
-                // request is completed, and it is as long as the request says.
+                // SAFETY: the piece is lent to this operation and was filled; guest memory is kept by the queue until
+                // the request is completed, and it is as long as the request says.
                 unsafe { checksum::scatter(seg.ptr.wrapping_add(skip), guest, take) };
                 guest = guest.advance(take);
                 (skip, left) = (0, left - take);
@@ -261,7 +261,8 @@ impl Shard {
         if released {
             return self.window_over(id);
         }
-        // A disk is late, perhaps for ever. Private memory can be left behind while the guest goes on; guest memory can not.
+        // A disk still holds the memory, perhaps for ever. Private buffers can be detached so that the operation
+        // continues; guest memory can not.
         op.state = State::Lingering;
         let ends = op.failed
             || op.left == 0
@@ -273,18 +274,19 @@ impl Shard {
         let volume = self
             .volumes
             .get_mut(op.volume)
-            .expect("a volume with operations in hand stays");
+            .expect("a volume is not removed with operations in flight");
         let bare = matches!(op.request.kind, Kind::Discard | Kind::WriteZeroes);
         if volume.names.can_leave_behind() && (bare || op.lent.is_some()) {
             let place = self.lending.leave_behind(&mut volume.large, op.lent.take());
-            // Decided only once, since the guest may switch the cache mode: there is no name left for a flush.
+            // Decide now that no flush follows. The guest may switch the cache mode, and no id would be left for a
+            // flush.
             op.flushing |= ends;
             volume.names.leave_behind(op.name, place);
             self.window_over(id);
         }
     }
 
-    /// No request carries any more what had a name: the memory of an operation, or memory left behind.
+    /// Handles the release of an id: no request uses the memory of its operation, or its detached buffers, any more.
     pub(super) fn released(&mut self, holder: Holder) {
         match holder {
             Holder::Operation(id) => {

@@ -1,8 +1,8 @@
 //! The guests' queues on a reactor: busy ones are polled, idle ones wait for a kick.
 //!
-//! Every queue's kick eventfd is watched by the ring for as long as the queue runs. A queue that is polled asks its driver
-//! not to kick; one that found nothing for [`QUEUE_SPIN_MS`] is armed and left alone until a kick comes. So a thousand idle
-//! devices cost a turn nothing.
+//! The ring watches the kick eventfd of every running queue. A polled queue suppresses its driver's kicks. After
+//! [`QUEUE_SPIN_MS`] without a request, a queue re-enables kicks and is not polled until the next one. A thousand idle
+//! devices therefore add no cost to a turn.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::reactor::{Event, Kind, Ring, Tag};
 
 use super::Shard;
 
-/// How long a queue is polled after the last request it had, beside busier ones, milliseconds.
+/// How long a queue is still polled after its last request while other queues keep the reactor busy, milliseconds.
 const QUEUE_SPIN_MS: u64 = 5;
 /// Most requests taken from one queue in a turn, so that none starves the others.
 const TAKE_MAX: usize = 64;
@@ -37,12 +37,12 @@ struct Slot {
     watched: bool,
     /// Answers wait to be published.
     dirty: bool,
-    /// The kernel carries out a call to the driver. One at a time, since a driver may have filled its eventfd so that
-    /// no call ends.
+    /// A call (notification) to the driver is in flight. There is at most one, because a driver may have filled its
+    /// eventfd so that the write never completes.
     calling: bool,
-    /// Another one is due then.
+    /// Another call is needed when the current one completes.
     call_again: bool,
-    /// The kernel was asked to give up on the call.
+    /// Cancellation of the call was requested.
     cancelled: bool,
     stopping: Option<Return>,
 }
@@ -52,11 +52,11 @@ pub(super) struct Queues {
     slots: Vec<Option<Slot>>,
     free: Vec<u32>,
     by_key: BTreeMap<QueueKey, u32>,
-    /// How often each slot was used: events for an earlier queue are not taken for the present one's.
+    /// A reuse counter per slot, so that events for an earlier queue can be ignored.
     uses: Vec<u32>,
     polled: Vec<u32>,
     dirty: Vec<u32>,
-    /// Dirty ones that the ring had no room for.
+    /// Dirty queues that are deferred to the next publish because the ring was full.
     late: Vec<u32>,
     /// Slots whose watch the ring had no room for.
     unwatched: Vec<u32>,
@@ -84,15 +84,15 @@ impl Queues {
     }
 
     fn slot(&mut self, id: u32) -> &mut Slot {
-        self.slots[id as usize].as_mut().expect("a queue in use")
+        self.slots[id as usize].as_mut().expect("the slot holds a queue")
     }
 
-    /// Answers or calls wait for the next publish.
+    /// Whether answers or calls wait for the next publish.
     pub(super) fn any_dirty(&self) -> bool {
         !self.dirty.is_empty()
     }
 
-    /// Memory of the queue's device was truncated under it.
+    /// Whether the guest memory of the queue's device was truncated while mapped.
     pub(super) fn poisoned(&mut self, id: u32) -> bool {
         self.slot(id).queue.poisoned()
     }
@@ -126,7 +126,7 @@ impl Queues {
         (self.polled.len() as u64, all - self.polled.len() as u64)
     }
 
-    /// Takes a queue in and begins to poll it.
+    /// Adds a queue and starts to poll it.
     pub(super) fn start(&mut self, key: QueueKey, volume: VolumeIndex, queue: Box<Queue>, now: u64) {
         let slot = Slot {
             key,
@@ -136,7 +136,7 @@ impl Queues {
             last_work: now,
             polls: 0,
             watched: false,
-            // The first publish makes up for a call that the queue's last user may not have made.
+            // The first publish calls the driver, in case the queue's previous user missed a call.
             dirty: true,
             calling: false,
             call_again: false,
@@ -157,7 +157,7 @@ impl Queues {
         self.dirty.push(id as u32);
     }
 
-    /// Begins to stop a queue. If it does not run, `back` is dropped, which says so.
+    /// Starts to stop a queue. If the queue is not running, `back` is dropped, which tells the caller so.
     pub(super) fn stop(&mut self, key: QueueKey, back: Return) {
         let Some(&id) = self.by_key.get(&key) else {
             return;
@@ -206,7 +206,7 @@ impl Queues {
         }
     }
 
-    /// A queue of the volume is being stopped.
+    /// Whether a queue of the volume is being stopped.
     pub(super) fn is_stopping(&self, volume: VolumeIndex) -> bool {
         self.ending.contains_key(&volume)
     }
@@ -228,7 +228,8 @@ impl Queues {
                 continue;
             }
             if slot.calling {
-                // The call may never end by itself. Its event says when the kernel does not use the descriptor any more.
+                // The call may never complete, so cancel it. The kernel uses the descriptor until the completion
+                // arrives.
                 if !slot.cancelled {
                     let tag = self.call_tag(id);
                     self.slot(id).cancelled = ring.cancel(tag).is_ok();
@@ -237,7 +238,7 @@ impl Queues {
                 continue;
             }
             let watched = slot.watched;
-            // With a full ring the watch stays on until the next turn: so does the queue.
+            // If the ring is full, keep the watch and the queue until the next turn.
             if watched && ring.unwatch(self.tag(id)).is_err() {
                 at += 1;
                 continue;
@@ -246,7 +247,7 @@ impl Queues {
             if !watched {
                 self.unwatched.retain(|&other| other != id);
             }
-            let slot = self.slots[id as usize].take().expect("a queue in use");
+            let slot = self.slots[id as usize].take().expect("the slot holds a queue");
             self.by_key.remove(&slot.key);
             self.free.push(id);
             if let Some(left) = self.ending.get_mut(&slot.volume) {
@@ -263,7 +264,7 @@ impl Queues {
 }
 
 impl Shard {
-    /// Takes what the polled queues offer, as far as there is room for it.
+    /// Takes requests from the polled queues, as far as operation slots are free.
     pub(super) fn poll_queues(&mut self) -> bool {
         if !self.queues.unwatched.is_empty() {
             self.queues.watch(&mut self.ring);
@@ -289,7 +290,7 @@ impl Shard {
             if chains > 0 || slot.queue.owes() {
                 worked = true;
                 slot.last_work = self.clock.now();
-                // Chains may have been answered inside: they too wait to be published.
+                // `poll` may have answered some chains itself, and these must be published too.
                 if !slot.dirty {
                     slot.dirty = true;
                     self.queues.dirty.push(id);
@@ -343,16 +344,16 @@ impl Shard {
         self.ops.room().min(names).min(TAKE_MAX)
     }
 
-    /// False for a volume in service of which every disk keeps nothing: its reads and writes are completed at once,
-    /// without the mirror.
+    /// Whether the volume stores data. False for a serving volume with only null disks: its reads and writes complete
+    /// at once, without the mirror.
     fn keeps(&self, volume: VolumeIndex) -> bool {
         self.volumes
             .get(volume)
             .is_none_or(|volume| !volume.null || volume.mirror.phase() != crate::mirror::Phase::Serving)
     }
 
-    /// Before sleeping: asks every polled queue's driver for a kick. True if one has work already. A queue of which
-    /// nothing could be taken stays polled: the end of a request wakes the reactor.
+    /// Enables kicks on all polled queues before the reactor sleeps. Returns true if a queue already has work. A queue
+    /// without free operation slots stays polled: the completion that frees a slot wakes the reactor.
     pub(super) fn arm_queues(&mut self) -> bool {
         let mut found = !self.queues.unwatched.is_empty();
         let mut at = 0;
@@ -376,7 +377,7 @@ impl Shard {
         found
     }
 
-    /// A kick came, or a watch ended.
+    /// Handles a kick, or the end of a watch.
     pub(super) fn kicked(&mut self, event: Event) {
         let id = event.tag.owner;
         let current = self.queues.uses.get(id as usize) == Some(&event.tag.index)
@@ -391,7 +392,7 @@ impl Shard {
         self.queues.poll_again(id, self.clock.now());
     }
 
-    /// Hands what was answered to the drivers, and calls those that want to be called.
+    /// Publishes completed requests, and notifies the drivers that asked for it.
     pub(super) fn publish_queues(&mut self) {
         while let Some(id) = self.queues.dirty.pop() {
             let slot = self.queues.slot(id);
@@ -411,7 +412,7 @@ impl Shard {
         }
     }
 
-    /// Calls a driver, unless a call is on its way: then again when that has ended.
+    /// Notifies a driver. If a call is already in flight, another one follows when it completes.
     fn call(&mut self, id: u32, fd: std::os::fd::RawFd) {
         let tag = self.queues.call_tag(id);
         let slot = self.queues.slot(id);
@@ -424,7 +425,7 @@ impl Shard {
             self.queues.slot(id).calling = true;
             return;
         }
-        // Full: made up for at the next turn's publish.
+        // The ring is full. Retry at the next turn's publish.
         let slot = self.queues.slot(id);
         slot.queue.owe_call();
         if !slot.dirty {
@@ -433,7 +434,7 @@ impl Shard {
         }
     }
 
-    /// A call has ended.
+    /// Handles the completion of a call.
     pub(super) fn called(&mut self, event: Event) {
         let id = event.tag.owner;
         let current = self.queues.uses.get(id as usize) == Some(&event.tag.index);

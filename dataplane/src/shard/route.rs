@@ -1,4 +1,4 @@
-//! Requests from owners to replicas and answers back: on this reactor, and to and from others.
+//! Routes requests from owners to replicas, and replies back, within this reactor and between reactors.
 //!
 //! Nothing here calls back into its caller: effects that would do so are queued for [`Shard::carry`], so the depth of
 //! calls is bounded.
@@ -17,7 +17,7 @@ use super::local_disks::LocalDisk;
 use super::work::Finish;
 
 impl Shard {
-    /// Carries requests and answers until nothing moves.
+    /// Processes queued requests, completions and replies until none is left.
     pub(super) fn carry(&mut self) {
         loop {
             let mut moved = false;
@@ -25,7 +25,7 @@ impl Shard {
                 moved = true;
                 self.finish(volume, name, finish);
             }
-            // Once per round, so that everything asked in it shares a journal block.
+            // Close each batch once per round, so that the round's requests share a journal block.
             while let Some(disk) = self.work.touched.pop() {
                 moved = true;
                 if let Some(served) = self.local_disks.store_mut(disk) {
@@ -63,7 +63,7 @@ impl Shard {
         }
     }
 
-    /// A store was asked something: its batch is to be closed this round.
+    /// Notes that a store was called, so that its batch is closed in this round.
     #[inline]
     pub(super) fn touch(&mut self, disk: DiskIndex) {
         if let Some(served) = self.local_disks.store_mut(disk)
@@ -74,7 +74,7 @@ impl Shard {
         }
     }
 
-    /// Calls into a volume's mirror and does what it wants done.
+    /// Calls into a volume's mirror and applies its effects.
     pub(super) fn with_mirror(
         &mut self,
         index: VolumeIndex,
@@ -87,7 +87,7 @@ impl Shard {
         }
     }
 
-    /// Does what the volume's mirror wants done, in order.
+    /// Applies the effects of the volume's mirror, in order.
     pub(super) fn apply_mirror(&mut self, index: VolumeIndex) {
         let mut effects = std::mem::take(&mut self.work.mirror_effects);
         for effect in effects.drain(..) {
@@ -105,18 +105,14 @@ impl Shard {
                 }
                 mirror::Effect::Release { op } => self.work.finished.push_back((index, op, Finish::Released)),
                 mirror::Effect::ZeroFill { data, len } => {
-                    // SAFETY: the payload is an operation's own or its guest's memory, kept until the operation is done,
-                    // which it is not before its `Done`; no device is writing these bytes: they are holes.
+                    // SAFETY: the payload is private or guest memory of an operation, which keeps it at least until its
+                    // `Done` effect. No device writes these bytes, because they are holes.
                     let missing = unsafe { data.pieces(len as usize, |ptr, n| ptr.write_bytes(0, n)) };
                     assert_eq!(missing, 0, "a read's memory is as long as the read");
                 }
                 mirror::Effect::Merge { op, head, tail } => self.work.merges.push((op, head, tail)),
                 mirror::Effect::Propose(proposal) => {
-                    let volume = self
-                        .volumes
-                        .get(index)
-                        .expect("the volume whose effect this is")
-                        .id;
+                    let volume = self.volumes.get(index).expect("a volume with effects exists").id;
                     self.tell(Event::Proposal(index, volume, proposal));
                 }
                 mirror::Effect::Attached { power_lost } => self.tell(Event::Attached {
@@ -127,7 +123,7 @@ impl Shard {
                 mirror::Effect::NewGeneration => self.tell(Event::NewGeneration(index)),
                 mirror::Effect::Fenced => self.tell(Event::Fenced(index)),
                 mirror::Effect::Failed => self.tell(Event::Failed(index)),
-                // Seen by its phase, at the next tick.
+                // `forget_volumes` sees the new phase at the next tick.
                 mirror::Effect::Detached => {}
             }
         }
@@ -161,11 +157,10 @@ impl Shard {
         }
     }
 
-    /// A disk is silent for too long. A disk of this node is taken out of service, and its volumes are told when its
-    /// last I/O has ended. Of a disk of another node only this volume abandons its requests, until the disk answers
-    /// again.
+    /// Handles a disk timeout. A local disk is taken out of service, and its volumes are notified when its last I/O has
+    /// ended. For a remote disk, only this volume abandons its requests, until the disk answers again.
     fn abandon(&mut self, index: VolumeIndex, disk: mirror::DiskIndex) {
-        let volume = self.volumes.get(index).expect("the volume whose effect this is");
+        let volume = self.volumes.get(index).expect("a volume with effects exists");
         match volume.routes.get(usize::from(disk.0)).copied().flatten() {
             Some(Route::Near(disk, _)) => self.tell(Event::Silent(disk)),
             Some(Route::Far { link, disk, .. }) => self.abandon_far(index, link, disk),
@@ -173,8 +168,8 @@ impl Shard {
         }
     }
 
-    /// A request was taken together with others: prefetches the records that the stores will read for it, while the
-    /// others are carried out.
+    /// Prefetches the store records for one request of a batch, so that they load while the other requests are
+    /// processed.
     #[inline]
     pub(super) fn prefetch_hint(&self, index: VolumeIndex, request: &crate::frontend::Request) {
         use crate::frontend::{Kind, SECTOR};
@@ -212,7 +207,7 @@ impl Shard {
             },
         }
         .pack();
-        let volume = self.volumes.get(index).expect("the volume that sends");
+        let volume = self.volumes.get(index).expect("the sending volume exists");
         match volume.routes.get(usize::from(disk.0)).copied().flatten() {
             Some(Route::Near(disk, boot)) => self.route(tag, (disk, boot), header, request),
             Some(Route::Far { link, disk, stay }) => {
@@ -224,7 +219,7 @@ impl Shard {
         }
     }
 
-    /// Brings a request to a disk of this node, in the opening that is meant.
+    /// Routes a request to a specific boot of a disk of this node.
     pub(super) fn route(
         &mut self,
         tag: u64,
@@ -249,7 +244,7 @@ impl Shard {
         }
     }
 
-    /// A request for a replica on this reactor.
+    /// Serves a request for a replica on this reactor.
     pub(super) fn serve(
         &mut self,
         tag: u64,
@@ -273,7 +268,7 @@ impl Shard {
         }
     }
 
-    /// Does what a store wants done, in order.
+    /// Applies the effects of a store, in order.
     pub(super) fn apply_store(&mut self, disk: DiskIndex) {
         let mut effects = std::mem::take(&mut self.work.store_effects);
         for effect in effects.drain(..) {
@@ -286,8 +281,9 @@ impl Shard {
                         served.waiting.push_back((token, io));
                         continue;
                     }
-                    // SAFETY: the store's own pages and the operations' memory are kept until the I/O completed: the
-                    // store answers a request only then, and `Op::carried` holds the memory until the answer.
+                    // SAFETY: the store's own pages and the operations' memory are kept until the I/O has completed:
+                    // the store answers a request only then, and the request's sender keeps the memory until the
+                    // answer.
                     match unsafe { served.disk.submit(&mut self.ring, token, io, &mut self.work.done) } {
                         Ok(()) => self.work.take_done(disk),
                         Err(Busy) => served.waiting.push_back((token, io)),
@@ -334,7 +330,7 @@ impl Shard {
     }
 }
 
-/// What a disk that keeps nothing answers.
+/// The reply of a null disk.
 fn null_reply(up: &DiskUp, request: &Request) -> Reply {
     match request {
         Request::Seal => Reply::Sealed(Box::new(Sealed {

@@ -1,8 +1,7 @@
-//! Which volumes get ticks: those that are at work, and those that are due. The others sleep.
+//! Decides which volumes get ticks: active ones, and those with a due timer. The others sleep.
 //!
-//! Invariant: a volume is awake from before the first call into its mirror until a tick after which the mirror has
-//! nothing to do and no request of a guest is in hand. When a sleeping volume is woken it is told what it has missed of
-//! the time and the lease.
+//! Invariant: a volume is awake from before the first call into its mirror until a tick after which the mirror is idle
+//! and no guest request is in flight. Waking a volume updates its time and its lease.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +9,7 @@ use crate::ids::{VOLUMES_MAX, VolumeIndex};
 
 use super::Shard;
 
-/// A volume's place in the schedule.
+/// A volume's scheduling state.
 #[derive(Debug, Default)]
 pub(super) struct Awake {
     awake: bool,
@@ -24,18 +23,18 @@ impl Awake {
     }
 }
 
-/// See the module.
+/// The awake volumes, and the timers of the sleeping ones.
 #[derive(Debug)]
 pub(super) struct Schedule {
     awake: Vec<VolumeIndex>,
-    /// The others, by the time at which they are to be woken.
+    /// The sleeping volumes, by wake-up time.
     due: BTreeSet<(u64, VolumeIndex)>,
 }
 
 impl Schedule {
     pub(super) fn new() -> Self {
         Schedule {
-            // A guest's request that wakes a volume allocates nothing.
+            // Preallocated, so that waking a volume for a guest request does not allocate.
             awake: Vec::with_capacity(VOLUMES_MAX),
             due: BTreeSet::new(),
         }
@@ -46,7 +45,7 @@ impl Schedule {
         &self.awake
     }
 
-    /// A volume is about to be forgotten.
+    /// Removes a volume from the schedule.
     pub(super) fn remove(&mut self, index: VolumeIndex, place: &Awake) {
         if let Some(at) = place.due {
             self.due.remove(&(at, index));
@@ -58,7 +57,7 @@ impl Schedule {
 }
 
 impl Shard {
-    /// To be called before each call into a volume's mirror.
+    /// Wakes the volume if it sleeps. Call this before each call into its mirror.
     #[inline]
     pub(super) fn wake(&mut self, index: VolumeIndex) {
         if self.volumes.get(index).is_some_and(|volume| !volume.awake.awake) {
@@ -78,7 +77,7 @@ impl Shard {
         self.tell_of_lease(index);
     }
 
-    /// Tells the time to the volumes that are awake or due, and lets those sleep that have nothing to do.
+    /// Ticks the volumes that are awake or due, and puts idle ones to sleep.
     pub(super) fn tick_volumes(&mut self) {
         let now = self.clock.now();
         while let Some(&(at, index)) = self.schedule.due.first()
@@ -107,7 +106,7 @@ impl Shard {
             if let Some(at) = volume.awake.due.take() {
                 self.schedule.due.remove(&(at, index));
             }
-            // A request may be in hand that the mirror does not know of yet: it waits for memory.
+            // A request that waits for buffers is in flight, but has not reached the mirror yet.
             let rests = (volume.names.in_hand() == 0).then(|| volume.mirror.rests_until());
             match rests.flatten().filter(|&until| until > now) {
                 Some(until) => {

@@ -1,4 +1,4 @@
-//! A reactor without its thread, turned by hand. The one beside it is only its mailbox.
+//! Tests that run a reactor turn by turn, without a thread. A mailbox stands in for a second reactor.
 
 use std::os::fd::AsFd;
 use std::sync::OnceLock;
@@ -27,7 +27,7 @@ use crate::store::{FormatOptions, OpenOptions, Store};
 
 struct Scene {
     shard: Shard,
-    /// What it sends to the other reactor, whose are the disks and volumes with odd numbers.
+    /// The mailbox of the second reactor, which owns the disks and volumes with odd indexes.
     other: Receiver<Message>,
     events: mpsc::Receiver<Event>,
 }
@@ -50,19 +50,22 @@ impl Scene {
         Scene { shard, other, events }
     }
 
-    /// Turns until something comes of it.
+    /// Runs turns until `look` returns a value.
     fn until<T>(&mut self, mut look: impl FnMut(&mut Self) -> Option<T>) -> T {
         let begun = Instant::now();
         loop {
             if let Some(found) = look(self) {
                 return found;
             }
-            assert!(begun.elapsed() < Duration::from_secs(60), "it never comes");
+            assert!(
+                begun.elapsed() < Duration::from_secs(60),
+                "the condition timed out"
+            );
             self.shard.turn();
         }
     }
 
-    /// Time passes, and the process goes on all the while.
+    /// Advances the time with regular ticks, so that it does not look like a process pause.
     fn pass(&mut self, from: u64, to: u64) {
         for now in (from..to).step_by(500) {
             self.shard.clock.set(now);
@@ -75,7 +78,7 @@ impl Scene {
         std::iter::from_fn(|| self.shard.lending.pool.take(0, len as u32)).collect()
     }
 
-    /// A guest writes to a new volume. Its disk is away, so that what has memory stays in hand.
+    /// Submits guest writes to a new volume. Its disk is down, so writes that get buffers stay in flight.
     fn write(&mut self, volume: u16, lens: &[usize]) -> QueueKey {
         let guest = Guest::new(16, false).unwrap();
         for (n, &len) in (0..).zip(lens) {
@@ -100,7 +103,7 @@ impl Scene {
         self.shard.command(Command::DiskUp(up));
     }
 
-    /// The other reactor seals a disk here, in the opening that it knows of.
+    /// Sends a seal from the second reactor to the disk and boot in `up`.
     fn seal(&mut self, up: DiskUp) -> Reply {
         let to = To::Volume {
             volume: VolumeIndex(1),
@@ -119,7 +122,7 @@ impl Scene {
                 assert_eq!(to, tag);
                 Some(reply)
             }
-            _ => panic!("nothing else was asked"),
+            _ => panic!("expected only the reply to the seal"),
         })
     }
 }
@@ -155,7 +158,7 @@ fn store(up: &DiskUp) -> (Box<Store>, MemoryDisk) {
 }
 
 #[test]
-fn what_was_asked_of_an_earlier_opening_of_a_disk_is_not_the_next_ones() {
+fn a_request_for_an_earlier_boot_of_a_disk_is_refused() {
     for null in [true, false] {
         let mut scene = Scene::new();
         let service = |up: &DiskUp| {
@@ -181,9 +184,9 @@ fn what_was_asked_of_an_earlier_opening_of_a_disk_is_not_the_next_ones() {
     }
 }
 
-/// Distrusted on both of its disks a volume gives up writes that are still there.
+/// If both of its disks were distrusted needlessly, a volume would report intact writes as lost.
 #[test]
-fn only_a_disk_that_may_have_forgotten_something_is_distrusted() {
+fn only_a_disk_that_may_have_lost_writes_is_distrusted() {
     let pulled = Kinds {
         flushes: true,
         ..Kinds::WRITES
@@ -201,7 +204,7 @@ fn only_a_disk_that_may_have_forgotten_something_is_distrusted() {
         let (device, faults) = FaultyDisk::new(Box::new(device));
         faults.add(Rule::always(kinds, Fault::Fail(error)));
         scene.add_disk(up, DiskService::Store(store, Box::new(device)));
-        // Its journal block is written and flushed.
+        // The seal writes and flushes a journal block.
         assert_eq!(scene.seal(up), Reply::Refused(Status::DiskFailed));
         let mut told = false;
         scene.until(|scene| match scene.events.try_recv().ok()? {
@@ -241,7 +244,7 @@ fn slot(disk: &DiskUp, state: SlotState) -> Slot {
 }
 
 #[test]
-fn a_disk_that_comes_with_a_decision_is_reached() {
+fn a_disk_added_by_a_proposal_outcome_is_connected() {
     let mut scene = Scene::new();
     let (here, there) = (up(0, 1), up(1, 1));
     scene.add_disk(here, DiskService::Null);
@@ -265,13 +268,13 @@ fn a_disk_that_comes_with_a_decision_is_reached() {
         disk, boot, request, ..
     }) = scene.other.receive()
     else {
-        panic!("nobody looked for the disk");
+        panic!("no request was sent to the new disk");
     };
     assert_eq!((disk, boot, request), (there.index, there.boot, Request::Seal));
 }
 
 #[test]
-fn a_queue_of_which_nothing_can_be_taken_lets_the_reactor_sleep() {
+fn a_queue_without_free_operation_slots_lets_the_reactor_sleep() {
     let guest = Guest::new(16, false).unwrap();
     let mut scene = Scene::new();
     let kick = EventFd::new().unwrap().as_fd().try_clone_to_owned().unwrap();
@@ -285,15 +288,15 @@ fn a_queue_of_which_nothing_can_be_taken_lets_the_reactor_sleep() {
     simple(&guest, 0, 4, 0, 0);
     guest.offer(0, 0);
     guest.set_avail_idx(1);
-    assert!(!scene.shard.arm_queues(), "it would find nothing to do");
+    assert!(!scene.shard.arm_queues(), "no slot is free, so there is no work");
     scene.shard.ops = Ops::new(1);
-    assert!(scene.shard.arm_queues(), "now it would");
+    assert!(scene.shard.arm_queues(), "a slot is free, so there is work");
 }
 
-/// A disk that keeps what it is to write, for ever, and takes nothing more then.
+/// A disk that never completes its first write, and accepts no I/O after it.
 struct Hung {
     disk: MemoryDisk,
-    /// Where what it keeps is in memory.
+    /// The buffer address of the stuck write.
     kept: Arc<OnceLock<usize>>,
 }
 
@@ -318,7 +321,7 @@ impl Disk for Hung {
         }
         if let Io::Write { data, .. } = io {
             // SAFETY: the caller's obligations.
-            let ptr = unsafe { data.contiguous(BLOCK) }.expect("pages of the store");
+            let ptr = unsafe { data.contiguous(BLOCK) }.expect("the store's pages are contiguous");
             self.kept.set(ptr.as_ptr() as usize).unwrap();
             return Ok(());
         }
@@ -348,7 +351,7 @@ fn hung(up: &DiskUp) -> (DiskService, Arc<OnceLock<usize>>) {
 }
 
 #[test]
-fn a_disk_that_takes_nothing_more_lets_the_reactor_sleep() {
+fn a_disk_with_a_full_queue_lets_the_reactor_sleep() {
     let mut scene = Scene::new();
     let up = up(0, 1);
     let (service, kept) = hung(&up);
@@ -362,9 +365,9 @@ fn a_disk_that_takes_nothing_more_lets_the_reactor_sleep() {
     assert!(scene.shard.may_sleep());
 }
 
-/// It leaves a volume's seal lying; whether it ends anything for others decides.
+/// A volume's seal is stuck. The disk counts as silent only if it completes no other I/O either.
 #[test]
-fn a_disk_that_works_for_others_is_not_silent() {
+fn a_disk_busy_with_other_volumes_is_not_silent() {
     for works in [true, false] {
         let mut scene = Scene::new();
         let up = up(0, 1);
@@ -394,14 +397,14 @@ fn memory_that_a_disk_may_still_use_outlives_the_plane() {
     }
     drop(plane);
     let page = kept.get().unwrap() / BLOCK * BLOCK;
-    // SAFETY: it says whether something is mapped there, and touches nothing.
+    // SAFETY: the call only checks whether the page is mapped, and does not access it.
     let mapped = unsafe { libc::msync(page as *mut libc::c_void, BLOCK, libc::MS_ASYNC) };
     assert_eq!(mapped, 0, "{}", io::Error::last_os_error());
 }
 
-/// All that is in hand hangs at a disk.
+/// All requests in flight are stuck at a disk.
 #[test]
-fn what_hangs_leaves_memory_to_what_comes_next() {
+fn stuck_requests_leave_buffers_for_later_requests() {
     let mut scene = Scene::new();
     for lent in scene.hoard(EXTENT).drain(..8) {
         scene.shard.lending.pool.give(lent);
@@ -422,7 +425,7 @@ fn what_hangs_leaves_memory_to_what_comes_next() {
 }
 
 #[test]
-fn a_request_of_one_block_waits_for_no_larger_one() {
+fn a_one_block_request_does_not_queue_behind_a_larger_one() {
     let mut scene = Scene::new();
     let _large = scene.hoard(EXTENT);
     let mut small = scene.hoard(BLOCK);
@@ -433,9 +436,9 @@ fn a_request_of_one_block_waits_for_no_larger_one() {
     assert_eq!(scene.shard.stats.copied_in, BLOCK as u64);
 }
 
-/// Of many large requests at a slow volume the last get memory late.
+/// On a slow volume with many large requests, the last ones wait long for buffers.
 #[test]
-fn a_request_waits_for_memory_while_its_volume_goes_on() {
+fn waiting_for_buffers_does_not_time_out_while_the_volume_makes_progress() {
     let mut scene = Scene::new();
     let mut large = scene.hoard(EXTENT);
     let key = scene.write(0, &[2 * BLOCK; 2]);
@@ -443,16 +446,20 @@ fn a_request_waits_for_memory_while_its_volume_goes_on() {
     scene.pass(0, 5_000);
     scene.shard.lending.pool.give(large.pop().unwrap());
     scene.pass(5_000, 9_000);
-    assert_eq!(scene.shard.stats.copied_in, 2 * BLOCK as u64, "one has some");
-    // A late disk keeps its memory, so that the other one has to wait on.
+    assert_eq!(
+        scene.shard.stats.copied_in,
+        2 * BLOCK as u64,
+        "one write got buffers"
+    );
+    // A late disk holds the first write's buffers, so the second write keeps waiting.
     scene.shard.done(0, Ok(()), false);
     scene.pass(9_000, 14_000);
     assert_eq!(scene.shard.stats.errors, 0);
 }
 
-/// A disk that hangs may have all memory, and may have it for ever.
+/// A hung disk may hold all buffers for ever.
 #[test]
-fn a_queue_is_given_back_though_its_request_gets_no_memory() {
+fn a_queue_stops_although_its_request_gets_no_buffers() {
     let mut scene = Scene::new();
     let _large = scene.hoard(EXTENT);
     let key = scene.write(0, &[2 * BLOCK]);
@@ -461,7 +468,7 @@ fn a_queue_is_given_back_though_its_request_gets_no_memory() {
     scene.shard.command(Command::StopQueue(key, back));
     for (from, to, ended) in [
         (0, 9_000, false),
-        // The process stood still, and nobody waited meanwhile.
+        // The jump in time is a process pause, which does not count as waiting.
         (60_000, 69_000, false),
         (69_000, 71_000, true),
     ] {
@@ -471,7 +478,8 @@ fn a_queue_is_given_back_though_its_request_gets_no_memory() {
     assert_eq!(scene.shard.stats.errors, 1);
 }
 
-/// Volumes on one disk, attached and left alone for a minute: (visits in the next one, of them when one gets a request).
+/// Attaches volumes on one disk and leaves them idle for a minute. Returns the number of volume ticks in the next idle
+/// minute, and in a minute in which one volume gets a request.
 fn visits(volumes: u16) -> (u64, u64) {
     let mut scene = Scene::new();
     let up = DiskUp {
@@ -525,7 +533,7 @@ fn visits(volumes: u16) -> (u64, u64) {
 }
 
 #[test]
-fn volumes_that_do_nothing_are_not_visited() {
+fn idle_volumes_get_no_ticks() {
     let (idle, busy) = visits(1);
     assert!(idle == 0 && busy > 0, "{idle} {busy}");
     for volumes in [5, 25] {

@@ -1,4 +1,4 @@
-//! The volumes whose owner is on this reactor: how they come and go.
+//! Adds and removes the volumes that this reactor serves.
 
 use std::collections::BTreeSet;
 
@@ -12,44 +12,44 @@ use super::directory::Route;
 use super::ops::Names;
 use super::schedule::Awake;
 
-/// Requests of one volume in hand.
+/// Most guest requests in flight per volume.
 const VOLUME_OPS: u32 = 256;
 /// Each volume is verified once in two weeks.
 const SCRUB_MS: u64 = 14 * 24 * 3_600_000;
-/// After a restart the records of its copies are compared within six hours.
+/// After a restart, the records of a volume's replicas are compared within six hours.
 const COMPARE_MS: u64 = 6 * 3_600_000;
 
-/// A volume and its owner.
+/// A volume's mirror, and the reactor's state for it.
 pub(super) struct Volume {
     pub(super) mirror: Mirror,
     pub(super) id: VolumeId,
     /// The control threads count this node as its owner.
     pub(super) ours: bool,
-    /// The mirror's names for its operations.
+    /// The allocator of the mirror's operation ids.
     pub(super) names: Names,
     /// For each disk of the mirror's table, the route to it.
     pub(super) routes: Vec<Option<Route>>,
-    /// Every disk it can use ends I/O within the call, so that reads may go to guest memory directly.
+    /// All of the volume's disks complete I/O synchronously, so reads may go directly to guest memory.
     pub(super) inline: bool,
-    /// Every disk it can use keeps nothing, so that writes need not be copied.
+    /// All of the volume's disks are null disks, so writes need not be copied.
     pub(super) null: bool,
-    /// Large buffers in use for it.
+    /// Number of large buffers lent to the volume.
     pub(super) large: u32,
     /// When a window that had buffers was last done.
     pub(super) moved: u64,
-    /// It is being removed.
+    /// Set while the volume is being removed.
     removing: Option<Removal>,
     pub(super) awake: Awake,
-    /// What was last said of it, if that is still so.
+    /// The cached status, valid while the volume sleeps.
     pub(super) status: Option<MirrorStatus>,
 }
 
-/// See the module.
+/// The volumes of this reactor, by their index on the node.
 pub(super) struct Volumes {
     all: Vec<Option<Box<Volume>>>,
-    /// Indexes of the volumes that are there.
+    /// The indexes in use.
     present: BTreeSet<VolumeIndex>,
-    /// Those of them that are being removed.
+    /// The volumes that are being removed.
     leaving: Vec<VolumeIndex>,
 }
 
@@ -72,7 +72,7 @@ impl Volumes {
         self.all[usize::from(index.0)].as_deref_mut()
     }
 
-    /// The mirrors, for as long as a disk may use their memory.
+    /// Returns the mirrors. The caller keeps them for as long as a disk may use their memory.
     pub(super) fn into_mirrors(self) -> impl Iterator<Item = Mirror> {
         self.all.into_iter().flatten().map(|volume| volume.mirror)
     }
@@ -84,7 +84,7 @@ impl Shard {
             self.directory.add(up);
         }
         let limits = Limits {
-            // As many as there can be names.
+            // `Names` needs ids for operations, and as many for detached buffers.
             ops: 2 * VOLUME_OPS,
             scrub_ms: SCRUB_MS,
             compare_ms: COMPARE_MS,
@@ -119,7 +119,7 @@ impl Shard {
         }
     }
 
-    /// Forgets volumes that are being removed and have nothing under way.
+    /// Drops the volumes that are being removed and have nothing in flight.
     pub(super) fn forget_volumes(&mut self) {
         for position in (0..self.volumes.leaving.len()).rev() {
             let index = self.volumes.leaving[position];
@@ -134,7 +134,7 @@ impl Shard {
                 continue;
             }
             drop(removal.ended.take());
-            // Its memory and its number may be used again, so nothing of it may be on its way to a disk or back.
+            // The volume's memory and index will be reused, so none of its requests or replies may be in flight.
             if volume.mirror.is_quiet() && volume.names.in_hand() == 0 {
                 let gone = removal.gone.clone();
                 self.schedule.remove(index, &volume.awake);

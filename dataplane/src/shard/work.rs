@@ -1,4 +1,4 @@
-//! Work of the present turn. Its memory is kept for the next.
+//! Work queues for the current turn. Their allocations are reused across turns.
 
 use std::collections::VecDeque;
 
@@ -13,7 +13,7 @@ use crate::store;
 use super::OPS_MAX;
 use super::address::Address;
 
-/// What the mirror says of an operation's window.
+/// The mirror's report that a window is done, or that its memory is released.
 #[derive(Clone, Copy)]
 pub(super) enum Finish {
     Done {
@@ -23,11 +23,11 @@ pub(super) enum Finish {
     Released,
 }
 
-/// See the module.
+/// Effects, completions and replies that the current turn still has to process.
 pub(super) struct Work {
     pub(super) mirror_effects: Vec<mirror::Effect>,
     pub(super) store_effects: Vec<store::Effect>,
-    /// What the disk that was last called has completed.
+    /// Completions from the most recent call into a disk.
     pub(super) done: Vec<Completion>,
     pub(super) completions: VecDeque<(DiskIndex, Completion)>,
     pub(super) replies: VecDeque<(Address, Reply)>,
@@ -39,7 +39,7 @@ pub(super) struct Work {
 }
 
 impl Work {
-    /// With room for so many events of the ring at once.
+    /// Creates the queues, with room for `ring_events` completions of the ring.
     pub(super) fn new(ring_events: usize) -> Self {
         Work {
             mirror_effects: Vec::with_capacity(1024),
@@ -54,14 +54,14 @@ impl Work {
         }
     }
 
-    /// What is in `done` was completed by this disk.
+    /// Moves the entries of `done` to `completions`, attributed to `disk`.
     #[inline]
     pub(super) fn take_done(&mut self, disk: DiskIndex) {
         self.completions
             .extend(self.done.drain(..).map(|done| (disk, done)));
     }
 
-    /// Nothing is left that [`Shard::carry`](super::Shard::carry) has to do.
+    /// Whether [`Shard::carry`](super::Shard::carry) has nothing left to do.
     pub(super) fn is_done(&self) -> bool {
         self.finished.is_empty()
             && self.touched.is_empty()

@@ -1,12 +1,12 @@
 //! One end of a link with its connection, driven through the reactor's ring.
 //!
-//! A connection has one receive and at most one send under way. When either fails, or an invalid frame comes, the
-//! connection is shut down, and closed once both have ended. Only then is the client or server told, since until then
-//! the kernel may use its memory.
+//! A connection has one receive and at most one send in flight. If either fails or an invalid frame arrives, the
+//! connection is shut down, and closed once both have completed. Only then is the client or server notified, because
+//! until then the kernel may use its memory.
 //!
-//! Invariants: an end has at most one connection; memory is named to the kernel by one receive (the end's own buffer) and
-//! one send (the end's batch); a client without a connection for [`LOST_MS`] has lost its peer, so that no volume waits
-//! longer for it than for a silent disk.
+//! Invariants: an end has at most one connection. The kernel accesses memory only through one receive (the end's own
+//! buffer) and one send (the end's batch). A client that is disconnected for [`LOST_MS`] treats its peer as lost, so no
+//! volume waits longer for a peer than for a silent disk.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 
@@ -18,9 +18,9 @@ use crate::wire::client::{self, Client};
 use crate::wire::handshake::{Incarnation, Peer};
 use crate::wire::server::Server;
 
-/// A client without a connection for so long has lost its peer.
+/// A client treats its peer as lost after this long without a connection.
 const LOST_MS: u64 = 3_000;
-/// What a completion on a connection was for.
+/// The low bit of a completion's tag index: receive or send.
 pub(super) const RECEIVED: u32 = 0;
 pub(super) const SENT: u32 = 1;
 
@@ -33,36 +33,36 @@ pub(super) struct Socket {
     fd: OwnedFd,
     pub(super) receiving: bool,
     pub(super) sending: bool,
-    /// Why it is being ended, if it is.
+    /// The reason for closing the connection, once it is being closed.
     pub(super) over: Option<String>,
-    /// The kernel was told to shut it down.
+    /// The shutdown request was queued.
     shut: bool,
 }
 
-/// See the module.
+/// A client or server with its current connection.
 pub(super) struct Link {
     pub(super) node: NodeId,
     /// The reactor of the end that sends requests.
     pub(super) reactor: u16,
     pub(super) end: End,
     pub(super) socket: Option<Socket>,
-    /// Counts the connections: a completion of an earlier one is not taken for the present one's.
+    /// Counts the connections, so that completions of an earlier one can be ignored.
     pub(super) uses: u32,
     /// The next connection, until the present one has ended.
     pub(super) next: Option<(OwnedFd, Peer)>,
-    /// The peer's process behind the last connection.
+    /// The peer's incarnation on the last connection.
     pub(super) incarnation: Option<Incarnation>,
     /// When the last connection ended.
     pub(super) since: u64,
     pub(super) lost: bool,
     pub(super) leaving: bool,
-    /// The ring will announce everything that it waits for.
+    /// Every event that the link waits for will arrive as a ring completion.
     pub(super) settled: bool,
     /// Why the last connection ended.
     pub(super) reason: Option<String>,
 }
 
-/// What became of a link in [`Link::poll`].
+/// The result of [`Link::poll`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Became {
     Same,
@@ -82,7 +82,7 @@ impl Link {
         }
     }
 
-    /// Receives and sends as far as there is anything to do, ends what is over, begins what is next.
+    /// Closes a failed connection, starts the next one if available, and queues receives and sends.
     pub(super) fn poll(
         &mut self,
         at: u16,
@@ -96,8 +96,8 @@ impl Link {
         {
             if !socket.receiving && !socket.sending {
                 if socket.shut {
-                    // What tells the kernel names the descriptor, and may not have been submitted. Should that fail, the
-                    // loop's own submit fails as well, and says so.
+                    // The shutdown request refers to the descriptor, so submit it before the descriptor is closed. If
+                    // this fails, the main loop's submit also fails and reports the error.
                     ring.submit().ok();
                 }
                 self.reason = socket.over.take();
@@ -114,7 +114,7 @@ impl Link {
                 let entry = opcode::Shutdown::new(types::Fd(socket.fd.as_raw_fd()), libc::SHUT_RDWR)
                     .build()
                     .flags(squeue::Flags::SKIP_SUCCESS);
-                // SAFETY: no memory is named; the descriptor stays open until this was submitted (above).
+                // SAFETY: the request refers to no memory; the descriptor stays open until it is submitted (above).
                 socket.shut = unsafe { ring.push(entry, Tag::NOBODY) }.is_ok();
             }
         }
@@ -151,7 +151,8 @@ impl Link {
         match &mut self.end {
             End::Client(client) => {
                 if self.incarnation.is_some_and(|known| known != peer.incarnation) {
-                    // It is unknown what the other process had carried out, and which disks it had.
+                    // The peer has restarted. It is unknown which requests the old process executed, and its list of
+                    // disks is obsolete.
                     client.lose(effects);
                 }
                 client.begin(&peer.key);
@@ -178,10 +179,10 @@ impl Link {
         }
     }
 
-    /// Gives the kernel one receive and one send, unless it has them.
+    /// Queues a receive and a send, unless they are already in flight.
     fn io(&mut self, at: u16, ring: &mut Ring, effects: &mut Vec<client::Effect>) {
         let (receive, send) = (self.tag(at, RECEIVED), self.tag(at, SENT));
-        let socket = self.socket.as_mut().expect("the caller looked");
+        let socket = self.socket.as_mut().expect("the caller checked for a socket");
         let fd = types::Fd(socket.fd.as_raw_fd());
         if !socket.receiving {
             let (room, bytes) = match &mut self.end {
@@ -189,9 +190,9 @@ impl Link {
                 End::Server(server) => server.room(),
             };
             let entry = opcode::Recv::new(fd, room, bytes as u32).build();
-            // SAFETY: the room is the end's own buffer, which it does not look at before it is told what came, and which is
-            // kept until the receive has ended: a link goes only without a connection, a connection only without I/O (and
-            // a reactor that stops waits for both, see `close_links`). The same holds for the descriptor.
+            // SAFETY: `room` is the end's own buffer, which the end does not read before the completion is reported to
+            // it. The buffer outlives the receive: a link is dropped only without a connection, and a connection only
+            // without I/O (a stopping reactor waits for both, see `close_links`). The same holds for the descriptor.
             socket.receiving = unsafe { ring.push(entry, receive) }.is_ok();
         }
         if !socket.sending {
@@ -203,8 +204,9 @@ impl Link {
                 let entry = opcode::SendMsg::new(fd, batch.message())
                     .flags((libc::MSG_NOSIGNAL | libc::MSG_WAITALL) as u32)
                     .build();
-                // SAFETY: the message and what it names stay as they are until the send has ended: the batch is told then
-                // and only then, and the ends keep the memory of the requests in it until that (their invariants).
+                // SAFETY: the message and the memory that it refers to stay unchanged until the send completes. The
+                // batch advances only on that completion, and the ends keep the memory of its requests until then
+                // (their invariants).
                 socket.sending = unsafe { ring.push(entry, send) }.is_ok();
             }
         }
@@ -212,7 +214,7 @@ impl Link {
 }
 
 impl End {
-    /// Something is gathered and has not been sent.
+    /// Whether gathered data is still unsent.
     fn owes(&self) -> bool {
         match self {
             End::Client(client) => client.owes(),

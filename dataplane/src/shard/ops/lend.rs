@@ -1,9 +1,8 @@
-//! Private buffers for windows: who gets some, and who waits for them.
+//! Allocates private buffers to windows, and queues the windows that must wait.
 //!
-//! A disk that hangs keeps the buffers that it has, for an unknown time. So all requests in hand have at most half of what no
-//! disk keeps so, and those of one volume an eighth of that half: when all of them hang, there is as much again for those
-//! that come next. A request waits for buffers as long as for a replica, counted from when a window of its volume was last
-//! done.
+//! A hung disk holds its buffers indefinitely. Of the large buffers that are not held this way, requests in flight may
+//! use at most half, and one volume an eighth of that half. If all these requests hang too, the other half remains for
+//! later ones. The timeout for buffers is the same as for a replica, counted from the volume's last completed window.
 
 use std::collections::VecDeque;
 use std::io;
@@ -16,29 +15,30 @@ use crate::reactor::Ring;
 use super::State;
 use crate::shard::{OPS_MAX, Shard};
 
-/// Memory for data in flight, by size of buffer. What was never used costs nothing.
+/// Number of buffers of each size. A buffer costs no memory until its first use.
 const SMALL_BUFFERS: u32 = 4096;
 const LARGE_BUFFERS: u32 = 2048;
-/// Half of the loans are for operations, the other half for what these leave behind at a disk that hangs.
+/// Half of the loans are for operations, the other half for detached buffers that a hung disk still holds.
 const LOANS: u16 = 2 * OPS_MAX as u16;
-/// The buffers that requests in hand may have are divided by this: one volume gets so much.
+/// One volume may use 1/`VOLUMES` of the buffers that are available to requests in flight.
 const VOLUMES: u32 = 8;
 
 /// The buffers of a reactor, and the operations that wait for some.
 pub(in crate::shard) struct Lending {
     pub(in crate::shard) pool: BufferPool,
-    /// The ring knows the small ones: direct I/O needs not pin their pages each time.
+    /// The small buffers are registered with the ring, so direct I/O need not pin their pages each time.
     registered: bool,
-    /// Large buffers of the operations in hand.
+    /// Number of large buffers lent to operations in flight.
     large: u32,
     waiting: VecDeque<u32>,
-    /// The waiting operations are to be looked at: buffers were given back since, or time has passed.
+    /// The waiting operations should be retried, because buffers were returned or time has passed.
     given: bool,
-    /// They are being looked at.
+    /// `retry_waiting` is running.
     retrying: bool,
-    /// There was not enough for one of them that needs large buffers, so there is not for those behind it either.
+    /// The pool ran out of large buffers during this retry, so later operations that need them must wait too.
     exhausted: bool,
-    /// Memory that a late request still carries while its operation went on; `None` for a request without memory.
+    /// Detached buffers: a late request still uses them, but their operation has continued. `None` for a request
+    /// without memory.
     behind: Vec<Option<Lent>>,
     behind_free: Vec<u32>,
 }
@@ -58,39 +58,39 @@ impl Lending {
         })
     }
 
-    /// Makes the small buffers known to the ring, for a disk with direct I/O.
+    /// Registers the small buffers with the ring, for a disk with direct I/O.
     pub(in crate::shard) fn register(&mut self, ring: &mut Ring) {
         if !self.registered {
             let (base, bytes) = self.pool.small_span();
-            // SAFETY: the pool's own private mapping, which outlives the ring (`Shard::run`). Refused, requests only
-            // cost more.
+            // SAFETY: this is the pool's own private mapping, which outlives the ring (`Shard::run`). If the
+            // registration fails, requests are only slower.
             self.registered = unsafe { ring.register_memory(base, bytes) };
         }
     }
 
-    /// Large buffers that operations in hand have. What a hung disk keeps of ended ones is not counted.
+    /// Number of large buffers lent to operations in flight. Excludes detached buffers that a hung disk holds.
     pub(in crate::shard) fn large(&self) -> u32 {
         self.large
     }
 
-    /// Some operation waits for buffers.
+    /// Whether any operation waits for buffers.
     pub(in crate::shard) fn is_awaited(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    /// The waiting operations are looked at again, though no buffers came back: some may have waited for long enough.
+    /// Schedules a retry of the waiting operations although no buffers were returned, so that they can time out.
     pub(in crate::shard) fn look_again(&mut self) {
         self.given = true;
     }
 
-    /// Buffers for a window of a volume, of whose share so much is in use, and how many large ones there are among them.
-    /// `None`: it waits, because none are left, because its volume or all of them have their share, or because others
-    /// have waited for longer.
+    /// Borrows buffers for a window whose volume already has `used` large buffers. Returns the loan and its number of
+    /// large buffers. Returns `None` if the window must wait: the pool is empty, the per-volume or total limit is
+    /// reached, or other windows have waited longer.
     fn take(&mut self, used: u32, from: u64, len: u32) -> Option<(Lent, u32)> {
         let left = self.pool.left().1 as u32;
         let share = ((left + self.large) / 2 / VOLUMES).max(1);
-        // A window of one block uses small buffers: it neither takes from the windows that wait for large ones, nor
-        // waits for them.
+        // A one-block window uses a small buffer, so it does not compete with or queue behind windows that need large
+        // ones.
         let many = len as usize > BLOCK;
         let behind = self.exhausted || !self.retrying && !self.waiting.is_empty();
         if used >= share || many && (behind || self.large >= left) {
@@ -105,7 +105,7 @@ impl Lending {
         Some((lent, large))
     }
 
-    /// An operation in hand has these buffers no more. Returns how many large ones there are among them.
+    /// Removes a loan from the count of buffers in flight. Returns its number of large buffers.
     fn uncount(&mut self, lent: &Lent) -> u32 {
         let large = self.pool.large(lent);
         self.large -= large;
@@ -113,8 +113,9 @@ impl Lending {
         large
     }
 
-    /// An operation goes on while a late request still carries its memory. The memory leaves its volume's share `used`: the
-    /// share is for what the volume still has to do, which would wait for the late disk otherwise. Returns where it is kept.
+    /// Detaches buffers that a late request still uses, so that their operation can continue. They are subtracted from
+    /// the volume's count `used`; otherwise the volume's other requests would wait for the late disk. Returns their
+    /// index in `behind`.
     pub(super) fn leave_behind(&mut self, used: &mut u32, lent: Option<Lent>) -> u32 {
         if let Some(lent) = &lent {
             *used -= self.uncount(lent);
@@ -127,7 +128,7 @@ impl Lending {
         place
     }
 
-    /// No request carries that memory any more.
+    /// Frees detached buffers after their last request has ended.
     pub(super) fn release(&mut self, place: u32) {
         if let Some(lent) = self.behind[place as usize].take() {
             self.pool.give(lent);
@@ -138,7 +139,7 @@ impl Lending {
 }
 
 impl Shard {
-    /// Buffers for a window, or `None`: it has to wait.
+    /// Borrows buffers for a window. Returns `None` if the window must wait.
     pub(super) fn borrow(&mut self, id: u32, from: u64, len: u32) -> Option<Lent> {
         let volume = self.volumes.get_mut(self.ops.slots[id as usize].volume);
         let used = volume.as_ref().map_or(0, |volume| volume.large);
@@ -157,7 +158,7 @@ impl Shard {
         self.lending.pool.give(lent);
     }
 
-    /// The window has to wait, or it has waited for long enough and fails.
+    /// Queues the window for buffers, or fails it if it has timed out.
     pub(super) fn wait_for_buffers(&mut self, id: u32) {
         let op = &mut self.ops.slots[id as usize];
         op.since.get_or_insert(self.clock.now());
@@ -167,21 +168,22 @@ impl Shard {
         }
         if !self.lending.retrying {
             self.stats.waits += 1;
-            // The operations before it may only wait because their volumes have their share: then this one can go on.
+            // Schedule a retry: if the earlier operations only wait for their own volumes' limits, this one can
+            // proceed.
             self.lending.given = true;
         }
         self.ops.slots[id as usize].state = State::Waiting;
         self.lending.waiting.push_back(id);
     }
 
-    /// Buffers were given back: the operations that waited for them go on, in order. One whose volume has its share
-    /// lets others by.
+    /// Retries the waiting operations in order, if a retry is scheduled. An operation whose volume is at its limit does
+    /// not block the others.
     pub(in crate::shard) fn retry_waiting(&mut self) {
         if !std::mem::take(&mut self.lending.given) {
             return;
         }
         (self.lending.retrying, self.lending.exhausted) = (true, false);
-        // Each is looked at once; those that go on waiting come behind each other again, in the same order.
+        // Try each operation once. Those that must still wait are requeued in the same order.
         for _ in 0..self.lending.waiting.len() {
             let Some(id) = self.lending.waiting.pop_front() else {
                 break;

@@ -1,36 +1,36 @@
-//! The names that a mirror knows its operations by: dense and few, so that its tables are small.
+//! Allocates the operation ids (*names*) of a mirror. They are dense and few, which keeps its tables small.
 //!
-//! Half of them are for operations, the other half for memory that operations leave behind: what hangs at a disk takes
-//! nothing from what goes on elsewhere.
+//! Half of the ids are for operations, the other half for detached buffers that a late request still uses. Requests
+//! stuck at one disk therefore take no ids from other I/O.
 
 use crate::mirror::OpId;
 
-/// Set in what a name stands for: not an operation but memory that one left behind.
+/// Flag in `holders`: the id refers to detached buffers, not to an operation.
 const BEHIND: u32 = 1 << 31;
 
-/// What a name stands for.
+/// The holder of an id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::shard) enum Holder {
     Operation(u32),
-    /// The place of memory left behind.
+    /// The index of detached buffers in `Lending`.
     Behind(u32),
 }
 
-/// See the module.
+/// The id allocator of one volume.
 #[derive(Debug)]
 pub(in crate::shard) struct Names {
     free: Vec<u32>,
-    /// For each name the operation, or with [`BEHIND`] the place of memory left behind.
+    /// For each id its operation or, with [`BEHIND`], the index of its detached buffers.
     holders: Vec<u32>,
-    /// Operations of the volume. Each holds one name at most, also while it waits.
+    /// Number of the volume's operations, including waiting ones. Each holds at most one id.
     active: usize,
     behind: usize,
-    /// Operations at a time. Names are made when they are first needed: most volumes need few.
+    /// Most concurrent operations. Ids are created on demand, because most volumes need few.
     most: usize,
 }
 
 impl Names {
-    /// Names for so many operations.
+    /// Creates an allocator for `ops` concurrent operations.
     pub(in crate::shard) fn new(ops: u32) -> Self {
         Names {
             free: Vec::new(),
@@ -41,32 +41,32 @@ impl Names {
         }
     }
 
-    /// Operations that can still be begun.
+    /// How many more operations can start.
     pub(in crate::shard) fn room(&self) -> usize {
         self.most - self.active
     }
 
-    /// Operations of the volume, and names left behind.
+    /// Number of operations plus ids of detached buffers.
     pub(in crate::shard) fn in_hand(&self) -> usize {
         self.active + self.behind
     }
 
-    /// An operation of the volume begins.
+    /// Counts the start of an operation.
     pub(super) fn begin(&mut self) {
         self.active += 1;
     }
 
-    /// An operation of the volume has ended.
+    /// Counts the end of an operation.
     pub(super) fn end(&mut self) {
         self.active -= 1;
     }
 
-    /// Names an operation's window.
+    /// Allocates an id for an operation's window.
     pub(super) fn take(&mut self, op: u32) -> OpId {
         let name = self.free.pop().unwrap_or_else(|| {
             assert!(
                 self.holders.len() < 2 * self.most,
-                "the caller polled for no more than there is room for"
+                "more operations were started than `room` allowed"
             );
             self.holders.push(0);
             self.holders.len() as u32 - 1
@@ -75,14 +75,14 @@ impl Names {
         OpId(name)
     }
 
-    /// The operation behind the name of a window that was just done.
+    /// The operation that holds the id of a window.
     pub(in crate::shard) fn operation(&self, name: OpId) -> u32 {
         let op = self.holders[name.0 as usize];
-        debug_assert_eq!(op & BEHIND, 0, "memory is left behind only after that");
+        debug_assert_eq!(op & BEHIND, 0, "the id refers to detached buffers");
         op
     }
 
-    /// No request carries any more what had this name: the name is free. Returns what it stood for.
+    /// Frees an id whose memory no request uses any more. Returns its former holder.
     pub(in crate::shard) fn release(&mut self, name: OpId) -> Holder {
         self.free.push(name.0);
         let holder = self.holders[name.0 as usize];
@@ -93,12 +93,12 @@ impl Names {
         Holder::Behind(holder & !BEHIND)
     }
 
-    /// There are names for more memory to be left behind.
+    /// Whether an id is available for more detached buffers.
     pub(super) fn can_leave_behind(&self) -> bool {
         self.behind < self.most
     }
 
-    /// From now on a name stands for memory that its operation left behind at `place`.
+    /// Transfers an id from its operation to the detached buffers at index `place`.
     pub(super) fn leave_behind(&mut self, name: OpId, place: u32) {
         self.holders[name.0 as usize] = BEHIND | place;
         self.behind += 1;

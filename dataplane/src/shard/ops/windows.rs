@@ -77,7 +77,7 @@ impl Shard {
         self.stats.copied_in += len;
         let data = self.lending.pool.payload(&lent);
         self.ops.slots[id as usize].lent = Some(lent);
-        // The mirror is told the bytes that change; `data` covers the blocks they lie in.
+        // `at` and `len` are the bytes that change; `data` covers the whole blocks that contain them.
         self.submit_window(id, OpKind::Write, at, len, data, cover as usize / BLOCK);
     }
 
@@ -137,8 +137,8 @@ impl Shard {
         self.submit_window(id, OpKind::Write, at, len, data, 1);
     }
 
-    /// The mirror has read the blocks that an unaligned write touches only in part: fill them up from there. Answers with
-    /// the checksums of the same blocks.
+    /// Fills the rest of an unaligned write's edge blocks with the old content that the mirror has read. Returns the
+    /// new checksums of these blocks.
     pub(in crate::shard) fn merge(
         &mut self,
         id: u32,
