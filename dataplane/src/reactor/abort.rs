@@ -1,7 +1,7 @@
-//! What happens to a process when one of its threads panics that others wait for.
+//! Aborts the process when a thread that others depend on panics.
 
-/// Ends the process if its thread panics while this is alive. Whoever waits for the thread's answer would wait for ever, and
-/// what it has in hand is safe only as after a crash.
+/// A guard that aborts the process if its thread panics. Otherwise callers would wait for the thread's replies for
+/// ever, and only crash recovery can safely handle its work in flight.
 pub(crate) struct AbortOnPanic;
 
 impl Drop for AbortOnPanic {

@@ -1,11 +1,11 @@
-//! Whether a reactor has its core to itself.
+//! Detects whether a reactor shares its core with other threads.
 //!
-//! Polling while idle costs nothing on a core that no other thread needs. Otherwise (several nodes on one machine, more
-//! reactors than cores, the kernel's own workers) it takes time from those threads, and often from the very thread that
-//! the reactor waits for. The kernel counts for how long a thread was ready to run and had to wait for its core; a
-//! thread beside the reactors looks at that now and then, so that a reactor has only a flag to read.
+//! Idle polling costs nothing on a core that no other thread needs. On a shared core (several nodes on one machine,
+//! more reactors than cores, kernel workers) it takes time from other threads, often from the very one that the reactor
+//! waits for. The kernel counts how long each thread was runnable but waiting for its core. A monitor thread samples
+//! that periodically, so that a reactor only has to read a flag.
 //!
-//! Deliberately absent: which threads the others are.
+//! The monitor deliberately does not identify the competing threads.
 
 use std::fs::File;
 use std::io;
@@ -17,30 +17,31 @@ use std::time::{Duration, Instant};
 
 /// How often the waiting times are read.
 const LOOK: Duration = Duration::from_millis(100);
-/// A core is shared when a thread waited for it for more than this part of the time
+/// A sample is contended if the thread waited for its core for more than 1/`PART` of the time.
 const PART: u32 = 8;
-/// at so many looks in a row: a program that starts, or a moment's work of the kernel, is no neighbour.
+/// A core counts as shared after this many contended samples in a row. This ignores short bursts, such as a program
+/// start or brief kernel work.
 const LOOKS: u32 = 5;
-/// How long it is then taken to be shared: without polling there is less waiting to be seen.
+/// How long the core then counts as shared. The reactor stops polling, which hides some of the contention.
 const HOLD: Duration = Duration::from_secs(10);
 
-/// What a reactor knows of its core; see the module.
+/// A flag that the monitor sets while a reactor's core is shared.
 #[derive(Debug, Default)]
 pub struct CoreContention(AtomicBool);
 
 impl CoreContention {
-    /// Other threads need the core.
+    /// Whether other threads need the core.
     #[inline]
     pub fn is_shared(&self) -> bool {
-        // A hint that orders nothing.
+        // The flag is only a hint and needs no memory ordering.
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// How long the calling thread has waited for its core, as the kernel counts it.
+/// Opens the kernel's counter of how long the calling thread has waited for its core.
 ///
 /// # Errors
-/// When the kernel does not count that.
+/// When the kernel does not provide the counter.
 pub fn own_waiting() -> io::Result<Waiting> {
     let waiting = Waiting(File::open("/proc/thread-self/schedstat")?);
     waiting.so_far()?;
@@ -65,7 +66,7 @@ impl Waiting {
     }
 }
 
-/// What was seen of one thread.
+/// The sampling state for one thread.
 #[derive(Debug, Default)]
 struct Judge {
     last: Option<(Instant, Duration)>,
@@ -74,7 +75,7 @@ struct Judge {
 }
 
 impl Judge {
-    /// The thread had waited for so long by `now`: is its core shared?
+    /// Records the thread's total waiting time at `now`. Returns whether its core counts as shared.
     fn sample(&mut self, waited: Duration, now: Instant) -> bool {
         let Some((then, before)) = self.last.replace((now, waited)) else {
             return false;
@@ -99,10 +100,10 @@ pub struct ContentionMonitor {
 }
 
 impl ContentionMonitor {
-    /// Begins.
+    /// Starts the monitor thread.
     ///
     /// # Errors
-    /// When there is no thread to be had.
+    /// When the thread can not be spawned.
     pub fn start(threads: Vec<(Waiting, Arc<CoreContention>)>) -> io::Result<Self> {
         let over = Arc::new((Mutex::new(false), Condvar::new()));
         let ends = Arc::clone(&over);
@@ -114,10 +115,10 @@ impl ContentionMonitor {
             .name("contention".into())
             .spawn(move || {
                 let (over, changed) = &*ends;
-                let mut is_over = over.lock().expect("nobody panics with it");
+                let mut is_over = over.lock().expect("the lock is never poisoned");
                 while !*is_over {
                     for (waiting, contention, judge) in &mut threads {
-                        // A thread that has ended waits no more.
+                        // The read fails if the thread has exited, which counts as no contention.
                         let shared = waiting
                             .so_far()
                             .is_ok_and(|waited| judge.sample(waited, Instant::now()));
@@ -125,7 +126,7 @@ impl ContentionMonitor {
                     }
                     is_over = changed
                         .wait_timeout(is_over, LOOK)
-                        .expect("nobody panics with it")
+                        .expect("the lock is never poisoned")
                         .0;
                 }
             })?;
@@ -138,7 +139,7 @@ impl ContentionMonitor {
 
 impl Drop for ContentionMonitor {
     fn drop(&mut self) {
-        *self.over.0.lock().expect("nobody panics with it") = true;
+        *self.over.0.lock().expect("the lock is never poisoned") = true;
         self.over.1.notify_all();
         if let Some(thread) = self.thread.take() {
             thread.join().ok();
@@ -154,35 +155,38 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     #[test]
-    fn a_core_is_shared_when_its_thread_waits_for_long_and_for_a_while_after() {
+    fn sustained_waiting_marks_a_core_as_shared_for_the_hold_time() {
         let (start, mut judge) = (Instant::now(), Judge::default());
         let (mut now, mut waited) = (start, 500 * MS);
         let mut look = |waits: Duration, passed: Duration| {
             (now, waited) = (now + passed, waited + waits);
             judge.sample(waited, now)
         };
-        assert!(!look(MS, MS), "what was before is not known");
+        assert!(!look(MS, MS), "the first sample only sets the baseline");
         for _ in 0..3 {
             for _ in 1..LOOKS {
-                assert!(!look(13 * MS, 100 * MS), "not yet");
+                assert!(!look(13 * MS, 100 * MS), "too few contended samples");
             }
-            assert!(!look(12 * MS, 100 * MS), "an eighth is not much");
+            assert!(!look(12 * MS, 100 * MS), "12% is below the threshold");
         }
         for n in 1..=LOOKS {
             assert_eq!(look(13 * MS, 100 * MS), n == LOOKS);
         }
-        assert!(look(Duration::ZERO, HOLD - MS), "held");
+        assert!(look(Duration::ZERO, HOLD - MS), "the hold time is not over");
         assert!(!look(Duration::ZERO, MS));
         for n in 1..=LOOKS {
             assert_eq!(look(13 * MS, 100 * MS), n == LOOKS);
         }
         assert!(look(Duration::ZERO, HOLD - 100 * MS));
-        assert!(look(13 * MS, 50 * MS), "once is enough to go on");
+        assert!(
+            look(13 * MS, 50 * MS),
+            "one contended sample extends the hold time"
+        );
         assert!(look(Duration::ZERO, HOLD - MS));
     }
 
     #[test]
-    fn two_threads_that_poll_on_one_core_see_each_other() {
+    fn two_threads_polling_on_one_core_are_both_flagged() {
         let core = *allowed_cores().last().unwrap();
         let stop = Arc::new(AtomicBool::new(false));
         let crowds = [
@@ -208,7 +212,7 @@ mod tests {
         let monitor = ContentionMonitor::start(looked_after).unwrap();
         let deadline = Instant::now() + Duration::from_secs(60);
         while !crowds.iter().all(|contention| contention.is_shared()) {
-            assert!(Instant::now() < deadline, "nobody noticed");
+            assert!(Instant::now() < deadline, "the contention was not detected");
             std::thread::sleep(MS);
         }
         stop.store(true, Ordering::Relaxed);

@@ -1,7 +1,8 @@
 //! Eventfds, which wake a sleeping reactor.
 //!
-//! A reactor never reads one: it watches it with an edge-triggered multishot poll ([`Ring::watch`]), which reports every
-//! write whatever the counter's value. The counter is 64 bits wide and raised at most once a sleep, so it can not fill.
+//! A reactor never reads an eventfd. It uses an edge-triggered multishot poll ([`Ring::watch`]), which reports every
+//! write regardless of the counter's value. The 64-bit counter is incremented at most once per sleep, so it can not
+//! overflow.
 //!
 //! [`Ring::watch`]: super::ring::Ring::watch
 
@@ -13,7 +14,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 pub struct EventFd(OwnedFd);
 
 impl EventFd {
-    /// A new one, at zero.
+    /// Creates an eventfd with a count of zero.
     ///
     /// # Errors
     /// When the process is out of descriptors.
@@ -23,7 +24,7 @@ impl EventFd {
         if fd < 0 {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: the descriptor is fresh and nobody else's.
+        // SAFETY: the descriptor was just created and has no other owner.
         Ok(EventFd(unsafe { OwnedFd::from_raw_fd(fd) }))
     }
 
@@ -34,7 +35,7 @@ impl EventFd {
         unsafe { libc::write(self.0.as_raw_fd(), (&raw const one).cast(), 8) };
     }
 
-    /// Takes the count, zero if it was not raised.
+    /// Reads and resets the count. Returns zero if the eventfd was not raised.
     pub fn take(&self) -> u64 {
         let mut count = 0u64;
         // SAFETY: eight writable bytes; the descriptor is non-blocking, and on failure `count` stays zero.

@@ -1,25 +1,26 @@
-//! When a reactor that finds nothing to do goes to sleep.
+//! Decides when an idle reactor goes to sleep.
 //!
-//! While there was work within the last [`SPIN`] it polls on; then it sleeps. Waking by an eventfd costs some 50 us, so
-//! polling for about as long bounds what is wasted to what a wake-up would have cost (the classic competitive argument).
-//! While it has requests in hand that a disk or a peer is to answer, work is sure to come, and it polls for up to
-//! [`SPIN_IN_HAND`]: about as long as a disk without moving parts takes.
-//! The clock is only read on turns without work. On a core that other threads need ([`contention`](super::contention)) it
-//! sleeps at once: they would have to wait for the end of the polling, and the one that it polls for may be among them.
+//! A reactor polls for [`SPIN`] after its last work, then sleeps. A wake-up by eventfd costs about 50 us, so polling
+//! for about as long wastes no more than a wake-up would cost (the classic competitive argument). With requests in
+//! flight at a disk or peer, more work is certain, and the reactor polls for up to [`SPIN_IN_HAND`], roughly the
+//! latency of an SSD. The clock is read only on turns without work.
+//!
+//! On a shared core ([`contention`](super::contention)) the reactor sleeps at once. Polling would delay the other
+//! threads, possibly including the one that it waits for.
 
 use std::time::{Duration, Instant};
 
-/// How long a reactor polls on after the last work it saw.
+/// How long a reactor keeps polling after its last work.
 pub const SPIN: Duration = Duration::from_micros(64);
-/// How long it polls on while requests are in hand.
+/// How long a reactor keeps polling while requests are in flight.
 pub const SPIN_IN_HAND: Duration = Duration::from_micros(1000);
 
-/// What a reactor that found no work could wait for.
+/// The situation of an idle reactor, which determines how long it polls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Prospect {
     /// Other threads need the core.
     Shared,
-    /// Requests are in hand: answers will come.
+    /// Requests are in flight, so replies are expected.
     InHand,
     /// Nothing is expected.
     Nothing,
@@ -30,11 +31,11 @@ pub enum Prospect {
 pub enum Idle {
     /// Go on polling.
     Spin,
-    /// Arm the watches, look once more, sleep.
+    /// Arm the wake-ups, check for work once more, then sleep.
     Sleep,
 }
 
-/// See the module.
+/// Chooses between polling and sleeping, based on how long the reactor has been idle.
 #[derive(Debug, Default)]
 pub struct IdlePolicy {
     idle_since: Option<Instant>,
@@ -75,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sleeps_only_after_a_whole_spell_without_work() {
+    fn sleeps_only_after_a_full_spin_period_without_work() {
         let start = Instant::now();
         for (prospect, spell) in [(Prospect::Nothing, SPIN), (Prospect::InHand, SPIN_IN_HAND)] {
             let mut policy = IdlePolicy::default();
@@ -87,7 +88,7 @@ mod tests {
             assert_eq!(
                 policy.turn(
                     true,
-                    || unreachable!("there is work"),
+                    || unreachable!("no prospect is needed on a busy turn"),
                     || unreachable!("no clock on a busy turn")
                 ),
                 Idle::Spin
@@ -100,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn does_not_poll_where_others_wait() {
+    fn does_not_poll_on_a_shared_core() {
         let mut policy = IdlePolicy::default();
         let no_clock = || unreachable!("no clock on a shared core");
         assert_eq!(policy.turn(true, || Prospect::Shared, no_clock), Idle::Spin);

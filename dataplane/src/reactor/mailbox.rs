@@ -11,12 +11,12 @@
 //!   else: block in the ring, which watches the eventfd
 //! ```
 //!
-//! Of two `SeqCst` fences one comes first. If the reactor's does, the sender sees `asleep` and raises the eventfd; the
-//! watch reports it even if the reactor has not blocked yet. If the sender's does, the reactor's look sees the message.
-//! The flag is taken by a swap, so a burst of messages costs one wake-up.
+//! The two `SeqCst` fences are totally ordered. If the reactor's is first, the sender sees `asleep` and raises the
+//! eventfd; the watch reports that even if the reactor has not blocked yet. If the sender's is first, the reactor's
+//! final check finds the message. The sender clears the flag with a swap, so a burst of messages costs one wake-up.
 //!
-//! Guests are woken for by their kick eventfd, which the ring watches as well; the loop re-enables notifications before
-//! the same last look.
+//! Guests wake the reactor through their kick eventfds, which the ring also watches. The loop re-enables their
+//! notifications before the same final check.
 
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
@@ -36,7 +36,7 @@ pub struct Waker {
 }
 
 impl Waker {
-    /// A wake flag for one reactor; awake.
+    /// Creates the waker of one reactor, in the awake state.
     ///
     /// # Errors
     /// When the process is out of descriptors.
@@ -47,7 +47,7 @@ impl Waker {
         }))
     }
 
-    /// After a message was pushed: does the reactor have to be woken? If so it is the caller who must raise
+    /// Whether the reactor must be woken; call this after pushing a message. If true, the caller must raise
     /// [`Waker::fd`], at once or with the turn's submit ([`Ring::notify`](super::ring::Ring::notify)).
     #[inline]
     #[must_use = "true obliges to raise the eventfd"]
@@ -55,7 +55,7 @@ impl Waker {
         self.wake_flag.must_wake()
     }
 
-    /// Raises the eventfd, owed after [`Waker::must_wake`]: a system call, for when a ring has no room for it.
+    /// Raises the eventfd with a system call. Use this when [`Waker::must_wake`] returned true and the ring is full.
     pub fn raise(&self) {
         self.event.raise();
     }
@@ -68,19 +68,19 @@ impl Waker {
         }
     }
 
-    /// The reactor is about to sleep; after this it must look at everything once more.
+    /// Announces that the reactor is about to sleep. It must then check all sources of work once more.
     #[inline]
     pub fn arm(&self) {
         self.wake_flag.arm();
     }
 
-    /// The reactor is awake.
+    /// Marks the reactor as awake.
     #[inline]
     pub fn disarm(&self) {
         self.wake_flag.disarm();
     }
 
-    /// What the reactor's ring watches.
+    /// The eventfd that the reactor's ring watches.
     pub fn fd(&self) -> RawFd {
         self.event.as_raw_fd()
     }
@@ -92,7 +92,7 @@ struct Shared<T> {
     waker: Arc<Waker>,
 }
 
-/// The sending end; any number of them.
+/// The sending end of a mailbox. It can be cloned.
 #[derive(Debug)]
 pub struct Sender<T>(Arc<Shared<T>>);
 
@@ -102,7 +102,7 @@ impl<T> Clone for Sender<T> {
     }
 }
 
-/// The receiving end, the reactor's.
+/// The receiving end of a mailbox, owned by the reactor.
 #[derive(Debug)]
 pub struct Receiver<T>(Arc<Shared<T>>);
 
@@ -119,17 +119,18 @@ impl<T> Sender<T> {
     /// Sends and wakes. For threads without a ring.
     ///
     /// # Errors
-    /// The message back if the mailbox is full.
+    /// Returns the message if the mailbox is full.
     pub fn send(&self, message: T) -> Result<(), T> {
         self.0.queue.push(message)?;
         self.0.waker.wake();
         Ok(())
     }
 
-    /// Only pushes. The sender must call [`Waker::must_wake`] on [`Sender::waker`] afterwards, once for a batch.
+    /// Pushes without waking. The sender must call [`Waker::must_wake`] on [`Sender::waker`] afterwards, once per
+    /// batch.
     ///
     /// # Errors
-    /// The message back if the mailbox is full.
+    /// Returns the message if the mailbox is full.
     #[inline]
     pub fn push(&self, message: T) -> Result<(), T> {
         self.0.queue.push(message)
@@ -149,7 +150,7 @@ impl<T> Receiver<T> {
         self.0.queue.pop()
     }
 
-    /// There is no message.
+    /// Whether the mailbox is empty.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.0.queue.is_empty()

@@ -1,10 +1,9 @@
-//! What the polled loop of a reactor is built from: io_uring, mailboxes, eventfds, pinned threads and the policy of
-//! when to sleep.
+//! Building blocks of a reactor's polling loop: io_uring, mailboxes, eventfds, pinned threads and the sleep policy.
 //!
-//! The loop itself is in `shard`. Invariants that this module gives it:
+//! The loop itself is in `shard`. It relies on these invariants:
 //! * One [`Ring`] per reactor, used only by the reactor's thread; at most one `io_uring_enter` per turn.
-//! * Nothing between threads but bounded lock-free [`Mailbox`](mailbox)es and [`Waker`](mailbox::Waker)s.
-//! * A reactor that goes to sleep is woken by whatever came after it last looked (argued in [`mailbox`]).
+//! * Threads communicate only through bounded lock-free [`Mailbox`](mailbox)es and [`Waker`](mailbox::Waker)s.
+//! * No wake-up is lost: work that arrives after a reactor's final check wakes it (proof in [`mailbox`]).
 //!
 //! Deliberately absent: async, timers beyond "wake me at", and any knowledge of disks or devices.
 
@@ -21,7 +20,7 @@ pub use eventfd::EventFd;
 pub use idle::{Idle, IdlePolicy, Prospect};
 pub use ring::{Event, Kind, Ring, RingFull, RingStats, Tag};
 
-/// What [`wake_flag`] is built on; its loom test puts loom's in their place.
+/// The atomics that [`wake_flag`] uses. Its loom test substitutes loom's.
 mod atomics {
     pub(crate) use std::sync::atomic::{AtomicBool, Ordering, fence};
 }

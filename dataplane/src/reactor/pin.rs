@@ -9,12 +9,12 @@ pub enum PinError {
     /// The core does not exist or this process may not use it.
     #[error("core {core} is not among the cores this process may use ({allowed}); choose one of those")]
     Core {
-        /// What was asked for.
+        /// The requested core.
         core: usize,
-        /// What is allowed.
+        /// The list of allowed cores.
         allowed: String,
     },
-    /// The system refused.
+    /// The operating system could not spawn or pin the thread.
     #[error("starting the thread of core {core} failed")]
     System {
         /// The core.
@@ -42,7 +42,7 @@ pub fn allowed_cores() -> Vec<usize> {
 /// Runs `body` on a new thread called `name` that never leaves `core`.
 ///
 /// # Errors
-/// When the core is not ours to use or the thread can not be had.
+/// When this process may not use the core, or the thread can not be spawned.
 pub fn spawn_pinned<T: Send + 'static>(
     name: &str,
     core: usize,
@@ -85,7 +85,7 @@ pub fn spawn_pinned<T: Send + 'static>(
 pub struct Pinned<T>(JoinHandle<Option<T>>);
 
 impl<T> Pinned<T> {
-    /// Waits for its end. `Err` is its panic.
+    /// Waits for the thread to exit. `Err` holds its panic payload.
     ///
     /// # Errors
     /// When the thread panicked.
@@ -95,7 +95,7 @@ impl<T> Pinned<T> {
             .map(|result| result.expect("a thread that was pinned ran its body"))
     }
 
-    /// The thread has ended.
+    /// Whether the thread has exited.
     pub fn is_finished(&self) -> bool {
         self.0.is_finished()
     }
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runs_where_it_was_told() {
+    fn a_pinned_thread_runs_on_the_requested_core() {
         let core = *allowed_cores().last().unwrap();
         let ran_on = spawn_pinned("pinned", core, allowed_cores)
             .unwrap()
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_a_core_that_is_not_there() {
+    fn refuses_a_nonexistent_core() {
         let error = spawn_pinned("pinned", 1000, || ()).unwrap_err();
         assert!(error.to_string().contains("core 1000"), "{error}");
     }

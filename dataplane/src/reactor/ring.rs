@@ -1,10 +1,10 @@
 //! The reactor's io_uring: one for everything the reactor waits for.
 //!
-//! Requests are queued by [`Ring::push`] and go to the kernel together, by the one `io_uring_enter` of a turn:
-//! [`Ring::submit`] while polling, [`Ring::wait`] when going to sleep. Both leave out the system call where there is
-//! nothing to submit and nothing to be had. Completions are routed by a [`Tag`].
+//! [`Ring::push`] queues requests, and a turn's single `io_uring_enter` submits them together: [`Ring::submit`] while
+//! polling, [`Ring::wait`] when going to sleep. Both skip the system call if there is nothing to submit or collect.
+//! Completions are routed by a [`Tag`].
 //!
-//! Invariants: used by one thread only, the one that made it; the submission queue being full is back-pressure
+//! Invariants: only the thread that created the ring uses it. A full submission queue causes back-pressure
 //! ([`RingFull`]), never a hidden system call.
 
 use std::io;
@@ -17,9 +17,9 @@ use io_uring::{IoUring, cqueue, opcode, squeue, types};
 #[repr(u8)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Kind {
-    /// Nothing: a notification that failed, or a watch that was removed.
+    /// No owner: a failed notification, or the removal of a watch.
     Nobody = 0,
-    /// A disk; the tag's index is the disk's own.
+    /// A disk. The disk defines the meaning of the tag's index.
     Disk = 1,
     /// A watched eventfd of a device queue.
     Kick = 2,
@@ -33,14 +33,14 @@ pub enum Kind {
     Call = 6,
 }
 
-/// Routes a completion: `owner` is one of its kind (24 bits), `index` means something to that owner.
+/// Routes a completion to the object that submitted the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Tag {
-    /// What sort of owner.
+    /// The type of the owner.
     pub kind: Kind,
-    /// Which of them, below 2^24.
+    /// The number of the owner within its type, below 2^24.
     pub owner: u32,
-    /// The owner's own number.
+    /// A value that the owner chooses.
     pub index: u32,
 }
 
@@ -84,7 +84,7 @@ pub struct Event {
     pub tag: Tag,
     /// The system call's result, negative: an errno.
     pub result: i32,
-    /// More will come for the same request (a watch is still on).
+    /// More completions will follow for this request: its watch is still active.
     pub more: bool,
 }
 
@@ -93,7 +93,7 @@ pub struct Event {
 #[error("the submission queue is full")]
 pub struct RingFull;
 
-/// What a ring has done, since it was made.
+/// Counters since the ring was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RingStats {
     /// Calls of `io_uring_enter`.
@@ -113,12 +113,12 @@ pub const FILES_MAX: u32 = 256;
 /// Spans of memory that can be registered with one ring, each at most 1 GiB.
 pub const SPANS_MAX: u32 = 64;
 const SPAN_BYTES_MAX: usize = 1 << 30;
-/// Threads that the kernel may have for requests that block: more than a reactor has such requests.
+/// Most kernel worker threads for blocking requests. It exceeds the number of such requests that a reactor can have.
 const WORKERS_MAX: u32 = 1 << 16;
 
 static ONE: u64 = 1;
 
-/// Registered memory, or a free place if it has no bytes.
+/// A range of registered memory. The entry is free if `bytes` is zero.
 #[derive(Clone, Copy, Default)]
 struct Span {
     base: usize,
@@ -127,7 +127,7 @@ struct Span {
     of: usize,
 }
 
-/// See the module.
+/// An io_uring with tagged completions, registered files and registered memory.
 pub struct Ring {
     inner: IoUring,
     stats: RingStats,
@@ -137,7 +137,7 @@ pub struct Ring {
     taskrun_flag: bool,
 }
 
-/// Refuses a kernel that answers where no answer was asked for: wake-ups would be taken for other completions.
+/// Rejects a kernel that can not skip successful completions. There, wake-ups would be mistaken for other completions.
 fn check_kernel(skips_success: bool) -> io::Result<()> {
     if skips_success {
         return Ok(());
@@ -158,8 +158,8 @@ impl std::fmt::Debug for Ring {
 }
 
 impl Ring {
-    /// A ring with room for `entries` requests a turn (rounded up to a power of two) and four times as many completions.
-    /// To be called on the thread that will use it.
+    /// Creates a ring for `entries` requests per turn (rounded up to a power of two) and four times as many
+    /// completions. Call this on the thread that will use the ring.
     ///
     /// # Errors
     /// When the kernel refuses: io_uring switched off (`kernel.io_uring_disabled`), or no memory.
@@ -170,7 +170,7 @@ impl Ring {
             .setup_cqsize(entries.saturating_mul(4))
             .setup_coop_taskrun()
             .setup_taskrun_flag();
-        // Completions are worked off where we ask for them and nowhere else: fewer interruptions, warmer caches.
+        // Defer completion work to this thread's own ring calls, for fewer interruptions and warmer caches.
         let deferred = builder
             .clone()
             .setup_single_issuer()
@@ -198,10 +198,9 @@ impl Ring {
 
     fn from_inner(inner: IoUring, taskrun_flag: bool) -> io::Result<Self> {
         check_kernel(inner.params().is_feature_skip_cqe_on_success())?;
-        // Flushes always keep a thread of the kernel busy, other I/O does where the device takes no more. By itself the
-        // kernel has four a core for whatever this thread asks for, so that one disk that hangs would stop the flushes
-        // of all. It makes them as they are needed. Refused (before kernel 5.15), everything works as long as no disk
-        // hangs.
+        // Every flush occupies a kernel worker, and so does other I/O to a saturated device. The default limit for this
+        // thread is four workers per core, so one hung disk would block the flushes of all disks. Workers are created
+        // on demand. If the call fails (before kernel 5.15), everything works as long as no disk hangs.
         inner
             .submitter()
             .register_iowq_max_workers(&mut [WORKERS_MAX, 0])
@@ -246,21 +245,22 @@ impl Ring {
     /// [`RingFull`]: nothing was queued.
     ///
     /// # Safety
-    /// All memory and descriptors the request names stay valid until its completion was taken, memory that it writes is
-    /// not referenced by anyone meanwhile, and all this holds as well if the ring is dropped before.
+    /// All memory and descriptors that the request refers to stay valid until its completion is reaped. Meanwhile no
+    /// reference exists to memory that the request writes. Both also apply if the ring is dropped first.
     #[inline]
     pub unsafe fn push(&mut self, entry: squeue::Entry, tag: Tag) -> Result<(), RingFull> {
         let entry = entry.user_data(tag.pack());
-        // SAFETY: the caller's obligation, word for word.
+        // SAFETY: the caller has the same obligations.
         unsafe { self.inner.submission().push(&entry) }.map_err(|_| RingFull)?;
         self.stats.requests += 1;
         Ok(())
     }
 
-    /// One turn's system call, left out if nothing is queued and the kernel has no deferred completions. True: it was made.
+    /// Makes the turn's system call, unless nothing is queued and the kernel has no deferred completions. Returns
+    /// whether the call was made.
     ///
     /// # Errors
-    /// Only what means that the ring can not be used any more.
+    /// Only when the ring has become unusable.
     #[inline]
     pub fn submit(&mut self) -> io::Result<bool> {
         let queue = self.inner.submission();
@@ -302,7 +302,7 @@ impl Ring {
         }
     }
 
-    /// Appends all completions that have arrived. Give it a vector of [`Ring::events_max`] and nothing is allocated.
+    /// Appends all completions that have arrived. Does not allocate if the vector has room for [`Ring::events_max`].
     #[inline]
     pub fn reap(&mut self, events: &mut Vec<Event>) -> usize {
         let before = events.len();
@@ -322,8 +322,8 @@ impl Ring {
         count
     }
 
-    /// Reports every write to an eventfd, with `tag`, until an event comes without `more`: then watch again.
-    /// A write that came before is reported at once.
+    /// Reports every write to an eventfd as an event with `tag`. An event without `more` ends the watch, and the caller
+    /// must renew it. A write before the watch began is reported at once.
     ///
     /// # Errors
     /// [`RingFull`].
@@ -331,25 +331,26 @@ impl Ring {
         let entry = opcode::PollAdd::new(types::Fd(fd), libc::POLLIN as u32)
             .multi(true)
             .build();
-        // SAFETY: no memory is named; the kernel takes its own reference to the file when the request is submitted. A
-        // descriptor closed before that makes the watch fail or watch another file: spurious events, no more.
+        // SAFETY: the request refers to no memory, and the kernel takes its own reference to the file at submission. If
+        // the descriptor is closed before that, the watch fails or watches another file, which only causes spurious
+        // events.
         unsafe { self.push(entry, tag) }
     }
 
-    /// Takes the watch with this tag off. A last event with the tag (`ECANCELED`) comes.
+    /// Removes the watch with this tag. A final event with the tag (`ECANCELED`) follows.
     ///
     /// # Errors
     /// [`RingFull`].
     pub fn unwatch(&mut self, tag: Tag) -> Result<(), RingFull> {
         let entry = opcode::PollRemove::new(tag.pack()).build();
-        // SAFETY: neither memory nor a descriptor is named.
+        // SAFETY: the request refers to no memory and no descriptor.
         unsafe { self.push(entry, Tag::NOBODY) }
     }
 
     /// Adds one to an eventfd, with the turn's submit. Nothing is reported unless it fails, and then it is counted.
     ///
-    /// On a descriptor without `O_NONBLOCK` the kernel hands the write to a worker thread, which is slower; it is not
-    /// ours to change a flag of the peer's file.
+    /// On a descriptor without `O_NONBLOCK` the kernel hands the write to a worker thread, which is slower. The flag is
+    /// left as it is, because the file belongs to the peer.
     ///
     /// # Errors
     /// [`RingFull`].
@@ -365,7 +366,8 @@ impl Ring {
         unsafe { self.push(entry, Tag::NOBODY) }
     }
 
-    /// As [`Ring::notify`], but its end is reported with `tag`: for descriptors that may block the write for ever.
+    /// Like [`Ring::notify`], but reports the completion with `tag`. For descriptors on which the write may block for
+    /// ever.
     ///
     /// # Errors
     /// [`RingFull`].
@@ -379,17 +381,18 @@ impl Ring {
         unsafe { self.push(entry, tag) }
     }
 
-    /// Ends a request early, if it can be. Its completion comes in any case.
+    /// Tries to cancel a request. The request gets a completion either way.
     ///
     /// # Errors
     /// [`RingFull`].
     pub fn cancel(&mut self, tag: Tag) -> Result<(), RingFull> {
         let entry = opcode::AsyncCancel::new(tag.pack()).build();
-        // SAFETY: neither memory nor a descriptor is named.
+        // SAFETY: the request refers to no memory and no descriptor.
         unsafe { self.push(entry, Tag::NOBODY) }
     }
 
-    /// Registers a file: requests on it save the look-up. `None`: no table or no room, use the descriptor itself.
+    /// Registers a file, which saves a look-up per request. Returns `None` if the table is unsupported or full; use the
+    /// plain descriptor then.
     pub fn register_file(&mut self, fd: RawFd) -> Option<u32> {
         let slot = self.files.iter().position(|used| !used)?;
         self.inner
@@ -400,19 +403,20 @@ impl Ring {
         Some(slot as u32)
     }
 
-    /// Gives a registered file's place back.
+    /// Frees the slot of a registered file.
     pub fn unregister_file(&mut self, slot: u32) {
         if self.inner.submitter().register_files_update(slot, &[-1]).is_ok() {
             self.files[slot as usize] = false;
         }
     }
 
-    /// Registers private memory: direct I/O into it saves the pinning of its pages each time. All of it is made resident
-    /// now. False: not done (no table, no room, locked-memory limit); the memory can be used all the same.
+    /// Registers private memory, so that direct I/O need not pin its pages each time. All of it becomes resident.
+    /// Returns false if the table is unsupported or full, or the locked-memory limit is reached; the memory is still
+    /// usable.
     ///
     /// # Safety
-    /// The mapping stays as it is until [`Ring::unregister_memory`] or until the ring is dropped, and belongs to this
-    /// process alone (it is no guest's).
+    /// The mapping stays unchanged until [`Ring::unregister_memory`] or until the ring is dropped, and is private to
+    /// this process (not guest memory).
     pub unsafe fn register_memory(&mut self, base: *mut u8, bytes: usize) -> bool {
         let parts = bytes.div_ceil(SPAN_BYTES_MAX);
         if self.spans.iter().filter(|span| span.bytes == 0).count() < parts {
@@ -425,7 +429,7 @@ impl Ring {
                 .spans
                 .iter()
                 .position(|span| span.bytes == 0)
-                .expect("counted above");
+                .expect("enough free slots were counted above");
             if self.set_span(slot, base.wrapping_add(from), len).is_err() {
                 self.unregister_memory(base);
                 return false;
@@ -439,7 +443,7 @@ impl Ring {
         true
     }
 
-    /// Takes memory registered from `base` on off the ring. True: the ring knows nothing of it any more.
+    /// Unregisters the memory that was registered at `base`. Returns true if none of it remains registered.
     pub fn unregister_memory(&mut self, base: *mut u8) -> bool {
         for slot in 0..self.spans.len() {
             if self.spans[slot].bytes == 0 || self.spans[slot].of != base as usize {
@@ -466,7 +470,7 @@ impl Ring {
         }
     }
 
-    /// The kernel's index of the registered memory that holds these bytes, if it does.
+    /// The kernel's index of the registered span that contains these bytes, if any.
     #[inline]
     pub fn registered(&self, ptr: *const u8, len: usize) -> Option<u16> {
         let at = ptr as usize;
@@ -479,7 +483,7 @@ impl Ring {
             .map(|index| index as u16)
     }
 
-    /// Completions are worked off only inside our own system calls.
+    /// Whether the kernel processes completions only during this thread's system calls.
     pub fn is_deferred(&self) -> bool {
         self.taskrun_flag
     }
@@ -491,7 +495,7 @@ impl AsRawFd for Ring {
     }
 }
 
-/// A signal, a timeout and a momentary lack of room are not failures of the ring: the loop looks and comes again.
+/// Ignores a signal, a timeout and a temporary lack of resources. The ring is still usable, and the loop retries.
 fn forgiving(result: io::Result<usize>) -> io::Result<()> {
     match result {
         Ok(_) => Ok(()),
@@ -507,7 +511,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kernel_that_is_too_old_is_named() {
+    fn the_error_for_an_old_kernel_names_the_required_version() {
         assert!(check_kernel(true).is_ok());
         let refused = check_kernel(false).unwrap_err().to_string();
         assert!(refused.contains("needs Linux 5.17"), "{refused}");

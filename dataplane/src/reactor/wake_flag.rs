@@ -1,10 +1,11 @@
 //! The flag which says that a reactor sleeps, see [`mailbox`](super::mailbox) for the protocol.
 //!
-//! It has a file of its own so that the loom test can include it with loom's atomics, which come from the parent module.
+//! It has a file of its own so that the loom test can include it with loom's atomics, which come from the parent
+//! module.
 
 use super::atomics::{AtomicBool, Ordering, fence};
 
-/// Up, or about to sleep.
+/// Set while the reactor sleeps or is about to.
 #[derive(Debug)]
 pub(crate) struct WakeFlag(AtomicBool);
 
@@ -13,20 +14,20 @@ impl WakeFlag {
         WakeFlag(AtomicBool::new(false))
     }
 
-    /// The reactor is about to sleep; after this it must look at everything once more.
+    /// Announces that the reactor is about to sleep. It must then check all sources of work once more.
     #[inline]
     pub(crate) fn arm(&self) {
         self.0.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
     }
 
-    /// The reactor is awake.
+    /// Marks the reactor as awake.
     #[inline]
     pub(crate) fn disarm(&self) {
         self.0.store(false, Ordering::Relaxed);
     }
 
-    /// After a message was pushed: must its sender wake the reactor?
+    /// Whether the sender of a message that was just pushed must wake the reactor.
     #[inline]
     pub(crate) fn must_wake(&self) -> bool {
         fence(Ordering::SeqCst);
