@@ -1,4 +1,4 @@
-//! Disks of this node: into service, out of service, and the replicas on them.
+//! Commands that add, fail and close this node's disks, and that manage the replicas on them.
 
 use std::io;
 use std::sync::mpsc;
@@ -23,8 +23,8 @@ impl Plane {
         Ok(())
     }
 
-    /// Takes a disk out of service as if it had failed: every request to it is refused from now on. When its last I/O
-    /// has ended and the device is closed, [`Event::DiskFailed`](super::Event::DiskFailed) comes.
+    /// Takes a disk out of service as if it had failed: all further requests to it are refused.
+    /// [`Event::DiskFailed`](super::Event::DiskFailed) follows when its last I/O has ended and the device is closed.
     pub fn fail_disk(&self, index: DiskIndex) {
         self.send(self.owner(index.0), Command::FailDisk(index));
     }
@@ -42,8 +42,8 @@ impl Plane {
         receiver
     }
 
-    /// Drops replicas that no volume has any more, under `generation`: the volume's own, or [`Generation::LAST`] if
-    /// there is no such volume. If the disk was sealed with a later one nothing is dropped.
+    /// Drops replicas that no longer belong to any volume. `generation` is the volume's generation, or
+    /// [`Generation::LAST`] if the volume does not exist. If the disk was sealed with a later one, nothing is dropped.
     pub fn drop_chunks(&self, index: DiskIndex, chunks: Vec<ChunkRef>, generation: Generation) {
         self.send(
             self.owner(index.0),
@@ -51,8 +51,9 @@ impl Plane {
         );
     }
 
-    /// Says whether replicas on a disk are in sync, see [`Store::tell_standing`](crate::store::Store::tell_standing).
-    /// The disk knows it before the first request of any owner that is added or answered later.
+    /// Tells a disk which of its replicas are in sync, see
+    /// [`Store::tell_standing`](crate::store::Store::tell_standing). The disk receives this before any request caused
+    /// by a later `add_volume` or `decided`.
     pub fn tell_standing(&self, index: DiskIndex, replicas: Vec<(ChunkRef, u32)>) {
         self.send(self.owner(index.0), Command::TellStanding(index, replicas));
     }

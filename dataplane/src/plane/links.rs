@@ -1,4 +1,4 @@
-//! Links to the reactors of other nodes: connections are made and taken by control threads, and used by reactors.
+//! Links to the reactors of other nodes. Control threads dial and accept the connections; reactors use them.
 
 use std::io;
 use std::net::{SocketAddr, TcpStream};
@@ -10,7 +10,7 @@ use crate::messages::Command;
 use crate::wire::handshake::{self, Handshake, HandshakeError, Local, PARAMS, Params, Peer, Purpose};
 use crate::wire::socket;
 
-/// The parameters of a data connection: which reactor of the dialer asks.
+/// Encodes the handshake parameters of a data connection: the number of the dialing reactor.
 pub fn reactor_params(reactor: u16) -> Params {
     let mut params = [0; PARAMS];
     params[..2].copy_from_slice(&reactor.to_le_bytes());
@@ -22,8 +22,8 @@ fn params_reactor(params: &Params) -> u16 {
 }
 
 impl Plane {
-    /// Makes a link from every reactor to a node, by which volumes reach its disks. [`Event::Dial`](super::Event::Dial)
-    /// comes for each link. The node announces its disks itself, and volumes find them by their uuid.
+    /// Creates a link from every reactor to a node, through which volumes reach its disks. Each link emits
+    /// [`Event::Dial`](super::Event::Dial). The node announces its disks itself, and volumes find them by their uuid.
     ///
     /// # Errors
     /// When a reactor has no memory or no room for another link.
@@ -39,7 +39,7 @@ impl Plane {
     /// reactor. Blocks for up to `limit`, so it must not be called on the thread that takes the events.
     ///
     /// # Errors
-    /// The node can not be reached, or another one answered: wait a little and retry.
+    /// The node is unreachable, or a different node answered. Retry after a short delay.
     pub fn dial(
         &self,
         local: Local,
@@ -58,8 +58,8 @@ impl Plane {
         Ok(())
     }
 
-    /// Takes a connection of purpose [`Purpose::Data`] that was accepted and has proven itself. (A listener tells no
-    /// parameters of its own for this purpose: 32 zeros.)
+    /// Passes an accepted and authenticated [`Purpose::Data`] connection to a reactor. For this purpose the listener
+    /// has no handshake parameters and sends 32 zeros.
     ///
     /// # Errors
     /// The socket can not be configured: its connection has ended already.

@@ -42,7 +42,7 @@ fn post(mailbox: &Sender<Message>, command: Command) {
     }
 }
 
-/// See the module. Dropping it stops the reactors.
+/// The handle to a node's reactors. Dropping it stops them.
 pub struct Plane {
     ports: Vec<Port>,
     _monitor: ContentionMonitor,
@@ -92,7 +92,7 @@ impl Plane {
             let waiting = outcome
                 .recv()
                 .unwrap_or_else(|_| Err(io::Error::other("the reactor died while it started")))?;
-            // If the kernel does not count waiting times, the core counts as the reactor's own.
+            // If the kernel does not report run-queue wait times, assume that the core is not shared.
             monitored.extend(waiting.map(|waiting| (waiting, contention)));
             ports.push(Port {
                 mailbox: senders[number].clone(),
@@ -162,10 +162,10 @@ impl Drop for Plane {
     fn drop(&mut self) {
         self.send_all(|| Command::Stop);
         let threads = self.ports.iter_mut().filter_map(|port| port.thread.take());
-        // A reactor that panicked has taken the process with it.
+        // A reactor panic aborts the process, so the joins do not fail.
         let left: Vec<StoppedReactor> = threads.filter_map(|thread| thread.join().ok()?).collect();
         if left.iter().any(|left| !left.quiet) {
-            // A disk may still be reading or writing any of it, now or at any time.
+            // Leak the memory of all reactors, because a hung disk may access any of it at any time.
             std::mem::forget(left);
         }
     }

@@ -9,17 +9,17 @@ use crate::frontend::{Queue, Return};
 use crate::ids::VolumeIndex;
 use crate::messages::{Command, DiskUp, Notice, QueueKey, Removal};
 
-/// The end of owning a volume.
+/// Receivers for the two stages of a volume's removal.
 #[derive(Debug)]
 pub struct Removed {
-    /// Told when everything is answered and flushed: another node may own the volume.
+    /// Signalled when all operations are answered and flushed. Another node may then own the volume.
     pub ended: mpsc::Receiver<()>,
-    /// Told when no disk has memory of the volume any more either: its number is free.
+    /// Signalled when, in addition, no disk uses the volume's memory. Its index is then free.
     pub gone: mpsc::Receiver<()>,
 }
 
 impl Plane {
-    /// Begins to own a volume: seal, compare, serve.
+    /// Attaches a volume: its reactor seals the disks, compares the replicas and serves I/O.
     pub fn add_volume(&self, index: VolumeIndex, config: VolumeConfig, disks: Vec<DiskUp>) {
         self.send(self.owner(index.0), Command::AddVolume(index, config, disks));
     }
@@ -39,13 +39,13 @@ impl Plane {
         self.send(self.owner(index.0), Command::Renewed(index, config));
     }
 
-    /// Tells the owner that the volume is not this node's any more: it has no lease from now on, and ends if there is another
-    /// owner. To be said again when there is one.
+    /// Tells the mirror that this node no longer owns the volume. The mirror loses its lease, and is fenced if the
+    /// volume has a new owner. If it has none yet, call this again when it gets one.
     pub fn disowned(&self, index: VolumeIndex, config: VolumeConfig) {
         self.send(self.owner(index.0), Command::Disowned(index, config));
     }
 
-    /// Begins to end owning a volume: what is in flight ends, everything is flushed. Its queues must have been stopped.
+    /// Starts to detach a volume: finishes the operations in flight and flushes. Its queues must have been stopped.
     pub fn remove_volume(&self, index: VolumeIndex) -> Removed {
         let ((ended, hears_end), (gone, hears_gone)) = (mpsc::channel(), mpsc::channel());
         let tell = move || {
@@ -62,9 +62,9 @@ impl Plane {
         }
     }
 
-    /// The same for a caller that can not wait: the returned function begins the removal, and does not need the plane.
-    /// `ended` is called when everything is answered and flushed. It gets a receiver that is told when the volume's
-    /// number is free. It is called on the reactor, so it must not block.
+    /// Like `remove_volume`, for a caller that can not wait. The returned function starts the removal and does not
+    /// borrow the plane. `ended` is called when all operations are answered and flushed, with a receiver that is
+    /// signalled when the volume's index is free. It runs on the reactor, so it must not block.
     pub fn removal<F>(&self, index: VolumeIndex, ended: F) -> impl FnOnce() + Send + use<F>
     where
         F: FnOnce(mpsc::Receiver<()>) + Send + 'static,
@@ -83,14 +83,15 @@ impl Plane {
         self.send(self.owner(volume.0), Command::StartQueue(key, volume, queue));
     }
 
-    /// Takes a guest's queue back, once nothing of it is in flight. If it was not running, `back` is dropped.
+    /// Stops a guest's queue and returns it through `back` once no request is in flight. If the queue was not running,
+    /// `back` is dropped.
     pub fn stop_queue(&self, key: QueueKey, volume: VolumeIndex, back: Return) {
         self.send(self.owner(volume.0), Command::StopQueue(key, back));
     }
 
-    /// Owners here may answer reads from one replica until then; afterwards reads are confirmed with every required
-    /// replica. The caller has reported before which volumes are not this node's any more, and reactors get the lease
-    /// after that. Without a call the lease does not end, for a node that is alone.
+    /// Lets this node's volumes answer reads from one replica until `until`; later reads are confirmed with every
+    /// required replica. The caller must first report the volumes that the node no longer owns, so that reactors learn
+    /// of them before the lease. A standalone node never calls this, and its lease never expires.
     pub fn set_lease(&self, until: BootTime) {
         self.send_all(|| Command::Lease(until));
     }
