@@ -1,16 +1,17 @@
-//! The clock of leases. It goes on while the machine is suspended, as it does for the leader that granted the lease.
+//! The clock for leases. It keeps running while the machine is suspended, because time also passes for the leader that
+//! granted the lease.
 
 use std::ops::Add;
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// A moment on this machine, as milliseconds since it was started.
+/// A point in time, in milliseconds since this machine booted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BootTime(u64);
 
 impl BootTime {
-    /// The present one. [`Instant`](std::time::Instant) stands still in suspend; the clock looked at here does not.
+    /// The current time. Unlike [`Instant`](std::time::Instant), it includes time spent in suspend.
     #[inline]
     pub fn now() -> Self {
         let now = clock_gettime(ClockId::Boottime);
@@ -30,9 +31,9 @@ impl Add<Duration> for BootTime {
 mod tests {
     use super::*;
 
-    /// Where a machine was suspended since its start, no other clock agrees with the kernel's own count.
+    /// On a machine that has been suspended, only the boot-time clock matches the kernel's uptime.
     #[test]
-    fn it_is_the_time_since_the_machine_was_started() {
+    fn boot_time_matches_the_kernel_uptime() {
         let before = BootTime::now();
         let text = std::fs::read_to_string("/proc/uptime").unwrap();
         let uptime = text.split(' ').next().unwrap().parse::<f64>().unwrap();

@@ -1,11 +1,11 @@
-//! Private page-aligned buffers for the data of requests: taken once, lent out, never allocated in service.
+//! A pool of private, page-aligned buffers for request data. It is allocated once; requests only borrow from it.
 //!
-//! Two sizes, a block and an extent. A request gets as many as it touches extents of its volume, cut where the extents
-//! are, so that each extent's part lies in one piece; they are named by one segment list that stays where it is until
-//! the buffers are given back. The last given back are lent first: they are still in the cache.
+//! Buffers have two sizes, a block and an extent. A request gets one buffer for each extent that it touches, so that
+//! the data of each extent is contiguous. One segment list describes the buffers, and keeps its address until they are
+//! returned. The most recently returned buffers are lent first, because they are still in the CPU cache.
 //!
-//! Invariants: a buffer is lent to one request at a time; take and give cost the same for each piece and allocate
-//! nothing; nothing is cleared in between, the borrower overwrites what it uses.
+//! Invariants: a buffer is lent to one request at a time. `take` and `give` need constant time per buffer and do not
+//! allocate. Buffers are not cleared between loans, so the borrower must overwrite the bytes that it uses.
 
 use std::io;
 
@@ -14,7 +14,7 @@ use crate::memory::{Arena, Payload, Seg};
 
 /// Longest request, bytes.
 pub const REQUEST_MAX: usize = 1024 * 1024;
-/// Buffers a request can need: it may begin inside an extent.
+/// Most buffers for one request. It needs an extra one if it begins inside an extent.
 pub const PIECES_MAX: usize = REQUEST_MAX / EXTENT + 1;
 
 const PAGES: usize = EXTENT / BLOCK;
@@ -23,7 +23,7 @@ const NO_SEG: Seg = Seg {
     len: 0,
 };
 
-/// Buffers that are lent; give them back.
+/// A handle to borrowed buffers. It must be returned with `BufferPool::give`.
 #[derive(Debug, PartialEq, Eq)]
 #[must_use = "buffers that are not given back are lost to the pool"]
 pub struct Lent(u16);
@@ -35,7 +35,7 @@ struct Loan {
     count: usize,
 }
 
-/// See the module.
+/// A fixed pool of block-sized and extent-sized buffers.
 #[derive(Debug)]
 pub struct BufferPool {
     arena: Arena,
@@ -52,7 +52,7 @@ impl BufferPool {
     /// # Errors
     /// When the kernel has no memory for it.
     pub fn new(blocks: u32, extents: u32, loans: u16) -> io::Result<Self> {
-        // Extents begin at whole extents of the arena.
+        // Align the large buffers to extent boundaries in the arena.
         let extents_from = blocks.next_multiple_of(PAGES as u32);
         let arena = Arena::new(extents_from as usize + extents as usize * PAGES)?;
         let idle = || Loan {
@@ -78,12 +78,14 @@ impl BufferPool {
         self.arena.span()
     }
 
-    /// The memory of the small buffers, for the same: registered memory is resident, and the large ones would be most of it.
+    /// The memory of the small buffers, for registering only them. Registered memory stays resident, and the large
+    /// buffers are most of the pool.
     pub fn small_span(&self) -> (*mut u8, usize) {
         (self.arena.span().0, self.extents_from as usize * BLOCK)
     }
 
-    /// Buffers for `len` bytes (at most [`REQUEST_MAX`]) at byte `offset` of a volume. `None`: none are left, wait.
+    /// Borrows buffers for `len` bytes (at most [`REQUEST_MAX`]) at byte `offset` of a volume. Returns `None` if the
+    /// pool is exhausted; the caller must wait.
     #[inline]
     pub fn take(&mut self, offset: u64, len: u32) -> Option<Lent> {
         assert!(len > 0 && len as usize <= REQUEST_MAX, "a request of {len} bytes");
@@ -113,7 +115,7 @@ impl BufferPool {
         Some(Lent(id))
     }
 
-    /// The lent memory in order. The list stays where it is until the buffers are given back.
+    /// The segments of a loan, in order. The list keeps its address until the buffers are returned.
     #[inline]
     pub fn segs(&self, lent: &Lent) -> &[Seg] {
         let loan = &self.loans[usize::from(lent.0)];
@@ -151,7 +153,7 @@ impl BufferPool {
         self.free.push(lent.0);
     }
 
-    /// Buffers of 4 KiB and of 64 KiB, and loans, that are left.
+    /// The numbers of free 4 KiB buffers, 64 KiB buffers and loans.
     pub fn left(&self) -> (usize, usize, usize) {
         (self.blocks.len(), self.extents.len(), self.free.len())
     }
@@ -163,7 +165,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_whole_request_off_the_extent_takes_seventeen() {
+    fn a_maximal_request_not_aligned_to_an_extent_takes_seventeen_buffers() {
         let mut pool = BufferPool::new(4, 17, 4).unwrap();
         let lent = pool.take(8192, REQUEST_MAX as u32).unwrap();
         let lens: Vec<_> = pool.segs(&lent).iter().map(|seg| seg.len as usize).collect();
@@ -176,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_given_is_lent_first() {
+    fn the_last_returned_buffer_is_lent_first() {
         let mut pool = BufferPool::new(8, 0, 8).unwrap();
         let lent = pool.take(0, 4096).unwrap();
         let _other = pool.take(0, 4096).unwrap();
@@ -198,8 +200,8 @@ mod tests {
     }
 
     proptest! {
-        /// No two loans ever share a byte, every loan is page-aligned, inside the pool and cut at the extents, and
-        /// everything comes back.
+        /// Loans never overlap. Each is page-aligned, inside the pool and split at extent boundaries, and no buffer
+        /// leaks.
         #[test]
         fn loans_never_overlap(steps in prop::collection::vec((0u64..40, 1u32..=256, any::<bool>()), 1..80)) {
             let mut pool = BufferPool::new(10, 40, 20).unwrap();

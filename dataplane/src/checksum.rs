@@ -4,9 +4,9 @@
 //! while that is in the first-level cache: one pass over memory. `memcpy` of the C library is avoided on purpose: it
 //! falls to a twentieth of its speed when source and target differ by a few bytes modulo 4096.
 //!
-//! A guest may change its memory at any time. So guest memory is only a source or a target of [`copy`], whose accesses
-//! the compiler can not see, and never a Rust reference. A checksum is never taken over guest memory itself but over
-//! the private bytes copied from it or to it: the checksum always belongs to the bytes that were stored.
+//! A guest may change its memory at any time. Guest memory is therefore never accessed through a Rust reference, only
+//! through [`copy`], whose accesses are opaque to the compiler. Checksums are computed over the private copy, never
+//! over guest memory, so they always match the stored bytes.
 
 use crate::ids::BLOCK;
 use crate::memory::Payload;
@@ -21,12 +21,12 @@ pub fn crc32c(bytes: &[u8]) -> u32 {
 #[repr(C, align(4096))]
 struct BlockBuffer([u8; BLOCK]);
 
-/// Copies `len` bytes. The two may differ in alignment; other threads and devices may be changing either of them, then
-/// which bytes are copied is unknown, but nothing worse.
+/// Copies `len` bytes. Source and target may differ in alignment. Other threads and devices may modify either
+/// concurrently; the only consequence is that the copied values are unspecified.
 ///
 /// # Safety
-/// `from` is mapped readable and `to` mapped writable for `len` bytes, they do not overlap, and no Rust reference to any
-/// of these bytes is alive except one that gave `from` or `to`.
+/// `from` is mapped readable and `to` mapped writable for `len` bytes, they do not overlap, and no Rust reference to
+/// any of these bytes is alive except one that gave `from` or `to`.
 #[inline]
 pub unsafe fn copy(from: *const u8, to: *mut u8, len: usize) {
     #[cfg(target_arch = "x86_64")]
@@ -47,7 +47,7 @@ pub unsafe fn copy(from: *const u8, to: *mut u8, len: usize) {
         }
     }
     #[cfg(not(target_arch = "x86_64"))]
-    // SAFETY: the caller's obligations. Volatile accesses are made once each and as they stand here.
+    // SAFETY: the caller's obligations. Each volatile access happens exactly once, as written.
     unsafe {
         let mut at = 0;
         if (from as usize | to as usize) % 8 == 0 {
@@ -99,7 +99,7 @@ unsafe fn copy_avx(from: *const u8, to: *mut u8, len: usize) {
 #[cfg(target_arch = "x86_64")]
 #[inline]
 unsafe fn stream_avx(from: *const u8, to: *mut u8, len: usize) {
-    // SAFETY: as in `copy_avx`; `to` is a multiple of 32 (the caller looked).
+    // SAFETY: as in `copy_avx`; the caller checked that `to` is a multiple of 32.
     unsafe {
         std::arch::asm!(
             "2:",
@@ -211,9 +211,9 @@ pub unsafe fn gather(from: Payload, len: usize, to: *mut u8) {
     assert_eq!(missing, 0, "payload shorter than its request");
 }
 
-/// As [`gather`], but past the caches: for a target so large that it will not be read again soon. A plain store fetches
-/// each line of the target from memory only to overwrite it; this one does not. This thread sees what it wrote at once,
-/// any other only after [`stream_fence`].
+/// Like [`gather`], but with non-temporal stores, for a target so large that it will not be read again soon. Unlike
+/// plain stores, they do not fetch each cache line of the target first. This thread sees the data at once, other
+/// threads only after [`stream_fence`].
 ///
 /// # Safety
 /// As [`gather`].
@@ -230,7 +230,7 @@ pub unsafe fn gather_streaming(from: Payload, len: usize, to: *mut u8) {
     assert_eq!(missing, 0, "payload shorter than its request");
 }
 
-/// Copies past the caches where that can be done.
+/// Copies with non-temporal stores if length, alignment and processor allow it.
 ///
 /// # Safety
 /// As [`copy`].
@@ -242,14 +242,14 @@ unsafe fn stream(from: *const u8, to: *mut u8, len: usize) {
         && to.addr().is_multiple_of(32)
         && std::arch::is_x86_feature_detected!("avx")
     {
-        // SAFETY: the caller vouches for the ranges; length, alignment and AVX were just looked at.
+        // SAFETY: the caller vouches for the ranges; length, alignment and AVX were checked above.
         return unsafe { stream_avx(from, to, len) };
     }
     // SAFETY: the caller's obligations.
     unsafe { copy(from, to, len) }
 }
 
-/// What this thread wrote by [`gather_streaming`] comes before whatever it writes from now on, for all threads.
+/// Orders this thread's earlier [`gather_streaming`] stores before its later stores, as seen by all threads.
 #[inline]
 pub fn stream_fence() {
     #[cfg(target_arch = "x86_64")]
@@ -314,7 +314,8 @@ pub unsafe fn copy_out(from: *const u8, to: Payload, crcs: &mut [u32]) {
     }
 }
 
-/// The checksums of `crcs.len()` blocks of a payload that may be guest memory: each is copied aside first.
+/// Computes the checksums of `crcs.len()` blocks of a payload that may be guest memory. Each block is first copied to a
+/// private buffer.
 ///
 /// # Safety
 /// As [`gather`].

@@ -1,4 +1,4 @@
-//! Differential tests of the checksum and of every copy against the obvious way to do it.
+//! Differential tests of the checksum and the copy routines against naive implementations.
 
 use super::*;
 use crate::memory::Seg;
@@ -32,7 +32,7 @@ fn noise(seed: u64, len: usize) -> Vec<u8> {
         .collect()
 }
 
-/// Cuts `bytes` where `cuts` says (modulo its length) and names the pieces.
+/// Splits `bytes` into segments at the positions in `cuts`, modulo its length.
 fn cut(bytes: &mut [u8], cuts: &[usize]) -> Vec<Seg> {
     let len = bytes.len();
     let mut at: Vec<usize> = cuts.iter().map(|cut| cut % (len + 1)).chain([0, len]).collect();
@@ -55,7 +55,7 @@ fn known_vectors() {
 
 proptest! {
     #[test]
-    fn checksum_is_the_definition(seed: u64, skew in 0usize..64, len in 0usize..5000) {
+    fn checksum_matches_the_bitwise_definition(seed: u64, skew in 0usize..64, len in 0usize..5000) {
         let bytes = noise(seed, skew + len);
         prop_assert_eq!(crc32c(&bytes[skew..]), bitwise(&bytes[skew..]));
     }
@@ -71,7 +71,7 @@ proptest! {
     }
 
     #[test]
-    fn the_fallback_copies_the_same(seed: u64, from in 0usize..70, to in 0usize..70, vectors in 1usize..60) {
+    fn the_fallback_copies_exactly_its_range(seed: u64, from in 0usize..70, to in 0usize..70, vectors in 1usize..60) {
         let len = vectors * 128;
         let source = noise(seed, from + len);
         let mut target = vec![0xa5; to + len + 70];
@@ -86,7 +86,7 @@ proptest! {
     }
 
     #[test]
-    fn scattered_blocks_come_and_go_whole(
+    fn scattered_payloads_are_copied_in_and_out_intact(
         seed: u64,
         blocks in 1usize..5,
         skip in 0usize..600,

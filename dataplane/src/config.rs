@@ -1,7 +1,7 @@
 //! A volume's committed configuration, as the control state hands it to the owner, and what the owner may propose.
 //!
-//! The owner follows the last committed configuration it knows and never changes it by itself: it proposes, and goes on
-//! when the outcome is committed. The control state decides; its rules are in the `control` crate.
+//! The owner follows the last committed configuration that it knows and never changes it itself. It proposes a change
+//! and waits for the commit. The control state decides; its rules are in the `control` crate.
 
 use crate::geometry::Geometry;
 use crate::ids::{BootId, DiskUuid, Generation, LayerId, PowerId, VolumeId};
@@ -17,7 +17,7 @@ pub enum SlotState {
     InSync,
     /// It missed a write, and is neither read nor written.
     Stale,
-    /// Being brought up to date: written where it is clean already, never read.
+    /// Being brought up to date. It receives writes to regions that are already copied, and is never read.
     Rebuilding,
 }
 
@@ -34,7 +34,8 @@ pub struct Slot {
     pub boot: BootId,
     /// Power cycle of the disk with which the replica was last known in sync.
     pub power: PowerId,
-    /// No replica has the chunk's contents any more: a replica made here begins with all blocks lost, until they are written.
+    /// No replica has the chunk's contents any more. The replica is created with all blocks marked lost; a write clears
+    /// the mark of its blocks.
     pub lost: bool,
 }
 
@@ -53,7 +54,7 @@ pub struct VolumeConfig {
     pub generation: Generation,
     /// Grows with every change of the volume.
     pub config: u32,
-    /// Per chunk its replicas, at most [`SLOTS_MAX`].
+    /// The replicas of each chunk, at most [`SLOTS_MAX`].
     pub chunks: Placement<Slot>,
 }
 
@@ -68,16 +69,16 @@ pub struct Proposal {
     pub change: Change,
 }
 
-/// What an owner can ask for. `chunks` are indexes into [`VolumeConfig::chunks`].
+/// The changes that an owner can propose. `chunks` are indexes into [`VolumeConfig::chunks`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// These replicas on `disk` missed something. Refused for a chunk whose last in-sync replica this is.
+    /// These replicas on `disk` missed a write. Refused for the last in-sync replica of a chunk.
     MarkStale {
         /// The disk.
         disk: DiskUuid,
         /// The chunks.
         chunks: Vec<u32>,
-        /// The disk had no room, or does not keep what is written to it: the chunks belong elsewhere.
+        /// The disk is full or does not retain written data, so the replicas should move to another disk.
         no_space: bool,
     },
     /// Begin to bring these stale replicas on `disk` up to date.
@@ -106,7 +107,8 @@ pub enum Change {
 pub enum Outcome {
     /// Committed; this is the configuration now. Chunks for which a rule forbade the change are unchanged in it.
     Committed(VolumeConfig),
-    /// Generation or configuration had changed; this is the present one, from which the owner may propose again.
+    /// Rejected because the generation or configuration had changed. Holds the current configuration, from which the
+    /// owner may propose again.
     Moved(VolumeConfig),
     /// Another owner has the volume: stop.
     Fenced,

@@ -1,13 +1,13 @@
-//! Where a byte of a volume lies: wide striping, pure arithmetic.
+//! Maps volume offsets to chunks and extents by wide striping. Pure arithmetic.
 //!
 //! The address space is cut into stripe units. `width` consecutive units go to `width` different chunks, then the next
 //! row begins, until the chunks of the set are full and the next set of `width` chunks takes over.
 
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, CHUNK, EXTENT};
 
-/// Least stripe unit, bytes.
+/// Smallest stripe unit, bytes.
 pub const UNIT_MIN: u64 = EXTENT as u64;
-/// Most.
+/// Largest stripe unit, bytes.
 pub const UNIT_MAX: u64 = CHUNK;
 /// Most chunks that a row of units is spread over.
 pub const WIDTH_MAX: u32 = 64;
@@ -35,10 +35,10 @@ pub struct Piece {
 /// Why a geometry is impossible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GeometryError {
-    /// The stripe unit does not fit.
+    /// The stripe unit is invalid.
     #[error("stripe unit {0} must be a power of two from 64 KiB to 64 MiB")]
     Unit(u64),
-    /// The width does not fit.
+    /// The stripe width is out of range.
     #[error("stripe width {0} must be from 1 to 64")]
     Width(u32),
 }
@@ -74,10 +74,10 @@ impl Geometry {
         (size.div_ceil(set) * u64::from(self.width)) as u32
     }
 
-    /// Chunk and byte offset in it of byte `offset` of the volume.
+    /// Maps a byte offset in the volume to a chunk and an offset in that chunk.
     #[inline]
     pub fn locate(&self, offset: u64) -> (u32, u64) {
-        // One division: all else is a power of two, and a whole set is a multiple of the width.
+        // One division suffices: all other factors are powers of two, and a whole set is a multiple of the width.
         let (width, shift) = (u64::from(self.width), self.unit.trailing_zeros());
         let rows_shift = CHUNK.trailing_zeros() - shift;
         let unit = offset >> shift;

@@ -1,7 +1,7 @@
 //! Sizes, limits, identifiers and versions of the data plane.
 //!
-//! Everything here is plain data. A number that means something different from another number has a type of its own,
-//! so that a chunk can not be mistaken for an extent.
+//! Everything here is plain data. Numbers with different meanings have different types, so that a chunk can not be
+//! mistaken for an extent.
 
 use std::fmt;
 
@@ -37,7 +37,8 @@ pub struct VolumeId(pub u32);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LayerId(pub u32);
 
-/// Counts the owners of a volume; the control state hands out the next one. 24 bits are used.
+/// Numbers the terms of ownership of a volume. Each new owner gets a new generation from the control state, and one
+/// owner can have several in a row. 24 bits are used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Generation(pub u32);
 
@@ -53,21 +54,21 @@ pub struct Version(pub u64);
 impl Version {
     /// Bits of the counter. A new generation is taken before half of its range is used.
     pub const COUNTER_BITS: u32 = 40;
-    /// The version no write has.
+    /// Lower than the version of any write.
     pub const ZERO: Version = Version(0);
 
-    /// The version of the `counter`-th write of an owner.
+    /// The version of the `counter`-th write of a generation.
     pub fn new(generation: Generation, counter: u64) -> Self {
         assert!(counter < 1 << Self::COUNTER_BITS && generation.0 < 1 << 24);
         Version(u64::from(generation.0) << Self::COUNTER_BITS | counter)
     }
 
-    /// The owner that issued it.
+    /// The generation in which the version was issued.
     pub fn generation(self) -> Generation {
         Generation((self.0 >> Self::COUNTER_BITS) as u32)
     }
 
-    /// Its place in that owner's order.
+    /// The position of the write within its generation.
     pub fn counter(self) -> u64 {
         self.0 & ((1 << Self::COUNTER_BITS) - 1)
     }
@@ -84,15 +85,15 @@ pub struct ChunkKey {
     pub chunk: u32,
 }
 
-/// A disk, for life: drawn when it is formatted.
+/// The permanent identity of a disk, chosen at random when it is formatted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DiskUuid(pub u128);
 
-/// A disk of this node. The numbers are dense, and used again.
+/// A disk of this node. Indexes are dense and are reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DiskIndex(pub u16);
 
-/// A volume of this node. The numbers are dense, and used again.
+/// A volume of this node. Indexes are dense and are reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct VolumeIndex(pub u16);
 
@@ -103,7 +104,7 @@ pub struct VolumeIndex(pub u16);
 pub struct NodeId(pub u64);
 
 impl NodeId {
-    /// The only node of a state that is kept by one node alone, without a cluster.
+    /// The id of a standalone node, which keeps its control state without a cluster.
     pub const LOCAL: NodeId = NodeId(0);
 }
 
@@ -119,8 +120,8 @@ impl From<u64> for NodeId {
     }
 }
 
-/// One opening of a disk, drawn anew each time. While it stays the same, the process that has the disk still has all
-/// its state.
+/// Identifies one opening of a disk; chosen at random each time. An unchanged id means that the process with the disk
+/// still has all its state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BootId(pub u128);
 

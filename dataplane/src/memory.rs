@@ -1,7 +1,8 @@
-//! The memory that I/O is done in: segments, payloads and page arenas.
+//! Memory for I/O: segments, payloads and page arenas.
 //!
-//! A `Payload` names bytes without owning or reading them: the cores pass payloads on, only disk back ends and the
-//! frontend look inside. That is how the cores stay free of I/O and how guest memory never becomes a Rust reference.
+//! A `Payload` refers to bytes without owning or reading them. Mirrors and stores pass payloads on; only disk back ends
+//! and the frontend access the bytes. This keeps the state machines free of I/O, and guest memory never becomes a Rust
+//! reference.
 //!
 //! Rule: the creator of a payload keeps its segments and their memory alive, and does not reuse them, until every
 //! request that carried it has been answered.
@@ -20,12 +21,12 @@ pub struct Seg {
     pub len: u32,
 }
 
-// SAFETY: a segment is an address and a length; it is only ever dereferenced in unsafe code that argues for itself.
+// SAFETY: a segment is only an address and a length. Every dereference is in unsafe code with its own safety argument.
 unsafe impl Send for Seg {}
 // SAFETY: as above, sharing the numbers is harmless.
 unsafe impl Sync for Seg {}
 
-/// Refers to the bytes of a request: a list of segments and how many bytes of it to skip. The length is the request's.
+/// Refers to the bytes of a request: a list of segments and an offset into them. The request determines the length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Payload {
     segs: *const Seg,
@@ -33,8 +34,8 @@ pub struct Payload {
     skip: u32,
 }
 
-// SAFETY: a payload is a name; the memory behind it is kept by the request's owner until the request is answered, on
-// whichever thread that happens (module rule).
+// SAFETY: a payload only refers to memory. The request's owner keeps that memory alive until the request is answered,
+// on whichever thread that happens (module rule).
 unsafe impl Send for Payload {}
 
 impl Payload {
@@ -45,7 +46,7 @@ impl Payload {
         skip: 0,
     };
 
-    /// Names the bytes of `segs`. The list itself must stay where it is, see the module's rule.
+    /// Refers to the bytes of `segs`. The list must not move until every request with this payload is answered.
     pub fn new(segs: &[Seg]) -> Self {
         Payload {
             segs: segs.as_ptr(),
@@ -68,7 +69,7 @@ impl Payload {
     /// Returns the bytes that were missing: zero if the payload is long enough.
     ///
     /// # Safety
-    /// The segment list is alive and unchanged (module rule). The pieces are only named here, not dereferenced.
+    /// The segment list is alive and unchanged (module rule). This function does not dereference the pieces.
     #[inline]
     pub unsafe fn pieces(self, len: usize, mut visit: impl FnMut(*mut u8, usize)) -> usize {
         let (mut skip, mut left) = (self.skip as usize, len);
@@ -110,7 +111,7 @@ impl Payload {
     }
 }
 
-/// Asks for the cache line at `ptr`, with `WRITE` to change it. Whatever the address, nothing else happens.
+/// Prefetches the cache line at `ptr`, for writing if `WRITE` is set. Harmless for any address.
 #[inline]
 pub(crate) fn prefetch<const WRITE: bool>(ptr: *const u8) {
     #[cfg(target_arch = "x86_64")]
@@ -127,7 +128,7 @@ pub(crate) fn prefetch<const WRITE: bool>(ptr: *const u8) {
     let _ = ptr;
 }
 
-/// Page-aligned private memory, taken once and kept: I/O buffers and metadata pages.
+/// Page-aligned private memory that is mapped once and kept, for I/O buffers and metadata pages.
 ///
 /// A page that is being read or written by a device belongs to the device: the owner of the arena neither reads nor
 /// writes it until that I/O has completed.
@@ -141,7 +142,7 @@ pub struct Arena {
 unsafe impl Send for Arena {}
 
 impl Arena {
-    /// Takes `pages` pages of 4 KiB, zeroed. Untouched pages cost no memory.
+    /// Maps `pages` zeroed pages of 4 KiB. Untouched pages cost no memory.
     ///
     /// # Errors
     /// When the kernel has no address space or memory for it.
@@ -182,7 +183,7 @@ impl Arena {
         (self.base.as_ptr(), self.segs.len() * BLOCK)
     }
 
-    /// Names the bytes from the start of `page` to the end of the arena.
+    /// A payload from the start of `page` to the end of the arena.
     #[inline]
     pub fn payload(&self, page: usize) -> Payload {
         Payload::new(&self.segs[page..=page])
@@ -192,8 +193,8 @@ impl Arena {
     #[inline]
     pub fn bytes(&self, page: usize, count: usize) -> &[u8] {
         assert!(page + count <= self.segs.len());
-        // SAFETY: inside the mapping (asserted); the arena's owner keeps devices away while it looks (type's rule), and
-        // `&self` keeps `bytes_mut` away.
+        // SAFETY: the range is inside the mapping (asserted). The arena's owner ensures that no device writes it during
+        // the borrow (type's rule), and `&self` excludes `bytes_mut`.
         unsafe { std::slice::from_raw_parts(self.segs[page].ptr, count * BLOCK) }
     }
 

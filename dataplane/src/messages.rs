@@ -16,9 +16,9 @@ use crate::status::ShardStatus;
 use crate::store::{Position, Store};
 use crate::wire::handshake::Peer;
 
-/// What comes through a reactor's mailbox.
+/// A message in a reactor's mailbox.
 pub(crate) enum Message {
-    /// A control thread wants something done.
+    /// A command from a control thread.
     Command(Box<Command>),
     /// A request of an owner on another reactor to a replica on this one.
     Request {
@@ -32,7 +32,7 @@ pub(crate) enum Message {
     Reply { tag: u64, reply: Reply },
 }
 
-/// What the control threads want done. Replies go to the senders inside; a reactor that has ended drops them.
+/// A command from a control thread. Replies go to the enclosed senders; a stopped reactor drops them.
 pub(crate) enum Command {
     AddDisk(DiskUp, DiskService, mpsc::Sender<io::Result<()>>),
     /// To every reactor: a disk of this node can be reached.
@@ -43,7 +43,7 @@ pub(crate) enum Command {
     FailDisk(DiskIndex),
     /// Flush the disk, mark it clean and close it. `None`: it failed meanwhile.
     CloseDisk(DiskIndex, mpsc::Sender<Option<Position>>),
-    /// Drop replicas that no volume has any more.
+    /// Drop replicas that no longer belong to any volume.
     DropChunks(DiskIndex, Vec<ChunkRef>, Generation),
     /// Which replicas the control state counts as in sync.
     TellStanding(DiskIndex, Vec<(ChunkRef, u32)>),
@@ -56,25 +56,25 @@ pub(crate) enum Command {
     Disowned(VolumeIndex, VolumeConfig),
     /// To every reactor: until when the node has its lease.
     Lease(BootTime),
-    /// End what is in flight, flush, and forget the volume.
+    /// Finish the operations in flight, flush, and remove the volume.
     RemoveVolume(VolumeIndex, Removal),
     StartQueue(QueueKey, VolumeIndex, Box<Queue>),
     StopQueue(QueueKey, Return),
-    /// Make a link to a node, whose disks will be asked.
+    /// Create a link for requests to a node's disks.
     AddNode(NodeId, mpsc::Sender<io::Result<()>>),
     Dialed(OwnedFd, Peer),
-    /// With the number of the peer's reactor that dialed.
+    /// An accepted connection, with the number of the peer's reactor that dialed.
     Accepted(OwnedFd, Peer, u16),
     ForgetNode(NodeId),
     Status(mpsc::Sender<ShardStatus>),
     Stop,
 }
 
-/// What answers for a disk on its reactor.
+/// The back end that serves a disk's requests on its reactor.
 pub enum DiskService {
     /// An opened store and the device under it.
     Store(Box<Store>, Box<dyn Disk>),
-    /// None: everything is done at once and nothing is kept.
+    /// A null disk: it completes every request at once and stores nothing.
     Null,
 }
 
@@ -91,7 +91,7 @@ pub struct DiskUp {
     pub power: PowerId,
     /// I/O on it ends within the call that submits it, so that none can be left outstanding.
     pub inline: bool,
-    /// The disk keeps nothing, so what is written to it need not be copied.
+    /// This is a null disk, so write data need not be copied.
     pub null: bool,
 }
 
@@ -104,11 +104,11 @@ pub struct QueueKey {
     pub index: u16,
 }
 
-/// Who is told of the end of a volume's removal.
+/// The notifications for the two stages of a volume's removal.
 pub(crate) struct Removal {
-    /// Everything is answered and flushed.
+    /// Fires when all operations are answered and flushed.
     pub(crate) ended: Option<Notice>,
-    /// No disk has memory of the volume any more.
+    /// Fires when no disk uses the volume's memory any more.
     pub(crate) gone: mpsc::Sender<()>,
 }
 
@@ -149,17 +149,18 @@ pub enum Event {
     Attached {
         /// The volume.
         volume: VolumeIndex,
-        /// Acknowledged, unflushed writes may be gone with the power: a guest that was not restarted must not go on.
+        /// A power loss may have destroyed acknowledged, unflushed writes. A guest that was not restarted must not
+        /// continue.
         power_lost: bool,
     },
     /// A disk has not answered a volume for too long.
     Silent(DiskIndex),
-    /// A quarter of a generation's versions are used: the owner needs the next generation, by
-    /// [`Plane::renewed`](crate::plane::Plane::renewed). Comes again until then.
+    /// A quarter of a generation's versions are used. The owner needs the next generation, through
+    /// [`Plane::renewed`](crate::plane::Plane::renewed). The event is repeated until then.
     NewGeneration(VolumeIndex),
-    /// A reactor wants a connection to a node ([`Plane::dial`](crate::plane::Plane::dial) makes one): its link is new,
-    /// or has just lost the one it had. Comes once for each connection. A control thread that can not connect retries
-    /// by itself, with a pause if one connection after the other ends.
+    /// A reactor needs a connection to a node ([`Plane::dial`](crate::plane::Plane::dial) makes one), because its link
+    /// is new or was just disconnected. Sent once per connection. The control thread retries failed attempts itself,
+    /// and backs off if connections keep ending.
     Dial {
         /// To which node.
         node: NodeId,

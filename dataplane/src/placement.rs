@@ -1,11 +1,11 @@
-//! Where the replicas of each chunk are, in little memory: every different list of replicas once, and for each chunk
+//! A compact table of the replicas of each chunk. Each distinct list of replicas is stored once, and each chunk stores
 //! the number of its list.
 //!
-//! A volume on many disks has far fewer lists than chunks, so a copy, a comparison or a question about all chunks costs
-//! what the lists cost. Copies share the numbers of 1,024 chunks each until one of them changes.
+//! A volume on many disks has far fewer lists than chunks, and the cost of cloning, comparing or querying all chunks
+//! depends on the number of lists. Clones share the list numbers in copy-on-write blocks of 1,024 chunks.
 //!
-//! The number of a list depends on the placement's history and has no meaning: two placements are equal when their chunks
-//! have equal lists.
+//! The number of a list depends on the placement's history and has no meaning: two placements are equal when their
+//! chunks have equal lists.
 
 use std::collections::HashMap;
 use std::fmt::Debug;
@@ -13,17 +13,17 @@ use std::hash::Hash;
 use std::ops::{Deref, DerefMut, Index};
 use std::sync::Arc;
 
-/// Chunks whose numbers are shared or copied together.
+/// Chunks per copy-on-write block.
 const BLOCK: usize = 1024;
 
 #[derive(Clone, Debug)]
 struct List<R> {
     replicas: Arc<[R]>,
-    /// Chunks that have it; none: its number is free.
+    /// Number of chunks that use the list. If zero, the list's number is free.
     chunks: u32,
 }
 
-/// See the module.
+/// The list of replicas of each chunk of a volume.
 #[derive(Clone)]
 pub struct Placement<R> {
     lists: Arc<Vec<List<R>>>,
@@ -96,7 +96,7 @@ impl<'a, R> IntoIterator for &'a Placement<R> {
     }
 }
 
-/// The replicas of each chunk in turn.
+/// An iterator over the replica list of each chunk.
 pub struct Iter<'a, R> {
     placement: &'a Placement<R>,
     next: usize,
@@ -125,7 +125,7 @@ impl<'a, R> Iterator for Iter<'a, R> {
 
 impl<R> ExactSizeIterator for Iter<'_, R> {}
 
-/// Finds the number of a list. It lives for one change, however many chunks that has.
+/// A temporary index from lists to their numbers. It is built once per change, however many chunks that affects.
 struct Numbers<'a, R> {
     lists: &'a mut Vec<List<R>>,
     known: HashMap<Arc<[R]>, u32>,
@@ -144,7 +144,7 @@ impl<'a, R: Clone + Eq + Hash> Numbers<'a, R> {
         Numbers { lists, known, free }
     }
 
-    /// One more chunk has this list.
+    /// Adds a reference to the list, inserting it if it is new. Returns its number.
     fn take(&mut self, replicas: Vec<R>) -> u32 {
         if let Some(&number) = self.known.get(&*replicas) {
             self.lists[number as usize].chunks += 1;
@@ -169,7 +169,7 @@ impl<'a, R: Clone + Eq + Hash> Numbers<'a, R> {
         number
     }
 
-    /// A chunk has this list no longer.
+    /// Removes a reference to the list. The last one frees its number.
     fn leave(&mut self, number: u32) {
         let list = &mut self.lists[number as usize];
         list.chunks -= 1;
@@ -188,7 +188,7 @@ impl<R> Placement<R> {
         self.len
     }
 
-    /// Whether there is none.
+    /// Whether there are no chunks.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -198,7 +198,7 @@ impl<R> Placement<R> {
         (chunk < self.len).then(|| &self[chunk])
     }
 
-    /// The replicas of each chunk in turn.
+    /// Iterates over the replica list of each chunk.
     pub fn iter(&self) -> Iter<'_, R> {
         Iter {
             placement: self,
@@ -206,18 +206,18 @@ impl<R> Placement<R> {
         }
     }
 
-    /// Each different list of replicas and how many chunks have it. Equal ones may come more than once.
+    /// The lists in use, each with its number of chunks. Equal lists may appear more than once.
     pub fn lists(&self) -> impl Iterator<Item = (&[R], u32)> + Clone {
         let used = self.lists.iter().filter(|list| list.chunks > 0);
         used.map(|list| (&*list.replicas, list.chunks))
     }
 
-    /// The number of the chunk's list, below [`Placement::numbers`]. It holds until the placement changes.
+    /// The number of the chunk's list, below [`Placement::numbers`]. Valid until the placement changes.
     pub fn number(&self, chunk: usize) -> u32 {
         self.blocks[chunk / BLOCK][chunk % BLOCK]
     }
 
-    /// Bound of the numbers that lists have.
+    /// The exclusive upper bound of list numbers.
     pub fn numbers(&self) -> u32 {
         self.lists.len() as u32
     }
@@ -228,7 +228,7 @@ impl<R> Placement<R> {
         if list.chunks > 0 { &list.replicas } else { &[] }
     }
 
-    /// The same placement of something else that is made of each replica.
+    /// Converts each replica with `how`, keeping the assignment of lists to chunks.
     pub fn map<T>(&self, mut how: impl FnMut(&R) -> T) -> Placement<T> {
         let lists = self.lists.iter().map(|list| List {
             replicas: list.replicas.iter().map(&mut how).collect(),
@@ -243,8 +243,8 @@ impl<R> Placement<R> {
 }
 
 impl<R: PartialEq> Placement<R> {
-    /// What became of the lists since `before`: how many chunks more, or fewer, have each. Costs what the lists cost,
-    /// however many chunks have changed.
+    /// For each list, the change in its number of chunks since `before`. The cost depends on the number of lists, not
+    /// on the number of changed chunks.
     pub fn changes<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = (&'a [R], i64)> {
         let lists = |placement: &'a Self, number: usize| {
             let list = placement.lists.get(number).filter(|list| list.chunks > 0);
@@ -261,9 +261,9 @@ impl<R: PartialEq> Placement<R> {
         both.filter(|(_, chunks)| *chunks != 0)
     }
 
-    /// Chunks that do not have equal replicas in both, or are in one only, in order. What both share is skipped.
+    /// The chunks whose replicas differ or that exist in only one placement, in order. Shared blocks are skipped.
     pub fn differences<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = u32> + 'a {
-        // A number whose list is equal in both, for all chunks at once.
+        // Compare the lists once per number instead of once per chunk.
         let same: Vec<bool> = match Arc::ptr_eq(&self.lists, &other.lists) {
             true => vec![true; self.lists.len()],
             false => {
@@ -294,7 +294,7 @@ impl<R: PartialEq> Placement<R> {
     }
 }
 
-/// The replicas of one chunk, to be changed. The placement has them when this is dropped.
+/// A mutable copy of one chunk's replicas. Dropping it writes them back to the placement.
 pub struct Edit<'a, R: Clone + Eq + Hash> {
     placement: &'a mut Placement<R>,
     chunk: u32,
@@ -325,7 +325,7 @@ impl<R: Clone + Eq + Hash> Drop for Edit<'_, R> {
 }
 
 impl<R: Clone + Eq + Hash> Placement<R> {
-    /// The replicas of one chunk, to be changed; of many chunks [`Placement::change`] does it faster.
+    /// Edits the replicas of one chunk. For many chunks, [`Placement::change`] is faster.
     ///
     /// # Panics
     /// When there is no such chunk.
@@ -338,7 +338,7 @@ impl<R: Clone + Eq + Hash> Placement<R> {
         }
     }
 
-    /// Changes the replicas of these chunks. Numbers beyond the last chunk are passed over.
+    /// Changes the replicas of these chunks. Numbers beyond the last chunk are ignored.
     pub fn change(&mut self, chunks: impl IntoIterator<Item = u32>, mut how: impl FnMut(u32, &mut Vec<R>)) {
         let mut numbers = Numbers::new(Arc::make_mut(&mut self.lists));
         for chunk in chunks {
@@ -350,7 +350,7 @@ impl<R: Clone + Eq + Hash> Placement<R> {
             let mut replicas = numbers.lists[old as usize].replicas.to_vec();
             how(chunk, &mut replicas);
             if *replicas != *numbers.lists[old as usize].replicas {
-                // In this order: the old number may be free for the new list.
+                // Release the old number first, so that the new list can reuse it.
                 numbers.leave(old);
                 let new = numbers.take(replicas);
                 Arc::make_mut(&mut self.blocks[at / BLOCK])[at % BLOCK] = new;
@@ -358,7 +358,7 @@ impl<R: Clone + Eq + Hash> Placement<R> {
         }
     }
 
-    /// Changes the replicas of all chunks, those with equal ones alike. Returns whether anything was changed.
+    /// Changes the replicas of all chunks by calling `how` once per list. Returns whether anything changed.
     pub fn change_all(&mut self, mut how: impl FnMut(&mut Vec<R>)) -> bool {
         let mut changed = false;
         for number in 0..self.lists.len() {
@@ -404,7 +404,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(200))]
         #[test]
-        fn it_is_what_a_list_of_lists_is(steps in prop::collection::vec(step(), 1..12)) {
+        fn a_placement_behaves_like_a_vec_of_vecs(steps in prop::collection::vec(step(), 1..12)) {
             let mut model: Vec<Vec<u8>> = Vec::new();
             let mut placement = Placement::default();
             let mut copies = Vec::new();
@@ -440,7 +440,7 @@ mod tests {
                 prop_assert_eq!(chunks as usize, model.len());
             }
             for (old, copy) in copies {
-                prop_assert!(copy.iter().eq(old.iter().map(Vec::as_slice)), "a copy has changed with another");
+                prop_assert!(copy.iter().eq(old.iter().map(Vec::as_slice)), "a clone changed with its original");
                 let both = 0..old.len().max(model.len());
                 let differ = both.filter(|&c| old.get(c) != model.get(c)).map(|c| c as u32);
                 let mut changes = std::collections::BTreeMap::<&[u8], i64>::new();

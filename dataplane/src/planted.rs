@@ -1,9 +1,9 @@
 //! Planted bugs: protocol mistakes that a test switches on to see that the simulator finds them.
 //!
-//! Without the cargo feature `planted` every [`on`] is a constant `false` and the mistake is not in the program. With it
-//! the choice is kept per thread, since a simulation runs on one thread and tests run side by side.
+//! Without the cargo feature `planted` every [`on`] is a constant `false` and the mistake is not in the program. With
+//! it the choice is kept per thread, since a simulation runs on one thread and tests run side by side.
 //!
-//! At each place `if planted::on(Bug::X)` stands beside the rule that it breaks.
+//! Each `if planted::on(Bug::X)` is next to the rule that it breaks.
 
 /// A protocol mistake, named by what it does wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -30,7 +30,7 @@ pub enum Bug {
     PromoteWithoutCompare,
     /// Mirror: reads go to replicas that are not in sync.
     ReadFromStale,
-    /// Mirror: a block that no replica has valid is answered as it is.
+    /// Mirror: a read returns a block although it is bad on every replica.
     AnswerBadBlock,
     /// Mirror: bad blocks that were read elsewhere are not repaired.
     SkipReadRepair,
@@ -42,11 +42,11 @@ pub enum Bug {
     EdgesWithoutLock,
     /// Mirror: with one replica left, writes are acknowledged unflushed.
     SoleCopyUnflushed,
-    /// Mirror: what no replica knows any more is taken for zeros.
+    /// Mirror: blocks whose content no replica knows are treated as zeros.
     UnknownIsHole,
     /// Mirror: writes do not go to a replica whose promotion is proposed.
     PendingPromotionForgotten,
-    /// Mirror: a chunk that changed while the volume is served is not attended to.
+    /// Mirror: a chunk that changes while the volume is served is not marked as due.
     ChunkForgotten,
     /// Store: a freed extent is reused before its freeing is durable.
     ReuseEarly,
@@ -58,41 +58,41 @@ pub enum Bug {
     FreeJournalEarly,
     /// Store: blocks of regions found dirty at open are served unchecked.
     IgnoreInDoubt,
-    /// Store: a disk that lost something is opened again in that power cycle as if it had kept everything.
+    /// Store: a disk that lost writes is reopened in the same power cycle as if it had kept them.
     ForgetFailedFlush,
-    /// Store: a disk is not compared with what is known of it.
+    /// Store: opening a disk does not check it against its last known position.
     OldCopyOpened,
-    /// Store: it is, after the opening has counted up.
+    /// Store: the position is checked only after the opening has advanced it.
     OldCopyCreeps,
     /// Mirror: an owner without a lease answers a read from one replica.
     ReadUnconfirmed,
     /// Store: a chunk is marked clean though a write in it is above the stable version.
     CleanAboveStable,
-    /// Store: a write does not wait for a clean mark that is on its way.
+    /// Store: a write does not wait for a clean mark that is in flight.
     CleanMarkRace,
-    /// Link: an answer of an old session counts for the request that has its place now.
+    /// Link: a reply from an old session is matched to the request that now uses its slot.
     LateAnswer,
-    /// Link: another process of the peer is taken for the old one.
+    /// Link: a restarted peer is treated as the same process.
     NewPeerIsOld,
-    /// Agent: an owner takes it that it has a lease.
+    /// Agent: an owner always assumes that it has a lease.
     LeaseIgnored,
-    /// Agent: whether there is a lease is looked at now and then, not when a read is answered.
+    /// Agent: the lease is checked periodically instead of when a read is answered.
     LeaseLookedAtLate,
-    /// Agent: a lease counts from its answer, not from when it was asked for.
+    /// Agent: a lease is timed from the reply instead of from the request.
     LeaseFromAnswer,
-    /// Agent: a lease counts before what was committed at its grant was applied.
+    /// Agent: a lease is used before the commands committed at its grant are applied.
     LeaseBeforeApplied,
-    /// Agent: a proposal whose outcome is not known is taken to be refused.
+    /// Agent: a proposal with an unknown outcome is treated as refused.
     UndecidedIsRefused,
     /// Agent: the boot of a disk is reported once, whatever is committed later.
     BootReportedOnce,
-    /// State: a late word of how far a disk is takes back what is known.
+    /// State: a delayed report of a disk's position overwrites a newer one.
     LateDiskUp,
-    /// Agent: what is on an older copy of a disk is kept in sync, though a newer copy is in service.
+    /// Agent: replicas on an older image of a disk stay in sync although a newer copy is in service.
     OlderStaysInSync,
     /// Leader: an owner is revoked before its lease has run out.
     RevokeEarly,
-    /// Leader: a new one does not wait for leases that others granted.
+    /// Leader: a new leader does not wait for the leases that its predecessors granted.
     NewLeaderForgetsLeases,
     /// Leader: a node gets a lease while it is being revoked.
     GrantWhileRevoking,

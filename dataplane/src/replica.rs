@@ -4,15 +4,17 @@
 //! wire. Every request touches at most one extent, or one region for a digest; the mirror splits larger ones.
 //!
 //! Obligations of a replica:
-//! * A request of a generation below the one it was sealed with is refused (`Status::StaleGeneration`), and so is one of
-//!   a higher generation for which no `Seal` came first.
+//! * A request of a generation below the one it was sealed with is refused (`Status::StaleGeneration`), and so is one
+//!   of a higher generation for which no `Seal` came first.
 //! * `Seal` is answered once the generation is durable and every operation of a lower generation has ended.
-//! * A write or zero is answered once the device has both data and record; `Flush` once all answered before it is durable.
+//! * A write or zero is answered once the device has both data and record. `Flush` is answered once all requests
+//!   answered before it are durable.
 //! * Operations on one extent take effect in the order they came; operations on different extents in any order.
-//! * A chunk (or incarnation) it does not hold is `Status::NoChunk`, never zeros.
-//! * A region's dirty mark is cleared only when everything in the region is durable and no version written there is above
-//!   the `stable` of the latest header. A write that only this replica has is found by its dirty mark alone.
-//! * After a failed flush, journal write or data write it answers `Status::DiskFailed` to everything, for ever.
+//! * A request for a chunk or incarnation that the disk does not hold gets `Status::NoChunk`, never zeros.
+//! * A region's dirty mark is cleared only when everything in the region is durable and no version written there is
+//!   above the `stable` of the latest header. A write that only this replica has is found by its dirty mark alone.
+//! * After a failed flush, journal write or data write, the replica answers all further requests with
+//!   `Status::DiskFailed`.
 
 use std::fmt;
 
@@ -32,13 +34,13 @@ pub struct Header {
     pub volume: VolumeId,
     /// The owner's generation.
     pub generation: Generation,
-    /// Every write up to here is acknowledged and flushed on all in-sync replicas, or known to be on none; and no region
-    /// waits to be made equal. Stays as it is while one does.
+    /// Every write up to this version is either acknowledged and flushed on all in-sync replicas, or known to be on
+    /// none. The value does not advance while any region is unsettled.
     pub stable: Version,
 }
 
-/// One replica of a chunk on one disk. With the incarnation in it, a message for an earlier replica never touches the
-/// present one.
+/// One replica of a chunk on one disk. The incarnation keeps a message for an earlier replica from affecting the
+/// current one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ChunkRef {
     /// Which chunk.
@@ -74,16 +76,16 @@ impl Span {
     }
 }
 
-/// What a record says of an extent.
+/// The content of an extent's record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ExtentImage {
-    /// The last write that touched it; zero: the extent is absent.
+    /// Version of the last write to the extent; zero if the extent is absent.
     pub version: Version,
     /// Blocks that hold data.
     pub valid: BlockMask,
     /// Blocks that are known to be zero (trimmed or written with zeroes), as against never written in this layer.
     pub zero: BlockMask,
-    /// Blocks of which no valid copy was left anywhere: an error until overwritten.
+    /// Blocks of which no valid copy was left anywhere. Reading them fails until they are overwritten.
     pub lost: BlockMask,
     /// Checksums of the valid blocks; zero elsewhere.
     pub crcs: Crcs,
@@ -94,8 +96,8 @@ pub struct ExtentImage {
 pub struct ExtentDigest {
     /// The record.
     pub image: ExtentImage,
-    /// Valid blocks that were read and did not match their checksum (only a verifying digest looks), or whose state is
-    /// unknown because the disk is suspect.
+    /// Valid blocks that were read and did not match their checksum (only a verifying digest reads them), or whose
+    /// state is unknown because the disk is suspect.
     pub bad: BlockMask,
     /// Checksums of what the device really returned for the blocks in `bad`; `unreadable` ones have none.
     pub found: Crcs,
@@ -103,14 +105,14 @@ pub struct ExtentDigest {
     pub unreadable: BlockMask,
 }
 
-/// A request. `Payload` memory stays the sender's until the answer.
+/// A request. The sender keeps the `Payload` memory until the reply arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Request {
     /// Refuse all generations below the header's from now on. Answer: `Reply::Sealed`.
     Seal,
-    /// Hold a new, empty replica. Idempotent for the same incarnation; an older incarnation is dropped first.
+    /// Create an empty replica. Idempotent for the same incarnation; an older incarnation is dropped first.
     CreateChunk(ChunkRef),
-    /// Forget a replica of this or an older incarnation and free its space. Idempotent.
+    /// Delete a replica of this or an older incarnation and free its space. Idempotent.
     DropChunk(ChunkRef),
     /// Store blocks. `crcs[i]` is the checksum of block `i` of the extent; `data` begins with block `span.first`.
     Write {
@@ -134,17 +136,18 @@ pub enum Request {
     Read {
         /// The blocks.
         span: Span,
-        /// Return what the device has even where its checksum is wrong (`Reply::Read::crcs` tells what was found).
+        /// Return the device's data even if its checksum is wrong. `Reply::Read::crcs` has the actual checksums.
         raw: bool,
         /// Room for `span.count` blocks.
         data: Payload,
     },
     /// Make everything answered so far durable.
     Flush,
-    /// Say that the header's generation is still the one that the replica was sealed with. Reads of an owner that can not be
-    /// sure of its lease count only after all required replicas have confirmed it.
+    /// Confirm that the replica is still sealed with the header's generation. An owner whose lease may have expired
+    /// completes a read only after all required replicas have confirmed.
     Confirm,
-    /// Tell what a region holds. With `verify`, or where the region is in doubt, every valid block is read and checked.
+    /// Return the digest of a region. With `verify`, or if the region is in doubt, every valid block is read and
+    /// checked.
     Digest {
         /// The replica.
         chunk: ChunkRef,
@@ -160,29 +163,29 @@ pub enum Request {
         chunk: ChunkRef,
         /// Index of the extent in its chunk.
         extent: u16,
-        /// What it becomes; version zero makes it absent.
+        /// The new record; version zero removes the extent.
         image: ExtentImage,
         /// Blocks whose data is sent.
         write: BlockMask,
-        /// A whole extent's room: block `i` at byte `i * 4096`; only blocks in `write` matter.
+        /// A buffer for a whole extent, with block `i` at byte `i * 4096`. Only blocks in `write` are used.
         data: Payload,
     },
-    /// The region was compared with all in-sync replicas, equalised and flushed: it is no longer in doubt. Before that
-    /// is durable, what is not valid of its extents is zero, durably.
+    /// Clear the region's in-doubt state, after it was made equal on all in-sync replicas and flushed. The blocks of
+    /// its extents that are not valid are durably zeroed before this change becomes durable.
     Settle {
         /// The replica.
         chunk: ChunkRef,
         /// Index of the region in its chunk.
         region: u8,
     },
-    /// No in-sync replica knows what blocks without data of the region held: they are lost until they are written or made
-    /// zero. Idempotent.
+    /// Mark the region's blocks without data as lost, because no in-sync replica knows their former content. Each stays
+    /// lost until it is written or zeroed. Idempotent.
     GiveUp {
         /// The replica.
         chunk: ChunkRef,
         /// Index of the region in its chunk.
         region: u8,
-        /// The reverse: blocks without data are zero again.
+        /// Remove the mark instead, so that blocks without data read as zeros again.
         undo: bool,
     },
 }
@@ -190,7 +193,7 @@ pub enum Request {
 /// Why a request was not carried out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
-    /// The owner is no longer the owner, or did not seal.
+    /// The sender is no longer the owner, or has not sealed the disk.
     StaleGeneration,
     /// The replica is not here: the owner's map is old, or the disk lost it.
     NoChunk,
@@ -222,7 +225,7 @@ pub struct Held {
     pub chunk: ChunkRef,
     /// Regions that are dirty or in doubt.
     pub doubtful: u64,
-    /// Records of it are gone (rot in journal or records) in some of these regions, see [`Reply::Digest`].
+    /// Corruption of the journal or the records destroyed records in some of these regions, see [`Reply::Digest`].
     pub suspect: bool,
 }
 
@@ -237,9 +240,10 @@ pub enum Reply {
     Read {
         /// Blocks without data here: they read as zeros.
         holes: BlockMask,
-        /// Blocks with no believable data: checksum mismatch, media error, recorded lost, or unknown on a suspect disk.
+        /// Blocks without trustworthy data: checksum mismatch, media error, recorded lost, or unknown on a suspect
+        /// disk.
         bad: BlockMask,
-        /// Of `bad`: recorded lost, so that no replica can help.
+        /// The subset of `bad` that is recorded as lost. No other replica has these blocks either.
         lost: BlockMask,
         /// Checksums of the data that was read, indexed by block of the extent.
         crcs: Crcs,
@@ -248,10 +252,10 @@ pub enum Reply {
     Digest {
         /// The replica had the region in doubt (and so verified it).
         in_doubt: bool,
-        /// Its region is given up, see [`Request::GiveUp`].
+        /// The region is given up, see [`Request::GiveUp`].
         given_up: bool,
-        /// Records of the region may be gone or older than its data, and it was not settled since: its holes are
-        /// unknown, and it is no source while an undamaged in-sync replica exists.
+        /// Records of the region may be missing or older than its data, and the region was not settled since. Its holes
+        /// may have held data, so the replica is not used as a source while an undamaged in-sync replica exists.
         suspect: bool,
         /// The extents of the region in order.
         extents: Box<[ExtentDigest; EXTENTS_PER_REGION]>,

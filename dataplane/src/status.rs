@@ -13,7 +13,7 @@ pub struct ShardStatus {
     pub reactor: ReactorStats,
     /// Its disks.
     pub disks: Vec<(DiskIndex, StoreStats, DeviceWork)>,
-    /// What is known of their devices.
+    /// Information about the devices of these disks.
     pub devices: Vec<(DiskIndex, DiskInfo)>,
     /// Its volumes.
     pub volumes: Vec<(VolumeIndex, MirrorStatus)>,
@@ -34,13 +34,13 @@ pub struct ReactorStats {
     pub sleeps: u64,
     /// Calls of `io_uring_enter`.
     pub enters: u64,
-    /// Ticks of volumes: those that are at work, or have something to do now and then.
+    /// Ticks delivered to volumes. Only active volumes and those with a due timer get them.
     pub ticks: u64,
     /// Requests taken from guests.
     pub requests: u64,
     /// Requests answered with an error.
     pub errors: u64,
-    /// Bytes copied from guest memory into private memory (once a write).
+    /// Bytes copied from guest memory into private memory (once per write).
     pub copied_in: u64,
     /// Bytes copied from private memory into guest memory (reads from disks that answer late, and unaligned ones).
     pub copied_out: u64,
@@ -50,17 +50,18 @@ pub struct ReactorStats {
     pub queues_polled: u64,
     /// Guest queues that wait for a kick.
     pub queues_idle: u64,
-    /// Large buffers (64 KiB) that requests in hand have now. What a hung disk still holds of ended ones is not counted.
+    /// Large buffers (64 KiB) lent to requests in flight. Excludes buffers that a hung disk still holds for finished
+    /// requests.
     pub buffers_lent: u64,
 }
 
-/// How much a device does, and how long it takes for it. Counters count since the disk was opened.
+/// The I/O count and busy time of a device, since the disk was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DeviceWork {
     /// I/Os completed.
     pub ios: u64,
-    /// Microseconds in which it had I/O in hand. So much for each I/O it takes at most, however many wait for it: a disk that
-    /// has much to do is not slow for that.
+    /// Microseconds with at least one I/O in flight. Divided by `ios`, this bounds the service time per I/O regardless
+    /// of queue depth, so a busy disk does not appear slow.
     pub busy_us: u64,
 }
 
@@ -69,13 +70,13 @@ pub struct DeviceWork {
 pub struct LinkStatus {
     /// The node at the other end.
     pub node: NodeId,
-    /// The reactor that asks: of this node if `asks`, else of the other.
+    /// The client's reactor: on this node if `asks` is set, otherwise on the peer.
     pub reactor: u16,
-    /// Requests go from here to there; else from there to here.
+    /// This end is the client, which sends the requests.
     pub asks: bool,
     /// There is a connection.
     pub connected: bool,
-    /// Requests asked and not answered.
+    /// Outstanding requests.
     pub pending: usize,
     /// Counters.
     pub counts: LinkCounts,
