@@ -1,11 +1,11 @@
-//! Taking requests in: what may be carried out, in which order, and how many at once.
+//! Admission: validates requests, orders them, and limits how many run at once.
 
 use super::ops::{self, Step};
 use super::{Effect, Store, Tag, codec, refused};
 use crate::ids::block_mask;
 use crate::replica::{Header, Request, Status};
 
-/// Requests for which the backlog has memory from the start. With more it grows.
+/// Initial capacity of the backlog, in requests. It grows if needed.
 pub(super) const BACKLOG_ROOM: usize = 65_536;
 
 impl Store {
@@ -16,7 +16,7 @@ impl Store {
         self.take(tag, &header, &request, out);
     }
 
-    /// As [`Store::submit`]; a request is large, and copied only once this way.
+    /// Like [`Store::submit`], but by reference, so that the large request is copied only once.
     #[inline]
     pub fn take(&mut self, tag: Tag, header: &Header, request: &Request, out: &mut Vec<Effect>) {
         if self.failed.is_some() || self.closing {
@@ -30,7 +30,7 @@ impl Store {
         }
     }
 
-    /// Lets a request in. False: no operation is free.
+    /// Starts or refuses a request. Returns false if no operation is free.
     #[inline]
     pub(super) fn admit(
         &mut self,
@@ -61,8 +61,8 @@ impl Store {
         true
     }
 
-    /// Whether a request may be carried out, and if so the place of its chunk, the extent and the blocks that it is
-    /// about (none: it is not about one extent), and whether no other operation may touch these meanwhile.
+    /// Validates a request. Returns its chunk's table index, its extent, its block mask (zero if the request does not
+    /// address a single extent), and whether it needs exclusive access to these blocks.
     #[inline]
     fn judge(&mut self, header: &Header, request: &Request) -> Result<(u32, u16, u16, bool), Status> {
         let volume = self.tables.volume(header.volume);
@@ -89,7 +89,7 @@ impl Store {
                     return Err(Status::Invalid);
                 }
                 let mask = span_mask(span.first, span.count)?;
-                // What a zeroing does depends on whether the extent exists, so it waits for any write that may create it.
+                // Zeroing depends on whether the extent exists, so it waits for any write that may create the extent.
                 let whole = matches!(request, Request::Zero { .. });
                 (span.chunk, span.extent, if whole { u16::MAX } else { mask }, true)
             }

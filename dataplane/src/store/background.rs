@@ -1,6 +1,7 @@
 //! Background work: marking idle chunks clean, freeing extents without data and the extents of dropped chunks.
 //!
-//! Each call does a bounded amount. Ticks drive it and, while there is something to free, the end of earlier freeings.
+//! Each call does a bounded amount of work. Ticks drive it. While extents remain to be freed, each completed free also
+//! starts the next ones.
 
 use super::codec::ChunkState;
 use super::entries::ENTRY_MAX;
@@ -10,23 +11,23 @@ use super::{Effect, Store, thin};
 use crate::ids::{EXTENTS_PER_CHUNK, EXTENTS_PER_REGION, Version};
 use crate::planted::{self, Bug};
 
-/// A chunk is marked clean when it was not written for so long, milliseconds.
+/// Milliseconds without a write after which a chunk is marked clean.
 pub(super) const CLEAN_AFTER_MS: u64 = 5000;
 /// Chunks examined per call.
 const EXAMINED_MAX: usize = 256;
 
-/// The time, and what there is to free.
+/// The current time and the pending background work.
 #[derive(Debug)]
 pub(super) struct Background {
     now_ms: u64,
-    /// A freeing ended or a chunk was dropped since [`Store::go_on_freeing`].
+    /// A free completed or a chunk was dropped since the last [`Store::go_on_freeing`].
     has_work: bool,
     /// Live chunks of which extents were freed: there may be more to free.
     next: Vec<u32>,
 }
 
 impl Background {
-    /// With `has_work` there are dropped chunks.
+    /// Set `has_work` if dropped chunks remain to be freed.
     pub(super) fn new(has_work: bool) -> Self {
         Background {
             now_ms: 0,
@@ -41,20 +42,20 @@ impl Background {
         self.now_ms
     }
 
-    /// A freeing ended or a chunk was dropped: the next batch goes on with that.
+    /// Makes the next batch continue freeing. Called when a free completes or a chunk is dropped.
     pub(super) fn wake(&mut self) {
         self.has_work = true;
     }
 
-    /// Extents of a live chunk were freed.
+    /// Queues a live chunk for further freeing, after some of its extents were freed.
     pub(super) fn go_on_with(&mut self, place: u32) {
         self.next.push(place);
     }
 }
 
 impl Store {
-    /// Tells the store the time, by any clock that never goes back, and cleans and frees a bounded amount. Call it some
-    /// ten times a second, and [`Store::flush_batch`] after it.
+    /// Advances the time, from any monotonic clock, and does a bounded amount of cleaning and freeing. Call this about
+    /// ten times a second, followed by [`Store::flush_batch`].
     pub fn tick(&mut self, now_ms: u64, out: &mut Vec<Effect>) {
         let now_ms = self.background.now_ms.max(now_ms);
         self.background.now_ms = now_ms;
@@ -92,8 +93,8 @@ impl Store {
         self.pump(out);
     }
 
-    /// A flush covered the writes of idle chunks: those without a write since then are marked clean. The next write to
-    /// one waits for a new dirty mark.
+    /// Marks idle chunks clean after a flush has covered their writes, unless they were written again. The next write
+    /// to a clean chunk waits for a new dirty mark.
     pub(super) fn cleaning_flushed(&mut self, out: &mut Vec<Effect>) {
         while let Some((place, writes)) = self.flusher.next_cleaned() {
             let chunk = &mut self.tables.chunks[place as usize];
@@ -112,7 +113,7 @@ impl Store {
         }
     }
 
-    /// Begins the next freeings, if any have ended or a chunk was dropped.
+    /// Starts freeing more extents, if a free has completed or a chunk was dropped.
     #[inline]
     pub(super) fn go_on_freeing(&mut self, out: &mut Vec<Effect>) {
         if std::mem::take(&mut self.background.has_work) {
@@ -157,7 +158,7 @@ impl Store {
         }
     }
 
-    /// Begins to free extents of a chunk, as many as may be under way.
+    /// Starts freeing extents of a chunk, up to the limit of concurrent frees.
     fn free_some(&mut self, place: u32, out: &mut Vec<Effect>) {
         if self.tables.chunks[place as usize].freeing > 0 {
             return;

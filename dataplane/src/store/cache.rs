@@ -10,14 +10,14 @@ pub(super) const FRAMES_MIN: usize = 8;
 /// No frame.
 const NO_FRAME: u32 = u32::MAX;
 
-/// What a frame holds.
+/// The state of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Held {
-    /// Nothing.
+    /// The frame is unused.
     Nothing,
     /// A page that is being read.
     Loading,
-    /// A page.
+    /// A loaded page.
     Page,
 }
 
@@ -33,11 +33,11 @@ struct Frame {
     waiters: List,
 }
 
-/// Where a page is.
+/// The result of a page lookup.
 pub(super) enum Found {
-    /// It is in this frame.
+    /// The page is in this frame.
     Here(u32),
-    /// It is being read to this frame: see [`Cache::waiters`].
+    /// The page is being read into this frame: see [`Cache::waiters`].
     Loading(u32),
     Absent,
 }
@@ -145,7 +145,7 @@ impl Cache {
         self.loading > 0
     }
 
-    /// The frame's page was changed.
+    /// Marks a frame dirty.
     #[inline]
     pub(super) fn soil(&mut self, f: u32) {
         let frame = &mut self.frames[f as usize];
@@ -155,7 +155,7 @@ impl Cache {
         }
     }
 
-    /// The frame's page was copied and is being written.
+    /// Records that a checkpoint has copied the frame's page and is writing the copy.
     pub(super) fn begin_write(&mut self, f: u32) {
         let frame = &mut self.frames[f as usize];
         assert!(frame.dirty && !frame.writing);
@@ -164,7 +164,7 @@ impl Cache {
         self.dirty -= 1;
     }
 
-    /// The copy is on the disk, and was read back.
+    /// Records that the copy was written and read back.
     pub(super) fn end_write(&mut self, f: u32) {
         self.frames[f as usize].writing = false;
     }

@@ -18,7 +18,7 @@ use crate::ids::{BLOCK, DiskUuid, EXTENT, EXTENTS_PER_REGION};
 pub enum Verdict {
     /// Nothing is wrong.
     Clean,
-    /// Something is wrong; the disk can be opened.
+    /// The disk is damaged, but can be opened.
     Damaged,
     /// The disk can not be opened.
     Unusable,
@@ -29,9 +29,9 @@ pub enum Verdict {
 pub struct CheckReport {
     /// The outcome.
     pub verdict: Verdict,
-    /// What is wrong, at most [`FINDINGS_MAX`].
+    /// The problems found, at most [`FINDINGS_MAX`].
     pub findings: Vec<Finding>,
-    /// How much is wrong, listed or not.
+    /// The number of problems, including those not listed.
     pub findings_total: u64,
     /// The disk, if its superblock could be read.
     pub uuid: Option<DiskUuid>,
@@ -45,8 +45,8 @@ pub struct CheckReport {
     pub extents: u64,
     /// Blocks of data read and checked.
     pub blocks: u64,
-    /// Blocks that do not match in regions that a crash left dirty or in doubt: to be settled with the other replicas,
-    /// no damage.
+    /// Checksum mismatches in regions that a crash left dirty or in doubt. They are not damage, and will be settled
+    /// with the other replicas.
     pub in_doubt: u64,
     /// Slots quarantined earlier.
     pub quarantined: u64,
@@ -108,7 +108,7 @@ fn walk(
         }
     }
     report.chunks = places.len() as u64;
-    // Where each extent was seen: chunks in use are few against slots, so a map per chunk is small.
+    // The slot of each extent seen so far. There are far fewer chunks in use than slots, so a map per chunk is small.
     let mut seen: BTreeMap<usize, Vec<u32>> = BTreeMap::new();
     let mut found = vec![0u32; loaded.chunks.len()];
     let slots = loaded.layout.superblock.slots;
@@ -118,8 +118,8 @@ fn walk(
         for (slot, bytes) in loaded.layout.slots_of(first).zip(page.chunks_exact(RECORD)) {
             let record = match Record::decode(&loaded.seed, slot, bytes) {
                 Ok(Record::Free) => {
-                    // Of the announced windows an opening zeroes what is free, and where records were lost it is zeroed
-                    // before a window is announced.
+                    // Skip free slots that may legitimately hold data. Those of announced windows are zeroed on open.
+                    // After records were lost, the others are zeroed before their window is announced.
                     let window = slot / WINDOW;
                     if window < loaded.header.zeroed && !loaded.windows.contains(&window) {
                         free.push(slot);
@@ -210,7 +210,7 @@ fn walk(
 
 const ZERO: [u8; BLOCK] = [0; BLOCK];
 
-/// Whether a read yielded something; a disk that failed ends the check.
+/// Whether a read succeeded. Any error other than a media error aborts the check.
 fn readable(read: Result<(), IoError>) -> Result<bool, IoError> {
     match read {
         Ok(()) => Ok(true),
@@ -219,7 +219,7 @@ fn readable(read: Result<(), IoError>) -> Result<bool, IoError> {
     }
 }
 
-/// Free slots next to each other: each must be zero. What was never written, or given back, is not read.
+/// Checks that a run of free slots is zero. Ranges that were never written or were deallocated are not read.
 fn free_slots(
     io: &mut dyn BlockIo,
     layout: &Layout,

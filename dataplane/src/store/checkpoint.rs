@@ -1,11 +1,12 @@
-//! Checkpoints: record pages and tables are written to their places, so that journal space is free again. Closing a
-//! disk ends with one.
+//! Checkpoints write record pages and tables to their home locations, which frees journal space. Closing a disk ends
+//! with a checkpoint.
 //!
 //! Rounds of pages: copy, make the journal entries they hold durable, write the copies, flush, read back and compare.
-//! Then the tables are written to the area that is not valid, and made durable together with every journal block that they
-//! reflect. The header, which names the new tail, makes them valid; the tail moves only when the header is durable.
-//! Requests go on meanwhile: a page that they change after it was copied stays dirty for the next checkpoint, and its journal
-//! entries lie after the new tail. Tables may be newer than the tail, since replay writes whole new states in order.
+//! Then the tables are written to the area that is not valid, and made durable together with every journal block that
+//! they reflect. The header, which names the new tail, makes them valid; the tail moves only when the header is
+//! durable. Requests go on meanwhile: a page that they change after it was copied stays dirty for the next checkpoint,
+//! and its journal entries lie after the new tail. Tables may be newer than the tail, since replay writes whole new
+//! states in order.
 
 use super::codec::{CHUNK_ENTRY, CheckpointHeader, NO_WINDOW, VOLUME_ENTRY, WINDOWS};
 use super::layout::{CHUNKS_PER_BLOCK, VOLUMES_PER_BLOCK};
@@ -20,32 +21,32 @@ pub(super) const ROUND: usize = 64;
 pub(super) const TABLE_BLOCKS: usize = 16;
 /// Pages of the arena that a checkpoint uses: copies, table blocks, the header.
 pub(super) const PAGES: usize = ROUND + TABLE_BLOCKS + 1;
-/// Pages next to each other that are written and read back as one.
+/// Maximum number of adjacent pages that are written or read back in one I/O.
 const RUN: usize = 16;
 
-/// How far a checkpoint is.
+/// The phase of a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Idle,
-    /// The journal entries in the copies become durable.
+    /// Flushing the journal entries that the page copies reflect.
     RoundJournal,
-    /// The copies are being written.
+    /// Writing the copies.
     RoundWrite,
-    /// They become durable.
+    /// Flushing the copies.
     RoundFlush,
-    /// They are being read back.
+    /// Reading the copies back.
     RoundVerify,
-    /// The tables are being written.
+    /// Writing the tables.
     Tables,
-    /// They, and the journal that they reflect, become durable.
+    /// Flushing the tables and the journal blocks that they reflect.
     TablesFlush,
-    /// The header is being written.
+    /// Writing the header.
     Header,
-    /// It becomes durable.
+    /// Flushing the header.
     HeaderFlush,
 }
 
-/// A checkpoint under way, and which area is next.
+/// The state of the running checkpoint, and the area for the next one.
 #[derive(Debug)]
 pub(super) struct Checkpoint {
     phase: Phase,
@@ -185,7 +186,7 @@ impl Store {
         }
     }
 
-    /// Writes the copies of the round, or reads them back, neighbours together.
+    /// Writes the copies of the round, or reads them back, merging adjacent pages into one I/O.
     fn each_run(&mut self, kind: Kind, out: &mut Vec<Effect>) {
         let cp = &mut self.checkpoint;
         let mut k = 0;
@@ -258,7 +259,7 @@ impl Store {
                 self.checkpoint.phase = Phase::HeaderFlush;
                 self.flusher.flush_for_checkpoint(0);
             }
-            phase => unreachable!("no I/O is under way in {phase:?}"),
+            phase => unreachable!("no I/O is in flight in {phase:?}"),
         }
     }
 
@@ -272,7 +273,7 @@ impl Store {
         self.write_tables(out);
     }
 
-    /// Writes the next blocks of the tables, or ends them.
+    /// Writes the next table blocks, or requests a flush if all are written.
     fn write_tables(&mut self, out: &mut Vec<Effect>) {
         let cp = &mut self.checkpoint;
         let volume_blocks = u64::from(cp.volumes).div_ceil(VOLUMES_PER_BLOCK as u64);
@@ -367,21 +368,21 @@ impl Store {
         }
     }
 
-    /// Closes the disk: requests under way end, new ones are refused, and a last checkpoint marks the disk clean. Drive the
-    /// store until [`Effect::Closed`] (or until it is idle after [`Effect::Failed`]).
+    /// Closes the disk: requests in flight complete, new ones are refused, and a final checkpoint marks the disk clean.
+    /// Drive the store until [`Effect::Closed`], or until it is idle after [`Effect::Failed`].
     pub fn close(&mut self, out: &mut Vec<Effect>) {
         self.closing = true;
         self.flush_batch(out);
     }
 
-    /// When the last request has ended, begins the checkpoint that closes.
+    /// Starts the final checkpoint once the last request has completed.
     pub(super) fn pump_close(&mut self, out: &mut Vec<Effect>) {
         if !self.closing || self.checkpoint.last || !self.idle() {
             return;
         }
-        // Nothing is under way, so the flush before the header makes every write durable. Chunks whose writes are all
-        // stable are clean then. The others stay dirty: another replica may lack such a write, and only dirty marks
-        // make an owner compare.
+        // Nothing is in flight, so the flush before the header makes every write durable. Chunks whose writes are all
+        // stable are then clean. The others stay dirty: another replica may lack an unstable write, and an owner
+        // compares replicas only in dirty regions.
         for place in 0..self.tables.in_use().len() {
             let stable = self.stable_of(place as u32);
             let chunk = &mut self.tables.chunks[place];

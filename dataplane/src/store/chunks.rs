@@ -1,4 +1,4 @@
-//! Replicas made and dropped: changes of the chunk table. The extents of a dropped one are freed in the background.
+//! Creating and dropping replicas in the chunk table. The extents of a dropped replica are freed in the background.
 
 use super::entries::ENTRY_MAX;
 use super::ops::Step;
@@ -59,8 +59,8 @@ impl Store {
         self.wait_flush(i, need, Step::LastFlush);
     }
 
-    /// Drops a replica that no owner will use again, under `generation`. If the volume is sealed with a later one nothing is
-    /// dropped. False: there is no room in the journal, try again later.
+    /// Drops a replica that no owner will use again, under `generation`. Drops nothing if the volume is sealed with a
+    /// later generation. Returns false if the journal is full; the caller must retry later.
     pub fn drop_orphan(
         &mut self,
         tag: Tag,

@@ -1,8 +1,9 @@
-//! The bytes of every structure on a disk: superblock, checkpoint header, table entries, records. The journal's blocks
-//! are in `entries.rs`.
+//! Encoding of the on-disk structures: superblock, checkpoint header, table entries and records. Journal blocks are in
+//! `entries.rs`.
 //!
-//! Little-endian, fixed places, no padding that is not written as zero; `docs/formats/disk.md` is the normative text.
-//! Decoding never trusts a byte: what is not valid gives an error value, never a panic. Deliberately absent: I/O and policy.
+//! Fields are little-endian at fixed offsets, and all padding is written as zero. `docs/formats/disk.md` is normative.
+//! Decoding treats all input as untrusted: invalid input returns an error and never panics. This module has no I/O and
+//! no policy.
 
 use crate::checksum::crc32c;
 use crate::ids::{
@@ -21,11 +22,11 @@ pub const CHUNK_ENTRY: usize = 64;
 /// Bytes of a volume table entry.
 pub const VOLUME_ENTRY: usize = 16;
 
-/// Windows at a time.
+/// Maximum number of windows that are announced at a time.
 pub const WINDOWS: usize = 4;
 /// No window.
 pub const NO_WINDOW: u32 = u32::MAX;
-/// All windows have nothing in their free slots.
+/// Value of `zeroed` when the free slots of all windows are zero.
 pub const ALL_ZEROED: u32 = u32::MAX;
 
 pub(super) const SUPER_MAGIC: u64 = u64::from_le_bytes(*b"UniBodyD");
@@ -50,8 +51,8 @@ pub(super) fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
     bytes[at..at + value.len()].copy_from_slice(value);
 }
 
-/// What seeds the checksums of one disk: its uuid, so that a structure of another disk, or of this one before it was
-/// formatted anew, never checks.
+/// The checksum seed of a disk, derived from its UUID. Structures from another disk, or from before this disk was
+/// reformatted, therefore fail their checksum.
 #[derive(Clone, Debug)]
 pub struct Seed {
     key: [u8; 32],
@@ -77,7 +78,7 @@ impl Seed {
         *hasher.finalize().as_bytes()
     }
 
-    /// The same for bytes whose hole is zero already. It takes one call, which hashes four times as fast.
+    /// Like `hash`, for bytes whose hole is already zero. Hashing in a single call is four times as fast.
     pub(super) fn hash_whole(&self, bytes: &[u8]) -> [u8; 32] {
         *blake3::keyed_hash(&self.key, bytes).as_bytes()
     }
@@ -87,7 +88,7 @@ impl Seed {
         blake3::Hasher::new_keyed(&self.key)
     }
 
-    /// What the first block of a new chain names as its predecessor.
+    /// The predecessor hash for the first block of a new journal chain.
     pub fn chain_start(&self, boot: u128, sequence: u64) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new_keyed(&self.key);
         hasher.update(b"chain");
@@ -105,10 +106,10 @@ impl Seed {
     }
 }
 
-/// The superblock: what the disk is and where its areas lie. Offsets and sizes are in blocks of 4 KiB.
+/// The superblock: the disk's identity and the layout of its areas. Offsets and sizes are in blocks of 4 KiB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Superblock {
-    /// Identifies the disk for as long as it is not formatted anew.
+    /// Identifies the disk until it is reformatted.
     pub uuid: u128,
     /// Blocks of the disk that the format uses; the copy of the superblock is the last of them.
     pub blocks: u64,
@@ -127,7 +128,7 @@ pub struct Superblock {
 pub enum SuperError {
     /// All zero: a blank disk.
     Blank,
-    /// Another magic: the disk holds something that is not Unibody's.
+    /// Wrong magic number: the disk holds foreign data.
     Foreign,
     /// Written by Unibody in a newer format.
     Newer(u32),
@@ -136,7 +137,7 @@ pub enum SuperError {
 }
 
 impl Superblock {
-    /// As a block.
+    /// Encodes the superblock as a block.
     pub fn encode(&self) -> [u8; BLOCK] {
         let mut b = [0; BLOCK];
         put(&mut b, 0, &SUPER_MAGIC.to_le_bytes());
@@ -152,10 +153,10 @@ impl Superblock {
         b
     }
 
-    /// From a block.
+    /// Decodes a superblock.
     ///
     /// # Errors
-    /// See [`SuperError`]. Whether the areas fit is [`super::layout::Layout`]'s business.
+    /// See [`SuperError`]. [`super::layout::Layout`] checks separately whether the areas fit the disk.
     pub fn decode(b: &[u8]) -> Result<Self, SuperError> {
         let magic = get_u64(b, 0);
         if magic != SUPER_MAGIC {
@@ -185,19 +186,21 @@ impl Superblock {
     }
 }
 
-/// Highest sequence of a checkpoint or journal block. No disk gets that far, so a structure with a higher one is damaged.
+/// Highest sequence of a checkpoint or journal block. No disk gets that far, so a structure with a higher one is
+/// damaged.
 pub(super) const SEQUENCE_MAX: u64 = 1 << 62;
 
-/// The header of a checkpoint area. It is written last: if it is intact, so are the tables, the record pages and the tail.
+/// The header of a checkpoint area. It is written last: if it is intact, so are the tables, the record pages and the
+/// tail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CheckpointHeader {
     /// Counts checkpoints; of two intact headers the higher one is valid.
     pub sequence: u64,
     /// First journal block that must be replayed.
     pub tail: u64,
-    /// What that block names as its predecessor.
+    /// The predecessor hash that the tail block must have.
     pub tail_hash: [u8; 32],
-    /// Boot whose chain it is.
+    /// The boot that writes this journal chain.
     pub boot: u128,
     /// Power cycle of that boot.
     pub power: u128,
@@ -205,19 +208,19 @@ pub struct CheckpointHeader {
     pub volumes: u32,
     /// Entries (from the first) of the chunk table that are written.
     pub chunks: u32,
-    /// The disk was closed: the journal is empty, and only what was not stable is dirty.
+    /// The disk was closed cleanly: the journal is empty, and only chunks with unstable writes are dirty.
     pub clean: bool,
     /// Hash of the written table blocks.
     pub tables: [u8; 32],
     /// Windows that slots were taken from, see `window.rs`.
     pub windows: [u32; WINDOWS],
-    /// How many windows, from the first, have only zeros in their free slots. The others may hold old bytes, since
-    /// records were lost.
+    /// Number of leading windows whose free slots are all zero. The others may hold old data, because records were
+    /// lost.
     pub zeroed: u32,
 }
 
 impl CheckpointHeader {
-    /// As a block of area `area` (0 or 1).
+    /// Encodes the header for checkpoint area `area` (0 or 1).
     pub fn encode(&self, seed: &Seed, area: u32, b: &mut [u8]) {
         b[..BLOCK].fill(0);
         put(b, 0, &HEADER_MAGIC.to_le_bytes());
@@ -240,7 +243,7 @@ impl CheckpointHeader {
         put(b, BLOCK - 32, &hash);
     }
 
-    /// From a block of area `area`; `None` where it does not check.
+    /// Decodes the header of checkpoint area `area`. Returns `None` if it is invalid.
     pub fn decode(seed: &Seed, area: u32, b: &[u8]) -> Option<Self> {
         let good = get_u64(b, 0) == HEADER_MAGIC
             && get_u32(b, 8) == FORMAT_VERSION
@@ -264,7 +267,7 @@ impl CheckpointHeader {
     }
 }
 
-/// What a chunk table entry is.
+/// The state of a chunk table entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ChunkState {
     /// Unused.
@@ -279,7 +282,7 @@ pub enum ChunkState {
 /// A chunk table entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChunkEntry {
-    /// What it is.
+    /// The entry's state.
     pub state: ChunkState,
     /// The replica.
     pub chunk: ChunkRef,
@@ -321,7 +324,7 @@ impl Default for ChunkEntry {
 }
 
 impl ChunkEntry {
-    /// As the 64 bytes of an entry.
+    /// Encodes the entry into 64 bytes.
     pub fn encode(&self, b: &mut [u8]) {
         b[..CHUNK_ENTRY].fill(0);
         let state = match self.state {
@@ -343,7 +346,7 @@ impl ChunkEntry {
         put(b, 56, &standing.to_le_bytes());
     }
 
-    /// From the 64 bytes of an entry; `None` where they make no sense.
+    /// Decodes an entry from 64 bytes. Returns `None` if they are invalid.
     pub fn decode(b: &[u8]) -> Option<Self> {
         let state = match get_u16(b, 0) {
             0 => return (b[..CHUNK_ENTRY] == [0; CHUNK_ENTRY]).then(ChunkEntry::default),
@@ -379,7 +382,7 @@ pub struct VolumeEntry {
     pub used: bool,
     /// The volume.
     pub volume: VolumeId,
-    /// Generations below are refused.
+    /// Requests of lower generations are refused.
     pub sealed: u32,
 }
 
@@ -391,7 +394,7 @@ impl VolumeEntry {
         sealed: 0,
     };
 
-    /// As the 16 bytes of an entry.
+    /// Encodes the entry into 16 bytes.
     pub fn encode(&self, b: &mut [u8]) {
         b[..VOLUME_ENTRY].fill(0);
         if self.used {
@@ -401,7 +404,7 @@ impl VolumeEntry {
         }
     }
 
-    /// From the 16 bytes of an entry; `None` where they make no sense.
+    /// Decodes an entry from 16 bytes. Returns `None` if they are invalid.
     pub fn decode(b: &[u8]) -> Option<Self> {
         match get_u32(b, 0) {
             0 => Some(VolumeEntry::FREE),
@@ -415,7 +418,7 @@ impl VolumeEntry {
     }
 }
 
-/// What a record says.
+/// The decoded record of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Record {
     /// The slot is free (all bytes zero).
@@ -441,16 +444,18 @@ pub struct ExtentRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordDamaged;
 
-/// The masks of a record do not contradict each other.
+/// Whether the masks of a record are disjoint.
 pub fn masks_agree(valid: BlockMask, zero: BlockMask, lost: BlockMask) -> bool {
     valid & zero == 0 && valid & lost == 0 && zero & lost == 0
 }
 
 impl Record {
-    /// As the 128 bytes of `slot`'s place.
+    /// Encodes the record of `slot` into 128 bytes.
     #[inline]
     pub fn encode(&self, seed: &Seed, slot: u32, b: &mut [u8]) {
-        let b: &mut [u8; RECORD] = (&mut b[..RECORD]).try_into().expect("a record's room");
+        let b: &mut [u8; RECORD] = (&mut b[..RECORD])
+            .try_into()
+            .expect("the slice should have a record's length");
         *b = [0; RECORD];
         match self {
             Record::Free => return,
@@ -475,13 +480,15 @@ impl Record {
         put(b, 124, &crc.to_le_bytes());
     }
 
-    /// From the 128 bytes of `slot`'s place.
+    /// Decodes the record of `slot` from 128 bytes.
     ///
     /// # Errors
-    /// Checksum or fields are wrong: rot, or another place's record.
+    /// The checksum or a field is wrong: the record is corrupt, or belongs to another location.
     #[inline]
     pub fn decode(seed: &Seed, slot: u32, b: &[u8]) -> Result<Self, RecordDamaged> {
-        let b: &[u8; RECORD] = b[..RECORD].try_into().expect("a record's bytes");
+        let b: &[u8; RECORD] = b[..RECORD]
+            .try_into()
+            .expect("the slice should have a record's length");
         // A comparison of arrays is vectorised, and a loop that ends early is not. Opening a disk checks every record.
         if *b == [0; RECORD] {
             return Ok(Record::Free);
@@ -492,7 +499,7 @@ impl Record {
         Self::decode_trusted(b).ok_or(RecordDamaged)
     }
 
-    /// The fields alone, for a page whose checksums were checked when it was loaded.
+    /// Decodes without verifying the checksum. Use this for pages that were verified when they were loaded.
     #[inline]
     pub fn decode_trusted(b: &[u8; RECORD]) -> Option<Self> {
         match get_u16(b, 0) {

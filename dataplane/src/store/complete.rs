@@ -1,4 +1,4 @@
-//! Completions: what follows when an I/O has ended.
+//! Handling of I/O completions.
 
 use super::codec::{RECORD, RECORDS_PER_PAGE, Record};
 use super::ops::{List, Step};
@@ -43,8 +43,8 @@ impl Store {
             self.page_completed(index, ok, out);
         } else if kind == Kind::Flush as u8 {
             if !ok {
-                // Also if the disk has failed before: without the mark, what it had completed would be trusted in this
-                // power cycle.
+                // Write the loss mark even if the disk has already failed. Otherwise its completed writes would still
+                // be trusted in this power cycle.
                 self.mark_loss(out);
             }
             if !ok || self.failed.is_some() {
@@ -68,7 +68,8 @@ impl Store {
         }
     }
 
-    /// A part of a change was written. The change is answered when all of its data and its journal block are.
+    /// Handles the completion of one part of a change. The change is answered when all its data and its journal block
+    /// are written.
     #[inline]
     fn changed(&mut self, i: u32, out: &mut Vec<Effect>) {
         let op = &self.ops[i];
@@ -79,7 +80,7 @@ impl Store {
             Step::Under => self.end(i, Reply::Done, out),
             Step::Zeroing if matches!(op.request, Some(Request::Settle { .. })) => self.holes_zeroed(i),
             Step::Zeroing => self.wait_flush(i, 0, Step::ZeroFlush),
-            step => unreachable!("no data is on its way in {step:?}"),
+            step => unreachable!("no data I/O is in flight in {step:?}"),
         }
     }
 

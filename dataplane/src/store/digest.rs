@@ -57,7 +57,10 @@ impl Store {
                 digest.unreadable = digest.bad;
             }
             let valid = digest.image.valid;
-            self.ops[i].digest.as_mut().expect("made above")[usize::from(n)] = digest;
+            self.ops[i]
+                .digest
+                .as_mut()
+                .expect("the digest should be allocated")[usize::from(n)] = digest;
             self.ops[i].cursor += 1;
             if verify {
                 mask_runs(valid, |first, count| self.verify(i, slot, n, first, count, out));
@@ -78,7 +81,7 @@ impl Store {
         });
     }
 
-    /// A run of blocks was read for its checksums. If that failed, the blocks are read one by one.
+    /// Handles the checksums of a run of blocks. If the read failed, retries the blocks one by one.
     pub(super) fn verify_completed(
         &mut self,
         i: u32,
@@ -91,7 +94,7 @@ impl Store {
         let Some(Request::Digest { region, .. }) = self.ops[i].request else {
             unreachable!()
         };
-        let digest = &mut self.ops[i].digest.as_mut().expect("made before its first read")[usize::from(n)];
+        let digest = &mut self.ops[i].digest.as_mut().expect("the digest should exist")[usize::from(n)];
         if completion.result.is_ok() {
             for k in 0..count {
                 let b = usize::from(first + k);
@@ -132,7 +135,7 @@ impl Store {
             self.refuse(i, Status::NoChunk, out);
             return;
         }
-        let extents = self.ops[i].digest.take().expect("made at the start");
+        let extents = self.ops[i].digest.take().expect("the digest should be allocated");
         let entry = &self.tables.chunks[self.ops[i].place as usize].entry;
         let reply = Reply::Digest {
             in_doubt: self.ops[i].in_doubt,

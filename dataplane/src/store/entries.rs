@@ -1,4 +1,4 @@
-//! The bytes of the journal's blocks and of the changes they hold. As in `codec.rs` nothing that is read is trusted.
+//! Encoding of journal blocks and their entries. As in `codec.rs`, all input is untrusted.
 
 use super::codec::{
     CHUNK_ENTRY, ChunkEntry, FORMAT_VERSION, RECORD, SEQUENCE_MAX, Seed, VOLUME_ENTRY, VolumeEntry, get_hash,
@@ -25,7 +25,7 @@ pub enum Entry<'a> {
         chunk: u32,
         /// Extents of that chunk after the change.
         extents: u32,
-        /// The record as it stands at its place.
+        /// The encoded record, as it is stored in its page.
         bytes: &'a [u8; RECORD],
     },
     /// A chunk table entry.
@@ -44,7 +44,7 @@ pub enum Entry<'a> {
     },
     /// Slots of this window may be taken from now on.
     Window {
-        /// Which of the windows it replaces.
+        /// Index of the announced window that this one replaces.
         index: u32,
         /// The window.
         window: u32,
@@ -52,7 +52,7 @@ pub enum Entry<'a> {
 }
 
 impl Entry<'_> {
-    /// Bytes it takes in a block.
+    /// The encoded size, in bytes.
     #[inline]
     pub fn size(&self) -> usize {
         ENTRY_HEADER
@@ -64,7 +64,7 @@ impl Entry<'_> {
             }
     }
 
-    /// Writes it at the start of `b`.
+    /// Encodes the entry at the start of `b`.
     #[inline]
     pub fn encode(&self, b: &mut [u8]) {
         let (kind, index, chunk, extents) = match *self {
@@ -89,7 +89,7 @@ impl Entry<'_> {
     }
 }
 
-/// The head of a journal block.
+/// The header of a journal block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockHeader {
     /// Bytes used, header included.
@@ -107,8 +107,8 @@ pub struct BlockHeader {
 }
 
 impl BlockHeader {
-    /// Completes a block whose entries stand in `b` from [`JOURNAL_HEADER`] on: writes the header, clears the rest,
-    /// returns the block's hash.
+    /// Finishes a block whose entries start at [`JOURNAL_HEADER`] in `b`: writes the header and zeroes the unused rest.
+    /// Returns the block's hash.
     pub fn seal(&self, seed: &Seed, b: &mut [u8]) -> [u8; 32] {
         b[..JOURNAL_HEADER].fill(0);
         put(b, 0, &JOURNAL_MAGIC.to_le_bytes());
@@ -150,7 +150,7 @@ impl BlockHeader {
         Some((header, hash))
     }
 
-    /// Calls `visit` for each entry of a checked block; false where they make no sense.
+    /// Calls `visit` for each entry of a verified block. Returns false if the entries are malformed.
     pub fn entries<'a>(&self, b: &'a [u8], mut visit: impl FnMut(Entry<'a>)) -> bool {
         let mut rest = &b[JOURNAL_HEADER..self.used as usize];
         for _ in 0..self.count {

@@ -1,21 +1,21 @@
-//! What can be wrong with a disk, as a check lists it and an opening reports it.
+//! The kinds of damage that checking or opening a disk can report.
 
 use std::fmt;
 
 use super::Position;
 use crate::replica::ChunkRef;
 
-/// Findings that are listed; more are only counted.
+/// Maximum number of findings that are listed. Further ones are only counted.
 pub const FINDINGS_MAX: usize = 10_000;
 
-/// Something that is wrong.
+/// A problem found on a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Finding {
     /// The disk can not be opened.
     Unusable(&'static str),
     /// One of the two superblocks is damaged.
     Superblock {
-        /// The one at the end of the disk.
+        /// True for the copy at the end of the disk.
         copy: bool,
     },
     /// A checkpoint header can not be read.
@@ -33,18 +33,18 @@ pub enum Finding {
         /// Its sequence.
         sequence: u64,
     },
-    /// The disk lacks something that had been written to it durably.
+    /// The disk has lost changes that were durable.
     Behind {
-        /// What it has.
+        /// The disk's current position.
         found: Position,
-        /// What it had.
+        /// The position that was recorded earlier.
         recorded: Position,
     },
     /// A record is damaged, or belongs to no chunk.
     Record {
         /// Its slot.
         slot: u32,
-        /// It is intact, but of no chunk that the disk has.
+        /// The record is intact, but its chunk is not on this disk.
         stray: bool,
     },
     /// Two records claim the same extent.
@@ -52,7 +52,7 @@ pub enum Finding {
         /// Their slots.
         slots: [u32; 2],
     },
-    /// A chunk has another number of extents than its entry says.
+    /// A chunk's number of extents differs from the count in its entry.
     Count {
         /// The chunk.
         chunk: ChunkRef,
@@ -70,8 +70,8 @@ pub enum Finding {
         /// The block.
         block: u8,
     },
-    /// A block without data of an extent is not zero, outside the regions that a crash left in doubt: if it became valid
-    /// and a crash took its data, these bytes could be taken for it.
+    /// A hole in an extent is not zero, outside the regions that a crash left in doubt. If the block were written and a
+    /// crash lost the new data, the old bytes could be mistaken for that data.
     Hole {
         /// The chunk.
         chunk: ChunkRef,
@@ -92,8 +92,8 @@ pub enum Finding {
         /// First byte on the disk.
         offset: u64,
     },
-    /// An opening found damage that may have taken extents of this chunk, and it was not settled since with the other
-    /// replicas.
+    /// An earlier boot found damage that may have destroyed extents of this chunk. The chunk has not been settled with
+    /// the other replicas since.
     Suspect {
         /// The chunk.
         chunk: ChunkRef,

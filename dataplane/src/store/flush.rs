@@ -1,34 +1,34 @@
-//! Device flushes, shared by all who wait: guests, dirty marks, freed slots, seals, the checkpoint.
+//! Device flushes. One flush serves all waiters: guest flushes, dirty marks, freed slots, seals and the checkpoint.
 //!
-//! An operation that needs journal blocks to be durable waits first until they have been written. One flush is under
-//! way at a time; operations that come meanwhile wait for the next one.
+//! An operation that needs durable journal blocks first waits until they are written. Only one flush is in flight at a
+//! time; operations that arrive meanwhile wait for the next one.
 
 use super::ops::{List, Step};
 use super::{Effect, Kind, Store, token};
 use crate::disk::Io;
 use crate::replica::Reply;
 
-/// Chunks that wait for one flush to be marked clean.
+/// Maximum number of chunks that are marked clean per flush.
 const CLEANING_MAX: usize = 256;
 
-/// What waits for a flush.
+/// The flush in flight and all waiters.
 #[derive(Debug)]
 pub(super) struct Flusher {
     /// Operations that wait for journal blocks, in order.
     pending: List,
     /// Operations that wait for the next flush.
     ready: List,
-    /// Operations that wait for the flush under way.
+    /// Operations that wait for the flush in flight.
     covered: List,
     in_flight: bool,
     /// How far the journal was complete when that flush was sent.
     reach: u64,
-    /// The checkpoint waits: for the journal to reach this, then for a flush.
+    /// The checkpoint waits until the journal reaches this sequence, and then for a flush.
     checkpoint: Option<u64>,
     checkpoint_covered: bool,
     /// Chunks that may be marked clean after the next flush, with the count of their writes.
     cleaning: Vec<(u32, u64)>,
-    /// Chunks that may be marked clean after the flush under way, with the same count.
+    /// Chunks that may be marked clean after the flush in flight, with the same count.
     cleaning_covered: Vec<(u32, u64)>,
 }
 
@@ -47,7 +47,7 @@ impl Flusher {
         }
     }
 
-    /// A flush is under way.
+    /// A flush is in flight.
     pub(super) fn is_flushing(&self) -> bool {
         self.in_flight
     }
@@ -67,8 +67,8 @@ impl Flusher {
         self.checkpoint = Some(need);
     }
 
-    /// Takes a chunk in that had no write for long, with the count of its writes. It comes out of [`Flusher::next_cleaned`]
-    /// after the next flush. False: enough of them wait.
+    /// Queues an idle chunk with its write count. [`Flusher::next_cleaned`] returns it after the next flush. Returns
+    /// false if the queue is full.
     pub(super) fn clean(&mut self, place: u32, writes: u64) -> bool {
         let fits = self.cleaning.len() < CLEANING_MAX;
         if fits {
@@ -94,8 +94,8 @@ impl Store {
         self.wait_flush(i, 0, Step::LastFlush);
     }
 
-    /// Parks an operation until the journal before `need` and everything completed by then are durable. It goes on at
-    /// `step`.
+    /// Parks an operation until the journal before `need`, and all writes completed by then, are durable. The operation
+    /// resumes at `step`.
     pub(super) fn wait_flush(&mut self, i: u32, need: u64, step: Step) {
         self.ops[i].step = step;
         self.ops[i].need = need;
@@ -106,11 +106,11 @@ impl Store {
         }
     }
 
-    /// More journal blocks were written: operations that waited for them go on to wait for a flush.
+    /// Queues the operations whose journal blocks are now written for the next flush.
     pub(super) fn ready_flush(&mut self) {
         while let Some(i) = self.ops.pop(&mut self.flusher.pending) {
             if self.ops[i].need > self.journal.complete() {
-                // Back to the front.
+                // Put the operation back at the front of the list.
                 let mut rest = self.flusher.pending;
                 let mut list = List::EMPTY;
                 self.ops.push(&mut list, i);
@@ -122,7 +122,7 @@ impl Store {
         }
     }
 
-    /// Sends a flush if something waits for one and none is under way.
+    /// Sends a flush if something waits for one and none is in flight.
     pub(super) fn send_flush(&mut self, out: &mut Vec<Effect>) {
         let checkpoint = self
             .flusher
@@ -153,7 +153,7 @@ impl Store {
         self.flusher.covered = List::EMPTY;
         while let Some(i) = self.ops.pop(&mut covered) {
             match self.ops[i].step {
-                // It waited for a window to take a slot from, or for a dirty mark. In the second case it counts as a
+                // The operation waited for a window announcement or for a dirty mark. In the second case it counts as a
                 // writer, so the chunk can not have been marked clean meanwhile.
                 Step::Begin => {
                     if self.ops[i].writing {

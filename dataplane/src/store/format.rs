@@ -1,7 +1,7 @@
 //! Formatting a disk.
 //!
-//! The structures by which an old content is recognized are overwritten first, the new superblock is written last, with
-//! a flush between.
+//! The structures that identify the old contents are overwritten first. The new superblock is written last, after a
+//! flush.
 
 use super::codec::{ALL_ZEROED, CheckpointHeader, NO_WINDOW, Seed, SuperError, Superblock, WINDOWS};
 use super::layout::{DISK_MIN, Layout};
@@ -10,7 +10,7 @@ use crate::ids::{BLOCK, DiskUuid};
 
 /// Bytes at either end of a disk that are searched for a foreign content.
 pub const FOREIGN_BYTES: u64 = 64 * 1024;
-/// Most bytes zeroed by one call of the device.
+/// Maximum number of bytes zeroed by one call of the device.
 const ZERO_MAX: u64 = 64 << 20;
 
 /// How to format.
@@ -81,8 +81,8 @@ impl super::Store {
         zero(io, 0, block)?;
         zero(io, size - block, block)?;
         io.flush()?;
-        // Records must be zero to be free. The other areas are seeded, what is left there would not check; zero all the
-        // same, so that nothing of an old content stays.
+        // Free records must be zero. Leftovers in the other areas would fail their seeded checksums, but zero them too,
+        // so that no old contents remain.
         zero(io, block, layout.data - block)?;
         if !options.already_zero {
             zero(io, layout.data, layout.copy - layout.data)?;

@@ -1,9 +1,9 @@
 //! Freeing a slot: zero its data, flush, journal the freeing, flush; only then is the slot free.
 //!
-//! The order matters. If the freeing were journaled before the zeros are durable, a crash in between would leave a slot that
-//! looks free and still holds old bytes. If the slot were used before the freeing is durable, a crash could bring back the
-//! record of the old extent over the bytes of the new one. The operation holds its extent from first to last, so that no
-//! read of it is under way.
+//! The order matters. If the free were journaled before the zeros are durable, a crash in between would leave a free
+//! slot that still holds old data. If the slot were reused before the free is durable, a crash could pair the old
+//! extent's record with the new extent's data. The operation locks its extent throughout, so no read of it is in
+//! flight.
 
 use super::codec::{ChunkState, Record};
 use super::entries::ENTRY_MAX;
@@ -15,7 +15,7 @@ use crate::planted::{self, Bug};
 use crate::replica::{Reply, Request};
 
 impl Store {
-    /// Begins or continues a freeing of the background.
+    /// Starts or resumes freeing an extent in the background.
     pub(super) fn advance_free(&mut self, i: u32, out: &mut Vec<Effect>) {
         if self.ops[i].step == Step::FreeJournal {
             return self.journal_freeing(i, out);
@@ -59,7 +59,8 @@ impl Store {
         }
     }
 
-    /// In a region in doubt, or with unknown blocks, only its record says that an empty extent is zero: it must stay.
+    /// Whether an empty extent must keep its record. In a region in doubt or with unknown blocks, only the record
+    /// proves that the extent is zero.
     pub(super) fn needs_record(&self, place: u32, extent: u16) -> bool {
         self.in_doubt(place, extent) || self.unknown(place, extent)
     }
@@ -78,7 +79,7 @@ impl Store {
         self.zero_data(i, slot, 0, 16, out);
     }
 
-    /// The zeros are durable: the record is removed.
+    /// Removes the record, once the slot's zeros are durable.
     pub(super) fn journal_freeing(&mut self, i: u32, out: &mut Vec<Effect>) {
         self.ops[i].step = Step::FreeJournal;
         let slot = self.ops[i].slot;
@@ -92,7 +93,7 @@ impl Store {
         let (place, extent) = (self.ops[i].place, self.ops[i].extent);
         let live = self.tables.chunks[place as usize].entry.state == ChunkState::Live;
         if self.ops[i].request.is_none() && live && self.needs_record(place, extent) {
-            // The region became so meanwhile. The extent's data is zero, as its record says.
+            // The extent now needs its record, so keep it. The data is zero, which matches the record.
             return self.end_freeing(i, out);
         }
         if self.record(frame, slot) == Record::Free {
@@ -106,7 +107,7 @@ impl Store {
         self.wait_flush(i, need, Step::FreeFlush);
     }
 
-    /// The freeing is durable: the slot may be used again.
+    /// Releases the slot for reuse, once the free is durable.
     pub(super) fn freed(&mut self, i: u32, out: &mut Vec<Effect>) {
         let slot = self.ops[i].slot;
         self.windows.free_slot(slot);

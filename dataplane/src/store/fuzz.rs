@@ -1,4 +1,4 @@
-//! Entry points for fuzzing: arbitrary bytes in, no panic and no allocation beyond what the bytes' own length allows.
+//! Fuzzing entry points. Arbitrary input must not cause a panic, and allocations must be bounded by the input's length.
 
 use super::codec::{CheckpointHeader, Record, Seed, Superblock};
 use super::entries::BlockHeader;
@@ -13,7 +13,7 @@ fn padded(bytes: &[u8]) -> Vec<u8> {
     block
 }
 
-/// A superblock, with and without its checksum made right.
+/// Decodes a superblock, unchanged and with a corrected checksum.
 pub fn superblock(bytes: &[u8]) {
     let mut block = padded(bytes);
     for _ in 0..2 {
@@ -25,7 +25,7 @@ pub fn superblock(bytes: &[u8]) {
     }
 }
 
-/// A journal block and a checkpoint header, as they are and with the block's checksum made right.
+/// Decodes a journal block and a checkpoint header, and the journal block again with a corrected checksum.
 pub fn journal_block(bytes: &[u8]) {
     let seed = Seed::new(1);
     let mut block = padded(bytes);
@@ -48,14 +48,14 @@ pub fn journal_block(bytes: &[u8]) {
     header.entries(&block, |_| {});
 }
 
-/// An extent record, also without its checksum being looked at.
+/// Decodes an extent record, with and without checksum verification.
 pub fn record(bytes: &[u8]) {
     let block = padded(bytes);
     let _ = Record::decode(&Seed::new(1), 0, &block[..128]);
     let _ = Record::decode_trusted(block[..128].try_into().expect("128 bytes"));
 }
 
-/// A whole disk: checked, then opened.
+/// Checks a whole disk image, then opens it.
 pub fn image(bytes: &[u8]) {
     let mut disk = Image(bytes[..bytes.len() / BLOCK * BLOCK].to_vec());
     let _ = check(&mut disk, &mut |_, _| {});
@@ -68,7 +68,7 @@ pub fn image(bytes: &[u8]) {
     let _ = Store::open(&mut disk, &options);
 }
 
-/// A disk in memory that keeps everything.
+/// An in-memory disk that never loses writes.
 struct Image(Vec<u8>);
 
 impl BlockIo for Image {

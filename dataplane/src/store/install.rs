@@ -1,4 +1,4 @@
-//! Installs: an extent becomes exactly what the owner says. Resync, repair and adoption use them.
+//! An install replaces an extent with the exact image that the owner sends. Resync, repair and adoption use installs.
 
 use super::codec::Record;
 use super::ops::Step;
@@ -70,7 +70,7 @@ impl Store {
         });
     }
 
-    /// Gives back a slot that was taken for a change which was then refused, unless another one waits to use it.
+    /// Releases a slot that was taken for a refused change, unless another change waits to use it.
     fn undo_slot(&mut self, i: u32, frame: u32, slot: u32) {
         if self.record(frame, slot) == Record::Free {
             self.give_back(self.ops[i].place, self.ops[i].extent, slot);

@@ -1,8 +1,8 @@
-//! Writing the journal: the open batch, blocks on their way, and how far the chain is complete and durable.
+//! Writing the journal: the open batch, the blocks in flight, and how far the chain is complete and durable.
 //!
-//! Numbers: `next` is the sequence of the open block; every block before `complete` has been written, every block before
-//! `durable` has been flushed, every block before `tail` may be overwritten.
-//! Invariant: `tail <= durable <= complete <= next` (the tail moves only to what a flush covered), `next - tail <= ring`.
+//! Numbers: `next` is the sequence of the open block; every block before `complete` has been written, every block
+//! before `durable` has been flushed, every block before `tail` may be overwritten. Invariant:
+//! `tail <= durable <= complete <= next` (the tail moves only to what a flush covered), `next - tail <= ring`.
 
 use super::codec::Seed;
 use super::entries::{BlockHeader, Entry, JOURNAL_HEADER};
@@ -12,11 +12,11 @@ use crate::disk::{Io, Token};
 use crate::ids::BLOCK;
 use crate::memory::Arena;
 
-/// Block buffers. There are at most so many blocks that are not complete, the open one included.
+/// Number of block buffers. It limits the number of incomplete blocks, including the open one.
 pub(super) const BUFFERS: usize = 32;
-/// With so many blocks on their way a batch that is not full waits, so that batches grow under load.
+/// With this many blocks in flight a partial batch waits, so that batches grow under load.
 const IN_FLIGHT_NORMAL: usize = 2;
-/// With so many blocks on their way even a full batch waits.
+/// With this many blocks in flight even a full batch waits.
 const IN_FLIGHT_MAX: usize = 16;
 
 /// State of the journal.
@@ -57,7 +57,7 @@ impl Journal {
         }
     }
 
-    /// The open batch holds something.
+    /// Whether the open batch has entries.
     #[inline]
     pub(super) fn pending(&self) -> bool {
         self.count > 0
@@ -80,23 +80,23 @@ impl Journal {
         self.durable
     }
 
-    /// A flush has ended that began when every block before `complete` had been written.
+    /// Records that a flush has made all blocks before `complete` durable.
     pub(super) fn flushed(&mut self, complete: u64) {
         self.durable = self.durable.max(complete);
     }
 
-    /// A checkpoint holds what the blocks before `tail` say: they may be overwritten.
+    /// Allows the blocks before `tail` to be overwritten, because a checkpoint covers them.
     pub(super) fn free_before(&mut self, tail: u64) {
         self.tail = tail;
     }
 
-    /// The open batch should be written, although it is not full: few blocks are on their way.
+    /// Whether few enough blocks are in flight that the open batch should be written before it is full.
     #[inline]
     pub(super) fn should_close(&self) -> bool {
         self.pending() && self.in_flight < IN_FLIGHT_NORMAL
     }
 
-    /// Blocks are on their way.
+    /// Whether any block is in flight.
     pub(super) fn is_writing(&self) -> bool {
         self.in_flight > 0
     }
@@ -111,13 +111,13 @@ impl Journal {
         self.ring
     }
 
-    /// The open block may be begun.
+    /// Whether ring space and a buffer are free for block `sequence`.
     #[inline]
     fn may_begin(&self, sequence: u64) -> bool {
         sequence - self.tail < self.ring && sequence - self.complete < BUFFERS as u64
     }
 
-    /// What an append of `size` bytes needs first.
+    /// Checks whether `size` bytes can be appended.
     #[inline]
     fn room(&self, size: usize) -> Room {
         let fits = self.used + size <= BLOCK;
@@ -137,11 +137,12 @@ impl Journal {
         }
     }
 
-    /// Adds an entry to the open batch, after [`Store::make_room`]. Returns what `complete` must reach for it to be written.
+    /// Adds an entry to the open batch; call [`Store::make_room`] first. The entry is written once `complete` reaches
+    /// the returned sequence.
     #[inline]
     pub(super) fn append(&mut self, arena: &mut Arena, entry: &Entry<'_>) -> u64 {
         let size = entry.size();
-        assert!(self.used + size <= BLOCK, "room was asked for");
+        assert!(self.used + size <= BLOCK, "the caller should have made room");
         let page = self.page(self.next);
         entry.encode(&mut arena.bytes_mut(page, 1)[self.used..self.used + size]);
         self.used += size;
@@ -184,7 +185,7 @@ impl Journal {
         (sequence, page)
     }
 
-    /// A block was written. Calls `ready` with the waiters of each block that the chain is now complete up to.
+    /// Records that a block was written. Calls `ready` with the waiters of each block that `complete` advances past.
     #[inline]
     pub(super) fn written(&mut self, sequence: u64, mut ready: impl FnMut(&mut List)) {
         self.in_flight -= 1;
@@ -205,7 +206,7 @@ impl Journal {
         self.in_flight -= 1;
     }
 
-    /// Where replay would have to begin if everything so far were in its place, and the hash before it.
+    /// The sequence at which replay would start after a checkpoint of all entries so far, and its predecessor hash.
     pub(super) fn position(&self) -> (u64, [u8; 32]) {
         assert!(self.count == 0);
         (self.next, self.last_hash)
@@ -217,20 +218,20 @@ impl Journal {
     }
 }
 
-/// Whether something can be appended.
+/// Whether an entry can be appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Room {
-    /// Yes.
+    /// The entry fits into the open batch.
     Here,
-    /// Once the open batch is closed.
+    /// The open batch must be closed first.
     AfterClose,
-    /// No: a block has to complete first, or a checkpoint to free some.
+    /// A block write must complete first, or a checkpoint must free ring space.
     None,
 }
 
 impl Store {
-    /// Makes room in the open batch for `size` bytes. False: there is none, the caller waits
-    /// ([`super::ops::Ops::await_journal`]).
+    /// Makes room for `size` bytes in the open batch. Returns false if the journal is full; the caller must then wait
+    /// with [`super::ops::Ops::await_journal`].
     #[inline]
     pub(super) fn make_room(&mut self, size: usize, out: &mut Vec<Effect>) -> bool {
         match self.journal.room(size) {
@@ -243,7 +244,7 @@ impl Store {
         }
     }
 
-    /// Writes the open batch, which holds something.
+    /// Writes the open batch, which must not be empty.
     pub(super) fn close_batch(&mut self, out: &mut Vec<Effect>) {
         let (sequence, page) = self.journal.close(&self.seed, &mut self.arena);
         self.counters.journal_blocks += 1;
@@ -257,7 +258,7 @@ impl Store {
         });
     }
 
-    /// Journals a chunk's entry as it stands; room was made. Returns what the journal must complete.
+    /// Journals a chunk's current entry. The caller must have made room. Returns the journal sequence to wait for.
     pub(super) fn journal_chunk(&mut self, place: u32) -> u64 {
         self.tables.recount(place);
         let entry = self.tables.chunks[place as usize].entry;

@@ -1,7 +1,7 @@
-//! Where the areas of a disk lie.
+//! The layout of a disk's areas.
 //!
-//! `superblock | checkpoint A | checkpoint B | journal | records | data | mark | superblock copy`, in blocks of 4 KiB, the
-//! data aligned to extents. Computed from the superblock alone, and checked before anything is sized by it.
+//! `superblock | checkpoint A | checkpoint B | journal | records | data | mark | superblock copy`, in blocks of 4 KiB,
+//! the data aligned to extents. Computed from the superblock alone, and checked before anything is sized by it.
 
 use super::codec::{CHUNK_ENTRY, RECORDS_PER_PAGE, Superblock, VOLUME_ENTRY};
 use crate::disk::{BlockIo, IoError};
@@ -11,17 +11,17 @@ use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, CHUNK, EXTENT};
 pub const DISK_MIN: u64 = 4 * 1024 * 1024;
 /// Fewest journal blocks.
 pub const JOURNAL_BLOCKS_MIN: u64 = 16;
-/// Most journal blocks.
+/// Maximum number of journal blocks.
 pub const JOURNAL_BLOCKS_MAX: u64 = 1 << 20;
 /// Fewest chunk table entries.
 pub const CHUNKS_MIN: u64 = 64;
-/// Most slots: their numbers share a word with a mark.
+/// Maximum number of slots. A slot number shares a `u32` with the `EMPTY` flag.
 pub const SLOTS_MAX: u64 = (1 << 31) - 2;
 
 /// The areas of a disk. Offsets are bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
-    /// What it was computed from.
+    /// The superblock that defines this layout.
     pub superblock: Superblock,
     /// Start of the checkpoint areas A and B.
     pub checkpoints: [u64; 2],
@@ -37,7 +37,7 @@ pub struct Layout {
     pub record_pages: u64,
     /// Start of the data.
     pub data: u64,
-    /// Start of the block which says that the disk lost something, see `loss_mark.rs`.
+    /// Start of the loss mark, see `loss_mark.rs`.
     pub mark: u64,
     /// Start of the superblock's copy.
     pub copy: u64,
@@ -48,7 +48,8 @@ pub const CHUNKS_PER_BLOCK: usize = BLOCK / CHUNK_ENTRY;
 /// Table entries per block.
 pub const VOLUMES_PER_BLOCK: usize = BLOCK / VOLUME_ENTRY;
 
-/// Entries of the chunk table of a disk with so many bytes for data: volumes are thin, so more than fit at once.
+/// The size of the chunk table for `data_bytes` of data. Volumes are thin, so the table has more entries than full
+/// chunks would fit.
 pub fn chunk_capacity(data_bytes: u64) -> u64 {
     (data_bytes.div_ceil(CHUNK) * 4).max(CHUNKS_MIN)
 }
@@ -79,7 +80,7 @@ impl Layout {
                 return Self::new(superblock);
             }
             let over = (end - layout.mark).div_ceil(EXTENT as u64);
-            // Dropping that many slots is exact or frees up to a few too many table blocks: never too little twice.
+            // Removing `over` slots is always enough. The tables may shrink too, which leaves a few blocks unused.
             slots = slots.checked_sub(over)?;
             if slots == 0 {
                 return None;
@@ -87,7 +88,7 @@ impl Layout {
         }
     }
 
-    /// The layout that a superblock describes, if it is a possible one.
+    /// The layout that a superblock describes, or `None` if it is invalid.
     pub fn new(superblock: Superblock) -> Option<Self> {
         let chunks = u64::from(superblock.chunk_capacity);
         let possible = superblock.slots >= 1
@@ -143,7 +144,7 @@ impl Layout {
         self.data + u64::from(slot) * EXTENT as u64 + u64::from(block) * BLOCK as u64
     }
 
-    /// The slots of the page of records that begins with slot `first`: fewer in the last page, whose rest means nothing.
+    /// The slots of the record page that starts at slot `first`. The last page may have fewer; its rest is ignored.
     pub fn slots_of(&self, first: u32) -> std::ops::Range<u32> {
         first..(u64::from(first) + RECORDS_PER_PAGE as u64).min(self.superblock.slots) as u32
     }

@@ -1,4 +1,4 @@
-//! Reading a disk's metadata: what opening and checking have in common. Nothing is written here.
+//! Reads a disk's metadata, for both opening and checking. This module never writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,9 +52,9 @@ pub(super) struct Loaded {
     pub(super) windows: BTreeSet<u32>,
     /// Blocks replayed.
     pub(super) replayed: u64,
-    /// Higher than any block that was ever written.
+    /// A sequence above that of every journal block ever written.
     pub(super) next_sequence: u64,
-    /// Tables or journal are rotten: the present state may be an old one.
+    /// The tables or the journal are corrupt, so the loaded state may be outdated.
     pub(super) rot: bool,
 }
 
@@ -108,7 +108,7 @@ pub(super) fn load(io: &mut dyn BlockIo, findings: &mut Findings) -> Result<Load
     Err(LoadError::Checkpoints)
 }
 
-/// The superblock, or where that is lost its copy: then true.
+/// Reads the superblock, falling back to its copy. The flag is true if the copy was used.
 pub(super) fn superblock(io: &mut dyn BlockIo, findings: &mut Findings) -> Result<(Layout, bool), LoadError> {
     let block = BLOCK as u64;
     let size = io.size() / block * block;
@@ -151,7 +151,7 @@ pub(super) fn superblock(io: &mut dyn BlockIo, findings: &mut Findings) -> Resul
     Ok((layout, lost))
 }
 
-/// Whether the copy of the superblock at the end of the disk says the same.
+/// Whether the copy at the end of the disk matches the superblock.
 pub(super) fn copy_is_intact(io: &mut dyn BlockIo, layout: &Layout) -> Result<bool, IoError> {
     let mut copy = vec![0; BLOCK];
     match io.read(layout.copy, &mut copy) {
@@ -216,8 +216,8 @@ fn tables(
     Ok(intact.then_some((volumes, chunks)))
 }
 
-/// Follows the chain from the tail. It ends at the first block that does not continue it: a tail that was cut off, or
-/// rot, if an intact later block says that this one had been flushed, or is of a later boot.
+/// Replays the journal from the tail up to the first block that does not continue the chain. That is normally a torn
+/// end. It is corruption if an intact later block records that this block was flushed, or belongs to a later boot.
 fn replay(io: &mut dyn BlockIo, loaded: &mut Loaded, findings: &mut Findings) -> Result<(), LoadError> {
     let ring = loaded.layout.superblock.journal_blocks;
     let header = loaded.header;
@@ -261,7 +261,7 @@ fn replay(io: &mut dyn BlockIo, loaded: &mut Loaded, findings: &mut Findings) ->
                 Some(place) => *place = entry,
                 None => fits = false,
             },
-            // No more are kept than the disk has, whatever the journal says.
+            // Accept only windows that exist on the disk, so that a bad journal can not grow the set without bound.
             Entry::Window { window, .. } if u64::from(window) * u64::from(WINDOW) < slots => {
                 windows.insert(window);
             }
@@ -285,7 +285,7 @@ fn replay(io: &mut dyn BlockIo, loaded: &mut Loaded, findings: &mut Findings) ->
         let bytes = &mut stride[..count as usize * BLOCK];
         match io.read(loaded.layout.journal + at * BLOCK as u64, bytes) {
             Ok(()) => {}
-            // Block by block, so that one bad block does not hide what the others say.
+            // Retry block by block, so that one bad block does not hide the others.
             Err(IoError::Media) => {
                 for (n, one) in bytes.chunks_exact_mut(BLOCK).enumerate() {
                     match io.read(loaded.layout.journal + (at + n as u64) * BLOCK as u64, one) {
@@ -301,12 +301,12 @@ fn replay(io: &mut dyn BlockIo, loaded: &mut Loaded, findings: &mut Findings) ->
             if let Some((head, _)) = BlockHeader::open(&loaded.seed, one) {
                 let next = (head.sequence, head.boot, head.previous) == (stopped, header.boot, hash);
                 if next && !nonsense {
-                    // The chain continues: the block can be read now, and could not a moment ago.
+                    // This block continues the chain, but was unreadable a moment ago: the fault is transient.
                     return Err(IoError::Media.into());
                 }
                 highest = highest.max(head.sequence);
-                // A later boot begins its chain above everything before, and not before its own checkpoint is durable: if
-                // there is a block of it, that checkpoint is gone, and with it what this one does not know.
+                // A later boot starts its chain above all earlier sequences, and only after its checkpoint is durable.
+                // A block of such a boot proves that a newer checkpoint and its changes are lost.
                 rotten |= head.sequence > stopped && (head.boot != header.boot || head.flushed > stopped);
             }
         }
@@ -320,7 +320,7 @@ fn replay(io: &mut dyn BlockIo, loaded: &mut Loaded, findings: &mut Findings) ->
     Ok(())
 }
 
-/// Reads a page of records. One that can not be read is neither zero nor right: every slot of it counts as damaged.
+/// Reads a page of records. An unreadable page is filled with invalid bytes, so that all its records count as damaged.
 fn read_records(io: &mut dyn BlockIo, offset: u64, page: &mut [u8]) -> Result<(), IoError> {
     match io.read(offset, page) {
         Err(IoError::Media) => {
@@ -332,8 +332,8 @@ fn read_records(io: &mut dyn BlockIo, offset: u64, page: &mut [u8]) -> Result<()
 }
 
 impl Loaded {
-    /// Visits all records in order, as they are after replay: `visit(io, first slot, page bytes, changed)` for each page.
-    /// With `changes` only those that the journal changes, and some near them.
+    /// Calls `visit(io, first slot, page bytes, changed)` for each record page in order, with the journal applied. If
+    /// `changes` is set, visits only the strides that the journal touches.
     pub(super) fn scan(
         &self,
         io: &mut dyn BlockIo,
@@ -362,7 +362,7 @@ impl Loaded {
                 }
                 Err(e) => return Err(e),
             }
-            // Two strides, so that the disk always has one to read.
+            // Read two strides ahead to keep the disk busy.
             for next in [1, 2].map(|n| page + n * count as u64) {
                 let left = pages.saturating_sub(next).min((STRIDE / BLOCK) as u64) as usize;
                 if !changes && left > 0 {
@@ -379,7 +379,7 @@ impl Loaded {
         Ok(())
     }
 
-    /// Puts what the journal says into the page that begins with slot `first`. True: that changed it.
+    /// Applies the journal's records to the page that starts at slot `first`. Returns whether the page changed.
     fn replay_page(&self, first: u32, page: &mut [u8]) -> bool {
         let mut changed = false;
         for (slot, record) in self.overlay.range(first..first + RECORDS_PER_PAGE as u32) {

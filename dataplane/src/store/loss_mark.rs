@@ -1,4 +1,5 @@
-//! The loss mark: a block on a disk which says that the disk may have lost writes that it had completed (decision 0006).
+//! The loss mark: a block on a disk which says that the disk may have lost writes that it had completed (decision
+//! 0006).
 //!
 //! After a failed flush the process may die before the control state knows of it. Without the mark the next opening
 //! would trust the disk, since it is still the same power cycle of the machine. The mark is followed by a flush, which
@@ -13,17 +14,17 @@ use crate::planted::{self, Bug};
 
 const MAGIC: u64 = u64::from_le_bytes(*b"UniBodyE");
 
-/// In which opening, and in which power cycle of the machine, a disk lost writes that it had completed.
+/// Records the boot, and the machine's power cycle, in which a disk lost completed writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LossMark {
-    /// The opening.
+    /// The boot.
     pub boot: u128,
     /// The machine's power cycle.
     pub power: u128,
 }
 
 impl LossMark {
-    /// As a block.
+    /// Encodes the mark as a block.
     pub fn encode(&self, seed: &Seed, b: &mut [u8]) {
         b[..BLOCK].fill(0);
         put(b, 0, &MAGIC.to_le_bytes());
@@ -34,7 +35,7 @@ impl LossMark {
         put(b, BLOCK - 32, &hash);
     }
 
-    /// From a block; `None` if it is not an intact mark.
+    /// Decodes a block. Returns `None` if it is not an intact mark.
     pub fn decode(seed: &Seed, b: &[u8]) -> Option<Self> {
         let good = get_u64(b, 0) == MAGIC
             && get_u32(b, 8) == FORMAT_VERSION
@@ -46,8 +47,8 @@ impl LossMark {
     }
 }
 
-/// The power cycle of a disk: the machine's, unless the disk lost something in that. Then it has another one, the same
-/// for each opening until it loses something again.
+/// The power cycle of a disk. It equals the machine's, unless the disk lost writes during that cycle. In that case it
+/// is a derived id, which stays the same across boots until the next loss.
 pub(super) fn power_cycle(block: &[u8], seed: &Seed, machine: PowerId) -> PowerId {
     if block.iter().all(|&byte| byte == 0) || planted::on(Bug::ForgetFailedFlush) {
         return machine;
@@ -59,7 +60,8 @@ pub(super) fn power_cycle(block: &[u8], seed: &Seed, machine: PowerId) -> PowerI
     }
 }
 
-/// Marks a disk that lost something while it was opened. If that fails as well, only the caller knows of the loss.
+/// Writes the loss mark to a disk that lost writes while being opened. If this fails too, only the caller knows of the
+/// loss.
 pub(super) fn mark(io: &mut dyn BlockIo, boot: BootId, machine: PowerId) -> Result<(), IoError> {
     let Ok((layout, _)) = super::load::superblock(io, &mut super::findings::Findings::default()) else {
         return Ok(());
@@ -74,14 +76,14 @@ pub(super) fn mark(io: &mut dyn BlockIo, boot: BootId, machine: PowerId) -> Resu
     io.flush()
 }
 
-/// Whether the mark of an open disk is written, and the I/O for it.
+/// The state of writing an open disk's loss mark.
 #[derive(Debug)]
 pub(super) struct Marker {
     mark: LossMark,
     /// Page of the arena that the mark is written from.
     page: usize,
     begun: bool,
-    /// Under way: the mark with the flush after it, and the flush of [`Store::probe`].
+    /// I/Os in flight. The mark and its flush count as one, the flush of [`Store::probe`] as another.
     ios: u8,
 }
 
@@ -100,7 +102,7 @@ impl Marker {
         }
     }
 
-    /// No I/O is under way.
+    /// No I/O is in flight.
     pub(super) fn is_idle(&self) -> bool {
         self.ios == 0
     }
@@ -109,7 +111,7 @@ impl Marker {
 impl Store {
     /// Flushes a disk that has failed, to find out whether it lost anything. A disk that was pulled fails a write with
     /// the same error as one with a bad sector, but only the second can be flushed, and then all that was acknowledged
-    /// is durable. A flush that is already under way does not show that: it may have been sent before the last
+    /// is durable. A flush that is already in flight does not show that: it may have been sent before the last
     /// acknowledged write.
     pub(super) fn probe(&mut self, out: &mut Vec<Effect>) {
         if self.marker.begun {
@@ -122,7 +124,7 @@ impl Store {
         });
     }
 
-    /// Reports that the disk lost something, and writes the mark. Does so once.
+    /// Reports that the disk may have lost writes, and writes the loss mark. Later calls do nothing.
     pub(super) fn mark_loss(&mut self, out: &mut Vec<Effect>) {
         let marker = &mut self.marker;
         if marker.begun {
@@ -144,7 +146,7 @@ impl Store {
         });
     }
 
-    /// The mark is written, if the device takes anything at all: flushes it.
+    /// Flushes the mark after its write has completed, successfully or not.
     pub(super) fn flush_mark(&mut self, out: &mut Vec<Effect>) {
         out.push(Effect::Io {
             token: token(Kind::LossMarkFlush, 0, 0, 0, 0),
@@ -152,7 +154,7 @@ impl Store {
         });
     }
 
-    /// The mark was flushed, or could not be: the store can do no more about it.
+    /// Handles the completion of the mark's flush. A failure is ignored, because the store has no remedy.
     pub(super) fn mark_flushed(&mut self) {
         self.marker.ios -= 1;
     }

@@ -1,17 +1,19 @@
 //! One disk: format, journal, recovery and the replica's obligations of [`crate::replica`].
 //!
-//! A state machine without I/O, clock, chance or hash order: requests, completions and ticks go in, effects come out.
-//! Data never passes through it; checksums come with writes and with read completions. `docs/formats/disk.md` is the
-//! format. The path of a write: [`submit`](Store::submit) in `admit.rs` -> `write.rs` -> `journal.rs` -> `complete.rs`.
+//! The store is a deterministic state machine without I/O, clock, randomness or hash order. It takes requests,
+//! completions and ticks, and emits effects. It never touches data; checksums arrive with writes and read completions.
+//! `docs/formats/disk.md` specifies the format. The path of a write: [`submit`](Store::submit) in `admit.rs` ->
+//! `write.rs` -> `journal.rs` -> `complete.rs`.
 //!
-//! Rules that hold everywhere:
+//! Invariants:
 //! * A write is answered when its data and every journal block up to its own have been written.
 //! * A slot is reused only when its data is zero and its freeing is journaled, both durably.
 //! * A region is written only while its dirty mark is durable.
-//! * A record page is written to its place only after the journal entries for it are durable; journal blocks are overwritten
-//!   only after the pages are durable and were read back.
-//! * After the first failed write or flush the disk carries nothing out any more in this boot.
-//! * Space of a thin file is allocated before it is written: a write without space is refused, and the disk goes on.
+//! * A record page is written to its place only after the journal entries for it are durable; journal blocks are
+//!   overwritten only after the pages are durable and were read back.
+//! * After the first failed write or flush, the store executes no more requests in this boot.
+//! * Space in a thin file is allocated before it is written. If allocation finds no space, the write is refused and the
+//!   disk stays in service.
 //!
 //! Deliberately absent: retrying a failed write, reading ahead, any policy of replication.
 
@@ -123,7 +125,7 @@ pub enum Failure {
     /// Records could not be read, or their checksums are wrong.
     #[error("records could not be read")]
     MetadataRead,
-    /// A checkpoint read back something else than it wrote.
+    /// A checkpoint read back different data than it wrote.
     #[error("a checkpoint read back something else than it wrote")]
     ReadBack,
     /// The device is gone.
@@ -134,7 +136,7 @@ pub enum Failure {
     Removed,
 }
 
-/// What a store wants done.
+/// An action or event that the store hands to its caller.
 #[derive(Debug)]
 pub enum Effect {
     /// Do an I/O and answer with [`Store::completed`].
@@ -151,12 +153,12 @@ pub enum Effect {
         /// The answer.
         reply: Reply,
     },
-    /// Writes that the disk had completed may be lost: a later opening must not be trusted as if they were there. Comes
-    /// at most once, when the disk fails or afterwards.
+    /// Completed writes may be lost, so a later boot must not be trusted to have them. Emitted at most once, when the
+    /// disk fails or afterwards.
     Forgot,
-    /// The disk has failed. Comes once; requests are answered [`Status::DiskFailed`] from now on.
+    /// The disk has failed. Emitted once; requests are answered with [`Status::DiskFailed`] from now on.
     Failed(Failure),
-    /// The disk is closed: nothing is under way, and this is the last effect.
+    /// The disk is closed and nothing is in flight. This is the last effect.
     Closed,
 }
 
@@ -167,27 +169,26 @@ pub struct Store {
     layout: Layout,
     boot: BootId,
     power: PowerId,
-    /// Memory that the store's own I/O goes to: frames of the cache, then buffers of the journal, the checkpoint, the
-    /// loss mark.
+    /// Memory for the store's own I/O: cache frames, then the buffers for journal, checkpoint and loss mark.
     arena: Arena,
 
-    // What the disk holds.
+    // Contents of the disk.
     tables: Tables,
     windows: Windows,
     cache: Cache,
     /// Only for a thin file.
     thin: Option<Thin>,
 
-    // How it becomes durable.
+    // Durability.
     journal: Journal,
     flusher: Flusher,
     checkpoint: Checkpoint,
 
-    // What is asked of it.
+    // Request handling.
     ops: Ops,
-    /// Requests that wait for an operation to become free. This has no limit of its own, since an owner takes a refusal
-    /// for lost data. The limits are with those who ask: a volume has `Limits::ops` operations of `mirror::WINDOW`
-    /// pieces under way, a link `wire::server::CREDITS` requests.
+    /// Requests that wait for a free operation. The backlog has no limit of its own, because an owner treats a refusal
+    /// as data loss. The senders bound it: a volume has at most `Limits::ops` operations of `mirror::WINDOW` pieces in
+    /// flight, and a link at most `wire::server::CREDITS` requests.
     backlog: VecDeque<(Tag, Header, Request)>,
     standings: Standings,
     background: Background,
@@ -198,7 +199,7 @@ pub struct Store {
     counters: Counters,
 }
 
-/// What a token stands for.
+/// The kind of I/O that a token identifies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Data = 1,
@@ -224,18 +225,18 @@ fn token(kind: Kind, extent: u8, first: u8, count: u8, index: u32) -> Token {
 }
 
 impl Store {
-    /// Which disk it is.
+    /// The disk's UUID.
     pub fn uuid(&self) -> DiskUuid {
         DiskUuid(self.layout.superblock.uuid)
     }
 
-    /// Which opening of the disk this is.
+    /// The id of the current boot.
     pub fn boot(&self) -> BootId {
         self.boot
     }
 
-    /// The power cycle in which the disk has lost nothing that it completed: the machine's, unless the disk lost
-    /// something in it.
+    /// The disk's power cycle, in which it has lost no completed write. It equals the machine's power cycle, unless the
+    /// disk lost writes during that cycle.
     pub fn power(&self) -> PowerId {
         self.power
     }
@@ -245,7 +246,7 @@ impl Store {
         self.arena.span()
     }
 
-    /// Nothing is under way: no request unanswered, no I/O outstanding.
+    /// Whether all requests are answered and no I/O is in flight.
     pub fn idle(&self) -> bool {
         let quiet = self.ops.under_way() == 0
             && self.backlog.is_empty()
@@ -277,13 +278,13 @@ impl Store {
         chunks.map(|chunk| (chunk.entry.chunk, chunk.entry.extents))
     }
 
-    /// Takes the disk out of service as if it had failed. Requests under way are answered when their last I/O has ended, and
-    /// nothing is carried out any more.
+    /// Takes the disk out of service as if it had failed. Requests in flight are answered when their last I/O
+    /// completes. No further requests are executed.
     pub fn remove(&mut self, out: &mut Vec<Effect>) {
         self.fail(Failure::Removed, out);
     }
 
-    /// A request for this extent comes soon: prefetches the record that it will read first.
+    /// Prefetches the record of an extent for a request that is about to arrive.
     #[inline]
     pub fn prefetch_hint(&self, chunk: &crate::replica::ChunkRef, extent: u16) {
         let slot = self.tables.chunk(chunk.key).map_or(tables::ABSENT, |place| {
@@ -295,17 +296,17 @@ impl Store {
         let slot = slot & !tables::EMPTY;
         if let Some(frame) = self.cache.peek(slot / codec::RECORDS_PER_PAGE as u32) {
             let at = slot as usize % codec::RECORDS_PER_PAGE * codec::RECORD;
-            // An address and no reference: while the frame is loading the device writes to it.
+            // Use a raw pointer, not a reference: the device writes to the frame while it is loading.
             let record = self.arena.span().0.wrapping_add(frame as usize * BLOCK + at);
             prefetch::<false>(record);
             prefetch::<false>(record.wrapping_add(codec::RECORD - 1));
         }
     }
 
-    /// Begins an operation, or continues it after what it waited for.
+    /// Starts an operation, or resumes it after a wait.
     #[inline]
     fn advance(&mut self, i: u32, out: &mut Vec<Effect>) {
-        // Matched in place: a request is large, and each step takes what it needs of it.
+        // Match in place to avoid copying the large request. Each step extracts the fields that it needs.
         match self.ops[i].request {
             None => self.advance_free(i, out),
             Some(Request::Write { .. }) => self.begin_write(i, out),
@@ -356,7 +357,8 @@ impl Store {
             if let Some(i) = self.ops.next_ready() {
                 self.advance(i, out);
             } else if let Some((tag, header, request)) = self.backlog.pop_front() {
-                // Taken out before it is admitted: if it makes the disk fail, `fail` answers all that are in the backlog.
+                // Dequeue before admitting. If the request fails the disk, `fail` answers the whole backlog and would
+                // answer this request twice.
                 if !self.admit(tag, &header, &request, out) {
                     self.backlog.push_front((tag, header, request));
                     break;
@@ -370,7 +372,7 @@ impl Store {
         }
     }
 
-    /// Writes the open journal batch unless enough are on their way, and sends a flush if one is wanted. To be called
+    /// Writes the open journal batch unless enough blocks are in flight, and sends a flush if one is needed. Call this
     /// after every round of other calls, so that the requests of a round share a journal block.
     #[inline]
     pub fn flush_batch(&mut self, out: &mut Vec<Effect>) {
@@ -391,14 +393,14 @@ impl Store {
         self.pump_close(out);
     }
 
-    /// The chunk of an operation, if it is still the replica that was meant.
+    /// Whether the chunk table entry at `place` is still the live replica `chunk`.
     #[inline]
     fn alive(&self, place: u32, chunk: &crate::replica::ChunkRef) -> bool {
         let entry = &self.tables.chunks[place as usize].entry;
         entry.state == ChunkState::Live && entry.chunk == *chunk
     }
 
-    /// The disk has failed: answers all requests, and carries nothing out any more.
+    /// Marks the disk as failed, answers all requests, and stops executing new ones.
     fn fail(&mut self, reason: Failure, out: &mut Vec<Effect>) {
         if self.failed.is_some() {
             return;
@@ -428,7 +430,7 @@ impl Store {
         }
     }
 
-    /// An I/O has ended.
+    /// Handles an I/O completion.
     #[inline]
     pub fn completed(&mut self, completion: Completion, out: &mut Vec<Effect>) {
         self.complete(completion, out);

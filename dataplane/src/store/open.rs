@@ -1,11 +1,11 @@
 //! Opening a disk: replay into memory, scan the records, one checkpoint that starts a new chain, then serve.
 //!
-//! Plain sequential code; a crash anywhere in it leaves a disk that opens the same way again: pages are only changed to
-//! what the journal says, and the journal holds until the new header is durable. Damage is made durable (suspect chunks)
-//! before its trace (a rotten record) is overwritten.
+//! The code is sequential and crash-safe: after a crash at any point the disk opens the same way again. Pages only
+//! receive changes from the journal, and the journal stays valid until the new header is durable. Chunks are durably
+//! marked suspect before the corrupt record that shows the damage is overwritten.
 //!
-//! Nothing is written before everything has been read, and read a second time if anything is damaged. Otherwise, if the
-//! newest state could not be read for a moment, an older one would be taken for it and overwrite it.
+//! All metadata is read before anything is written, and is read twice if anything is damaged. Otherwise a transient
+//! read error could cause an older state to be mistaken for the newest one and to overwrite it.
 
 use std::collections::VecDeque;
 
@@ -38,19 +38,19 @@ use crate::planted::{self, Bug};
 /// How to open.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OpenOptions {
-    /// Drawn anew for each opening.
+    /// A new random id for each boot.
     pub boot: BootId,
     /// The machine's present power cycle.
     pub power: PowerId,
     /// Memory for record pages, at least 32 KiB; 4 KiB of it covers 2 MiB of data.
     pub cache_bytes: usize,
-    /// The last [`Store::position`] of the disk that was recorded elsewhere. Zero: none was.
+    /// The last [`Store::position`] of the disk that was recorded elsewhere, or zero if there is none.
     pub recorded: Position,
-    /// An older state of the disk that is to be used as it is, as [`OpenError::Older`] named it.
+    /// An older position, as reported by [`OpenError::Older`], at which the disk may be used anyway.
     pub accepted: Option<Position>,
 }
 
-/// Most sentences about damage in an [`OpenReport`].
+/// Maximum number of damage messages in an [`OpenReport`].
 const DAMAGE_MAX: usize = 1000;
 
 /// What was found when the disk was opened.
@@ -58,9 +58,9 @@ const DAMAGE_MAX: usize = 1000;
 pub struct OpenReport {
     /// The disk had been closed.
     pub clean: bool,
-    /// Boot of the opening before this one.
+    /// The id of the previous boot.
     pub previous_boot: BootId,
-    /// Power cycle of the opening before this one.
+    /// The power cycle of the previous boot.
     pub previous_power: PowerId,
     /// Journal blocks replayed.
     pub replayed_blocks: u64,
@@ -74,28 +74,28 @@ pub struct OpenReport {
     pub in_doubt_regions: u64,
     /// Damage was found now or earlier, and is not settled.
     pub suspect: bool,
-    /// Damage, as sentences for people: at most a thousand.
+    /// Human-readable descriptions of the damage, at most 1000.
     pub damage: Vec<String>,
 }
 
 /// Why a disk can not be opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
-    /// It is blank.
+    /// The disk is blank.
     #[error("the disk is blank: format it first")]
     Blank,
-    /// It holds something else.
+    /// The disk holds foreign data.
     #[error(
         "the disk begins with something that is not Unibody's: is it the right disk? Format it with force to destroy its contents"
     )]
     Foreign,
-    /// It was written by a newer program.
+    /// The disk was written by a newer program.
     #[error("the disk has format {0}, newer than this program knows: upgrade the program")]
     Newer(u32),
     /// Both superblocks are damaged.
     #[error("both superblocks of the disk are damaged: replace or format it and let its replicas be rebuilt")]
     Superblock,
-    /// It has fewer bytes than its format needs.
+    /// The disk is smaller than its format needs.
     #[error("the disk has {found} bytes and its format needs {needed}: was it cut off?")]
     Short {
         /// Bytes needed.
@@ -106,30 +106,30 @@ pub enum OpenError {
     /// Neither checkpoint is intact.
     #[error("neither checkpoint of the disk is intact: replace or format it and let its replicas be rebuilt")]
     Checkpoints,
-    /// It is an older copy of itself. Nothing was written.
+    /// The disk was replaced by an older copy. Nothing was written.
     #[error(
         "the disk is an older copy of itself: it is at checkpoint {}, and checkpoint {} had been written to it; nothing on it was changed",
         .found.checkpoint, .recorded.checkpoint
     )]
     Older {
-        /// The state that it has.
+        /// The disk's current position.
         found: Position,
-        /// A later state that it had.
+        /// The later position that was recorded.
         recorded: Position,
     },
-    /// It is being opened with the boot id of an earlier opening.
+    /// The boot id was already used for this disk.
     #[error("the boot id was used for this disk before: draw a new one")]
     BootReused,
-    /// There is no memory for it.
+    /// The store's memory could not be allocated.
     #[error("no memory for the disk's cache: give it less")]
     Memory,
     /// The disk failed.
     #[error("the disk failed while it was opened: {0}; the kernel's log may say more")]
     Io(IoError),
-    /// A flush failed: what the disk had completed before may be gone.
+    /// A flush failed, so completed writes may be lost.
     #[error("a flush failed while the disk was opened: {0}; the kernel's log may say more")]
     Flush(IoError),
-    /// What was written reads back differently.
+    /// Written data read back differently.
     #[error("the disk returned other data than was written to it: replace it")]
     ReadBack,
 }
@@ -155,7 +155,7 @@ impl From<LoadError> for OpenError {
 }
 
 impl Store {
-    /// Reads which disk it is, from the copy of the superblock if need be.
+    /// Reads the disk's UUID from the superblock or its copy.
     ///
     /// # Errors
     /// The errors of [`Store::open`] about superblocks.
@@ -168,8 +168,8 @@ impl Store {
     /// Opens a disk.
     ///
     /// # Errors
-    /// See [`OpenError`]. After an error the disk can be opened as well as before. If the error shows that the disk lost something,
-    /// the loss mark is written, if that is still possible: from then on the disk has another power cycle.
+    /// See [`OpenError`]. A failed attempt does not harm later ones. If the error shows that the disk lost writes, the
+    /// loss mark is written if possible, which gives the disk a new power cycle.
     pub fn open(io: &mut dyn BlockIo, options: &OpenOptions) -> Result<(Store, OpenReport), OpenError> {
         let mut retrying = RetryingDisk::new(io);
         let mut opened = Self::open_retrying(&mut retrying, options);
@@ -204,7 +204,7 @@ impl Store {
             io.restart();
             (loaded, scanned) = read_metadata(io, &mut Findings::default())?;
             if seen(&loaded, &scanned) != first {
-                // Something could be read only the second time: the next opening may read more.
+                // The two passes differ, so the fault is transient. Another attempt may read more.
                 return Err(OpenError::Io(IoError::Media));
             }
         }
@@ -237,7 +237,8 @@ impl Store {
             read => read?,
         }
         let power = loss_mark::power_cycle(&mark, &loaded.seed, options.power);
-        // A killed process may have left journal blocks in the device's cache: durable before any page that holds them.
+        // A killed process may have left journal blocks in the device's cache. They must be durable before the pages
+        // that reflect them are written.
         io.flush()?;
         scanned.write_changed_pages(io, &loaded)?;
         read_back(io, &loaded)?;
@@ -255,8 +256,9 @@ impl Store {
             ..OpenReport::default()
         };
         let mut dropping = 0;
-        // If only records are damaged, each chunk's entry says how many extents it should have. In an old state that is
-        // unknown, and if one record does not count, others may be old as well.
+        // If only records are damaged, the extent counts in the chunk table show which chunks are affected. All chunks
+        // are in doubt if the tables may be outdated, or if there is a stray record, since other records may then be
+        // old too.
         let doubted = loaded.rot || scanned.has_strays();
         let (mut missed, mut missing) = (doubted, 0);
         for chunk in &mut scanned.tables.chunks {
@@ -274,7 +276,7 @@ impl Store {
                         there.chunk, there.volume.0, there.layer.0
                     ));
                 } else if entry.suspect != 0 && entry.state == ChunkState::Live {
-                    // The opening that found it may have ended before its report was read.
+                    // Report it again: the boot that found the damage may have ended before its report was read.
                     let chunk = entry.chunk;
                     report.damage.push(Finding::Suspect { chunk }.to_string());
                 }
@@ -293,8 +295,8 @@ impl Store {
                 // Other replicas may be from other points in time: they are compared before any read.
                 entry.in_doubt = u64::MAX;
                 if entry.standing == Some(0) {
-                    // The replica was not in sync then, but counts as in sync from now on: blocks for which it has no data
-                    // are unknown.
+                    // The replica was not in sync then, but counts as in sync from now on: blocks for which it has no
+                    // data are unknown.
                     entry.suspect = u64::MAX;
                 }
                 // The replica was in sync then, and may have missed many writes since.
@@ -306,7 +308,7 @@ impl Store {
             report.suspect |= entry.suspect != 0;
         }
         report.suspect |= doubted;
-        // After the chunks: there may be more damaged records than sentences.
+        // Add the findings after the chunk messages, because damaged records alone could fill the list.
         let room = DAMAGE_MAX - report.damage.len();
         let sentences = findings.kept.iter().take(room).map(ToString::to_string);
         report.damage.extend(sentences);

@@ -1,17 +1,17 @@
-//! Requests under way: a fixed slab, the order of operations on one extent, and lists that operations wait in.
+//! Operations in flight: a fixed slab, the ordering of operations on one extent, and wait lists.
 //!
 //! An operation is in its bucket from the moment it is admitted until it ends. Buckets are short lists in order of
 //! arrival; an operation begins when no earlier one of its bucket touches the same blocks of the same extent, unless
 //! both only read.
 //!
-//! Invariant: an operation is in at most one other list at a time. That is the list of what it waits for, here, in the
-//! journal, the cache, the flusher or the thin file, or the list of those that can go on.
+//! Invariant: besides its bucket, an operation is in at most one list. That is either the ready list or a wait list,
+//! here or in the journal, the cache, the flusher or the thin file.
 
 use super::codec::Record;
 use crate::ids::BlockMask;
 use crate::replica::{Crcs, ExtentDigest, Header, Request, Status};
 
-/// Operations under way at once.
+/// Maximum number of operations in flight.
 pub(super) const OPS_MAX: usize = 1024;
 /// How many of these are reserved for the freeing of slots.
 pub(super) const FREES_MAX: usize = 32;
@@ -20,23 +20,23 @@ pub(super) const NIL: u32 = u32::MAX;
 
 const BUCKETS: usize = 4096;
 
-/// How far an operation is.
+/// The current step of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// Waits for earlier operations on its blocks.
     Ordered,
     /// Waits for journal room, a page or a mark; begins again when woken.
     Begin,
-    /// Its I/O or journal block is under way.
+    /// Its I/O or journal block is in flight.
     Under,
-    /// Freeing: its slot is being zeroed. Settling: the blocks of an extent that are not valid are. Writing over a lost
-    /// block: the data is being written before the record.
+    /// Data I/O that must be durable before the metadata changes. A free zeroes its slot, a settle zeroes an extent's
+    /// invalid blocks, and a write over a lost block writes its data.
     Zeroing,
-    /// After [`Step::Zeroing`]: waits for a flush of that.
+    /// Waits for a flush of the I/O from [`Step::Zeroing`].
     ZeroFlush,
     /// After [`Step::ZeroFlush`]: changes the record or the chunk's entry.
     FreeJournal,
-    /// Freeing: waits for a flush of the journaled freeing.
+    /// A free waits until its journal entry is flushed.
     FreeFlush,
     /// Waits for a flush, then is done.
     LastFlush,
@@ -47,7 +47,7 @@ pub(super) enum Step {
 pub(super) struct Op {
     pub(super) tag: u64,
     pub(super) header: Header,
-    /// `None`: the freeing of an extent.
+    /// `None` if the operation frees an extent.
     pub(super) request: Option<Request>,
     pub(super) step: Step,
     /// Index of its chunk, or of its volume for a seal.
@@ -58,15 +58,15 @@ pub(super) struct Op {
     pub(super) bucketed: bool,
     /// Counts as a writer of its chunk.
     pub(super) writing: bool,
-    /// I/Os under way.
+    /// I/Os in flight.
     pub(super) ios: u16,
     /// Waits for its journal block.
     pub(super) journaling: bool,
-    /// The journal must have reached this before the flush that it waits for.
+    /// The sequence that the journal must reach before this operation's flush is sent.
     pub(super) need: u64,
     /// Operations of older generations that a seal waits for.
     pub(super) older: u32,
-    /// It is a seal that was journaled.
+    /// The operation is a seal that has been journaled.
     pub(super) sealing: bool,
     pub(super) slot: u32,
     pub(super) holes: BlockMask,
@@ -111,7 +111,7 @@ pub(super) struct Ops {
     free: Vec<u32>,
     buckets: Vec<List>,
     frees: usize,
-    /// Operations that can go on.
+    /// Operations that are ready to resume.
     ready: List,
     /// Operations that wait for room in the journal, or for a window to take a slot from.
     awaiting_journal: List,
@@ -193,7 +193,7 @@ impl Ops {
         }
     }
 
-    /// Takes an operation for a request; `None` when all are under way.
+    /// Allocates an operation for a request. Returns `None` if all are in use.
     #[inline]
     pub(super) fn take(&mut self, tag: u64, header: &Header, request: &Request) -> Option<u32> {
         if self.free.len() <= FREES_MAX - self.frees {
@@ -243,7 +243,7 @@ impl Ops {
         op.used = true;
     }
 
-    /// Frees the place of an operation that has ended.
+    /// Returns a finished operation to the slab.
     #[inline]
     pub(super) fn give(&mut self, i: u32) {
         let op = &mut self[i];
@@ -256,22 +256,22 @@ impl Ops {
         self.free.push(i);
     }
 
-    /// Operations under way.
+    /// Operations in flight.
     pub(super) fn under_way(&self) -> usize {
         OPS_MAX - self.free.len()
     }
 
-    /// Freeings under way.
+    /// The number of frees in flight.
     pub(super) fn frees(&self) -> usize {
         self.frees
     }
 
-    /// The place in the slab holds an operation.
+    /// Whether slab entry `i` is in use.
     pub(super) fn is_used(&self, i: u32) -> bool {
         self[i].used
     }
 
-    /// Puts an operation in its bucket. True: it may begin.
+    /// Puts an operation in its bucket. Returns whether it may start now.
     #[inline]
     pub(super) fn order(
         &mut self,
@@ -295,7 +295,7 @@ impl Ops {
         !self.blocked(i)
     }
 
-    /// It has to wait for an earlier operation of its bucket.
+    /// Whether the operation conflicts with an earlier one in its bucket.
     #[inline]
     fn blocked(&self, i: u32) -> bool {
         let op = &self[i];
@@ -311,7 +311,7 @@ impl Ops {
         false
     }
 
-    /// Takes an operation out of its bucket. Those that only waited for it are ready.
+    /// Removes an operation from its bucket, and wakes the operations that this unblocks.
     #[inline]
     pub(super) fn leave(&mut self, i: u32) {
         let op = &mut self[i];
@@ -340,7 +340,7 @@ impl Ops {
         }
     }
 
-    /// Appends an operation to a list; it is in no other.
+    /// Appends an operation to a list. It must not be in another list.
     #[inline]
     pub(super) fn push(&mut self, list: &mut List, i: u32) {
         self[i].link = NIL;
@@ -353,7 +353,7 @@ impl Ops {
         list.tail = i;
     }
 
-    /// Takes the first of a list.
+    /// Removes the first operation from a list.
     #[inline]
     pub(super) fn pop(&mut self, list: &mut List) -> Option<u32> {
         let i = list.head;
@@ -383,7 +383,7 @@ impl Ops {
         *from = List::EMPTY;
     }
 
-    /// The operation can go on. It is in no other list.
+    /// Marks an operation as ready. It must not be in another list.
     #[inline]
     pub(super) fn wake(&mut self, i: u32) {
         let mut ready = self.ready;
@@ -391,7 +391,7 @@ impl Ops {
         self.ready = ready;
     }
 
-    /// All operations of a list can go on.
+    /// Marks all operations of a list as ready.
     #[inline]
     pub(super) fn wake_all(&mut self, list: &mut List) {
         let mut ready = self.ready;
@@ -399,7 +399,7 @@ impl Ops {
         self.ready = ready;
     }
 
-    /// Takes the next operation that can go on.
+    /// Takes the next ready operation.
     #[inline]
     pub(super) fn next_ready(&mut self) -> Option<u32> {
         let mut ready = self.ready;
@@ -415,7 +415,7 @@ impl Ops {
         self.awaiting_journal = list;
     }
 
-    /// The journal may have room, or a window may have slots: the operations that wait for it try again.
+    /// Wakes the operations that wait for journal space or for a window with free slots.
     #[inline]
     pub(super) fn journal_moved(&mut self) {
         let mut list = std::mem::replace(&mut self.awaiting_journal, List::EMPTY);
@@ -429,7 +429,7 @@ impl Ops {
         self.awaiting_frame = list;
     }
 
-    /// A frame may be free: the operations that wait for one try again.
+    /// Wakes the operations that wait for a cache frame.
     #[inline]
     pub(super) fn frame_freed(&mut self) {
         let mut list = std::mem::replace(&mut self.awaiting_frame, List::EMPTY);
@@ -447,12 +447,12 @@ impl Ops {
         !self.awaiting_journal.is_empty()
     }
 
-    /// No operation goes on any more: the disk has failed.
+    /// Clears the ready list and the wait lists after the disk has failed.
     pub(super) fn forget_waiting(&mut self) {
         (self.ready, self.awaiting_journal, self.awaiting_frame) = (List::EMPTY, List::EMPTY, List::EMPTY);
     }
 
-    /// A seal was journaled: it will be answered after all present operations of its volume that have an older generation.
+    /// Makes a journaled seal wait for all current operations of its volume that have an older generation.
     pub(super) fn begin_seal(&mut self, i: u32) {
         let header = self[i].header;
         let is_older = |op: &&Op| {
@@ -466,7 +466,7 @@ impl Ops {
         self.seals += 1;
     }
 
-    /// An operation is about to end: seals that wait for it wait for one operation less.
+    /// Notifies the seals that wait for an operation which is about to end.
     #[inline]
     pub(super) fn tell_seals(&mut self, ended: u32) {
         if self.seals > 0 {
@@ -488,7 +488,7 @@ impl Ops {
                 && op.header.generation > header.generation;
             if waits {
                 op.older -= 1;
-                // A seal that is not durable yet is answered when it is.
+                // A seal that is not durable yet is answered after its flush instead.
                 if op.older == 0 && op.step == Step::Under {
                     self.wake(i);
                 }

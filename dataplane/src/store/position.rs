@@ -1,16 +1,15 @@
-//! How far a disk has come, and how an opening recognizes that the disk is older than it should be.
+//! A disk's position in its history, used on open to detect that the disk was rolled back.
 //!
-//! Both numbers of a [`Position`] only grow, over all openings. A position that was recorded elsewhere while the disk
-//! was in service is a lower bound of what the disk holds durably: a disk below it has lost something durable. Such a
-//! disk is *older* if it is intact and simply from an earlier time, because it was replaced by a copy of itself or a
-//! snapshot was restored. It is not written to, since each opening counts up, and after a few attempts the old copy
-//! would be at the recorded position. A disk that is below the recorded position in any other way is damaged: it is
-//! opened, and its chunks are suspect.
+//! Both numbers of a [`Position`] only grow, across all boots. A position that was recorded elsewhere while the disk
+//! was in service is a lower bound: a disk below it has lost durable changes. Such a disk is *older* if it is intact
+//! but from an earlier time, because it was replaced by a copy or restored from a snapshot. An older disk is never
+//! written, since each boot advances the position, and a few attempts would bring it up to the recorded one. Any other
+//! disk below the recorded position is damaged: it is opened, and its chunks are suspect.
 
 use super::Store;
 use super::load::Loaded;
 
-/// How far a disk has come.
+/// A point in a disk's history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position {
     /// Sequence of the checkpoint.
@@ -20,11 +19,11 @@ pub struct Position {
 }
 
 impl Position {
-    /// A disk that is used although it is below its recorded position continues so far above that. So every other copy
-    /// of it is older, even the newest one, whose position may not have been recorded.
+    /// A disk that is used although it is below its recorded position jumps this far above that position. All other
+    /// copies then count as older, even the newest one, whose position may not have been recorded.
     const LEAP: u64 = 1 << 32;
 
-    /// The position at which a disk continues that is at this one.
+    /// The starting position for the next boot of a disk at this position.
     pub(super) fn next(self, recorded: Position, leaps: bool) -> Position {
         let step = if leaps { Self::LEAP } else { 1 };
         Position {
@@ -37,18 +36,18 @@ impl Position {
 /// A disk's position, compared with the recorded one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Age {
-    /// At or above it.
+    /// At or above the recorded position.
     Current,
-    /// Below it, and an operator has said that the disk is to be used as it is.
+    /// Behind, but an operator has accepted the disk as it is.
     Accepted,
-    /// Below it, intact, and from an earlier time.
+    /// Behind, because the disk is an intact older copy.
     Older,
-    /// Below it, because something durable is lost.
+    /// Behind, because durable changes were lost.
     Damaged,
 }
 
 impl Loaded {
-    /// The state that was found.
+    /// The position found on the disk.
     pub(super) fn position(&self) -> Position {
         Position {
             checkpoint: self.header.sequence,
@@ -61,7 +60,7 @@ impl Loaded {
         if found >= recorded {
             Age::Current
         } else if accepted == Some(found) {
-            // Also if the opening before this one was interrupted while it wrote.
+            // This also applies if the previous attempt to open the disk was interrupted while writing.
             Age::Accepted
         } else if !self.rot
             && self.both_headers
@@ -76,7 +75,7 @@ impl Loaded {
 }
 
 impl Store {
-    /// What the disk holds durably.
+    /// The disk's durable position.
     pub fn position(&self) -> Position {
         Position {
             checkpoint: self.checkpoint.durable(),

@@ -67,7 +67,7 @@ impl Store {
         });
     }
 
-    /// A run of blocks was read. If that failed, they are read one by one.
+    /// Handles the completed read of a run of blocks. If it failed, retries the blocks one by one.
     #[inline]
     pub(super) fn read_completed(
         &mut self,

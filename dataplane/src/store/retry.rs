@@ -6,10 +6,11 @@
 use crate::disk::{BlockIo, IoError};
 use crate::ids::BLOCK;
 
-/// Pauses before a block counts as unreadable, over all blocks, each time the metadata is read.
+/// Retry budget for one pass over the metadata, shared by all blocks. Once it is spent, a failing block counts as
+/// unreadable.
 const PAUSES_MAX: u32 = 20;
 
-/// See the module.
+/// A disk wrapper that retries failed reads and records failed flushes.
 pub(super) struct RetryingDisk<'a> {
     io: &'a mut dyn BlockIo,
     pauses: u32,
@@ -29,7 +30,7 @@ impl<'a> RetryingDisk<'a> {
         }
     }
 
-    /// Allows all pauses again, before the metadata is read another time.
+    /// Resets the retry budget before another pass over the metadata.
     pub(super) fn restart(&mut self) {
         self.pauses = PAUSES_MAX;
     }

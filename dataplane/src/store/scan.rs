@@ -1,8 +1,8 @@
 //! Scanning the records of a disk that is being opened: where every extent lies, and which records are damaged.
 //!
-//! The slot of a damaged record is never used again. So the record is read several times: both times that the opening
-//! reads the metadata, and before it is overwritten. If it turns out to be intact the opening ends with an error, and
-//! the next one uses it.
+//! The slot of a damaged record is never used again, so the record is read several times: in both passes over the
+//! metadata, and again before it is overwritten. If it turns out to be intact, opening fails, and the next attempt uses
+//! the record.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -17,15 +17,15 @@ use crate::ids::{BLOCK, Version};
 
 const PER_PAGE: u32 = RECORDS_PER_PAGE as u32;
 
-/// What the scan of the records yields.
+/// The result of scanning the records.
 pub(super) struct Scanned {
     pub(super) tables: Tables,
     pub(super) slots: Slots,
     /// Slots whose record can not be read or is not valid, in order.
     rotten: Vec<u32>,
-    /// Slots whose record is intact and does not count.
+    /// Slots whose record is intact, but belongs to no chunk or is a superseded duplicate.
     strays: Vec<u32>,
-    /// Pages that the journal changes, in order: the first slot of each, and what the page will be.
+    /// Pages that the journal changes, in order: each page's first slot, and the hash of its new contents.
     pub(super) changed_pages: Vec<(u32, blake3::Hash)>,
     pub(super) quarantined: u64,
     pub(super) extents: u64,
@@ -47,7 +47,7 @@ pub(super) fn scan(
         extents: 0,
     };
     let s = &mut scanned;
-    // Neighbours are mostly of one chunk.
+    // Cache the last lookup: adjacent slots mostly belong to the same chunk.
     let mut last = None;
     loaded.scan(io, false, |io, first, page, changed| {
         if changed {
@@ -107,7 +107,7 @@ pub(super) fn scan(
 }
 
 impl Scanned {
-    /// Some record is damaged, does not count, or is missing.
+    /// Whether any record is damaged, stray or missing.
     pub(super) fn damaged(&self) -> bool {
         let miscounted = |chunk: &Chunk| {
             chunk.entry.state != ChunkState::Free && chunk.entry.extents != chunk.extents_found()
@@ -115,7 +115,7 @@ impl Scanned {
         !self.rotten.is_empty() || self.has_strays() || self.tables.in_use().iter().any(miscounted)
     }
 
-    /// Some record is intact and does not count: something old came back.
+    /// Whether any record is stray, which means that old metadata has reappeared.
     pub(super) fn has_strays(&self) -> bool {
         !self.strays.is_empty()
     }
@@ -130,7 +130,7 @@ impl Scanned {
         hasher.finish()
     }
 
-    /// Writes the pages that the journal changes, as the scan saw them. An error where one is not the same any more.
+    /// Writes the pages that the journal changes. Fails if a page reads differently than during the scan.
     pub(super) fn write_changed_pages(&self, io: &mut dyn BlockIo, loaded: &Loaded) -> Result<(), OpenError> {
         let mut pages = self.changed_pages.iter();
         loaded.scan(io, true, |io, first, page, changed| {
@@ -148,7 +148,7 @@ impl Scanned {
         Ok(io.flush()?)
     }
 
-    /// Marks damaged records, so that the next opening knows that they were seen.
+    /// Marks damaged records as quarantined, so that the next boot does not treat them as new damage.
     pub(super) fn quarantine(&self, io: &mut dyn BlockIo, loaded: &Loaded) -> Result<(), OpenError> {
         if self.rotten.is_empty() && self.strays.is_empty() {
             return Ok(());
@@ -184,12 +184,12 @@ impl Scanned {
     }
 }
 
-/// Slots in order, those of one page together.
+/// Groups sorted slots by record page.
 fn pages(slots: &[u32]) -> impl Iterator<Item = &[u32]> {
     slots.chunk_by(|a, b| a / PER_PAGE == b / PER_PAGE)
 }
 
-/// Compares the pages that the journal changed with what they should be.
+/// Reads back the pages that the journal changed, and verifies the changed records.
 pub(super) fn read_back(io: &mut dyn BlockIo, loaded: &Loaded) -> Result<(), OpenError> {
     let mut page = vec![0; BLOCK];
     let mut held = None;

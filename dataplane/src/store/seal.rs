@@ -1,7 +1,7 @@
-//! Seals: an owner obliges the disk to refuse requests of earlier owners of its volume.
+//! Seals: a new owner makes the disk refuse requests from earlier owners of its volume.
 //!
-//! A seal is answered when it is durable and every operation of an earlier owner has ended. So the next owner sees what those
-//! have done, and nothing of theirs comes later.
+//! A seal is answered when it is durable and all operations of earlier owners have ended. The new owner therefore sees
+//! all their writes, and none can take effect later.
 
 use super::codec::ChunkState;
 use super::entries::{ENTRY_MAX, Entry};
@@ -16,7 +16,7 @@ impl Store {
         if self.ops[i].step == Step::Under {
             return self.answer_seal(i, out);
         }
-        // A replica that is known to be stale must be so durably before the next owner's first request.
+        // A replica's stale standing must be durable before the new owner's first request.
         if !self.journal_standings(out) || !self.make_room(ENTRY_MAX, out) {
             self.ops.await_journal(i);
             return;

@@ -1,4 +1,4 @@
-//! Regions in doubt are settled, and regions without any good copy given up: changes of one region of a chunk.
+//! Settling a region in doubt, and giving up a region that has no good copy. Both change one region of a chunk.
 
 use super::entries::ENTRY_MAX;
 use super::ops::Step;
@@ -8,10 +8,9 @@ use crate::ids::{BlockMask, EXTENTS_PER_REGION, mask_runs};
 use crate::replica::{ChunkRef, Reply, Request, Status};
 
 impl Store {
-    /// Zeroes the blocks of the region's extents that are not valid, flushes, and ends the doubt. Such a block may hold
-    /// data whose record was lost in a crash. Without the zeroing that data could come back after zeros were read in
-    /// its place: when a later write makes the block valid, and another crash keeps the record of that write and loses
-    /// its data.
+    /// Zeroes the invalid blocks of the region's extents, flushes, and clears the in-doubt mark. An invalid block may
+    /// hold data whose record was lost in a crash. Without zeroing, that data could reappear after the block was read
+    /// as zeros: a later write makes the block valid, and another crash keeps that write's record but loses its data.
     pub(super) fn begin_settle(&mut self, i: u32, out: &mut Vec<Effect>) {
         let Some(Request::Settle { chunk, region }) = self.ops[i].request else {
             unreachable!()
@@ -47,8 +46,7 @@ impl Store {
         self.journal_change(i, place);
     }
 
-    /// Zeroes what is not valid of one extent, which the operation holds meanwhile. False: the operation was parked or
-    /// has ended.
+    /// Locks one extent and zeroes its invalid blocks. Returns false if the operation was parked or has ended.
     fn zero_holes(&mut self, i: u32, chunk: &ChunkRef, extent: u16, out: &mut Vec<Effect>) -> bool {
         let place = self.ops[i].place;
         if !self.ops[i].bucketed && !self.ops.order(i, place, extent, BlockMask::MAX, true) {
@@ -77,13 +75,13 @@ impl Store {
         false
     }
 
-    /// The operation holds the extent no more, and continues with the next one.
+    /// Unlocks the current extent and advances to the next one.
     fn settled_extent(&mut self, i: u32) {
         self.ops.leave(i);
         self.ops[i].cursor += 1;
     }
 
-    /// The holes of an extent are zero.
+    /// Resumes a settle after the holes of an extent were zeroed.
     pub(super) fn holes_zeroed(&mut self, i: u32) {
         self.settled_extent(i);
         self.ops[i].step = Step::Begin;
@@ -110,7 +108,7 @@ impl Store {
         self.journal_change(i, place);
     }
 
-    /// The operation ends when the chunk's entry, as it is now, is journaled.
+    /// Journals the chunk's current entry. The operation ends when the journal block is written.
     fn journal_change(&mut self, i: u32, place: u32) {
         let need = self.journal_chunk(place);
         self.ops[i].step = Step::Under;

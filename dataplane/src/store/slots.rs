@@ -39,7 +39,7 @@ impl Slots {
         self.words[first..end].iter().map(|word| word.count_zeros()).sum()
     }
 
-    /// The free slots of a window, neighbours together: the first and how many.
+    /// The runs of free slots in a window, as (first slot, count).
     pub(super) fn free_runs(&self, window: u32) -> impl Iterator<Item = (u32, u32)> + '_ {
         let mut slot = window * WINDOW;
         let end = (slot + WINDOW).min(self.words.len() as u32 * 64);
@@ -65,7 +65,7 @@ impl Slots {
         self.words[slot as usize / 64] >> (slot % 64) & 1 == 0
     }
 
-    /// Marks a slot used; it was free.
+    /// Marks a free slot as used.
     pub(super) fn mark(&mut self, slot: u32) {
         let (word, bit) = (slot as usize / 64, slot % 64);
         assert!(self.words[word] >> bit & 1 == 0, "slot {slot} taken twice");
@@ -73,7 +73,7 @@ impl Slots {
         self.free -= 1;
     }
 
-    /// Gives a slot back; it was used.
+    /// Marks a used slot as free.
     pub(super) fn give(&mut self, slot: u32) {
         let (word, bit) = (slot as usize / 64, slot % 64);
         assert!(self.words[word] >> bit & 1 == 1, "slot {slot} freed twice");

@@ -1,7 +1,8 @@
-//! Whether the control state counts the replicas of this disk as in sync, kept for one that is restored from a backup.
+//! The standing of a replica: whether the control state counts it as in sync. The disk stores it for the case that the
+//! control state is restored from a backup.
 //!
-//! It has no effect on requests. It is durable before the next owner's seal, since what is known to be stale must be so
-//! before that owner is obeyed, and otherwise soon.
+//! The standing does not affect requests. A change is journaled soon, and is durable at the latest with the next seal:
+//! a replica must be recorded as stale before a new owner's requests are served.
 
 use std::collections::BTreeSet;
 
@@ -10,24 +11,25 @@ use super::entries::ENTRY_MAX;
 use super::{Effect, Store};
 use crate::replica::ChunkRef;
 
-/// What was said of replicas and is not in the journal yet.
+/// Changes of standing that are not journaled yet.
 #[derive(Debug, Default)]
 pub(super) struct Standings {
     /// Chunks whose [`ChunkEntry::standing`] changed.
     changed: Vec<u32>,
-    /// Replicas that are to be made here, and are not in sync until it is said otherwise.
+    /// Replicas that do not exist here yet, and will start as not in sync unless an update arrives first.
     ahead: BTreeSet<ChunkRef>,
 }
 
 impl Standings {
-    /// The standing of a replica that is being made here now.
+    /// The initial standing of a replica that is being created.
     pub(super) fn of_new(&mut self, chunk: &ChunkRef) -> Option<u32> {
         self.ahead.remove(chunk).then_some(0)
     }
 }
 
 impl Store {
-    /// Says in which configuration the control state counts replicas of this disk as in sync; zero: it does not.
+    /// Records for each replica the configuration in which the control state counts it as in sync. Zero means not in
+    /// sync.
     pub fn tell_standing(&mut self, replicas: impl IntoIterator<Item = (ChunkRef, u32)>) {
         for (chunk, config) in replicas {
             let place = self.tables.chunk(chunk.key);
@@ -50,7 +52,7 @@ impl Store {
         }
     }
 
-    /// Journals what was said since it was last called. False: there is no room yet.
+    /// Journals the pending changes of standing. Returns false if the journal is full.
     pub(super) fn journal_standings(&mut self, out: &mut Vec<Effect>) -> bool {
         while let Some(&place) = self.standings.changed.last() {
             if !self.make_room(ENTRY_MAX, out) {
@@ -62,7 +64,7 @@ impl Store {
         true
     }
 
-    /// The replicas held, and what was last said of each.
+    /// The live replicas, each with its last known standing.
     pub fn replicas(&self) -> impl Iterator<Item = (ChunkRef, Option<u32>)> {
         let live = |entry: &&ChunkEntry| entry.state == ChunkState::Live;
         let entries = self.tables.in_use().iter().map(|chunk| &chunk.entry).filter(live);

@@ -1,4 +1,4 @@
-//! What a store counts.
+//! A store's counters and statistics.
 
 use super::{Failure, Position, Store};
 use crate::ids::EXTENT;
@@ -46,9 +46,9 @@ pub struct StoreStats {
     pub quarantined_slots: u64,
     /// Why the disk has failed, if it has.
     pub failed: Option<Failure>,
-    /// What the disk holds durably.
+    /// The disk's durable position.
     pub position: Position,
-    /// Requests under way or waiting.
+    /// Requests in flight or waiting.
     pub under_way: u64,
     /// Reads carried out.
     pub reads: u64,
@@ -72,7 +72,7 @@ pub struct StoreStats {
     pub device_flushes: u64,
     /// Checkpoints completed.
     pub checkpoints: u64,
-    /// Record pages written home.
+    /// Record pages written by checkpoints.
     pub pages_home: u64,
     /// Dirty marks journaled.
     pub marks: u64,
@@ -84,7 +84,7 @@ pub struct StoreStats {
     pub mismatches: u64,
     /// Blocks the device could not read.
     pub read_errors: u64,
-    /// Extents that were missing when the disk was opened: what they held is lost, unless another replica has it.
+    /// Extents that were missing when the disk was opened. Their data is lost unless another replica has it.
     pub missing_extents: u64,
     /// Record pages found in memory.
     pub cache_hits: u64,

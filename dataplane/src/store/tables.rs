@@ -1,8 +1,8 @@
-//! Chunks and volumes of a disk in memory: the tables, where each extent of a chunk lies, and how a chunk is found.
+//! The in-memory chunk and volume tables of a disk, their indexes, and each chunk's map from extents to slots.
 //!
-//! The tables get their size when the disk is opened. Creating or dropping a chunk allocates, and so does its first
-//! extent (its map). No iteration follows a hash order. There are lists of the chunks of each volume, of the chunks
-//! that wait for the background, and of the dropped ones.
+//! The tables are sized when the disk is opened. Memory is allocated when a chunk is created or dropped, and for its
+//! map when it gets its first extent. No iteration depends on hash order. Separate lists track the chunks of each
+//! volume, the chunks with pending background work, and the dropped chunks.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -16,49 +16,49 @@ pub(super) const ABSENT: u32 = u32::MAX;
 /// In a chunk's map: the extent's record has no valid block, its slot may be freed.
 pub(super) const EMPTY: u32 = 1 << 31;
 
-/// Where the extents of a chunk lie.
+/// The slot of each extent of a chunk.
 pub(super) type Map = Box<[u32; EXTENTS_PER_CHUNK]>;
 
-/// A chunk and what is known of it only while the disk is open.
+/// A chunk's table entry and its runtime state.
 #[derive(Debug, Default)]
 pub(super) struct Chunk {
     /// The entry as it would be written to the disk.
     pub(super) entry: ChunkEntry,
-    /// Slot of each extent; there since the first one got one.
+    /// The slot of each extent. Allocated with the first extent.
     map: Option<Map>,
-    /// Where it is in its volume's list.
+    /// Index in the volume's list of chunks.
     position: u32,
-    /// It is in the queue for the background.
+    /// The chunk is queued for background work.
     watched: bool,
-    /// What [`Totals`] have of it.
+    /// This chunk's contribution to the [`Totals`].
     counted: Totals,
     /// Regions whose dirty mark is durable: writes may go there.
     pub(super) marked: u64,
     /// Extents marked [`EMPTY`].
     pub(super) empties: u32,
-    /// The journal must complete this for the last dirty mark to be written.
+    /// The last dirty mark is written once the journal is complete up to this sequence.
     pub(super) mark_need: u64,
-    /// Where the freeing of extents looks next.
+    /// The next extent to consider for freeing.
     pub(super) free_cursor: u16,
-    /// Writes under way.
+    /// Writes in flight.
     pub(super) writers: u32,
     /// Extents being freed.
     pub(super) freeing: u32,
-    /// An extent was freed since the background last freed some of this chunk.
+    /// The current round of background freeing has freed an extent of this chunk.
     pub(super) freed: bool,
-    /// Counts writes begun, to see whether there was one since.
+    /// Number of writes started. Used to detect writes during cleaning.
     pub(super) writes: u64,
-    /// The newest version written since it was last clean. Only what is stable can be clean: else one replica would
-    /// forget a write that another never had, and no owner would compare them (decision 0010).
+    /// The newest version written since the chunk was last clean. It must be stable before the chunk is marked clean.
+    /// Otherwise another replica could lack the write, and no owner would compare the two (decision 0010).
     pub(super) newest: Version,
     /// When the last write ended, as of the last tick.
     pub(super) written_ms: u64,
-    /// Its cleaning waits for a flush.
+    /// The chunk waits for a flush before it is marked clean.
     pub(super) cleaning: bool,
 }
 
 impl Chunk {
-    /// The slot of an extent, with its mark, or [`ABSENT`].
+    /// The slot of an extent, including its `EMPTY` flag, or [`ABSENT`].
     #[inline]
     pub(super) fn slot(&self, extent: u16) -> u32 {
         match &self.map {
@@ -80,20 +80,20 @@ impl Chunk {
         self.map.as_ref()
     }
 
-    /// Extents that have a slot. Its entry says how many there should be.
+    /// Counts the extents that have a slot. The chunk's entry holds the expected number.
     pub(super) fn extents_found(&self) -> u32 {
         let slots = self.map.iter().flat_map(|map| map.iter());
         slots.filter(|&&slot| slot != ABSENT).count() as u32
     }
 }
 
-/// A volume's seal and what is known of it only while the disk is open.
+/// A volume's table entry and its runtime state.
 #[derive(Debug)]
 pub(super) struct Volume {
     pub(super) entry: VolumeEntry,
     /// The highest stable version that a request had.
     pub(super) stable: Version,
-    /// The places of its chunks, also of those being dropped.
+    /// Table indexes of the volume's chunks, including those being dropped.
     chunks: Vec<u32>,
     /// The number of its last seal, counted over the whole disk.
     turn: u64,
@@ -142,15 +142,15 @@ pub(super) struct Tables {
     volume_index: Index,
     free_chunks: Vec<u32>,
     free_volumes: Vec<u32>,
-    /// One past the last chunk in use. The table is as large as the disk may ever need: walks of it end here.
+    /// One past the last chunk in use. The table is sized for the worst case, so iteration stops here.
     end: u32,
     /// One past the last volume in use.
     volumes_end: u32,
     /// Seals so far.
     turns: u64,
-    /// Chunks of volumes without an entry. There are such if the disk has lost its tables.
+    /// Chunks whose volume has no entry. This happens if the disk has lost its tables.
     strangers: Vec<u32>,
-    /// Chunks that the background has to examine, in turn.
+    /// The queue of chunks with pending background work.
     watched: VecDeque<u32>,
     dropping: BTreeSet<(ChunkRef, u32)>,
     totals: Totals,
@@ -228,7 +228,7 @@ impl Tables {
         tables
     }
 
-    /// Recomputes what is derived from the entries, after an opening has changed these.
+    /// Recomputes the derived state after the entries were changed on open.
     pub(super) fn counted(mut self) -> Self {
         for i in 0..self.end {
             self.recount(i);
@@ -239,7 +239,7 @@ impl Tables {
         self
     }
 
-    /// The entry of a chunk was changed.
+    /// Updates the totals after a chunk's entry has changed.
     #[inline]
     pub(super) fn recount(&mut self, i: u32) {
         let chunk = &mut self.chunks[i as usize];
@@ -293,7 +293,7 @@ impl Tables {
         chunks
     }
 
-    /// Puts the chunk into the queue for the background.
+    /// Queues the chunk for background work.
     #[inline]
     pub(super) fn watch(&mut self, i: u32) {
         if !std::mem::replace(&mut self.chunks[i as usize].watched, true) {
@@ -301,31 +301,31 @@ impl Tables {
         }
     }
 
-    /// Chunks in the queue for the background.
+    /// The number of chunks queued for background work.
     pub(super) fn watched(&self) -> usize {
         self.watched.len()
     }
 
-    /// Takes the next one out of the queue.
+    /// Dequeues the next chunk for background work.
     pub(super) fn next_watched(&mut self) -> Option<u32> {
         let i = self.watched.pop_front()?;
         self.chunks[i as usize].watched = false;
         Some(i)
     }
 
-    /// The one after the last, in order.
+    /// The next chunk after `last` that is being dropped.
     pub(super) fn next_dropping(&self, last: Option<(ChunkRef, u32)>) -> Option<(ChunkRef, u32)> {
         let from = last.map_or(Bound::Unbounded, Bound::Excluded);
         self.dropping.range((from, Bound::Unbounded)).next().copied()
     }
 
-    /// Where a replica that is being dropped is.
+    /// The table index of a replica that is being dropped.
     pub(super) fn dropped(&self, chunk: ChunkRef) -> Option<u32> {
         let mut found = self.dropping.range((chunk, 0)..=(chunk, u32::MAX));
         found.next().map(|&(_, i)| i)
     }
 
-    /// Where a replica is, live or being dropped.
+    /// The table index of a replica, whether live or being dropped.
     pub(super) fn replica(&self, chunk: ChunkRef) -> Option<u32> {
         self.chunk(chunk.key)
             .filter(|&i| self.chunks[i as usize].entry.chunk == chunk)
@@ -348,13 +348,13 @@ impl Tables {
         })
     }
 
-    /// The chunk table as far as it is in use, with what is free in between.
+    /// The chunk table up to the last used entry, including free entries in between.
     #[inline]
     pub(super) fn in_use(&self) -> &[Chunk] {
         &self.chunks[..self.end as usize]
     }
 
-    /// The volume table as far as it is in use.
+    /// The volume table up to the last used entry.
     pub(super) fn volumes_in_use(&self) -> &[Volume] {
         &self.volumes[..self.volumes_end as usize]
     }
@@ -374,7 +374,7 @@ impl Tables {
         Some(i)
     }
 
-    /// Puts another entry into a place. What lists and totals have of the place stays.
+    /// Replaces the entry at index `i`. Keeps the index's queue membership and its contribution to the totals.
     fn renew(&mut self, i: u32, entry: ChunkEntry) {
         let chunk = &mut self.chunks[i as usize];
         *chunk = Chunk {
@@ -401,7 +401,7 @@ impl Tables {
         });
     }
 
-    /// The last extent of a dropped chunk is freed.
+    /// Frees the entry of a dropped chunk after its last extent was freed.
     pub(super) fn end_drop(&mut self, i: u32) {
         self.leave(i);
         self.dropping.remove(&(self.chunks[i as usize].entry.chunk, i));
@@ -417,9 +417,10 @@ impl Tables {
         }
     }
 
-    /// The entry of a volume that is being sealed, made if need be. When the table is full, a volume without a chunk here
-    /// makes room: one that is gone for good, else the one that was sealed longest ago, for the last ones may be about to
-    /// get their first chunk. There is one, since there are more entries than chunks.
+    /// Finds or creates the entry of a volume that is being sealed. If the table is full, evicts a volume without
+    /// chunks here: preferably a deleted one, otherwise the least recently sealed, since recently sealed volumes may be
+    /// about to create their first chunk. A candidate always exists, because there are more volume entries than chunk
+    /// entries.
     pub(super) fn volume_or_new(&mut self, volume: VolumeId) -> u32 {
         self.turns += 1;
         if let Some(v) = self.volume(volume) {
@@ -433,7 +434,7 @@ impl Tables {
                     let there = &self.volumes[v];
                     (there.entry.sealed < Generation::LAST.0, there.turn)
                 })
-                .expect("more volumes than chunks") as u32;
+                .expect("some volume should have no chunks") as u32;
             let old = self.volumes[v as usize].entry.volume;
             self.volume_index.remove(volume_hash(old), v, |j| {
                 volume_hash(self.volumes[j as usize].entry.volume)
@@ -452,7 +453,7 @@ impl Tables {
             turn: self.turns,
         };
         self.volume_index.insert(volume_hash(volume), v);
-        // A disk that lost its tables may have chunks of a volume it did not know.
+        // After a loss of the tables, chunks of this volume may already exist without a volume entry.
         for i in std::mem::take(&mut self.strangers) {
             self.join(i);
         }
@@ -505,10 +506,13 @@ impl Index {
         let mask = self.places.len() - 1;
         let mut hole = (hash >> self.shift) as usize;
         while self.places[hole] != entry {
-            assert!(self.places[hole] != VACANT, "entry {entry} is in the index");
+            assert!(
+                self.places[hole] != VACANT,
+                "entry {entry} should be in the index"
+            );
             hole = (hole + 1) & mask;
         }
-        // What follows without a gap moves up, unless it would then stand before its own home.
+        // Backward-shift deletion: move later entries of the cluster into the hole, but never before their home bucket.
         let mut at = hole;
         loop {
             at = (at + 1) & mask;
@@ -532,7 +536,7 @@ mod tests {
     use crate::ids::LayerId;
 
     #[test]
-    fn walks_end_behind_the_last_chunk_in_use() {
+    fn iteration_stops_after_the_last_used_chunk() {
         let mut tables = Tables::new(vec![ChunkEntry::default(); 1000], vec![VolumeEntry::FREE; 1001]);
         assert!(tables.in_use().is_empty() && tables.volumes_in_use().is_empty());
         let key = |chunk| ChunkKey {

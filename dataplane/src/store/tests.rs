@@ -1,4 +1,4 @@
-//! Single behaviours of a store.
+//! Tests of basic store behaviour.
 
 use super::tests_disk::*;
 use super::*;
@@ -29,7 +29,7 @@ fn writes_and_reads_back() {
 }
 
 #[test]
-fn refuses_strangers() {
+fn wrong_generation_incarnation_or_span_is_refused() {
     let mut rig = rig();
     let s = span(chunk(0, 1), 0, 0, 1);
     let write = rig.stamped(0, s, 1);
@@ -75,7 +75,7 @@ fn a_full_disk_refuses_and_changes_nothing() {
     };
     assert_eq!(rig.store.stats().free_bytes, 0);
     assert_eq!(rig.read(1, span(chunk(0, 1), full as u16, 0, 1)).0, 1);
-    // Room comes back only when the trim is stable.
+    // Space is freed only when the trim is stable.
     let zero = Request::Zero {
         span: span(chunk(0, 1), 1, 0, 16),
         version: Version(full),
@@ -93,7 +93,7 @@ fn a_full_disk_refuses_and_changes_nothing() {
 }
 
 #[test]
-fn a_dropped_chunk_gives_all_its_room_back() {
+fn dropping_a_chunk_frees_all_its_space() {
     let mut rig = rig();
     let free = rig.store.stats().free_bytes;
     for extent in 0..100 {
@@ -122,7 +122,7 @@ fn a_seal_waits_for_older_operations() {
     let data = rig.flying.len() - 1;
     rig.submit(header(2, 0), Request::Seal);
     rig.batch();
-    // All but the data write.
+    // Complete all I/Os except the data write.
     while rig.flying.len() > 1 {
         let n = if data == 0 { rig.flying.len() - 1 } else { 0 };
         rig.complete(n);
@@ -135,7 +135,7 @@ fn a_seal_waits_for_older_operations() {
 }
 
 #[test]
-fn rot_is_named_and_repaired_by_an_install() {
+fn corruption_is_reported_and_repaired_by_an_install() {
     let mut rig = rig();
     let s = span(chunk(0, 1), 9, 4, 3);
     let write = rig.stamped(0, s, 7);
@@ -197,7 +197,7 @@ fn rot_is_named_and_repaired_by_an_install() {
 }
 
 #[test]
-fn a_failed_write_or_flush_ends_the_disk() {
+fn a_failed_write_or_flush_fails_the_disk() {
     for what in 0..3 {
         let mut rig = rig();
         let write = rig.stamped(0, span(chunk(0, 1), 0, 0, 1), 1);
@@ -224,9 +224,9 @@ fn a_failed_write_or_flush_ends_the_disk() {
     }
 }
 
-/// However many requests wait, the next one is not refused: its owner would take that for lost data.
+/// A long backlog never causes a refusal, because the owner would treat that as data loss.
 #[test]
-fn a_long_backlog_refuses_nobody() {
+fn a_long_backlog_refuses_no_request() {
     let mut rig = rig();
     let volume = VolumeId(VOLUME.0 + 1);
     let other = Header {
@@ -237,7 +237,7 @@ fn a_long_backlog_refuses_nobody() {
     there.key.volume = volume;
     assert!(matches!(rig.ask(other, Request::Seal), Reply::Sealed(_)));
     assert_eq!(rig.ask(other, Request::CreateChunk(there)), Reply::Done);
-    // The first of them hold all operations until the device has flushed.
+    // The first flush requests occupy all operations until the device has flushed.
     let crowd = ops::OPS_MAX + admit::BACKLOG_ROOM;
     for _ in 0..crowd {
         rig.submit(header(1, 0), Request::Flush);
@@ -292,15 +292,15 @@ fn works_with_a_small_cache_and_a_small_journal() {
     }
 }
 
-/// Idle chunks are marked clean once what was written there is stable, and a crash then leaves nothing in doubt; without
-/// that, what was written is.
+/// An idle chunk is marked clean once its writes are stable, and a crash then leaves nothing in doubt. Before that, a
+/// crash leaves the written region in doubt.
 #[test]
 fn idle_chunks_become_clean() {
     for (wait, stable) in [(false, 1), (true, 0), (true, 1)] {
         let mut rig = rig();
         let write = rig.stamped(0, span(chunk(0, 1), 20, 0, 1), 1);
         rig.ask(header(1, 0), write);
-        // Any request brings the news of what is stable.
+        // Every request header carries the stable version.
         rig.ask(header(1, stable), Request::Flush);
         rig.tick(if wait { background::CLEAN_AFTER_MS } else { 10 });
         rig.drain();
@@ -312,9 +312,10 @@ fn idle_chunks_become_clean() {
     }
 }
 
-/// A closed disk has nothing in doubt, but for what another replica may not have: its owner may be gone, and the replica too.
+/// After a clean close, only writes that another replica may lack are in doubt. Both the owner and that replica may be
+/// gone by then.
 #[test]
-fn what_was_not_stable_when_the_disk_was_closed_is_in_doubt() {
+fn unstable_writes_are_in_doubt_after_a_clean_close() {
     for stable in [0, 1] {
         let mut rig = rig();
         let write = rig.stamped(0, span(chunk(0, 1), 20, 0, 1), 1);
@@ -327,7 +328,7 @@ fn what_was_not_stable_when_the_disk_was_closed_is_in_doubt() {
     }
 }
 
-/// What the state machine itself costs: run by hand, with `--ignored --nocapture`, in release.
+/// Measures the CPU cost of the state machine. Run it manually in release mode with `--ignored --nocapture`.
 #[test]
 #[ignore = "a measurement, not a test"]
 fn cost_of_a_cached_write_and_read() {
@@ -374,7 +375,7 @@ fn cost_of_a_cached_write_and_read() {
                     if let Effect::Io { token, io } = effect {
                         assert!(
                             !matches!(io, Io::Verify { .. }),
-                            "the journal is large enough for no checkpoint"
+                            "the journal should be large enough to avoid a checkpoint"
                         );
                         done.push(Completion {
                             token,
@@ -399,7 +400,7 @@ fn cost_of_a_cached_write_and_read() {
     }
 }
 
-/// What an opening costs beside reading what is written on the disk: run by hand, as above.
+/// Measures the cost of opening a disk, apart from device I/O. Run it manually, like the previous test.
 #[test]
 #[ignore = "a measurement, not a test"]
 fn cost_of_opening_a_full_disk() {

@@ -1,4 +1,4 @@
-//! What must be zero on a disk: free slots and blocks without data. The check looks, and an opening sees to it.
+//! Free slots and holes must be zero. Tests that `check` reports violations, and that recovery restores the invariant.
 
 use super::check::{CheckReport, FINDINGS_MAX, Finding, Verdict, check};
 use super::findings::Findings;
@@ -39,7 +39,7 @@ fn in_use() -> Rig {
 }
 
 #[test]
-fn a_free_slot_that_is_not_zero_is_found_wherever_it_is() {
+fn check_finds_a_nonzero_free_slot_at_any_position() {
     let (_, layout) = filled();
     let last = layout.superblock.slots as u32 - 1;
     for (slot, block) in [(5, 0), (6, 15), (31, 7), (32, 0), (77, 3), (last, 15)] {
@@ -47,7 +47,7 @@ fn a_free_slot_that_is_not_zero_is_found_wherever_it_is() {
         let at = layout.block_at(slot, block) as usize;
         disk.live[at + BLOCK - 1] = 1;
         assert_eq!(found(&mut disk), [Finding::FreeSlot { slot, block }]);
-        // Once per slot, however much of it is not zero.
+        // Each slot is reported once, however many of its blocks are not zero.
         disk.live[at..layout.block_at(slot, 0) as usize + EXTENT].fill(7);
         disk.live[layout.block_at(40, 2) as usize] = 1;
         let both = [
@@ -64,7 +64,7 @@ fn a_free_slot_that_is_not_zero_is_found_wherever_it_is() {
 }
 
 #[test]
-fn a_block_without_data_that_is_not_zero_is_found_where_nothing_is_in_doubt() {
+fn check_finds_a_nonzero_hole_outside_regions_in_doubt() {
     for (extent, block) in [(1, 3), (1, 15), (2, 0), (2, 9)] {
         let mut rig = in_use();
         let slot = u32::from(extent) - 1;
@@ -84,9 +84,9 @@ fn a_block_without_data_that_is_not_zero_is_found_where_nothing_is_in_doubt() {
     }
 }
 
-/// What a crash may have left in the slots of an announced window is no damage: an opening zeroes it.
+/// Data that a crash left in the free slots of an announced window is not damage. Opening the disk zeroes it.
 #[test]
-fn the_windows_of_a_crash_are_zeroed_by_the_opening_and_checked_from_then_on() {
+fn announced_windows_are_zeroed_on_open_and_checked_afterwards() {
     let mut rig = in_use();
     let at = rig.store.layout.block_at(9, 4) as usize;
     rig.disk.live[at..at + BLOCK].fill(3);
@@ -98,15 +98,15 @@ fn the_windows_of_a_crash_are_zeroed_by_the_opening_and_checked_from_then_on() {
     assert_eq!(found(&mut rig.disk), [Finding::FreeSlot { slot: 9, block: 4 }]);
 }
 
-/// Damage takes records, and their slots look free: none is reused with what it held, and no opening takes hours to zero
-/// them all.
+/// Slots whose records were destroyed look free. They must be zeroed before reuse, but lazily, so that opening the disk
+/// does not take hours.
 #[test]
-fn where_records_are_missing_slots_are_zeroed_before_they_are_used() {
+fn slots_are_zeroed_before_reuse_after_records_were_lost() {
     let (mut closed, layout) = filled();
-    // A page of records as it was before: zero.
+    // A record page reverts to its initial zeros.
     closed.live[layout.page_at(0) as usize..][..BLOCK].fill(0);
     let counted = closed;
-    // The newest checkpoint is gone, and with it the journal that it vouched for.
+    // The newest checkpoint is lost, and with it the journal chain that starts there.
     let (disk, _) = filled();
     let (mut rig, _) = Rig::open(disk, 2);
     rig.ask(header(2, 0), Request::Seal);
@@ -126,12 +126,12 @@ fn where_records_are_missing_slots_are_zeroed_before_they_are_used() {
             let full = |finding: &Finding| matches!(finding, Finding::FreeSlot { .. });
             found(disk).iter().filter(|finding| full(finding)).count()
         };
-        assert_eq!(slots(&mut disk), 5, "there is something to be adopted");
+        assert_eq!(slots(&mut disk), 5, "free slots should hold old data");
         let (rig, report) = Rig::open(disk, 3);
         assert!(report.suspect);
-        // Only that opening missed anything, and it has used no slot.
+        // Only that boot detected the missing records, and it used no slot.
         let (mut rig, _) = Rig::open(rig.crash(&mut Rng(1)), 4);
-        assert_eq!(slots(&mut rig.disk), 0, "what can do no harm is not reported");
+        assert_eq!(slots(&mut rig.disk), 0, "harmless data should not be reported");
         rig.ask(header(3, 0), Request::Seal);
         rig.ask(header(3, 0), Request::CreateChunk(chunk(1, 1)));
         for extent in 0.. {
@@ -150,7 +150,7 @@ fn where_records_are_missing_slots_are_zeroed_before_they_are_used() {
     }
 }
 
-/// A disk that knows what was never written on it, and counts what is read.
+/// A disk that reports unwritten ranges as known zero, and counts the bytes read.
 struct Thin {
     disk: SimDisk,
     read: usize,
@@ -180,14 +180,18 @@ impl BlockIo for Thin {
 }
 
 #[test]
-fn what_was_never_written_is_not_read() {
+fn check_skips_unwritten_ranges() {
     let (disk, layout): (SimDisk, Layout) = filled();
     let mut thin = Thin { disk, read: 0 };
     let report = checked(&mut thin);
     assert_eq!((report.verdict, report.extents), (Verdict::Clean, 5));
-    // The metadata once, and beyond it only what is there.
+    // The check reads the metadata once, plus the existing extents.
     let most = layout.data as usize + 5 * EXTENT + 2 * BLOCK;
-    assert!(thin.read <= most, "{} bytes read, {most} would do", thin.read);
+    assert!(
+        thin.read <= most,
+        "read {} bytes, expected at most {most}",
+        thin.read
+    );
     thin.disk.live[layout.block_at(100, 8) as usize] = 1;
     let report = checked(&mut thin);
     assert_eq!(report.findings, [Finding::FreeSlot { slot: 100, block: 8 }]);

@@ -1,7 +1,8 @@
-//! Crashes at every device write: the store against a model of what each block may hold.
+//! Crashes the store at every device write, and compares each block with a model of its allowed contents.
 //!
-//! Each block is stamped with its address and version. The model keeps what was last flushed of a block and what was
-//! asked of it since: after a crash it holds one of these, or mismatches within a region in doubt; flushed things stay.
+//! Each block is stamped with its address and version. The model keeps the block's last flushed version and all
+//! versions submitted since. After a crash the block must hold one of these, or fail its checksum within a region in
+//! doubt. Flushed data must survive.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,8 @@ use crate::replica::*;
 
 type Address = (u32, u16, u8);
 
-/// What may be in a block: the flushed version (0: zeros), then what was asked since, and whether it was answered.
+/// The allowed contents of a block: the flushed version (0 for zeros), and the versions submitted since, each with
+/// whether it was acknowledged.
 #[derive(Clone, Default)]
 struct Block {
     flushed: u64,
@@ -26,9 +28,9 @@ struct Block {
 struct World {
     rng: Rng,
     blocks: BTreeMap<Address, Block>,
-    /// Requests under way: what they are about.
+    /// Requests in flight, with their span, version and buffer page.
     asked: BTreeMap<Tag, (Option<(Span, u64)>, usize)>,
-    /// Flushes under way, and what had been answered when they were asked for.
+    /// Flushes in flight, each with the requests that were acknowledged before it was submitted.
     flushes: BTreeMap<Tag, Vec<Tag>>,
     answered: Vec<Tag>,
     pages: Vec<usize>,
@@ -38,7 +40,7 @@ struct World {
     stable: u64,
     incarnation: [u32; 2],
     now: u64,
-    /// How far the disk had surely come.
+    /// The highest durable position seen.
     recorded: Position,
 }
 
@@ -63,7 +65,7 @@ impl World {
         }
     }
 
-    /// The next opening, by one who knows how far the disk had come.
+    /// The options for the next boot, including the recorded position.
     fn next_boot(&mut self) -> OpenOptions {
         self.boot += 1;
         OpenOptions {
@@ -72,16 +74,17 @@ impl World {
         }
     }
 
-    /// An image of the disk from an earlier life does not pass for the disk, and is not written to.
+    /// Asserts that an image from an earlier boot is not accepted as current, and is not modified if refused.
     fn refuses(&mut self, image: &[u8]) {
         let mut disk = SimDisk::holding(image);
         match Store::open(&mut disk, &self.next_boot()) {
             Err(OpenError::Older { found, recorded }) => {
                 assert!(found < recorded && recorded == self.recorded);
-                assert!(disk.live == image, "it was written to");
+                assert!(disk.live == image, "the refused image was modified");
             }
-            // A crash had torn the header of its next checkpoint: it could be the newest one.
-            Ok((_, report)) => assert!(report.suspect && !report.damage.is_empty(), "it was opened"),
+            // A crash tore the image's other checkpoint header, which could have been the newest. This counts as
+            // damage.
+            Ok((_, report)) => assert!(report.suspect && !report.damage.is_empty(), "no damage reported"),
             Err(error) => panic!("{error}"),
         }
     }
@@ -93,7 +96,7 @@ impl World {
         };
         assert!(
             sealed.chunks.iter().all(|held| !held.suspect),
-            "a crash is no damage"
+            "a crash should not make chunks suspect"
         );
         for c in 0..2 {
             let r = chunk(c, self.incarnation[c as usize]);
@@ -156,7 +159,7 @@ impl World {
                 self.answered.retain(|t| !covered.contains(t));
                 continue;
             }
-            let (about, page) = self.asked.remove(&tag).expect("asked for");
+            let (about, page) = self.asked.remove(&tag).expect("the request should be in flight");
             self.pages.push(page);
             let (s, _) = about.unwrap();
             let done = match reply {
@@ -185,7 +188,7 @@ impl World {
         }
     }
 
-    /// Every block against the model; then what was found is what it holds.
+    /// Compares every block with the model, then updates the model to the contents found.
     fn compare(&mut self, rig: &mut Rig, crashed: bool) {
         self.flushes.clear();
         self.asked.clear();
@@ -211,7 +214,7 @@ impl World {
                 };
                 doubtful.insert((c, region), in_doubt);
                 let bad = extents.iter().any(|e| e.bad != 0);
-                assert!(!bad || in_doubt, "mismatch outside of doubt");
+                assert!(!bad || in_doubt, "mismatch outside a region in doubt");
             }
         }
         let blocks = self.blocks.clone();
@@ -223,7 +226,7 @@ impl World {
             if bad != 0 {
                 assert!(
                     doubtful[&(c, (extent / 16) as u8)] && crashed,
-                    "bad outside of doubt: {c} {extent} {b}"
+                    "bad block outside a region in doubt: {c} {extent} {b}"
                 );
                 assert!(
                     !block.since.is_empty(),
@@ -234,7 +237,7 @@ impl World {
                 let write = rig.stamped(0, s, now);
                 assert_eq!(rig.ask(header(self.generation, 0), write), Reply::Done);
             } else if holes == 0 {
-                now = found.expect("a checked block is whole");
+                now = found.expect("a verified block should not be torn");
             }
             if bad == 0 {
                 let mut allowed = vec![block.flushed];
@@ -261,14 +264,15 @@ impl World {
             }
         }
         assert_eq!(rig.ask(header(self.generation, 0), Request::Flush), Reply::Done);
-        // Nothing is under way and all is flushed: what was trimmed may be freed from here on.
+        // Nothing is in flight and everything is flushed, so trimmed extents may now be freed.
         self.stable = self.version;
         for (c, region) in doubtful.into_keys() {
             self.holes_are_zero(rig, c, region);
         }
     }
 
-    /// What is not valid of a settled region is durably zero: it may become valid with any data of its record lost.
+    /// Asserts that the holes of a settled region are durably zero. A crash may keep a record that makes a hole valid,
+    /// but lose the data.
     fn holes_are_zero(&mut self, rig: &mut Rig, c: u32, region: u8) {
         let r = chunk(c, self.incarnation[c as usize]);
         let digest = Request::Digest {
@@ -282,10 +286,10 @@ impl World {
         else {
             panic!()
         };
-        assert!(!in_doubt, "settled");
+        assert!(!in_doubt, "the region should be settled");
         for (n, extent) in (u16::from(region) * 16..).zip(extents.iter()) {
             let tables = &rig.store.tables;
-            let place = tables.chunk(r.key).expect("asked for above");
+            let place = tables.chunk(r.key).expect("the chunk should exist");
             let slot = tables.chunks[place as usize].slot(n);
             if slot == ABSENT {
                 continue;
@@ -298,7 +302,7 @@ impl World {
         }
     }
 
-    /// Random steps until the power goes after `fuse` device writes, or `steps` are done.
+    /// Runs up to `steps` random steps. The power fails after `fuse` device writes.
     fn run(&mut self, rig: &mut Rig, steps: u64, fuse: u64) -> bool {
         rig.disk.fuse = Some(fuse);
         for _ in 0..steps {
@@ -339,7 +343,7 @@ fn littered() -> SimDisk {
     disk
 }
 
-/// Some lives of one disk, each ended by a crash or a close.
+/// Runs several boots of one disk, each ending in a crash or a close.
 fn lives(seed: u64, fuse: Option<u64>, lives: u64, steps: u64) {
     lives_of(formatted(6 << 20, 64 << 10), seed, fuse, lives, steps);
 }
@@ -398,15 +402,15 @@ fn crash_after_every_device_write() {
 }
 
 #[test]
-fn crashes_and_closes_over_many_lives() {
+fn crashes_and_closes_over_many_boots() {
     for seed in 100..220 {
         lives(seed, None, 8, 1500);
     }
 }
 
-/// Free slots that hold something are zeroed before they are used, whatever happens in between.
+/// Free slots with old data are zeroed before reuse, even across crashes.
 #[test]
-fn what_a_lost_record_named_is_never_adopted() {
+fn data_of_lost_records_never_reappears() {
     for seed in 0..40 {
         lives_of(littered(), seed, None, 5, 1000);
     }
@@ -415,9 +419,10 @@ fn what_a_lost_record_named_is_never_adopted() {
     }
 }
 
-/// Power is lost while a disk is opened whose process was killed: what that had written was in the device's cache only.
+/// The process is killed, leaving its writes only in the device's cache. Then the power fails while the disk is being
+/// reopened.
 #[test]
-fn a_loss_of_power_while_a_killed_process_s_disk_is_opened() {
+fn power_loss_while_reopening_after_a_kill() {
     for seed in 0..150 {
         let mut world = World::new(seed);
         let mut disk = formatted(6 << 20, 64 << 10);
@@ -444,10 +449,12 @@ fn a_loss_of_power_while_a_killed_process_s_disk_is_opened() {
 fn planted_bugs_are_found() {
     use crate::planted::{self, Bug};
     let mut missed = Vec::new();
-    // What two disks together can show: `idle_chunks_become_clean` and `tests_loss_mark.rs` look at the rules.
+    // These bugs show only with two disks. `idle_chunks_become_clean` and `tests_loss_mark.rs` test their rules
+    // directly.
     let alone = |bug: &&Bug| !matches!(bug, Bug::CleanAboveStable | Bug::ForgetFailedFlush);
     for &bug in Bug::STORE.iter().filter(alone) {
-        // ReuseEarly needs 657 since a zeroing waits for what else is done to its extent; the others need a few.
+        // ReuseEarly needs 657 seeds, because zeroing waits for other operations on its extent. The others need only a
+        // few.
         let found = (0..1000).find(|&seed| {
             planted::set(Some(bug));
             let run = std::panic::catch_unwind(|| lives(seed, None, 8, 1500));
@@ -455,7 +462,7 @@ fn planted_bugs_are_found() {
             run.is_err()
         });
         match found {
-            // The bug and not the seed is what fails.
+            // The same seed must pass without the bug.
             Some(seed) => {
                 lives(seed, None, 8, 1500);
                 println!("{bug:?}: seed {seed}");
@@ -466,10 +473,9 @@ fn planted_bugs_are_found() {
     assert!(missed.is_empty(), "not found: {missed:?}");
 }
 
-/// What is in place of a lost block was never written by anybody: the power fails, and it is not left under a record of
-/// new data.
+/// The bytes stored for a lost block are meaningless. A power loss must not leave them under the record of a new write.
 #[test]
-fn a_lost_block_stays_lost_until_new_data_is_there() {
+fn a_lost_block_stays_lost_until_new_data_is_durable() {
     let s = span(chunk(0, 1), 0, 4, 1);
     let mut written = 0;
     for seed in 0..40 {

@@ -22,25 +22,25 @@ impl Rng {
     }
 }
 
-/// What completed is in `live`, what was flushed in `durable`.
+/// A simulated disk. `live` has all completed writes, `durable` only the flushed ones.
 pub(super) struct SimDisk {
     pub(super) live: Vec<u8>,
     pub(super) durable: Vec<u8>,
     /// Completed and not flushed: offset and bytes, in order, with a running number.
     cached: Vec<(u64, u64, Vec<u8>)>,
     counter: u64,
-    /// Writes until the power goes.
+    /// Writes remaining until the power fails.
     pub(super) fuse: Option<u64>,
     /// Blocks that can not be read.
     pub(super) unreadable: Vec<u64>,
-    /// Reads that fail until the first of these can be read again; `None`: for ever.
+    /// Failing reads remaining until the first unreadable block recovers. `None` means never.
     pub(super) heals: Option<u32>,
-    /// What a block reads as, once, after so many reads of it.
+    /// One stale read: the number of correct reads before it, the block's offset, and the bytes to return.
     pub(super) stale: Option<(u32, u64, [u8; BLOCK])>,
     pub(super) writes: u64,
-    /// Flushes until one fails and what it was to save is gone.
+    /// Flushes remaining until one fails and discards the unflushed writes.
     pub(super) forgetful: Option<u64>,
-    /// A thin disk: blocks that its file system has left, and which of its own have room.
+    /// For a thin disk: the free blocks of its file system, and which of the disk's blocks are allocated.
     pub(super) room: Option<(usize, Vec<bool>)>,
 }
 
@@ -61,7 +61,7 @@ impl SimDisk {
         }
     }
 
-    /// Another disk, on which this is durable.
+    /// A new disk with `bytes` as its durable contents.
     pub(super) fn holding(bytes: &[u8]) -> Self {
         let mut disk = SimDisk::new(bytes.len());
         disk.live.copy_from_slice(bytes);
@@ -69,13 +69,13 @@ impl SimDisk {
         disk
     }
 
-    /// What was not flushed is gone.
+    /// Discards all unflushed writes.
     pub(super) fn forget(&mut self) {
         self.cached.clear();
         self.live.copy_from_slice(&self.durable);
     }
 
-    /// Takes room for a range, all or nothing.
+    /// Allocates a range, all or nothing.
     fn take_room(&mut self, offset: u64, len: usize) -> Result<(), IoError> {
         let Some((left, has)) = &mut self.room else {
             return Ok(());
@@ -87,7 +87,7 @@ impl SimDisk {
         Ok(())
     }
 
-    /// Zeros from an extent on are made by giving room back.
+    /// Zeroes a range. Ranges of at least one extent are also deallocated.
     fn zero(&mut self, offset: u64, len: usize) {
         if let Some((left, has)) = self.room.as_mut().filter(|_| len >= EXTENT) {
             let range = &mut has[offset as usize / BLOCK..][..len / BLOCK];
@@ -122,7 +122,7 @@ impl SimDisk {
         self.cached.retain(|c| c.0 > reach);
     }
 
-    /// The power goes: of what was not flushed, and of `flying`, any sectors survive.
+    /// Simulates a power loss. Random sectors of the unflushed writes and of `flying` survive.
     pub(super) fn crash(&mut self, rng: &mut Rng, flying: Vec<(u64, Vec<u8>)>) {
         let mut cached = std::mem::take(&mut self.cached);
         cached.extend(flying.into_iter().map(|(offset, bytes)| (0, offset, bytes)));
@@ -204,7 +204,7 @@ impl BlockIo for SimDisk {
     }
 }
 
-/// An I/O on its way.
+/// An I/O in flight.
 pub(super) struct Flying {
     token: Token,
     io: Io,
@@ -284,7 +284,7 @@ pub(super) fn options(boot: u128) -> OpenOptions {
 
 unsafe fn gather(data: Payload, len: usize) -> Vec<u8> {
     let mut bytes = Vec::new();
-    // SAFETY: the memory is an arena's that lives as long as the rig, and no reference to it is alive here.
+    // SAFETY: the memory belongs to an arena that lives as long as the rig, and no reference to it is alive here.
     let missing = unsafe {
         data.pieces(len, |ptr, n| {
             bytes.extend_from_slice(std::slice::from_raw_parts(ptr, n))
@@ -384,7 +384,7 @@ impl Rig {
         self.drain();
     }
 
-    /// Carries out one I/O that is on its way and reports its end. Returns false where the power went.
+    /// Executes and completes one I/O in flight. Returns false if the power failed.
     pub(super) fn complete(&mut self, n: usize) -> bool {
         let flying = self.flying.swap_remove(n);
         self.finish(flying, None)
@@ -467,7 +467,7 @@ impl Rig {
         true
     }
 
-    /// Goes on until nothing is on its way.
+    /// Completes I/Os until none is in flight.
     pub(super) fn drain(&mut self) {
         self.batch();
         let mut steps = 0;
@@ -475,11 +475,11 @@ impl Rig {
             self.complete(0);
             self.batch();
             steps += 1;
-            assert!(steps < 1_000_000, "the store does not come to rest");
+            assert!(steps < 1_000_000, "the store does not become idle");
         }
     }
 
-    /// One request, to its end.
+    /// Runs one request to completion.
     pub(super) fn ask(&mut self, header: Header, request: Request) -> Reply {
         let tag = self.submit(header, request);
         self.drain();
@@ -491,7 +491,7 @@ impl Rig {
         self.replies.remove(at).1
     }
 
-    /// The power goes; the disk is what is left.
+    /// Simulates a power loss and returns the disk.
     pub(super) fn crash(mut self, rng: &mut Rng) -> SimDisk {
         let mut flying = Vec::new();
         for f in &self.flying {
@@ -509,7 +509,7 @@ impl Rig {
         self.disk
     }
 
-    /// A write of stamped blocks, whose memory begins at page `page` of the rig's.
+    /// A write request for stamped blocks, stored in the rig's memory from page `page` on.
     pub(super) fn stamped(&mut self, page: usize, span: Span, version: u64) -> Request {
         let mut crcs = Crcs::default();
         for b in 0..span.count {
@@ -525,7 +525,7 @@ impl Rig {
         }
     }
 
-    /// Reads a block: its masks, and its bytes.
+    /// Reads a span. Returns the masks of holes and bad blocks, and the data.
     pub(super) fn read(&mut self, generation: u32, span: Span) -> (u16, u16, Vec<u8>) {
         let data = self.memory.payload(4000);
         self.memory.bytes_mut(4000, 16).fill(0);
@@ -555,7 +555,7 @@ pub(super) fn stamp(bytes: &mut [u8], chunk: u32, extent: u16, block: u8, versio
     }
 }
 
-/// The version a block holds whole; `Err` where it is a mixture; panics if it is another block's.
+/// The version stamped on a block, or `Err` if the block is torn. Panics if it holds another block's data.
 pub(super) fn version_of(bytes: &[u8], chunk: u32, extent: u16, block: u8) -> Result<u64, ()> {
     let address = 1 << 63 | u64::from(chunk) << 32 | u64::from(extent) << 8 | u64::from(block);
     let mut whole = None;

@@ -1,4 +1,4 @@
-//! The bytes of the format, frozen; damage of every kind; hostile bytes.
+//! Golden tests of the on-disk format, and tests with damaged disks and arbitrary input.
 
 use super::check::{Finding, Verdict, check};
 use super::codec::*;
@@ -159,7 +159,7 @@ pub(super) fn filled() -> (SimDisk, layout::Layout) {
         let write = rig.stamped(0, span(chunk(0, 1), extent, 0, 3), 1);
         assert_eq!(rig.ask(header(1, 0), write), Reply::Done);
     }
-    // All of it is stable.
+    // Declare all writes stable.
     rig.ask(header(1, 1), Request::Flush);
     rig.close();
     assert!(rig.closed);
@@ -232,24 +232,24 @@ fn check_finds_each_kind_of_damage() {
 }
 
 #[test]
-fn a_disk_is_known_by_the_copy_of_its_superblock_too() {
+fn identify_falls_back_to_the_superblock_copy() {
     let (mut disk, layout) = filled();
     let uuid = Ok(DiskUuid(0x1234_5678));
     assert_eq!(Store::identify(&mut disk), uuid);
     disk.unreadable.push(0);
-    assert_eq!(Store::identify(&mut disk), uuid, "the first can not be read");
+    assert_eq!(Store::identify(&mut disk), uuid, "first superblock unreadable");
     disk.unreadable.push(layout.copy);
     let neither = Store::identify(&mut disk);
-    assert_eq!(neither, Err(OpenError::Superblock), "nor can the copy");
+    assert_eq!(neither, Err(OpenError::Superblock), "both superblocks unreadable");
     disk.unreadable.clear();
     disk.live[100] ^= 1;
-    assert_eq!(Store::identify(&mut disk), uuid, "the first is damaged");
+    assert_eq!(Store::identify(&mut disk), uuid, "first superblock damaged");
     disk.live[0] ^= 1;
     assert_eq!(Store::identify(&mut disk), Err(OpenError::Foreign));
 }
 
 #[test]
-fn what_lies_behind_the_last_record_means_nothing() {
+fn padding_after_the_last_record_is_ignored() {
     let (mut disk, layout) = filled();
     assert!(!layout.superblock.slots.is_multiple_of(RECORDS_PER_PAGE as u64));
     disk.live[layout.data as usize - 1] ^= 1;
@@ -271,7 +271,7 @@ fn what_lies_behind_the_last_record_means_nothing() {
 }
 
 #[test]
-fn a_rotten_record_is_quarantined_and_the_disk_suspect_until_settled() {
+fn a_corrupt_record_is_quarantined_and_the_disk_suspect_until_settled() {
     let (mut disk, layout) = filled();
     disk.live[layout.page_at(0) as usize + 60] ^= 1;
     for boot in 2..4 {
@@ -315,9 +315,10 @@ fn a_rotten_record_is_quarantined_and_the_disk_suspect_until_settled() {
     assert_eq!(check(&mut rig.disk, &mut |_, _| {}).verdict, Verdict::Clean);
 }
 
-/// Nobody has what a rotten record named: that is an error until it is written or made zero, after any number of openings.
+/// If no replica has the data of a corrupt record, reads fail until the blocks are written or zeroed, across any number
+/// of boots.
 #[test]
-fn what_was_given_up_is_lost_and_not_zero() {
+fn missing_blocks_of_a_given_up_region_read_as_lost() {
     let (mut disk, layout) = filled();
     disk.live[layout.page_at(0) as usize + 60] ^= 1;
     let lost = |rig: &mut Rig, generation, extent| {
@@ -364,7 +365,7 @@ fn what_was_given_up_is_lost_and_not_zero() {
             assert_eq!(rig.ask(header(boot, 0), zero), Reply::Done);
         }
         if boot >= 3 {
-            // Also when everything is stable, and empty extents are given back.
+            // This still holds when all writes are stable and empty extents are freed.
             rig.ask(header(boot, 9), Request::Flush);
             rig.tick(10_000);
             rig.drain();
@@ -375,9 +376,9 @@ fn what_was_given_up_is_lost_and_not_zero() {
     }
 }
 
-/// What is zeroed in a region that is settled stays known, though others of the chunk are suspect still.
+/// Blocks zeroed in a settled region stay known, although other regions of the chunk are still suspect.
 #[test]
-fn zeros_written_after_the_settling_are_believed_at_the_next_opening() {
+fn zeros_written_after_settling_are_trusted_after_reopening() {
     let (mut disk, layout) = filled();
     disk.live[layout.page_at(0) as usize + 60] ^= 1;
     for boot in 2..4 {
@@ -403,9 +404,9 @@ fn zeros_written_after_the_settling_are_believed_at_the_next_opening() {
     }
 }
 
-/// Records of zeros take room only while their region is given up.
+/// Zeroed extents occupy a slot only while their region is given up.
 #[test]
-fn a_region_of_which_all_is_known_gives_its_zeros_back() {
+fn undoing_a_give_up_frees_zeroed_extents() {
     let (mut rig, _) = Rig::open(filled().0, 2);
     rig.ask(header(2, 0), Request::Seal);
     let (chunk, region) = (chunk(0, 1), 1);
@@ -431,9 +432,9 @@ fn a_region_of_which_all_is_known_gives_its_zeros_back() {
     }
 }
 
-/// A chunk knows how many extents it has: what is damaged elsewhere makes nothing of it unknown.
+/// Each chunk's entry counts its extents, so damage to other records does not make the chunk suspect.
 #[test]
-fn only_a_chunk_that_misses_records_is_suspect() {
+fn only_a_chunk_with_missing_records_is_suspect() {
     let (mut rig, _) = Rig::open(formatted(8 << 20, 64 << 10), 1);
     rig.ask(header(1, 0), Request::Seal);
     for n in 0..2 {
@@ -463,7 +464,7 @@ fn only_a_chunk_that_misses_records_is_suspect() {
 }
 
 #[test]
-fn rot_in_the_journal_is_told_from_a_torn_tail() {
+fn journal_corruption_is_distinguished_from_a_torn_tail() {
     for rotten in [false, true] {
         let (mut rig, _) = Rig::open(formatted(8 << 20, 64 << 10), 1);
         rig.ask(header(1, 0), Request::Seal);
@@ -483,7 +484,7 @@ fn rot_in_the_journal_is_told_from_a_torn_tail() {
 }
 
 #[test]
-fn a_checkpoint_that_is_gone_is_missed() {
+fn a_lost_checkpoint_is_detected() {
     for (blocks, unreadable) in [(0, false), (1, false), (0, true)] {
         let (mut rig, _) = Rig::open(formatted(8 << 20, 64 << 10), 1);
         rig.ask(header(1, 0), Request::Seal);
@@ -508,15 +509,15 @@ fn a_checkpoint_that_is_gone_is_missed() {
         }
         let suspect = match Store::open(&mut disk, &options(3)) {
             Ok((_, report)) => report.suspect,
-            Err(e) => panic!("the other checkpoint is whole: {e}"),
+            Err(e) => panic!("the other checkpoint should be usable: {e}"),
         };
-        // Without a block of its boot it says nothing that the other one does not: a torn write of it looks the same.
+        // If its boot wrote no journal block, the lost checkpoint held nothing new, and looks just like a torn write.
         assert_eq!(suspect, blocks > 0 || unreadable);
     }
 }
 
 #[test]
-fn refuses_what_is_not_its_own() {
+fn open_and_format_refuse_unsuitable_disks() {
     let open = |disk: &mut SimDisk| Store::open(disk, &options(5)).map(|_| ());
     let format = |disk: &mut SimDisk, force| {
         let options = FormatOptions {

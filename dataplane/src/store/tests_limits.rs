@@ -1,4 +1,4 @@
-//! A store that is short of something: free slots, room in the journal, entries of a table.
+//! Tests of a store that runs out of free slots, journal space or table entries.
 
 use super::slots::WINDOW;
 use super::tests_disk::*;
@@ -16,8 +16,8 @@ fn rig(bytes: usize) -> Rig {
     rig
 }
 
-/// Whoever has taken one of the last slots keeps it while its record page is being read, however many windows are
-/// announced meanwhile; also if each must be zeroed first.
+/// An operation that took one of the last slots keeps it while its record page is being read, however many windows are
+/// announced meanwhile. This also holds if each window must be zeroed first.
 #[test]
 fn the_last_slots_of_a_disk_are_all_used() {
     fill_up(codec::ALL_ZEROED);
@@ -36,7 +36,7 @@ fn fill_up(zeroed: u32) {
     rig.batch();
     let mut steps = 0;
     while !rig.flying.is_empty() {
-        // Reads take longest.
+        // Complete reads last.
         let n = rig.flying.iter().position(|io| !io.reads()).unwrap_or(0);
         rig.complete(n);
         rig.batch();
@@ -48,7 +48,8 @@ fn fill_up(zeroed: u32) {
     assert_eq!(rig.store.windows.free(), 0);
 }
 
-/// Writes more records than the journal has room for before a block of it completes. Returns how many requests are open.
+/// Writes more records than the journal has room for before a block of it completes. Returns how many requests are
+/// open.
 fn fill_journal(rig: &mut Rig) -> usize {
     const EXTENTS: u16 = 40;
     for extent in 0..EXTENTS {
@@ -67,19 +68,20 @@ fn fill_journal(rig: &mut Rig) -> usize {
     asked
 }
 
-/// A seal that waited for room in the journal may find a newer one there: it is refused, and the newer one is answered.
+/// A seal that waited for journal space may be overtaken by a newer one. The older seal is refused, and the newer one
+/// is still answered.
 #[test]
-fn a_seal_that_comes_too_late_leaves_the_newer_one_alone() {
+fn an_outdated_seal_does_not_block_a_newer_one() {
     let mut rig = rig(16 << 20);
     let asked = fill_journal(&mut rig);
     rig.submit(header(3, 0), Request::Seal);
     rig.submit(header(2, 0), Request::Seal);
-    assert_eq!(rig.store.ops.seals(), 0, "both wait");
+    assert_eq!(rig.store.ops.seals(), 0, "both seals should wait for the journal");
     rig.drain();
     assert_eq!(rig.replies.len(), asked + 2, "every request is answered");
 }
 
-/// Nobody asks for an orphan a second time: it is not forgotten while the journal is full.
+/// The drop of an orphan is requested only once, so it must not get lost while the journal is full.
 #[test]
 fn an_orphan_is_dropped_when_the_journal_has_room() {
     let mut rig = rig(16 << 20);
@@ -93,7 +95,7 @@ fn an_orphan_is_dropped_when_the_journal_has_room() {
 
 /// Trimmed space comes back as fast as the disk frees it, not a few extents a tick.
 #[test]
-fn one_tick_is_enough_to_free_all_that_was_trimmed() {
+fn one_tick_frees_all_trimmed_extents() {
     let mut rig = rig(80 << 20);
     let free = rig.store.windows.free();
     assert!(free > EXTENTS_PER_CHUNK as u64);
@@ -113,9 +115,9 @@ fn one_tick_is_enough_to_free_all_that_was_trimmed() {
     assert_eq!(rig.store.windows.free(), free);
 }
 
-/// As many seals come as they like: an owner that was let in just now can still make its first chunk.
+/// However many volumes are sealed, a recently sealed one can still create its first chunk.
 #[test]
-fn a_full_volume_table_forgets_the_oldest_seal() {
+fn a_full_volume_table_evicts_the_oldest_seal() {
     let mut rig = rig(16 << 20);
     let seal = |rig: &mut Rig, volume, generation| {
         let header = Header {
@@ -127,7 +129,7 @@ fn a_full_volume_table_forgets_the_oldest_seal() {
         header
     };
     let room = rig.store.tables.volumes.len() as u32;
-    // One of them is gone for good; then two come at the same time.
+    // Fill the table, including one deleted volume. Then seal two more volumes back to back.
     let mut old = Vec::new();
     for volume in 100..100 + room {
         let last = volume == 110;
@@ -143,5 +145,8 @@ fn a_full_volume_table_forgets_the_oldest_seal() {
         assert_eq!(created, Reply::Done, "{header:?}");
     }
     assert!(rig.store.tables.volume(VolumeId(110)).is_none());
-    assert!(rig.store.tables.volume(VOLUME).is_some(), "it has a chunk");
+    assert!(
+        rig.store.tables.volume(VOLUME).is_some(),
+        "evicted a volume that has a chunk"
+    );
 }

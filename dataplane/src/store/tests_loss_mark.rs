@@ -1,4 +1,4 @@
-//! A disk that forgot what it had completed: whoever opens it in the same span of power is to know.
+//! Tests that a loss of completed writes is detected when the disk is reopened in the same power cycle of the machine.
 
 use super::loss_mark::LossMark;
 use super::tests_disk::*;
@@ -8,7 +8,7 @@ use crate::ids::*;
 
 const POWER: u128 = 9;
 
-/// The span of power of a disk that is opened in one of the machine's.
+/// Opens the disk in the machine's power cycle `power`, and returns the disk's power cycle.
 fn opened(disk: &mut SimDisk, boot: u128, power: u128) -> Result<u128, OpenError> {
     let options = OpenOptions {
         power: PowerId(power),
@@ -27,7 +27,7 @@ fn written() -> Rig {
     rig
 }
 
-/// A flush fails and forgets what it was to save.
+/// Fails a flush and discards the unflushed writes.
 fn fail_flush(rig: &mut Rig, generation: u32, removed: bool) {
     rig.submit(header(generation, 0), Request::Flush);
     rig.batch();
@@ -38,25 +38,28 @@ fn fail_flush(rig: &mut Rig, generation: u32, removed: bool) {
     rig.break_io(0, IoError::Media);
     assert!(
         rig.failed && !rig.store.idle(),
-        "not let go before it has said so"
+        "the store should stay busy until the loss mark is written"
     );
-    assert!(rig.forgot, "whatever it ended of");
+    assert!(
+        rig.forgot,
+        "the loss should be reported, whatever failed the disk"
+    );
     rig.drain();
     assert!(rig.store.idle());
-    // What made the flush fail happens again: a reset of the drive alone.
+    // The cause of the failed flush recurs: the drive resets while the machine keeps running.
     rig.disk.forget();
 }
 
 #[test]
-fn a_failed_flush_begins_a_span_of_power() {
+fn a_failed_flush_starts_a_new_power_cycle() {
     for removed in [false, true] {
         let mut rig = written();
         fail_flush(&mut rig, 1, removed);
         let mut disk = rig.disk;
         let found = check(&mut disk, &mut |_, _| {}).findings;
-        assert_eq!(found, [], "it is no damage");
+        assert_eq!(found, [], "a loss mark should not count as damage");
         let first = opened(&mut disk, 2, POWER).unwrap();
-        assert_ne!(first, POWER, "what it lost would not be missed");
+        assert_ne!(first, POWER, "the loss would go undetected");
         assert_eq!(opened(&mut disk, 3, POWER), Ok(first), "nothing was lost since");
         let (mut rig, _) = Rig::open(disk, 4);
         let Reply::Sealed(sealed) = rig.ask(header(2, 0), Request::Seal) else {
@@ -70,14 +73,14 @@ fn a_failed_flush_begins_a_span_of_power() {
         assert_eq!(
             opened(&mut disk, 6, POWER + 1),
             Ok(POWER + 1),
-            "the power was lost"
+            "the mark should not apply in a later power cycle"
         );
     }
 }
 
-/// A device that says that it did not write something has not forgotten the rest. One that is gone may have.
+/// A device that fails a write keeps its other writes. A device that has disappeared may have lost them.
 #[test]
-fn a_failed_write_begins_none() {
+fn a_failed_write_keeps_the_power_cycle_unless_the_device_is_gone() {
     for error in [IoError::Media, IoError::NoSpace, IoError::Gone] {
         let mut rig = written();
         let write = rig.stamped(0, span(chunk(0, 1), 0, 0, 1), 2);
@@ -93,10 +96,10 @@ fn a_failed_write_begins_none() {
     }
 }
 
-/// A device that was pulled fails writes as one with a bad sector does, and flushes, too. It comes back without what was in
+/// A pulled device fails writes like one with a bad sector, but also fails flushes. It returns without the contents of
 /// its cache.
 #[test]
-fn a_pulled_disk_begins_a_span_of_power() {
+fn a_pulled_disk_starts_a_new_power_cycle() {
     for removed in [false, true] {
         let mut rig = written();
         if removed {
@@ -107,7 +110,7 @@ fn a_pulled_disk_begins_a_span_of_power() {
             rig.batch();
         }
         while !rig.flying.is_empty() && !rig.forgot {
-            assert!(!rig.store.idle(), "not let go before it has said so");
+            assert!(!rig.store.idle(), "the store is idle before reporting the loss");
             rig.break_io(0, IoError::Media);
         }
         assert!(rig.failed && rig.forgot);
@@ -119,7 +122,7 @@ fn a_pulled_disk_begins_a_span_of_power() {
 }
 
 #[test]
-fn a_flush_that_fails_in_an_opening_counts_too() {
+fn a_failed_flush_during_open_starts_a_new_power_cycle() {
     let mut flushes = 0;
     loop {
         let mut disk = written().disk;
@@ -135,9 +138,9 @@ fn a_flush_that_fails_in_an_opening_counts_too() {
     assert!(flushes > 2, "an opening flushes more than once");
 }
 
-/// Half a mark says as much as a whole one, and the same to every opening. It does not look like damage.
+/// A torn mark counts as a mark, and yields the same power cycle on every boot. It is not reported as damage.
 #[test]
-fn a_torn_mark_is_one() {
+fn a_torn_loss_mark_counts_as_a_mark() {
     let mut rig = written();
     fail_flush(&mut rig, 1, false);
     let (mut disk, at) = (rig.disk, rig.store.layout.mark as usize);

@@ -1,11 +1,12 @@
-//! A disk whose place is taken by an older copy of itself. That no crash makes a good disk look like one: `tests_crash.rs`.
+//! Tests of a disk that is replaced by an older copy. `tests_crash.rs` checks that a crash never makes a current disk
+//! look older.
 
 use super::entries::JOURNAL_HEADER;
 use super::tests_disk::*;
 use super::*;
 use crate::ids::*;
 
-/// Images of one disk, each after one more opening in which something was written, and how far it had come then.
+/// Images of one disk with their positions, taken after each of `count` boots that write data.
 fn images(count: u32) -> Vec<(Vec<u8>, Position)> {
     let mut disk = formatted(6 << 20, 64 << 10);
     let mut images = Vec::new();
@@ -57,9 +58,9 @@ fn an_older_copy_is_refused_however_often_it_is_tried() {
     assert!(opened.unwrap().1.damage.is_empty());
 }
 
-/// The newest checkpoint, or the end of the journal, is gone: what is left is from an earlier time, but it is not a copy.
+/// Losing the newest checkpoint or the end of the journal leaves an earlier state. That is damage, not an older copy.
 #[test]
-fn rot_is_not_taken_for_an_older_copy() {
+fn corruption_is_not_mistaken_for_an_older_copy() {
     let (image, newest) = images(3).pop().unwrap();
     let layout = Layout::plan(0x1234_5678, 6 << 20, Some(64 << 10)).unwrap();
     for area in 0..2 {
@@ -79,14 +80,17 @@ fn rot_is_not_taken_for_an_older_copy() {
                 (lost, !lost),
                 "{area} {what}"
             );
-            assert!(store.position() > newest, "or it would be accused the next time");
+            assert!(
+                store.position() > newest,
+                "the disk would be behind on the next boot"
+            );
         }
     }
 }
 
-/// A journal block that nothing follows can not be told from one that was never written, but by the record.
+/// Only the recorded position distinguishes a lost final journal block from one that was never written.
 #[test]
-fn the_last_flushed_journal_block_is_missed() {
+fn loss_of_the_last_flushed_journal_block_is_detected() {
     let (mut rig, _) = Rig::open(formatted(6 << 20, 64 << 10), 1);
     rig.ask(header(1, 0), Request::Seal);
     rig.ask(header(1, 0), Request::CreateChunk(chunk(0, 1)));
@@ -103,10 +107,10 @@ fn the_last_flushed_journal_block_is_missed() {
     }
 }
 
-/// Whoever accepts an older copy goes on with it for good, wherever the opening is cut off: no other copy comes back,
-/// not even the newest one, of which nobody had recorded how far it came.
+/// Accepting an older copy is final, wherever opening it is interrupted. All other copies are refused afterwards, even
+/// the newest one, whose position was never recorded.
 #[test]
-fn an_accepted_copy_leaves_all_others_behind() {
+fn an_accepted_copy_supersedes_all_others() {
     let images = images(4);
     let (recorded, found) = (images[2].1, images[0].1);
     let mut cut_off = 0;
@@ -137,14 +141,14 @@ fn an_accepted_copy_leaves_all_others_behind() {
         }
     }
     assert!(cut_off > 5, "{cut_off}");
-    // Only the state that was accepted is.
+    // The acceptance applies only to the given position.
     let (_, opened) = open(&images[1].0, &known(recorded, Some(found)));
     assert!(matches!(opened, Err(OpenError::Older { .. })));
 }
 
-/// A state that is restored from a backup goes by what disks say of that.
+/// A control state that is restored from a backup relies on the standings that the disks report.
 #[test]
-fn an_accepted_copy_does_not_say_that_it_was_in_sync() {
+fn an_accepted_copy_reports_its_replicas_as_not_in_sync() {
     let (mut rig, _) = Rig::open(formatted(6 << 20, 64 << 10), 1);
     rig.ask(header(1, 0), Request::Seal);
     rig.ask(header(1, 0), Request::CreateChunk(chunk(0, 1)));
@@ -163,13 +167,13 @@ fn an_accepted_copy_does_not_say_that_it_was_in_sync() {
     }
 }
 
-/// It is used, and what is written to it is missing on the disk whose place it took.
+/// A damaged copy is put into service, so it receives writes that the replaced disk lacks.
 #[test]
-fn a_damaged_copy_leaves_all_others_behind() {
+fn a_damaged_copy_supersedes_all_others() {
     let images = images(5);
     let (mut copy, recorded) = (images[0].0.clone(), images[1].1);
     let layout = Layout::plan(0x1234_5678, 6 << 20, Some(64 << 10)).unwrap();
-    // Taken while that was written.
+    // The copy was taken while this header was being written.
     let header = layout.checkpoints[1] as usize;
     copy[header..header + BLOCK].fill(0xff);
     let (_, opened) = open(&copy, &known(recorded, None));
@@ -181,7 +185,7 @@ fn a_damaged_copy_leaves_all_others_behind() {
     assert!(matches!(opened, Err(OpenError::Older { .. })));
 }
 
-/// It may lack what was written long before the copy was taken.
+/// Such a replica may lack writes from long before the copy was taken.
 #[test]
 fn a_replica_that_was_not_in_sync_in_an_accepted_copy_is_suspect() {
     for (config, is_behind) in [(0, true), (7, false)] {

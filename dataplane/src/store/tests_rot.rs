@@ -1,4 +1,4 @@
-//! Devices that return something else than was written, or nothing for a while.
+//! Tests with devices that return wrong data or are temporarily unreadable.
 
 use super::codec::RECORD;
 use super::tests_disk::*;
@@ -43,7 +43,7 @@ fn read(rig: &mut Rig, extent: u16) -> Request {
 }
 
 #[test]
-fn a_record_that_reads_as_zeros_is_no_hole() {
+fn a_zeroed_record_is_not_treated_as_a_hole() {
     let digest = Request::Digest {
         chunk: chunk(0, 1),
         region: 0,
@@ -67,9 +67,9 @@ fn a_record_that_reads_as_zeros_is_no_hole() {
     }
 }
 
-/// Each request is answered once, whether it was under way, in the backlog or just being admitted when the disk failed.
+/// Each request is answered once, whether it was in flight, in the backlog or just being admitted when the disk failed.
 #[test]
-fn a_disk_that_fails_while_it_admits_a_request_answers_all_once() {
+fn a_failure_during_admission_answers_each_request_once() {
     let mut rig = holding(3);
     // The page is in memory from here on, without the second record.
     forget_record(&mut rig, 1);
@@ -91,9 +91,9 @@ fn a_disk_that_fails_while_it_admits_a_request_answers_all_once() {
     assert_eq!((tags.len(), rig.replies.len()), (crowd + 3, crowd + 3));
 }
 
-/// What is freed in the background makes the disk fail: nothing is begun after that, so that the disk is let go.
+/// A background free fails the disk. No work may start after that, so that the disk can be released.
 #[test]
-fn a_disk_that_fails_in_the_background_comes_to_rest() {
+fn the_store_becomes_idle_after_a_background_failure() {
     let mut rig = holding(100);
     // The second batch of freeings begins with a slot whose page is in memory, and ends with one whose page is not.
     let second = ops::FREES_MAX;
@@ -107,11 +107,11 @@ fn a_disk_that_fails_in_the_background_comes_to_rest() {
     assert!(rig.failed && rig.store.idle());
 }
 
-/// A block that can not be read for a while is no rot, however long the while and whatever the block holds: the opening
-/// waits, or is refused, and nothing is written over what is sound.
+/// A temporarily unreadable block is not corruption, whatever the duration and the kind of block. Opening retries or
+/// fails, and never overwrites good data.
 #[test]
-fn a_passing_read_error_at_the_opening_costs_nothing() {
-    // Not closed, so that the journal and two checkpoints count; its last blocks were not flushed.
+fn a_transient_read_error_on_open_loses_no_data() {
+    // The disk is not closed, so the journal and both checkpoints matter. The last journal blocks are not flushed.
     let left = || {
         let mut rig = holding(3);
         for extent in 3..40 {
@@ -145,7 +145,7 @@ fn a_passing_read_error_at_the_opening_costs_nothing() {
                 (boot, refused) = (boot + 1, refused + 1);
             };
             if !disk.unreadable.is_empty() {
-                // So long that it counted as rot.
+                // The fault lasted long enough to count as corruption.
                 assert!(failures > 40, "{which} {failures}");
                 continue;
             }
@@ -157,13 +157,13 @@ fn a_passing_read_error_at_the_opening_costs_nothing() {
             }
         }
     }
-    assert!(refused > 0, "some heal between two looks");
+    assert!(refused > 0, "some faults should end between two passes");
 }
 
-/// While the newest checkpoint can not be read, an opening sees an older one, and the journal as far as that can be
-/// read. What these say must not replace what is newer.
+/// While the newest checkpoint is unreadable, opening sees the older one and the readable part of the journal. That
+/// state must not overwrite newer records.
 #[test]
-fn a_checkpoint_that_comes_back_finds_its_records() {
+fn a_temporarily_unreadable_checkpoint_keeps_its_records() {
     let mut refused = 0;
     for failures in 0..40 {
         let mut rig = holding(1);
@@ -191,13 +191,12 @@ fn a_checkpoint_that_comes_back_finds_its_records() {
         let found = (holes, bad, version_of(&bytes, 0, 0, 0));
         assert_eq!(found, (0, 0, Ok(version)), "{failures}");
     }
-    assert!(refused > 0, "some heal between two looks");
+    assert!(refused > 0, "some faults should end between two passes");
 }
 
-/// A page of records that reads as it was long ago shows only by the number of extents, or by being another one the
-/// next time.
+/// A stale read of a record page is detectable only by the extent count, or because the next read differs.
 #[test]
-fn a_page_that_reads_once_as_it_was_costs_nothing() {
+fn a_single_stale_page_read_loses_no_data() {
     for spared in 0..2 {
         let mut rig = holding(3);
         let page = rig.store.layout.page_at(0);
@@ -218,9 +217,10 @@ fn a_page_that_reads_once_as_it_was_costs_nothing() {
     }
 }
 
-/// An opening may end after it wrote down how many extents are left, and before anybody heard of those that are not.
+/// Opening may be interrupted after it has stored the reduced extent count, but before it has reported the missing
+/// extents.
 #[test]
-fn a_chunk_that_misses_extents_is_named_until_it_is_settled() {
+fn a_chunk_with_missing_extents_is_reported_until_settled() {
     for fuse in 0.. {
         let mut rig = holding(3);
         forget_record(&mut rig, 1);
@@ -237,9 +237,9 @@ fn a_chunk_that_misses_extents_is_named_until_it_is_settled() {
     }
 }
 
-/// While one superblock is damaged the other is all there is: each is written anew.
+/// A damaged superblock leaves no redundancy, so either copy is rewritten on open.
 #[test]
-fn a_damaged_superblock_is_mended_wherever_it_is() {
+fn either_damaged_superblock_is_repaired() {
     for copy in [false, true] {
         let rig = holding(1);
         let at = if copy { rig.store.layout.copy } else { 0 };

@@ -1,4 +1,4 @@
-//! What the control state says of replicas is kept, for one that was restored from a backup.
+//! Tests that the disk stores its replicas' standings, which a control state restored from a backup needs.
 
 use super::tests_disk::*;
 use super::*;
@@ -14,12 +14,12 @@ fn open(disk: SimDisk, generation: u32) -> Rig {
 }
 
 #[test]
-fn what_was_said_of_a_replica_is_durable_before_the_next_owner_is_obeyed() {
+fn standings_are_durable_before_the_next_seal_is_answered() {
     let mut rig = open(formatted(8 << 20, 64 << 10), 1);
     let [there, ahead] = [0, 1].map(|n| chunk(n, 1));
     assert_eq!(rig.ask(header(1, 0), Request::CreateChunk(there)), Reply::Done);
     assert_eq!(rig.store.replicas().collect::<Vec<_>>(), [(there, None)]);
-    // One of them is made later.
+    // `ahead` is created after its standing is set.
     rig.store.tell_standing([(there, 7), (ahead, 0)]);
     assert_eq!(rig.ask(header(1, 0), Request::CreateChunk(ahead)), Reply::Done);
     assert!(matches!(rig.ask(header(2, 0), Request::Seal), Reply::Sealed(_)));

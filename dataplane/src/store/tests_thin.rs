@@ -6,8 +6,8 @@ use crate::ids::*;
 
 const DISK: usize = 80 << 20;
 
-/// A thin disk with a chunk. What the store itself needs has its room; data and records have `extents`, and a page of
-/// records for each.
+/// A thin disk with one chunk. The store's fixed areas are allocated. The file system has space left for `extents`
+/// extents, and one record page for each.
 fn thin(extents: usize) -> Rig {
     let mut disk = SimDisk::new(DISK);
     disk.room = Some((DISK / BLOCK, vec![false; DISK / BLOCK]));
@@ -49,7 +49,7 @@ fn read(rig: &mut Rig, generation: u32, extent: u16, block: u8) -> u64 {
 }
 
 #[test]
-fn where_there_is_no_room_a_write_is_refused_and_all_else_goes_on() {
+fn a_full_file_system_refuses_only_writes_that_need_space() {
     let mut rig = thin(20);
     let mut has = 0;
     while write(&mut rig, 1, has, 0, 1) == Reply::Done {
@@ -62,10 +62,14 @@ fn where_there_is_no_room_a_write_is_refused_and_all_else_goes_on() {
         let refused = write(&mut rig, 1, has + again % 100, 0, 1);
         assert_eq!(refused, Reply::Refused(Status::NoSpace));
     }
-    assert_eq!(rig.store.windows.free(), free, "what was refused took no slot");
+    assert_eq!(
+        rig.store.windows.free(),
+        free,
+        "a refused write should take no slot"
+    );
     assert!(!rig.failed);
     assert_eq!(read(&mut rig, 1, has, 0), 0);
-    // What has its room is written to its end.
+    // Allocated extents can still be written in full.
     for extent in 0..has {
         for block in 0..16 {
             assert_eq!(write(&mut rig, 1, extent, block, 2), Reply::Done);
@@ -75,7 +79,7 @@ fn where_there_is_no_room_a_write_is_refused_and_all_else_goes_on() {
     rig.close();
     assert!(rig.closed && !rig.failed);
 
-    // A start on a full file system, and then there is room again.
+    // Open the disk on a full file system, then add space.
     let mut rig = open(rig.disk, 2);
     assert_eq!(write(&mut rig, 2, 0, 0, 3), Reply::Done);
     assert_eq!(write(&mut rig, 2, has, 0, 3), Reply::Refused(Status::NoSpace));
@@ -85,7 +89,7 @@ fn where_there_is_no_room_a_write_is_refused_and_all_else_goes_on() {
 }
 
 #[test]
-fn a_discard_needs_no_room_and_gives_some_back() {
+fn a_discard_works_on_a_full_file_system_and_frees_space() {
     let mut rig = thin(8);
     let mut has = 0;
     while write(&mut rig, 1, has, 0, 1) == Reply::Done {
@@ -96,15 +100,15 @@ fn a_discard_needs_no_room_and_gives_some_back() {
         version: Version(2),
     };
     assert_eq!(rig.ask(header(1, 0), discard), Reply::Done);
-    // Its own extent has lost the room, too: it has to ask again.
+    // The discarded extent was deallocated, so writing it allocates again.
     assert_eq!(write(&mut rig, 1, 0, 3, 3), Reply::Done);
     assert_eq!(write(&mut rig, 1, has, 0, 3), Reply::Refused(Status::NoSpace));
     assert!(!rig.failed);
 }
 
-/// Whatever comes between: no write is begun for which there is no room, or the disk would have failed.
+/// In any interleaving, no write starts without allocated space. Such a write would fail the disk.
 #[test]
-fn no_write_fails_for_want_of_room() {
+fn no_device_write_fails_for_lack_of_space() {
     let (mut refused, mut done) = (0, 0);
     for seed in 0..60 {
         let mut rng = Rng(seed);

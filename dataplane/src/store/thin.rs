@@ -18,10 +18,10 @@ use crate::replica::Status;
 
 /// Slots allocated at once: 4 MiB, and whole pages of records.
 const RUN: u32 = 64;
-/// Marks the I/O that makes zeros, among those of data.
+/// Token flag that distinguishes zeroing from other data I/O.
 pub(super) const ZEROS: u8 = 1;
 
-/// See the module.
+/// Tracks which slots of a thin file have space allocated.
 #[derive(Debug)]
 pub(super) struct Thin {
     /// A bit for each slot that is known to have its space.
@@ -31,15 +31,15 @@ pub(super) struct Thin {
     tight: bool,
 }
 
-/// An allocation under way.
+/// An allocation in flight.
 #[derive(Debug)]
 struct Allocation {
     first: u32,
     count: u32,
-    /// Its I/Os that have not ended.
+    /// The number of its I/Os still in flight.
     left: u8,
     error: Option<IoError>,
-    /// Slots that were deallocated meanwhile: which of the two came first is unknown.
+    /// Slots that were deallocated concurrently. The order of the two operations is unknown.
     undone: u64,
     waiters: List,
 }
@@ -71,12 +71,12 @@ impl Thin {
         }
     }
 
-    /// I/Os are under way.
+    /// Whether an allocation is in flight.
     pub(super) fn is_allocating(&self) -> bool {
         !self.allocations.is_empty()
     }
 
-    /// Whole runs are allocated again.
+    /// Switches back to allocating whole runs.
     pub(super) fn relax(&mut self) {
         self.tight = false;
     }
@@ -90,17 +90,17 @@ impl Thin {
 }
 
 impl Store {
-    /// Allocates the space of all that a store writes beside data and records. Changes nothing that can be read.
+    /// Allocates space for everything except data and records. Does not change the disk's contents.
     ///
     /// # Errors
-    /// When there is none, or the disk is not one of Unibody's.
+    /// Fails if there is no space, or if the disk is not a Unibody disk.
     pub fn reserve(io: &mut dyn BlockIo) -> Result<(), super::OpenError> {
         let (layout, _) = super::load::superblock(io, &mut super::findings::Findings::default())?;
         layout.reserve(io)?;
         Ok(())
     }
 
-    /// The disk is a thin file. To be called before the first request.
+    /// Declares that the disk is a thin file. Call this before the first request.
     pub fn set_thin(&mut self) {
         self.thin = Some(Thin::new(self.layout.superblock.slots));
     }
@@ -166,7 +166,11 @@ impl Store {
         let thin = self.thin.as_mut().expect("only a thin disk allocates");
         let is_it =
             |allocation: &Allocation| (allocation.first, allocation.count) == (first, u32::from(count));
-        let at = thin.allocations.iter().position(is_it).expect("it is under way");
+        let at = thin
+            .allocations
+            .iter()
+            .position(is_it)
+            .expect("the allocation should be in flight");
         let allocation = &mut thin.allocations[at];
         allocation.left -= 1;
         allocation.error = allocation.error.or(result.err());
@@ -192,8 +196,8 @@ impl Store {
         }
     }
 
-    /// There is no space for a slot. All operations that wait for it are about one extent; if that has no record yet,
-    /// the slot is free again.
+    /// Refuses the operations that wait for a slot which got no space. They all address the same extent. If it has no
+    /// record yet, the slot is released.
     fn refuse_space(&mut self, slot: u32, mut waiters: List, out: &mut Vec<Effect>) {
         if let Some(i) = waiters.first().filter(|_| self.windows.is_taken(slot)) {
             self.give_back(self.ops[i].place, self.ops[i].extent, slot);

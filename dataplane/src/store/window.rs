@@ -1,17 +1,16 @@
-//! Which free slots may be taken: only those of the announced windows, since only these may hold bytes after a crash.
+//! Allocation windows. Slots are taken only from announced windows, which limits the free slots that may hold data
+//! after a crash.
 //!
-//! Data and record of a new extent are written side by side. After a crash the data may be there and the record not:
-//! the slot looks free and is not zero, and the next extent that gets it could adopt the bytes. So slots are taken only
-//! from a few windows (runs of slots) whose announcement in the journal is durable, and opening zeroes every free slot
-//! of the windows that were announced. A checkpoint header lists the windows as they were at its tail; later ones are
-//! found by replay.
+//! The data and the record of a new extent are written in parallel. A crash may keep the data and lose the record. The
+//! slot then looks free but is not zero, and the next extent in it could inherit the bytes. So slots are taken only
+//! from a few windows (runs of slots) that were durably announced in the journal, and opening the disk zeroes all free
+//! slots of these windows. A checkpoint header lists the windows as of its tail; replay finds later ones.
 //!
-//! A window is replaced when none of its slots is free and each that was taken has its record. So the window of a slot is
-//! always announced when the slot's first record is journaled, however long that record had to wait.
+//! A window is replaced when none of its slots is free and each that was taken has its record. So the window of a slot
+//! is always announced when the slot's first record is journaled, however long that record had to wait.
 //!
-//! An opening that finds records missing does not know what the free slots hold. Zeroing them all would take hours on a
-//! large disk, so it is done window by window, before a window is announced for the first time. A checkpoint says how far
-//! that has come.
+//! If records are missing on open, any free slot may hold data. Zeroing them all would take hours on a large disk, so
+//! each window is zeroed just before it is first announced. Checkpoints record the progress.
 
 use super::codec::{NO_WINDOW, WINDOWS};
 use super::entries::{ENTRY_MAX, Entry};
@@ -22,7 +21,7 @@ use super::{Effect, Failure, Kind, Store, token};
 use crate::disk::Io;
 use crate::ids::EXTENT;
 
-/// Free slots left in all windows together below which another one is announced ahead.
+/// Another window is announced when the announced ones have fewer free slots than this in total.
 const LOW: u32 = WINDOW / 4;
 
 /// The slots of a disk and the announced windows.
@@ -32,15 +31,15 @@ pub(super) struct Windows {
     announced: [u32; WINDOWS],
     /// The journal must be durable up to here before slots of the window may be taken.
     need: [u64; WINDOWS],
-    /// The one that slots are taken from at present.
+    /// Index in `announced` of the window that slots are currently taken from.
     present: usize,
-    /// Where the search for a window with free slots goes on.
+    /// The window at which the search for free slots resumes.
     hand: u32,
     /// Slots that were taken and have no record yet: at most one for each operation.
     taken: Vec<u32>,
-    /// Windows, from the first, whose free slots are zero: only these are announced.
+    /// Number of leading windows whose free slots are zero. Only these may be announced.
     zeroed: u32,
-    /// I/Os under way that zero the next one.
+    /// I/Os in flight that zero the next window.
     zeroing: u32,
 }
 
@@ -75,12 +74,12 @@ impl Windows {
         self.slots.free()
     }
 
-    /// What a checkpoint header says of the windows: which are announced, and how many are zeroed.
+    /// The announced windows and the number of zeroed windows, for the checkpoint header.
     pub(super) fn state(&self) -> ([u32; WINDOWS], u32) {
         (self.announced, self.zeroed)
     }
 
-    /// Every free slot is durably zero again, so that no window needs to be announced: the disk is being closed.
+    /// Withdraws all announcements when the disk is closed. All free slots are durably zero at that point.
     pub(super) fn withdraw(&mut self) {
         self.announced = [NO_WINDOW; WINDOWS];
     }
@@ -95,19 +94,20 @@ impl Windows {
         self.taken.contains(&slot)
     }
 
-    /// A slot that was taken has its first record.
+    /// Notes that a taken slot has received its first record.
     pub(super) fn recorded(&mut self, slot: u32) {
         let at = self.taken.iter().position(|&taken| taken == slot);
         self.taken
-            .swap_remove(at.expect("a slot without a record was taken"));
+            .swap_remove(at.expect("a slot without a record should be in `taken`"));
     }
 
-    /// A slot is free again: its freeing is durable.
+    /// Releases a slot whose free is durable.
     pub(super) fn free_slot(&mut self, slot: u32) {
         self.slots.give(slot);
     }
 
-    /// Takes a slot of a window whose announcement is covered by `durable`. True: it is time to announce another one.
+    /// Takes a slot from a window whose announcement is covered by `durable`. The flag is true if another window should
+    /// be announced.
     fn take(&mut self, durable: u64) -> Option<(u32, bool)> {
         for step in 0..WINDOWS {
             let n = (self.present + step) % WINDOWS;
@@ -130,20 +130,21 @@ impl Windows {
         all.filter(|&(_, window)| window != NO_WINDOW)
     }
 
-    /// Few free slots are left in the announced windows, and there are others.
+    /// Whether the announced windows are low on free slots while other windows have some.
     fn is_low(&self) -> bool {
         let left: u32 = self.windows().map(|(_, window)| self.slots.free_in(window)).sum();
         left < LOW && u64::from(left) < self.slots.free()
     }
 
-    /// What the journal must make durable before the next slot can be taken, if a window with free slots is announced.
+    /// The journal sequence that must be durable before a slot can be taken. `None` if no announced window has free
+    /// slots.
     fn awaited(&self) -> Option<u64> {
         let mut windows = self.windows();
         let (n, _) = windows.find(|&(_, window)| self.slots.free_in(window) > 0)?;
         Some(self.need[n])
     }
 
-    /// The place of a window that may be replaced.
+    /// The index of an announced window that may be replaced.
     fn replaceable(&self) -> Option<usize> {
         (0..WINDOWS).find(|&n| {
             let window = self.announced[n];
@@ -167,7 +168,7 @@ impl Windows {
 }
 
 impl Store {
-    /// Takes a slot from a window. It is the caller's until [`Windows::recorded`] or [`Store::give_back`].
+    /// Takes a slot from a window. The caller owns the slot until [`Windows::recorded`] or [`Store::give_back`].
     #[inline]
     pub(super) fn take_slot(&mut self, out: &mut Vec<Effect>) -> Taken {
         if self.windows.free() == 0 {
@@ -185,7 +186,8 @@ impl Store {
         }
     }
 
-    /// Gives back a slot that was taken for an extent and never written. Others may wait for its window to be replaced.
+    /// Releases a slot that was taken but never written. Wakes operations that may be waiting for its window to be
+    /// replaced.
     pub(super) fn give_back(&mut self, place: u32, extent: u16, slot: u32) {
         self.tables.chunks[place as usize].set_slot(extent, ABSENT);
         self.windows.recorded(slot);
@@ -193,7 +195,7 @@ impl Store {
         self.ops.journal_moved();
     }
 
-    /// Announces another window, in place of one that is used up. Returns what the journal must make durable.
+    /// Announces a window in place of an exhausted one. Returns the journal sequence that must become durable.
     fn announce(&mut self, out: &mut Vec<Effect>) -> Option<u64> {
         let index = self.windows.replaceable()?;
         if !self.make_room(ENTRY_MAX, out) {
@@ -213,7 +215,8 @@ impl Store {
         Some(need)
     }
 
-    /// Zeroes the free slots of the next window that may hold something in them. They are durable with its announcement.
+    /// Zeroes the free slots of the next window that may hold old data. The zeros become durable with the window's
+    /// announcement.
     fn zero_next(&mut self, out: &mut Vec<Effect>) {
         let windows = &mut self.windows;
         while windows.zeroing == 0 && windows.zeroed < windows.slots.windows() {
@@ -248,7 +251,7 @@ impl Store {
 
 #[cfg(test)]
 impl Windows {
-    /// Uses up the free slots for which `used` says so, and takes only the first `zeroed` windows for zeroed.
+    /// Marks the free slots selected by `used` as used, and treats only the first `zeroed` windows as zeroed.
     pub(super) fn use_up(&mut self, zeroed: u32, used: impl Fn(u32) -> bool) {
         self.zeroed = zeroed;
         assert!(self.slots.windows() > 12);

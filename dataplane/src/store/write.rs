@@ -1,8 +1,9 @@
 //! Changing blocks: write and zero, and the steps that every change of an extent shares.
 //!
-//! In order: the chunk is still here, the extent has a slot, its region is marked dirty durably, its record page is in
-//! memory, the journal has room. Each step that has to wait parks the operation, which then begins anew. When all are
-//! met the record changes in memory and in the open batch, and the data goes out beside it.
+//! A change checks these preconditions in order: the chunk still exists, the extent has a slot, its region is durably
+//! marked dirty, its record page is cached, and the journal has room. A step that must wait parks the operation, which
+//! later restarts from the top. Then the record is updated in memory and in the open batch, and the data is written in
+//! parallel.
 
 use super::codec::{ExtentRecord, RECORD, RECORDS_PER_PAGE, Record};
 use super::entries::{ENTRY_MAX, Entry};
@@ -18,7 +19,7 @@ use crate::replica::{ChunkRef, ExtentImage, Request, Status};
 
 /// The outcome of a step that may have to wait.
 pub(super) enum Found<T> {
-    /// Go on.
+    /// The step is done, with this result.
     Here(T),
     /// The operation was parked or has ended.
     Later,
@@ -90,7 +91,8 @@ impl Store {
         self.zero_data(i, slot, span.first, span.count, out);
     }
 
-    /// The steps before a change. With `create` an absent extent gets a slot, without it the operation is done.
+    /// Establishes the preconditions of a change. An absent extent gets a slot if `create` is set; otherwise the
+    /// operation completes at once.
     #[inline]
     pub(super) fn prepare_change(
         &mut self,
@@ -179,7 +181,7 @@ impl Store {
         self.wait_flush(i, need, Step::Begin);
     }
 
-    /// The frame of a slot's record page. `None`: it is being read, the operation was parked.
+    /// The frame of a slot's record page. Returns `None` and parks the operation if the page is not loaded yet.
     #[inline]
     pub(super) fn find_page(&mut self, i: u32, slot: u32, out: &mut Vec<Effect>) -> Option<u32> {
         let page = slot / RECORDS_PER_PAGE as u32;
@@ -218,8 +220,8 @@ impl Store {
         Record::decode_trusted(bytes).expect("pages are checked when they are loaded")
     }
 
-    /// The record of an extent that has this slot, or an empty one if there was none yet. `None`: the page is not what was
-    /// written.
+    /// The record of the extent in `slot`, or an empty record for a new extent. Returns `None` if the device returned a
+    /// wrong page.
     #[inline]
     pub(super) fn extent_record(
         &self,
@@ -229,19 +231,19 @@ impl Store {
         extent: u16,
     ) -> Option<ExtentRecord> {
         match self.record(frame, slot) {
-            // Without a taken slot the device returned zeros instead of the page.
+            // Only a newly taken slot has no record. Otherwise the device returned zeros instead of the page.
             Record::Free => self.windows.is_taken(slot).then(|| ExtentRecord {
                 chunk: *chunk,
                 extent,
                 image: ExtentImage::default(),
             }),
-            // Another extent's: the device lost a write of this page, or returned an old one.
+            // Another extent's record means that the device lost a write of this page, or returned an old page.
             Record::Extent(record) => (record.chunk == *chunk && record.extent == extent).then_some(record),
             Record::Quarantined => None,
         }
     }
 
-    /// Changes a slot's record in memory and in the journal, where room was made.
+    /// Changes a slot's record in memory and in the journal. The caller must have made room in the journal.
     #[inline]
     pub(super) fn change_record(&mut self, i: u32, frame: u32, slot: u32, record: Record) -> u64 {
         let (place, extent) = (self.ops[i].place, self.ops[i].extent);
@@ -330,18 +332,18 @@ impl Store {
         });
     }
 
-    /// It is not known what the blocks of an extent without a valid copy here held: damage was found, and the region was
-    /// not settled since, or given up.
+    /// Whether the contents of the extent's missing blocks are unknown. This is the case if its region is suspect
+    /// (damaged and not settled since) or given up.
     #[inline]
     pub(super) fn unknown(&self, place: u32, extent: u16) -> bool {
         let entry = &self.tables.chunks[place as usize].entry;
         (entry.suspect | entry.given_up) >> (usize::from(extent) / EXTENTS_PER_REGION) & 1 == 1
     }
 
-    /// Which blocks of an extent are unknown in that sense.
+    /// The blocks with unknown contents, in an extent for which `unknown` is true.
     pub(super) fn unknown_blocks(&self, place: u32, extent: u16, image: &ExtentImage) -> BlockMask {
         let suspect = self.tables.chunks[place as usize].entry.suspect;
-        // If a newer record may be missing, a block that this one calls zero may have had data.
+        // If a newer record may be missing, a block that this record marks as zero may have had data.
         let sure = suspect >> (usize::from(extent) / EXTENTS_PER_REGION) & 1 == 0;
         !(image.valid | image.lost | if sure { image.zero } else { 0 })
     }
