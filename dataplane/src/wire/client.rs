@@ -1,21 +1,21 @@
-//! The owner's end of a link: requests to the disks of one peer out, answers in. Sans-I/O.
+//! The owner's end of a link. It sends requests to the disks of one peer and receives the replies. Sans-I/O.
 //!
-//! Requests to one disk go out in the order they came, and only while fewer are out to it than there are credits left:
-//! a disk that has stopped takes half of those, the next one half of the rest, and the others go on. A request keeps
-//! its place until it is answered, over as many connections as it takes: when one ends, what is unanswered is sent
-//! again by the next, in order, provided that the peer is still the same process (the driver knows). A disk that the
-//! peer does not announce any more is down, and requests to it are not answered.
+//! Requests to one disk are sent in submission order, and only while that disk has fewer requests in flight than there
+//! are credits left. A stalled disk thus holds half of the credits, a second one half of the rest, and the other disks
+//! keep working. A request stays in the table until it is answered, across connections. After a reconnect, unanswered
+//! requests are resent in order, provided that the peer is still the same process (the driver checks this). A disk that
+//! the peer no longer announces is down, and requests to it are not answered.
 //!
 //! Invariants:
-//! * The memory of a request is read while its batch is being sent and written by [`Client::received`], at no other
-//!   time. Before [`Effect::Down`] or [`Effect::Abandoned`] comes, both have ended for the requests concerned.
+//! * A request's memory is accessed only while its batch is being sent (read) and in [`Client::received`] (written).
+//!   Both have ended for the affected requests before [`Effect::Down`] or [`Effect::Abandoned`] is emitted.
 //! * A block that was read counts as good only if it matches the checksum that came from the disk with it.
-//! * A request goes to a disk only in the stay for which it was made: a stay lasts from when the disk comes up until it
-//!   goes down.
-//! * An answer that fits no request ends the connection; an answer to an abandoned request is ignored and counted.
+//! * A request is sent only during the *stay* for which it was made. A stay is one period from a disk coming up until
+//!   it goes down.
+//! * A reply that matches no request ends the connection. A reply to an abandoned request is counted and ignored.
 //!
-//! Deliberately absent: sockets, clocks, the decision when a peer is lost (the driver's: [`Client::lose`]), retries of
-//! what was refused.
+//! Deliberately absent: sockets, clocks, retries of refused requests, and the decision that a peer is lost (the driver
+//! calls [`Client::lose`]).
 
 use std::collections::VecDeque;
 
@@ -28,9 +28,9 @@ use crate::checksum;
 use crate::ids::{BLOCK, BlockMask, DISKS_MAX, DiskUuid, VolumeId};
 use crate::replica::{Header, Reply, Request, Status};
 
-/// Bits of a tag that are the request's place. The others count how often the place was used.
+/// The low bits of a tag, which hold the request's table index. The other bits count the reuses of that index.
 const PLACE_BITS: u32 = 20;
-/// Most credits that a peer may give.
+/// Maximum number of credits that a peer may give.
 const CREDITS_MAX: u32 = 1 << 14;
 const TURN_MASK: u32 = (1 << (32 - PLACE_BITS)) - 1;
 
@@ -52,10 +52,10 @@ struct Asked {
     state: State,
     /// In the batch that is being sent: its memory is being read.
     sending: bool,
-    /// It was sent before, over another connection.
+    /// The request was already sent over an earlier connection.
     again: bool,
     turn: u32,
-    /// Order of asking.
+    /// Submission order.
     order: u64,
     /// The driver's tag.
     tag: u64,
@@ -69,9 +69,9 @@ struct Asked {
 #[derive(Debug, Default)]
 struct FarDisk {
     notice: Option<Notice>,
-    /// The announcement that counts as soon as the present stay has ended.
+    /// The announcement that takes effect when the current stay has ended.
     next: Option<Notice>,
-    /// Counts how often the disk came up. Each request names the stay that it is for: its sender may not know yet that
+    /// Counts how often the disk came up. Each request carries this number, because its sender may not know yet that
     /// the disk went down and came up again.
     stay: u32,
     /// Announced over this connection.
@@ -91,7 +91,7 @@ impl FarDisk {
     }
 }
 
-/// What the driver has to do or to know.
+/// An event for the driver.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Effect {
     /// A request was answered.
@@ -101,11 +101,12 @@ pub enum Effect {
         /// The answer.
         reply: Reply,
     },
-    /// A disk of the peer can be asked.
+    /// A disk of the peer is available.
     Up(Notice),
-    /// A disk of the peer can not be asked any more; no request to it will be answered, and none touches its memory.
+    /// A disk of the peer is no longer available. Requests to it will not be answered, and their memory is no longer
+    /// accessed.
     Down(DiskUuid),
-    /// The end of [`Client::abandon`].
+    /// A call of [`Client::abandon`] has completed.
     Abandoned {
         /// As given to [`Client::abandon`].
         group: u32,
@@ -114,13 +115,13 @@ pub enum Effect {
     },
 }
 
-/// See the module.
+/// The owner's end of a link: the requests in flight, and the state of the peer's disks.
 #[derive(Debug)]
 pub struct Client {
     asked: Vec<Asked>,
     free: Vec<u32>,
     disks: Box<[FarDisk]>,
-    /// Disks with requests that may be sent, in turn.
+    /// Round-robin queue of the disks with requests to send.
     round: VecDeque<u16>,
     /// Requests in the batch.
     sending: Vec<u32>,
@@ -134,14 +135,14 @@ pub struct Client {
     /// Requests sent over this connection and not answered.
     out: u32,
     order: u64,
-    /// The request whose answer is coming, and what was decoded of it.
+    /// The request whose reply is being received. `reply` holds the decoded part.
     coming: Option<u32>,
     reply: Option<Reply>,
     counts: LinkCounts,
 }
 
 impl Client {
-    /// An end without a connection.
+    /// Creates an unconnected client.
     ///
     /// # Errors
     /// When the kernel has no memory for the receive buffer.
@@ -166,13 +167,13 @@ impl Client {
         })
     }
 
-    /// Counters since it was made.
+    /// Counters since the client was created.
     pub fn counts(&self) -> LinkCounts {
         self.counts
     }
 
-    /// The disks of the peer that can be asked now, each with its stay for [`Client::ask`]. They are announced on the
-    /// open connection, and no abandoned request to them is unanswered.
+    /// The peer's available disks, each with its stay for [`Client::ask`]. A disk is available if it was announced on
+    /// the open connection, and all abandoned requests to it have been answered.
     pub fn disks(&self) -> impl Iterator<Item = (&Notice, u32)> {
         let open = self.welcome;
         self.disks
@@ -186,10 +187,11 @@ impl Client {
         self.asked.len() - self.free.len()
     }
 
-    /// Sends a request to a disk of the peer, given by the peer's number and the stay. `group` is for
-    /// [`Client::abandon`]. False: that stay of the disk has ended, and there will be no answer.
+    /// Queues a request for a disk, identified by the peer's disk number and the stay. `group` is for
+    /// [`Client::abandon`]. Returns false if that stay has ended; no reply will follow.
     ///
-    /// The caller keeps the request's memory until the answer, or until the effect that says that there will be none.
+    /// The caller must keep the request's memory valid until the reply, or until an effect reports that there will be
+    /// none.
     pub fn ask(
         &mut self,
         tag: u64,
@@ -207,7 +209,7 @@ impl Client {
         let place = self.free.pop().unwrap_or_else(|| {
             assert!(
                 self.asked.len() < 1 << PLACE_BITS,
-                "requests are bounded by those who ask"
+                "callers should bound the number of requests"
             );
             self.asked.push(Asked {
                 state: State::Free,
@@ -242,7 +244,7 @@ impl Client {
         }
     }
 
-    /// The request has ended. Its place is free once the batch that it is in was sent.
+    /// Releases a finished request. If its batch is still being sent, the entry is freed afterwards.
     fn give(&mut self, place: u32) {
         if self.asked[place as usize].sending {
             self.asked[place as usize].state = State::Spent;
@@ -252,9 +254,9 @@ impl Client {
         self.free.push(place);
     }
 
-    /// A connection begins; the one before has ended.
+    /// Starts a connection. The previous one must have ended.
     pub fn begin(&mut self, key: &SessionKey) {
-        assert!(!self.open, "one connection after the other");
+        assert!(!self.open, "the previous connection should have ended");
         (self.open, self.welcome) = (true, false);
         (self.credits, self.out) = (0, 0);
         self.batch.begin(key, true);
@@ -265,7 +267,7 @@ impl Client {
         self.counts.sessions += 1;
     }
 
-    /// The connection has ended; no I/O on it is under way. What is unanswered waits for the next.
+    /// Ends the connection, which must have no I/O in flight. Unanswered requests wait for the next connection.
     pub fn end(&mut self, out: &mut Vec<Effect>) {
         if !std::mem::take(&mut self.open) {
             return;
@@ -301,9 +303,10 @@ impl Client {
         self.report_ended(out);
     }
 
-    /// The peer is another process, or was away for too long: all its disks are down. To be called without a connection.
+    /// Marks all disks as down, because the peer has restarted or was unreachable for too long. No connection may be
+    /// open.
     pub fn lose(&mut self, out: &mut Vec<Effect>) {
-        assert!(!self.open, "a connection is ended first");
+        assert!(!self.open, "the connection should be ended first");
         for disk in 0..DISKS_MAX as u16 {
             self.down(disk, out);
         }
@@ -316,8 +319,8 @@ impl Client {
         }
     }
 
-    /// Abandons the requests of a group to a disk: they are not answered. [`Effect::Abandoned`] comes when none of them
-    /// can touch memory any more. True: for that the driver has to end the connection.
+    /// Abandons a group's requests to a disk; they will not be answered. [`Effect::Abandoned`] follows once their
+    /// memory can no longer be accessed. Returns true if the driver must end the connection to achieve that.
     pub fn abandon(&mut self, group: u32, disk: u16, out: &mut Vec<Effect>) -> bool {
         self.cancel(Some(group), disk);
         self.report_ended(out);
@@ -340,7 +343,7 @@ impl Client {
                 State::Free | State::Waiting | State::Cancelled | State::Spent => {}
             }
         }
-        // Once only, however often it is abandoned: a second end would end the requests that came afterwards.
+        // Avoid duplicates: a second entry would drop requests that were submitted after the first was reported.
         if !self.ending.contains(&(group, disk)) {
             self.ending.push((group, disk));
         }
@@ -373,7 +376,8 @@ impl Client {
                 continue;
             }
             self.ending.swap_remove(at);
-            // The driver may have sent more requests until now. Their memory must not be touched from now on.
+            // The driver may have submitted more requests meanwhile. Drop them too, since their memory must no longer
+            // be accessed.
             self.drop_waiting(group, disk);
             match group {
                 Some(group) => out.push(Effect::Abandoned { group, disk }),
@@ -393,8 +397,8 @@ impl Client {
         }
     }
 
-    /// Gathers what may be sent, unless there is something already. `None`: nothing. The driver sends it, as a whole or in
-    /// parts, calls [`Client::sent`], and does not come here in between.
+    /// Returns the unfinished batch or builds a new one; `None` if there is nothing to send. The driver sends all or
+    /// part of it, and must call [`Client::sent`] before calling this again.
     pub fn gather(&mut self, out: &mut Vec<Effect>) -> Option<&mut Batch> {
         if !self.welcome {
             return None;
@@ -408,9 +412,9 @@ impl Client {
                 self.counts.waits += 1;
                 break;
             }
-            let disk = self.round.pop_front().expect("counted");
+            let disk = self.round.pop_front().expect("`left` counts the queued disks");
             let far = &mut self.disks[usize::from(disk)];
-            // A disk that has its share of the credits is listed again when it answers.
+            // A disk that has used up its share of the credits is queued again when it answers.
             let next = if far.out < self.credits {
                 far.waiting.pop_front()
             } else {
@@ -450,17 +454,17 @@ impl Client {
         self.out += 1;
         self.credits -= 1;
         self.sending.push(place);
-        // SAFETY: the client keeps the memory until the answer, or until it is told that there will be none; and that it is
-        // not told before the batch was sent or the connection has ended.
+        // SAFETY: the caller keeps the memory valid until the reply, or until it is told that there will be none. It is
+        // told that only after the batch was sent or the connection has ended.
         unsafe { self.batch.push(&head, &meta[..len], data) };
     }
 
-    /// A batch is gathered and not all of it was sent.
+    /// Whether a batch still has unsent bytes.
     pub fn owes(&self) -> bool {
         !self.batch.is_empty()
     }
 
-    /// `bytes` more of the batch were sent. True: that was all of it.
+    /// Records that `bytes` more of the batch were sent. Returns true if the batch is complete.
     pub fn sent(&mut self, bytes: usize, out: &mut Vec<Effect>) -> bool {
         self.counts.bytes_sent += bytes as u64;
         if !self.batch.sent(bytes) {
@@ -484,10 +488,10 @@ impl Client {
         self.incoming.room()
     }
 
-    /// `bytes` were received. What follows from them is appended to `out`.
+    /// Processes `bytes` newly received bytes, and appends the resulting effects to `out`.
     ///
     /// # Errors
-    /// The connection is of no use any more.
+    /// The peer sent an invalid frame. The connection must be closed.
     pub fn received(&mut self, bytes: usize, out: &mut Vec<Effect>) -> Result<(), FrameError> {
         self.counts.bytes_received += bytes as u64;
         self.incoming.filled(bytes);
@@ -508,7 +512,7 @@ impl Client {
         Ok(())
     }
 
-    /// A header was received: checks that it may come, and which request it answers.
+    /// Checks that a received header is allowed now, and finds the request that it answers.
     fn head(&mut self, head: &Head) -> Result<(), FrameError> {
         if self.credits + self.out + u32::from(head.credits) > CREDITS_MAX {
             return Err(FrameError::Value);
@@ -556,11 +560,11 @@ impl Client {
 
     /// Copies a block that was read to the request's memory. It is the only copy on this side.
     fn block(&mut self, block: u8) {
-        let asked = &self.asked[self.coming.expect("a header came before") as usize];
+        let asked = &self.asked[self.coming.expect("a header should precede the data") as usize];
         let (Request::Read { span, data, .. }, Some(Reply::Read { bad, crcs, .. })) =
             (&asked.request, &mut self.reply)
         else {
-            unreachable!("no other answer has data")
+            unreachable!("only read replies carry data")
         };
         if asked.state != State::Out {
             return;
@@ -568,8 +572,8 @@ impl Client {
         let b = usize::from(span.first + block);
         let mut crc = [0];
         let to = data.advance(usize::from(block) * BLOCK);
-        // SAFETY: a whole block is in the receive buffer; the request's memory is the client's until the answer, has room
-        // for the span, and the span was compared when the header came.
+        // SAFETY: the receive buffer holds a whole block. The client may use the request's memory until the reply. That
+        // memory covers the span, and `head` checked the reply's span against the request's.
         unsafe { checksum::copy_out(self.incoming.block(), to, &mut crc) };
         if crc[0] != crcs[b] {
             self.counts.mismatches += 1;
@@ -587,7 +591,7 @@ impl Client {
             }
             return;
         };
-        let reply = self.reply.take().expect("decoded with the content");
+        let reply = self.reply.take().expect("`meta` should have decoded the reply");
         let asked = &self.asked[place as usize];
         let (disk, wanted) = (asked.disk, asked.state == State::Out);
         if wanted {
@@ -606,7 +610,7 @@ impl Client {
             if far.cancelled == 0
                 && let Some(notice) = far.notice
             {
-                // The disk had been silent, and has answered after all.
+                // The unresponsive disk has now answered all abandoned requests.
                 out.push(Effect::Up(notice));
             }
         }

@@ -1,18 +1,17 @@
 //! Frames: how requests to replicas, their answers and the link's own messages are framed on a connection. `message`
 //! encodes their contents.
 //!
-//! A frame is a header of 64 bytes, then `meta` (the part of the message that does not fit the header), then whole
-//! blocks of data. The header alone tells how long both are, so a frame that is longer than its kind allows is refused
-//! before anything is done about it. Its check mixes the connection's secret and the number of the frame: a frame of
-//! another connection, a lost or a repeated one never checks. `meta` has a checksum in the header; blocks are checked
-//! against the checksums that travel in `meta`, which come from whoever made the data, not from the sender of the
-//! frame.
+//! A frame consists of a 64-byte header, `meta` (the part of the message that does not fit into the header), and whole
+//! data blocks. The header alone determines both lengths, so an oversized frame is refused before it is processed. The
+//! header checksum includes the session key and the frame's sequence number, which detects lost and repeated frames,
+//! and frames of other connections. The header also holds the checksum of `meta`. The block checksums in `meta` are
+//! end-to-end: they come from the producer of the data, not from the sender of the frame.
 //!
-//! Invariants: encoding and decoding are inverse to each other; nothing is decoded that a sender could not have encoded;
-//! neither touches a block of data.
+//! Invariants: encoding and decoding are inverse to each other; nothing is decoded that a sender could not have
+//! encoded; neither touches a block of data.
 //!
-//! Deliberately absent: connections, buffers, and what any of it means ([`replica`](crate::replica) says that).
-//! The format is `docs/formats/wire.md`.
+//! Deliberately absent: connections, buffers, and the meaning of messages (see [`replica`](crate::replica)).
+//! `docs/formats/wire.md` specifies the format.
 
 use crate::checksum::crc32c;
 use crate::ids::{
@@ -25,9 +24,9 @@ use super::handshake::SessionKey;
 
 /// Bytes of a header.
 pub const HEAD: usize = 64;
-/// Longest `meta` of a frame that is neither a digest nor a sealing, bytes.
+/// Maximum length of `meta` in bytes, except in digest and seal replies.
 pub const META_MAX: usize = 80;
-/// Most replicas of one volume that a disk tells of when it is sealed: as many as the largest disk can have.
+/// Maximum number of replicas in a seal reply: as many as the largest disk can hold.
 pub const SEALED_MAX: usize = 1 << 23;
 /// Longest frame without its header, bytes.
 pub const BODY_MAX: usize = SEALED_HEAD + SEALED_MAX * SEALED_CHUNK;
@@ -83,11 +82,11 @@ pub enum Kind {
     DigestReply = 35,
     /// [`Reply::Refused`](crate::replica::Reply::Refused)
     Refused = 36,
-    /// A disk of the listener can be reached, or not any more.
+    /// Announces that a disk of the listener is up or down.
     Disk = 64,
-    /// All disks were announced: as many requests may come as the frame gives credits.
+    /// Ends the initial disk announcements, and grants the initial credits.
     Welcome = 65,
-    /// Nothing but credits.
+    /// Only grants credits.
     Credits = 66,
 }
 
@@ -119,36 +118,36 @@ impl Kind {
         ALL.into_iter().find(|kind| *kind as u8 == code)
     }
 
-    /// It asks a replica for something.
+    /// Whether the frame is a request to a replica.
     pub fn is_request(self) -> bool {
         (self as u8) < 32
     }
 
-    /// It answers a request.
+    /// Whether the frame is a reply.
     pub fn is_reply(self) -> bool {
         (32..64).contains(&(self as u8))
     }
 }
 
-/// Why a frame is refused. The connection that it came by has to be ended.
+/// Why a frame is refused. Its connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// It does not begin with the magic.
+    /// The frame does not start with the magic number.
     #[error("the data received is not a frame")]
     Magic,
-    /// The header's check is wrong: another connection's, damaged, or one was lost before it.
+    /// The header checksum is wrong: the frame is damaged, belongs to another connection, or follows a lost frame.
     #[error("the check of a frame's header is wrong")]
     Check,
-    /// Its kind is unknown, or may not come here.
+    /// The kind is unknown or not allowed here.
     #[error("a frame of a kind that may not come here")]
     Kind,
-    /// Its length is not one that its kind can have.
+    /// The length is invalid for the kind.
     #[error("a frame whose length does not fit its kind")]
     Length,
-    /// The checksum of what it says is wrong.
+    /// The checksum of `meta` is wrong.
     #[error("the checksum of a frame's content is wrong")]
     Meta,
-    /// A block of data is not what its checksum says.
+    /// A data block does not match its checksum.
     #[error("a block of data does not match its checksum")]
     Data,
     /// A value is out of range.
@@ -156,7 +155,7 @@ pub enum FrameError {
     Value,
 }
 
-/// Seals and checks the headers of one direction of a connection, in order.
+/// Computes and verifies the header checksums for one direction of a connection, in frame order.
 #[derive(Clone, Debug)]
 pub struct Sequence {
     seed: u32,
@@ -164,7 +163,7 @@ pub struct Sequence {
 }
 
 impl Sequence {
-    /// The frames that the dialer sends (`from_dialer`), or the listener.
+    /// The sequence for frames sent by the dialer if `from_dialer` is set, otherwise by the listener.
     pub fn new(key: &SessionKey, from_dialer: bool) -> Self {
         let at = if from_dialer { 0 } else { 4 };
         Sequence {
@@ -173,33 +172,33 @@ impl Sequence {
         }
     }
 
-    /// Puts the check of the next frame into its header.
+    /// Writes the checksum into the next frame's header.
     pub(super) fn seal(&mut self, head: &mut [u8; HEAD]) {
         let check = self.next(head);
         put(head, CRC_AT, &check.to_le_bytes());
     }
 
-    /// The check of the next frame's header.
+    /// Advances the sequence, and computes the checksum of the next frame's header.
     fn next(&mut self, head: &mut [u8; HEAD]) -> u32 {
         self.number = self.number.wrapping_add(1);
-        // The secret and the number stand where the check will be.
+        // During the computation, the checksum field holds the secret and the frame number.
         let mixed = self.seed ^ self.number.rotate_left(8);
         put(head, CRC_AT, &mixed.to_le_bytes());
         crc32c(head)
     }
 }
 
-/// A header, checked but for the meaning of its values.
+/// A frame header. Decoding verifies its integrity, but does not validate its values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
     /// The kind of the frame.
     pub kind: Kind,
-    /// Depends on the kind: verify and raw of requests, the status of a refusal, what a digest says of its region, up
-    /// of a disk.
+    /// Depends on the kind: a request's `verify` or `raw`, a refusal's status, a digest's region state, or a disk's
+    /// `up`.
     pub flags: u16,
-    /// Bytes that follow.
+    /// Length of the body, in bytes.
     pub body: u32,
-    /// Checksum of the part of them that is no data.
+    /// Checksum of `meta`.
     pub meta_crc: u32,
     /// The volume whose owner sends.
     pub volume: VolumeId,
@@ -211,20 +210,20 @@ pub struct Head {
     pub tag: u32,
     /// The disk: the listener's number for it.
     pub disk: u16,
-    /// Which service of that disk, as the listener announced it: another one is refused.
+    /// The disk's opening count, as the listener announced it. A request with another value is refused.
     pub turn: u32,
-    /// Requests that may be sent beyond those that might be before.
+    /// Additional credits that this frame grants.
     pub credits: u16,
     /// Depends on the kind: chunk and span of requests, masks of a read's answer.
     pub place: [u8; 16],
 }
 
-/// How the body of a frame is cut: both come from the checked header alone.
+/// The division of a frame's body into `meta` and data, derived from the verified header alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
-    /// Bytes that are no data.
+    /// Length of `meta`, in bytes.
     pub meta: usize,
-    /// Blocks of data, by their place in the request's payload. They follow without gaps.
+    /// The data blocks in the frame, by their index in the request's payload. They are sent without gaps.
     pub data: BlockMask,
 }
 
@@ -247,7 +246,7 @@ impl Head {
         }
     }
 
-    /// Its bytes; the next of `sequence`.
+    /// Encodes the header as the next frame of `sequence`.
     pub fn encode(&self, sequence: &mut Sequence, to: &mut [u8; HEAD]) {
         *to = [0; HEAD];
         put(to, 0, &MAGIC.to_le_bytes());
@@ -266,10 +265,10 @@ impl Head {
         sequence.seal(to);
     }
 
-    /// The header in these bytes, if it is the next of `sequence`.
+    /// Decodes the header of the next frame of `sequence`.
     ///
     /// # Errors
-    /// Magic, check, kind.
+    /// The magic number, the checksum or the kind is wrong.
     pub fn decode(sequence: &mut Sequence, from: &[u8; HEAD]) -> Result<Self, FrameError> {
         if u32_at(from, 0) != MAGIC {
             return Err(FrameError::Magic);
@@ -350,7 +349,7 @@ impl Head {
         Ok(layout)
     }
 
-    /// What comes with every request.
+    /// The fields that are common to all requests.
     pub fn header(&self) -> Header {
         Header {
             volume: self.volume,
@@ -392,7 +391,7 @@ impl Head {
     }
 
     pub(super) fn span(&self) -> Result<Span, FrameError> {
-        // `layout` has looked at first and count.
+        // `layout` has validated `first` and `count`.
         Ok(Span {
             chunk: self.chunk(),
             extent: self.extent()?,

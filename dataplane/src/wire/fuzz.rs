@@ -1,4 +1,4 @@
-//! Arbitrary bytes as what a peer sends; for the fuzz targets and the replay of their corpora.
+//! Feeds arbitrary bytes to the protocol as input from a peer. Used by the fuzz targets and to replay their corpora.
 
 use super::LinkCounts;
 use super::client::{Client, Effect};
@@ -13,8 +13,8 @@ use crate::replica::{ChunkRef, Reply, Request, Span};
 
 const KEY: SessionKey = SessionKey([3; 32]);
 
-/// A frame whose magic, header check and content checksum are made right, so that what lies behind them is reached: it is
-/// refused, or what it says is encoded to the same bytes again.
+/// Decodes a frame after correcting its magic number and checksums, so that the input reaches the deeper checks. The
+/// frame must either be refused or survive a round trip through the encoder.
 pub fn wire_frame(data: &[u8]) {
     if data.len() < HEAD {
         return;
@@ -30,7 +30,7 @@ pub fn wire_frame(data: &[u8]) {
     Head::new(super::frame::Kind::Seal).encode(&mut Sequence::new(&KEY, true), &mut template);
     bytes[..4].copy_from_slice(&template[..4]);
     bytes[5] = 0;
-    // The length that the kind wants, where the rest has as much.
+    // Continue only if the input is long enough for the `meta` that the header announces.
     let mut sealed = seal(&bytes);
     let Ok(head) = Head::decode(&mut Sequence::new(&KEY, true), &sealed) else {
         return;
@@ -69,7 +69,8 @@ pub fn wire_frame(data: &[u8]) {
     }
 }
 
-/// The span of the read that an answer with these blocks belongs to. Whose it is, the answer does not say.
+/// The span of the read that a reply belongs to. The reply does not name the chunk or extent, so these are
+/// placeholders.
 fn read_span(head: &Head, volume: VolumeId) -> Span {
     let key = ChunkKey {
         volume,
@@ -84,14 +85,14 @@ fn read_span(head: &Head, volume: VolumeId) -> Span {
     }
 }
 
-/// The header with the right check as a first frame.
+/// The header with the correct checksum for a connection's first frame.
 fn seal(bytes: &[u8; HEAD]) -> [u8; HEAD] {
     let mut sealed = *bytes;
     Sequence::new(&KEY, true).seal(&mut sealed);
     sealed
 }
 
-/// The frames in `data` (each: a header, then as many bytes as it announces), with their checks made right, in pieces.
+/// Treats `data` as a series of frames, each a header and the body that it announces, and corrects their checksums.
 fn stream(data: &[u8], from_dialer: bool) -> Vec<u8> {
     let mut sequence = Sequence::new(&KEY, from_dialer);
     let mut all = Vec::new();
@@ -104,7 +105,7 @@ fn stream(data: &[u8], from_dialer: bool) -> Vec<u8> {
         head[..4].copy_from_slice(&template[..4]);
         let body = u32::from_le_bytes(head[8..12].try_into().expect("four bytes")) as usize;
         let body = &rest[..body.min(rest.len())];
-        // Content of every length that a small frame can have; which one it is the kind says.
+        // The checksum covers only `meta`, whose length depends on the frame's kind.
         let seen = Head::decode(&mut sequence.clone(), &sealed_by(&sequence, &head));
         let meta = seen
             .and_then(|head| head.layout())
@@ -124,8 +125,8 @@ fn sealed_by(sequence: &Sequence, head: &[u8; HEAD]) -> [u8; HEAD] {
     sealed
 }
 
-/// Gives an end what came, in pieces so small that what a frame leads to is done before the next has come, until it has
-/// had enough.
+/// Feeds the input to `give` until that fails. The pieces are small enough that each frame is handled before the next
+/// one arrives.
 fn feed<E>(all: &[u8], mut give: impl FnMut(&[u8]) -> Result<(), E>) {
     for piece in all.chunks(16) {
         if give(piece).is_err() {
@@ -134,7 +135,7 @@ fn feed<E>(all: &[u8], mut give: impl FnMut(&[u8]) -> Result<(), E>) {
     }
 }
 
-/// What a peer sends to the replica's end of a link; disks answer with what the request wants.
+/// Feeds arbitrary input to the server end of a link. Simulated disks answer every request successfully.
 pub fn wire_server(data: &[u8]) {
     serve(data);
 }
@@ -156,7 +157,7 @@ fn serve(data: &[u8]) -> LinkCounts {
     feed(&stream(data, true), |bytes| {
         let (room, len) = server.room();
         assert!(bytes.len() <= len);
-        // SAFETY: the server gave out room for more.
+        // SAFETY: the server's buffer has room for `bytes`, as asserted above.
         unsafe { room.copy_from_nonoverlapping(bytes.as_ptr(), bytes.len()) };
         let result = server.received(bytes.len(), &mut out);
         for job in std::mem::take(&mut out) {
@@ -179,7 +180,7 @@ fn serve(data: &[u8]) -> LinkCounts {
     server.counts()
 }
 
-/// What a peer sends to the owner's end of a link that has asked for one of everything.
+/// Feeds arbitrary input to the client end of a link, which sends one request for each type of reply.
 pub fn wire_asker(data: &[u8]) {
     ask(data);
 }
@@ -194,7 +195,7 @@ fn ask(data: &[u8]) -> usize {
     feed(&stream(data, false), |bytes| {
         let (room, len) = client.room();
         assert!(bytes.len() <= len);
-        // SAFETY: the client gave out room for more.
+        // SAFETY: the client's buffer has room for `bytes`, as asserted above.
         unsafe { room.copy_from_nonoverlapping(bytes.as_ptr(), bytes.len()) };
         let result = client.received(bytes.len(), &mut effects);
         for effect in effects.drain(..) {
@@ -248,7 +249,7 @@ fn sum(batch: &super::stream::Batch) -> usize {
     batch.pieces().iter().map(|piece| piece.iov_len).sum()
 }
 
-/// Arbitrary bytes to a listener.
+/// Feeds arbitrary input to both ends of a handshake.
 pub fn wire_handshake(data: &[u8]) {
     use super::handshake::{Handshake, Incarnation, Local, NodeId, PARAMS, Purpose, Token};
     let local = |node| Local {
@@ -285,9 +286,9 @@ mod tests {
         .unwrap()
     }
 
-    /// The fuzzers begin with inputs that get all the way.
+    /// The seed corpora must reach the code paths that they were written for.
     #[test]
-    fn kept_inputs_reach_what_they_are_for() {
+    fn seed_inputs_reach_their_intended_paths() {
         let counts = serve(&corpus("wire_server/one-of-each"));
         assert_eq!((counts.requests, counts.bad_frames, counts.refused), (10, 0, 0));
         let counts = serve(&corpus("wire_server/wrong-checksum"));

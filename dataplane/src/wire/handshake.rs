@@ -1,21 +1,21 @@
-//! The handshake: both ends of a new connection prove that they know the cluster's token, before anything else is accepted.
+//! The handshake: both ends of a new connection prove that they know the cluster's token, before anything else is
+//! accepted.
 //!
-//! Three messages, each of a fixed size: the dialer says what it wants with a nonce (`Hello`), the listener answers
-//! with its own nonce and its proof (`Answer`), the dialer proves itself (`Proof`). A proof is BLAKE3, keyed by the
-//! token, over the prover's role and every byte of the first two messages: nonces, nodes, incarnations, purpose,
-//! versions, parameters. So a proof is not valid in another connection, in the other direction, or after any of it was
-//! changed on the way. Either end may send a `Refusal` with its reason. A refusal is not proven, and has no effect but
-//! to end the attempt.
+//! There are three fixed-size messages. The dialer sends its purpose and a nonce (`Hello`), the listener replies with
+//! its own nonce and its proof (`Answer`), and the dialer sends its proof (`Proof`). A proof is a BLAKE3 hash, keyed by
+//! the token, over the prover's role and every byte of the first two messages: nonces, nodes, incarnations, purpose,
+//! versions and parameters. It is therefore invalid on another connection, in the other direction, or after tampering.
+//! Either end may send a `Refusal` with a reason. A refusal is not authenticated, and only ends the attempt.
 //!
 //! Invariants:
-//! * Never more than [`Handshake::wants`] bytes are asked for, at most [`MESSAGE_MAX`] are kept, and nothing is read past
-//!   the last message: what follows belongs to the purpose.
-//! * Before the peer has proven itself, its bytes affect nothing but the handshake.
-//! * A key and a nonce make one proof: nonces come from the caller and must be fresh and random.
+//! * The handshake reads at most [`Handshake::wants`] bytes at a time and buffers at most [`MESSAGE_MAX`]. It never
+//!   reads past its last message: later bytes belong to the protocol of the connection's purpose.
+//! * Until the peer is authenticated, its bytes affect only the handshake.
+//! * Each nonce is used for only one proof. The caller must supply fresh random nonces.
 //!
-//! Deliberately absent: sockets, time and randomness (the driver's; [`run`] is one for blocking sockets), secrecy of
-//! what follows (the key binds frames to the connection, it does not encrypt them), and identity of single nodes: a
-//! process that knows the token can claim to be any node.
+//! Deliberately absent: sockets, time and randomness, which the driver provides ([`run`] is a driver for blocking
+//! sockets); encryption, since the session key only binds frames to the connection; and per-node identity, so a process
+//! that knows the token can claim to be any node.
 
 mod blocking;
 mod outcome;
@@ -28,12 +28,12 @@ pub use outcome::{Counts, CountsNow, HandshakeError, Refusal};
 
 use outcome::reason;
 
-/// Lowest version of the wire spoken here.
+/// Lowest supported protocol version.
 pub const VERSION_MIN: u16 = 1;
-/// Highest version of the wire spoken here.
+/// Highest supported protocol version.
 pub const VERSION_MAX: u16 = 1;
 
-/// The first bytes of a handshake. A listener tells it from other protocols by them.
+/// The first bytes of a handshake, by which a listener distinguishes it from other protocols.
 pub const MAGIC: [u8; 8] = *b"UniBodyW";
 const HEAD: usize = 16;
 const IDENTITY: usize = 8 + 8 + 16 + 32 + PARAMS;
@@ -48,7 +48,7 @@ const ANSWER: u8 = 2;
 const PROVE: u8 = 3;
 const REFUSAL: u8 = 4;
 
-/// One run of a node's process, drawn at its start. While it stays the same, the process still has all its state.
+/// A random id for one run of a node's process. While it is unchanged, the process still has all its state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Incarnation(pub u128);
 
@@ -78,7 +78,7 @@ impl Purpose {
 pub struct Token([u8; 32]);
 
 impl Token {
-    /// From the secret's bytes, as the operator gave them.
+    /// Derives the token from the secret that the operator provided.
     pub fn new(secret: &[u8]) -> Self {
         Token(blake3::derive_key(
             "unibody 2026-01 cluster token, wire handshake",
@@ -103,7 +103,7 @@ impl fmt::Debug for SessionKey {
     }
 }
 
-/// What one end says of itself.
+/// The local end's identity and secrets.
 #[derive(Clone, Debug)]
 pub struct Local {
     /// This node.
@@ -119,16 +119,16 @@ pub struct Local {
 /// Parameters of a purpose, which defines their meaning. The proofs cover them.
 pub type Params = [u8; PARAMS];
 
-/// The other end, after it has proven itself.
+/// The authenticated other end.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// The node that it claims to be: every node that knows the token is trusted in this.
+    /// The node that the peer claims to be. Any peer that knows the token is trusted on this.
     pub node: NodeId,
     /// Its process.
     pub incarnation: Incarnation,
     /// What the connection is for.
     pub purpose: Purpose,
-    /// The version both speak.
+    /// The negotiated protocol version.
     pub version: u16,
     /// Its parameters.
     pub params: Params,
@@ -139,30 +139,30 @@ pub struct Peer {
 /// The state of one end.
 #[derive(Debug)]
 enum State {
-    /// Dialer: the hello is out.
+    /// The dialer has sent its hello.
     AwaitAnswer {
         purpose: Purpose,
         expect: Option<NodeId>,
     },
-    /// Listener: nothing came yet.
+    /// The listener has not received a hello yet.
     AwaitHello {
         serves: Vec<(Purpose, Params)>,
     },
-    /// Listener: the answer is out.
+    /// The listener has sent its answer.
     AwaitProof {
         peer: Peer,
         proof: blake3::Hash,
     },
-    /// Over: all later bytes belong to the purpose.
+    /// The handshake has succeeded. Later bytes belong to the purpose's protocol.
     Done(Peer),
     Failed,
 }
 
-/// One end of a handshake: bytes in, bytes out. See the module.
+/// One end of a handshake, as a sans-I/O state machine.
 ///
-/// Send [`Handshake::output`], read exactly [`Handshake::wants`] bytes, give them to [`Handshake::input`], and again,
-/// until it wants nothing. Then send what is still to be sent and take the peer by [`Handshake::finish`]. After an
-/// error there may be something to be sent as well: it tells the other end the reason.
+/// Send [`Handshake::output`], read exactly [`Handshake::wants`] bytes, and pass them to [`Handshake::input`]. Repeat
+/// until `wants` returns zero. Then send the remaining output, and get the peer from [`Handshake::finish`]. Send the
+/// output after an error too: it may tell the other end the reason.
 #[derive(Debug)]
 pub struct Handshake {
     local: Local,
@@ -176,7 +176,7 @@ pub struct Handshake {
 }
 
 impl Handshake {
-    /// The end that dialed. With `expect`, no other node will do.
+    /// Starts the dialer's side. If `expect` is set, any other node is refused.
     pub fn dial(local: Local, purpose: Purpose, params: Params, expect: Option<NodeId>) -> Self {
         let mut handshake = Self::new(local, State::AwaitAnswer { purpose, expect });
         let hello = handshake.identity(HELLO, purpose as u8, VERSION_MIN, VERSION_MAX, &params);
@@ -185,7 +185,7 @@ impl Handshake {
         handshake
     }
 
-    /// The end that was dialed: for each purpose that is served here, the parameters to tell.
+    /// Starts the listener's side. `serves` lists the accepted purposes, each with the parameters to send.
     pub fn listen(local: Local, serves: &[(Purpose, Params)]) -> Self {
         let serves = serves.to_vec();
         Self::new(local, State::AwaitHello { serves })
@@ -202,18 +202,18 @@ impl Handshake {
         }
     }
 
-    /// Instead of an answer: there is no room for another connection. Send [`Handshake::output`] and hang up.
+    /// Refuses the peer because there are too many connections. Send [`Handshake::output`], then close the socket.
     pub fn refuse_busy(&mut self) {
         self.refuse(Refusal::Busy);
         self.state = State::Failed;
     }
 
-    /// What is to be sent, all of it; afterwards nothing is left.
+    /// Takes all pending output.
     pub fn output(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.output)
     }
 
-    /// How many bytes are to be read next. Zero: none, it is over.
+    /// The number of bytes to read next, or zero if the handshake has ended.
     pub fn wants(&self) -> usize {
         match self.state {
             State::Done(_) | State::Failed => 0,
@@ -222,7 +222,7 @@ impl Handshake {
         }
     }
 
-    /// Length of the body that belongs to the head that came; of a head that does not fit, none.
+    /// The body length for the received header, or zero if that message is not expected now.
     fn body(&self) -> usize {
         match (&self.state, self.message[8]) {
             (State::AwaitAnswer { .. }, ANSWER) => IDENTITY + PROOF,
@@ -232,12 +232,15 @@ impl Handshake {
         }
     }
 
-    /// Takes bytes from the peer: at most as many as are wanted.
+    /// Processes bytes from the peer. Pass at most `wants()` bytes.
     ///
     /// # Errors
-    /// The handshake has failed: send what is to be sent and hang up.
+    /// The handshake has failed. Send the pending output, then close the socket.
     pub fn input(&mut self, bytes: &[u8]) -> Result<(), HandshakeError> {
-        assert!(bytes.len() <= self.wants(), "no more than is wanted");
+        assert!(
+            bytes.len() <= self.wants(),
+            "the input should not exceed `wants()`"
+        );
         self.message[self.have..self.have + bytes.len()].copy_from_slice(bytes);
         let head_was_there = self.have >= HEAD;
         self.have += bytes.len();
@@ -259,7 +262,7 @@ impl Handshake {
         result
     }
 
-    /// The proven peer, once nothing is wanted any more.
+    /// The authenticated peer, if the handshake has succeeded.
     pub fn finish(self) -> Option<Peer> {
         match self.state {
             State::Done(peer) => Some(peer),
@@ -267,7 +270,7 @@ impl Handshake {
         }
     }
 
-    /// Looks at the head of a message before its body is waited for.
+    /// Validates a message's header before waiting for its body.
     fn head(&self) -> Result<(), HandshakeError> {
         let head = &self.message[..HEAD];
         if head[..8] != MAGIC {
@@ -282,7 +285,7 @@ impl Handshake {
                 None => Err(HandshakeError::Malformed("unknown refusal")),
             },
             (State::AwaitHello { serves }, HELLO) => {
-                // The version first: what a later one means by the rest is not known here.
+                // Check the version first, because a newer version may define the other fields differently.
                 if min > max {
                     return Err(HandshakeError::Malformed("versions"));
                 }
@@ -322,14 +325,14 @@ impl Handshake {
             State::AwaitHello { serves } => self.take_hello(&serves),
             State::AwaitAnswer { purpose, expect } => self.take_answer(purpose, expect),
             State::AwaitProof { peer, proof } => {
-                // Comparing hashes of blake3 takes the same time wherever they differ.
+                // `blake3::Hash` compares in constant time.
                 if proof != self.proof_at(HEAD) {
                     return Err(HandshakeError::WrongToken);
                 }
                 self.state = State::Done(peer);
                 Ok(())
             }
-            State::Done(_) | State::Failed => unreachable!("nothing is wanted in this state"),
+            State::Done(_) | State::Failed => unreachable!("no input is accepted in this state"),
         }
     }
 
@@ -380,7 +383,7 @@ impl Handshake {
         Ok(())
     }
 
-    /// The sender of the present message. It may be used only after the proof.
+    /// The sender of the current message. Use it only after its proof was verified.
     fn peer(&self, purpose: Purpose, version: u16) -> Peer {
         Peer {
             node: NodeId(u64_at(&self.message, HEAD)),
@@ -394,7 +397,7 @@ impl Handshake {
 
     fn prove(&self, role: &[u8]) -> blake3::Hash {
         let mut hasher = blake3::Hasher::new_keyed(&self.local.token.0);
-        // No role is the beginning of another one with its length before it.
+        // The length prefix ensures that no encoded role is a prefix of another.
         hasher.update(&[role.len() as u8]);
         hasher.update(role);
         hasher.update(&self.transcript);
@@ -409,7 +412,7 @@ impl Handshake {
         let mut bytes = [0; HEAD + IDENTITY];
         bytes[..HEAD].copy_from_slice(&head(kind, code, min, max));
         bytes[16..24].copy_from_slice(&self.local.node.0.to_le_bytes());
-        // 24: eight bytes of zeros
+        // Bytes 24..32 stay zero.
         bytes[32..48].copy_from_slice(&self.local.incarnation.0.to_le_bytes());
         bytes[48..80].copy_from_slice(&self.local.nonce);
         bytes[80..].copy_from_slice(params);

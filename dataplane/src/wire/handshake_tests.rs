@@ -1,4 +1,4 @@
-//! Both ends against each other, in memory and over sockets, and against somebody in the middle.
+//! Tests of both ends of the handshake: in memory, over sockets, and with a man in the middle.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -29,7 +29,8 @@ fn listener() -> Handshake {
 
 type Ends = (Result<Peer, HandshakeError>, Result<Peer, HandshakeError>);
 
-/// Carries bytes between the two until both are over or nothing moves; `meddle` sees each message (number, bytes).
+/// Passes bytes between the two ends until both have finished or stalled. `meddle(number, bytes)` may change each
+/// message.
 fn carry(mut a: Handshake, mut b: Handshake, mut meddle: impl FnMut(usize, &mut Vec<u8>)) -> Ends {
     let mut queues = [Vec::new(), Vec::new()];
     let mut errors = [None, None];
@@ -45,7 +46,7 @@ fn carry(mut a: Handshake, mut b: Handshake, mut meddle: impl FnMut(usize, &mut 
                 moved = true;
             }
             while end.wants() > 0 && !queues[i].is_empty() {
-                // In two pieces where that is possible.
+                // Deliver the input in pieces where possible.
                 let now = end.wants().div_ceil(2).min(queues[i].len());
                 let bytes: Vec<u8> = queues[i].drain(..now).collect();
                 moved = true;
@@ -63,7 +64,7 @@ fn carry(mut a: Handshake, mut b: Handshake, mut meddle: impl FnMut(usize, &mut 
         (Some(peer), None) => Ok(peer),
         (None, Some(error)) => Err(error),
         (None, None) => Err(HandshakeError::TimedOut),
-        (Some(_), Some(error)) => panic!("a failed handshake gives no peer: {error}"),
+        (Some(_), Some(error)) => panic!("a failed handshake returned a peer: {error}"),
     };
     (over(a, first), over(b, second))
 }
@@ -73,7 +74,7 @@ fn plain(a: Handshake, b: Handshake) -> Ends {
 }
 
 #[test]
-fn both_ends_learn_who_the_other_is_and_share_a_key() {
+fn both_ends_identify_the_peer_and_share_a_key() {
     let (a, b) = plain(dialer(), listener());
     let (a, b) = (a.unwrap(), b.unwrap());
     assert_eq!((a.node, b.node), (NodeId(2), NodeId(1)));
@@ -84,7 +85,7 @@ fn both_ends_learn_who_the_other_is_and_share_a_key() {
     assert_eq!((a.version, b.version), (1, 1));
     assert_eq!(a.key, b.key);
     assert_ne!(a.key.0, [0; 32]);
-    // Another nonce, another key.
+    // A different nonce gives a different key.
     let mut other = local(1, "secret");
     other.nonce[31] ^= 1;
     let again = Handshake::dial(other, Purpose::Data, [9; PARAMS], None);
@@ -92,7 +93,7 @@ fn both_ends_learn_who_the_other_is_and_share_a_key() {
 }
 
 #[test]
-fn a_wrong_token_is_told_apart_at_both_ends() {
+fn both_ends_report_a_wrong_token() {
     let stranger = Handshake::dial(local(1, "guess"), Purpose::Data, [0; PARAMS], None);
     let (a, b) = plain(stranger, listener());
     assert!(matches!(a, Err(HandshakeError::WrongToken)));
@@ -113,7 +114,7 @@ fn a_wrong_token_is_told_apart_at_both_ends() {
 
 #[test]
 fn a_dialer_that_does_not_know_the_token_is_refused() {
-    // It ignores that the listener's proof is wrong, and makes something up.
+    // The dialer ignores the listener's mismatching proof, and forges its own.
     let mut b = listener();
     let mut a = Handshake::dial(local(1, "guess"), Purpose::Data, [0; PARAMS], None);
     let hello = a.output();
@@ -134,7 +135,7 @@ fn a_dialer_that_does_not_know_the_token_is_refused() {
 }
 
 #[test]
-fn a_message_sent_back_to_its_sender_proves_nothing() {
+fn reflected_messages_are_refused() {
     // A dialer whose hello comes back to it.
     let mut a = dialer();
     let hello = a.output();
@@ -142,7 +143,7 @@ fn a_message_sent_back_to_its_sender_proves_nothing() {
         a.input(&hello[..HEAD]),
         Err(HandshakeError::Malformed("unexpected message"))
     ));
-    // Somebody who knows no token plays two listeners off against each other: the answer of one is no proof for the other.
+    // An attacker without the token relays between two listeners. The answer of one is not a valid proof for the other.
     let (mut b, mut c) = (listener(), Handshake::listen(local(3, "secret"), SERVES));
     for end in [&mut b, &mut c] {
         end.input(&hello[..HEAD]).unwrap();
@@ -156,7 +157,7 @@ fn a_message_sent_back_to_its_sender_proves_nothing() {
 }
 
 #[test]
-fn a_proof_of_another_connection_is_worth_nothing() {
+fn a_replayed_proof_is_refused() {
     let mut recorded = Vec::new();
     let (a, b) = carry(dialer(), listener(), |_, bytes| recorded.push(bytes.clone()));
     assert!(a.is_ok() && b.is_ok());
@@ -174,7 +175,7 @@ fn a_proof_of_another_connection_is_worth_nothing() {
 }
 
 #[test]
-fn the_wrong_node_purpose_or_oneself_is_told_apart() {
+fn wrong_node_wrong_purpose_and_self_dial_give_distinct_errors() {
     let other = Handshake::dial(local(1, "secret"), Purpose::Data, [0; PARAMS], Some(NodeId(7)));
     let (a, b) = plain(other, listener());
     assert!(matches!(
@@ -198,7 +199,7 @@ fn the_wrong_node_purpose_or_oneself_is_told_apart() {
 }
 
 #[test]
-fn other_versions_are_refused_by_name() {
+fn a_version_mismatch_reports_the_peers_versions() {
     let (a, b) = carry(dialer(), listener(), |number, bytes| {
         if number == 0 {
             bytes[10..14].copy_from_slice(&[4, 0, 6, 0]);
@@ -212,7 +213,7 @@ fn other_versions_are_refused_by_name() {
             max: VERSION_MAX
         })
     ));
-    // Somebody in the middle who only lowers the range is found out by the proof.
+    // The proof detects a man in the middle who changes only the version range.
     let (a, b) = carry(dialer(), listener(), |number, bytes| {
         if number == 0 {
             bytes[12] = 9;
@@ -222,7 +223,7 @@ fn other_versions_are_refused_by_name() {
 }
 
 #[test]
-fn a_busy_listener_says_so() {
+fn a_busy_listener_sends_a_busy_refusal() {
     let mut b = listener();
     b.refuse_busy();
     let (a, _) = plain(dialer(), b);
@@ -230,7 +231,7 @@ fn a_busy_listener_says_so() {
 }
 
 #[test]
-fn the_bytes_are_those_of_the_format() {
+fn handshake_matches_the_golden_bytes() {
     let mut recorded = Vec::new();
     let (a, _) = carry(dialer(), listener(), |_, bytes| recorded.push(bytes.clone()));
     let hash = |bytes: &[u8]| blake3::hash(bytes).to_hex()[..16].to_string();
@@ -246,9 +247,9 @@ const GOLDEN: [&str; 3] = ["086d91df4d028dff", "dffa1c7c23704151", "aee9d85b4793
 const GOLDEN_KEY: &str = "7e03188aab77e294";
 
 proptest! {
-    /// Any change of any byte on the way, or a message cut short, and no end that saw it takes the other for proven.
+    /// If any byte is changed or a message is truncated, no end that receives it authenticates its peer.
     #[test]
-    fn nothing_can_be_changed_on_the_way(number in 0usize..3, at in any::<prop::sample::Index>(), flip in 1u8.., cut in any::<bool>()) {
+    fn tampering_is_detected(number in 0usize..3, at in any::<prop::sample::Index>(), flip in 1u8.., cut in any::<bool>()) {
         let (a, b) = carry(dialer(), listener(), |now, bytes| {
             if now == number {
                 let at = at.index(bytes.len());
@@ -260,7 +261,7 @@ proptest! {
         prop_assert!(a.is_err() || number == 2);
     }
 
-    /// Any bytes at all are refused without more ado.
+    /// Arbitrary input never completes a handshake.
     #[test]
     fn arbitrary_bytes_are_refused(bytes in prop::collection::vec(any::<u8>(), 0..400), magic in any::<bool>(), listens in any::<bool>()) {
         let mut end = if listens { listener() } else { dialer() };
@@ -283,7 +284,7 @@ proptest! {
 }
 
 #[test]
-fn over_sockets_bytes_after_the_handshake_are_left_alone() {
+fn bytes_after_the_handshake_stay_in_the_socket() {
     let port = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = port.local_addr().unwrap();
     let far = std::thread::spawn(move || {
@@ -301,7 +302,7 @@ fn over_sockets_bytes_after_the_handshake_are_left_alone() {
 }
 
 #[test]
-fn over_sockets_silence_ends_and_a_refusal_arrives() {
+fn a_silent_socket_times_out_and_a_refusal_reaches_the_dialer() {
     let port = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut silent = TcpStream::connect(port.local_addr().unwrap()).unwrap();
     let (mut socket, _) = port.accept().unwrap();

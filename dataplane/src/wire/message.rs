@@ -1,7 +1,7 @@
-//! Requests, answers and announcements as frames, and frames as these.
+//! Encodes requests, replies and disk announcements into frames, and decodes them.
 //!
-//! Invariants: encoding and decoding are inverse to each other; a value that no replica could mean is refused here, so that
-//! it never reaches one.
+//! Invariants: encoding and decoding are inverse to each other. Values that are out of range are refused here, so they
+//! never reach a replica.
 
 use super::frame::{
     DIGEST_EXTENT, FrameError, Head, IMAGE, Kind, META_MAX, NOTICE, SEALED_CHUNK, SEALED_HEAD, SEALED_MAX,
@@ -16,11 +16,12 @@ use crate::replica::{
     ChunkRef, Crcs, ExtentDigest, ExtentImage, Header, Held, Reply, Request, Sealed, Span, Status,
 };
 
-/// Room for the longest `meta` that goes with every day's frames.
+/// A buffer for the `meta` of any frame except digest and seal replies.
 pub type Meta = [u8; META_MAX];
 
-/// A request as header and `meta`: the length of the latter, and the data that follows (a payload, and which of its
-/// blocks). `None`: it can not be said (its chunk is another volume's than its header, or a value is out of range).
+/// Encodes a request into a header and `meta`. Returns the header, the length of `meta`, and the data to send (a
+/// payload and a block mask). Returns `None` if the request's chunk and `header` name different volumes, or if a value
+/// is out of range.
 pub fn encode_request(
     header: &Header,
     request: &Request,
@@ -117,13 +118,13 @@ pub fn encode_request(
     Some((head, len, data))
 }
 
-/// The request in a frame; its data will be, or has been, put to `data`.
+/// Decodes a request. `data` is the memory for its blocks, which the caller fills before or afterwards.
 ///
 /// # Errors
-/// The frame is no request, its content's checksum is wrong, or a value is out of range.
+/// The frame is not a request, the checksum of `meta` is wrong, or a value is out of range.
 pub fn decode_request(head: &Head, meta: &[u8], data: Payload) -> Result<Request, FrameError> {
     let layout = head.layout()?;
-    assert_eq!(meta.len(), layout.meta, "the caller cuts as the layout says");
+    assert_eq!(meta.len(), layout.meta, "`meta` should have the layout's length");
     head.check_meta(meta)?;
     if head.generation > Generation::LAST {
         return Err(FrameError::Value);
@@ -178,8 +179,8 @@ pub fn decode_request(head: &Head, meta: &[u8], data: Payload) -> Result<Request
     })
 }
 
-/// An answer without data as header and content (appended to `meta`). For a read: `span` and which of its blocks follow as
-/// data, by their place in the span. `None`: it is longer than a frame may be.
+/// Encodes a reply, without its data, into a header and `meta`. For a read, pass its `span`, and in `present` the
+/// blocks that follow as data, by their index in the span. Returns `None` if the reply is too long for a frame.
 pub fn encode_reply(
     reply: &Reply,
     span: Option<&Span>,
@@ -259,13 +260,13 @@ pub fn encode_reply(
     Some(head)
 }
 
-/// The answer in a frame, to a request of `volume`. A read's blocks are checked and placed by the caller.
+/// Decodes the reply to a request of `volume`. The caller verifies and copies the blocks of a read.
 ///
 /// # Errors
-/// The frame is no answer, its content's checksum is wrong, or a value is out of range.
+/// The frame is not a reply, the checksum of `meta` is wrong, or a value is out of range.
 pub fn decode_reply(head: &Head, meta: &[u8], volume: VolumeId) -> Result<Reply, FrameError> {
     let layout = head.layout()?;
-    assert_eq!(meta.len(), layout.meta, "the caller cuts as the layout says");
+    assert_eq!(meta.len(), layout.meta, "`meta` should have the layout's length");
     head.check_meta(meta)?;
     Ok(match head.kind {
         Kind::Done => Reply::Done,
@@ -282,7 +283,7 @@ pub fn decode_reply(head: &Head, meta: &[u8], volume: VolumeId) -> Result<Reply,
             let asked = block_mask(first, count);
             let [holes, bad, lost] = [0, 2, 4].map(|at| u16_at(&head.place, at));
             let present = layout.data << first;
-            // Every block is a hole, bad, or there; what is bad may be there as well.
+            // Each requested block must be a hole, bad or present. A bad block may also be present.
             let odd = (holes | bad | lost) & !asked != 0
                 || holes & (bad | present) != 0
                 || lost & !bad != 0
@@ -342,25 +343,25 @@ pub fn decode_reply(head: &Head, meta: &[u8], volume: VolumeId) -> Result<Reply,
     })
 }
 
-/// A disk of the listener.
+/// The announcement of one of the listener's disks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Notice {
-    /// The listener's number for it.
+    /// The listener's number for the disk.
     pub disk: u16,
-    /// The number of its opening, which grows with each.
+    /// Counts how often the disk was opened.
     pub turn: u32,
-    /// It can be reached.
+    /// The disk is available.
     pub up: bool,
-    /// Which disk.
+    /// The disk's UUID.
     pub uuid: DiskUuid,
-    /// Its present boot.
+    /// The disk's current boot.
     pub boot: BootId,
-    /// Its present power cycle.
+    /// The disk's current power cycle.
     pub power: PowerId,
 }
 
 impl Notice {
-    /// As a frame.
+    /// Encodes the announcement. Returns the header and the length of `meta`.
     pub fn encode(&self, meta: &mut Meta) -> (Head, usize) {
         let mut head = Head::new(Kind::Disk);
         (head.disk, head.turn, head.flags) = (self.disk, self.turn, u16::from(self.up));
@@ -371,10 +372,10 @@ impl Notice {
         (head, NOTICE)
     }
 
-    /// From a frame.
+    /// Decodes an announcement.
     ///
     /// # Errors
-    /// Its content does not check, or a value is out of range.
+    /// The checksum of `meta` is wrong, or a value is out of range.
     pub fn decode(head: &Head, meta: &[u8]) -> Result<Self, FrameError> {
         if head.kind != Kind::Disk || meta.len() != NOTICE {
             return Err(FrameError::Kind);
@@ -399,7 +400,7 @@ fn flag(flags: u16) -> Result<bool, FrameError> {
     }
 }
 
-/// The checksums of a span's blocks; `None` if the span is none.
+/// Writes the checksums of a span's blocks. Returns their length in bytes, or `None` if the span is out of range.
 fn put_crcs(to: &mut [u8], span: &Span, crcs: &Crcs) -> Option<usize> {
     let (first, count) = (usize::from(span.first), usize::from(span.count));
     for (n, crc) in crcs.get(first..first + count)?.iter().enumerate() {
@@ -416,7 +417,7 @@ fn crcs_at(from: &[u8], first: u8, count: u8) -> Crcs {
     crcs
 }
 
-/// Version, three masks, two bytes that a digest has a use for, checksums.
+/// Encodes an image: version, three masks, two bytes reserved for a digest's `bad` mask, and checksums.
 fn put_image(to: &mut [u8], image: &ExtentImage) {
     put(to, 0, &image.version.0.to_le_bytes());
     put(to, 8, &image.valid.to_le_bytes());

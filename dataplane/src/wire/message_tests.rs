@@ -1,4 +1,4 @@
-//! Round trips of everything that can be said, what is refused, and the bytes as they are frozen.
+//! Round trips of all messages, rejection of invalid ones, and golden tests of the encoding.
 
 use proptest::prelude::*;
 
@@ -151,7 +151,7 @@ fn reply() -> impl Strategy<Value = (Reply, Span, BlockMask)> {
 
 proptest! {
     #[test]
-    fn requests_come_back_as_they_were(
+    fn requests_round_trip(
         request in request(), generation in 0..1u32 << 24, stable in any::<u64>(), tag in any::<u32>(),
         disk in any::<u16>(), turn in any::<u32>(), earlier in 0u32..3,
     ) {
@@ -173,7 +173,7 @@ proptest! {
         let layout = got.layout().unwrap();
         prop_assert_eq!(layout, Layout { meta: len, data: data.1 });
         prop_assert_eq!(decode_request(&got, &meta[..len], Payload::NONE), Ok(request));
-        // The same frame again, one of the other direction, or of another connection is none.
+        // A repeated frame, or one from the other direction or another connection, is refused.
         prop_assert_eq!(Head::decode(&mut theirs, &bytes), Err(FrameError::Check));
         for mut other in [Sequence::new(&key, false), Sequence::new(&KEY, true)] {
             for _ in 0..earlier {
@@ -184,7 +184,7 @@ proptest! {
     }
 
     #[test]
-    fn answers_come_back_as_they_were((reply, span, present) in reply()) {
+    fn replies_round_trip((reply, span, present) in reply()) {
         let mut meta = Vec::new();
         let head = encode_reply(&reply, Some(&span), present, &mut meta).unwrap();
         let mut bytes = [0; HEAD];
@@ -195,9 +195,9 @@ proptest! {
         prop_assert_eq!(decode_reply(&got, &meta, VOLUME), Ok(reply));
     }
 
-    /// One byte changed anywhere in header or content, and nothing is understood.
+    /// Changing any single byte of the header or `meta` makes decoding fail.
     #[test]
-    fn no_changed_frame_is_taken(request in request(), at in any::<prop::sample::Index>(), flip in 1u8..) {
+    fn corrupted_frames_are_refused(request in request(), at in any::<prop::sample::Index>(), flip in 1u8..) {
         let header = Header { volume: VOLUME, generation: Generation(1), stable: Version(2) };
         let mut meta = [0; META_MAX];
         let (head, len, _) = encode_request(&header, &request, &mut meta).unwrap();
@@ -210,7 +210,7 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_are_refused_or_said_again(mut bytes in prop::collection::vec(any::<u8>(), 64..700), kind in 0usize..19, body in 0u32..400) {
+    fn arbitrary_bytes_are_refused_or_round_trip(mut bytes in prop::collection::vec(any::<u8>(), 64..700), kind in 0usize..19, body in 0u32..400) {
         const KINDS: [u8; 19] = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 32, 33, 34, 35, 36, 64, 65, 66];
         bytes[4] = KINDS[kind];
         bytes[8..12].copy_from_slice(&body.to_le_bytes());
@@ -219,7 +219,7 @@ proptest! {
 }
 
 #[test]
-fn lengths_are_judged_by_the_header_alone() {
+fn lengths_are_validated_from_the_header_alone() {
     let with = |kind: Kind, body: u32, place: [u8; 2]| {
         let mut head = Head::new(kind);
         head.body = body;
@@ -241,7 +241,7 @@ fn lengths_are_judged_by_the_header_alone() {
     let largest = chunk_capacity(SLOTS_MAX * EXTENT as u64);
     assert!(
         sealed(largest as usize).is_ok(),
-        "a disk tells of all it may hold"
+        "a seal reply should fit all replicas of the largest disk"
     );
     assert_eq!(sealed(SEALED_MAX + 1), Err(FrameError::Length));
     assert_eq!(with(Kind::Sealed, 57, [0, 0]), Err(FrameError::Length));
@@ -249,7 +249,7 @@ fn lengths_are_judged_by_the_header_alone() {
 }
 
 #[test]
-fn what_can_not_be_said_is_not_encoded() {
+fn invalid_requests_are_not_encoded() {
     let header = Header {
         volume: VOLUME,
         generation: Generation(1),
@@ -285,7 +285,7 @@ fn what_can_not_be_said_is_not_encoded() {
 }
 
 #[test]
-fn the_bytes_are_those_of_the_format() {
+fn frames_match_the_golden_bytes() {
     let chunk = ChunkRef {
         key: ChunkKey {
             volume: VOLUME,
@@ -427,7 +427,7 @@ fn the_bytes_are_those_of_the_format() {
         head.encode(&mut sequence, &mut bytes);
         all.update(&bytes);
     }
-    // One header in full, so that a difference can be found.
+    // Compare one header in full, so that a failure shows which byte differs.
     let mut first = [0; HEAD];
     let mut head = Head::new(Kind::Flush);
     (head.volume, head.stable, head.tag, head.disk) = (VOLUME, Version(2), 9, 1);

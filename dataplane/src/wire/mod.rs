@@ -1,10 +1,11 @@
-//! Between nodes: proving who one is, framing, and the link that carries an owner's requests to the replicas of a peer.
+//! The protocol between nodes: authentication, framing, and the link that carries an owner's requests to a peer's
+//! replicas.
 //!
-//! * `handshake`: mutual proof of the cluster's token, before anything else is read
-//! * `frame` and `message`: the bytes of requests and answers
-//! * `stream`: frames gathered into one send, and what came cut into frames
-//! * `client`: the owner's end of a link: requests out, answers in
-//! * `server`: the replica's end: requests in, answers out
+//! * `handshake`: mutual authentication with the cluster's token, before anything else is read
+//! * `frame` and `message`: the encoding of requests and replies
+//! * `stream`: batches outgoing frames into one send, and splits received bytes into frames
+//! * `client`: the owner's end of a link, which sends requests
+//! * `server`: the replica's end, which answers them
 //! * `socket`: the options of a connection
 //!
 //! A link leads from one reactor of an owner's node to one reactor of a replica's node and outlives its connections.
@@ -21,12 +22,12 @@ pub mod server;
 pub mod socket;
 pub mod stream;
 
-/// Counters of one end of a link, since it was made.
+/// Counters of one end of a link, since its creation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkCounts {
-    /// Connections it has had.
+    /// Connections established.
     pub sessions: u64,
-    /// Requests asked, or received.
+    /// Requests submitted (client) or received (server).
     pub requests: u64,
     /// Requests sent again over a later connection.
     pub resent: u64,
@@ -36,7 +37,7 @@ pub struct LinkCounts {
     pub refused: u64,
     /// Blocks of data that did not match their checksum on arrival.
     pub mismatches: u64,
-    /// Connections ended because of what came.
+    /// Connections closed because of an invalid frame.
     pub bad_frames: u64,
     /// Requests that had to wait for a credit.
     pub waits: u64,

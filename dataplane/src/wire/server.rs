@@ -1,19 +1,22 @@
-//! The replica's end of a link: requests of one peer reactor in, jobs for the disks out, answers back. Sans-I/O.
+//! The replica's end of a link. It turns the requests of one peer reactor into jobs for the disks, and sends the
+//! replies. Sans-I/O.
 //!
-//! Every request that came has a slot of an extent's memory until its answer was sent. The peer never has more requests out
-//! than it was given credits, and there are more slots than credits, so a receiver never stops reading.
+//! Each received request holds a slot with one extent of memory until its reply is sent. The peer never has more
+//! requests in flight than it has credits, and there are more slots than credits, so the server never has to stop
+//! reading.
 //!
-//! Sessions: one connection after the other. When one ends, what had come whole goes on; what waits is dropped; answers have
-//! nowhere to go. A request of the next session waits until those of earlier ones to the same disk have ended, so that
-//! nothing late undoes what came after; their slots are no credits of the next session until then.
+//! A link has one connection (session) at a time. When a session ends, jobs that the disks already have keep running,
+//! waiting requests are dropped, and replies are discarded. A request of the next session waits until all jobs of
+//! earlier sessions on the same disk have ended, so that a delayed old write can not overwrite a newer one. Until then,
+//! the slots of the old jobs are not granted as credits.
 //!
 //! Invariants:
-//! * The memory of a request is named by its job until [`Server::answered`]; it is neither given to another nor freed before.
+//! * A job refers to its slot's memory until [`Server::answered`]. The memory is neither reused nor freed before that.
 //! * Blocks are checked against the checksums they came with before a job exists.
-//! * Whatever a peer sends: at worst its connection ends, or its request is refused; both are counted.
+//! * Bad input from a peer at worst ends its connection or gets its request refused. Both are counted.
 //!
-//! Deliberately absent: sockets, knowledge of stores, and any memory of requests once answered: a request sent again is
-//! carried out again, which changes nothing (a replica's obligations, and `dataplane/tests/wire_replay.rs`).
+//! Deliberately absent: sockets, knowledge of stores, and deduplication. A resent request is executed again, which is
+//! harmless because requests are idempotent (see a replica's obligations, and `dataplane/tests/wire_replay.rs`).
 
 use std::collections::VecDeque;
 use std::mem::ManuallyDrop;
@@ -28,19 +31,19 @@ use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, BootId, DISKS_MAX, DiskUui
 use crate::memory::{Arena, Payload};
 use crate::replica::{Header, Reply, Request, Span, Status};
 
-/// Requests a peer reactor may have out.
+/// Maximum number of requests that a peer reactor may have in flight.
 pub const CREDITS: usize = 256;
-/// Slots: the answers in one batch have given their credits back already.
+/// Number of slots. The replies in a batch return their credits while they still hold slots, hence the extra ones.
 const SLOTS: usize = CREDITS + FRAMES_MAX;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Free,
-    /// Its frame is coming.
+    /// The request is being received.
     Coming,
     /// Waits for requests of earlier sessions to the same disk.
     Held,
-    /// A disk has it.
+    /// A disk is executing the request.
     Working,
     /// Its answer waits to be sent.
     Answered,
@@ -54,38 +57,38 @@ struct Slot {
     session: u32,
     tag: u32,
     disk: u16,
-    /// Which opening of the disk is meant.
+    /// The disk's opening count that the request expects.
     turn: u32,
     header: Header,
     request: Request,
     reply: Option<Reply>,
 }
 
-/// What the driver is to do.
+/// A request that the driver must pass to a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Job {
     /// To be returned with [`Server::answered`].
     pub slot: u16,
-    /// The disk of this node that it is for.
+    /// The target disk on this node.
     pub disk: u16,
-    /// Goes with it.
+    /// The request's header.
     pub header: Header,
-    /// The request; its memory is the slot's.
+    /// The request. Its payload points into the slot's memory.
     pub request: Request,
 }
 
 /// A disk of this node, as it is announced to peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Offer {
-    /// Which disk.
+    /// The disk's UUID.
     pub uuid: DiskUuid,
-    /// Its present boot.
+    /// The disk's current boot.
     pub boot: BootId,
-    /// Its present power cycle.
+    /// The disk's current power cycle.
     pub power: PowerId,
 }
 
-/// See the module.
+/// The replica's end of a link: the request slots, and the disks that are offered to the peer.
 #[derive(Debug)]
 pub struct Server {
     memory: ManuallyDrop<Arena>,
@@ -96,7 +99,7 @@ pub struct Server {
     open: bool,
     session: u32,
     greeted: bool,
-    /// The slot of the frame that is coming.
+    /// The slot of the frame that is being received.
     coming: Option<u16>,
     /// Credits to be given with the next frame.
     credits: u16,
@@ -104,7 +107,7 @@ pub struct Server {
     /// Slots whose answers are in the batch.
     sending: Vec<u16>,
     held: VecDeque<u16>,
-    /// Requests of earlier sessions that disks still have.
+    /// For each disk, the number of jobs from earlier sessions that are still running.
     old: Box<[u16; DISKS_MAX]>,
     offers: Box<[Option<Offer>; DISKS_MAX]>,
     turns: Box<[u32; DISKS_MAX]>,
@@ -115,7 +118,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Allocates all memory that it needs.
+    /// Creates an unconnected server, and allocates all its memory up front.
     ///
     /// # Errors
     /// When the kernel has no memory.
@@ -153,17 +156,17 @@ impl Server {
         })
     }
 
-    /// Counters since it was made.
+    /// Counters since the server was created.
     pub fn counts(&self) -> LinkCounts {
         self.counts
     }
 
-    /// No disk has a request of the peer.
+    /// Whether no disk is executing a request from this peer.
     pub fn quiet(&self) -> bool {
         self.slots.iter().all(|slot| slot.state != State::Working)
     }
 
-    /// A disk can be reached, or not any more.
+    /// Offers a disk to the peer, or withdraws it if `offer` is `None`.
     pub fn offer(&mut self, disk: u16, offer: Option<Offer>) {
         let at = usize::from(disk);
         if self.offers[at].is_none() && offer.is_none() {
@@ -178,9 +181,9 @@ impl Server {
         }
     }
 
-    /// A connection begins; the one before has ended.
+    /// Starts a connection. The previous one must have ended.
     pub fn begin(&mut self, key: &SessionKey) {
-        assert!(!self.open, "one connection after the other");
+        assert!(!self.open, "the previous connection should have ended");
         (self.open, self.greeted) = (true, false);
         self.session = self.session.wrapping_add(1);
         self.batch.begin(key, false);
@@ -196,7 +199,7 @@ impl Server {
         self.counts.sessions += 1;
     }
 
-    /// The connection has ended; no I/O on it is under way.
+    /// Ends the connection, which must have no I/O in flight.
     pub fn end(&mut self) {
         if !std::mem::take(&mut self.open) {
             return;
@@ -232,10 +235,10 @@ impl Server {
         self.incoming.room()
     }
 
-    /// `bytes` were received. Jobs are appended to `out`.
+    /// Processes `bytes` newly received bytes, and appends the resulting jobs to `out`.
     ///
     /// # Errors
-    /// The connection is of no use any more.
+    /// The peer sent an invalid frame. The connection must be closed.
     pub fn received(&mut self, bytes: usize, out: &mut Vec<Job>) -> Result<(), FrameError> {
         self.counts.bytes_received += bytes as u64;
         self.incoming.filled(bytes);
@@ -256,12 +259,12 @@ impl Server {
         Ok(())
     }
 
-    /// A request is coming.
+    /// Validates a request's header and assigns a slot.
     fn head(&mut self, head: &Head) -> Result<(), FrameError> {
         if !head.kind.is_request() || !self.greeted || usize::from(head.disk) >= DISKS_MAX {
             return Err(FrameError::Kind);
         }
-        // Only one that was given no credit finds none.
+        // Slots run out only if the peer exceeds its credits.
         let n = self.free.pop().ok_or(FrameError::Value)?;
         let slot = &mut self.slots[usize::from(n)];
         (slot.state, slot.session, slot.tag, slot.disk) = (State::Coming, self.session, head.tag, head.disk);
@@ -270,39 +273,42 @@ impl Server {
         Ok(())
     }
 
-    /// What the request says is there; for one with data that is still to come.
+    /// Decodes the request. Its data blocks, if any, follow.
     fn meta(&mut self) -> Result<(), FrameError> {
-        let n = usize::from(self.coming.expect("a header came before"));
+        let n = usize::from(self.coming.expect("a header should precede `meta`"));
         let data = self.memory.payload(n * BLOCKS_PER_EXTENT);
         self.slots[n].request = decode_request(self.incoming.head(), self.incoming.meta(), data)?;
         Ok(())
     }
 
-    /// A block of the request's data: the one copy on this side, with its checksum.
+    /// Copies a data block into the slot and verifies its checksum. This is the only copy on the server's side.
     fn block(&mut self, block: u8) -> Result<(), FrameError> {
-        let n = usize::from(self.coming.expect("a header came before"));
+        let n = usize::from(self.coming.expect("a header should precede the data"));
         let expected = match &self.slots[n].request {
             Request::Write { span, crcs, .. } => crcs[usize::from(span.first + block)],
             Request::Install { image, .. } => image.crcs[usize::from(block)],
-            _ => unreachable!("no other request has data"),
+            _ => unreachable!("only writes and installs carry data"),
         };
         let data = self.memory.payload(n * BLOCKS_PER_EXTENT + usize::from(block));
         let mut crc = [0];
-        // SAFETY: a whole block is in the receive buffer and the slot has room for an extent; the slot's memory is used
-        // by nobody while its request is coming.
+        // SAFETY: the receive buffer holds a whole block, and the slot has room for an extent. Nothing else uses the
+        // slot's memory while its request is being received.
         unsafe { checksum::copy_out(self.incoming.block(), data, &mut crc) };
         if crc[0] == expected {
             return Ok(());
         }
-        // The network's own checksums let it pass. A new connection brings it again.
+        // The network's checksums missed this corruption. The client resends the request on a new connection.
         self.counts.mismatches += 1;
         Err(FrameError::Data)
     }
 
-    /// The request is complete.
+    /// Dispatches a fully received request, or holds it back behind jobs of earlier sessions.
     fn whole(&mut self, out: &mut Vec<Job>) {
         self.counts.requests += 1;
-        let n = self.coming.take().expect("a header came before");
+        let n = self
+            .coming
+            .take()
+            .expect("a header should precede the frame's end");
         let slot = &mut self.slots[usize::from(n)];
         let disk = usize::from(slot.disk);
         if self.old[disk] > 0 {
@@ -313,7 +319,7 @@ impl Server {
         }
     }
 
-    /// A disk gets the request, if it is still the one that is meant.
+    /// Emits the request as a job, or refuses it if its disk was withdrawn or reopened.
     fn work(&mut self, n: u16, out: &mut Vec<Job>) {
         let slot = &mut self.slots[usize::from(n)];
         let disk = usize::from(slot.disk);
@@ -336,7 +342,7 @@ impl Server {
     /// A job has ended: the slot's memory is not used any more. Jobs that waited for it are appended to `out`.
     pub fn answered(&mut self, n: u16, reply: Reply, out: &mut Vec<Job>) {
         let slot = &mut self.slots[usize::from(n)];
-        assert_eq!(slot.state, State::Working, "a job is answered once");
+        assert_eq!(slot.state, State::Working, "a job should be answered only once");
         if self.open && slot.session == self.session {
             slot.state = State::Answered;
             slot.reply = Some(reply);
@@ -344,7 +350,7 @@ impl Server {
             return;
         }
         let disk = slot.disk;
-        // While no connection is open, the jobs of the last one are counted already.
+        // `end` has counted this job in `old`, even if no new connection is open yet.
         self.old[usize::from(disk)] -= 1;
         self.give(n);
         self.counts.late += 1;
@@ -354,7 +360,7 @@ impl Server {
         self.credits += 1;
         if self.old[usize::from(disk)] == 0 {
             for _ in 0..self.held.len() {
-                let n = self.held.pop_front().expect("counted");
+                let n = self.held.pop_front().expect("the loop is bounded by the length");
                 if self.slots[usize::from(n)].disk == disk {
                     self.work(n, out);
                 } else {
@@ -364,13 +370,13 @@ impl Server {
         }
     }
 
-    /// A batch is gathered and not all of it was sent.
+    /// Whether a batch still has unsent bytes.
     pub fn owes(&self) -> bool {
         !self.batch.is_empty()
     }
 
-    /// Gathers what is to be sent, unless there is something already. `None`: nothing. The driver sends it, as a whole or
-    /// in parts, calls [`Server::sent`], and does not come here in between.
+    /// Returns the unfinished batch or builds a new one; `None` if there is nothing to send. The driver sends all or
+    /// part of it, and must call [`Server::sent`] before calling this again.
     pub fn gather(&mut self) -> Option<&mut Batch> {
         if !self.open {
             return None;
@@ -414,21 +420,21 @@ impl Server {
         };
         let mut meta = [0; META_MAX];
         let (head, len) = notice.encode(&mut meta);
-        // SAFETY: no data.
+        // SAFETY: the frame has no payload.
         unsafe { self.batch.push(&head, &meta[..len], (Payload::NONE, 0)) };
     }
 
     fn push_credits(&mut self, kind: Kind) {
         let mut head = Head::new(kind);
         head.credits = std::mem::take(&mut self.credits);
-        // SAFETY: no data.
+        // SAFETY: the frame has no payload.
         unsafe { self.batch.push(&head, &[], (Payload::NONE, 0)) };
     }
 
     fn push_answer(&mut self, n: u16) {
         let memory = self.memory.payload(usize::from(n) * BLOCKS_PER_EXTENT);
         let slot = &mut self.slots[usize::from(n)];
-        let reply = slot.reply.take().expect("an answered request has its answer");
+        let reply = slot.reply.take().expect("an answered slot should hold a reply");
         let (span, present) = match (&slot.request, &reply) {
             (Request::Read { span, raw, data }, Reply::Read { .. }) => {
                 (Some(*span), present(span, *raw, *data, &reply))
@@ -438,7 +444,7 @@ impl Server {
         let (mut head, reply) = match encode_reply(&reply, span.as_ref(), present, &mut self.scratch) {
             Some(head) => (head, reply),
             None => {
-                // More than a frame can say.
+                // The reply is too long for a frame.
                 self.counts.refused += 1;
                 let refusal = Reply::Refused(Status::Invalid);
                 let head = encode_reply(&refusal, None, 0, &mut self.scratch).expect("a refusal is short");
@@ -456,12 +462,12 @@ impl Server {
         self.sending.push(n);
         // SAFETY: the slot has room for an extent and is left alone until the batch was sent.
         unsafe { self.batch.push(&head, &self.scratch, (memory, data)) };
-        // A sealing may be as long as a disk is large, and comes once.
+        // Seal replies grow with the disk's size but are rare, so do not keep their memory.
         self.scratch.clear();
         self.scratch.shrink_to(2 * DIGEST);
     }
 
-    /// `bytes` more of the batch were sent. True: that was all of it.
+    /// Records that `bytes` more of the batch were sent. Returns true if the batch is complete.
     pub fn sent(&mut self, bytes: usize) -> bool {
         self.counts.bytes_sent += bytes as u64;
         if !self.batch.sent(bytes) {
@@ -474,8 +480,8 @@ impl Server {
     }
 }
 
-/// The blocks of a read's answer that are worth sending, by their place in the span: all that hold data which is
-/// valid, and of a raw read those that match their checksum.
+/// The blocks to send with a read reply, by their index in the span: all blocks with valid data and, for a raw read,
+/// the bad blocks that match the checksum in the reply.
 fn present(span: &Span, raw: bool, data: Payload, reply: &Reply) -> BlockMask {
     let Reply::Read { holes, bad, crcs, .. } = reply else {
         return 0;
@@ -487,7 +493,7 @@ fn present(span: &Span, raw: bool, data: Payload, reply: &Reply) -> BlockMask {
             for b in first..first + count {
                 let mut crc = [0];
                 let block = data.advance(usize::from(b - span.first) * BLOCK);
-                // SAFETY: the slot's own memory, which nobody uses any more.
+                // SAFETY: this is the slot's own memory, and its job has ended, so nothing else uses it.
                 unsafe { checksum::sums(block, &mut crc) };
                 if crc[0] == crcs[usize::from(b)] {
                     present |= 1 << b;
@@ -502,7 +508,7 @@ impl Drop for Server {
     fn drop(&mut self) {
         // If a disk still has a job, its memory is leaked, since the disk may use it at any time.
         if self.quiet() && !self.open {
-            // SAFETY: dropped once, here; no job names it and no connection sends it.
+            // SAFETY: the memory is dropped only here. No job refers to it, and no connection is sending it.
             unsafe { ManuallyDrop::drop(&mut self.memory) };
         }
     }

@@ -4,15 +4,15 @@ use std::io;
 use std::net::TcpStream;
 use std::os::fd::AsRawFd;
 
-/// Seconds without a word after which the kernel asks whether the peer is there, and between such questions.
+/// Idle seconds before the first keepalive probe, and the interval between probes.
 const KEEPALIVE_S: libc::c_int = 1;
-/// Unanswered questions after which the connection ends.
+/// Number of unanswered probes after which the connection is closed.
 const KEEPALIVE_TRIES: libc::c_int = 3;
-/// How long what was sent may stay unacknowledged, milliseconds. As long as an owner waits for a replica.
+/// How long sent data may stay unacknowledged, in milliseconds. Equals an owner's timeout for a replica.
 const UNACKNOWLEDGED_MS: libc::c_int = 3_000;
 
-/// No delay for small frames; a dead peer is noticed within some three seconds, whether anything was sent or not. An idle
-/// link costs this process nothing: it is the kernel that asks.
+/// Sends small frames without delay, and detects a dead peer within about three seconds, with or without traffic. The
+/// kernel sends the probes, so an idle link costs this process nothing.
 ///
 /// # Errors
 /// When the kernel refuses an option.
@@ -31,7 +31,7 @@ pub fn prepare(socket: &TcpStream) -> io::Result<()> {
 }
 
 fn set(socket: &TcpStream, level: libc::c_int, name: libc::c_int, value: libc::c_int) -> io::Result<()> {
-    // SAFETY: the descriptor is open, the value is an int that lives over the call.
+    // SAFETY: the descriptor is open, and the value is an int that outlives the call.
     let result = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),

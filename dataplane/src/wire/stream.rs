@@ -1,24 +1,26 @@
-//! The two directions of a connection as bytes: frames gathered for one `sendmsg`, and what came cut into frames.
+//! The byte streams of a connection. Outgoing frames are batched for one `sendmsg`, and received bytes are split into
+//! frames.
 //!
 //! Invariants:
-//! * What a batch names (headers of its own, data of others) stays as it is until all of it was sent or the connection has
-//!   ended: the owner of the data is told by [`Batch::sent`].
-//! * What is received goes to one buffer of fixed size and is handed on block by block as it comes, so that data is copied
-//!   once more at most. Only a sealing is longer than the buffer; it is collected as it comes, never by its announced length.
+//! * The memory that a batch refers to (its own headers and the callers' data) stays unchanged until the batch is fully
+//!   sent or the connection has ended. [`Batch::sent`] reports when the data is released.
+//! * Received bytes go into one fixed-size buffer and are passed on block by block, so data is copied at most once
+//!   more. Only a seal reply can exceed the buffer. Its memory grows as bytes arrive, and is never allocated from the
+//!   announced length.
 //! * Steady state allocates nothing.
 //!
-//! Deliberately absent: sockets. The driver sends what [`Batch::message`] names and receives into [`Incoming::room`].
+//! Deliberately absent: sockets. The driver sends [`Batch::message`] and receives into [`Incoming::room`].
 
 use super::frame::{FrameError, HEAD, Head, Kind, Layout, META_MAX, Sequence};
 use super::handshake::SessionKey;
 use crate::ids::{BLOCK, BlockMask};
 use crate::memory::{Arena, Payload};
 
-/// Frames in one batch.
+/// Maximum number of frames in a batch.
 pub const FRAMES_MAX: usize = 64;
-/// Pieces of memory in one batch; the kernel takes no more.
+/// Maximum number of iovecs in a batch, which is the kernel's limit.
 const PIECES_MAX: usize = 1024;
-/// A batch with this many bytes is not added to.
+/// A batch of this many bytes accepts no more frames.
 const BATCH_BYTES: usize = 512 * 1024;
 /// Bytes of the receive buffer.
 const ROOM: usize = 256 * 1024;
@@ -28,14 +30,14 @@ const NO_PIECE: libc::iovec = libc::iovec {
     iov_len: 0,
 };
 
-/// Frames on their way out.
+/// A batch of outgoing frames.
 pub struct Batch {
     sequence: Sequence,
     heads: Box<[[u8; HEAD + META_MAX]; FRAMES_MAX]>,
     frames: usize,
     pieces: Box<[libc::iovec; PIECES_MAX]>,
     count: usize,
-    /// Pieces of which all was sent.
+    /// The number of fully sent pieces.
     gone: usize,
     bytes: usize,
     /// Contents that are too long for `heads`.
@@ -43,8 +45,8 @@ pub struct Batch {
     message: Box<libc::msghdr>,
 }
 
-// SAFETY: the pointers name the batch's own boxes and memory of requests, which their owners keep wherever it is used from
-// (`memory`'s rule).
+// SAFETY: the pointers refer to the batch's own boxes and to request memory, which its owners keep valid on whichever
+// thread it is used (the rule of the `memory` module).
 unsafe impl Send for Batch {}
 
 impl std::fmt::Debug for Batch {
@@ -54,7 +56,7 @@ impl std::fmt::Debug for Batch {
 }
 
 impl Batch {
-    /// Nothing yet.
+    /// An empty batch.
     pub fn new() -> Self {
         // SAFETY: an empty message header is all zeros.
         let message = unsafe { std::mem::zeroed() };
@@ -71,33 +73,33 @@ impl Batch {
         }
     }
 
-    /// A connection begins. Nothing may be on its way.
+    /// Resets the batch for a new connection. No send may be in flight.
     pub fn begin(&mut self, key: &SessionKey, from_dialer: bool) {
         self.clear();
         self.sequence = Sequence::new(key, from_dialer);
     }
 
-    /// Nothing is gathered.
+    /// Whether the batch has no frames.
     pub fn is_empty(&self) -> bool {
         self.frames == 0
     }
 
-    /// Whether one more frame of every day's size fits.
+    /// Whether another frame of ordinary size fits.
     pub fn has_room(&self) -> bool {
         self.frames < FRAMES_MAX && self.bytes < BATCH_BYTES && self.count + 64 < PIECES_MAX
     }
 
-    /// Adds a frame; there is room. The data's memory is named until the batch was sent.
+    /// Adds a frame. The batch must have room, and refers to the data's memory until it is sent.
     ///
     /// # Safety
-    /// The payload is as long as `data` wants and stays as it is until the batch is empty again.
+    /// The payload must cover the blocks in `data`, and stay valid and unchanged until the batch is empty again.
     pub unsafe fn push(&mut self, head: &Head, meta: &[u8], data: (Payload, BlockMask)) {
         let n = self.frames;
         self.frames += 1;
         let room = &mut self.heads[n];
         let (first, rest) = room
             .split_first_chunk_mut::<HEAD>()
-            .expect("longer than a header");
+            .expect("the buffer should be longer than a header");
         head.encode(&mut self.sequence, first);
         if meta.len() <= rest.len() {
             rest[..meta.len()].copy_from_slice(meta);
@@ -112,10 +114,10 @@ impl Batch {
         }
         crate::ids::mask_runs(data.1, |first, count| {
             let payload = data.0.advance(usize::from(first) * BLOCK);
-            // SAFETY: the caller vouches for the payload.
+            // SAFETY: the caller guarantees that the payload is valid.
             let missing =
                 unsafe { payload.pieces(usize::from(count) * BLOCK, |ptr, len| self.add(ptr, len)) };
-            assert_eq!(missing, 0, "a request's memory is as long as the request");
+            assert_eq!(missing, 0, "the payload should cover the request");
         });
     }
 
@@ -129,7 +131,7 @@ impl Batch {
         }
         assert!(
             self.count < PIECES_MAX,
-            "a frame has fewer pieces than are kept free for it"
+            "a frame should fit into the iovecs reserved for it"
         );
         self.pieces[self.count] = libc::iovec {
             iov_base: ptr.cast(),
@@ -138,19 +140,20 @@ impl Batch {
         self.count += 1;
     }
 
-    /// What is to be sent now. Stays where it is until [`Batch::sent`].
+    /// The message header for the unsent part. The pointer stays valid until [`Batch::sent`].
     pub fn message(&mut self) -> *const libc::msghdr {
         self.message.msg_iov = self.pieces[self.gone..].as_mut_ptr();
         self.message.msg_iovlen = self.count - self.gone;
         &raw const *self.message
     }
 
-    /// The same as slices, for callers that do not use `sendmsg`.
+    /// The unsent part as iovecs, for callers that do not use `sendmsg`.
     pub fn pieces(&self) -> &[libc::iovec] {
         &self.pieces[self.gone..self.count]
     }
 
-    /// `bytes` more were sent. True: that was all, and the batch names no memory any more. Otherwise the rest has to be sent.
+    /// Records that `bytes` more were sent. Returns true if the batch is complete and no longer refers to any memory.
+    /// Otherwise the rest must still be sent.
     pub fn sent(&mut self, mut bytes: usize) -> bool {
         while self.gone < self.count {
             let piece = &mut self.pieces[self.gone];
@@ -166,7 +169,7 @@ impl Batch {
         true
     }
 
-    /// The connection has ended, nothing is on its way: names nothing any more.
+    /// Empties the batch and drops its references to memory. No send may be in flight.
     pub fn clear(&mut self) {
         (self.frames, self.count, self.gone, self.bytes) = (0, 0, 0, 0);
         self.long.clear();
@@ -179,16 +182,16 @@ impl Default for Batch {
     }
 }
 
-/// The next part of what was received.
+/// The next part of a received frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// A header; its content follows. This is the time to refuse it.
+    /// The header. The caller can refuse the frame now, before its body is processed.
     Head(Head, Layout),
-    /// The content of the frame is there: [`Incoming::meta`].
+    /// The frame's `meta` is available from [`Incoming::meta`].
     Meta,
-    /// A block of its data is there: [`Incoming::block`]. The number is its place in the payload.
+    /// A data block is available from [`Incoming::block`]. The number is its index in the payload.
     Block(u8),
-    /// The frame is over.
+    /// The end of the frame.
     End,
 }
 
@@ -199,7 +202,7 @@ enum Await {
     Data,
 }
 
-/// What came.
+/// The receive buffer and frame parser of a connection.
 #[derive(Debug)]
 pub struct Incoming {
     sequence: Sequence,
@@ -212,12 +215,12 @@ pub struct Incoming {
     /// Blocks of the frame still to come.
     left: BlockMask,
     long: Vec<u8>,
-    /// The part given out last, to be passed over.
+    /// Length of the part that was returned last. The next `take` skips it.
     part: usize,
 }
 
 impl Incoming {
-    /// A buffer.
+    /// Allocates the receive buffer.
     ///
     /// # Errors
     /// When the kernel has no memory for it.
@@ -236,7 +239,7 @@ impl Incoming {
         })
     }
 
-    /// A connection begins.
+    /// Resets the parser for a new connection.
     pub fn begin(&mut self, key: &SessionKey, from_dialer: bool) {
         self.sequence = Sequence::new(key, from_dialer);
         (self.from, self.to, self.part) = (0, 0, 0);
@@ -244,16 +247,17 @@ impl Incoming {
         self.long = Vec::new();
     }
 
-    /// Where the next bytes go. Everything that can be taken was taken before, so there is room.
+    /// The free part of the buffer. The caller must first take all available parts, which guarantees that there is
+    /// room.
     pub fn room(&mut self) -> (*mut u8, usize) {
         let (from, to) = (self.from, self.to);
         self.buffer.bytes_mut(0, ROOM / BLOCK).copy_within(from..to, 0);
         (self.from, self.to) = (0, to - from);
-        assert!(self.to < ROOM, "what is left is less than a block");
+        assert!(self.to < ROOM, "all complete parts should have been taken");
         (self.buffer.span().0.wrapping_add(self.to), ROOM - self.to)
     }
 
-    /// `bytes` were received.
+    /// Records that `bytes` were received into the buffer.
     pub fn filled(&mut self, bytes: usize) {
         assert!(bytes <= ROOM - self.to);
         self.to += bytes;
@@ -263,10 +267,10 @@ impl Incoming {
         &self.buffer.bytes(0, ROOM / BLOCK)[self.from..self.to]
     }
 
-    /// The next part, or `None` if more must come first.
+    /// The next part, or `None` if more bytes are needed.
     ///
     /// # Errors
-    /// What came is no frame that may come: the connection is of no use any more.
+    /// The received bytes are not a valid frame. The connection must be closed.
     pub fn take(&mut self) -> Result<Option<Part>, FrameError> {
         self.from += std::mem::take(&mut self.part);
         match self.state {
@@ -322,12 +326,12 @@ impl Incoming {
         }
     }
 
-    /// The header of the frame under way.
+    /// The header of the current frame.
     pub fn head(&self) -> &Head {
         &self.head
     }
 
-    /// The content just announced.
+    /// The `meta` that `take` has just reported.
     pub fn meta(&self) -> &[u8] {
         if self.layout.meta > ROOM / 2 {
             &self.long
@@ -336,7 +340,7 @@ impl Incoming {
         }
     }
 
-    /// The block just announced.
+    /// The block that `take` has just reported.
     pub fn block(&self) -> *const u8 {
         self.have()[..BLOCK].as_ptr()
     }

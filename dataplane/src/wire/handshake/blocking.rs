@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use super::{Handshake, HandshakeError, MESSAGE_MAX, Peer};
 
-/// Bytes of a refused peer that are read and dropped, and how long each is waited for.
+/// Limits for draining a refused peer's input: the total bytes, and the time per read.
 const DRAIN_MAX: usize = 1024;
 const DRAIN_TIME: Duration = Duration::from_millis(100);
 
-/// Runs a handshake over a blocking socket, within `limit` in all. The socket's time-outs are off afterwards.
+/// Runs a handshake over a blocking socket, taking at most `limit` in total. On success, clears the socket's timeouts.
 ///
 /// # Errors
-/// There is no connection: drop the socket. The other end has been told why, if that was possible.
+/// The handshake failed, and the caller must drop the socket. The peer was told the reason if possible.
 pub fn run(
     socket: &mut TcpStream,
     mut handshake: Handshake,
@@ -22,7 +22,7 @@ pub fn run(
     let deadline = Instant::now() + limit;
     let left = || {
         let left = deadline.saturating_duration_since(Instant::now());
-        // A time-out of zero would be none.
+        // A socket timeout can not be zero, which would mean no timeout.
         (!left.is_zero()).then_some(left).ok_or(HandshakeError::TimedOut)
     };
     let mut room = [0; MESSAGE_MAX];
@@ -47,7 +47,7 @@ pub fn run(
     }
     socket.set_read_timeout(None)?;
     socket.set_write_timeout(None)?;
-    // Nothing is wanted and there was no error: it is done.
+    // The handshake needs no more input and reported no error, so it has succeeded.
     handshake.finish().ok_or(HandshakeError::Malformed("unfinished"))
 }
 

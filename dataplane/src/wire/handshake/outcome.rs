@@ -1,4 +1,4 @@
-//! How a handshake can end: errors, what the other end is told of them, and how often each came.
+//! The outcomes of a handshake: errors, the refusals that are sent to the peer, and counters.
 
 use std::fmt;
 use std::io;
@@ -19,9 +19,9 @@ pub enum Refusal {
     Token = 3,
     /// Dialed one node, reached another.
     Node = 4,
-    /// It dialed itself.
+    /// The node dialed itself.
     Itself = 5,
-    /// Not a message that may come now.
+    /// The message is malformed or unexpected.
     Malformed = 6,
     /// No room for another connection.
     Busy = 7,
@@ -56,7 +56,7 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// Why there is no connection.
+/// Why a handshake failed.
 #[derive(Debug, thiserror::Error)]
 pub enum HandshakeError {
     /// The other end's proof was not made with this cluster's token.
@@ -67,15 +67,15 @@ pub enum HandshakeError {
         "the peer speaks versions {min} to {max} of the wire, this program {VERSION_MIN} to {VERSION_MAX}: upgrade the older one"
     )]
     WrongVersion {
-        /// Its lowest.
+        /// The peer's lowest version.
         min: u16,
-        /// Its highest.
+        /// The peer's highest version.
         max: u16,
     },
     /// The peer wants a purpose that this listener does not serve.
     #[error("the peer wants purpose {code}, which is not served on this address: check the port")]
     WrongPurpose {
-        /// What it asked for.
+        /// The requested purpose.
         code: u8,
     },
     /// Another node is at this address.
@@ -89,13 +89,13 @@ pub enum HandshakeError {
     /// The connection leads back to this process.
     #[error("the address leads back to this node: check it")]
     Itself,
-    /// What came is not a handshake.
+    /// The received bytes are not a valid handshake.
     #[error("the peer sent no handshake of Unibody ({0}): check the address")]
     Malformed(&'static str),
-    /// The other end gave up.
+    /// The other end refused the connection.
     #[error("the peer refused: {0}")]
     Refused(Refusal),
-    /// It took too long.
+    /// The time limit was exceeded.
     #[error("the handshake took too long: is the peer overloaded, or the network?")]
     TimedOut,
     /// The connection broke.
@@ -107,10 +107,10 @@ pub enum HandshakeError {
 #[derive(Debug, Default)]
 pub struct Counts([AtomicU64; 9]);
 
-/// A copy of [`Counts`].
+/// A snapshot of [`Counts`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CountsNow {
-    /// Peers that proved themselves.
+    /// Peers that were authenticated.
     pub accepted: u64,
     /// [`HandshakeError::WrongToken`], or a peer refused this node for that reason.
     pub wrong_token: u64,
@@ -122,7 +122,7 @@ pub struct CountsNow {
     pub wrong_node: u64,
     /// [`HandshakeError::Malformed`], or a peer refused this node for that reason.
     pub malformed: u64,
-    /// The peers had no room.
+    /// A peer refused this node because it had too many connections.
     pub busy: u64,
     /// [`HandshakeError::TimedOut`].
     pub timed_out: u64,
@@ -131,7 +131,7 @@ pub struct CountsNow {
 }
 
 impl Counts {
-    /// Counts one end of a handshake.
+    /// Counts the outcome of one handshake.
     pub fn count<T>(&self, outcome: &Result<T, HandshakeError>) {
         use HandshakeError as E;
         let place = match outcome {
@@ -148,7 +148,7 @@ impl Counts {
         self.0[place].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The present numbers.
+    /// The current counts.
     pub fn now(&self) -> CountsNow {
         let at = |place: usize| self.0[place].load(Ordering::Relaxed);
         CountsNow {
@@ -165,7 +165,7 @@ impl Counts {
     }
 }
 
-/// What the other end is told of an error, if anything.
+/// The refusal to send to the peer for an error, if any.
 pub(super) fn reason(error: &HandshakeError) -> Option<Refusal> {
     match error {
         HandshakeError::WrongToken => Some(Refusal::Token),
