@@ -1,6 +1,7 @@
 //! Reading ahead: the next pieces of a disk are read while the caller works on the last one.
 //!
-//! On a thread of its own, since opening a disk is sequential code over blocking I/O. It ends with its owner.
+//! A separate thread does the reads, because opening a disk is sequential code with blocking I/O. The thread ends when
+//! `Ahead` is dropped.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -12,7 +13,7 @@ use std::thread::JoinHandle;
 use crate::ids::BLOCK;
 use crate::memory::Arena;
 
-/// Pieces at a time: one is read while another is taken.
+/// Number of buffers: one is being filled while the other is consumed.
 const DEPTH: usize = 2;
 
 /// A piece of the disk: where it begins, its length, and memory for it.
@@ -22,7 +23,7 @@ struct Piece {
     memory: Arena,
 }
 
-/// See the module.
+/// The read-ahead thread and its buffers.
 #[derive(Debug)]
 pub(super) struct Ahead {
     /// Dropped to end the thread.
@@ -30,7 +31,7 @@ pub(super) struct Ahead {
     answers: mpsc::Receiver<(Piece, io::Result<()>)>,
     thread: Option<JoinHandle<()>>,
     spare: Vec<Arena>,
-    /// What is being read, in order.
+    /// Offset and length of the pending reads, in order.
     asked: VecDeque<(u64, usize)>,
 }
 
@@ -68,19 +69,20 @@ impl Ahead {
         })
     }
 
-    /// Begins to read a piece, unless that has begun or there is no memory for one more.
+    /// Starts reading a piece, unless it is already pending or no buffer is free.
     pub(super) fn begin(&mut self, offset: u64, len: usize) {
         if !self.asked.contains(&(offset, len))
             && let Some(ask) = &self.ask
             && let Some(memory) = self.spare.pop()
         {
             self.asked.push_back((offset, len));
-            // A thread that has ended takes its memory along: then nothing is read ahead any more.
+            // If the thread has ended, the buffer is dropped, and read-ahead stops.
             ask.send(Piece { offset, len, memory }).ok();
         }
     }
 
-    /// Fills `buf`, if it was read ahead and that went well. What was to come before it is forgotten.
+    /// Fills `buf` and returns true if the range was read ahead successfully. Discards the pieces that were queued
+    /// before it.
     pub(super) fn take(&mut self, offset: u64, buf: &mut [u8]) -> bool {
         while let Some(asked) = self.asked.pop_front() {
             let Ok((mut piece, read)) = self.answers.recv() else {
@@ -114,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_asked_for_is_given() {
+    fn take_returns_only_the_requested_piece() {
         let file = tempfile::tempfile().unwrap();
         for piece in 0..4 {
             file.write_all_at(&[piece as u8; BLOCK], piece * BLOCK as u64)
@@ -134,13 +136,16 @@ mod tests {
         begin(&mut ahead, 1);
         begin(&mut ahead, 1);
         begin(&mut ahead, 2);
-        assert!(take(&mut ahead, 1) && !take(&mut ahead, 1), "it was read once");
+        assert!(
+            take(&mut ahead, 1) && !take(&mut ahead, 1),
+            "a piece should be read only once"
+        );
         // Reading a later piece has dropped the pieces before it.
         assert!(!take(&mut ahead, 2));
         begin(&mut ahead, 2);
         begin(&mut ahead, 3);
         assert!(take(&mut ahead, 3) && !take(&mut ahead, 2));
-        // Behind the end.
+        // A read past the end of the file.
         begin(&mut ahead, 4);
         assert!(!take(&mut ahead, 4));
         begin(&mut ahead, 0);

@@ -1,12 +1,12 @@
-//! A disk that fails on command, around any other, for tests and drills.
+//! A wrapper around any disk that injects faults on command, for tests and drills.
 //!
-//! [`FaultHandle`] is the switch, shared with any thread. With nothing switched on, an I/O costs one relaxed load and a
-//! table entry more. Rules ([`Rule`]) pick I/Os by kind, range and count and say what becomes of them. In cached mode
-//! the disk acts as a device with a volatile write cache: writes stay in memory until a flush, and
-//! [`FaultHandle::drop_cache`] loses them, as a power cut does.
+//! A [`FaultHandle`] controls the faults from any thread. With no fault enabled, the overhead per I/O is one relaxed
+//! load and one table entry. A [`Rule`] selects I/Os by kind, range and count, and names the fault to inject. In cached
+//! mode the disk emulates a volatile write cache: writes stay in memory until a flush, and [`FaultHandle::drop_cache`]
+//! discards them like a power loss.
 //!
-//! Invariant: an I/O that no rule touches behaves as on the disk beneath. Faults are never silent to the tester: each one
-//! carried out is counted. Deliberately absent: chance, which is the caller's.
+//! Invariants: an I/O that matches no rule behaves as on the inner disk, and every injected fault is counted. The
+//! wrapper uses no randomness; callers that want random faults choose the rules at random.
 
 use std::collections::VecDeque;
 use std::io;
@@ -23,7 +23,7 @@ use crate::memory::Payload;
 use crate::reactor::Ring;
 use crate::replica::Crcs;
 
-/// Which I/Os a rule is about.
+/// The kinds of I/O that a rule applies to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Kinds {
     /// Reads and verifies.
@@ -37,7 +37,7 @@ pub struct Kinds {
 }
 
 impl Kinds {
-    /// All of them.
+    /// All kinds.
     pub const ALL: Kinds = Kinds {
         reads: true,
         writes: true,
@@ -67,17 +67,17 @@ impl Kinds {
     };
 }
 
-/// What becomes of an I/O.
+/// The fault to inject into an I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// It fails and does nothing ([`IoError::NoSpace`] makes a full device).
+    /// The I/O fails without effect. [`IoError::NoSpace`] emulates a full device.
     Fail(IoError),
-    /// It is begun this much later.
+    /// The I/O starts after this delay.
     Delay(Duration),
-    /// It is begun when [`FaultHandle::clear`] is called, or never.
+    /// The I/O does not start until [`FaultHandle::clear`] is called.
     Stuck,
-    /// A read returns one bit wrong in each block that lies in the rule's range, every time the same. (In a verify, only
-    /// its checksum is wrong.)
+    /// A read returns one flipped bit in each block within the rule's range, the same bit every time. A verify only
+    /// returns a wrong checksum.
     Rot,
     /// A write stores its first bytes only and reports success.
     Torn {
@@ -88,23 +88,23 @@ pub enum Fault {
     Lost,
 }
 
-/// A fault and the I/Os it happens to.
+/// A fault and the I/Os that it applies to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
     /// Kinds of I/O.
     pub on: Kinds,
-    /// Bytes of the disk; an I/O that overlaps them is meant. Flushes are in every range.
+    /// The rule matches I/Os that overlap this byte range. Flushes match any range.
     pub range: Range<u64>,
-    /// So many of these I/Os are spared first.
+    /// The number of matching I/Os to skip first.
     pub after: u64,
-    /// So many are hit then.
+    /// The number of matching I/Os that then get the fault.
     pub times: u64,
-    /// What becomes of them.
+    /// The fault to inject.
     pub fault: Fault,
 }
 
 impl Rule {
-    /// Every I/O of these kinds, for good.
+    /// A rule that applies to every I/O of these kinds, indefinitely.
     pub fn always(on: Kinds, fault: Fault) -> Self {
         Rule {
             on,
@@ -124,16 +124,16 @@ struct Plan {
 
 #[derive(Debug, Default)]
 struct Switch {
-    /// There is a rule, cached mode, or something to undo: look at the plan.
+    /// The plan must be consulted, because it has a rule or cached mode is on.
     armed: AtomicBool,
     plan: Mutex<Plan>,
-    /// How often rules were cleared: lets go what is stuck.
+    /// Counts the calls of `clear`. A change releases the held I/Os.
     clears: AtomicU64,
     drops: AtomicU64,
     faults: AtomicU64,
 }
 
-/// The switch of a [`FaultyDisk`].
+/// Controls the faults of a [`FaultyDisk`].
 #[derive(Clone, Debug, Default)]
 pub struct FaultHandle(Arc<Switch>);
 
@@ -143,13 +143,13 @@ impl FaultHandle {
         self.0.plan.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a rule. Of several that fit an I/O the first added counts.
+    /// Adds a rule. If several rules match an I/O, the oldest one applies.
     pub fn add(&self, rule: Rule) {
         self.plan().rules.push(rule);
         self.0.armed.store(true, Ordering::Relaxed);
     }
 
-    /// Takes all rules away and lets what is stuck or delayed go on. Cached mode stays as it is.
+    /// Removes all rules, and releases stuck and delayed I/Os. Does not change cached mode.
     pub fn clear(&self) {
         let mut plan = self.plan();
         plan.rules.clear();
@@ -157,7 +157,8 @@ impl FaultHandle {
         self.0.armed.store(plan.cached, Ordering::Relaxed);
     }
 
-    /// Switches the volatile write cache on or off. Off: what it holds reaches the disk with the next flush.
+    /// Switches the volatile write cache on or off. After it is switched off, the next flush writes its contents to the
+    /// disk.
     pub fn cached(&self, on: bool) {
         let mut plan = self.plan();
         plan.cached = on;
@@ -166,12 +167,12 @@ impl FaultHandle {
             .store(on || !plan.rules.is_empty(), Ordering::Relaxed);
     }
 
-    /// Loses what was written since the last flush began (the disk does it at its next call).
+    /// Discards the cached writes made since the last flush began. Takes effect at the disk's next `submit` or `poll`.
     pub fn drop_cache(&self) {
         self.0.drops.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Faults carried out so far.
+    /// The number of faults injected so far.
     pub fn faults(&self) -> u64 {
         self.0.faults.load(Ordering::Relaxed)
     }
@@ -181,54 +182,54 @@ impl FaultHandle {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Idle,
-    /// To be begun at that time; without one, when the rules are cleared.
+    /// Held until the given time or, if there is none, until the rules are cleared.
     Held(Option<Instant>),
-    /// The I/O itself, on the disk beneath.
+    /// The I/O itself is running on the inner disk.
     Begun {
         rot: Option<(u64, u64)>,
     },
-    /// Reading the block that a torn write leaves half old.
+    /// Reading the old contents of the block in which a torn write ends.
     TearRead {
         bytes: u32,
     },
-    /// Writing that block, half new.
+    /// Writing that block back with partly new contents.
     TearWrite {
         bytes: u32,
     },
-    /// The flush of the disk beneath, for all in `flushing`.
+    /// Flushing the inner disk, on behalf of all entries in `flushing`.
     Flush,
-    /// A block of the cache on its way to the disk beneath.
+    /// Writing a cached block to the inner disk.
     Destage,
 }
 
 struct Entry {
     token: Token,
-    /// What was asked for.
+    /// The I/O that the caller submitted.
     io: Io,
-    /// What the disk beneath is asked for.
+    /// The I/O to submit to the inner disk.
     send: Io,
     stage: Stage,
     aside: Option<Box<Staged>>,
     seen: Seen,
 }
 
-/// See the module.
+/// A disk wrapper that injects faults.
 pub struct FaultyDisk {
     inner: Box<dyn Disk>,
     info: DiskInfo,
     handle: FaultHandle,
     entries: Box<[Entry]>,
     free: Vec<u32>,
-    /// To be given to the disk beneath as soon as it has room.
+    /// Entries to submit to the inner disk as soon as it has room.
     ready: VecDeque<u32>,
     held: Vec<u32>,
     in_hand: usize,
     answers: Vec<Completion>,
     spare: Vec<Completion>,
     cache: Cache,
-    /// Flushes that came while another one was being done.
+    /// Flushes that arrived while another one was in progress.
     flushes: Vec<u32>,
-    /// Flushes being done.
+    /// Flushes in progress.
     flushing: Vec<u32>,
     destaging: usize,
     destage_error: Option<IoError>,
@@ -236,15 +237,15 @@ pub struct FaultyDisk {
     drops_seen: u64,
 }
 
-// SAFETY: segments and payloads in entries are names of memory that the caller keeps (`Disk::submit`) or that an entry
-// or the cache owns itself; all of it moves with the disk.
+// SAFETY: the segments and payloads in entries point to memory that the caller keeps valid (`Disk::submit`), or that an
+// entry or the cache owns. All of it moves with the disk.
 unsafe impl Send for FaultyDisk {}
 
 /// Entries kept for the cache's own writes.
 const DESTAGE_MAX: usize = 64;
 
 impl FaultyDisk {
-    /// `inner`, and the switch that breaks it.
+    /// Wraps `inner`. Also returns the handle that controls the faults.
     pub fn new(inner: Box<dyn Disk>) -> (Self, FaultHandle) {
         let handle = FaultHandle::default();
         let entries = QUEUE_MAX + DESTAGE_MAX;
@@ -283,7 +284,10 @@ impl FaultyDisk {
     }
 
     fn enlist(&mut self, token: Token, io: Io, stage: Stage) -> u32 {
-        let index = self.free.pop().expect("the caller saw one");
+        let index = self
+            .free
+            .pop()
+            .expect("the caller should have checked for a free entry");
         *self.entry(index) = Entry {
             token,
             io,
@@ -308,7 +312,7 @@ impl FaultyDisk {
         done.push(Completion { token, result, crcs });
     }
 
-    /// What the rules say of an I/O, and whether writes are cached.
+    /// Returns the fault that the rules select for an I/O, and whether writes are cached.
     fn consult(&self, io: &Io) -> (Option<(Fault, Range<u64>)>, bool) {
         let mut plan = self.handle.plan();
         let cached = plan.cached;
@@ -319,7 +323,7 @@ impl FaultyDisk {
         (hit, cached)
     }
 
-    /// Takes an I/O.
+    /// Applies the rules to a new I/O.
     fn decide(&mut self, index: u32, done: &mut Vec<Completion>) {
         let io = self.entry(index).io;
         let (hit, cached) = self.consult(&io);
@@ -353,7 +357,7 @@ impl FaultyDisk {
         self.held.push(index);
     }
 
-    /// An I/O is carried out, by the cache or by the disk beneath.
+    /// Executes an I/O, in the cache or on the inner disk.
     fn begin(&mut self, index: u32, rot: Option<(u64, u64)>, cached: bool, done: &mut Vec<Completion>) {
         let io = self.entry(index).io;
         match io {
@@ -401,7 +405,7 @@ impl FaultyDisk {
         }
     }
 
-    /// The part of a torn write before the block it tears.
+    /// Writes the whole blocks that precede the torn block of a torn write.
     fn write_whole(&mut self, index: u32, len: u32, offset: u64, data: Payload, done: &mut Vec<Completion>) {
         if len == 0 {
             return self.finish(index, Ok(()), Crcs::default(), done);
@@ -412,7 +416,7 @@ impl FaultyDisk {
         self.ready.push_back(index);
     }
 
-    /// The disk beneath answered.
+    /// Handles a completion from the inner disk.
     fn answered(&mut self, answer: Completion, done: &mut Vec<Completion>) {
         let index = answer.token.0 as u32;
         let entry = &mut self.entries[index as usize];
@@ -433,8 +437,12 @@ impl FaultyDisk {
             (_, Err(error), _) => self.finish(index, Err(error), crcs, done),
             (Stage::TearRead { bytes }, _, Io::Write { offset, data, .. }) => {
                 let (from, keep) = (bytes as usize / BLOCK * BLOCK, bytes as usize % BLOCK);
-                let aside = entry.aside.as_mut().expect("taken with the stage");
-                // SAFETY: the caller keeps the payload; the block aside is ours, its read has ended.
+                let aside = entry
+                    .aside
+                    .as_mut()
+                    .expect("`tear` should have allocated a buffer");
+                // SAFETY: the caller keeps the payload valid. The entry owns `aside`, and the read into it has
+                // completed.
                 unsafe { checksum::gather(data.advance(from), keep, aside.block()) };
                 entry.send = Io::Write {
                     offset: offset + from as u64,
@@ -457,11 +465,11 @@ impl FaultyDisk {
                 }
                 self.finish(index, Ok(()), crcs, done);
             }
-            (stage, ..) => unreachable!("the disk beneath answered what it was not asked, in {stage:?}"),
+            (stage, ..) => unreachable!("unexpected completion from the inner disk in {stage:?}"),
         }
     }
 
-    /// Moves flushes on: cache to the disk beneath, then its own flush.
+    /// Advances flushes: writes the cache to the inner disk, then flushes that disk.
     fn pump_flushes(&mut self) {
         if self.flushing.is_empty() && !self.flushes.is_empty() {
             std::mem::swap(&mut self.flushing, &mut self.flushes);
@@ -513,7 +521,7 @@ impl FaultyDisk {
         }
     }
 
-    /// Does all that can be done now.
+    /// Submits ready I/Os and handles completions until no more progress is possible.
     fn pump(&mut self, ring: &mut Ring, done: &mut Vec<Completion>) {
         loop {
             if !self.flushes.is_empty() || !self.flushing.is_empty() {
@@ -522,8 +530,8 @@ impl FaultyDisk {
             while let Some(&index) = self.ready.front() {
                 let send = self.entry(index).send;
                 let token = Token(u64::from(index));
-                // SAFETY: the payload is the caller's, kept until we complete the I/O, or memory of the entry or of the
-                // cache, which stays until the disk beneath answered.
+                // SAFETY: the payload belongs either to the caller, who keeps it valid until we complete the I/O, or to
+                // the entry or the cache, which keep it until the inner disk completes the I/O.
                 if unsafe { self.inner.submit(ring, token, send, &mut self.answers) }.is_err() {
                     break;
                 }
@@ -551,7 +559,7 @@ impl FaultyDisk {
 }
 
 impl Rule {
-    /// Counts an I/O that this rule is about. True: the rule strikes.
+    /// Counts the I/O if it matches this rule. Returns true if the fault must be injected.
     fn hits(&mut self, io: &Io) -> bool {
         let (kind, range) = match *io {
             Io::Read { offset, len, .. } | Io::Verify { offset, len } => (self.on.reads, Some((offset, len))),
@@ -576,7 +584,7 @@ impl Rule {
     }
 }
 
-/// Turns a bit over in each block read that lies in `range`.
+/// Flips one bit in each block that was read within `range`.
 ///
 /// # Safety
 /// The payload of `io` is alive and nobody else uses it.
@@ -675,7 +683,7 @@ impl Disk for FaultyDisk {
         self.in_hand
     }
 
-    /// A delayed I/O is polled for. What is stuck is not: a sleeping reactor notices `clear` at its next tick.
+    /// Delayed I/Os need polling. Stuck ones do not: a sleeping reactor notices `clear` at its next tick.
     fn must_poll(&self) -> bool {
         let delayed = |&index: &u32| matches!(self.entries[index as usize].stage, Stage::Held(Some(_)));
         self.inner.must_poll() || self.held.iter().any(delayed)

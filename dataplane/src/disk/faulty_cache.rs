@@ -1,7 +1,7 @@
 //! The volatile write cache of a faulty disk: blocks that were written and not yet flushed.
 //!
-//! A block is `fresh` from its write until a flush begins, then `leaving` until it was written to the disk beneath.
-//! Dropping the cache loses what is fresh; what is leaving is on its way. Reads see fresh before leaving before disk.
+//! A block is `fresh` from its write until a flush begins, and then `leaving` until it is written to the inner disk.
+//! Dropping the cache loses only the fresh blocks. A read prefers fresh blocks, then leaving ones, then the inner disk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::replica::Crcs;
 #[repr(C, align(4096))]
 struct Block([u8; BLOCK]);
 
-/// A block of memory with a payload of its own; it stays where it is.
+/// A block of memory at a stable address, with the segment list for its payload.
 pub(super) struct Staged {
     segs: [Seg; 1],
     block: Box<Block>,
@@ -34,12 +34,12 @@ impl Staged {
         })
     }
 
-    /// Names the block.
+    /// A payload that refers to the block.
     pub(super) fn payload(&self) -> Payload {
         Payload::new(&self.segs)
     }
 
-    /// Its address.
+    /// The block's address.
     pub(super) fn block(&mut self) -> *mut u8 {
         (&raw mut self.block.0).cast()
     }
@@ -48,10 +48,10 @@ impl Staged {
 /// `None` is a block of zeros.
 type Blocks = BTreeMap<u64, Option<Arc<Staged>>>;
 
-/// What was in the cache for a read when it began: index in the read, and the block.
+/// The cached blocks of a read at the time it started, each with its index in the read.
 pub(super) type Seen = Vec<(usize, Option<Arc<Staged>>)>;
 
-/// See the module.
+/// The unflushed blocks, by disk offset.
 #[derive(Default)]
 pub(super) struct Cache {
     fresh: Blocks,
@@ -69,7 +69,7 @@ impl Cache {
         self.fresh.is_empty() && self.leaving.is_empty()
     }
 
-    /// Some block of the range is here.
+    /// Whether any block of the range is cached.
     pub(super) fn holds(&self, offset: u64, len: u32) -> bool {
         let range = offset..offset + u64::from(len);
         self.fresh.range(range.clone()).next().is_some() || self.leaving.range(range).next().is_some()
@@ -90,38 +90,38 @@ impl Cache {
         self.fresh.extend(range(offset, len).map(|at| (at, None)));
     }
 
-    /// Fresh blocks of the range are forgotten.
+    /// Discards the fresh blocks of the range.
     pub(super) fn forget(&mut self, offset: u64, len: u32) {
         self.fresh
             .retain(|&at, _| at < offset || at >= offset + u64::from(len));
     }
 
-    /// Loses what is fresh; tells how many blocks.
+    /// Discards all fresh blocks, and returns their number.
     pub(super) fn drop_fresh(&mut self) -> usize {
         std::mem::take(&mut self.fresh).len()
     }
 
-    /// What is fresh begins to leave. The last flush has ended.
+    /// Moves the fresh blocks to `leaving`. The previous flush must have ended.
     pub(super) fn begin_flush(&mut self) {
         debug_assert!(self.leaving.is_empty());
         self.leaving = std::mem::take(&mut self.fresh);
         self.handed_out = 0;
     }
 
-    /// The next block to write to the disk beneath, if any is left: its offset and data, or `None` for zeros.
+    /// The next block to write to the inner disk: its offset, and its data (`None` for zeros).
     pub(super) fn next_to_write(&mut self) -> Option<(u64, Option<Payload>)> {
         let (&at, block) = self.leaving.range(self.handed_out..).next()?;
         self.handed_out = at + 1;
         Some((at, block.as_ref().map(|staged| staged.payload())))
     }
 
-    /// All that was leaving has been written.
+    /// Drops the leaving blocks after all of them were written.
     pub(super) fn end_flush(&mut self) {
         self.leaving.clear();
     }
 
-    /// What a read that begins now has to see. (When it ends, a block may have left and the disk beneath may have been
-    /// read before it arrived.)
+    /// Takes a snapshot of the cached blocks for a read that starts now. A lookup at completion would be too late: a
+    /// block may have left the cache by then, but reached the inner disk only after that was read.
     pub(super) fn look(&self, io: &Io) -> Seen {
         match *io {
             Io::Read { offset, len, .. } | Io::Verify { offset, len } if !self.is_empty() => {
@@ -138,7 +138,7 @@ impl Cache {
     }
 }
 
-/// Puts what a read has to see over what the disk beneath returned.
+/// Copies a read's cached blocks over the data that the inner disk returned.
 ///
 /// # Safety
 /// The payload of `io` is alive, writable and used by nobody else.

@@ -1,7 +1,7 @@
-//! A file or block device as a disk: opening it exclusively, learning what it can, and plain sequential access.
+//! A file or block device as a disk: exclusive opening, detection of its properties, and sequential access.
 //!
-//! Invariant: a [`DiskFile`] holds the only lock on its file, or on a block device the kernel's exclusive claim, so that
-//! neither a mount nor another Unibody has it. It is opened past the page cache where the file system allows that.
+//! Invariant: a [`DiskFile`] holds an exclusive lock on its file, or the kernel's exclusive claim on its block device,
+//! which keeps out mounts and other Unibody processes. It uses direct I/O if the file system supports that.
 //!
 //! Deliberately absent: the hot path, see [`uring`](super::uring).
 
@@ -23,7 +23,7 @@ pub enum OpenError {
     /// There is no such file.
     #[error("{0}: no such file or device; to make a new disk there, run `unibody disk format` with a size")]
     NotFound(PathBuf),
-    /// To be made, but there already.
+    /// The file to create already exists.
     #[error("{0}: exists already; nothing was changed")]
     Exists(PathBuf),
     /// The file or device is in use.
@@ -48,12 +48,12 @@ pub enum OpenError {
         /// Its logical block size.
         sector: u64,
     },
-    /// Anything else.
+    /// Another system error.
     #[error("{path}: {doing} failed")]
     System {
         /// The file or device.
         path: PathBuf,
-        /// What was tried.
+        /// The operation that failed.
         doing: &'static str,
         /// The reason.
         #[source]
@@ -72,13 +72,13 @@ const BLKGETSIZE64: libc::Ioctl = 0x8008_1272u32 as libc::Ioctl;
 const BLKSSZGET: libc::Ioctl = 0x1268;
 const TMPFS_MAGIC: i64 = 0x0102_1994;
 
-/// How often and how long a disk that seems in use is tried again: 1 s together.
+/// Retries for a disk that is in use, and the pause between them: 1 s in total.
 const IN_USE_RETRIES: u32 = 50;
 const IN_USE_PAUSE: Duration = Duration::from_millis(20);
 
 impl Drop for DiskFile {
     fn drop(&mut self) {
-        // A ring that is being torn down may hold the file open for a while; the lock ends here.
+        // Unlock explicitly, because a ring that is being torn down may keep the file open for a while.
         // SAFETY: no pointer is passed.
         unsafe { libc::flock(self.file.as_raw_fd(), libc::LOCK_UN) };
     }
@@ -98,8 +98,8 @@ impl DiskFile {
         } else {
             return Err(OpenError::Kind(path.to_owned()));
         };
-        // The kernel lets go of the files of a ring only some time after its process has died: a node that is started
-        // again at once must not take that for another owner.
+        // The kernel releases a ring's files some time after its process has died. A node that restarts at once must
+        // not mistake that for another user of the disk.
         let mut retries = IN_USE_RETRIES;
         loop {
             match Self::claim(path, kind) {
@@ -144,7 +144,7 @@ impl DiskFile {
             .map_err(|e| system(path, "setting its size", e))
             .and_then(|()| Self::open(path));
         if opened.is_err() {
-            // It was made by this call and holds nothing; should this fail as well, an empty file stays behind.
+            // This call created the file, so it holds no data. If removing it fails too, an empty file remains.
             let _ = std::fs::remove_file(path);
         }
         opened
@@ -178,7 +178,7 @@ impl DiskFile {
                 });
             }
             if offset == 0 || offset > BLOCK as u64 || memory > BLOCK as u64 {
-                // Accepted, but not carried out past the page cache (tmpfs), or not in our units.
+                // O_DIRECT was accepted, but has no effect (tmpfs) or needs an alignment larger than a block.
                 direct = false;
                 // SAFETY: no pointer is passed; clears O_DIRECT of our own open file.
                 if unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETFL, 0) } != 0 {
@@ -208,12 +208,12 @@ impl DiskFile {
         Ok(DiskFile { file, info })
     }
 
-    /// What it is.
+    /// The disk's properties.
     pub fn info(&self) -> &DiskInfo {
         &self.info
     }
 
-    /// Whether its device says that completions can be polled from it.
+    /// Whether the underlying device reports support for polled completions.
     pub(super) fn can_be_polled(&self) -> bool {
         let meta = self.file.metadata();
         let device = meta.map(|meta| match self.info.kind {
@@ -223,7 +223,7 @@ impl DiskFile {
         device.is_ok_and(|device| queue(device, "io_poll").is_some_and(|polls| polls == "1"))
     }
 
-    /// Its descriptor.
+    /// The file descriptor.
     pub fn fd(&self) -> RawFd {
         self.file.as_raw_fd()
     }
@@ -256,7 +256,7 @@ fn device_size(file: &File) -> io::Result<u64> {
     }
 }
 
-/// Alignment of memory and of offsets for direct I/O; an offset alignment of zero: not supported.
+/// The memory and offset alignment for direct I/O. An offset alignment of zero means that direct I/O is unsupported.
 fn direct_alignment(file: &File, kind: DiskKind) -> (u64, u64) {
     // SAFETY: all zeros is a valid `statx`.
     let mut stat: libc::statx = unsafe { std::mem::zeroed() };
@@ -288,7 +288,7 @@ fn direct_alignment(file: &File, kind: DiskKind) -> (u64, u64) {
             return (sector as u64, sector as u64);
         }
     }
-    // An older kernel does not tell. Pages are always right where direct I/O works at all.
+    // Older kernels do not report the alignment. Page alignment is enough wherever direct I/O works.
     (BLOCK as u64, BLOCK as u64)
 }
 
@@ -300,13 +300,13 @@ fn on_tmpfs(file: &File) -> bool {
     told && stat.f_type as i64 == TMPFS_MAGIC
 }
 
-/// Whether a device has a volatile write cache. What can not be found out counts as yes.
+/// Whether a device has a volatile write cache. Assumes that it does if this is unknown.
 fn device_cache(file: &File) -> bool {
     let Ok(meta) = file.metadata() else { return true };
     queue(meta.rdev(), "write_cache").is_none_or(|cache| cache != "write through")
 }
 
-/// What a device's queue says of itself.
+/// Reads a sysfs attribute of a device's queue.
 fn queue(device: u64, attribute: &str) -> Option<String> {
     let (major, minor) = (libc::major(device), libc::minor(device));
     let dir = PathBuf::from(format!("/sys/dev/block/{major}:{minor}"));
@@ -329,15 +329,15 @@ fn from_system(error: &io::Error) -> IoError {
     error.raw_os_error().map_or(IoError::Media, io_error)
 }
 
-/// Bytes copied at a time, pages.
+/// Size of the bounce buffer, in pages.
 const ASIDE_PAGES: usize = 256;
 
-/// [`BlockIo`] on a file or block device. Whatever is read or written goes through an aligned buffer of its own.
+/// [`BlockIo`] on a file or block device. All reads and writes go through an aligned bounce buffer.
 #[derive(Debug)]
 pub struct FileBlocks {
     disk: DiskFile,
     aside: Arena,
-    /// Once it was asked for.
+    /// Created by the first `read_ahead`.
     ahead: Option<Ahead>,
 }
 
@@ -409,7 +409,7 @@ impl BlockIo for FileBlocks {
             return;
         }
         if self.ahead.is_none() {
-            // Without it, it only takes longer.
+            // Ignore errors: read-ahead only affects speed.
             self.ahead = Ahead::new(&self.disk.file, ASIDE_PAGES).ok();
         }
         if let Some(ahead) = &mut self.ahead {
@@ -419,7 +419,7 @@ impl BlockIo for FileBlocks {
 
     fn write(&mut self, offset: u64, buf: &[u8]) -> Result<(), IoError> {
         self.check(offset, buf.len() as u64);
-        // What was read ahead may be older.
+        // This write may make the read-ahead data stale.
         self.ahead = None;
         for (i, piece) in buf.chunks(ASIDE_PAGES * BLOCK).enumerate() {
             let aside = self.aside.bytes_mut(0, piece.len() / BLOCK);
@@ -462,7 +462,7 @@ impl BlockIo for FileBlocks {
             return Ok(());
         }
         match io::Error::last_os_error() {
-            // The file system can not tell; a write will.
+            // The file system can not preallocate. A lack of space will show when writing.
             error if error.raw_os_error().is_some_and(is_unsupported) => Ok(()),
             error => Err(from_system(&error)),
         }
@@ -490,10 +490,10 @@ impl BlockIo for FileBlocks {
     }
 }
 
-/// Gives a range room and leaves its content.
+/// The `fallocate` mode that allocates a range without changing its contents.
 pub(crate) const TAKE_ROOM: i32 = libc::FALLOC_FL_KEEP_SIZE;
 
-/// A file system or kernel that does not know a way of `fallocate`.
+/// Whether `errno` means that the file system or kernel does not support an `fallocate` mode.
 pub(crate) fn is_unsupported(errno: i32) -> bool {
     matches!(
         errno,
@@ -501,7 +501,7 @@ pub(crate) fn is_unsupported(errno: i32) -> bool {
     )
 }
 
-/// Ways to make a range read as zeros without writing them, best first: giving the space back, then keeping it.
+/// The `fallocate` modes that zero a range without writing, best first: deallocate it, or zero it and keep its space.
 pub(crate) const ZERO_MODES: [i32; 2] = [
     libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE,
     libc::FALLOC_FL_ZERO_RANGE | libc::FALLOC_FL_KEEP_SIZE,

@@ -1,4 +1,5 @@
-//! Read-only access to a disk that may be in use, through the page cache; and whether a thin file can grow to its full size.
+//! Read-only access to a disk that may be in use, through the page cache; and whether a thin file can grow to its full
+//! size.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -8,19 +9,19 @@ use std::path::Path;
 use super::{BlockIo, IoError};
 use crate::ids::BLOCK;
 
-/// Space that a thin file may still need, and that its file system has, bytes.
+/// The space that a thin file may still need, and the free space of its file system, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Growth {
-    /// The file.
+    /// The file's unallocated bytes.
     pub may_take: u64,
-    /// The file system, for everybody on it.
+    /// The file system's free bytes, shared with all other files.
     pub has: u64,
 }
 
 /// How far a disk can grow; `None` for a block device, which has all of its space.
 ///
 /// # Errors
-/// When the system refuses.
+/// The metadata of the file or its file system can not be read.
 pub fn growth(path: &Path) -> io::Result<Option<Growth>> {
     let meta = std::fs::metadata(path)?;
     if !meta.is_file() {
@@ -33,7 +34,7 @@ pub fn growth(path: &Path) -> io::Result<Option<Growth>> {
     }))
 }
 
-/// See the module. Writes are refused.
+/// A read-only view of a disk that may be in use. Writes are refused.
 #[derive(Debug)]
 pub struct Glance {
     file: File,
@@ -44,7 +45,7 @@ impl Glance {
     /// Opens a file or block device.
     ///
     /// # Errors
-    /// When it is neither, or the system refuses.
+    /// The path is neither a file nor a block device, or can not be opened.
     pub fn open(path: &Path) -> io::Result<Self> {
         let kind = std::fs::metadata(path)?.file_type();
         if !kind.is_file() && !kind.is_block_device() {
@@ -67,7 +68,7 @@ impl BlockIo for Glance {
     }
 
     fn read(&mut self, offset: u64, buf: &mut [u8]) -> Result<(), IoError> {
-        // Whatever the reason, there is no retry.
+        // Report every error as `Gone`, so that the read is not retried.
         self.file.read_exact_at(buf, offset).map_err(|_| IoError::Gone)
     }
 

@@ -1,7 +1,7 @@
 //! Completions polled from the device instead of announced by its interrupts.
 //!
-//! That takes a ring of its own, for reads and writes only. Only a read shows whether a device can do it, and that read
-//! may take long: it is done when a disk is opened, never on a reactor.
+//! Polling needs a separate ring, which handles only reads and writes. Only a trial read shows whether a device
+//! supports it. That read may be slow, so it is done when the disk is opened, never on a reactor.
 
 use std::io;
 use std::mem::ManuallyDrop;
@@ -17,30 +17,31 @@ use crate::reactor::{Event, Ring, Tag};
 /// A disk's own ring.
 pub(super) struct Polled {
     pub(super) ring: Ring,
-    /// The file as the ring knows it.
+    /// The file's registered index in the ring.
     pub(super) registered: Option<u32>,
     pub(super) in_kernel: usize,
     pub(super) events: Vec<Event>,
-    /// The device turned out not to poll after all (a read of a hole, as when it was tried, never reaches it).
+    /// The device refused polled I/O although the probe succeeded. This happens if the probe read a hole, which never
+    /// reaches the device.
     pub(super) refused: bool,
 }
 
 impl Polled {
-    /// Whether the device answers a read on such a ring. Waits for that, however long it takes.
+    /// Tests whether a read succeeds on a polled ring. Blocks without a timeout.
     ///
     /// # Errors
-    /// There is no such ring to be had, or it failed.
+    /// The ring could not be created, or failed.
     pub(super) fn probe(file: &DiskFile) -> io::Result<bool> {
-        // A kernel may carry such a read out on a device that can not be polled, and say nothing (6.1 to 6.10).
+        // Kernels 6.1 to 6.10 may execute a polled read without error on a device that can not be polled.
         if !file.can_be_polled() {
             return Ok(false);
         }
-        // Not given back unless the read is known to have ended.
+        // Leak the page unless the read is known to have completed.
         let page = ManuallyDrop::new(Arena::new(1)?);
         let mut ring = Ring::new_iopoll(1)?;
         let entry = opcode::Read::new(types::Fd(file.fd()), page.span().0, BLOCK as u32).build();
-        // SAFETY: the page is nobody else's and kept until the read has ended; the descriptor stays open as long as `file`,
-        // which outlives the call.
+        // SAFETY: nothing else uses the page, and it lives until the read has completed. The descriptor stays open as
+        // long as `file`, which outlives the call.
         unsafe { ring.push(entry, Tag::NOBODY) }.map_err(io::Error::other)?;
         let mut events = Vec::with_capacity(ring.events_max());
         while events.is_empty() {
@@ -51,10 +52,11 @@ impl Polled {
         Ok(events[0].result == BLOCK as i32)
     }
 
-    /// A ring for `file` with up to `depth` I/Os at a time, to be called on the reactor. Most I/O uses `memory`.
+    /// Creates a ring for `file` with up to `depth` I/Os in flight, and registers `memory`, which most I/O uses. Call
+    /// this on the reactor.
     ///
     /// # Errors
-    /// The kernel refuses.
+    /// The kernel can not create the ring.
     ///
     /// # Safety
     /// The memory is private and outlives the ring.

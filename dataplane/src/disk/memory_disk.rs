@@ -1,11 +1,11 @@
 //! A disk in this process's memory. It is as fast as memory, and its contents end with the process.
 //!
-//! Every I/O completes inside `submit`, by one copy; checksums are taken in the same pass. What was never written reads
-//! as zeros and costs no memory (in large pages where the system has them: a random access to small ones costs as much
-//! for the translation as for the bytes); a large range of zeros gives its memory back.
+//! Every I/O completes inside `submit` with a single copy, which also computes the checksums. Unwritten ranges read as
+//! zeros and use no memory, and zeroing a large range releases its memory. Huge pages are used if available: with small
+//! pages, address translation costs as much as the copy in a random access.
 //!
-//! Writes go past the caches, so they are ordered only for this thread. The disk is used by one thread at a time, and
-//! `detach` and flushes order them for all.
+//! Writes bypass the CPU caches, so they are ordered only for the writing thread. One thread uses the disk at a time;
+//! `detach` and flushes issue a fence that orders the writes for all threads.
 
 use std::io;
 use std::ptr::NonNull;
@@ -19,7 +19,7 @@ use crate::replica::Crcs;
 /// From this many bytes on, zeroing gives memory back to the system; below, a plain fill is faster.
 const PUNCH_MIN: usize = 256 * 1024;
 
-/// See the module.
+/// A disk backed by an anonymous memory mapping.
 #[derive(Debug)]
 pub struct MemoryDisk {
     base: NonNull<u8>,
@@ -33,7 +33,7 @@ impl MemoryDisk {
     /// A disk of `bytes`, rounded down to whole blocks, all zeros.
     ///
     /// # Errors
-    /// When there is no address space for it, or it has not one block.
+    /// There is not enough address space, or `bytes` is less than one block.
     pub fn new(bytes: u64) -> io::Result<Self> {
         let bytes = bytes / BLOCK as u64 * BLOCK as u64;
         let len = usize::try_from(bytes).map_err(|_| io::Error::from(io::ErrorKind::OutOfMemory))?;
@@ -51,7 +51,7 @@ impl MemoryDisk {
         if base == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: advice on our own fresh mapping. Refused, it changes nothing but speed.
+        // SAFETY: the advice applies to our own new mapping. A failure only affects speed.
         unsafe { libc::madvise(base, len, libc::MADV_HUGEPAGE) };
         Ok(MemoryDisk {
             base: NonNull::new(base.cast()).expect("mmap without MAP_FIXED does not return null"),
@@ -67,7 +67,7 @@ impl MemoryDisk {
         })
     }
 
-    /// The address of a range that was checked to lie inside.
+    /// The address of `offset`, which the caller has checked to be within the disk.
     #[inline]
     fn at(&self, offset: u64) -> *mut u8 {
         self.base.as_ptr().wrapping_add(offset as usize)
@@ -75,14 +75,14 @@ impl MemoryDisk {
 
     fn zero(&mut self, offset: u64, len: usize) {
         if len >= PUNCH_MIN {
-            // SAFETY: whole pages of our own private anonymous mapping, which reads as zeros afterwards; the caller
-            // checked the range, `&mut self` keeps everybody else away.
+            // SAFETY: these are whole pages of our private anonymous mapping, which read as zeros afterwards. The
+            // caller checked the range, and `&mut self` guarantees exclusive access.
             let punched = unsafe { libc::madvise(self.at(offset).cast(), len, libc::MADV_DONTNEED) };
             if punched == 0 {
                 return;
             }
         }
-        // SAFETY: a range of our own mapping, checked by the caller; `&mut self` keeps everybody else away.
+        // SAFETY: the caller checked that the range is within our mapping, and `&mut self` guarantees exclusive access.
         unsafe { self.at(offset).write_bytes(0, len) };
     }
 
@@ -148,12 +148,12 @@ impl Disk for MemoryDisk {
             }
             Io::Verify { offset, len } => {
                 for (i, crc) in crcs[..len as usize / BLOCK].iter_mut().enumerate() {
-                    // SAFETY: inside our mapping (checked), private, and not changed while we look.
+                    // SAFETY: the block is within our private mapping (checked), and does not change while borrowed.
                     let block = unsafe { std::slice::from_raw_parts(self.at(offset).add(i * BLOCK), BLOCK) };
                     *crc = checksum::crc32c(block);
                 }
             }
-            // SAFETY: as for reads, the other way round.
+            // SAFETY: as for reads, with source and destination swapped.
             Io::Write { offset, len, data } => unsafe {
                 checksum::gather_streaming(data, len as usize, self.at(offset))
             },
@@ -194,7 +194,7 @@ impl BlockIo for MemoryDisk {
 
     fn write(&mut self, offset: u64, buf: &[u8]) -> Result<(), IoError> {
         self.check_range(offset, buf.len() as u64);
-        // SAFETY: as in `read`, the other way round.
+        // SAFETY: as in `read`, with source and destination swapped.
         unsafe { checksum::copy(buf.as_ptr(), self.at(offset), buf.len()) };
         Ok(())
     }

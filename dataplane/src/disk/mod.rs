@@ -1,13 +1,13 @@
-//! What a store needs of a disk, in two forms.
+//! The two interfaces through which a store uses a disk.
 //!
-//! * [`Io`] and [`Completion`]: the path of requests. A store asks for an I/O, the reactor's back end carries it out
-//!   and answers.
+//! * [`Io`] and [`Completion`]: the request path. A store emits an I/O, and the reactor's back end executes and
+//!   completes it.
 //! * [`BlockIo`]: plain sequential access, for formatting, opening and checking a disk, where clarity beats speed.
 //!
 //! All offsets and lengths are multiples of [`BLOCK`].
 //!
-//! [`Disk`] is what a reactor drives: synchronous back ends complete inside `submit`, io_uring ones share the reactor's
-//! ring. Back ends: [`uring`], [`memory_disk`], [`null`], and [`faulty`] around any of them.
+//! A reactor drives a [`Disk`]. Synchronous back ends complete inside `submit`; io_uring back ends share the reactor's
+//! ring. The back ends are [`uring`], [`memory_disk`] and [`null`]; [`faulty`] wraps any of them.
 
 use std::io;
 use std::path::PathBuf;
@@ -29,7 +29,7 @@ pub mod open;
 pub mod spec;
 pub mod uring;
 
-/// I/Os a disk takes before it answers [`Busy`]: being done and waiting inside the back end together.
+/// Maximum number of I/Os in flight on a disk, including those queued in the back end. Further ones get [`Busy`].
 pub const QUEUE_MAX: usize = 1024;
 /// Longest single I/O, bytes (write-zeroes has no such limit).
 pub const IO_MAX: u32 = 16 * 1024 * 1024;
@@ -48,12 +48,12 @@ pub enum Io {
         offset: u64,
         /// Bytes.
         len: u32,
-        /// Where to.
+        /// The destination.
         data: Payload,
         /// Compute checksums.
         crcs: bool,
     },
-    /// Read at most one extent into memory of the back end's own, only for the checksums.
+    /// Read at most one extent into the back end's own memory, and return only the checksums.
     Verify {
         /// First byte on the disk.
         offset: u64,
@@ -66,7 +66,7 @@ pub enum Io {
         offset: u64,
         /// Bytes.
         len: u32,
-        /// Where from.
+        /// The source.
         data: Payload,
     },
     /// Make `len` bytes read as zeros.
@@ -76,19 +76,18 @@ pub enum Io {
         /// Bytes.
         len: u32,
     },
-    /// Allocate the space that a write there would need, and change nothing that can be read. Nothing is done for a
-    /// disk that has all of its space.
+    /// Allocate space for a range without changing its contents. Does nothing on a fully allocated disk.
     Allocate {
         /// First byte on the disk.
         offset: u64,
         /// Bytes.
         len: u32,
     },
-    /// Make everything completed before durable.
+    /// Make all previously completed writes durable.
     Flush,
 }
 
-/// How an I/O failed. The store decides what follows.
+/// Why an I/O failed. The store decides how to react.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IoError {
     /// The device reports a media or transport error, or a short transfer.
@@ -102,14 +101,14 @@ pub enum IoError {
     Gone,
 }
 
-/// The end of an I/O.
+/// The result of an I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Completion {
     /// As given with the I/O.
     pub token: Token,
-    /// How it ended.
+    /// Success or the error.
     pub result: Result<(), IoError>,
-    /// Checksums of the blocks read, from entry 0, where they were asked for; else zeros.
+    /// Checksums of the blocks read, starting at entry 0. All zero unless they were requested.
     pub crcs: Crcs,
 }
 
@@ -126,8 +125,8 @@ impl Completion {
 }
 
 impl Io {
-    /// Panics if the I/O breaks the rules of this module or exceeds a disk of `bytes`. The store never asks for that,
-    /// and to carry it out could change other memory or data.
+    /// Panics if the I/O breaks the rules of this module or exceeds a disk of `bytes`. The store never issues such an
+    /// I/O, and executing it could corrupt other memory or data.
     #[inline]
     pub fn check(&self, bytes: u64) {
         let (offset, len, max) = match *self {
@@ -160,7 +159,7 @@ impl Io {
     }
 }
 
-/// What sort of back end a disk is.
+/// The type of a disk's back end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskKind {
     /// A regular file.
@@ -169,61 +168,62 @@ pub enum DiskKind {
     BlockDevice,
     /// This process's memory.
     Memory,
-    /// Keeps nothing.
+    /// Discards all data.
     Null,
 }
 
-/// What is known of a disk.
+/// The properties of a disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskInfo {
-    /// What it is.
+    /// The type of back end.
     pub kind: DiskKind,
-    /// Where it is.
+    /// The path of the file or device.
     pub path: Option<PathBuf>,
-    /// Bytes, whole blocks.
+    /// The size in bytes, a multiple of the block size.
     pub bytes: u64,
-    /// Payload memory has to be aligned like this for the data to go there directly; else it is copied. Bytes.
+    /// The alignment in bytes that payload memory needs for direct transfers. Other memory is copied.
     pub memory_align: u32,
-    /// What completed may still be lost with the power until a flush.
+    /// Completed writes can be lost on power failure until they are flushed.
     pub volatile_cache: bool,
-    /// I/O goes past the page cache (O_DIRECT).
+    /// I/O bypasses the page cache (O_DIRECT).
     pub direct: bool,
     /// Completions are polled from the device.
     pub iopoll: bool,
 }
 
-/// The disk has [`QUEUE_MAX`] I/Os in hand: ask again when some completed.
+/// The disk has [`QUEUE_MAX`] I/Os in flight. Retry after some have completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the disk has {QUEUE_MAX} requests in hand")]
 pub struct Busy;
 
-/// A disk as a reactor drives it. All calls but the first come from the reactor's thread.
+/// A disk that a reactor drives. All methods except `info` are called only on the reactor's thread.
 ///
-/// I/Os in hand at the same time take effect in any order; a flush covers what had completed when it was submitted.
-/// Every I/O taken completes exactly once, into `done`. Payload memory belongs to the disk until then, so the owner of a
-/// disk waits until [`Disk::in_hand`] is zero before it drops disk, ring or payload memory.
+/// Concurrent I/Os take effect in any order. A flush covers the I/Os that had completed when it was submitted. Every
+/// accepted I/O completes exactly once, into `done`, and the disk may use its payload memory until then. The disk's
+/// owner must therefore wait until [`Disk::in_hand`] is zero before dropping the disk, the ring or payload memory.
 pub trait Disk: Send {
-    /// What it is.
+    /// The disk's properties.
     fn info(&self) -> &DiskInfo;
 
     /// Binds the disk to its reactor's ring. Ring completions with [`Kind::Disk`](crate::reactor::Kind::Disk) and this
     /// `owner` are to be given to [`Disk::complete`]. Called once, first, on the reactor's thread.
     ///
     /// # Errors
-    /// When the kernel has not the memory for it.
+    /// The kernel is out of memory.
     fn attach(&mut self, ring: &mut Ring, owner: u32) -> io::Result<()>;
 
-    /// Takes the disk off its ring, to be dropped; nothing is in hand. A disk dropped without it leaks its buffers.
+    /// Detaches the disk from its ring before it is dropped. No I/O may be in flight. A disk that is dropped without
+    /// this call leaks its buffers.
     fn detach(&mut self, _ring: &mut Ring) {}
 
-    /// Takes an I/O.
+    /// Submits an I/O.
     ///
     /// # Errors
-    /// [`Busy`]: not taken.
+    /// [`Busy`] if the queue is full. The I/O was not accepted.
     ///
     /// # Safety
-    /// The payload's memory is valid for the I/O and stays so until it completed, as the module [`memory`](crate::memory)
-    /// demands, and during a read nobody refers to it.
+    /// The payload's memory must stay valid until the I/O completes, as the module [`memory`](crate::memory) requires.
+    /// During a read, no reference to it may exist.
     unsafe fn submit(
         &mut self,
         ring: &mut Ring,
@@ -232,22 +232,23 @@ pub trait Disk: Send {
         done: &mut Vec<Completion>,
     ) -> Result<(), Busy>;
 
-    /// A completion of the ring with the tag index `index`.
+    /// Handles a ring completion whose tag has index `index`.
     fn complete(&mut self, ring: &mut Ring, index: u32, result: i32, done: &mut Vec<Completion>);
 
-    /// Once a turn while something is in hand: goes on with what waited for room. True: something completed.
+    /// Resumes I/Os that waited for resources. Call this once per turn while I/Os are in flight. Returns true if any
+    /// completed.
     fn poll(&mut self, ring: &mut Ring, done: &mut Vec<Completion>) -> bool;
 
-    /// I/Os taken and not completed.
+    /// The number of I/Os in flight: accepted, but not completed.
     fn in_hand(&self) -> usize;
 
-    /// The reactor must not sleep: something is in hand that no ring event will announce.
+    /// Whether the reactor must stay awake, because an I/O in flight will not produce a ring event.
     fn must_poll(&self) -> bool {
         false
     }
 }
 
-/// Sequential access to a whole disk. Any memory will do for `buf`; lengths are multiples of 4 KiB.
+/// Sequential access to a whole disk. `buf` needs no alignment; lengths are multiples of 4 KiB.
 pub trait BlockIo {
     /// Bytes of the disk, rounded down to whole blocks.
     fn size(&self) -> u64;
@@ -257,17 +258,17 @@ pub trait BlockIo {
     fn write(&mut self, offset: u64, buf: &[u8]) -> Result<(), IoError>;
     /// Makes a range read as zeros; durable only after `flush`.
     fn write_zeroes(&mut self, offset: u64, len: u64) -> Result<(), IoError>;
-    /// Allocates the space that a write to a range would need, if the disk does not have all of its space.
+    /// Allocates space for a range, if the disk is thinly provisioned.
     fn allocate(&mut self, _offset: u64, _len: u64) -> Result<(), IoError> {
         Ok(())
     }
-    /// Makes everything before durable.
+    /// Makes all earlier writes durable.
     fn flush(&mut self) -> Result<(), IoError>;
-    /// The range is known to read as zeros without looking at it (never written, or deallocated). False: unknown.
+    /// Whether the range is known to be zero without reading it (never written, or deallocated). False means unknown.
     fn known_zero(&mut self, _offset: u64, _len: u64) -> bool {
         false
     }
-    /// The range is read next, in one piece: a disk that can may begin with it.
+    /// Hints that the range will be read next, in one call. The disk may start reading it.
     fn read_ahead(&mut self, _offset: u64, _len: usize) {}
     /// Waits a tenth of a second before a retry. Returns at once if time is simulated.
     fn pause(&mut self) {}

@@ -1,20 +1,20 @@
-//! A disk that keeps nothing: everything completes at once, reads leave their memory as it is.
+//! A disk that stores nothing. Every I/O completes at once, and reads leave their buffer unchanged.
 //!
-//! It measures what lies above the disk. It is never put under a store, which would not find its own superblock.
+//! It serves to benchmark the layers above the disk. A store can not use it, because the superblock would be lost.
 
 use std::io;
 
 use super::{Busy, Completion, Disk, DiskInfo, DiskKind, Io, Token};
 use crate::reactor::Ring;
 
-/// See the module.
+/// A disk that discards all writes.
 #[derive(Debug)]
 pub struct NullDisk {
     info: DiskInfo,
 }
 
 impl NullDisk {
-    /// A disk that looks `bytes` large.
+    /// A disk that reports a size of `bytes`.
     pub fn new(bytes: u64) -> Self {
         NullDisk {
             info: DiskInfo {

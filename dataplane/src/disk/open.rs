@@ -1,4 +1,5 @@
-//! From a disk's name to a disk: first for sequential access (formatting, checking, recovery), then for the reactor.
+//! Opens a disk from its specification: first for sequential access (formatting, checking, recovery), then for the
+//! reactor.
 
 use std::io;
 use std::path::PathBuf;
@@ -10,19 +11,19 @@ use super::spec::Backend;
 use super::uring::UringDisk;
 use super::{BlockIo, Disk, DiskInfo};
 
-/// An open disk that no reactor drives yet. Its lock is held through to the end of the [`Disk`] made from it.
+/// An open disk that no reactor drives yet. Its lock is held until the [`Disk`] made from it is dropped.
 #[derive(Debug)]
 pub enum OpenDisk {
     /// A file or block device.
     File(FileBlocks),
     /// Memory, fresh and all zeros.
     Memory(MemoryDisk),
-    /// Keeps nothing.
+    /// A disk that discards all writes.
     Null(NullDisk),
 }
 
 impl OpenDisk {
-    /// Opens what `backend` names; for memory, makes it.
+    /// Opens the file or device of `backend`, or creates a memory or null disk.
     ///
     /// # Errors
     /// See [`OpenError`].
@@ -48,7 +49,7 @@ impl OpenDisk {
         }
     }
 
-    /// What it is.
+    /// The disk's properties.
     pub fn info(&self) -> &DiskInfo {
         match self {
             OpenDisk::File(file) => file.disk().info(),
@@ -57,7 +58,7 @@ impl OpenDisk {
         }
     }
 
-    /// Sequential access; `None` for a disk that keeps nothing.
+    /// Sequential access, or `None` for a null disk.
     pub fn blocks(&mut self) -> Option<&mut dyn BlockIo> {
         match self {
             OpenDisk::File(file) => Some(file),
@@ -66,7 +67,7 @@ impl OpenDisk {
         }
     }
 
-    /// The disk for a reactor. `iopoll`: poll the device for completions if it can do that.
+    /// Converts the disk for use by a reactor. With `iopoll`, completions are polled if the device supports that.
     ///
     /// # Errors
     /// When there is no memory for its buffers.

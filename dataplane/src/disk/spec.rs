@@ -10,21 +10,21 @@ use crate::ids::BLOCK;
 /// Longest name of a failure domain.
 const DOMAIN_BYTES_MAX: usize = 64;
 
-/// What a disk is kept in.
+/// The storage behind a disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Backend {
-    /// This process's memory, bytes.
+    /// This process's memory, with the size in bytes.
     Memory(u64),
-    /// Nothing; the disk pretends to have so many bytes.
+    /// No storage. The disk only reports this size in bytes.
     Null(u64),
     /// A file or block device.
     Path(PathBuf),
 }
 
-/// A disk by name, and the failure domain it is in (its own, if not said).
+/// A disk and its failure domain. By default each disk is its own domain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskSpec {
-    /// What it is kept in.
+    /// The storage behind the disk.
     pub backend: Backend,
     /// The failure domain.
     pub domain: Option<String>,
@@ -41,15 +41,15 @@ pub enum SpecError {
         "`{0}` is not a size: a whole number of bytes, or one followed by K, M, G or T (powers of 1024), more than zero"
     )]
     Size(String),
-    /// An option that is none.
+    /// Unknown option.
     #[error(
         "`{0}` is not an option of a disk; there is `domain=NAME`, and a comma in a path is written twice"
     )]
     Option(String),
-    /// Twice.
+    /// `domain=` is given more than once.
     #[error("`domain=` is given twice")]
     Twice,
-    /// No name.
+    /// Invalid name of a failure domain.
     #[error("`{0}` is not the name of a failure domain: that has 1 to 64 printable characters")]
     Domain(String),
 }
@@ -97,7 +97,7 @@ impl fmt::Display for DiskSpec {
     }
 }
 
-/// The parts of a text between its commas; two together are one of its own.
+/// Splits a text at commas. `,,` is a literal comma.
 pub fn split(text: &str) -> Vec<String> {
     let mut parts = vec![String::new()];
     let mut letters = text.chars().peekable();
@@ -110,7 +110,7 @@ pub fn split(text: &str) -> Vec<String> {
     parts
 }
 
-/// As [`split`] reads it.
+/// Escapes commas for [`split`].
 fn doubled(text: &str) -> String {
     text.replace(',', ",,")
 }
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn understands_what_is_documented() {
+    fn documented_forms_are_parsed() {
         let spec = |text: &str| text.parse::<DiskSpec>();
         assert_eq!(
             spec("mem:2G,domain=a"),
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_the_rest_and_says_why() {
+    fn invalid_specs_give_specific_errors() {
         let spec = |text: &str| text.parse::<DiskSpec>().unwrap_err();
         assert_eq!(spec(""), SpecError::Empty);
         assert_eq!(spec(",domain=a"), SpecError::Empty);
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes() {
+    fn sizes_are_parsed_with_units() {
         for (text, bytes) in [
             ("512", 512),
             ("64K", 65536),

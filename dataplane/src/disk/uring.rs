@@ -1,14 +1,14 @@
 //! A file or block device driven through the reactor's io_uring.
 //!
-//! An I/O becomes one request of the kernel where its memory allows that: in registered memory, in one piece, or as a
-//! vector. Misaligned or badly scattered memory goes through a bounce buffer, an extent at a time; so does `Verify`. An
-//! I/O that the kernel carried out only in part is continued. Ranges of an extent or more are zeroed by deallocating
-//! them, shorter ones by writing zeros.
+//! An I/O becomes a single kernel request if its memory allows: a registered buffer, one contiguous piece, or a vector.
+//! Misaligned or heavily scattered memory goes through a bounce buffer, one extent at a time, and so does `Verify`.
+//! Short transfers are continued. Ranges of an extent or more are zeroed by deallocating them, shorter ones by writing
+//! zeros.
 //!
-//! Invariants: at most [`DEPTH`] I/Os are in the kernel and [`QUEUE_MAX`] in hand, the rest waits. An I/O that waits
-//! for a bounce buffer or for deallocations holds up only others that need the same, not a guest's reads and writes.
-//! Steady state allocates nothing and makes no system call of its own. Checksums are taken when the data is there, over
-//! private bytes (guest memory is copied aside first).
+//! Invariants: at most [`QUEUE_MAX`] I/Os are in flight, of which at most [`DEPTH`] are in the kernel; the rest is
+//! queued. An I/O that waits for a bounce buffer or for deallocations delays only I/Os that need the same resource, not
+//! a guest's reads and writes. In steady state this module neither allocates nor makes system calls. Checksums are
+//! computed after the transfer, over private memory (guest memory is copied first).
 //!
 //! Deliberately absent: any order between I/Os, retries of failed I/O (the store decides), opening (see
 //! [`file`](super::file)).
@@ -32,11 +32,11 @@ use crate::replica::Crcs;
 pub const DEPTH: usize = 256;
 /// Bounce buffers of a disk, one extent each.
 pub const BOUNCES: usize = 16;
-/// Deallocations of one disk that are in the kernel at a time: each keeps a thread of it busy.
+/// Maximum number of `fallocate` calls per disk in the kernel. Each one occupies a kernel thread.
 pub const ALLOCATES_MAX: usize = 4;
-/// Pieces of memory the kernel is given in one request.
+/// Maximum number of iovecs in one kernel request.
 const PIECES_MAX: usize = 18;
-/// How often an I/O that the kernel asks to repeat is repeated.
+/// Maximum number of retries after `EAGAIN` or `EINTR`.
 const AGAIN_MAX: u8 = 100;
 
 const NO_IOVEC: libc::iovec = libc::iovec {
@@ -44,18 +44,18 @@ const NO_IOVEC: libc::iovec = libc::iovec {
     iov_len: 0,
 };
 
-/// How the present step of an I/O is done.
+/// How the current step of an I/O is executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// Into or from the payload; registered memory is private, other may be a guest's.
+    /// Directly into or from the payload. Registered memory is private; other memory may belong to a guest.
     Direct { private: bool },
-    /// By way of a bounce buffer.
+    /// Through a bounce buffer.
     Bounced(u16),
     /// Writing from the page of zeros.
     Zeros,
     /// Deallocating, with this entry of [`ZERO_MODES`].
     Allocate(usize),
-    /// Taking room.
+    /// Allocating space.
     Room,
     /// Flushing.
     Flush,
@@ -77,14 +77,14 @@ struct Op {
     io: Io,
     done: u32,
     step: Step,
-    /// There is no room to write zeros: also less than an extent is deallocated.
+    /// Writing zeros failed for lack of space, so deallocate even a range shorter than an extent.
     full: bool,
     again: u8,
     crcs: Crcs,
     pieces: [libc::iovec; PIECES_MAX],
 }
 
-/// See the module.
+/// A file or block device that does its I/O through io_uring.
 pub struct UringDisk {
     file: DiskFile,
     info: DiskInfo,
@@ -92,9 +92,9 @@ pub struct UringDisk {
     registered: Option<u32>,
     ops: Box<[Op]>,
     free: Vec<u16>,
-    /// Have an operation, and lack something to go on.
+    /// Started operations that wait for a resource.
     stalled: VecDeque<u16>,
-    /// The ring had no room: nothing more is begun before the next turn.
+    /// The ring is full, so no I/O starts until the next turn.
     full: bool,
     /// I/Os not begun yet.
     waiting: VecDeque<(Token, Io)>,
@@ -104,8 +104,8 @@ pub struct UringDisk {
     unallocated: VecDeque<(Token, Io)>,
     /// Deallocations in the kernel.
     allocates: usize,
-    /// `BOUNCES` buffers, then one extent of zeros that is never written. Given back only after `detach`, since the
-    /// kernel may know it.
+    /// `BOUNCES` buffers, then one extent of zeros that is never written. Freed only after `detach`, because it may be
+    /// registered with the kernel.
     memory: ManuallyDrop<Arena>,
     attached: bool,
     bounces: Vec<u16>,
@@ -115,12 +115,13 @@ pub struct UringDisk {
     want_iopoll: bool,
 }
 
-// SAFETY: the raw pointers in `ops` are names of memory that is kept by the callers, on whatever thread (`Disk::submit`).
+// SAFETY: the raw pointers in `ops` refer to memory that the callers keep valid, on any thread (`Disk::submit`).
 unsafe impl Send for UringDisk {}
 
 impl UringDisk {
-    /// Drives `file`; with `iopoll`, completions are polled from the device if it can do that ([`DiskInfo::iopoll`] tells
-    /// after `attach`). That is tried here, by a read, so this is no call for a reactor.
+    /// Creates the back end for `file`. With `iopoll`, completions are polled if the device supports that;
+    /// [`DiskInfo::iopoll`] has the result after `attach`. Support is probed here with a blocking read, so do not call
+    /// this on a reactor.
     ///
     /// # Errors
     /// When there is no memory for bounce buffers.
@@ -135,7 +136,7 @@ impl UringDisk {
             crcs: Crcs::default(),
             pieces: [NO_IOVEC; PIECES_MAX],
         };
-        // Without such a ring it goes as well.
+        // If the probe fails, fall back to the reactor's ring.
         let want_iopoll = iopoll && file.info().direct && Polled::probe(&file).unwrap_or(false);
         Ok(UringDisk {
             info: file.info().clone(),
@@ -175,10 +176,10 @@ impl UringDisk {
         }
     }
 
-    /// Begins, or goes on with, operation `index`.
+    /// Starts or continues operation `index`.
     ///
     /// # Errors
-    /// It has to wait for what the error says; nothing was done.
+    /// The operation must wait for the returned resource. Nothing was submitted.
     fn start(&mut self, index: u16, ring: &mut Ring) -> Result<(), Lack> {
         let op = &self.ops[usize::from(index)];
         let done = op.done;
@@ -268,7 +269,7 @@ impl UringDisk {
         left: u32,
     ) -> Result<(), Lack> {
         let memory_mask = self.info.memory_align as usize - 1;
-        // With direct I/O every piece has to be whole sectors; blocks are the largest sectors there are.
+        // With direct I/O every piece must consist of whole sectors. No supported sector is larger than a block.
         let len_mask = if self.info.direct { 511 } else { 0 };
         let op = &mut self.ops[usize::from(index)];
         let (mut count, mut fits) = (0, true);
@@ -380,17 +381,21 @@ impl UringDisk {
     }
 
     fn push(&mut self, ring: &mut Ring, entry: squeue::Entry, index: u16) -> Result<(), Lack> {
-        // SAFETY: the entry names the payload, kept by the caller until its completion, or a bounce buffer or the zeros,
-        // which live until `detach`; the vector is part of the operation, which is not reused before its completion and
-        // never moves (boxed). The descriptor is open as long as this disk, which is not dropped before its I/Os ended.
+        // SAFETY: the entry refers to the payload, which the caller keeps valid until completion, or to a bounce buffer
+        // or the zeros, which live until `detach`. The vector is part of the operation, which is boxed, so never moves,
+        // and is not reused before it completes. The descriptor stays open as long as this disk, which outlives its
+        // I/Os.
         unsafe { ring.push(entry, self.tag(index)) }.map_err(|_| Lack::Room)
     }
 
-    /// Starts what has now what it lacked.
+    /// Starts the waiting I/Os whose resources are now available.
     fn pump(&mut self, ring: &mut Ring) {
         self.full = false;
         for _ in 0..self.stalled.len() {
-            let index = self.stalled.pop_front().expect("counted");
+            let index = self
+                .stalled
+                .pop_front()
+                .expect("the loop is bounded by the length");
             self.go_on(ring, index);
             if self.full {
                 return;
@@ -405,7 +410,7 @@ impl UringDisk {
         }
     }
 
-    /// The next I/O that can be begun, given an operation.
+    /// Dequeues the next I/O that needs only a free operation to start.
     fn next(&mut self) -> Option<(Token, Io)> {
         if !self.bounces.is_empty()
             && let Some(next) = self.unbounced.pop_front()
@@ -467,7 +472,7 @@ impl UringDisk {
         }
     }
 
-    /// Takes a step's result in. None: the operation goes on.
+    /// Processes the result of a step. Returns `None` if the operation needs another step.
     fn advance(&mut self, index: u16, step: Step, result: i32) -> Option<Result<(), IoError>> {
         let op = &mut self.ops[usize::from(index)];
         if result < 0 {
@@ -514,7 +519,7 @@ impl UringDisk {
         if matches!(step, Step::Allocate(_) | Step::Room) {
             return Some(Ok(()));
         }
-        // Whole blocks only: what is left of a broken one is done again.
+        // Count only whole blocks. A partly transferred block is repeated.
         let moved = result as u32 & !(BLOCK as u32 - 1);
         if moved == 0 || moved > len - op.done {
             return Some(Err(IoError::Media));
@@ -577,16 +582,16 @@ impl Disk for UringDisk {
     }
 
     fn attach(&mut self, ring: &mut Ring, owner: u32) -> io::Result<()> {
-        assert!(!self.attached, "a disk is attached once");
+        assert!(!self.attached, "the disk is already attached");
         self.owner = owner;
         self.attached = true;
         self.registered = ring.register_file(self.file.fd());
         if self.info.direct {
             let (base, bytes) = self.memory.span();
-            // SAFETY: the memory is given back only after `detach` took it off the ring.
+            // SAFETY: the memory is freed only after `detach` has unregistered it.
             unsafe { ring.register_memory(base, bytes) };
             if self.want_iopoll {
-                // SAFETY: `detach` drops that ring, and the memory is given back only after it.
+                // SAFETY: `detach` drops the polled ring, and the memory is freed only after that.
                 self.iopoll = unsafe { Polled::new(&self.file, DEPTH, (base, bytes)) }.ok();
                 self.info.iopoll = self.iopoll.is_some();
             }
@@ -595,7 +600,7 @@ impl Disk for UringDisk {
     }
 
     fn detach(&mut self, ring: &mut Ring) {
-        assert_eq!(self.in_hand(), 0, "a disk is detached when its I/Os have ended");
+        assert_eq!(self.in_hand(), 0, "no I/O should be in flight on detach");
         self.iopoll = None;
         if let Some(slot) = self.registered.take() {
             ring.unregister_file(slot);
@@ -637,7 +642,7 @@ impl Disk for UringDisk {
         let before = done.len();
         if let Some(mut polled) = self.iopoll.take() {
             let mut events = std::mem::take(&mut polled.events);
-            // An unusable ring leaves its I/Os unanswered, and the mirror gives the silent disk up.
+            // If the ring is unusable, its I/Os never complete, and the mirror times the disk out.
             if polled.in_kernel > 0 && polled.ring.submit_and_poll().is_ok() {
                 polled.ring.reap(&mut events);
                 polled.in_kernel -= events.len();
@@ -666,7 +671,7 @@ impl Disk for UringDisk {
 impl Drop for UringDisk {
     fn drop(&mut self) {
         if !self.attached && self.in_hand() == 0 {
-            // SAFETY: dropped once, here; no ring knows the memory any more and no I/O is using it.
+            // SAFETY: the memory is dropped only here. It is not registered with any ring, and no I/O uses it.
             unsafe { ManuallyDrop::drop(&mut self.memory) };
         }
     }
