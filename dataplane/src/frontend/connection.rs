@@ -1,7 +1,7 @@
-//! The connection of a front end: messages that have come whole, one at a time, from the socket to the session.
+//! The connection to a front end. It passes complete messages from the socket to the session, one at a time.
 //!
-//! It reads only what has arrived, and only when there is room for the answer, so nothing here waits for the front end.
-//! A message that changes something under a queue is handled when the queue is back from its reactor.
+//! A message is read only when it has fully arrived and the socket has room for the reply, so this module never blocks
+//! on the front end. A message that affects a running queue is handled after the reactor has returned that queue.
 
 use std::io::{self, Write};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
@@ -35,19 +35,20 @@ enum Socket {
     Closed,
 }
 
-/// The next message as far as it was looked at.
+/// The peeked beginning of the next message.
 struct Next {
     header: [u8; HEADER_BYTES],
     code: u32,
-    /// Which queue it is about, if it is about one: its payload's first number, should that have come with the header.
+    /// The payload's first `u32`, if it arrived with the header. In messages about one queue, this is the queue's
+    /// index.
     queue: Option<u32>,
 }
 
-/// See the module.
+/// A front end's socket and its session.
 pub(super) struct Connection {
     socket: Socket,
     session: Arc<Mutex<Session>>,
-    /// The connection is being ended: that is done as soon as all queues are back.
+    /// The connection will be closed as soon as all queues have been returned.
     over: bool,
 }
 
@@ -73,12 +74,12 @@ impl Connection {
         lock(&self.session).returned(index, queue);
     }
 
-    /// Begins to take all queues back. True: none runs any more.
+    /// Requests all queues back from their reactors. Returns true once all have been returned.
     pub(super) fn stop_all(&self) -> bool {
         lock(&self.session).take_back(None)
     }
 
-    /// Handles a message if one has come whole. True: there may be another one.
+    /// Handles the next message if it is complete. Returns true if another one may be waiting.
     pub(super) fn step(&mut self, device: &Arc<Device>) -> bool {
         let fd = match &self.socket {
             Socket::New(stream) => stream.as_raw_fd(),
@@ -136,25 +137,26 @@ impl Connection {
     }
 }
 
-/// The next message if it has come whole and can be answered.
+/// Peeks at the next message. Returns `None` unless it is complete and there is room for the reply.
 fn next(fd: RawFd) -> Result<Option<Next>, Error> {
     let mut poll = libc::pollfd {
         fd,
         events: libc::POLLIN | libc::POLLOUT | libc::POLLRDHUP,
         revents: 0,
     };
-    // SAFETY: one structure of our own, and no time to wait.
+    // SAFETY: passes one valid local `pollfd`. The timeout is zero.
     unsafe { libc::poll(&mut poll, 1, 0) };
-    // Looked up first: whatever it sent before it hung up is there by now.
+    // Check for a hangup before reading: everything that the front end sent before it has arrived by now.
     let ended = poll.revents & (libc::POLLRDHUP | libc::POLLHUP | libc::POLLERR) != 0;
-    // A socket is ready for writing only while most of its room is free, and no answer is nearly as long as that. A front end
-    // that reads no answers has to do so before it gets another one.
+    // A socket is writable only while most of its buffer is free, which is far more than any reply needs. A front end
+    // must read its pending replies before it gets another one.
     if !ended && poll.revents & libc::POLLOUT == 0 {
         return Ok(None);
     }
-    // Counted before it is looked at: what comes in between is seen next time, not taken for a part that is missing.
+    // Count the bytes before peeking. In the other order, bytes that arrive in between would make the header look
+    // fragmented. In this order they are seen by the next call.
     let mut there: libc::c_int = 0;
-    // SAFETY: writes a number of our own: the bytes that wait to be read.
+    // SAFETY: FIONREAD writes the number of readable bytes into our local int.
     unsafe { libc::ioctl(fd, libc::FIONREAD, &mut there) };
     let there = there.max(0) as usize;
     let mut bytes = [0u8; HEADER_BYTES + 4];
@@ -173,7 +175,7 @@ fn next(fd: RawFd) -> Result<Option<Next>, Error> {
     };
     let peeked = peeked.max(0) as usize;
     if peeked < HEADER_BYTES {
-        // What comes with descriptors ends a look.
+        // A peek stops at data that carries descriptors, so a header that is split there can never be peeked in full.
         return match there >= HEADER_BYTES {
             true => Err(Error::PartialMessage),
             false => part,
@@ -195,10 +197,10 @@ fn next(fd: RawFd) -> Result<Option<Next>, Error> {
 
 /// The handler of a connection's messages.
 ///
-/// A front end that begins with SET_FEATURES has negotiated already, with an earlier process: QEMU does not notice that
-/// its connection ended while it did not use the device, since its guest was paused or had no driver. It goes on here
-/// as if it were the same one, so all that is offered counts as acknowledged. The vhost crate knows only the messages
-/// that it handled, so it is given these first.
+/// A front end that starts with SET_FEATURES has already negotiated with an earlier process. QEMU does not notice a
+/// disconnect while it is not using the device (its guest is paused or has no driver), and continues as if on the old
+/// connection. All offered features therefore count as acknowledged. The vhost crate tracks only messages that it has
+/// handled, so the negotiation is replayed to it first.
 fn handler(stream: UnixStream, first: u32, session: &Arc<Mutex<Session>>) -> io::Result<Handler> {
     if first != SET_FEATURES {
         return Ok(BackendReqHandler::from_stream(stream, Arc::clone(session)));
@@ -214,15 +216,16 @@ fn handler(stream: UnixStream, first: u32, session: &Arc<Mutex<Session>>) -> io:
     };
     acknowledge(GET_FEATURES, &[])?;
     acknowledge(SET_PROTOCOL_FEATURES, &offered.to_le_bytes())?;
-    // SAFETY: both descriptors are open. The handler goes on to own its own, which means the front end's connection
-    // from now on; nobody else has a copy of the number.
+    // SAFETY: both descriptors are open. The handler still owns its descriptor, which now refers to the front end's
+    // connection. Nothing else holds that descriptor number.
     if unsafe { libc::dup3(stream.as_raw_fd(), handler.as_raw_fd(), libc::O_CLOEXEC) } < 0 {
         return Err(io::Error::last_os_error());
     }
     Ok(handler)
 }
 
-/// Handles the one message whose descriptor the vhost crate would hide from us: the socket for messages to the front end.
+/// Handles SET_BACKEND_REQ_FD, which passes the socket for messages to the front end. The vhost crate would not expose
+/// that descriptor.
 fn take_back_channel(fd: RawFd, session: &Mutex<Session>, device: &Device) -> io::Result<()> {
     let mut header = [0u8; HEADER_BYTES];
     let back = receive_fd(fd, &mut header)?;
@@ -244,7 +247,7 @@ fn take_back_channel(fd: RawFd, session: &Mutex<Session>, device: &Device) -> io
     Ok(())
 }
 
-/// Tells a front end that the configuration is another one. False if it did not take that at once.
+/// Notifies a front end of a configuration change. Returns false if the message can not be sent at once.
 pub(super) fn notice(socket: &OwnedFd) -> bool {
     let mut message = [0u8; HEADER_BYTES];
     message[..4].copy_from_slice(&CONFIG_CHANGE_MSG.to_le_bytes());
@@ -252,7 +255,7 @@ pub(super) fn notice(socket: &OwnedFd) -> bool {
     send(socket.as_raw_fd(), &message).is_ok()
 }
 
-/// Sends all of it at once or fails.
+/// Sends all bytes without blocking, or fails.
 fn send(fd: RawFd, bytes: &[u8]) -> io::Result<()> {
     let flags = libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT;
     // SAFETY: sends a buffer of that length; no signal if the front end is gone.
@@ -278,7 +281,7 @@ fn receive_fd(fd: RawFd, header: &mut [u8; HEADER_BYTES]) -> io::Result<Option<O
     message.msg_control = control.as_mut_ptr().cast();
     // SAFETY: computes a length.
     message.msg_controllen = unsafe { libc::CMSG_SPACE(size_of::<RawFd>() as u32) } as usize;
-    // SAFETY: all buffers named in the message are alive and as long as it says.
+    // SAFETY: all buffers that the message refers to are alive and have the stated lengths.
     let n = unsafe { libc::recvmsg(fd, &mut message, libc::MSG_CMSG_CLOEXEC) };
     if n < 0 {
         return Err(io::Error::last_os_error());

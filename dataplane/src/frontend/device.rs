@@ -1,7 +1,7 @@
-//! An exported device between its socket and its session: one front end at a time, one message at a time.
+//! An exported device. It accepts one front end at a time, and passes its messages to the session one by one.
 //!
-//! Everything that happens to it happens in [`Device::step`], which never blocks: if a queue has to come back from its
-//! reactor first, the step is repeated when it has.
+//! All work is done in [`Device::step`], which never blocks. If a step needs a queue back from its reactor, it is
+//! repeated after the queue has been returned.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -17,16 +17,16 @@ use super::connection::{Connection, notice};
 use super::threads::{Threads, Turn};
 use super::{DeviceId, Plane, Queue, Shared, count, lock};
 
-/// Least time between two reports about a device.
+/// Minimum time between two reports about a device.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
-/// How often a front end is notified of a new size that it does not ask for.
+/// Interval between size notifications, until the front end reads the new size.
 const NOTIFY_EVERY: Duration = Duration::from_secs(1);
 
 /// The channel for messages to a front end, and whether it has to be notified of a new size of the device.
 ///
-/// A front end may show its guest a size that it read long ago, and it ignores a notice while the guest's driver does
-/// not run (QEMU does both), also while it starts it. So the notice is given once a queue runs, and again until the
-/// front end has asked.
+/// A front end may show its guest an outdated size, and may ignore notifications while the guest's driver is stopped or
+/// starting. QEMU does both. So the notification is sent once a queue runs, and repeated until the front end reads the
+/// size.
 #[derive(Default)]
 struct BackChannel {
     socket: Option<OwnedFd>,
@@ -37,7 +37,7 @@ struct BackChannel {
 }
 
 impl BackChannel {
-    /// Gives notice if it is due. False if the front end did not take it.
+    /// Sends a notification if one is due. Returns false if sending failed.
     fn notify(&mut self) -> bool {
         let lately = self.notified.is_some_and(|at| at.elapsed() < NOTIFY_EVERY);
         let due = self.running > 0 && !self.known && !lately;
@@ -47,17 +47,17 @@ impl BackChannel {
         self.notified = Some(Instant::now());
         let taken = notice(socket);
         if !taken {
-            // The front end does not read, or is gone: nothing waits for it.
+            // The front end is not reading or is gone. Drop the channel instead of waiting.
             self.socket = None;
         }
         taken
     }
 }
 
-/// What is done when a device has ended.
+/// A callback that runs after a device has ended.
 type Then = Box<dyn FnOnce() + Send>;
 
-/// What a step of the device works on.
+/// The mutable state that a step works on.
 struct Work {
     path: PathBuf,
     /// `None`: the device has ended.
@@ -66,7 +66,7 @@ struct Work {
     then: Vec<Then>,
 }
 
-/// See the module.
+/// An exported device: its listening socket and its current connection.
 pub(crate) struct Device {
     id: DeviceId,
     pub(super) shared: Arc<Shared>,
@@ -74,11 +74,11 @@ pub(crate) struct Device {
     /// wait for that.
     plane: Mutex<Option<Arc<dyn Plane>>>,
     pub(super) turn: Turn,
-    /// Its number in epoll.
+    /// The device's key in epoll.
     number: u64,
     threads: Arc<Threads>,
     work: Mutex<Work>,
-    /// Queues that reactors gave back, not taken in yet.
+    /// Queues that reactors have returned, and that the next step passes to the session.
     returned: SegQueue<(u16, Option<Queue>)>,
     connected: AtomicBool,
     back: Mutex<BackChannel>,
@@ -124,10 +124,10 @@ impl Device {
         Ok(device)
     }
 
-    /// Ends the device, then does `then` on one of the threads that serve devices: it must not wait there.
+    /// Ends the device, then calls `then` on a device worker thread. `then` must not block.
     pub(super) fn end(self: &Arc<Self>, then: Then) {
         {
-            // Under the lock, so that no step has looked just before.
+            // Set the flag under the lock, so that a concurrent step can not miss it.
             let mut work = lock(&self.work);
             self.stopping.store(true, Ordering::Release);
             work.then.push(then);
@@ -135,7 +135,7 @@ impl Device {
         self.threads.due(self);
     }
 
-    /// The device is being taken away: nothing may begin.
+    /// Whether the device is shutting down. No new work may start then.
     pub(crate) fn stopping(&self) -> bool {
         self.stopping.load(Ordering::Acquire)
     }
@@ -162,7 +162,7 @@ impl Device {
         }
     }
 
-    /// The front end listens there.
+    /// Sets the socket for messages to the front end.
     pub(super) fn listens(&self, socket: OwnedFd) {
         self.with_back(|back| back.socket = Some(socket));
     }
@@ -204,7 +204,8 @@ impl Device {
         });
     }
 
-    /// Reports to the operator. False: the last report was a moment ago, and a front end must not be able to flood the log.
+    /// Reports a message to the operator. Returns false if the rate limit suppressed it, which keeps a front end from
+    /// flooding the log.
     pub(crate) fn report(&self, message: &str) -> bool {
         let mut last = lock(&self.last_report);
         let now = Instant::now();
@@ -216,7 +217,7 @@ impl Device {
         due
     }
 
-    /// Does the next step. True: there may be more to do.
+    /// Performs the next step. Returns true if there may be more to do.
     pub(super) fn step(self: &Arc<Self>) -> bool {
         let mut work = lock(&self.work);
         while let Some((index, queue)) = self.returned.pop() {
@@ -232,8 +233,8 @@ impl Device {
             if !connection.over() {
                 return connection.step(self);
             }
-            // First the queues, then the connection: once the front end sees that closed, the guest may use its memory for
-            // something else.
+            // Stop the queues before closing the connection. Once the front end sees it closed, the guest may reuse its
+            // memory.
             if !connection.stop_all() {
                 return false;
             }
@@ -287,12 +288,12 @@ impl Device {
 pub struct Return(Option<Box<dyn FnOnce(Option<Queue>) + Send>>);
 
 impl Return {
-    /// `take` gets the queue, on the reactor's thread: it passes it on and waits for nothing.
+    /// `take` receives the queue on the reactor's thread. It must only pass the queue on, and never block.
     pub fn new(take: impl FnOnce(Option<Queue>) + Send + 'static) -> Self {
         Return(Some(Box::new(take)))
     }
 
-    /// Gives it back. Nothing of it is in flight.
+    /// Returns the queue, which must have no requests in flight.
     pub fn give(mut self, queue: Queue) {
         if let Some(take) = self.0.take() {
             take(Some(queue));

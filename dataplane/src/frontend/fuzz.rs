@@ -15,11 +15,11 @@ use super::ring::Ring;
 use super::session::shared_memory;
 use super::{DeviceConfig, MemoryTable, Shared};
 
-/// Where the guest's memory begins for the guest.
+/// The guest-physical start address of the memory.
 pub(crate) const GUEST: u64 = 0x10_0000;
-/// Where it begins for the front end.
+/// The memory's start address in the front end's address space.
 const USER: u64 = 0x7000_0000_0000;
-/// Bytes of it.
+/// The memory's size in bytes.
 pub(crate) const MEMORY: u64 = 0x4_0000;
 const DESC_AT: u64 = 0;
 const AVAIL_AT: u64 = 0x4000;
@@ -187,8 +187,8 @@ impl Guest {
     }
 }
 
-/// Feeds `data` to a queue as descriptors, headers and ring positions. Whatever it holds, the queue must neither panic nor
-/// touch memory that is not the guest's, and must answer each head at most once.
+/// Feeds `data` to a queue as descriptors, headers and ring positions. For any input, the queue must not panic, must
+/// access only guest memory, and must answer each head at most once.
 pub fn fuzz_chain(data: &[u8]) {
     const SIZE: u16 = 16;
     const DESC_BYTES: usize = 8;

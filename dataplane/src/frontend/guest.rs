@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::sigbus::Guard;
 
-/// Most memory regions of a device.
+/// Maximum number of memory regions of a device.
 pub const REGIONS_MAX: usize = 64;
 /// Most address space for the memory of all devices, bytes. A process has 128 TiB, and needs some of it itself.
 const MAPPED_MAX: u64 = 96 << 40;
@@ -23,8 +23,9 @@ const MAPPED_MAX: u64 = 96 << 40;
 /// Address space that mappings take now, bytes.
 static MAPPED: AtomicU64 = AtomicU64::new(0);
 
-/// Takes address space for a device that has `held` bytes. A file may be as large as its owner says and costs nothing, so a
-/// device gets no more than a quarter of what the others leave: however many are greedy, there is room for one more.
+/// Reserves address space for a device that already has `held` bytes. A huge sparse file costs a front end nothing, so
+/// each device gets at most a quarter of what the others leave. There is always room for another device, however many
+/// take their maximum.
 fn reserve(bytes: u64, held: u64) -> bool {
     let more = |all: u64| {
         let left = MAPPED_MAX.saturating_sub(all.saturating_sub(held));
@@ -38,12 +39,12 @@ fn reserve(bytes: u64, held: u64) -> bool {
 /// Why memory offered by a front end was refused.
 #[derive(Debug, thiserror::Error)]
 pub enum MapError {
-    /// Its file system may block an access to a page for ever.
+    /// The file is on a file system where a page fault may block indefinitely.
     #[error(
         "shared memory must be a file in memory (a memfd, or one on tmpfs or hugetlbfs) or on a local disk's file system"
     )]
     NotMemory,
-    /// Offset or length are impossible.
+    /// The offset or length is invalid.
     #[error("a region of {len} bytes at offset {offset} does not fit into its file of {size} bytes")]
     Range {
         /// Offset in the file, bytes.
@@ -53,16 +54,16 @@ pub enum MapError {
         /// Size of the file, bytes.
         size: u64,
     },
-    /// Too large.
+    /// The region exceeds the device's share of the address space.
     #[error("no address space for a region of {0} bytes")]
     NoRoom(u64),
-    /// The kernel refused.
+    /// A system call failed.
     #[error("mapping shared memory failed")]
     Io(#[from] io::Error),
     /// The region overlaps another one.
     #[error("memory region at guest address {0:#x} overlaps another one")]
     Overlap(u64),
-    /// Too many.
+    /// Too many regions.
     #[error("more than {REGIONS_MAX} memory regions")]
     TooMany,
     /// There is no such region.
@@ -75,7 +76,7 @@ pub enum MapError {
 pub(crate) struct Mapping {
     base: *mut u8,
     map_len: usize,
-    /// First byte asked for: the mapping itself begins at a page.
+    /// The first requested byte. The mapping itself starts at a page boundary.
     start: *mut u8,
     len: usize,
     on_disk: bool,
@@ -92,7 +93,7 @@ impl Mapping {
     /// Maps `len` bytes from `offset` of `file` for a device that has `held` bytes mapped.
     ///
     /// # Errors
-    /// When the file is no regular file, too short, or can not be mapped for reading and writing.
+    /// The file is not a regular file, is too short, or can not be mapped for reading and writing.
     pub(crate) fn new(file: &File, offset: u64, len: u64, held: u64) -> Result<Self, MapError> {
         let kind = file_system(file)?;
         let on_disk = LOCAL_MAGICS.contains(&kind);
@@ -170,7 +171,7 @@ impl Mapping {
         self.len
     }
 
-    /// A page that is touched may have to be read first.
+    /// Whether the file is on a disk, so that a page fault may have to wait for a read.
     pub(crate) fn on_disk(&self) -> bool {
         self.on_disk
     }
@@ -183,7 +184,7 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // The handler must forget the range before the addresses can be used again.
+        // Unregister the range from the SIGBUS handler before its addresses can be reused.
         self.guard.release();
         // SAFETY: our own mapping; pointers into it live no longer than the tables and regions that own it.
         unsafe { libc::munmap(self.base.cast(), self.map_len) };
@@ -191,12 +192,12 @@ impl Drop for Mapping {
     }
 }
 
-/// Memory without a name is on tmpfs too.
+/// Memfds are on tmpfs too.
 const TMPFS_MAGIC: i64 = 0x0102_1994;
 const HUGETLBFS_MAGIC: i64 = 0x9584_58f6;
-/// File systems of which the kernel alone reads a page, from a disk of this machine: ext2 to ext4, XFS, Btrfs, F2FS,
-/// bcachefs, ZFS. Access to them depends on no other program, as with FUSE, and on no other machine. Nor can any user
-/// mount them over such a file system, as with overlayfs.
+/// File systems whose pages the kernel reads directly from a local disk: ext2 to ext4, XFS, Btrfs, F2FS, bcachefs, ZFS.
+/// A page fault on them depends neither on another program (as with FUSE) nor on another machine. Unlike overlayfs,
+/// they can not be mounted by an ordinary user on top of a file system that does.
 const LOCAL_MAGICS: [i64; 6] = [
     0xef53,
     0x5846_5342,
@@ -229,16 +230,16 @@ pub(crate) fn is_eventfd(fd: BorrowedFd<'_>) -> bool {
 pub(crate) struct Region {
     /// First guest-physical address.
     guest: u64,
-    /// Address of the same byte in the front end's own address space; rings are named by these.
+    /// Address of the same byte in the front end's address space. Ring addresses are given in this space.
     user: u64,
     len: u64,
-    /// Where its first byte is mapped; a copy of what the mapping says, to spare a lookup a pointer to follow.
+    /// Address of the first byte in this process. Copied from the mapping to save an indirection per lookup.
     host: usize,
     mapping: Arc<Mapping>,
 }
 
 impl Region {
-    /// `mapping` as guest memory from guest address `guest`, known to the front end as `user`.
+    /// A region at guest address `guest` and front-end address `user`, backed by `mapping`.
     pub(crate) fn new(guest: u64, user: u64, mapping: Mapping) -> Self {
         Region {
             guest,
@@ -254,14 +255,14 @@ impl Region {
     }
 }
 
-/// All memory of a device at one time, ordered by guest address.
+/// A snapshot of a device's memory regions, ordered by guest address.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryTable {
     regions: Vec<Region>,
 }
 
 impl MemoryTable {
-    /// This table and one region more.
+    /// A copy of this table with `region` added.
     pub(crate) fn with(&self, region: Region) -> Result<Self, MapError> {
         let mut regions = self.regions.clone();
         if regions.len() >= REGIONS_MAX {
@@ -303,7 +304,8 @@ impl MemoryTable {
         self.regions.len()
     }
 
-    /// Where guest address `addr` is mapped, and how many bytes follow it there. `hint` remembers the last region.
+    /// Translates guest address `addr` to a pointer and the number of bytes left in its region. `hint` caches the last
+    /// region used.
     #[inline]
     pub(crate) fn lookup(&self, hint: &mut usize, addr: u64) -> Option<(*mut u8, u64)> {
         if let Some(found) = self.regions.get(*hint).and_then(|r| Self::inside(r, addr)) {

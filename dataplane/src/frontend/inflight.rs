@@ -8,7 +8,8 @@
 //! region of another instance (a memory disk that lost its contents, another volume) must not be resumed: the guest
 //! would not notice that its writes are gone.
 //!
-//! The front end can write here at any time, so what is read decides only which of its own requests are done again.
+//! The front end can write to the log at any time. Its contents therefore decide only which of that front end's own
+//! requests are resubmitted.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU16, AtomicU64, Ordering};
@@ -21,7 +22,7 @@ const TRAILER: usize = 64;
 const MAGIC: u64 = u64::from_le_bytes(*b"UNIBODYI");
 const VERSION: u16 = 1;
 
-/// Where tests let the process die: between any two changes of the log.
+/// A point between two log updates at which tests can simulate a crash.
 #[cfg(test)]
 pub(crate) fn crash_point() {
     CRASH_AFTER.with(|left| {
@@ -36,16 +37,16 @@ pub(crate) fn crash_point() {}
 
 #[cfg(test)]
 thread_local! {
-    /// Crash points left to live; zero: for ever.
+    /// Crash points remaining until the simulated crash. Zero disables it.
     pub(crate) static CRASH_AFTER: std::cell::Cell<u32> = const { std::cell::Cell::new(0) };
 }
 
-/// What the log that came with a connection says.
+/// The origin of the log that a front end provided.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resumed {
     /// No log, or one in which nothing was ever started.
     Fresh,
-    /// A log of this instance of the volume: requests in flight are done again.
+    /// A log of this instance of the volume. Its requests in flight are resubmitted.
     Same,
     /// A log of another instance: the contents the guest relies on are not here. All requests fail until a reset.
     Foreign,
@@ -151,7 +152,8 @@ impl Region {
 
     #[inline]
     fn u8_at(&self, offset: usize) -> &AtomicU8 {
-        // SAFETY: inside the mapping (asserted in `at`), which lives as long as `self`; atomics tolerate foreign writes.
+        // SAFETY: inside the mapping (asserted in `at`), which lives as long as `self`; atomics tolerate foreign
+        // writes.
         unsafe { AtomicU8::from_ptr(self.at(offset, 1)) }
     }
 
@@ -168,7 +170,7 @@ impl Region {
     }
 }
 
-/// The part of one queue.
+/// One queue's part of the log.
 #[derive(Debug)]
 pub(crate) struct Log {
     region: Arc<Region>,
@@ -177,12 +179,12 @@ pub(crate) struct Log {
     counter: u64,
 }
 
-/// Requests to do again, and where to go on.
+/// The result of recovering a queue's log.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Recovered {
-    /// Heads in the order in which they were taken.
+    /// The heads to resubmit, in the order in which they were taken.
     pub(crate) heads: Vec<u16>,
-    /// The log had been used before: the available position follows from it.
+    /// The log was used before, so it determines the position in the available ring.
     pub(crate) used_before: bool,
 }
 
@@ -224,7 +226,7 @@ impl Log {
                 .store(VERSION.to_le(), Ordering::Release);
             return Recovered::default();
         }
-        // The last batch was handed to the driver but perhaps not ticked off.
+        // The last batch was published to the driver, but its entries may not have been cleared.
         let batch = used_idx.wrapping_sub(u16::from_le(logged.load(Ordering::Relaxed)));
         if batch <= self.size {
             let mut head = u16::from_le(region.u16_at(self.base + 12).load(Ordering::Relaxed));
@@ -254,7 +256,7 @@ impl Log {
         }
     }
 
-    /// `head` was taken from the available ring.
+    /// Logs that `head` was taken from the available ring.
     #[inline]
     pub(crate) fn taken(&mut self, head: u16) {
         let at = self.entry(head);
@@ -266,7 +268,7 @@ impl Log {
         self.region.u8_at(at).store(1, Ordering::Release);
     }
 
-    /// `head` is in the used ring, which the driver does not see yet.
+    /// Logs that `head` was put into the used ring, but is not published yet.
     #[inline]
     pub(crate) fn used(&self, head: u16) {
         let last = self.region.u16_at(self.base + 12);
@@ -278,14 +280,14 @@ impl Log {
         crash_point();
     }
 
-    /// `head` was handed to the driver.
+    /// Clears the entry of `head` after it was published to the driver.
     #[inline]
     pub(crate) fn returned(&self, head: u16) {
         crash_point();
         self.region.u8_at(self.entry(head)).store(0, Ordering::Release);
     }
 
-    /// All of the batch up to `used_idx` was handed to the driver and ticked off.
+    /// Logs that the whole batch up to `used_idx` was published and its entries cleared.
     #[inline]
     pub(crate) fn batch_done(&self, used_idx: u16) {
         crash_point();

@@ -1,16 +1,16 @@
 //! vhost-user-blk: hands volumes to virtual machine monitors and reads requests out of guest memory.
 //!
-//! The module has two halves, with [`Queue`] between them. The control half speaks the vhost-user protocol, maps guest
-//! memory and builds queues, for all devices on a few threads (`threads`), which never block: `device` is an exported
-//! device, `connection` the socket to its front end, `session` handles the messages. The data half is the queue itself:
-//! a plain struct that one reactor thread polls, without lock, allocation or system call. A queue is given to its
-//! reactor and taken back through [`Plane`], and only when nothing of it is in flight.
+//! The module has a control half and a data half. The control half speaks the vhost-user protocol, maps guest memory
+//! and builds queues. It serves all devices on a few threads that never block (`threads`): `device` is an exported
+//! device, `connection` is the socket to its front end, and `session` handles the messages. The data half is [`Queue`],
+//! a plain struct that one reactor thread polls without locks, allocations or system calls. A queue moves to and from
+//! its reactor through [`Plane`], and only while it has no requests in flight.
 //!
 //! Nothing that a front end sends or writes is trusted: it is copied once, then checked, then used. Errors are counted
 //! in [`Counters`] and affect only the front end's own device.
 //!
-//! Deliberately absent: packed rings, live-migration logging, postcopy, in-band notifications, virtio-blk zones, and any
-//! I/O: the reactor does what a [`Request`] says.
+//! Deliberately absent: packed rings, live-migration logging, postcopy, in-band notifications, virtio-blk zones, and
+//! any I/O: the reactor executes each [`Request`].
 
 mod connection;
 mod device;
@@ -47,22 +47,22 @@ pub use traffic::Traffic;
 
 /// Bytes of a sector, the unit of addresses in requests.
 pub const SECTOR: u64 = 512;
-/// Most data bytes of one request; more is refused with an I/O error. Firmware reads up to 1 GiB at once.
+/// Maximum number of data bytes of one request; more is refused with an I/O error. Firmware reads up to 1 GiB at once.
 pub const REQUEST_BYTES_MAX: u64 = 1 << 30;
-/// Most sectors of one discard or write-zeroes range (1 GiB).
+/// Maximum number of sectors of one discard or write-zeroes range (1 GiB).
 pub const RANGE_SECTORS_MAX: u32 = 1 << 21;
 /// Bytes of the serial number that GET_ID returns.
 pub const SERIAL_BYTES: usize = 20;
 /// Largest queue that can be configured.
 pub const QUEUE_SIZE_MAX: u16 = 1024;
-/// Most queues of a device.
+/// Maximum number of queues of a device.
 pub const QUEUES_MAX: u16 = 64;
 
 /// Names an exported device in this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DeviceId(pub u32);
 
-/// What a device is to its front end.
+/// The properties that a device presents to its front end.
 #[derive(Clone, Debug)]
 pub struct DeviceConfig {
     /// Size, bytes; a multiple of 512. [`Export::resize`] changes it later.
@@ -73,15 +73,15 @@ pub struct DeviceConfig {
     pub queue_size_max: u16,
     /// Refuse everything that changes data.
     pub read_only: bool,
-    /// What the operator calls it, and its guest's serial number unless it is too long for one.
+    /// The operator's name for the device. The guest sees it as the serial number, shortened if necessary.
     pub name: String,
-    /// Names the contents: a front end that resumes requests of another instance is failed. Kept with durable contents,
-    /// drawn anew whenever contents do not survive the process.
+    /// Identifies the contents. If a front end resumes requests of another instance, its requests fail. The id is
+    /// stored with durable contents, and regenerated whenever the contents do not survive the process.
     pub instance: u128,
 }
 
-/// The serial number that GET_ID returns: the name, or of one that is too long the beginning and a checksum of it all, since
-/// many names begin alike.
+/// The serial number that GET_ID returns: the name itself if it fits. A longer name is truncated and gets a checksum of
+/// the full name, because many names share a prefix.
 fn serial(name: &str) -> Vec<u8> {
     let name = name.as_bytes();
     if name.len() <= SERIAL_BYTES {
@@ -126,9 +126,10 @@ counters! {
     requests_unsupported,
     /// Requests failed because memory was truncated or the log was foreign.
     requests_failed,
-    /// Queues stopped for good: a head out of range or twice, an index too far, an answer that can not be placed.
+    /// Queues stopped permanently: a head was out of range or duplicated, the available index jumped too far, or a
+    /// chain had no usable status byte.
     queues_broken,
-    /// Devices whose memory was truncated under them.
+    /// Devices whose memory file was truncated while mapped.
     memory_truncated,
     /// Requests resumed from a log after a reconnect.
     requests_resumed,
@@ -142,7 +143,7 @@ pub(crate) fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
-/// What session and queues of a device share.
+/// State that a device's session and queues share.
 #[derive(Debug)]
 pub struct Shared {
     /// Fixed properties.
@@ -180,15 +181,15 @@ impl Shared {
         self.capacity.store(bytes, Ordering::Relaxed);
     }
 
-    /// The guest takes a completed write for durable, so each write must be flushed before it is completed. That is so
-    /// if the guest turned the write cache off, or if its driver can not flush.
+    /// Whether the guest assumes that completed writes are durable, so that each write must be flushed before it
+    /// completes. True if the guest turned the write cache off, or if its driver can not flush.
     #[inline]
     pub fn write_through(&self) -> bool {
         self.write_through.load(Ordering::Relaxed)
     }
 
-    /// The cache mode in the configuration: with `true` the driver flushes when it needs durability. `false` until a
-    /// front end has read that.
+    /// The cache mode in the configuration space. If `true`, the driver flushes when it needs durability. It is `false`
+    /// until a front end has read the field.
     pub(crate) fn write_back(&self) -> bool {
         self.write_back.load(Ordering::Relaxed)
     }
@@ -208,7 +209,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// The data plane as the sessions see it. Called from the threads that serve devices; nothing here may wait for I/O.
 pub trait Plane: Send + Sync {
-    /// Begin to poll `queue`. There is none of this device and index running.
+    /// Starts polling `queue`. No queue with this device and index is running.
     fn start_queue(&self, device: DeviceId, index: u16, queue: Queue);
 
     /// Take no new requests from the queue, and once those in flight are completed and published, give it back. If no

@@ -1,4 +1,5 @@
-//! A virtqueue as a reactor polls it: take requests, complete them in any order, hand the answers over in batches.
+//! A virtqueue that a reactor polls. The reactor takes requests, completes them in any order, and publishes the
+//! completions in batches.
 //!
 //! Invariants:
 //! * A head is Free, Taken or Completed; it is taken only while free and handed back exactly once. Caller errors here
@@ -6,11 +7,11 @@
 //! * Everything a [`Request`] points to stays mapped until it is completed: the queue holds the memory table, and it is
 //!   stopped for a change of memory only when nothing is in flight.
 //! * A head is in the log from before its request is given out until after the driver can see its answer.
-//! * One load of the available index for each poll, one store of the used index for each publish: a cache line that goes
-//!   between two cores is what a request costs most.
+//! * Each poll loads the available index once, and each publish stores the used index once. Moving cache lines between
+//!   cores is the largest cost of a request.
 //!
-//! Deliberately absent: eventfd writes and reads. The queue says when the driver wants a call; the reactor makes it
-//! (through io_uring: a hostile front end could make a plain write block).
+//! Deliberately absent: eventfd writes and reads. The queue reports when the driver wants a call (an interrupt), and
+//! the reactor signals it through io_uring, because a hostile front end could make a plain write block.
 
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
@@ -24,9 +25,10 @@ use super::slots::{Slots, State};
 use super::{Shared, count, sigbus};
 use crate::memory::{Seg, prefetch};
 
-/// Most heads taken in one go: enough to overlap their cache misses, few enough to stay in the cache until parsed.
+/// Maximum number of heads taken in one go: enough to overlap their cache misses, few enough to stay in the cache until
+/// parsed.
 const BATCH: usize = 32;
-/// How far ahead an unwanted kick is put, and how many heads later again.
+/// To suppress kicks, `avail_event` is set `PARK_AHEAD` heads ahead, and moved again after `PARK_AGAIN` heads.
 const PARK_AHEAD: u16 = 0x7fff;
 const PARK_AGAIN: u16 = 0x3fff;
 
@@ -41,17 +43,17 @@ pub enum Completion {
     Unsupported,
 }
 
-/// What a session knows about a queue when it starts it.
+/// The parameters with which a session starts a queue.
 pub(crate) struct Setup {
     pub(crate) shared: Arc<Shared>,
     pub(crate) memory: Arc<MemoryTable>,
     pub(crate) ring: Ring,
-    /// Next position of the available ring, unless the log knows better.
+    /// Next position in the available ring. A previously used log overrides it.
     pub(crate) base: u16,
     pub(crate) event_idx: bool,
     pub(crate) kick: Option<OwnedFd>,
     pub(crate) call: Option<OwnedFd>,
-    /// Signalled should the queue break.
+    /// Signalled if the queue breaks.
     pub(crate) error: Option<OwnedFd>,
     pub(crate) log: Option<Log>,
 }
@@ -62,7 +64,7 @@ pub struct Queue {
     slots: Slots,
     /// Next position of the available ring to take from.
     next_avail: u16,
-    /// Next position of the used ring to fill; below it and from `published` on: filled, not visible yet.
+    /// Next position in the used ring to fill. Entries from `published` up to here are filled, but not yet visible.
     next_used: u16,
     published: u16,
     /// Heads completed since the last publish, in order.
@@ -71,18 +73,17 @@ pub struct Queue {
     outstanding: u32,
     event_idx: bool,
     armed: bool,
-    /// The driver is called at the next publish in any case. An earlier process may have died after it showed the
-    /// driver answers and before it called the driver, and with EVENT_IDX a later publish would not make up for that
-    /// call.
+    /// The next publish calls the driver unconditionally. An earlier process may have died between publishing
+    /// completions and calling the driver, and with EVENT_IDX no later publish would make up for that call.
     call_owed: bool,
     broken: bool,
     /// All requests fail: memory was truncated or the log is of another instance.
     failed: bool,
     poisonings_seen: u32,
-    /// Where the unwanted kick was put last.
+    /// The value of `next_avail` when `avail_event` was last moved ahead.
     parked_at: u16,
     hint: usize,
-    /// Heads to do again after a reconnect, last one first.
+    /// Heads to resubmit after a reconnect, in reverse order.
     resubmit: Vec<u16>,
     log: Option<Log>,
     shared: Arc<Shared>,
@@ -91,14 +92,14 @@ pub struct Queue {
     error: Option<OwnedFd>,
     /// The queue broke, and its front end was not told yet.
     error_owed: bool,
-    /// What [`Queue::publish`] asked for last was that.
+    /// The last [`Queue::publish`] returned the error eventfd.
     error_told: bool,
-    /// Last: the pointers above lead into it.
+    /// Declared last so that it is dropped last: the fields above point into this memory.
     memory: Arc<MemoryTable>,
 }
 
 impl Queue {
-    /// Takes over a queue from its front end, with what the log says was in flight.
+    /// Takes over a queue from its front end, and recovers the requests in flight from the log.
     pub(crate) fn new(setup: Setup) -> std::io::Result<Self> {
         let Setup {
             shared,
@@ -163,8 +164,8 @@ impl Queue {
         Ok(queue)
     }
 
-    /// Takes up to `max` chains and gives the requests among them to `sink`; what is wrong with others is answered here.
-    /// Returns the chains taken. Call [`Queue::publish`] afterwards even if no request came out.
+    /// Takes up to `max` chains and passes the valid requests to `sink`. Invalid ones are answered here. Returns the
+    /// number of chains taken. Call [`Queue::publish`] afterwards, even if `sink` got no request.
     #[inline]
     pub fn poll(&mut self, max: usize, mut sink: impl FnMut(Request)) -> usize {
         if self.poisonings_seen != sigbus::poisonings() {
@@ -217,11 +218,12 @@ impl Queue {
             *first = self.ring.desc(*head);
             if let Some((ptr, _)) = self.memory.lookup(&mut self.hint, first.addr) {
                 if first.flags & DESC_INDIRECT == 0 {
-                    // The header, and drivers keep the status beside it: one way for the line instead of two.
+                    // Prefetch the header for writing. Drivers keep the status byte next to it, so this transfers the
+                    // cache line once instead of twice.
                     prefetch::<true>(ptr);
                 } else {
                     prefetch::<false>(ptr);
-                    // The rest of a short table, mostly.
+                    // This usually covers the rest of a short indirect table.
                     if first.len > 32 {
                         prefetch::<false>(ptr.wrapping_add(47));
                     }
@@ -310,17 +312,17 @@ impl Queue {
         if let Some(log) = &self.log {
             log.used(head);
         }
-        // Never grows: there are no more heads than its capacity.
+        // This never reallocates: the capacity covers all heads.
         self.batch.push(head);
     }
 
-    /// Hands all completed requests to the driver. Returns the eventfd to write to if the driver wants to be called, or
-    /// if the front end is to hear that the queue broke; it stays open as long as the queue.
+    /// Publishes all completed requests to the driver. Returns the eventfd to signal if the driver wants a call, or if
+    /// the front end must be told that the queue broke. The eventfd stays open as long as the queue.
     #[inline]
     pub fn publish(&mut self) -> Option<RawFd> {
         self.error_told = std::mem::take(&mut self.error_owed);
         if self.error_told {
-            // The rest is for the next publish.
+            // Report the error first. The completions wait for the next publish.
             self.call_owed |= !self.batch.is_empty();
             return self.error.as_ref().map(AsRawFd::as_raw_fd);
         }
@@ -344,7 +346,8 @@ impl Queue {
             log.batch_done(self.published);
         }
         let call = self.call.as_ref()?;
-        // The driver enables calls and then looks at the index; we store the index and then look whether it wants calls.
+        // The driver enables calls and then reads the used index. We store the index and then check whether calls are
+        // enabled. The fence ensures that one side sees the other's write.
         fence(Ordering::SeqCst);
         let wanted = owed
             || if self.event_idx {
@@ -356,13 +359,15 @@ impl Queue {
         wanted.then(|| call.as_raw_fd())
     }
 
-    /// There is something to publish beside answers: call [`Queue::publish`], also after it has returned.
+    /// Whether a call or an error notification is pending. If so, call [`Queue::publish`], even right after a previous
+    /// publish.
     #[inline]
     pub fn owes(&self) -> bool {
         self.error_owed || self.call_owed
     }
 
-    /// The call that [`Queue::publish`] asked for could not be made, or another one is due: the next publish asks again.
+    /// Makes the next [`Queue::publish`] repeat its last notification, because signalling it failed or another one is
+    /// due.
     pub fn owe_call(&mut self) {
         match self.error_told {
             true => self.error_owed = true,
@@ -370,8 +375,8 @@ impl Queue {
         }
     }
 
-    /// Asks the driver for kicks, before going to sleep. True if there is work already: do not sleep then but poll, and the
-    /// driver is told again that it need not kick.
+    /// Enables kicks before the reactor sleeps. Returns true if work is already pending; kicks are then disabled again,
+    /// and the caller must poll instead of sleeping.
     pub fn arm(&mut self) -> bool {
         self.armed = true;
         if self.event_idx {
@@ -379,7 +384,8 @@ impl Queue {
         } else {
             self.ring.set_no_notify(false);
         }
-        // The driver stores its index and then looks whether we want kicks; we do it the other way round.
+        // The driver stores its index and then checks whether kicks are enabled. We enable kicks and then read the
+        // index.
         fence(Ordering::SeqCst);
         let work = !self.broken && (!self.resubmit.is_empty() || self.ring.avail_idx() != self.next_avail);
         if work {
@@ -404,8 +410,8 @@ impl Queue {
             .set_avail_event(self.next_avail.wrapping_add(PARK_AHEAD));
     }
 
-    /// With EVENT_IDX kicks are suppressed by asking for one far ahead, which comes nearer. Cheap; call it now and then
-    /// (each few hundred polls) while polling.
+    /// Keeps kicks suppressed with EVENT_IDX by moving `avail_event` ahead before the driver reaches it. This is cheap;
+    /// call it every few hundred polls.
     #[inline]
     pub fn keep_disarmed(&mut self) {
         if self.event_idx && !self.armed && self.next_avail.wrapping_sub(self.parked_at) > PARK_AGAIN {
@@ -413,7 +419,8 @@ impl Queue {
         }
     }
 
-    /// Memory of the device was truncated under it: what was read from it means nothing.
+    /// Whether the queue has failed, for example because its memory was truncated. Data read from that memory is
+    /// invalid.
     #[inline]
     pub fn poisoned(&mut self) -> bool {
         if self.poisonings_seen != sigbus::poisonings() {
@@ -441,7 +448,8 @@ impl Queue {
         }
     }
 
-    /// Requests given out by [`Queue::poll`] or answered in it, and not yet published. At zero the queue may be given back.
+    /// Requests given out by [`Queue::poll`] or answered in it, and not yet published. At zero the queue may be given
+    /// back.
     pub fn in_flight(&self) -> usize {
         self.outstanding as usize + self.batch.len()
     }
@@ -460,7 +468,8 @@ impl Queue {
         unsafe { std::slice::from_raw_parts(ptr, request.len as usize) }
     }
 
-    /// The driver broke a rule that leaves no way to answer; nothing more is taken from this queue.
+    /// Whether the driver violated the protocol in a way that can not be answered. A broken queue takes no more
+    /// requests.
     pub fn broken(&self) -> bool {
         self.broken
     }
@@ -470,7 +479,7 @@ impl Queue {
         self.log.as_ref().map_or(Resumed::Fresh, Log::resumed)
     }
 
-    /// Becomes readable when the driver kicks; `None`: it never does, the queue must be polled.
+    /// The eventfd that the driver kicks. If it is `None`, the driver never kicks, and the queue must be polled.
     pub fn kick_fd(&self) -> Option<RawFd> {
         self.kick.as_ref().map(AsRawFd::as_raw_fd)
     }
@@ -480,7 +489,7 @@ impl Queue {
         &self.shared
     }
 
-    /// Position of the available ring at which the queue goes on: what GET_VRING_BASE answers.
+    /// The next position in the available ring, as reported by GET_VRING_BASE.
     pub(crate) fn next_avail(&self) -> u16 {
         self.next_avail
     }

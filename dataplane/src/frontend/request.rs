@@ -1,8 +1,8 @@
-//! From a descriptor chain to a request: walking, checking, copying the header (virtio 1.2, 5.2.6).
+//! Parses a descriptor chain into a request: walks the chain, validates it, and copies the header (virtio 1.2, 5.2.6).
 //!
-//! The framing is the driver's choice: readable bytes are a stream of 16 bytes of header and then data, writable bytes a
-//! stream of data and then one status byte, cut into descriptors anyhow. A chain that
-//! does not have the usual shape is walked from its first descriptor on, and nothing that was read before is used.
+//! The driver chooses the framing. The readable bytes are a 16-byte header followed by data, the writable bytes are
+//! data followed by one status byte, and both may be split into descriptors at any point. If a chain does not fit the
+//! fast path, it is walked again from its first descriptor, and nothing that the fast path read is reused.
 
 use super::guest::MemoryTable;
 use super::ring::{DESC_INDIRECT, DESC_NEXT, DESC_SIZE, DESC_WRITE, Desc, Ring, read16};
@@ -10,13 +10,13 @@ use super::slots::{SEGS_MAX, Slots};
 use super::{Counters, RANGE_SECTORS_MAX, REQUEST_BYTES_MAX, SECTOR, SERIAL_BYTES, count};
 use crate::memory::{Payload, Seg};
 
-/// Most ranges of a discard or write-zeroes request.
+/// Maximum number of ranges of a discard or write-zeroes request.
 pub const RANGES_MAX: usize = 32;
-/// Most descriptors of a chain: those of the segments, header and status.
+/// Maximum number of descriptors of a chain: those of the segments, header and status.
 pub(crate) const DESCS_MAX: usize = SEGS_MAX + 2;
 const HEADER: usize = 16;
 
-/// What a request asks for.
+/// The type of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Read `len` bytes from `sector` into `data`.
@@ -34,9 +34,9 @@ pub enum Kind {
 /// A checked request. Its memory stays valid until [`super::Queue::complete`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// Names it to [`super::Queue::complete`].
+    /// Identifies the request to [`super::Queue::complete`].
     pub head: u16,
-    /// What to do.
+    /// The request's type.
     pub kind: Kind,
     /// First sector (`In`, `Out`); zero otherwise.
     pub sector: u64,
@@ -54,24 +54,24 @@ pub struct Range {
     pub sector: u64,
     /// Sectors; may be zero.
     pub sectors: u32,
-    /// Bit 0: the space may be given back.
+    /// Bit 0: the range may be deallocated.
     flags: u32,
 }
 
 impl Range {
-    /// Whether a write of zeroes may give back the space.
+    /// Whether a write-zeroes request may deallocate the range.
     pub fn unmap(&self) -> bool {
         self.flags & 1 != 0
     }
 }
 
-/// What became of a chain.
+/// The result of parsing a chain.
 pub(crate) enum Parsed {
     /// A request for the reactor.
     Request(Request),
-    /// To be answered at once with this status byte, `written` bytes of data being there already.
+    /// Answer at once with this status. `written` bytes of data are already in guest memory.
     Answer { status: u8, written: u32 },
-    /// No status byte to be found: the chain can not be answered.
+    /// The chain has no usable status byte, so it can not be answered.
     Broken,
 }
 
@@ -89,7 +89,7 @@ pub(crate) struct Limits<'a> {
     pub(crate) capacity_bytes: u64,
 }
 
-/// Why a chain is wrong: who counts it.
+/// Why a chain is invalid. Selects the counter to increment.
 #[derive(Clone, Copy)]
 enum Flaw {
     Malformed,
@@ -108,7 +108,7 @@ struct Walk {
     /// Last writable byte seen.
     last: Option<*mut u8>,
     flaw: Option<Flaw>,
-    /// Segments are kept (a header of a kind with data on this side was read).
+    /// Whether to collect the readable or the writable segments. Set from the request type once the header is complete.
     keep_readable: bool,
     keep_writable: bool,
 }
@@ -118,7 +118,7 @@ impl Walk {
         self.flaw.get_or_insert(flaw);
     }
 
-    /// The chain has no end: that counts, whatever else is wrong with it.
+    /// Records why the chain has no valid end, overriding any earlier flaw. Always returns false.
     fn endless(&mut self, flaw: Flaw) -> bool {
         self.flaw = Some(flaw);
         false
@@ -133,7 +133,7 @@ impl Walk {
         self.keep_readable = !self.keep_writable;
     }
 
-    /// Takes in the memory of one descriptor.
+    /// Processes the memory of one descriptor.
     #[inline]
     fn take(&mut self, limits: &Limits<'_>, hint: &mut usize, slots: &mut Slots, head: u16, desc: &Desc) {
         let (mut addr, mut left) = (desc.addr, u64::from(desc.len));
@@ -143,7 +143,7 @@ impl Walk {
         }
         if write {
             self.writable += left;
-            // What could be the status byte of this chain must come from this descriptor or a later one.
+            // The status byte must be in this descriptor or a later one, so discard the earlier candidate.
             if left > 0 {
                 self.last = None;
             }
@@ -163,7 +163,7 @@ impl Walk {
                     self.flaw(Flaw::TooLong);
                 }
             } else if !write {
-                // Data where none belongs.
+                // This request type takes no readable data.
                 self.flaw(Flaw::Malformed);
             }
             if write && n == left {
@@ -207,8 +207,8 @@ const T_GET_ID: u32 = 8;
 const T_DISCARD: u32 = 11;
 const T_WRITE_ZEROES: u32 = 13;
 
-/// A read or write of the shape that nearly all have: header, data and status in a descriptor each, none across a border
-/// of regions. `None`: anything else, and whatever is wrong.
+/// The fast path for the common read or write: one descriptor each for header, data and status, none crossing a region
+/// boundary. Returns `None` for any other chain, including invalid ones.
 #[inline]
 fn parse_plain(
     limits: &Limits<'_>,
@@ -274,7 +274,8 @@ fn parse_plain(
     })
 }
 
-/// Walks the chain of `head`, whose first descriptor is `first`. Fills the slot; its state is the queue's business.
+/// Parses the chain of `head`, whose first descriptor is `first`. Fills the slot except for its state, which the queue
+/// manages.
 #[inline]
 pub(crate) fn parse(
     limits: &Limits<'_>,
@@ -320,7 +321,7 @@ fn flaw_counter(counters: &Counters, flaw: Flaw) -> &std::sync::atomic::AtomicU6
     }
 }
 
-/// Visits all descriptors. False if the chain has no end, so that no byte of it can be trusted to be the status.
+/// Visits all descriptors. Returns false if the chain has no valid end, in which case its status byte is unknown.
 #[inline]
 fn walk_chain(
     limits: &Limits<'_>,
@@ -351,7 +352,7 @@ fn walk_chain(
     walk.endless(Flaw::TooLong)
 }
 
-/// The same in an indirect table.
+/// Like `walk_chain`, for an indirect table.
 #[inline]
 fn walk_table(
     limits: &Limits<'_>,
@@ -388,7 +389,7 @@ fn walk_table(
     walk.endless(Flaw::TooLong)
 }
 
-/// Checks what the header asks for.
+/// Validates the request that the header describes.
 #[inline]
 fn decide(limits: &Limits<'_>, slots: &mut Slots, head: u16, walk: &Walk) -> Parsed {
     let sector = u64::from_le_bytes(std::array::from_fn(|i| walk.header[8 + i]));

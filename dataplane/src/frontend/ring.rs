@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU16, AtomicU32, Ordering};
 
 use super::guest::MemoryTable;
 
-/// A descriptor goes on at `next`.
+/// The chain continues at `next`.
 pub(crate) const DESC_NEXT: u16 = 1;
 /// A descriptor's memory is written by the device.
 pub(crate) const DESC_WRITE: u16 = 2;
@@ -56,7 +56,7 @@ impl Desc {
     /// As for [`read16`].
     #[inline]
     pub(crate) unsafe fn read(ptr: *const u8) -> Self {
-        // SAFETY: passed on.
+        // SAFETY: the caller guarantees that the 16 bytes are mapped.
         let [addr, rest] = unsafe { read16(ptr) };
         let rest = u64::from_le(rest);
         Desc {
@@ -123,7 +123,8 @@ impl Ring {
         unsafe { Desc::read(self.desc_ptr(index)) }
     }
 
-    /// The driver's index: how many heads it made available so far. What it wrote before is visible afterwards.
+    /// The available index: the number of heads that the driver has offered. The acquire load makes the driver's
+    /// earlier writes visible.
     #[inline]
     pub(crate) fn avail_idx(&self) -> u16 {
         u16::from_le(self.u16_at(self.avail, 2).load(Ordering::Acquire))
@@ -149,7 +150,7 @@ impl Ring {
         u16::from_le(self.u16_at(self.avail, at).load(Ordering::Relaxed))
     }
 
-    /// The device's index as it stands in memory.
+    /// The current used index in shared memory.
     #[inline]
     pub(crate) fn used_idx(&self) -> u16 {
         u16::from_le(self.u16_at(self.used, 2).load(Ordering::Acquire))
@@ -172,7 +173,7 @@ impl Ring {
         self.u16_at(self.used, 2).store(idx.to_le(), Ordering::Release);
     }
 
-    /// Asks the driver (not) to kick; without EVENT_IDX.
+    /// Disables or enables the driver's kicks, when EVENT_IDX is not in use.
     #[inline]
     pub(crate) fn set_no_notify(&self, on: bool) {
         let flags: u16 = if on { NO_NOTIFY } else { 0 };

@@ -1,7 +1,7 @@
 //! A device's socket, and the handle by which the device is exported.
 //!
-//! The socket has mode 0600 from before it accepts; a stale socket file is replaced only if nobody listens on it. One
-//! front end is served at a time; the next one waits until it hangs up.
+//! The socket gets mode 0600 before it accepts connections. A stale socket file is replaced only if no process listens
+//! on it. One front end is served at a time; the next one waits until the current one disconnects.
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -24,24 +24,24 @@ pub enum ServeError {
     /// Another process serves at this socket.
     #[error("another process is listening on {0}: stop it, or choose another path")]
     InUse(PathBuf),
-    /// Something else than a socket has this name.
+    /// The path exists and is not a socket.
     #[error("{0} exists and is not a socket: remove it, or choose another path")]
     NotASocket(PathBuf),
-    /// The kernel refused.
+    /// A system call failed.
     #[error("can not serve on {path}")]
     Io {
         /// The socket.
         path: PathBuf,
-        /// What it said.
+        /// The system's error.
         source: io::Error,
     },
 }
 
-/// An exported device. Dropping it stops serving, waits until nothing of it is in flight, and removes the socket.
+/// An exported device. Dropping it stops serving, waits for its requests in flight, and removes the socket.
 pub struct Export {
     shared: Arc<Shared>,
     device: Arc<Device>,
-    /// Broken queues that the operator knows of.
+    /// The number of broken queues that were reported to the operator.
     broken_told: AtomicU64,
     ended: bool,
 }
@@ -50,7 +50,7 @@ impl Export {
     /// Serves a device on a new socket at `path`.
     ///
     /// # Errors
-    /// When the configuration is impossible or the socket can not be made.
+    /// The configuration is invalid, or the socket can not be created.
     pub fn new(
         device: DeviceId,
         config: DeviceConfig,
@@ -84,15 +84,15 @@ impl Export {
         &self.shared
     }
 
-    /// Changes the size of the device, rounded down to sectors. To be called after the volume has grown. The front end
-    /// is notified as soon as its guest uses the device, if it can be.
+    /// Changes the device's size, rounded down to sectors. Call this after the volume has grown. A front end that
+    /// supports notifications gets one as soon as its guest uses the device.
     pub fn resize(&self, bytes: u64) {
         self.shared.set_capacity(bytes / SECTOR * SECTOR);
         self.device.notify_size(true);
     }
 
-    /// To be called now and then. Reports queues that broke since the last call, since there is no log line on the path
-    /// of requests. And notifies the front end again of a new size that it has not asked for.
+    /// Call this periodically. It reports queues that broke since the last call, because the request path does not log.
+    /// It also repeats the notification of a new size that the front end has not read yet.
     pub fn look(&self) {
         if self.connected() {
             self.device.notify_size(false);
@@ -142,7 +142,7 @@ fn check(config: &DeviceConfig) -> Result<(), ServeError> {
 /// A listening socket of mode 0600 at `path`.
 ///
 /// # Errors
-/// When somebody listens there, something else than a socket is there, or it can not be made.
+/// Another process listens at `path`, the path is not a socket, or the socket can not be created.
 pub fn listen(path: &Path) -> Result<UnixListener, ServeError> {
     let io = |source| ServeError::Io {
         path: path.to_owned(),

@@ -1,6 +1,6 @@
 //! One connection of a front end: it handles the vhost-user messages and builds the queues from them.
 //!
-//! A message that changes something under a queue is handled when the queue is here, see `vrings`.
+//! A message that affects a running queue is handled only after the reactor has returned that queue; see `vrings`.
 //!
 //! Invariant: when the connection ends, all queues are stopped before anything is unmapped.
 //!
@@ -60,7 +60,7 @@ pub(crate) struct Session {
     log: Option<Arc<inflight::Region>>,
     /// The front end has used the device, so it may show its guest a configuration that it read before.
     begun: bool,
-    /// The last refusal concerns one message only: the connection goes on.
+    /// The last error affects only one message, and the connection stays open.
     pub(crate) tolerable: bool,
 }
 
@@ -87,17 +87,17 @@ impl Session {
         self.protocol & VhostUserProtocolFeatures::BACKEND_REQ.bits() != 0
     }
 
-    /// Messages that ask for it are acknowledged. A front end may ask before it has acknowledged any feature (QEMU does),
-    /// so only the negotiated protocol counts.
+    /// Whether messages that request an acknowledgement get one. A front end may request it before it has set any
+    /// virtio feature (QEMU does), so only the protocol features count.
     pub(crate) fn acknowledges(&self) -> bool {
         self.protocol & VhostUserProtocolFeatures::REPLY_ACK.bits() != 0
     }
 
     /// The protocol features that are offered now.
     ///
-    /// QEMU tells no region of memory twice if it can tell them one by one, not even to the next process when it has
-    /// not noticed the end of the one before (see `connection::handler`). It alone asks before it says SET_OWNER, and
-    /// has to tell all of its memory.
+    /// With CONFIGURE_MEM_SLOTS, QEMU sends each memory region only once. It does not resend them to a new process if
+    /// it missed the restart (see `connection::handler`). QEMU is the only front end that queries the features before
+    /// SET_OWNER, so withholding this one until then makes it send its whole memory table.
     pub(crate) fn offered_protocol(&self) -> VhostUserProtocolFeatures {
         use VhostUserProtocolFeatures as P;
         let always = P::MQ | P::CONFIG | P::REPLY_ACK | P::INFLIGHT_SHMFD | P::RESET_DEVICE | P::BACKEND_REQ;
@@ -125,7 +125,8 @@ impl Session {
         put(0, &(self.shared.capacity_bytes() / SECTOR).to_le_bytes());
         put(12, &SEG_MAX.to_le_bytes());
         put(20, &(SECTOR as u32).to_le_bytes());
-        // Physical block: 2^3 sectors, aligned; best I/O sizes 8 sectors and (a stripe unit) 512.
+        // Topology: aligned physical blocks of 2^3 sectors, a minimum I/O size of 8 sectors, and an optimal one of 512
+        // (a stripe unit).
         put(24, &[3, 0, 8, 0, 0, 2, 0, 0]);
         put(CONFIG_WCE_AT, &[u8::from(self.shared.write_back())]);
         put(34, &self.shared.config.queues_max.to_le_bytes());
@@ -143,7 +144,7 @@ impl Session {
         Error::ReqHandlerError(std::io::Error::other(why.to_string()))
     }
 
-    /// `table` and one region more.
+    /// Maps `region`, and returns a copy of `table` that includes it.
     fn map(&self, table: &MemoryTable, region: &VhostUserMemoryRegion, file: &File) -> Result<MemoryTable> {
         let (offset, len) = (region.mmap_offset, region.memory_size);
         let mapping = Mapping::new(file, offset, len, table.mapped_bytes());
@@ -167,14 +168,14 @@ impl Session {
         }
     }
 
-    /// Back to the state of a new connection, memory apart.
+    /// Resets the session to the state of a new connection, but keeps the memory table.
     fn reset(&mut self) {
         self.stop_all();
         self.vrings.fill_with(Vring::default);
         self.log = None;
         self.features = 0;
-        // The cache mode stays: a front end may reset the device and still show the guest the mode that it chose. Who is
-        // not told to flush must find each write durable; an unneeded flush costs only time.
+        // Keep the cache mode: after a reset, a front end may still show the guest the mode that it chose. A guest that
+        // does not flush needs every write to be durable, while an unneeded flush only costs time.
         self.update_write_through();
     }
 
@@ -220,7 +221,8 @@ impl VhostUserBackendReqHandlerMut for Session {
         files: Vec<File>,
         _postcopy: Option<bool>,
     ) -> Result<Option<Vec<u64>>> {
-        // The old memory goes first: the device may not be allowed both at once. A refusal ends the connection.
+        // Unmap the old memory first, because both together may exceed the device's limit. If the new memory is
+        // refused, the connection ends anyway.
         self.stop_all();
         self.memory = Arc::default();
         let mut table = MemoryTable::default();
@@ -337,16 +339,15 @@ impl VhostUserBackendReqHandlerMut for Session {
     }
 
     fn get_config(&mut self, offset: u32, size: u32, _flags: VhostUserConfigFlags) -> Result<Vec<u8>> {
-        // Cloud Hypervisor up to 50.2 asks as if the space were that of a device on the MMIO bus, where it begins so
-        // much later.
+        // Cloud Hypervisor up to 50.2 adds the offset at which an MMIO device's configuration space starts.
         let (from, len) = match offset >= VHOST_USER_CONFIG_OFFSET {
             true => ((offset - VHOST_USER_CONFIG_OFFSET) as usize, size as usize),
             false => (offset as usize, size as usize),
         };
         if !self.begun && (from..from.saturating_add(len)).contains(&CONFIG_WCE_AT) {
-            // A VMM that begins asks before its guest runs; there is a write cache, as after power on. One that comes
-            // back does not ask: its guest goes on with what it chose, perhaps with an earlier process. If no log says
-            // what that was, each write is flushed.
+            // A newly started VMM reads the cache mode before its guest runs, and gets write-back, as after power-on. A
+            // reconnecting VMM does not read it: its guest keeps the mode that it chose, perhaps with an earlier
+            // process. Unless the log records that mode, every write is flushed.
             self.shared.set_write_back(true);
             self.update_write_through();
         }
@@ -409,7 +410,7 @@ impl VhostUserBackendReqHandlerMut for Session {
         if self.vrings.iter().any(|vring| vring.running) {
             return Err(self.refuse("an in-flight region while a queue is running"));
         }
-        // No more than what is used, however much it is said to be.
+        // Map only the bytes that the log needs, whatever size the front end claims.
         let bytes = given.mmap_size.min(inflight::region_bytes(queues, size));
         let mapping = Mapping::new(&file, given.mmap_offset, bytes, self.memory.mapped_bytes())
             .map_err(|why| self.refuse(why))?;
@@ -426,7 +427,7 @@ impl VhostUserBackendReqHandlerMut for Session {
         if region.resumed() == Resumed::Fresh {
             region.set_write_through(!self.shared.write_back());
         } else {
-            // The guest chose it when another process served it, and will not choose it again.
+            // The guest chose the cache mode with an earlier process, and will not set it again.
             self.shared.set_write_back(!region.write_through());
             self.update_write_through();
         }

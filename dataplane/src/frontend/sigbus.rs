@@ -5,18 +5,18 @@
 //! mapping is covered with private zero pages, so that it can not fault again, and is marked poisoned: its device fails
 //! from then on, and no other is affected. Any other SIGBUS goes to the handler that was installed before.
 //!
-//! Invariants: the handler only loads and stores atomics and calls mmap and sigaction (plain system calls here); a slot's
-//! range is registered before its memory is first touched and removed before it is unmapped.
+//! Invariants: the handler only loads and stores atomics and calls mmap and sigaction (plain system calls here); a
+//! slot's range is registered before its memory is first touched and removed before it is unmapped.
 
 use std::io;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU32, AtomicUsize, Ordering};
 
-/// Most shared mappings of this process: memory regions and in-flight regions of all devices.
+/// Maximum number of shared mappings of this process: memory regions and in-flight regions of all devices.
 pub const MAPPINGS_MAX: usize = 65_536;
 
 struct Slot {
-    /// Zero: free. One: being filled.
+    /// Start address, or 0 if the slot is free, or 1 while it is being filled.
     start: AtomicUsize,
     end: AtomicUsize,
     page: AtomicUsize,
@@ -38,7 +38,7 @@ static SLOTS_USED: AtomicUsize = AtomicUsize::new(0);
 static SLOTS_NEXT: AtomicUsize = AtomicUsize::new(0);
 /// Grows whenever some mapping becomes poisoned, so that queues notice with one load.
 static POISONINGS: AtomicU32 = AtomicU32::new(0);
-/// What handled SIGBUS before us. Leaked: the handler may run at any time.
+/// The previous SIGBUS action. It is leaked, because the handler may run at any time.
 static PREVIOUS: AtomicPtr<libc::sigaction> = AtomicPtr::new(std::ptr::null_mut());
 
 /// How many mappings were ever poisoned. Changes rarely; a queue compares it at each poll.
@@ -58,7 +58,7 @@ impl Guard {
     /// When the handler can not be installed or the table is full.
     pub(crate) fn new(start: usize, len: usize, page: usize) -> io::Result<Self> {
         install()?;
-        // Behind the last one that was given: of many the first ones are mostly in use.
+        // Start after the last allocated slot. With many mappings, the first slots are mostly in use.
         let first = SLOTS_NEXT.load(Ordering::Relaxed);
         for i in (first..MAPPINGS_MAX).chain(0..first) {
             let slot = &SLOTS[i];
@@ -81,9 +81,9 @@ impl Guard {
         )))
     }
 
-    /// Forgets the range. To be called once, before it is unmapped: afterwards the addresses may be used for something else.
+    /// Unregisters the range. Call this once, before unmapping, since the addresses may be reused afterwards.
     pub(crate) fn release(&mut self) {
-        // The end first: a handler that looks at the slot now finds an empty range, also if the slot is taken anew meanwhile.
+        // Clear `end` first, so that a concurrent handler sees an empty range, even if the slot is reused meanwhile.
         SLOTS[self.0].end.store(0, Ordering::Release);
         SLOTS[self.0].start.store(0, Ordering::Release);
     }
@@ -123,7 +123,8 @@ extern "C" fn on_sigbus(_signal: libc::c_int, info: *mut libc::siginfo_t, _conte
     // SAFETY: the kernel passes a valid siginfo to an SA_SIGINFO handler; SIGBUS fills in the address.
     let address = unsafe { (*info).si_addr() } as usize;
     if !cover(address) {
-        // Not in a registered mapping: the instruction faults again and meets the previous action.
+        // The address is in no registered mapping. Restore the previous action, which runs when the instruction faults
+        // again.
         // SAFETY: PREVIOUS was set before the handler was installed and is never freed.
         unsafe {
             libc::sigaction(
@@ -137,21 +138,21 @@ extern "C" fn on_sigbus(_signal: libc::c_int, info: *mut libc::siginfo_t, _conte
     unsafe { *libc::__errno_location() = errno };
 }
 
-/// Covers the hole at `address` if it lies in a registered mapping.
+/// If `address` is in a registered mapping, poisons that mapping and replaces it with zero pages.
 fn cover(address: usize) -> bool {
     for slot in &SLOTS[..SLOTS_USED.load(Ordering::Acquire)] {
         let end = slot.end.load(Ordering::Acquire);
         let start = slot.start.load(Ordering::Acquire);
         let page = slot.page.load(Ordering::Relaxed);
-        // Filled in this order, emptied in the other: an end that is still the same belongs to this start.
+        // `start` is set before `end` and cleared after it. So if `end` is unchanged, it belongs to this `start`.
         if start <= 1 || address < start || address >= end || slot.end.load(Ordering::Acquire) != end {
             continue;
         }
         slot.poisoned.store(true, Ordering::Release);
         POISONINGS.fetch_add(1, Ordering::AcqRel);
-        // SAFETY: the range lies in a mapping that stays mapped while it is registered, and whoever owns it touches it
-        // only through raw pointers and atomics, which tolerate that its contents change. This replaces the whole
-        // mapping by one other. So the number of mappings does not grow, however often the file is truncated.
+        // SAFETY: the range lies in a mapping that stays mapped while it is registered. Its owner accesses it only
+        // through raw pointers and atomics, which tolerate changing contents. Replacing the whole mapping with a single
+        // new one keeps the number of mappings constant, however often the file is truncated.
         return unsafe { patch(start, end - start) || patch(address / page * page, page) };
     }
     false

@@ -1,24 +1,24 @@
 //! The memory of a queue's requests in flight: one slot for each descriptor head, and room for long segment lists.
 //!
-//! The slots are in one private mapping, which takes memory only where it was touched, so an idle queue takes next to none.
-//! Slots and lists stay where they are until the queue is dropped: the payloads of requests point into them.
+//! The slots are in one private mapping, which takes memory only where it was touched, so an idle queue takes next to
+//! none. Slots and lists stay where they are until the queue is dropped: the payloads of requests point into them.
 
 use std::io;
 use std::ptr::NonNull;
 
 use crate::memory::Seg;
 
-/// Most segments of a request. The device promises 126 (SEG_MAX), but Windows drivers before 2022 do not look and use up to
-/// 513. The rest is for buffers cut by region borders.
+/// Maximum number of segments in a request. The device advertises 126 (SEG_MAX), but Windows drivers before 2022 ignore
+/// that and use up to 513. The rest is for buffers that are split at region boundaries.
 pub const SEGS_MAX: usize = 520;
 /// Segments kept in the slot itself: more live in the slot's list.
 const INLINE: usize = 2;
 
-/// Where a head is on its way.
+/// The state of a descriptor head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum State {
-    /// The driver's.
+    /// Owned by the driver.
     Free = 0,
     /// Taken and not completed.
     Taken = 1,
@@ -46,7 +46,7 @@ pub(crate) struct Slots {
     bytes: usize,
 }
 
-// SAFETY: the slots own their mapping; guest pointers in them are as good on one thread as on another.
+// SAFETY: the slots own their mapping, and the guest pointers in them are valid on any thread.
 unsafe impl Send for Slots {}
 
 impl Slots {
@@ -68,7 +68,8 @@ impl Slots {
         if base == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: our own mapping. Where huge pages are the rule, the first slot would cost one. Kernels without them refuse.
+        // SAFETY: the advice applies to our own mapping. If huge pages are the default, touching the first slot would
+        // allocate one. Kernels without huge pages refuse the call, which is harmless.
         unsafe { libc::madvise(base, bytes, libc::MADV_NOHUGEPAGE) };
         let base = NonNull::new(base.cast::<u8>()).expect("mmap without MAP_FIXED does not return null");
         // SAFETY: the list area begins inside the mapping.
@@ -91,8 +92,8 @@ impl Slots {
     /// The slot of `head`, which is below the queue's size.
     #[inline]
     pub(crate) fn get(&mut self, head: u16) -> &mut Slot {
-        // SAFETY: in the mapping and aligned; zeroed memory is a valid slot (null pointers, `State::Free`). Payloads read
-        // only the segments, which change only between completing one request of this head and taking the next.
+        // SAFETY: in the mapping and aligned; zeroed memory is a valid slot (null pointers, `State::Free`). Payloads
+        // read only the segments, which change only between completing one request of this head and taking the next.
         unsafe { &mut *self.ptr(head) }
     }
 
@@ -129,14 +130,15 @@ impl Slots {
     /// The segments of `head`.
     #[inline]
     pub(crate) fn segs(&self, head: u16) -> &[Seg] {
-        // SAFETY: `push` wrote so many entries there; `&self` keeps it away while they are looked at.
+        // SAFETY: `push` wrote `count` entries there, and the borrow of `self` prevents another `push` while the slice
+        // lives.
         unsafe {
             let count = (*self.ptr(head)).count as usize;
             std::slice::from_raw_parts(self.list(head, count), count)
         }
     }
 
-    /// Shortens the last segment of `head` by its last byte and tells where that byte is; `None` if there is none.
+    /// Removes the last byte from the segments of `head`, and returns its address. Returns `None` if there is no byte.
     #[inline]
     pub(crate) fn pop_byte(&mut self, head: u16) -> Option<*mut u8> {
         let count = self.get(head).count as usize;
@@ -149,7 +151,7 @@ impl Slots {
             // A list that shrinks to what fits inline moves back there.
             if count == INLINE + 1 {
                 let (from, to) = (self.list(head, count), self.list(head, INLINE));
-                // SAFETY: as in `push`, the other way.
+                // SAFETY: as in `push`, with source and destination swapped.
                 unsafe { std::ptr::copy_nonoverlapping(from, to, INLINE) };
             }
             self.get(head).count = last as u32;
@@ -157,7 +159,7 @@ impl Slots {
         Some(byte)
     }
 
-    /// Room for `bytes` bytes of copied ranges in the list of `head`, whose segments are gone afterwards.
+    /// Reuses the segment list of `head` as scratch space for copied ranges. This discards its segments.
     pub(crate) fn scratch(&mut self, head: u16) -> *mut u8 {
         self.get(head).count = 0;
         self.list(head, INLINE + 1).cast()

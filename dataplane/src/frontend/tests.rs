@@ -1,4 +1,4 @@
-//! Handcrafted rings against the queue.
+//! Tests of the queue with handcrafted rings.
 
 mod differential;
 mod hostile;
@@ -54,7 +54,7 @@ pub(super) fn counter(guest: &Guest, name: &str) -> u64 {
 }
 
 #[test]
-fn requests_of_all_kinds_come_out_and_go_back() {
+fn requests_of_all_kinds_are_parsed_and_completed() {
     let guest = Guest::new(32, false).unwrap();
     let mut queue = guest.queue(0, false, None);
     simple(&guest, 0, 0, 8, 1024);
@@ -121,9 +121,9 @@ fn requests_of_all_kinds_come_out_and_go_back() {
     );
 }
 
-/// viostor before 2022 does not look at SEG_MAX, nor at the size of the queue.
+/// viostor before 2022 ignores both SEG_MAX and the queue size.
 #[test]
-fn a_table_of_as_many_descriptors_as_old_windows_drivers_use() {
+fn long_indirect_tables_of_old_windows_drivers_are_accepted() {
     const DATA: u16 = 513;
     const TABLE: u64 = 0x2_0000;
     let guest = Guest::new(16, false).unwrap();
@@ -144,7 +144,7 @@ fn a_table_of_as_many_descriptors_as_old_windows_drivers_use() {
 }
 
 #[test]
-fn volumes_that_begin_alike_have_serial_numbers_of_their_own() {
+fn names_with_a_common_prefix_get_distinct_serial_numbers() {
     let serial = |name: &str| String::from_utf8(crate::frontend::serial(name)).unwrap();
     assert_eq!(serial("twenty-characters-ok"), "twenty-characters-ok");
     let long = ["1", "2"].map(|n| serial(&format!("customer-database-replica-{n}")));
@@ -173,9 +173,9 @@ fn kicks_and_calls_are_suppressed_as_the_driver_asks() {
         simple(&guest, 0, 4, 0, 0);
         guest.offer(0, 0);
         guest.set_avail_idx(1);
-        assert!(queue.arm(), "work that came before arming is seen");
-        assert!(parked(&guest), "and is polled for without kicks");
-        // Without an eventfd nobody is called, whatever the driver wants.
+        assert!(queue.arm(), "arming should detect pending work");
+        assert!(parked(&guest), "kicks should be suppressed again");
+        // Without a call eventfd, `publish` never requests a call.
         let request = poll(&mut queue)[0];
         queue.complete(request.head, Completion::Ok);
         assert_eq!(queue.publish(), None);
@@ -204,7 +204,7 @@ fn calls_follow_event_idx_and_flags() {
             queue.complete(request.head, Completion::Ok);
             queue.publish()
         };
-        // Once in any case: an earlier holder of the queue may have died before it made the call it owed.
+        // The first publish always calls: an earlier process may have died before making a pending call.
         guest.set_no_interrupt(true);
         guest.set_used_event(9);
         assert_eq!(queue.publish(), Some(raw));
@@ -220,11 +220,7 @@ fn calls_follow_event_idx_and_flags() {
         guest.set_used_event(3);
         assert_eq!(one(&mut queue), Some(raw));
         queue.owe_call();
-        assert_eq!(
-            queue.publish(),
-            Some(raw),
-            "one that could not be made is made good"
-        );
+        assert_eq!(queue.publish(), Some(raw), "a failed call should be repeated");
     }
 }
 

@@ -1,12 +1,12 @@
-//! The threads behind all exports of this process: one waits for sockets, a few do what came.
+//! The threads that serve all exports of this process: one epoll thread and a few workers.
 //!
-//! The first waits by epoll, edge-triggered, for events of the devices' sockets and for queues that reactors give back.
-//! It puts the device into a queue. A worker takes the first device and does one step ([`Device::step`]): it accepts a
-//! front end, handles a complete message, or continues to end the device. No step waits for a front end or for a disk,
-//! so a front end that sends half a message, or uses a disk that hangs, holds up only itself.
+//! The epoll thread waits, edge-triggered, for events on the devices' sockets and for virtqueues that reactors return.
+//! It puts the affected device into a run queue. A worker takes the first device and performs one [`Device::step`]: it
+//! accepts a front end, handles a complete message, or continues the device's shutdown. No step blocks on a front end
+//! or a disk, so a front end that sends half a message, or whose disk hangs, delays only itself.
 //!
-//! Invariants: a device is with one worker at a time, and is looked at once more after the last thing that happened to it
-//! ([`Turn`]); a reactor that gives a queue back takes no lock here.
+//! Invariants: only one worker runs a device at a time, and a step always follows the device's latest event ([`Turn`]).
+//! A reactor that returns a virtqueue takes no lock here.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -24,14 +24,14 @@ use crate::reactor::eventfd::EventFd;
 
 /// Threads that serve devices.
 const WORKERS: usize = 4;
-/// Stack of such a thread, bytes; only what is touched costs memory.
+/// Stack size of each thread, in bytes. Only touched pages use memory.
 const STACK_BYTES: usize = 128 << 10;
 /// Time between two attempts to accept after one failed (out of descriptors, say).
 const AGAIN: Duration = Duration::from_millis(100);
-/// The number of `wakeup` among those of the devices.
+/// The epoll key of `wakeup`. Devices get the higher keys.
 const WAKEUP: u64 = 0;
 
-/// Whether a device is in the queue of due devices, or with a worker. So it is in the queue at most once.
+/// A device's scheduling state: idle, queued or running. It ensures that the device is queued at most once.
 #[derive(Debug, Default)]
 pub(super) struct Turn(AtomicU8);
 
@@ -41,9 +41,9 @@ impl Turn {
     const BUSY: u8 = 2;
     const BUSY_AND_DUE: u8 = 3;
 
-    /// Something happened to the device. True: the caller puts it into the queue.
+    /// Records an event. Returns true if the caller must queue the device.
     fn due(&self) -> bool {
-        // Written in any case, so that the worker that takes the device next sees what happened.
+        // Write even if the state is unchanged, so that the next worker synchronizes with this event.
         let next = |now| {
             Some(match now {
                 Self::IDLE => Self::DUE,
@@ -60,7 +60,8 @@ impl Turn {
         self.0.swap(Self::BUSY, Ordering::AcqRel);
     }
 
-    /// The worker is done. True: something happened meanwhile, or there is `more`: the worker puts the device into the queue.
+    /// Ends a step. Returns true if the worker must queue the device again, because an event arrived meanwhile or
+    /// `more` is set.
     fn end(&self, more: bool) -> bool {
         let next = |now| {
             Some(match more || now == Self::BUSY_AND_DUE {
@@ -73,29 +74,29 @@ impl Turn {
     }
 }
 
-/// See the module.
+/// The state that the epoll thread and the workers share.
 pub(super) struct Threads {
     epoll: OwnedFd,
     wakeup: EventFd,
-    /// By their number in epoll.
+    /// All devices, by epoll key.
     devices: Mutex<BTreeMap<u64, Arc<Device>>>,
     next: AtomicU64,
     queue: Mutex<VecDeque<Arc<Device>>>,
     called: Condvar,
-    /// Devices that a reactor gave something back to.
+    /// Devices to which a reactor has returned a virtqueue.
     news: SegQueue<Arc<Device>>,
-    /// Devices that could not accept.
+    /// Devices that must retry a failed `accept`.
     later: Mutex<Vec<Arc<Device>>>,
 }
 
-/// Made with the first export, for good.
+/// Created with the first export, and never dropped.
 static THREADS: Mutex<Option<Arc<Threads>>> = Mutex::new(None);
 
 impl Threads {
     /// The threads of this process, which are started if need be.
     ///
     /// # Errors
-    /// When the system has no thread or descriptor. The next call tries again.
+    /// A thread or descriptor can not be created. The next call tries again.
     pub(super) fn get() -> io::Result<Arc<Self>> {
         let mut there = lock(&THREADS);
         if let Some(threads) = &*there {
@@ -122,12 +123,12 @@ impl Threads {
             let threads = Arc::clone(&threads);
             let builder = std::thread::Builder::new().name(name).stack_size(STACK_BYTES);
             builder.spawn(move || {
-                // Without this thread devices would wait for ever.
+                // Abort on a panic, because devices would hang without this thread.
                 let _guard = AbortOnPanic;
                 work(&threads);
             })
         };
-        // Workers that were begun before one failed are few and wait for nothing; those of the next attempt do the work.
+        // If a spawn fails, the few workers already started stay idle. The next attempt starts its own.
         for number in 0..WORKERS {
             begin(format!("devices{number}"), Threads::work)?;
         }
@@ -136,7 +137,7 @@ impl Threads {
         Ok(threads)
     }
 
-    /// Adds a device, which `make` makes with its number in epoll.
+    /// Adds the device that `make` builds from its new epoll key.
     pub(super) fn add(&self, make: impl FnOnce(u64) -> Arc<Device>) -> Arc<Device> {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let device = make(number);
@@ -148,7 +149,7 @@ impl Threads {
         lock(&self.devices).remove(&number);
     }
 
-    /// From now on the device is due whenever something happens to the socket. Ends with the socket.
+    /// Schedules device `number` on every event of the socket, until the socket is closed.
     pub(super) fn watch(&self, fd: RawFd, number: u64) -> io::Result<()> {
         let mut event = libc::epoll_event {
             events: (libc::EPOLLIN | libc::EPOLLOUT | libc::EPOLLRDHUP | libc::EPOLLET) as u32,
@@ -161,20 +162,20 @@ impl Threads {
         }
     }
 
-    /// Something happened to a device.
+    /// Schedules a step of the device.
     pub(super) fn due(&self, device: &Arc<Device>) {
         if device.turn.due() {
             self.put(Arc::clone(device));
         }
     }
 
-    /// The same for a reactor, which must not take a lock.
+    /// Like `due`, but lock-free, for use on a reactor.
     pub(super) fn tell(&self, device: Arc<Device>) {
         self.news.push(device);
         self.wakeup.raise();
     }
 
-    /// The device is due in a while.
+    /// Schedules a step of the device after a short delay.
     pub(super) fn due_later(&self, device: &Arc<Device>) {
         lock(&self.later).push(Arc::clone(device));
         self.wakeup.raise();
@@ -185,7 +186,7 @@ impl Threads {
         self.called.notify_one();
     }
 
-    /// The waiting thread.
+    /// The main loop of the epoll thread.
     fn wait(&self) {
         let mut events = [libc::epoll_event { events: 0, u64: 0 }; 64];
         let mut looked = Instant::now();
@@ -207,7 +208,7 @@ impl Threads {
                     self.due(&device);
                 }
             }
-            // Interrupted: nothing came.
+            // An interrupted wait returns -1, which counts as no events.
             for event in &events[..got.max(0) as usize] {
                 let number = event.u64;
                 if number == WAKEUP {
@@ -222,7 +223,7 @@ impl Threads {
         }
     }
 
-    /// A worker.
+    /// The main loop of a worker.
     fn work(&self) {
         let mut queue = lock(&self.queue);
         loop {
@@ -249,17 +250,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_happens_during_a_turn_is_looked_at_after_it() {
+    fn an_event_during_a_step_schedules_another_step() {
         let turn = Turn::default();
-        assert!(turn.due() && !turn.due(), "in the queue once");
+        assert!(turn.due() && !turn.due(), "the device should be queued once");
         turn.begin();
-        assert!(!turn.due() && !turn.due(), "the worker puts it there");
+        assert!(
+            !turn.due() && !turn.due(),
+            "only the worker should requeue the device"
+        );
         assert!(turn.end(false));
         turn.begin();
         assert!(!turn.end(false));
         assert!(turn.due());
         turn.begin();
         assert!(turn.end(true));
-        assert!(!turn.due(), "it is there already");
+        assert!(!turn.due(), "the device should already be queued");
     }
 }

@@ -1,7 +1,7 @@
-//! A connection's virtqueues, and which of them are with their reactor.
+//! A connection's virtqueues, and their handover between session and reactor.
 //!
-//! A queue runs on its reactor. Before a message changes something under it, [`Session::makes_way`] asks the reactor
-//! for it, and afterwards it goes back. So nothing here waits for I/O.
+//! A running queue belongs to its reactor. Before a message that affects the queue is handled, [`Session::makes_way`]
+//! requests the queue back; afterwards it is handed to the reactor again. This module therefore never blocks on I/O.
 //!
 //! Invariants: a queue runs only while its rings resolve in the present memory table; memory and eventfds change only
 //! while the queue is stopped.
@@ -17,7 +17,7 @@ use crate::frontend::inflight::Log;
 use crate::frontend::queue::{Queue, Setup};
 use crate::frontend::ring::Ring;
 
-// Messages that change something under queues.
+// Messages that affect running queues.
 const SET_MEM_TABLE: u32 = 5;
 const SET_VRING_ADDR: u32 = 9;
 const GET_VRING_BASE: u32 = 11;
@@ -37,9 +37,9 @@ pub(super) struct Vring {
     pub(super) base: u16,
     pub(super) kick: Option<OwnedFd>,
     pub(super) call: Option<OwnedFd>,
-    /// Signalled should the queue break.
+    /// Signalled if the queue breaks.
     pub(super) error: Option<OwnedFd>,
-    /// The message that starts the ring has come.
+    /// SET_VRING_KICK, which starts the ring, was received.
     pub(super) kicked: bool,
     pub(super) enabled: bool,
     /// The queue was started and not stopped since.
@@ -47,15 +47,15 @@ pub(super) struct Vring {
     at: Place,
 }
 
-/// Where a queue is.
+/// The current holder of a queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Place {
     /// The session.
     #[default]
     Here,
-    /// Its reactor.
+    /// The reactor.
     Away,
-    /// Its reactor, which was asked for it.
+    /// The reactor, which was asked to return the queue.
     Returning,
 }
 
@@ -72,7 +72,7 @@ impl Session {
         }
     }
 
-    /// Asks reactors for one queue or for all. True: none of them is away.
+    /// Requests one queue, or all, back from the reactors. Returns true once the session holds all requested queues.
     pub(crate) fn take_back(&mut self, index: Option<usize>) -> bool {
         let mut here = true;
         for (number, vring) in self.vrings.iter_mut().enumerate() {
@@ -88,7 +88,7 @@ impl Session {
         here
     }
 
-    /// A reactor gave a queue back; `None`: it has ended.
+    /// Accepts a queue that a reactor has returned. `None` means that the reactor has ended.
     pub(crate) fn returned(&mut self, index: u16, queue: Option<Queue>) {
         let vring = &mut self.vrings[usize::from(index)];
         vring.at = Place::Here;
@@ -98,12 +98,12 @@ impl Session {
         }
     }
 
-    /// Whether a message can be handled now. If not, the queues that it changes something under were asked for, `queue`
-    /// alone if it is about that one.
+    /// Whether a message can be handled now. If not, requests the affected queues back: only `queue` for a per-queue
+    /// message, otherwise all.
     pub(crate) fn makes_way(&mut self, code: u32, queue: Option<u32>) -> bool {
         let one = match code {
             SET_VRING_ADDR | GET_VRING_BASE | SET_VRING_ENABLE => queue,
-            // The other bits say something else.
+            // Only the low 8 bits are the queue's index.
             SET_VRING_KICK | SET_VRING_CALL | SET_VRING_ERR => queue.map(|queue| queue & 0xff),
             SET_MEM_TABLE | ADD_MEM_REG | REM_MEM_REG | RESET_DEVICE => None,
             _ => return true,
@@ -111,7 +111,7 @@ impl Session {
         self.take_back(one.map(|index| index as usize))
     }
 
-    /// A message was handled: queues that made way for it and were not stopped go on.
+    /// After a message was handled, hands the recalled queues back to their reactors, unless the message stopped them.
     pub(crate) fn go_on(&mut self) {
         for index in 0..self.vrings.len() {
             let vring = &self.vrings[index];
@@ -125,12 +125,12 @@ impl Session {
         }
     }
 
-    /// The queue is here: it made way for the message that is being handled.
+    /// Marks a queue as stopped. The reactor must already have returned it.
     pub(super) fn stop(&mut self, index: usize) {
         let vring = &mut self.vrings[index];
         assert!(
             vring.at == Place::Here,
-            "a message changed something under a queue"
+            "the reactor should have returned the queue"
         );
         if std::mem::take(&mut vring.running) {
             self.device.queue_stopped();
@@ -143,7 +143,7 @@ impl Session {
         }
     }
 
-    /// Starts the queue if all it needs is there.
+    /// Starts the queue if it is fully configured.
     pub(super) fn start(&mut self, index: usize) -> Result<()> {
         if self.device.stopping() {
             return Ok(());
@@ -202,8 +202,8 @@ impl Session {
     pub(super) fn swap_memory(&mut self, memory: MemoryTable) {
         self.stop_all();
         self.memory = Arc::new(memory);
-        // All of them, also those whose rings were gone before: a front end may take a region away and give it back in two
-        // messages, and says nothing more about the queues.
+        // Try all queues, including those whose rings were unmapped earlier. A front end may remove a region and add it
+        // again in two messages, without restarting the queues.
         for index in 0..self.vrings.len() {
             // Refusals are reported; the front end may give the queue new rings.
             let _ = self.start(index);

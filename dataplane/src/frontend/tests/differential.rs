@@ -1,4 +1,4 @@
-//! The same rings through the virtio-queue crate and a plain reading of the specification.
+//! Differential test: compares the parser with the virtio-queue crate plus a naive implementation of the specification.
 
 use proptest::prelude::*;
 use virtio_queue::{Queue as Reference, QueueOwnedT, QueueT};
@@ -47,7 +47,7 @@ fn address(place: u8) -> u64 {
     }
 }
 
-/// What a chain of (address, length, writable) means, byte by byte.
+/// The expected outcome for a chain of (address, length, writable), with the address of each data byte.
 #[derive(Debug, PartialEq, Eq)]
 enum Meaning {
     Broken,

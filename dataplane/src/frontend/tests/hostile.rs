@@ -1,10 +1,10 @@
-//! Chains no honest driver makes.
+//! Tests with invalid chains and hostile front ends.
 
 use super::*;
 use crate::frontend::fuzz::{MEMORY, fuzz_chain};
 use proptest::prelude::*;
 
-/// Offers descriptor 0 and tells what came of it: the status byte if answered, the counters that moved.
+/// Offers descriptor 0. Returns the status byte if the chain was answered, the counters that changed, and the queue.
 fn offer_zero(guest: &Guest) -> (Option<u8>, Vec<&'static str>, Queue) {
     guest.write(STATUS_AT, &[0xff]);
     guest.offer(0, 0);
@@ -28,7 +28,8 @@ const HEADER: u64 = GUEST + HEADER_AT;
 const STATUS: u64 = GUEST + STATUS_AT;
 const BUFFER: u64 = GUEST + BUFFER_AT;
 
-/// (address, length, flags, next), and whether it is answered, and what counts it.
+/// The case's name, its descriptors as (address, length, flags, next), whether it is answered, and the expected
+/// counter.
 type Case = (&'static str, Vec<(u64, u32, u16, u16)>, bool, &'static str);
 
 #[test]
@@ -210,7 +211,7 @@ fn bad_chains_are_answered_or_break_the_queue() {
 }
 
 #[test]
-fn indirect_tables_loop_and_nest_in_vain() {
+fn invalid_indirect_tables_break_the_queue() {
     for (name, table, counted) in [
         (
             "loop",
@@ -251,7 +252,7 @@ fn bad_positions_and_heads_break_the_queue() {
     simple(&guest, 0, 4, 0, 0);
     guest.set_avail_idx(17);
     assert!(poll(&mut queue).is_empty() && queue.broken());
-    // A head beyond the table, behind a good one.
+    // A valid head, followed by one beyond the table.
     let guest = Guest::new(16, false).unwrap();
     let mut queue = guest.queue(0, false, None);
     simple(&guest, 0, 4, 0, 0);
@@ -269,7 +270,7 @@ fn bad_positions_and_heads_break_the_queue() {
     guest.offer(1, 0);
     guest.set_avail_idx(2);
     assert!(poll(&mut queue).is_empty() && queue.broken());
-    // What was taken before can still be completed.
+    // A request that was taken before the queue broke can still be completed.
     queue.complete(request.head, Completion::Ok);
     queue.publish();
     assert_eq!((guest.used_idx(), counter(&guest, "queues_broken")), (1, 1));
@@ -333,10 +334,10 @@ fn truncated_memory_fails_its_device_only() {
         guest.set_avail_idx(1);
     }
     let (request, fine) = (poll(&mut queue)[0], poll(&mut healthy)[0]);
-    // The rings stay, the buffers go.
+    // Truncate the buffers, but keep the rings.
     guest.file.set_len(0xc000).unwrap();
     let seg = queue.segs(&request)[0];
-    // SAFETY: mapped; the hole behind it is what the handler covers.
+    // SAFETY: the address is mapped, and the SIGBUS handler replaces the truncated page.
     assert_eq!(unsafe { seg.ptr.read_volatile() }, 0);
     guest.offer(1, 3);
     guest.set_avail_idx(2);
@@ -347,16 +348,16 @@ fn truncated_memory_fails_its_device_only() {
     assert_eq!(
         status(&guest, 0),
         1,
-        "a request that met the hole must not succeed"
+        "a request that accessed truncated memory must not succeed"
     );
     healthy.complete(fine.head, Completion::Ok);
     healthy.publish();
     assert_eq!((status(&other, 0), counter(&other, "memory_truncated")), (0, 0));
 }
 
-/// The page goes while the request is carried out, and nobody polls before it is completed.
+/// The memory is truncated while the request is in flight, and no poll happens before it completes.
 #[test]
-fn a_request_that_met_a_hole_fails_at_once() {
+fn truncation_is_detected_at_completion_without_a_poll() {
     let guest = Guest::new(16, false).unwrap();
     let mut queue = guest.queue(0, false, None);
     simple(&guest, 0, 0, 0, 512);
@@ -366,7 +367,7 @@ fn a_request_that_met_a_hole_fails_at_once() {
     guest.file.set_len(0xc000).unwrap();
     let seg = queue.segs(&request)[0];
     assert!(!queue.poisoned());
-    // SAFETY: mapped; the hole behind it is what the handler covers.
+    // SAFETY: the address is mapped, and the SIGBUS handler replaces the truncated page.
     unsafe { seg.ptr.write_volatile(1) };
     queue.complete(request.head, Completion::Ok);
     queue.publish();
@@ -377,9 +378,9 @@ fn a_request_that_met_a_hole_fails_at_once() {
     assert!(queue.poisoned());
 }
 
-/// Each hole that is covered is a mapping of this process, and the kernel allows it a limited number.
+/// Replacing each faulting page separately would add a mapping per fault, and the kernel limits a process's mappings.
 #[test]
-fn truncating_often_uses_up_no_mappings() {
+fn faults_in_truncated_memory_do_not_exhaust_mappings() {
     const BYTES: u64 = 8 << 30;
     let file = crate::frontend::session::shared_memory(BYTES, false).unwrap();
     let mapping = crate::frontend::guest::Mapping::new(&file, 0, BYTES, 0).unwrap();
@@ -392,15 +393,15 @@ fn truncating_often_uses_up_no_mappings() {
     file.set_len(0).unwrap();
     let before = maps();
     for at in (0..BYTES as usize).step_by((64 << 20) + 4096) {
-        // SAFETY: inside the mapping; what is not there is covered by the handler.
+        // SAFETY: the address is inside the mapping, and the SIGBUS handler replaces truncated pages.
         assert_eq!(unsafe { mapping.start().wrapping_add(at).read_volatile() }, 0);
     }
     assert!(mapping.poisoned());
-    // Other tests of this process map things as well, but not a hundred.
+    // Allow for mappings of concurrent tests, which are far fewer than a hundred.
     assert!(maps() < before + 60, "{} mappings more", maps() - before);
 }
 
-/// A file of any size costs its owner nothing; the address space of this process is everybody's.
+/// A huge sparse file costs a front end nothing, but all devices share this process's address space.
 #[test]
 fn greedy_front_ends_leave_room_for_others() {
     use crate::frontend::guest::{Mapping, Region};
@@ -419,7 +420,7 @@ fn greedy_front_ends_leave_room_for_others() {
     assert!(tables[0].regions() <= 24);
     Mapping::new(&file, 0, BYTES / 2, 0).unwrap();
     drop(tables);
-    assert!(greedy().regions() >= 16, "it comes back");
+    assert!(greedy().regions() >= 16, "the address space should be released");
 }
 
 #[test]
@@ -458,7 +459,7 @@ fn other_bus_errors_still_end_the_process() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
     #[test]
-    fn no_bytes_harm_the_queue(data in proptest::collection::vec(any::<u8>(), 0..700)) {
+    fn arbitrary_bytes_do_not_harm_the_queue(data in proptest::collection::vec(any::<u8>(), 0..700)) {
         fuzz_chain(&data);
     }
 }

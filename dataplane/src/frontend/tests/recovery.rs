@@ -1,4 +1,4 @@
-//! The process dies at each change of the shared log and comes back.
+//! Simulates a crash and restart of the process at each update of the in-flight log.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -32,13 +32,13 @@ struct Driver {
 }
 
 impl Driver {
-    /// Looks at what came back, then offers requests in all free slots.
+    /// Collects completions, then offers requests in all free slots.
     fn step(&mut self, limit: u64) {
         while self.seen != self.guest.used_idx() {
             let head = self.guest.used(self.seen).0 as usize;
             let id = self.in_slot[head / 3]
                 .take()
-                .expect("a head came back that was not out");
+                .expect("a completed head should have been in flight");
             assert_eq!(status(&self.guest, head as u16), 0);
             self.completed.push(id);
             self.seen = self.seen.wrapping_add(1);
@@ -57,7 +57,7 @@ impl Driver {
     }
 }
 
-/// One life of the device. Completes out of order and in uneven batches.
+/// Runs the device until it is done or crashes. Completes requests out of order and in uneven batches.
 fn live(driver: &mut Driver, queue: &mut Queue, executed: &mut Vec<u64>, limit: u64, seed: &mut u64) {
     let mut pending = Vec::new();
     while driver.completed.len() < limit as usize {
@@ -79,7 +79,7 @@ fn live(driver: &mut Driver, queue: &mut Queue, executed: &mut Vec<u64>, limit: 
 }
 
 #[test]
-fn killed_anywhere_each_request_is_answered_once() {
+fn each_request_is_answered_once_wherever_the_process_crashes() {
     const REQUESTS: u64 = 40;
     let quiet = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
@@ -120,7 +120,7 @@ fn killed_anywhere_each_request_is_answered_once() {
                 live(&mut driver, &mut queue, &mut executed, REQUESTS, &mut seed);
             }));
             CRASH_AFTER.set(0);
-            // What the driver had seen completed when this life began was not touched again.
+            // Requests that the driver saw completed before this restart must not be executed again.
             assert!(
                 executed[executed_before..]
                     .iter()
@@ -142,7 +142,7 @@ fn killed_anywhere_each_request_is_answered_once() {
         assert_eq!(
             driver.completed,
             (0..REQUESTS).collect::<Vec<_>>(),
-            "first life {first}"
+            "first crash at point {first}"
         );
         let mut ids = executed;
         ids.sort_unstable();
@@ -167,7 +167,8 @@ fn resumed_requests_come_in_the_order_they_were_taken() {
     queue.publish();
     drop(queue);
     guest.set_avail_idx(4);
-    // The base a front end gives is of no use then: some count only what was returned, some all that was offered.
+    // The front end's base is ignored when resuming: some front ends count only completed requests, others all offered
+    // ones.
     for base in [1, 4] {
         let mut queue = guest.queue(base, false, Some(log(&file, 9)));
         let heads: Vec<_> = poll(&mut queue).iter().map(|r| r.head).collect();
@@ -179,7 +180,7 @@ fn resumed_requests_come_in_the_order_they_were_taken() {
 fn a_log_of_another_instance_fails_everything() {
     let file = shared_memory(region_bytes(1, SIZE), true).unwrap();
     let guest = Guest::new(SIZE, false).unwrap();
-    // Made for one instance and never used: another may take it.
+    // A log that was created for one instance but never used may be adopted by another.
     drop(log(&file, 1));
     assert_eq!(log(&file, 2).resumed(), Resumed::Fresh);
     let mut queue = guest.queue(0, false, Some(log(&file, 2)));
@@ -204,7 +205,7 @@ fn a_log_of_another_instance_fails_everything() {
 }
 
 #[test]
-fn scribbled_logs_do_no_harm() {
+fn corrupted_logs_do_no_harm() {
     let mut seed = 1u64;
     for _ in 0..500 {
         let file = shared_memory(region_bytes(1, SIZE), false).unwrap();

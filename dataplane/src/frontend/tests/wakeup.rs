@@ -1,4 +1,4 @@
-//! A device that sleeps when idle and a driver that kicks only when asked: no request may be left lying.
+//! Tests that no wakeup is lost between a device that sleeps when idle and a driver that kicks only on request.
 
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::sync::mpsc::{RecvTimeoutError, channel};
@@ -65,7 +65,7 @@ fn arming_loses_no_wakeup() {
         });
         assert!(
             !stuck.load(Ordering::Acquire),
-            "a request was offered and nobody woke (event_idx {event_idx})"
+            "the device did not wake up for a request (event_idx {event_idx})"
         );
     }
 }
