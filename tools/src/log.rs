@@ -1,7 +1,8 @@
-//! What a running node reports: events of `tracing` as lines on stderr, `unibody: MESSAGE`.
+//! The log of a running node: writes `tracing` events to stderr as `unibody: MESSAGE`.
 //!
-//! With a filter each line ends with the event's level, the module that it comes from and its fields, and journald gets the level in
-//! front of the line. No guest or client can fill the log with warnings, nor keep those about others out: see [`Allowance`].
+//! If a filter is given, each line ends with the event's level, module and fields. For journald, each line starts with
+//! its priority. Warnings are rate-limited, so that a guest or client can neither flood the log nor suppress warnings
+//! about others: see [`Allowance`].
 
 use std::collections::HashMap;
 use std::fmt::{self, Write as _};
@@ -19,23 +20,23 @@ use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
-/// What the names of Unibody's own modules begin with.
+/// The common prefix of Unibody's module names.
 const OURS: &str = "unibody";
-/// How many warnings one place in the code can write at once about one thing. After that it can write one a second.
+/// The burst limit for warnings from one call site about one object. After the burst, one line per second is allowed.
 const LINES_MAX: f64 = 1000.0;
-/// Most things that are remembered for this.
+/// Maximum number of (call site, object) pairs that the rate limiter tracks.
 const THINGS_MAX: usize = 4096;
 
 /// For the commands that run a node.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct LogArgs {
-    /// What to log: error, warn, info, debug or trace, also by module, as in `info,unibody_control::raft=debug`. Each line then ends with
-    /// its level, module and fields [default: info, without them].
+    /// What to log: error, warn, info, debug or trace, also by module, as in `info,unibody_control::raft=debug`. Each
+    /// line then ends with its level, module and fields [default: info, without them].
     #[arg(long, value_name = "LEVEL", env = "UNIBODY_LOG")]
     log: Option<Filter>,
 }
 
-/// Levels of modules, by what the modules' names begin with. The longest that fits a module counts.
+/// Log levels by module name prefix. The longest matching prefix wins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Filter(Vec<(String, LevelFilter)>);
 
@@ -66,14 +67,14 @@ impl FromStr for Filter {
 impl Filter {
     fn level(&self, module: &str) -> LevelFilter {
         let fits = self.0.iter().filter(|(begin, _)| module.starts_with(begin));
-        // Of two that are as long, the last.
+        // Among equally long prefixes, the last one wins.
         let best = fits.max_by_key(|(begin, _)| begin.len());
         best.map_or(LevelFilter::OFF, |(_, level)| *level)
     }
 }
 
-/// How many more lines one place in the code can write now about one thing, and how many it could not write since its last
-/// line.
+/// A token bucket for one call site and object: the lines still allowed, and the lines suppressed since the last one
+/// written.
 struct Allowance {
     lines: f64,
     since: Instant,
@@ -89,7 +90,7 @@ impl Allowance {
         }
     }
 
-    /// Whether a line can be written; then how many were left out before it.
+    /// Returns `None` if this line must be suppressed, otherwise the number of lines suppressed before it.
     fn take(&mut self, now: Instant) -> Option<u64> {
         let gained = now.duration_since(self.since).as_secs_f64();
         self.lines = (self.lines + gained).min(LINES_MAX);
@@ -108,15 +109,15 @@ struct Log<W> {
     filter: Filter,
     /// Lines end with level, module and fields.
     detailed: bool,
-    /// Lines begin with a priority of syslog, as journald reads it.
+    /// Lines begin with a syslog priority for journald.
     prioritized: bool,
-    /// By the place in the code, and the fields that name the thing.
+    /// Keyed by the call site and the event's fields, which identify the object.
     allowances: Mutex<HashMap<(Identifier, String), Allowance>>,
     output: W,
 }
 
 impl<W> Log<W> {
-    /// As [`Allowance::take`].
+    /// Calls [`Allowance::take`] on the bucket for this call site and object.
     fn allow(&self, place: Identifier, thing: &str) -> Option<u64> {
         let now = Instant::now();
         let mut allowances = self.allowances.lock().unwrap_or_else(PoisonError::into_inner);
@@ -128,7 +129,7 @@ impl<W> Log<W> {
     }
 }
 
-/// Logs to stderr from here on. To be called once.
+/// Starts logging to stderr. Call this only once.
 pub(crate) fn start(args: &LogArgs) {
     let stream = std::env::var("JOURNAL_STREAM").unwrap_or_default();
     let stderr = std::io::stderr().as_fd().try_clone_to_owned().map(File::from);
@@ -139,11 +140,11 @@ pub(crate) fn start(args: &LogArgs) {
         prioritized: stderr.is_ok_and(|stderr| is_stream(&stream, &stderr)),
         allowances: Mutex::default(),
         output: |line: &str| {
-            // Nobody has to read it: a node does not end with the program that took its output.
+            // Ignore write errors: the node must keep running if the reader of its output exits.
             std::io::stderr().write_all(line.as_bytes()).ok();
         },
     };
-    tracing::subscriber::set_global_default(log).expect("the log is started once");
+    tracing::subscriber::set_global_default(log).expect("logging should be started only once");
 }
 
 /// Whether a file is the one that systemd names in `JOURNAL_STREAM`, as DEVICE:INODE.
@@ -165,7 +166,8 @@ impl<W: Fn(&str) + Send + Sync + 'static> Subscriber for Log<W> {
         let metadata = event.metadata();
         let mut text = Text::default();
         event.record(&mut text);
-        // What a node does by itself it says whole, such as which of many volumes it serves.
+        // Limit only warnings and errors. Reports of the node's own actions, such as the volumes that it serves, must
+        // be complete.
         let is_limited = *metadata.level() <= Level::WARN;
         let left_out = match is_limited {
             true => self.allow(metadata.callsite(), &text.fields),
@@ -184,7 +186,7 @@ impl<W: Fn(&str) + Send + Sync + 'static> Subscriber for Log<W> {
         }
         if self.prioritized {
             let priority = priority(*metadata.level());
-            // Each line is a message of its own to journald.
+            // journald treats each line as a separate message.
             line = format!("<{priority}>{}", line.replace('\n', &format!("\n<{priority}>")));
         }
         line.push('\n');
@@ -201,7 +203,7 @@ impl<W: Fn(&str) + Send + Sync + 'static> Subscriber for Log<W> {
     fn exit(&self, _: &span::Id) {}
 }
 
-/// The priority of syslog for a level.
+/// The syslog priority for a level.
 fn priority(level: Level) -> u8 {
     match level {
         Level::ERROR => 3,
@@ -238,7 +240,7 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
-    /// What is logged while `work` runs.
+    /// Runs `work` and returns the log output.
     fn logged(filter: Option<&str>, prioritized: bool, work: impl FnOnce()) -> String {
         let lines = Arc::new(Mutex::new(String::new()));
         let output = Arc::clone(&lines);
@@ -254,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_says_what_is_logged_and_adds_where_it_comes_from() {
+    fn a_filter_selects_events_and_appends_their_origin() {
         let report = || {
             let disk = String::from("d0");
             tracing::error!(disk, "disk {disk} is gone");
@@ -308,7 +310,11 @@ mod tests {
             }
             tracing::warn!("another place");
         });
-        assert_eq!(text.matches("volume b").count(), 1, "others are still heard");
+        assert_eq!(
+            text.matches("volume b").count(),
+            1,
+            "volume b should still be logged"
+        );
         let count = text.lines().count();
         assert!((most + 2..9 * most).contains(&count), "{count} lines");
         let info = || (0..2 * most).for_each(|socket| tracing::info!("serving {socket}"));
