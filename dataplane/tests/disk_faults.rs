@@ -155,7 +155,7 @@ fn a_stuck_io_ends_when_rules_are_cleared_and_a_delayed_one_in_time() {
         for _ in 0..100 {
             rig.turn();
         }
-        assert!(rig.done.is_empty() && rig.disk.in_hand() == 1 && !rig.disk.must_poll());
+        assert!(rig.done.is_empty() && rig.disk.in_flight() == 1 && !rig.disk.must_poll());
         handle.clear();
         rig.drain();
         assert_eq!(rig.done.pop().unwrap().result, Ok(()));

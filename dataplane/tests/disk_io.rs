@@ -176,7 +176,7 @@ fn random_run(rig: &mut Rig, seed: u64, rounds: usize) {
             ended += 1;
         }
     }
-    assert_eq!(rig.disk.in_hand(), 0);
+    assert_eq!(rig.disk.in_flight(), 0);
     assert!(
         rig.read(0, DISK as usize) == model,
         "at the end, the disk differs from the model"

@@ -122,7 +122,7 @@ impl Load {
         );
         rig.submit(0, Io::Flush);
         ios += 3;
-        while rig.disk.in_hand() > 0 {
+        while rig.disk.in_flight() > 0 {
             rig.turn();
             turns += 1;
         }

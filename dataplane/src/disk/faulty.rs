@@ -223,7 +223,7 @@ pub struct FaultyDisk {
     /// Entries to submit to the inner disk as soon as it has room.
     ready: VecDeque<u32>,
     held: Vec<u32>,
-    in_hand: usize,
+    in_flight: usize,
     answers: Vec<Completion>,
     spare: Vec<Completion>,
     cache: Cache,
@@ -265,7 +265,7 @@ impl FaultyDisk {
             free: (0..entries as u32).rev().collect(),
             ready: VecDeque::with_capacity(entries),
             held: Vec::with_capacity(entries),
-            in_hand: 0,
+            in_flight: 0,
             answers: Vec::with_capacity(entries),
             spare: Vec::with_capacity(entries),
             cache: Cache::default(),
@@ -308,7 +308,7 @@ impl FaultyDisk {
     fn finish(&mut self, index: u32, result: Result<(), IoError>, crcs: Crcs, done: &mut Vec<Completion>) {
         let token = self.entry(index).token;
         self.release(index);
-        self.in_hand -= 1;
+        self.in_flight -= 1;
         done.push(Completion { token, result, crcs });
     }
 
@@ -648,11 +648,11 @@ impl Disk for FaultyDisk {
         done: &mut Vec<Completion>,
     ) -> Result<(), Busy> {
         io.check(self.info.bytes);
-        if self.in_hand >= QUEUE_MAX {
+        if self.in_flight >= QUEUE_MAX {
             return Err(Busy);
         }
         self.lose_what_was_dropped();
-        self.in_hand += 1;
+        self.in_flight += 1;
         let index = self.enlist(token, io, Stage::Idle);
         if self.handle.0.armed.load(Ordering::Relaxed) {
             self.decide(index, done);
@@ -679,8 +679,8 @@ impl Disk for FaultyDisk {
         done.len() > before
     }
 
-    fn in_hand(&self) -> usize {
-        self.in_hand
+    fn in_flight(&self) -> usize {
+        self.in_flight
     }
 
     /// Delayed I/Os need polling. Stuck ones do not: a sleeping reactor notices `clear` at its next tick.

@@ -175,7 +175,7 @@ impl Disk for MemoryDisk {
         false
     }
 
-    fn in_hand(&self) -> usize {
+    fn in_flight(&self) -> usize {
         0
     }
 }

@@ -193,14 +193,14 @@ pub struct DiskInfo {
 
 /// The disk has [`QUEUE_MAX`] I/Os in flight. Retry after some have completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the disk has {QUEUE_MAX} requests in hand")]
+#[error("the disk has {QUEUE_MAX} requests in flight")]
 pub struct Busy;
 
 /// A disk that a reactor drives. All methods except `info` are called only on the reactor's thread.
 ///
 /// Concurrent I/Os take effect in any order. A flush covers the I/Os that had completed when it was submitted. Every
 /// accepted I/O completes exactly once, into `done`, and the disk may use its payload memory until then. The disk's
-/// owner must therefore wait until [`Disk::in_hand`] is zero before dropping the disk, the ring or payload memory.
+/// owner must therefore wait until [`Disk::in_flight`] is zero before dropping the disk, the ring or payload memory.
 pub trait Disk: Send {
     /// The disk's properties.
     fn info(&self) -> &DiskInfo;
@@ -240,7 +240,7 @@ pub trait Disk: Send {
     fn poll(&mut self, ring: &mut Ring, done: &mut Vec<Completion>) -> bool;
 
     /// The number of I/Os in flight: accepted, but not completed.
-    fn in_hand(&self) -> usize;
+    fn in_flight(&self) -> usize;
 
     /// Whether the reactor must stay awake, because an I/O in flight will not produce a ring event.
     fn must_poll(&self) -> bool {

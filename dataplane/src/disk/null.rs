@@ -57,7 +57,7 @@ impl Disk for NullDisk {
         false
     }
 
-    fn in_hand(&self) -> usize {
+    fn in_flight(&self) -> usize {
         0
     }
 }

@@ -600,7 +600,7 @@ impl Disk for UringDisk {
     }
 
     fn detach(&mut self, ring: &mut Ring) {
-        assert_eq!(self.in_hand(), 0, "no I/O should be in flight on detach");
+        assert_eq!(self.in_flight(), 0, "no I/O should be in flight on detach");
         self.iopoll = None;
         if let Some(slot) = self.registered.take() {
             ring.unregister_file(slot);
@@ -619,7 +619,7 @@ impl Disk for UringDisk {
         _: &mut Vec<Completion>,
     ) -> Result<(), Busy> {
         io.check(self.info.bytes);
-        if self.in_hand() >= QUEUE_MAX {
+        if self.in_flight() >= QUEUE_MAX {
             return Err(Busy);
         }
         if !self.full
@@ -659,7 +659,7 @@ impl Disk for UringDisk {
         done.len() > before
     }
 
-    fn in_hand(&self) -> usize {
+    fn in_flight(&self) -> usize {
         DEPTH - self.free.len() + self.waiting.len() + self.unbounced.len() + self.unallocated.len()
     }
 
@@ -670,7 +670,7 @@ impl Disk for UringDisk {
 
 impl Drop for UringDisk {
     fn drop(&mut self) {
-        if !self.attached && self.in_hand() == 0 {
+        if !self.attached && self.in_flight() == 0 {
             // SAFETY: the memory is dropped only here. It is not registered with any ring, and no I/O uses it.
             unsafe { ManuallyDrop::drop(&mut self.memory) };
         }

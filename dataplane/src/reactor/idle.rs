@@ -2,7 +2,7 @@
 //!
 //! A reactor polls for [`SPIN`] after its last work, then sleeps. A wake-up by eventfd costs about 50 us, so polling
 //! for about as long wastes no more than a wake-up would cost (the classic competitive argument). With requests in
-//! flight at a disk or peer, more work is certain, and the reactor polls for up to [`SPIN_IN_HAND`], roughly the
+//! flight at a disk or peer, more work is certain, and the reactor polls for up to [`SPIN_IN_FLIGHT`], roughly the
 //! latency of an SSD. The clock is read only on turns without work.
 //!
 //! On a shared core ([`contention`](super::contention)) the reactor sleeps at once. Polling would delay the other
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 /// How long a reactor keeps polling after its last work.
 pub const SPIN: Duration = Duration::from_micros(64);
 /// How long a reactor keeps polling while requests are in flight.
-pub const SPIN_IN_HAND: Duration = Duration::from_micros(1000);
+pub const SPIN_IN_FLIGHT: Duration = Duration::from_micros(1000);
 
 /// The situation of an idle reactor, which determines how long it polls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub enum Prospect {
     /// Other threads need the core.
     Shared,
     /// Requests are in flight, so replies are expected.
-    InHand,
+    InFlight,
     /// Nothing is expected.
     Nothing,
 }
@@ -57,7 +57,7 @@ impl IdlePolicy {
         }
         let spin = match prospect() {
             Prospect::Shared => return Idle::Sleep,
-            Prospect::InHand => SPIN_IN_HAND,
+            Prospect::InFlight => SPIN_IN_FLIGHT,
             Prospect::Nothing => SPIN,
         };
         let now = now();
@@ -78,7 +78,7 @@ mod tests {
     #[test]
     fn sleeps_only_after_a_full_spin_period_without_work() {
         let start = Instant::now();
-        for (prospect, spell) in [(Prospect::Nothing, SPIN), (Prospect::InHand, SPIN_IN_HAND)] {
+        for (prospect, spell) in [(Prospect::Nothing, SPIN), (Prospect::InFlight, SPIN_IN_FLIGHT)] {
             let mut policy = IdlePolicy::default();
             let mut idle = |at| policy.turn(false, || prospect, || start + at);
             let instant = Duration::from_micros(1);

@@ -28,7 +28,7 @@ impl Shard {
     pub(super) fn sample_disk_activity(&mut self) {
         self.local_disks.for_each_store(|disk, served| {
             let before = std::mem::replace(&mut served.ios_seen, served.work.ios);
-            if before != served.work.ios || served.disk.in_hand() == 1 && served.store.flushing() {
+            if before != served.work.ios || served.disk.in_flight() == 1 && served.store.flushing() {
                 // A hint: no memory order is needed.
                 self.activity.0[usize::from(disk.0)].fetch_add(1, Ordering::Relaxed);
             }

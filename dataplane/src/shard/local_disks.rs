@@ -69,7 +69,7 @@ impl Served {
 
     fn is_over(&self) -> bool {
         (self.ending.is_some() || self.closed)
-            && self.disk.in_hand() == 0
+            && self.disk.in_flight() == 0
             && self.waiting.is_empty()
             && self.store.idle()
     }
@@ -141,7 +141,7 @@ impl LocalDisks {
     }
 
     /// Whether any store has requests in flight.
-    pub(super) fn has_in_hand(&self) -> bool {
+    pub(super) fn has_in_flight(&self) -> bool {
         self.stores().any(|(_, served)| !served.store.idle())
     }
 
@@ -239,7 +239,7 @@ impl Shard {
                 continue;
             };
             let done = &mut self.work.done;
-            if served.disk.in_hand() > 0 {
+            if served.disk.in_flight() > 0 {
                 worked |= served.disk.poll(&mut self.ring, done);
             }
             while let Some(&(token, io)) = served.waiting.front() {
@@ -285,7 +285,7 @@ impl Shard {
     pub(super) fn sample_disks(&mut self) {
         let passed = self.clock.sample();
         self.local_disks.for_each_store(|_, served| {
-            if served.disk.in_hand() > 0 {
+            if served.disk.in_flight() > 0 {
                 served.work.busy_us += passed;
             }
         });
@@ -297,7 +297,7 @@ impl Shard {
         while self
             .local_disks
             .stores()
-            .any(|(_, served)| served.disk.in_hand() > 0)
+            .any(|(_, served)| served.disk.in_flight() > 0)
         {
             if begun.elapsed() > LAST_IO {
                 return false;

@@ -323,15 +323,15 @@ impl Shard {
     }
 
     /// Whether requests are in flight at a disk or peer.
-    fn has_in_hand(&self) -> bool {
-        self.ops.active() > 0 || self.local_disks.has_in_hand()
+    fn has_in_flight(&self) -> bool {
+        self.ops.active() > 0 || self.local_disks.has_in_flight()
     }
 
     fn prospect(&self) -> Prospect {
         if self.contention.is_shared() {
             Prospect::Shared
-        } else if self.has_in_hand() {
-            Prospect::InHand
+        } else if self.has_in_flight() {
+            Prospect::InFlight
         } else {
             Prospect::Nothing
         }
@@ -360,7 +360,7 @@ impl Shard {
         }
         self.stats.sleeps += 1;
         self.clock.read();
-        self.wait(if self.has_in_hand() { SLEEP } else { SLEEP_IDLE });
+        self.wait(if self.has_in_flight() { SLEEP } else { SLEEP_IDLE });
         self.sample_disks();
         self.mailboxes.waker().disarm();
     }

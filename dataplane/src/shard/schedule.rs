@@ -107,7 +107,7 @@ impl Shard {
                 self.schedule.due.remove(&(at, index));
             }
             // A request that waits for buffers is in flight, but has not reached the mirror yet.
-            let rests = (volume.names.in_hand() == 0).then(|| volume.mirror.rests_until());
+            let rests = (volume.names.in_flight() == 0).then(|| volume.mirror.rests_until());
             match rests.flatten().filter(|&until| until > now) {
                 Some(until) => {
                     volume.awake = Awake {

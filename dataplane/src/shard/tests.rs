@@ -316,7 +316,7 @@ impl Disk for Hung {
         io: Io,
         done: &mut Vec<Completion>,
     ) -> Result<(), Busy> {
-        if self.in_hand() > 0 {
+        if self.in_flight() > 0 {
             return Err(Busy);
         }
         if let Io::Write { data, .. } = io {
@@ -335,7 +335,7 @@ impl Disk for Hung {
         false
     }
 
-    fn in_hand(&self) -> usize {
+    fn in_flight(&self) -> usize {
         usize::from(self.kept.get().is_some())
     }
 }

@@ -135,7 +135,7 @@ impl Shard {
             }
             drop(removal.ended.take());
             // The volume's memory and index will be reused, so none of its requests or replies may be in flight.
-            if volume.mirror.is_quiet() && volume.names.in_hand() == 0 {
+            if volume.mirror.is_quiet() && volume.names.in_flight() == 0 {
                 let gone = removal.gone.clone();
                 self.schedule.remove(index, &volume.awake);
                 self.directory.remove_user(index, volume.mirror.disks());

@@ -111,7 +111,7 @@ impl Checkpoint {
         self.sequence - 1
     }
 
-    pub(super) fn io_under_way(&self) -> bool {
+    pub(super) fn io_in_flight(&self) -> bool {
         self.ios > 0
     }
 }

@@ -248,7 +248,7 @@ impl Store {
 
     /// Whether all requests are answered and no I/O is in flight.
     pub fn idle(&self) -> bool {
-        let quiet = self.ops.under_way() == 0
+        let quiet = self.ops.in_flight() == 0
             && self.backlog.is_empty()
             && !self.journal.is_writing()
             && !self.flusher.is_flushing()
@@ -256,7 +256,7 @@ impl Store {
             && !self.windows.is_zeroing()
             && !self.thin.as_ref().is_some_and(Thin::is_allocating);
         if self.failed.is_some() {
-            return quiet && !self.checkpoint.io_under_way() && self.marker.is_idle();
+            return quiet && !self.checkpoint.io_in_flight() && self.marker.is_idle();
         }
         quiet && !self.journal.pending() && self.checkpoint.idle()
     }

@@ -257,7 +257,7 @@ impl Ops {
     }
 
     /// Operations in flight.
-    pub(super) fn under_way(&self) -> usize {
+    pub(super) fn in_flight(&self) -> usize {
         OPS_MAX - self.free.len()
     }
 

@@ -49,7 +49,7 @@ pub struct StoreStats {
     /// The disk's durable position.
     pub position: Position,
     /// Requests in flight or waiting.
-    pub under_way: u64,
+    pub in_flight: u64,
     /// Reads carried out.
     pub reads: u64,
     /// Writes carried out.
@@ -100,7 +100,7 @@ impl StoreStats {
     /// Names and values, for monitoring.
     pub fn counters(&self) -> Vec<(&'static str, u64)> {
         vec![
-            ("under_way", self.under_way),
+            ("in_flight", self.in_flight),
             ("reads", self.reads),
             ("writes", self.writes),
             ("zeroes", self.zeroes),
@@ -146,7 +146,7 @@ impl Store {
             quarantined_slots: c.quarantined,
             failed: self.failed,
             position: self.position(),
-            under_way: (self.ops.under_way() + self.backlog.len()) as u64,
+            in_flight: (self.ops.in_flight() + self.backlog.len()) as u64,
             reads: c.reads,
             writes: c.writes,
             zeroes: c.zeroes,

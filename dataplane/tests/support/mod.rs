@@ -58,20 +58,20 @@ impl Rig {
     /// Waits until no I/O is in flight. Sleeps when a reactor would.
     pub fn drain(&mut self) {
         for _ in 0..1_000_000 {
-            if self.disk.in_hand() == 0 {
+            if self.disk.in_flight() == 0 {
                 return;
             }
             self.disk.poll(&mut self.ring, &mut self.done);
             if self.disk.must_poll() {
                 self.ring.submit().expect("the ring should submit");
-            } else if self.disk.in_hand() > 0 {
+            } else if self.disk.in_flight() > 0 {
                 self.ring
                     .wait(Some(Duration::from_millis(100)))
                     .expect("the ring should wait");
             }
             self.collect();
         }
-        panic!("{} I/Os do not end", self.disk.in_hand());
+        panic!("{} I/Os do not end", self.disk.in_flight());
     }
 
     /// Submits one I/O and waits for its completion.

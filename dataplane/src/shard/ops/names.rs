@@ -47,7 +47,7 @@ impl Names {
     }
 
     /// Number of operations plus ids of detached buffers.
-    pub(in crate::shard) fn in_hand(&self) -> usize {
+    pub(in crate::shard) fn in_flight(&self) -> usize {
         self.active + self.behind
     }
 
