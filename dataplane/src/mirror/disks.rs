@@ -119,7 +119,7 @@ impl Mirror {
 
     /// Restarts all timeouts after a pause of the process or machine. Replies may have arrived during the pause, so it
     /// does not count as waiting time.
-    pub(super) fn stood_still(&mut self, now: u64) {
+    pub(super) fn restart_timeouts(&mut self, now: u64) {
         self.timeouts.awake = now;
         self.unreadable.values_mut().for_each(|seen| seen.looked = now);
         for disk in self.disks.iter_mut() {

@@ -281,7 +281,7 @@ impl Mirror {
     /// [`Mirror::rests_until`] allows a pause; more calls do no harm.
     pub fn tick(&mut self, now_ms: u64, out: &mut Vec<Effect>) {
         if now_ms.saturating_sub(self.now) > self.limits.silent_ms / 2 {
-            self.stood_still(now_ms);
+            self.restart_timeouts(now_ms);
         }
         self.now = self.now.max(now_ms);
         self.watch_disks(out);
