@@ -39,7 +39,7 @@ impl Mirror {
     ///
     /// A disk that is merely slow answers roughly in order, and keeps its replicas. Modifying requests get more time,
     /// because they may wait for a flush or two while reads overtake them.
-    pub(super) fn pass_by(&mut self, out: &mut Vec<Effect>) {
+    pub(super) fn abandon_overtaken(&mut self, out: &mut Vec<Effect>) {
         for i in 0..self.requests.places() {
             let Some(&pending) = self.requests.get(i) else {
                 continue;
@@ -57,7 +57,7 @@ impl Mirror {
                 continue;
             }
             if disk.sealed && (flushes || changes && disk.changed <= pending.at) {
-                self.pass_by_disk(d, out);
+                self.abandon_disk(d, out);
             }
             let (c, slot) = match pending.purpose {
                 Purpose::Piece { piece, slot } | Purpose::Edge { piece, slot, .. }
@@ -94,7 +94,7 @@ impl Mirror {
                 // No other replica has the data. After a long wait, abandon the disk so that it is reopened with its
                 // data.
                 if overtaken > FLUSH_SILENCES * self.limits.silent_ms {
-                    self.pass_by_disk(d, out);
+                    self.abandon_disk(d, out);
                 }
                 continue;
             }
@@ -113,7 +113,7 @@ impl Mirror {
     }
 
     /// Abandons a disk that no longer completes flushes or writes, provided that every chunk on it has another replica.
-    fn pass_by_disk(&mut self, d: usize, out: &mut Vec<Effect>) {
+    fn abandon_disk(&mut self, d: usize, out: &mut Vec<Effect>) {
         if self.disks[d].alone == 0 {
             self.abandon(d, out);
         }

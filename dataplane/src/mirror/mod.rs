@@ -287,7 +287,7 @@ impl Mirror {
         self.watch_disks(out);
         self.watch_flush(out);
         self.watch_ops(out);
-        self.pass_by(out);
+        self.abandon_overtaken(out);
         if self.now >= self.retry_at {
             self.retry_at = self.now + 1_000;
             self.retry();
