@@ -147,7 +147,7 @@ impl Cache {
 
     /// Marks a frame dirty.
     #[inline]
-    pub(super) fn soil(&mut self, f: u32) {
+    pub(super) fn mark_dirty(&mut self, f: u32) {
         let frame = &mut self.frames[f as usize];
         if !frame.dirty {
             frame.dirty = true;

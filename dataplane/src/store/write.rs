@@ -255,7 +255,7 @@ impl Store {
         let mut bytes = [0; RECORD];
         record.encode(&self.seed, slot, &mut bytes);
         self.arena.bytes_mut(frame as usize, 1)[at..at + RECORD].copy_from_slice(&bytes);
-        self.cache.soil(frame);
+        self.cache.mark_dirty(frame);
         let chunk = &mut self.tables.chunks[place as usize];
         let was_empty = chunk.slot(extent) & EMPTY != 0;
         let empty = match record {
