@@ -89,7 +89,7 @@ impl Connection {
         let handled = match next(fd) {
             Ok(None) => return false,
             Ok(Some(next)) => {
-                if !lock(&self.session).makes_way(next.code, next.queue) {
+                if !lock(&self.session).quiesce_for(next.code, next.queue) {
                     return false;
                 }
                 self.handle(&next, device)

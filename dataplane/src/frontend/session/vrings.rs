@@ -1,6 +1,6 @@
 //! A connection's virtqueues, and their handover between session and reactor.
 //!
-//! A running queue belongs to its reactor. Before a message that affects the queue is handled, [`Session::makes_way`]
+//! A running queue belongs to its reactor. Before a message that affects the queue is handled, [`Session::quiesce_for`]
 //! requests the queue back; afterwards it is handed to the reactor again. This module therefore never blocks on I/O.
 //!
 //! Invariants: a queue runs only while its rings resolve in the present memory table; memory and eventfds change only
@@ -100,7 +100,7 @@ impl Session {
 
     /// Whether a message can be handled now. If not, requests the affected queues back: only `queue` for a per-queue
     /// message, otherwise all.
-    pub(crate) fn makes_way(&mut self, code: u32, queue: Option<u32>) -> bool {
+    pub(crate) fn quiesce_for(&mut self, code: u32, queue: Option<u32>) -> bool {
         let one = match code {
             SET_VRING_ADDR | GET_VRING_BASE | SET_VRING_ENABLE => queue,
             // Only the low 8 bits are the queue's index.
