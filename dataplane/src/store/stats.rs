@@ -100,7 +100,7 @@ impl StoreStats {
     /// Names and values, for monitoring.
     pub fn counters(&self) -> Vec<(&'static str, u64)> {
         vec![
-            ("in_flight", self.in_flight),
+            ("under_way", self.in_flight),
             ("reads", self.reads),
             ("writes", self.writes),
             ("zeroes", self.zeroes),
