@@ -8,7 +8,7 @@ use crate::replica::{Request, Sealed, Status};
 use super::chunk::ReplicaFault;
 use super::disk::FLUSH_SILENCES;
 use super::requests::Purpose;
-use super::{DiskIndex, Effect, Mirror, Phase};
+use super::{Effect, Mirror, Phase, VolumeDisk};
 
 impl Mirror {
     /// A disk became reachable. Disks that the volume does not use are remembered for a later configuration.
@@ -133,7 +133,7 @@ impl Mirror {
     /// Reports a disk's activity counter, which grows while the disk works for any volume. A driver that has the
     /// counter calls this before each [`Mirror::tick`], because requests of this volume may wait behind flushes of
     /// other volumes.
-    pub fn at_work(&mut self, disk: DiskIndex, activity: u64) {
+    pub fn at_work(&mut self, disk: VolumeDisk, activity: u64) {
         let disk = &mut self.disks[usize::from(disk.0)];
         if std::mem::replace(&mut disk.activity, activity) != activity {
             disk.works = self.now;
@@ -156,7 +156,7 @@ impl Mirror {
     pub(super) fn abandon(&mut self, d: usize, out: &mut Vec<Effect>) {
         if !std::mem::replace(&mut self.disks[d].abandoned, true) {
             out.push(Effect::Abandon {
-                disk: DiskIndex(d as u16),
+                disk: VolumeDisk(d as u16),
             });
             self.lose_disk(d);
         }

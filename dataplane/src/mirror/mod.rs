@@ -113,7 +113,7 @@ use sync_queue::SyncQueue;
 use tally::{Counts, Tally};
 use task::{Task, Unreadable};
 use timeouts::Timeouts;
-pub use types::{DiskIndex, Effect, MirrorStatus, OpError, OpId, OpKind, Phase, RequestId};
+pub use types::{Effect, MirrorStatus, OpError, OpId, OpKind, Phase, RequestId, VolumeDisk};
 use versions::Versions;
 use write_order::WriteOrder;
 
@@ -226,7 +226,7 @@ impl Mirror {
     }
 
     /// The uuid of a disk. The table of disks only grows; [`Mirror::disks`] lists it.
-    pub fn disk(&self, index: DiskIndex) -> DiskUuid {
+    pub fn disk(&self, index: VolumeDisk) -> DiskUuid {
         self.disks[usize::from(index.0)].uuid
     }
 

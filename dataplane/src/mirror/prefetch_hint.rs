@@ -2,7 +2,7 @@
 //!
 //! This is only a hint. Nothing is locked or changed, and callers must work correctly if the prediction is wrong.
 
-use super::{DiskIndex, Mirror};
+use super::{Mirror, VolumeDisk};
 use crate::ids::BLOCK;
 use crate::replica::ChunkRef;
 
@@ -10,7 +10,7 @@ impl Mirror {
     /// Visits the replicas that an operation at byte `offset` will probably ask: all of them for a write, one
     /// for a read.
     #[inline]
-    pub fn prefetch_hint(&self, offset: u64, write: bool, mut visit: impl FnMut(DiskIndex, ChunkRef, u16)) {
+    pub fn prefetch_hint(&self, offset: u64, write: bool, mut visit: impl FnMut(VolumeDisk, ChunkRef, u16)) {
         let place = self.config.geometry.piece(offset / BLOCK as u64, 1);
         let Some(chunk) = self.chunks.get(place.chunk as usize) else {
             return;
@@ -22,7 +22,7 @@ impl Mirror {
         while slots != 0 {
             let slot = slots.trailing_zeros() as u8;
             slots &= slots - 1;
-            let disk = DiskIndex(chunk.slots[usize::from(slot)].disk);
+            let disk = VolumeDisk(chunk.slots[usize::from(slot)].disk);
             visit(disk, self.chunk_ref(place.chunk, slot), place.extent);
         }
     }

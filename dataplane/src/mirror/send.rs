@@ -4,7 +4,7 @@ use crate::ids::Version;
 use crate::replica::{Reply, Request, Status};
 
 use super::requests::{Pending, Purpose};
-use super::{DiskIndex, Effect, Mirror, Phase, RequestId};
+use super::{Effect, Mirror, Phase, RequestId, VolumeDisk};
 
 impl Mirror {
     /// Sends a request to a disk, or holds it back while the generation changes.
@@ -45,7 +45,7 @@ impl Mirror {
             _ => self.flushes.stable(),
         };
         out.push(Effect::Send {
-            disk: DiskIndex(disk),
+            disk: VolumeDisk(disk),
             id,
             header: self.header(),
             request,

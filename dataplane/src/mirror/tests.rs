@@ -20,7 +20,7 @@ use scene::Scene;
 fn a_write_flushed_on_the_survivor_completes_when_the_silent_disk_is_dropped() {
     let mut scene = Scene::new();
     scene.pass(0, 500);
-    scene.silent.push(DiskIndex(1));
+    scene.silent.push(VolumeDisk(1));
     let arena = Arena::new(1).unwrap();
     scene.submit(0, OpKind::Write, &arena);
     // The periodic flush runs after one second, well before the disk times out.
@@ -54,7 +54,7 @@ fn without_a_lease_a_read_is_answered_when_every_required_replica_confirmed() {
     scene.mirror.set_leased(false, &mut scene.out);
     scene.read(0, &arena);
     assert_eq!(scene.done, [(OpId(0), Ok(()), true)], "both confirm at once");
-    scene.silent.push(DiskIndex(1));
+    scene.silent.push(VolumeDisk(1));
     // The other replica answers the read, but that is not enough.
     scene.read(1, &arena);
     scene.read(2, &arena);
@@ -80,7 +80,7 @@ fn a_fenced_owner_fails_its_unconfirmed_reads() {
         let arena = Arena::new(1).unwrap();
         scene.mirror.set_leased(false, &mut scene.out);
         // A later owner could reach only the second replica.
-        scene.sealed_by_another.push(DiskIndex(1));
+        scene.sealed_by_another.push(VolumeDisk(1));
         scene.read(0, &arena);
         if lease_comes_back {
             scene.mirror.set_leased(true, &mut scene.out);
@@ -96,7 +96,7 @@ fn reads_stay_on_this_node_until_its_disk_has_a_queue() {
     let mut scene = Scene::new();
     let arena = Arena::new(1).unwrap();
     scene.mirror.disk_up(DiskUuid(1), false, &mut scene.out);
-    scene.silent = vec![DiskIndex(0), DiskIndex(1)];
+    scene.silent = vec![VolumeDisk(0), VolumeDisk(1)];
     for op in 0..2 * FAR + 2 {
         scene.submit(op, OpKind::Read, &arena);
     }
@@ -105,7 +105,7 @@ fn reads_stay_on_this_node_until_its_disk_has_a_queue() {
         scene.out.iter().filter(to).count() as u32
     };
     assert_eq!(
-        (reads(DiskIndex(0)), reads(DiskIndex(1))),
+        (reads(VolumeDisk(0)), reads(VolumeDisk(1))),
         (FAR / 2 + 1, FAR + FAR / 2 + 1)
     );
 }
@@ -115,7 +115,7 @@ fn reads_stay_on_this_node_until_its_disk_has_a_queue() {
 fn disk_timeouts_restart_after_an_owner_pause() {
     let mut scene = Scene::new();
     scene.pass(0, 500);
-    scene.silent.push(DiskIndex(1));
+    scene.silent.push(VolumeDisk(1));
     let arena = Arena::new(1).unwrap();
     scene.submit(0, OpKind::Write, &arena);
     scene.play();
@@ -157,12 +157,12 @@ fn detach_sends_the_final_stable_version_to_all_disks() {
 fn the_first_version_of_a_resent_write_does_not_become_stable() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
-    scene.writes_lost.push(DiskIndex(1));
+    scene.writes_lost.push(VolumeDisk(1));
     scene.submit(0, OpKind::Write, &arena);
     scene.play();
     scene.undecided = true;
     scene.disk_goes(2);
-    scene.writes_lost.push(DiskIndex(0));
+    scene.writes_lost.push(VolumeDisk(0));
     scene.disk_comes(2);
     scene.decide(false);
     scene.flush(1);
@@ -227,7 +227,7 @@ fn a_replica_with_lost_records_waits_for_the_intact_replica() {
         scene.decide(false);
         scene.read(1, &arena);
         scene.openings[0] += 1;
-        scene.suspect.push((DiskIndex(0), 0));
+        scene.suspect.push((VolumeDisk(0), 0));
         scene.disk_comes(1);
         scene.pass(2_100, 6_000);
         assert_eq!(scene.proposed, [], "neither replica should be dropped");
@@ -271,7 +271,7 @@ fn a_write_that_times_out_during_replica_recovery_unsettles_its_region() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.undecided = true;
-    scene.writes_lost.push(DiskIndex(0));
+    scene.writes_lost.push(VolumeDisk(0));
     scene.submit(1, OpKind::Write, &arena);
     scene.play();
     scene.disk_goes(1);
@@ -290,7 +290,7 @@ fn a_write_that_times_out_during_replica_recovery_unsettles_its_region() {
 fn a_region_is_not_compared_while_a_timed_out_write_is_in_flight() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
-    scene.writes_lost = vec![DiskIndex(0), DiskIndex(1)];
+    scene.writes_lost = vec![VolumeDisk(0), VolumeDisk(1)];
     scene.submit(1, OpKind::Write, &arena);
     let given_up = (OpId(1), Err(OpError::TimedOut), false);
     for (op, now) in (2..).zip((2_100..14_000).step_by(1_000)) {
@@ -322,7 +322,7 @@ fn a_bad_block_is_read_from_a_replica_that_comes_back() {
     for comes_back in [true, false] {
         let arena = Arena::new(1).unwrap();
         let mut scene = Scene::settled(&arena);
-        scene.rotten.push(DiskIndex(0));
+        scene.rotten.push(VolumeDisk(0));
         scene.undecided = true;
         scene.disk_goes(2);
         scene.read(0, &arena);
@@ -344,7 +344,7 @@ fn a_write_does_not_wait_for_the_flush_of_a_replica_that_was_replaced() {
     let mut scene = Scene::settled(&arena);
     scene.disk_goes(2);
     assert_eq!(scene.config.chunks[0][1].state, SlotState::Stale);
-    scene.flushes_lost.push(DiskIndex(0));
+    scene.flushes_lost.push(VolumeDisk(0));
     scene.submit(0, OpKind::Write, &arena);
     scene.play();
     assert_eq!(scene.done, [], "a write to the only replica waits for a flush");
@@ -363,7 +363,7 @@ fn detach_completes_reads_that_wait_for_a_resync() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.undecided = true;
-    scene.writes_lost.push(DiskIndex(1));
+    scene.writes_lost.push(VolumeDisk(1));
     scene.submit(0, OpKind::Write, &arena);
     scene.pass(2_100, 14_000);
     assert_eq!(scene.done, [(OpId(0), Err(OpError::TimedOut), false)]);
@@ -440,7 +440,7 @@ fn a_silent_disk_does_not_block_a_generation_change() {
     let mut scene = Scene::with(few_versions());
     let arena = Arena::new(1).unwrap();
     scene.pass(0, 500);
-    scene.silent.push(DiskIndex(1));
+    scene.silent.push(VolumeDisk(1));
     for op in 0..12 {
         // Use different blocks, so that all writes are in flight at once.
         let at = u64::from(op) * BLOCK as u64;

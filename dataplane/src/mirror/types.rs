@@ -14,7 +14,7 @@ pub struct OpId(pub u32);
 
 /// A disk of this volume: index into the mirror's table, see [`Mirror::disk`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct DiskIndex(pub u16);
+pub struct VolumeDisk(pub u16);
 
 /// Identifies a request to a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -51,7 +51,7 @@ pub enum OpError {
     Late,
     /// This owner no longer serves the volume: it was detached or fenced, or the replicas lost acknowledged writes.
     Gone,
-    /// Outside the volume, unaligned, too long, or an id in use.
+    /// Outside the volume, unaligned or too long.
     Invalid,
 }
 
@@ -61,7 +61,7 @@ pub enum Effect {
     /// Send a request to a disk, after all earlier ones to that disk; answer with [`Mirror::replied`].
     Send {
         /// The destination.
-        disk: DiskIndex,
+        disk: VolumeDisk,
         /// The id to pass back with the reply.
         id: RequestId,
         /// The header to send with the request.
@@ -112,7 +112,7 @@ pub enum Effect {
     /// the mirror.
     Abandon {
         /// The disk.
-        disk: DiskIndex,
+        disk: VolumeDisk,
     },
     /// The generation is running out of versions. Obtain the next one for this owner and call [`Mirror::renewed`].
     /// Repeated periodically until then.

@@ -43,7 +43,7 @@ impl Shard {
         for (number, route) in (0..).zip(&volume.routes) {
             if let Some(Route::Near(disk, _)) = route {
                 let activity = self.activity.0[usize::from(disk.0)].load(Ordering::Relaxed);
-                volume.mirror.at_work(mirror::DiskIndex(number), activity);
+                volume.mirror.at_work(mirror::VolumeDisk(number), activity);
             }
         }
     }

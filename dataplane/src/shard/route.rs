@@ -159,7 +159,7 @@ impl Shard {
 
     /// Handles a disk timeout. A local disk is taken out of service, and its volumes are notified when its last I/O has
     /// ended. For a remote disk, only this volume abandons its requests, until the disk answers again.
-    fn abandon(&mut self, index: VolumeIndex, disk: mirror::DiskIndex) {
+    fn abandon(&mut self, index: VolumeIndex, disk: mirror::VolumeDisk) {
         let volume = self.volumes.get(index).expect("a volume with effects exists");
         match volume.routes.get(usize::from(disk.0)).copied().flatten() {
             Some(Route::Near(disk, _)) => self.tell(Event::Silent(disk)),
@@ -194,7 +194,7 @@ impl Shard {
     fn send(
         &mut self,
         index: VolumeIndex,
-        disk: mirror::DiskIndex,
+        disk: mirror::VolumeDisk,
         id: mirror::RequestId,
         header: &Header,
         request: &Request,

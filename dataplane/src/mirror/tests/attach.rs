@@ -227,7 +227,7 @@ fn a_disk_with_a_stuck_flush_is_abandoned_before_all_chunks_are_ready() {
         ..Limits::default()
     };
     let mut scene = Scene::of(limits, &vec![&[1, 2][..]; 600]);
-    scene.flushes_lost.push(DiskIndex(1));
+    scene.flushes_lost.push(VolumeDisk(1));
     scene.flush(0);
     scene.pass(0, 25_000);
     assert_eq!(scene.done, []);

@@ -9,7 +9,7 @@ use crate::ids::REGIONS_PER_CHUNK;
 fn a_read_does_not_wait_for_a_disk_that_hangs() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
-    scene.silent.push(DiskIndex(0));
+    scene.silent.push(VolumeDisk(0));
     scene.read(1, &arena);
     scene.pass(2_100, 8_000);
     assert_eq!(scene.done, [(OpId(1), Err(OpError::Late), false)]);
@@ -28,7 +28,7 @@ fn a_read_does_not_wait_for_a_disk_that_hangs() {
 fn an_edge_is_read_elsewhere_when_its_disk_hangs() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
-    scene.silent.push(DiskIndex(0));
+    scene.silent.push(VolumeDisk(0));
     let edges = u32::from(Limits::default().edges);
     for op in 1..=2 * edges {
         let at = u64::from(op) * BLOCK as u64 + 512;
@@ -60,7 +60,7 @@ fn regions_are_made_equal_while_a_disk_hangs() {
     scene.disk_goes(2);
     scene.decide(false);
     (scene.openings, scene.dirty) = ([1, 1, 0], 3);
-    scene.digests_lost.push(DiskIndex(1));
+    scene.digests_lost.push(VolumeDisk(1));
     scene.disk_comes(1);
     scene.disk_comes(2);
     scene.read(1, &arena);
@@ -76,7 +76,7 @@ fn a_write_stuck_on_one_of_two_disks_succeeds() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.mirror.limits = Limits::default();
-    scene.writes_lost.push(DiskIndex(1));
+    scene.writes_lost.push(VolumeDisk(1));
     scene.submit(1, OpKind::Write, &arena);
     for now in (2_100..36_000).step_by(1_000) {
         scene.busy(now);
@@ -91,7 +91,7 @@ fn a_write_delayed_by_flushes_does_not_drop_the_replica() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.mirror.limits = Limits::default();
-    scene.writes_lost.push(DiskIndex(1));
+    scene.writes_lost.push(VolumeDisk(1));
     scene.submit(1, OpKind::Write, &arena);
     for now in (2_100..20_000).step_by(1_000) {
         scene.busy(now);
@@ -111,7 +111,7 @@ fn a_disk_that_completes_no_writes_is_abandoned() {
     let mut scene = Scene::of(Limits::default(), &[&[1, 2], &[1, 2]]);
     scene.submit(0, OpKind::Write, &arena);
     scene.pass(0, 2_000);
-    scene.writes_lost.push(DiskIndex(1));
+    scene.writes_lost.push(VolumeDisk(1));
     scene.submit(1, OpKind::Write, &arena);
     for now in (2_100..36_000).step_by(1_000) {
         // Both disks are asked for digests.
@@ -128,7 +128,7 @@ fn a_disk_that_completes_no_writes_is_abandoned() {
 fn a_read_stuck_on_one_of_two_disks_is_retried_on_the_other() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
-    scene.reads_lost.push(DiskIndex(0));
+    scene.reads_lost.push(VolumeDisk(0));
     scene.read(1, &arena);
     for now in (2_100..12_000).step_by(1_000) {
         scene.busy(now);
@@ -174,7 +174,7 @@ fn a_resync_does_not_wait_for_a_stuck_request_on_a_busy_disk() {
     scene.submit(0, OpKind::Write, &arena);
     scene.pass(0, 2_000);
     scene.first[2] = Default::default();
-    scene.reads_lost.push(DiskIndex(0));
+    scene.reads_lost.push(VolumeDisk(0));
     scene.rebuilds = true;
     scene.chunk(0).check = 1;
     scene.mirror.queue_work(0);
@@ -208,12 +208,12 @@ fn the_only_good_copy_of_a_block_is_not_dropped_for_a_late_reply() {
         let mut scene = Scene::settled(&arena);
         scene.mirror.limits = Limits::default();
         scene.unreadable = true;
-        scene.reads_lost.push(DiskIndex(1));
+        scene.reads_lost.push(VolumeDisk(1));
         match case {
             "bad block met" => scene.read(1, &arena),
             "good copy asked first" => {
                 // The other disk is busy with another read.
-                scene.reads_lost.push(DiskIndex(0));
+                scene.reads_lost.push(VolumeDisk(0));
                 scene.read(1, &arena);
                 scene.read(2, &arena);
                 scene.reads_lost.pop();
@@ -223,7 +223,7 @@ fn the_only_good_copy_of_a_block_is_not_dropped_for_a_late_reply() {
             }
             _ => {
                 if case == "digest missed" {
-                    scene.digests_lost.push(DiskIndex(1));
+                    scene.digests_lost.push(VolumeDisk(1));
                 }
                 scene.chunk(0).check = 1;
                 scene.mirror.queue_work(0);
@@ -250,7 +250,7 @@ fn the_only_good_copy_of_a_block_is_not_dropped_for_a_late_reply() {
 fn a_replica_is_rebuilt_while_a_write_to_its_predecessor_hangs() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
-    scene.silent.push(DiskIndex(1));
+    scene.silent.push(VolumeDisk(1));
     scene.submit(1, OpKind::Write, &arena);
     scene.pass(2_100, 6_000);
     assert_eq!(scene.done, [(OpId(1), Ok(()), false)]);
@@ -271,8 +271,8 @@ fn a_replica_is_rebuilt_while_a_write_to_its_predecessor_hangs() {
 fn a_write_is_resent_while_still_outstanding_on_a_dropped_disk() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
-    scene.silent.push(DiskIndex(1));
-    scene.flushes_lost.push(DiskIndex(0));
+    scene.silent.push(VolumeDisk(1));
+    scene.flushes_lost.push(VolumeDisk(0));
     scene.submit(1, OpKind::Write, &arena);
     scene.pass(2_100, 5_300);
     assert_eq!(scene.config.chunks[0][1].state, SlotState::Stale);
@@ -328,7 +328,7 @@ fn replica_creation_is_retried_until_there_is_room() {
 fn detach_completes_while_a_disk_hangs() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
-    scene.silent.push(DiskIndex(1));
+    scene.silent.push(VolumeDisk(1));
     scene.submit(1, OpKind::Write, &arena);
     scene.read(2, &arena);
     scene.pass(2_100, 6_000);
@@ -407,7 +407,7 @@ fn every_stuck_read_of_a_chunk_is_retried() {
     let mut scene = Scene::of(Limits::default(), &[&[1, 2], &[1, 2]]);
     scene.submit(0, OpKind::Write, &arena);
     scene.pass(0, 2_000);
-    scene.reads_lost.push(DiskIndex(0));
+    scene.reads_lost.push(VolumeDisk(0));
     // The reads alternate between the disks, because each goes to the least loaded one.
     for op in 0..4 {
         let at = u64::from(op) * BLOCK as u64;
@@ -430,7 +430,7 @@ fn every_stuck_read_of_a_chunk_is_retried() {
 fn a_replica_is_rebuilt_while_a_digest_of_its_predecessor_hangs() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
-    scene.digests_lost.push(DiskIndex(1));
+    scene.digests_lost.push(VolumeDisk(1));
     scene.chunk(0).check = 1;
     scene.mirror.queue_work(0);
     scene.pass(2_100, 6_000);
@@ -450,7 +450,7 @@ fn a_flush_stuck_on_one_of_two_disks_succeeds() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.mirror.limits = Limits::default();
-    scene.flushes_lost.push(DiskIndex(1));
+    scene.flushes_lost.push(VolumeDisk(1));
     scene.submit(1, OpKind::Write, &arena);
     scene.flush(2);
     for now in (2_100..40_000).step_by(1_000) {
@@ -465,7 +465,7 @@ fn a_flush_stuck_on_one_of_two_disks_succeeds() {
 fn a_disk_that_is_only_slow_keeps_its_replicas() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
-    scene.writes_lost.push(DiskIndex(1));
+    scene.writes_lost.push(VolumeDisk(1));
     for second in 0..20u64 {
         let at = second * BLOCK as u64;
         let bytes = at..at + BLOCK as u64;
@@ -489,11 +489,11 @@ fn a_disk_busy_with_other_volumes_gets_a_longer_timeout() {
         let arena = Arena::new(1).unwrap();
         let mut scene = Scene::settled(&arena);
         scene.mirror.limits = Limits::default();
-        scene.silent.push(DiskIndex(1));
+        scene.silent.push(VolumeDisk(1));
         scene.submit(1, OpKind::Write, &arena);
         let mut gone = None;
         for now in (2_100..40_000).step_by(100) {
-            scene.mirror.at_work(DiskIndex(1), now.min(works_until));
+            scene.mirror.at_work(VolumeDisk(1), now.min(works_until));
             scene.pass(now, now);
             if scene.config.chunks[0][1].state == SlotState::Stale {
                 gone.get_or_insert(now / 1_000);
@@ -508,7 +508,7 @@ fn a_disk_busy_with_other_volumes_gets_a_longer_timeout() {
 fn an_owner_pause_does_not_drop_a_replica() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
-    scene.reads_lost.push(DiskIndex(0));
+    scene.reads_lost.push(VolumeDisk(0));
     scene.read(1, &arena);
     scene.pass(200_000, 200_000);
     scene.answer_reads();
@@ -541,7 +541,7 @@ fn a_silent_disk_keeps_its_rebuilding_replica() {
     let mut scene = Scene::settled(&arena);
     scene.disk_goes(2);
     (scene.rebuilds, scene.first[1]) = (true, Default::default());
-    scene.digests_lost.push(DiskIndex(1));
+    scene.digests_lost.push(VolumeDisk(1));
     scene.disk_comes(2);
     scene.pass(2_100, 12_000);
     assert!(!scene.mirror.disks[1].sealed, "the disk should be abandoned");

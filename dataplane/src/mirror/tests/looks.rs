@@ -79,7 +79,7 @@ fn an_event_accesses_only_the_chunks_that_it_changes() {
         (
             "a bad block is repaired",
             Box::new(|scene| {
-                scene.rotten = vec![DiskIndex(0)];
+                scene.rotten = vec![VolumeDisk(0)];
                 scene.submit(3, OpKind::Read, &arena);
                 scene.play();
                 scene.submit(4, OpKind::Read, &arena);
@@ -118,7 +118,7 @@ fn an_event_accesses_only_the_chunks_that_it_changes() {
         (
             "a disk goes silent under a write",
             Box::new(|scene| {
-                scene.silent = vec![DiskIndex(2)];
+                scene.silent = vec![VolumeDisk(2)];
                 scene.submit_at(5, OpKind::Write, 7 << 26..(7 << 26) + BLOCK as u64, &arena);
                 scene.play();
                 scene.pass(11_000, 17_000);

@@ -72,7 +72,7 @@ fn differing_replicas_are_not_read_before_their_resync() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.first[1] = Default::default();
-    scene.reads_lost.push(DiskIndex(0));
+    scene.reads_lost.push(VolumeDisk(0));
     scene.chunk(0).check = 1;
     scene.mirror.queue_work(0);
     scene.pass(2_100, 2_200);
@@ -104,7 +104,7 @@ fn the_intact_replica_is_kept_if_another_loses_records_during_promotion() {
     scene.pass(5_100, 6_000);
     assert_eq!(scene.proposed.len(), 1);
     scene.openings[1] += 1;
-    scene.suspect.push((DiskIndex(1), 0));
+    scene.suspect.push((VolumeDisk(1), 0));
     scene.disk_goes(2);
     scene.disk_comes(2);
     scene.disk_goes(1);
@@ -262,7 +262,7 @@ fn io_to_a_bad_block_succeeds_if_an_equal_rebuilding_replica_has_it() {
             let mut scene = Scene::equal_and_rebuilding(&arena);
             scene.unreadable = true;
             if !keeps {
-                scene.rotten.push(DiskIndex(0));
+                scene.rotten.push(VolumeDisk(0));
             }
             scene.submit_at(1, kind, bytes.clone(), &arena);
             scene.pass(5_100, 6_000);
@@ -278,7 +278,7 @@ fn a_bad_block_found_just_before_a_comparison_is_repaired() {
     let mut scene = Scene::settled(&arena);
     scene.rotted = true;
     // The first disk is busy with one read, so the other read goes to the second disk, which also delays its reply.
-    scene.reads_lost = vec![DiskIndex(0), DiskIndex(1)];
+    scene.reads_lost = vec![VolumeDisk(0), VolumeDisk(1)];
     scene.read(1, &arena);
     scene.read(2, &arena);
     assert_eq!(scene.stuck.len(), 2);
@@ -312,7 +312,7 @@ fn damage_in_one_chunk_loses_no_block_of_another() {
         scene.first[0].crcs[0] = 7;
         (scene.torn, scene.dirty) = (true, 1);
         scene.power_losses[0] += 1;
-        scene.suspect.push((DiskIndex(0), damaged));
+        scene.suspect.push((VolumeDisk(0), damaged));
         scene.mirror = Mirror::new(scene.config.clone(), Limits::default());
         scene.disk_comes(1);
         scene.mirror.attach(&mut scene.out);
@@ -332,7 +332,7 @@ fn damage_in_one_chunk_drops_no_replica_of_another() {
         scene.submit(0, OpKind::Write, &arena);
         scene.pass(0, 2_000);
         scene.openings[0] += 1;
-        scene.suspect.push((DiskIndex(0), damaged));
+        scene.suspect.push((VolumeDisk(0), damaged));
         scene.mirror = Mirror::new(scene.config.clone(), Limits::default());
         scene.disk_comes(1);
         scene.disk_comes(2);
@@ -403,7 +403,7 @@ fn a_rebuilt_replica_is_no_longer_suspect() {
     let mut scene = Scene::settled(&arena);
     scene.rebuilds = true;
     scene.disk_goes(2);
-    scene.suspect.push((DiskIndex(1), 0));
+    scene.suspect.push((VolumeDisk(1), 0));
     scene.disk_comes(2);
     scene.suspect.clear();
     scene.pass(2_100, 6_000);
@@ -514,7 +514,7 @@ fn a_flush_fails_if_its_writes_were_lost() {
 fn each_lost_write_fails_a_flush_that_covers_it() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
-    scene.flushes_lost = vec![DiskIndex(0), DiskIndex(1)];
+    scene.flushes_lost = vec![VolumeDisk(0), VolumeDisk(1)];
     scene.submit(1, OpKind::Write, &arena);
     scene.play();
     scene.flush(2);
@@ -559,9 +559,9 @@ fn an_unconfirmed_read_is_repeated_if_all_its_replicas_are_replaced() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.mirror.set_leased(false, &mut scene.out);
-    scene.reads_lost = vec![DiskIndex(0), DiskIndex(1)];
+    scene.reads_lost = vec![VolumeDisk(0), VolumeDisk(1)];
     scene.read(1, &arena);
-    scene.silent = vec![DiskIndex(0), DiskIndex(1)];
+    scene.silent = vec![VolumeDisk(0), VolumeDisk(1)];
     scene.answer_reads();
     scene.undecided = true;
     scene.disk_goes(1);

@@ -8,7 +8,7 @@ use crate::replica::Status;
 fn a_replica_without_room_serves_when_the_one_that_took_the_write_is_dropped() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
-    scene.writes_lost.push(DiskIndex(1));
+    scene.writes_lost.push(VolumeDisk(1));
     scene.submit(1, OpKind::Write, &arena);
     scene.play();
     scene.undecided = true;
@@ -38,7 +38,7 @@ fn a_write_waits_while_the_promotion_of_the_only_replica_with_room_is_undecided(
     scene.mirror.touch(0);
     scene.pass(5_100, 6_000);
     assert_eq!(scene.proposed.len(), 1, "the promotion should be pending");
-    scene.no_room.push(DiskIndex(0));
+    scene.no_room.push(VolumeDisk(0));
     scene.submit(1, OpKind::Write, &arena);
     scene.play();
     assert_eq!(scene.done, []);
@@ -53,14 +53,14 @@ fn a_write_waits_while_the_promotion_of_the_only_replica_with_room_is_undecided(
 fn a_region_is_copied_again_after_a_failed_write_to_a_rebuilding_replica() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::equal_and_rebuilding(&arena);
-    scene.flushes_lost.push(DiskIndex(1));
+    scene.flushes_lost.push(VolumeDisk(1));
     scene.submit(1, OpKind::Write, &arena);
     scene.chunk(0).locked = 0;
     scene.mirror.touch(0);
     scene.pass(5_100, 6_000);
     assert_eq!(scene.done, [(OpId(1), Ok(()), true)]);
     assert_eq!(scene.chunk(0).slots[1].clean, !0);
-    scene.no_room.push(DiskIndex(0));
+    scene.no_room.push(VolumeDisk(0));
     scene.submit(2, OpKind::Write, &arena);
     scene.play();
     assert_eq!(scene.done[1..], [(OpId(2), Err(OpError::NoSpace), true)]);

@@ -15,14 +15,14 @@ pub(super) struct Scene {
     pub(super) config: VolumeConfig,
     pub(super) out: Vec<Effect>,
     /// Disks that answer nothing.
-    pub(super) silent: Vec<DiskIndex>,
+    pub(super) silent: Vec<VolumeDisk>,
     /// Disks that do not answer writes, flushes, digests or reads.
-    pub(super) writes_lost: Vec<DiskIndex>,
-    pub(super) flushes_lost: Vec<DiskIndex>,
-    pub(super) digests_lost: Vec<DiskIndex>,
-    pub(super) reads_lost: Vec<DiskIndex>,
+    pub(super) writes_lost: Vec<VolumeDisk>,
+    pub(super) flushes_lost: Vec<VolumeDisk>,
+    pub(super) digests_lost: Vec<VolumeDisk>,
+    pub(super) reads_lost: Vec<VolumeDisk>,
     /// Disks that have no room for a write.
-    pub(super) no_room: Vec<DiskIndex>,
+    pub(super) no_room: Vec<VolumeDisk>,
     /// No disk has room for another replica.
     pub(super) full: bool,
     /// The first disk can not read the first block.
@@ -34,7 +34,7 @@ pub(super) struct Scene {
     /// The first disk has newer data in the first block than its record says, and the region in doubt.
     pub(super) torn: bool,
     /// Disks with a bad block.
-    pub(super) rotten: Vec<DiskIndex>,
+    pub(super) rotten: Vec<VolumeDisk>,
     /// Regions that every disk reports as dirty.
     pub(super) dirty: u64,
     /// Each disk's record of the first extent.
@@ -47,7 +47,7 @@ pub(super) struct Scene {
     /// Number of flush requests per disk.
     pub(super) flushes: [u32; 3],
     /// Disks that a newer owner has sealed.
-    pub(super) sealed_by_another: Vec<DiskIndex>,
+    pub(super) sealed_by_another: Vec<VolumeDisk>,
     pub(super) done: Vec<(OpId, Result<(), OpError>, bool)>,
     /// The stable version that each disk last received.
     pub(super) heard: [Version; 3],
@@ -67,7 +67,7 @@ pub(super) struct Scene {
     pub(super) stuck: Vec<RequestId>,
     pub(super) digests: u32,
     /// Replicas that have lost records, as (disk, chunk).
-    pub(super) suspect: Vec<(DiskIndex, u32)>,
+    pub(super) suspect: Vec<(VolumeDisk, u32)>,
     /// The regions given up on each disk, in any chunk.
     pub(super) given_up: [u64; 3],
     /// Disks with data that was copied to them and not flushed.
@@ -266,7 +266,7 @@ impl Scene {
             if let Some(arena) = self.guest.take_if(|_| !seals.is_empty()) {
                 self.submit(20, OpKind::Write, &arena);
                 self.guest = Some(arena);
-                let sealing = |to: DiskIndex| seals.iter().any(|(d, ..)| *d == usize::from(to.0));
+                let sealing = |to: VolumeDisk| seals.iter().any(|(d, ..)| *d == usize::from(to.0));
                 let early = |effect: &Effect| matches!(effect, Effect::Send { disk, .. } if sealing(*disk));
                 assert!(
                     !self.out.iter().any(early),
@@ -276,10 +276,10 @@ impl Scene {
             for (d, generation, id) in seals {
                 self.obeys[d] = generation;
                 let sealed = Sealed {
-                    disk: self.mirror.disk(DiskIndex(d as u16)),
+                    disk: self.mirror.disk(VolumeDisk(d as u16)),
                     boot: BootId(BOOT.0 + self.power_losses[d] + self.openings[d]),
                     power: PowerId(6 + self.power_losses[d]),
-                    chunks: self.held_by(DiskIndex(d as u16)),
+                    chunks: self.held_by(VolumeDisk(d as u16)),
                 };
                 self.mirror
                     .replied(id, Reply::Sealed(Box::new(sealed)), &mut self.out);
@@ -288,7 +288,7 @@ impl Scene {
     }
 
     /// The replicas on a disk: those with a recorded boot, and `begins_lost` ones at any stage of initialization.
-    fn held_by(&self, disk: DiskIndex) -> Vec<Held> {
+    fn held_by(&self, disk: VolumeDisk) -> Vec<Held> {
         let uuid = self.mirror.disk(disk);
         let slots = (0..).zip(&self.config.chunks).flat_map(|(chunk, slots)| {
             let slots = slots.iter();
