@@ -241,9 +241,9 @@ fn a_tiny_ring_loses_no_io() {
 struct LoopDevice(PathBuf);
 
 impl LoopDevice {
-    fn new(file: &Path) -> Option<Self> {
+    fn new(file: &Path, sector: &str) -> Option<Self> {
         let out = std::process::Command::new("losetup")
-            .args(["--direct-io=on", "--show", "-f"])
+            .args(["--direct-io=on", "--sector-size", sector, "--show", "-f"])
             .arg(file)
             .output();
         match out {
@@ -269,10 +269,19 @@ impl Drop for LoopDevice {
 
 #[test]
 fn a_block_device_matches_the_model() {
+    block_device_matches_the_model("512");
+}
+
+#[test]
+fn a_block_device_with_large_sectors_matches_the_model() {
+    block_device_matches_the_model("4096");
+}
+
+fn block_device_matches_the_model(sector: &str) {
     let dir = on_disk();
     let path = dir.path().join("backing");
     std::fs::File::create(&path).unwrap().set_len(DISK).unwrap();
-    let Some(device) = LoopDevice::new(&path) else {
+    let Some(device) = LoopDevice::new(&path, sector) else {
         return;
     };
     let file = DiskFile::open(&device.0).unwrap();

@@ -270,7 +270,7 @@ impl UringDisk {
     ) -> Result<(), Lack> {
         let memory_mask = self.info.memory_align as usize - 1;
         // With direct I/O every piece must consist of whole sectors. No supported sector is larger than a block.
-        let len_mask = if self.info.direct { 511 } else { 0 };
+        let len_mask = if self.info.direct { BLOCK - 1 } else { 0 };
         let op = &mut self.ops[usize::from(index)];
         let (mut count, mut fits) = (0, true);
         // SAFETY: the caller keeps the payload until completion (`Disk::submit`).
