@@ -64,11 +64,8 @@ impl Guest {
             .do_io(&mut completions, count, Some(&mut timeout), None);
         for completion in &completions[..done.expect("the volume should answer")] {
             // SAFETY: `do_io` has initialised as many completions as it returned.
-            assert_eq!(
-                unsafe { completion.assume_init_ref() }.ret,
-                0,
-                "a request has failed"
-            );
+            let completion = unsafe { completion.assume_init_ref() };
+            assert_eq!(completion.ret, 0, "a request has failed");
         }
     }
 }
