@@ -1,12 +1,12 @@
 //! Serves the connections of users. Before a handler gets a request, this module checks its API token and enforces the
 //! limits for its size and for the time that it takes to arrive.
 
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::{Request, State};
+use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -54,6 +54,9 @@ async fn serve(
     stream.set_nonblocking(true)?;
     stream.set_nodelay(true)?;
     end_when_lost(&stream, LOST)?;
+    let peer = stream.peer_addr()?;
+    let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
+    let router = router.layer(axum::Extension(ConnectInfo(peer)));
     let stream = TokioIo::new(place.watch(tokio::net::TcpStream::from_std(stream)?));
     let router = router.layer(axum::Extension(Arc::clone(&place.connection)));
     hyper::server::conn::http1::Builder::new()
