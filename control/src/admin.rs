@@ -268,6 +268,24 @@ pub struct NodeStatus {
     /// The errors of VMs that recently could not be started, by VM.
     #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
     pub vm_errors: std::collections::BTreeMap<String, String>,
+    /// Those of `vms` that are paused.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub paused: Vec<String>,
+    /// What the node lacks to run a VM, by VM. A VM for which it lacks nothing is left out.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub vm_lacks: std::collections::BTreeMap<String, Vec<String>>,
+    /// The log index up to which `vm_lacks` covers all VMs. Absent if the node does not check VMs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vms_checked: Option<u64>,
+    /// Why the node can not provide a network, by network.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub network_lacks: std::collections::BTreeMap<String, String>,
+    /// Why the kernel drops what a VM sends, by VM.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub cut_off: std::collections::BTreeMap<String, String>,
+    /// The largest MTU for guests that the node can tunnel without fragments, at most 1400.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mtu: Option<u32>,
     /// Problems of the node, and how to solve them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<String>,

@@ -90,6 +90,7 @@ impl Agent {
                 .chain(self.context.cluster.notices())
                 .collect(),
             gone: self.reports.nodes_down(),
+            ..NodeStatus::default()
         }
     }
 }
