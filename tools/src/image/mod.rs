@@ -44,6 +44,8 @@ fn zeros(bytes: &[u8]) -> bool {
 /// An image that was looked at, and is to become a volume.
 pub(crate) struct Import {
     image: Image,
+    /// Size of the disk in the image.
+    own: u64,
     /// Of the volume.
     pub(crate) size: u64,
 }
@@ -92,12 +94,12 @@ impl Import {
             );
         }
         let size = size.unwrap_or(own.next_multiple_of(BLOCK as u64));
-        Ok(Import { image, size })
+        Ok(Import { image, own, size })
     }
 
     /// Writes it onto a new volume, which is served on `socket`.
     pub(crate) fn write(self, socket: &Path, out: Out) -> Result<()> {
-        let (begun, size) = (Instant::now(), self.size);
+        let (begun, size, own) = (Instant::now(), self.size, self.own);
         let mut bar = Bar::new("import", out);
         match self.image {
             Image::Stream(mut stream) => {
@@ -133,7 +135,8 @@ impl Import {
         stop::check()?;
         let seconds = begun.elapsed().as_secs_f64();
         if !out.json {
-            println!("{} in {seconds:.1} s", output::size(size));
+            let rate = output::size((own as f64 / seconds) as u64);
+            println!("{} in {seconds:.1} s, {rate}/s", output::size(own));
         }
         Ok(())
     }
@@ -342,6 +345,17 @@ fn serve_nbd(socket: &Path, path: &Path, args: &ExportArgs, out: Out) -> Result<
         }
     }
     Ok(())
+}
+
+/// Serves the volume at `socket` to one NBD client, read-only, until the client hangs up.
+pub(crate) fn serve_read_only(client: &UnixStream, socket: &Path) -> Result<()> {
+    let mut volume = nbd::connect(socket)?;
+    let offer = Offer {
+        name: String::new(),
+        size: volume.capacity(),
+        writable: false,
+    };
+    nbd::serve(client, &mut volume, &offer)
 }
 
 /// Removes a socket at the end.
