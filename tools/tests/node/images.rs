@@ -95,13 +95,81 @@ fn images_of_all_formats_can_be_imported_and_exported() {
         tool("qemu-img", &["compare", "-f", driver, "-F", "raw", &back, &raw]);
         node.run(&["volume", "delete", format]);
     }
+    let (ova, iso) = (ova(&place, "a.vmdk"), place.str("a.iso"));
+    import(&place, &node, "ova", &["--from", &ova], &raw);
+    node.run(&["volume", "delete", "ova"]);
+    tool("xorriso", &["-as", "mkisofs", "-o", &iso, &raw]);
+    import(&place, &node, "iso", &["--from", &iso], &iso);
+    node.run(&["volume", "delete", "iso"]);
     // Neither the exported file nor the volume takes space for zeros.
     let room = |path: &str| std::fs::metadata(path).unwrap().blocks() * 512;
     assert!(room(&place.str("out.raw")) < 4 << 20);
-    let status = node.status();
-    let used =
-        status["disks"][0]["capacity"].as_u64().unwrap() - status["disks"][0]["free"].as_u64().unwrap();
-    assert!(used < 4 << 20, "{used}");
+    node.wait("only the data of one volume takes space", |status| {
+        let bytes = |field: &str| status["disks"][0][field].as_u64().unwrap();
+        bytes("capacity") - bytes("free") < 4 << 20
+    });
+    assert_eq!(node.terminate(), Some(0));
+}
+
+/// Packs a VMDK of this place into an OVA.
+fn ova(place: &Place, vmdk: &str) -> String {
+    let ova = place.str("a.ova");
+    tool("tar", &["-cf", &ova, "-C", &place.str(""), vmdk]);
+    ova
+}
+
+/// The cap is on the private memory of the command and of each program that it runs. The buffer that the command shares with
+/// the node has a fixed size, and does not count.
+#[test]
+fn full_images_of_all_formats_need_less_memory_than_a_tenth_of_their_size() {
+    const BYTES: u64 = 640 << 20;
+    let place = Place::new();
+    let (node, original) = (node(&place), place.str("full.raw"));
+    let mut file = File::create(&original).unwrap();
+    let mut block = [0x5a; 4096];
+    for number in 0..BYTES / 4096 {
+        block[..8].copy_from_slice(&number.to_le_bytes());
+        file.write_all(&block).unwrap();
+    }
+    let (control, socket) = (place.str("state/control.sock"), place.str("v.sock"));
+    let capped = |arguments: &[&str]| {
+        // The stack of each thread counts with its whole size.
+        let cap = [
+            &format!("--data={}", BYTES / 10),
+            "--stack=1048576",
+            env!("CARGO_BIN_EXE_unibody"),
+        ];
+        tool(
+            "prlimit",
+            &[&cap[..], arguments, &["--control", &control]].concat(),
+        );
+    };
+    tool("zstd", &["-1", &original]);
+    // Each export is compared with the original, and is the next import.
+    let mut image = format!("{original}.zst");
+    for (format, driver) in [
+        ("raw", "raw"),
+        ("qcow2", "qcow2"),
+        ("vhdx", "vhdx"),
+        ("vmdk", "vmdk"),
+        ("vhd", "vpc"),
+        ("raw", "raw"),
+    ] {
+        capped(&[
+            "volume", "create", "v", "--mirror", "1", "--socket", &socket, "--from", &image,
+        ]);
+        std::fs::remove_file(&image).unwrap();
+        image = place.str(&format!("out.{format}"));
+        capped(&["volume", "export", "v", &image]);
+        tool(
+            "qemu-img",
+            &["compare", "-f", driver, "-F", "raw", &image, &original],
+        );
+        node.run(&["volume", "delete", "v"]);
+        node.wait("the space is free again", |status| {
+            status["disks"][0]["free"].as_u64() > Some(2 * BYTES)
+        });
+    }
     assert_eq!(node.terminate(), Some(0));
 }
 
@@ -201,6 +269,24 @@ fn a_failed_import_leaves_no_volume() {
         &["create", "-f", "qcow2", "-o", &options, &image, "1M"],
     );
     assert!(refused(&image, &[]).contains("another file"));
+
+    let vmdk = place.str("a.vmdk");
+    tool(
+        "qemu-img",
+        &[
+            "create",
+            "-f",
+            "vmdk",
+            "-o",
+            "subformat=monolithicFlat",
+            &vmdk,
+            "1M",
+        ],
+    );
+    for descriptor in [ova(&place, "a.vmdk"), vmdk] {
+        let said = refused(&descriptor, &[]);
+        assert!(said.contains("other file"), "{said}");
+    }
 
     // Truncate the image, so that its tables point beyond its end.
     tool("qemu-img", &["convert", "-O", "qcow2", &raw(&place), &image]);
