@@ -25,13 +25,17 @@ use crate::host::Host;
 use crate::log::LogArgs;
 use crate::output::{self, Out, parse_size};
 use crate::service;
-use crate::target::{NODE_DIR, NodeArgs, runtime, segment};
+use crate::target::{NODE_DIR, NodeArgs, SYSTEM_DIR, runtime, segment};
 
 /// The default port of a node.
-const PORT: u16 = 7400;
+pub(crate) const PORT: u16 = 7400;
+/// Seconds that guests have by default when their machine shuts down.
+const SHUTDOWN_SECONDS: u64 = 60;
 /// Length of the longest path of a node's directory, bytes. The path of a socket in it, `volumes/v.sock`, has to fit
 /// into 107 bytes.
 const DIRECTORY_BYTES_MAX: usize = 92;
+/// The unit that the package installs.
+const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/unibody.service";
 /// How to make a node reachable that listens only on the loopback address.
 const MOVE: &str = "set `listen` and `address` in its node.json to its machine's address in the cluster's network, and restart it with \
                     `unibody node run`";
@@ -50,9 +54,13 @@ pub(crate) enum NodeCommand {
     },
     /// Run an existing node in the foreground.
     Run {
-        /// Its directory.
-        #[arg(long, default_value = NODE_DIR)]
+        /// Its directory [default: the first of ./node and /var/lib/unibody that has a node].
+        #[arg(long, default_value = existing_dir(), hide_default_value = true)]
         dir: PathBuf,
+        /// Under systemd: seconds that guests have to shut down when the machine shuts down. Then they are killed.
+        #[arg(long, value_name = "SECONDS", env = "UNIBODY_SHUTDOWN_TIMEOUT", default_value_t = SHUTDOWN_SECONDS)]
+        #[arg(value_parser = clap::value_parser!(u64).range(..=SECONDS_MAX))]
+        shutdown_timeout: u64,
         #[command(flatten)]
         log: LogArgs,
     },
@@ -61,8 +69,8 @@ pub(crate) enum NodeCommand {
         /// Print the API token instead, which is for users and programs.
         #[arg(long)]
         api: bool,
-        /// The node's directory.
-        #[arg(long, default_value = NODE_DIR)]
+        /// The node's directory [default: the first of ./node and /var/lib/unibody that has a node].
+        #[arg(long, default_value = existing_dir(), hide_default_value = true)]
         dir: PathBuf,
     },
     /// List the nodes of the cluster.
@@ -106,9 +114,9 @@ impl NodeCommand {
 /// Settings of a new node.
 #[derive(Args)]
 pub(crate) struct SetupArgs {
-    /// Directory for the node's configuration and state.
-    #[arg(long, default_value = NODE_DIR)]
-    dir: PathBuf,
+    /// Directory for the node's configuration and state [default: ./node; with --setup-only /var/lib/unibody, if the package is installed].
+    #[arg(long)]
+    dir: Option<PathBuf>,
     /// Its name [default: the host name of this machine].
     #[arg(long)]
     name: Option<String>,
@@ -190,7 +198,7 @@ fn reaches_far(listen: &str, address: &str) -> Result<bool> {
 }
 
 /// Whether an address belongs to this machine.
-fn is_here(address: &str) -> bool {
+pub(crate) fn is_here(address: &str) -> bool {
     // The system refuses to bind a socket to a foreign address.
     let is_ours = |there: SocketAddr| UdpSocket::bind((there.ip(), 0)).is_ok();
     address
@@ -199,7 +207,7 @@ fn is_here(address: &str) -> bool {
 }
 
 /// Refuses an address at which the nodes at `seeds`, which the token names, could not reach a new node.
-fn check_address(listen: &str, address: &str, seeds: &[String]) -> Result<()> {
+pub(crate) fn check_address(listen: &str, address: &str, seeds: &[String]) -> Result<()> {
     let far = reaches_far(listen, address)?;
     let other = seeds.iter().find(|seed| *seed != address);
     if other.is_none() && !seeds.is_empty() {
@@ -225,7 +233,7 @@ fn check_address(listen: &str, address: &str, seeds: &[String]) -> Result<()> {
 }
 
 /// The address of this machine that it uses to reach a node.
-fn local_address(node: &str) -> Result<IpAddr> {
+pub(crate) fn local_address(node: &str) -> Result<IpAddr> {
     let there = node.to_socket_addrs()?.next().context("it has no address")?;
     let any = if there.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     let socket = UdpSocket::bind(any)?;
@@ -255,9 +263,25 @@ pub(crate) fn absolute(text: &str) -> Result<String> {
     Ok(spec.to_string())
 }
 
+/// The default directory of a node that exists.
+fn existing_dir() -> &'static str {
+    let has_node = |dir: &&str| Path::new(dir).join("node.json").exists();
+    [NODE_DIR, SYSTEM_DIR]
+        .into_iter()
+        .find(has_node)
+        .unwrap_or(NODE_DIR)
+}
+
+pub(crate) fn host_name() -> String {
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname");
+    name.unwrap_or_default().trim().to_owned()
+}
+
 impl SetupArgs {
     fn make(self, token: Option<&JoinToken>) -> Result<PathBuf> {
-        let host = || std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+        let for_service = self.setup_only && Path::new(PACKAGED_UNIT).exists();
+        let default = if for_service { SYSTEM_DIR } else { NODE_DIR };
+        let dir = self.dir.unwrap_or_else(|| default.into());
         let disks = self.disks.iter().map(|text| absolute(text));
         let seeds = token.map(|token| token.seeds.as_slice()).unwrap_or_default();
         let listen = match self.listen {
@@ -276,9 +300,9 @@ impl SetupArgs {
             .parse::<Address>()
             .with_context(|| format!("--listen {listen}"))?;
         let address = self.address.unwrap_or_else(|| listen.clone());
-        check_directory(&whole_path(&self.dir)?)?;
+        check_directory(&whole_path(&dir)?)?;
         check_address(&listen, &address, seeds)?;
-        let name = self.name.unwrap_or_else(|| host().trim().to_owned());
+        let name = self.name.unwrap_or_else(host_name);
         if !is_name(&name) {
             return Err(Refused::Name(name)).context("choose a name for the node with --name");
         }
@@ -294,8 +318,13 @@ impl SetupArgs {
             faults: self.faults,
             out_after: Duration::from_secs(self.out_after),
         };
-        NodeConfig::make(&self.dir, setup, token)?;
-        Ok(self.dir)
+        NodeConfig::make(&dir, setup, token)?;
+        if self.disks.is_empty() {
+            eprintln!(
+                "unibody: no --disk was given, so this node stores no data. To add a disk: `unibody disk format DISK`, then `unibody disk add DISK`"
+            );
+        }
+        Ok(dir)
     }
 }
 
@@ -314,19 +343,29 @@ pub(crate) fn run(command: NodeCommand, out: Out) -> Result<()> {
                         " --listen 127.0.0.1:PORT --dir DIR --name NAME",
                     ),
                 };
-                output::tell(format_args!("{who} join with: unibody node join {token}{more}"));
+                let only = if setup_only { " --setup-only" } else { "" };
+                output::tell(format_args!(
+                    "{who} join with: unibody node join {token}{more}{only}"
+                ));
+                eprintln!(
+                    "unibody: add `--disk DISK` to that line, after `unibody disk format DISK`: a node without a disk stores no data"
+                );
             }
-            run_node(&dir, &Start::Init, setup_only, out)
+            run_node(&dir, &Start::Init, setup_only, SHUTDOWN_SECONDS, out)
         }
         NodeCommand::Join { token, setup } => {
             let token = read_token(&token)?;
             let setup_only = setup.setup_only;
             let dir = setup.make(Some(&token))?;
-            run_node(&dir, &Start::Join(token.seeds), setup_only, out)
+            run_node(&dir, &Start::Join(token.seeds), setup_only, SHUTDOWN_SECONDS, out)
         }
-        NodeCommand::Run { dir, .. } => {
+        NodeCommand::Run {
+            dir,
+            shutdown_timeout,
+            ..
+        } => {
             let config = NodeConfig::load(&dir)?;
-            run_node(&dir, &Start::Resume(config.seeds), false, out)
+            run_node(&dir, &Start::Resume(config.seeds), false, shutdown_timeout, out)
         }
         NodeCommand::Token { api, dir } => {
             let token = match api {
@@ -377,7 +416,7 @@ fn warn_if_unreachable(config: &NodeConfig) {
 }
 
 /// Runs a node until it is stopped; with `setup_only` only until it is ready.
-fn run_node(dir: &Path, start: &Start, setup_only: bool, out: Out) -> Result<()> {
+fn run_node(dir: &Path, start: &Start, setup_only: bool, shutdown_seconds: u64, out: Out) -> Result<()> {
     let config = NodeConfig::load(dir)?;
     let dir = whole_path(dir)?;
     let stop = unibody_control::node::stop_on_signals().context("signals can not be caught")?;
@@ -387,14 +426,18 @@ fn run_node(dir: &Path, start: &Start, setup_only: bool, out: Out) -> Result<()>
         warn_if_unreachable(&config);
     }
     let running: Arc<OnceLock<AgentHandle>> = Arc::default();
-    let started = Arc::clone(&running);
+    let host = Arc::new(Host(RuntimeRoot::new(runtime(&dir))));
+    let (started, vms) = (Arc::clone(&running), Arc::clone(&host));
     std::thread::Builder::new()
         .name("signals".into())
         .spawn(move || {
             // The channel stays open as long as the process runs.
             while stop.recv().is_ok() {
                 match started.get() {
-                    Some(agent) => agent.stop(),
+                    Some(agent) => {
+                        service::before_stop(&*vms, Duration::from_secs(shutdown_seconds));
+                        agent.stop();
+                    }
                     // The node has not opened anything yet. It may wait for its address or for other nodes for a long
                     // time.
                     None if resumes => std::process::exit(0),
@@ -403,7 +446,6 @@ fn run_node(dir: &Path, start: &Start, setup_only: bool, out: Out) -> Result<()>
                 }
             }
         })?;
-    let host = Arc::new(Host(RuntimeRoot::new(runtime(&dir))));
     let mut agent = match Agent::start(&dir, config, start, host.clone()) {
         Ok(agent) => agent,
         Err(error) => {

@@ -1,11 +1,28 @@
-//! Tells systemd that a node is ready, if systemd has started it with `Type=notify`.
+//! The node as a service of systemd: it reports when it is ready, moves each VM into a scope, and shuts its guests down when
+//! the machine shuts down.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Once, PoisonError, RwLock, RwLockReadGuard};
+use std::time::Duration;
 
-/// To be called once the node serves.
-pub(crate) fn is_ready() {
+use unibody_control::cluster::vm_host::VmHost;
+
+/// The variable in which the unit passes its name.
+const UNIT_ENV: &str = "UNIBODY_UNIT";
+/// While this file exists, a stop of the service shuts the guests down too. The removal of the package uses it.
+const STOP_VMS: &str = "/run/unibody-stop-vms";
+/// Time that a stop may need besides the wait for guests: to finish starts, kill VMs and close the disks.
+const STOP_RESERVE: Duration = Duration::from_secs(180);
+
+/// Each start of a VM holds this for reading. The shutdown takes it for writing, and never releases it.
+static STARTS: RwLock<()> = RwLock::new(());
+
+fn notify(message: &str) {
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else {
         return;
     };
@@ -13,8 +30,107 @@ pub(crate) fn is_ready() {
         Some(name) => SocketAddr::from_abstract_name(name),
         None => SocketAddr::from_pathname(&path),
     };
-    let told = address.and_then(|address| UnixDatagram::unbound()?.send_to_addr(b"READY=1", &address));
+    let told =
+        address.and_then(|address| UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address));
     if let Err(error) = told {
-        tracing::warn!("systemd can not be told that the node is ready: {error}");
+        tracing::warn!("{message} can not be sent to systemd: {error}");
     }
+}
+
+fn ask_systemd(command: &mut Command) -> std::io::Result<Output> {
+    command.env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).output()
+}
+
+/// To be called once the node serves.
+pub(crate) fn is_ready() {
+    notify("READY=1");
+}
+
+/// To be held during the start of a VM. Once the machine shuts down, this blocks until the process ends. An error would
+/// count as a fault of the VM, and move it to another node.
+pub(crate) fn start_permit() -> RwLockReadGuard<'static, ()> {
+    STARTS.read().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Moves the process of a VM into a scope of its own, if the node is a service. If that fails the VM stays in the service's
+/// control group, where `KillMode=process` protects it.
+pub(crate) fn move_to_scope(vm: &str, pid: u32) {
+    let Ok(unit) = std::env::var(UNIT_ENV) else {
+        return;
+    };
+    let mut command = Command::new("busctl");
+    command
+        .args(["call", "org.freedesktop.systemd1", "/org/freedesktop/systemd1"])
+        .args(["org.freedesktop.systemd1.Manager", "StartTransientUnit"])
+        // The scope of the VM's last run may still exist, so the name has the process id.
+        .args([
+            "ssa(sv)a(sa(sv))",
+            &format!("unibody-vm-{vm}-{pid}.scope"),
+            "fail",
+        ])
+        .arg("5")
+        .args(["PIDs", "au", "1", &pid.to_string()])
+        .args(["Description", "s", &format!("Unibody VM {vm}")])
+        .args(["Slice", "s", "machine.slice"])
+        .args(["CollectMode", "s", "inactive-or-failed"])
+        // Units stop in reverse order, so systemd signals the VMM only after the node has ended.
+        .args(["Before", "as", "1", &unit])
+        .arg("0");
+    let why = match ask_systemd(&mut command) {
+        Ok(output) if output.status.success() => return,
+        Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+        Err(error) => error.to_string(),
+    };
+    tracing::warn!(
+        vm,
+        "VM {vm} runs without a systemd scope of its own (is dbus installed?): busctl: {why}"
+    );
+}
+
+fn machine_shuts_down() -> bool {
+    match ask_systemd(Command::new("systemctl").arg("is-system-running")) {
+        Ok(output) => output.stdout.trim_ascii() == b"stopping",
+        Err(error) => {
+            tracing::warn!("systemctl can not be asked whether the machine shuts down: {error}");
+            false
+        }
+    }
+}
+
+/// To be called before the node stops, while it still serves its volumes. If the machine shuts down, this shuts all guests
+/// down side by side, and kills those that take longer than `timeout`. Otherwise the VMs keep running.
+pub(crate) fn before_stop(host: &dyn VmHost, timeout: Duration) {
+    static DONE: Once = Once::new();
+    if std::env::var_os(UNIT_ENV).is_some() && (Path::new(STOP_VMS).exists() || machine_shuts_down()) {
+        DONE.call_once(|| stop_vms(host, timeout));
+    }
+}
+
+fn stop_vms(host: &dyn VmHost, timeout: Duration) {
+    notify(&format!(
+        "EXTEND_TIMEOUT_USEC={}",
+        (timeout + STOP_RESERVE).as_micros()
+    ));
+    std::mem::forget(STARTS.write());
+    let names = host.running().unwrap_or_else(|error| {
+        tracing::error!("the VMs can not be listed, so their guests are not shut down: {error}");
+        Vec::new()
+    });
+    tracing::info!(
+        "shutting down {} VMs, which have {} s",
+        names.len(),
+        timeout.as_secs()
+    );
+    std::thread::scope(|scope| {
+        for vm in &names {
+            let stop = move || {
+                if let Err(error) = host.stop(vm, timeout, &AtomicBool::new(false)) {
+                    tracing::error!(vm, "VM {vm} can not be shut down: {error}");
+                }
+            };
+            if std::thread::Builder::new().spawn_scoped(scope, stop).is_err() {
+                stop();
+            }
+        }
+    });
 }

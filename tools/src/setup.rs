@@ -1,0 +1,266 @@
+//! `unibody setup`: asks for the settings of a new node, then runs `disk format`, `node init` or `node join`, and `systemctl`.
+//!
+//! Invariants: nothing is changed before the last question is answered. A disk is formatted only after the answer `erase`, and
+//! never with `--force`. The end of the input is never taken for an answer.
+
+use std::io::{BufRead, Read, Write};
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, bail, ensure};
+use unibody_control::address::Address;
+use unibody_control::cluster::JoinToken;
+use unibody_control::state::{Refused, is_name};
+use unibody_dataplane::disk::spec::{Backend, DiskSpec};
+
+use crate::node::{self, PORT};
+use crate::output::Out;
+use crate::target::SYSTEM_DIR;
+
+/// Longest answer, bytes.
+const ANSWER_BYTES_MAX: usize = 8192;
+
+#[derive(clap::Args)]
+pub(crate) struct WizardArgs {
+    /// Directory for the node's configuration and state.
+    #[arg(long, default_value = SYSTEM_DIR)]
+    dir: String,
+}
+
+struct Disk {
+    path: String,
+    erase: bool,
+}
+
+/// Repeats a question until `parse` accepts the answer. An empty answer stands for `default`.
+fn ask<T>(question: &str, default: &str, parse: impl Fn(&str) -> Result<T>) -> Result<T> {
+    loop {
+        match default {
+            "" => write!(std::io::stderr(), "{question}: ")?,
+            _ => write!(std::io::stderr(), "{question} [{default}]: ")?,
+        }
+        let mut line = String::new();
+        let read = std::io::stdin()
+            .lock()
+            .take(ANSWER_BYTES_MAX as u64)
+            .read_line(&mut line);
+        match read.context("the answer can not be read: nothing was changed")? {
+            0 => bail!("the input ended before the last question: nothing was changed"),
+            ANSWER_BYTES_MAX => {
+                bail!("an answer must be shorter than {ANSWER_BYTES_MAX} bytes: nothing was changed")
+            }
+            _ => {}
+        }
+        let answer = line.trim();
+        match parse(if answer.is_empty() { default } else { answer }) {
+            Ok(value) => return Ok(value),
+            Err(error) => eprintln!("{error:#}"),
+        }
+    }
+}
+
+fn confirm(question: &str, default: &str) -> Result<bool> {
+    ask(question, default, |answer| match answer.to_lowercase().as_str() {
+        "y" | "yes" => Ok(true),
+        "n" | "no" => Ok(false),
+        _ => bail!("answer yes or no"),
+    })
+}
+
+/// The output of a program that describes the machine. It only helps to answer, so a failure gives an empty text.
+fn look(program: &str, arguments: &[&str]) -> String {
+    let output = Command::new(program)
+        .args(arguments)
+        .stdin(Stdio::null())
+        .output();
+    let bytes = output.map(|output| output.stdout).unwrap_or_default();
+    String::from_utf8_lossy(&bytes).trim_end().to_owned()
+}
+
+fn ask_address(token: Option<&JoinToken>) -> Result<String> {
+    let own = look("hostname", &["--all-ip-addresses"]);
+    eprintln!("Nodes do not encrypt storage traffic, so choose a private network. This machine has: {own}");
+    let seeds = token.map(|token| token.seeds.as_slice()).unwrap_or_default();
+    let towards = seeds.iter().find_map(|seed| node::local_address(seed).ok());
+    let is_private = |ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if ip.is_private());
+    let private = own.split(' ').filter_map(|ip| ip.parse().ok()).find(is_private);
+    let with_port = |ip| SocketAddr::new(ip, PORT).to_string();
+    let default = towards.or(private).map(with_port).unwrap_or_default();
+    ask("Address of this node", &default, |answer| {
+        let address = answer.parse().map_or_else(|_| answer.to_owned(), with_port);
+        address.parse::<Address>()?;
+        ensure!(
+            node::is_here(&address),
+            "{address} is not an address of this machine"
+        );
+        node::check_address(&address, &address, seeds)?;
+        Ok(address)
+    })
+}
+
+/// A path of a file or device that survives a reboot: its link in `links`, if there is one.
+fn stable_path(given: &str, links: &Path) -> Result<PathBuf> {
+    let real = std::fs::canonicalize(given).with_context(|| format!("{given} can not be used"))?;
+    ensure!(
+        !real.is_dir(),
+        "{given} is a directory: name a block device or a file"
+    );
+    let entries = std::fs::read_dir(links).into_iter().flatten().flatten();
+    let leads_there = |link: &PathBuf| link.canonicalize().is_ok_and(|target| target == real);
+    Ok(entries
+        .map(|entry| entry.path())
+        .filter(leads_there)
+        .min()
+        .unwrap_or(real))
+}
+
+fn ask_disks() -> Result<Vec<Disk>> {
+    eprintln!(
+        "{}",
+        look(
+            "lsblk",
+            &["--paths", "--output", "NAME,SIZE,MODEL,FSTYPE,MOUNTPOINT"]
+        )
+    );
+    let mut disks: Vec<Disk> = Vec::new();
+    loop {
+        let path = ask("A disk for volumes, or nothing to go on", "", |answer| {
+            if answer.is_empty() {
+                return Ok(None);
+            }
+            let path = stable_path(answer, Path::new("/dev/disk/by-id"))?;
+            let text = path.to_string_lossy().into_owned();
+            let spec: DiskSpec = text.parse()?;
+            let is_plain = matches!(spec.backend, Backend::Path(read) if read == path);
+            ensure!(is_plain, "{text} would be read as a disk with options: rename it");
+            ensure!(
+                disks.iter().all(|disk| disk.path != text),
+                "{answer} was named already"
+            );
+            Ok(Some(text))
+        })?;
+        let Some(path) = path else {
+            return Ok(disks);
+        };
+        let question =
+            format!("{path}: `erase` all data on it, `keep` what `unibody disk format` made, or `skip` it");
+        let erase = ask(&question, "skip", |answer| match answer {
+            "erase" => Ok(Some(true)),
+            "keep" => Ok(Some(false)),
+            "skip" => Ok(None),
+            _ => bail!("answer erase, keep or skip"),
+        })?;
+        disks.extend(erase.map(|erase| Disk { path, erase }));
+    }
+}
+
+/// Runs a command line. Only its progress and errors are shown.
+fn execute(words: &[&str], input: &str) -> Result<()> {
+    let line = words.join(" ");
+    let program = match words[0] {
+        "unibody" => std::env::current_exe()?,
+        other => other.into(),
+    };
+    let mut command = Command::new(program);
+    command
+        .args(&words[1..])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null());
+    let mut child = command
+        .spawn()
+        .with_context(|| format!("`{line}` can not be started"))?;
+    if let Some(mut stdin) = child.stdin.take() {
+        // A command that does not read its input has failed, which its status shows.
+        stdin.write_all(input.as_bytes()).ok();
+    }
+    ensure!(
+        child.wait()?.success(),
+        "`{line}` failed. The commands before it are done: go on from there"
+    );
+    Ok(())
+}
+
+pub(crate) fn run(args: &WizardArgs, out: Out) -> Result<()> {
+    let dir = Path::new(&args.dir);
+    let is_system = dir == Path::new(SYSTEM_DIR);
+    if is_system && !rustix::process::geteuid().is_root() {
+        bail!("only root can set up a node in {SYSTEM_DIR}: use sudo, or name another directory with --dir");
+    }
+    if dir.join("node.json").exists() {
+        bail!(
+            "{0} has a node already: see `unibody status --node-dir {0}`",
+            args.dir
+        );
+    }
+    let question = "Token of the cluster to join, or nothing to create a cluster";
+    let token = ask(question, "", |answer| match answer {
+        "" => Ok(None),
+        _ => answer.parse::<JoinToken>().map(Some).map_err(anyhow::Error::msg),
+    })?;
+    let name = ask("Name of this node", &node::host_name(), |answer| {
+        ensure!(is_name(answer), Refused::Name(answer.to_owned()));
+        Ok(answer.to_owned())
+    })?;
+    let address = ask_address(token.as_ref())?;
+    let disks = ask_disks()?;
+    let has_unit = is_system && !look("systemctl", &["cat", "unibody.service"]).is_empty();
+    let start = has_unit && confirm("Run the node now and at every boot?", "yes")?;
+
+    let mut create = match token {
+        Some(_) => vec!["unibody", "node", "join", "-"],
+        None => vec!["unibody", "node", "init"],
+    };
+    create.extend([
+        "--setup-only",
+        "--dir",
+        &args.dir,
+        "--name",
+        &name,
+        "--listen",
+        &address,
+    ]);
+    create.extend(disks.iter().flat_map(|disk| ["--disk", &disk.path]));
+    let erased = disks.iter().filter(|disk| disk.erase);
+    let mut steps: Vec<_> = erased
+        .map(|disk| vec!["unibody", "disk", "format", &disk.path])
+        .collect();
+    steps.push(create);
+    steps.extend(start.then(|| vec!["systemctl", "enable", "--now", "unibody"]));
+    eprintln!("");
+    steps.iter().for_each(|step| eprintln!("    {}", step.join(" ")));
+    ensure!(confirm("Run these commands?", "no")?, "nothing was changed");
+    // The token goes by the standard input, because every user of the machine can see a command line.
+    let token = token.map(|token| token.to_string()).unwrap_or_default();
+    steps.iter().try_for_each(|step| execute(step, &token))?;
+
+    let join = node::join_token(dir)?.to_string();
+    let state = match start {
+        true => "runs: see `unibody status`".to_owned(),
+        false => format!("is set up: `unibody node run --dir {}` runs it", args.dir),
+    };
+    let text = format!("node {name} {state}\nother machines join by `unibody setup` with this token: {join}");
+    out.done(
+        &text,
+        &serde_json::json!({ "node": name, "address": address, "join": join, "running": start }),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_device_is_named_by_its_stable_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let [links, sda, sdb] =
+            ["by-id", "sda", "sdb"].map(|name| dir.path().canonicalize().unwrap().join(name));
+        std::fs::create_dir(&links).unwrap();
+        std::fs::write(&sda, "").unwrap();
+        std::fs::write(&sdb, "").unwrap();
+        std::os::unix::fs::symlink("../sdb", links.join("serial")).unwrap();
+        let stable = |path: &Path| stable_path(path.to_str().unwrap(), &links).unwrap();
+        assert_eq!(stable(&sdb), links.join("serial"));
+        assert_eq!(stable(&sda), sda);
+    }
+}

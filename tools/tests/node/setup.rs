@@ -1,0 +1,106 @@
+//! The wizard `unibody setup`, with its answers in a pipe. The tests in `tools/tests/debian` join nodes with it.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::net::TcpListener;
+use std::process::{Command, Stdio};
+
+use super::common::{Place, output, program, runs};
+
+/// Runs the wizard. Returns its JSON and its questions.
+fn setup(place: &Place, answers: &str) -> (serde_json::Value, String) {
+    let mut command = program();
+    command.args(["setup", "--json", "--dir", &place.str("node")]);
+    let (input, mut keys) = std::io::pipe().unwrap();
+    keys.write_all(answers.as_bytes()).unwrap();
+    drop(keys);
+    let output = command.stdin(input).output().unwrap();
+    let result: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(output.status.success(), result["error"].is_null());
+    (result, String::from_utf8(output.stderr).unwrap())
+}
+
+fn free_address() -> String {
+    TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .to_string()
+}
+
+fn empty_disk(place: &Place, name: &str) -> String {
+    File::create(place.path(name))
+        .unwrap()
+        .set_len(128 << 20)
+        .unwrap();
+    place.str(name)
+}
+
+fn is_formatted(disk: &str) -> bool {
+    output(&["disk", "check", disk]).status.success()
+}
+
+#[test]
+fn the_wizard_repeats_questions_and_formats_only_what_it_may_erase() {
+    let place = Place::new();
+    let [erased, skipped] = ["a", "b"].map(|name| empty_disk(&place, name));
+    let (kept, missing, address) = (place.disk("c", "128M"), place.str("d"), free_address());
+    let answers = format!(
+        "no token\n\nno name\nn1\n0.0.0.0\n{address}\n{missing}\n{erased}\nerase\n{erased}\n{skipped}\nyes\n\n{kept}\nkeep\n\nyes\n"
+    );
+    let (result, asked) = setup(&place, &answers);
+    assert_eq!(result["node"], "n1", "{asked}");
+    assert_eq!(
+        result["join"],
+        runs(&["node", "token", "--dir", &place.str("node")]).trim()
+    );
+    assert!(is_formatted(&erased) && !is_formatted(&skipped));
+    let config = fs::read_to_string(place.path("node/node.json")).unwrap();
+    assert!(
+        config.contains(&erased) && config.contains(&kept) && !config.contains(&skipped),
+        "{config}"
+    );
+    assert!(setup(&place, &answers).1.contains("has a node already"));
+}
+
+#[test]
+fn the_wizard_changes_nothing_without_consent_and_never_erases_a_file_system() {
+    let place = Place::new();
+    let disk = empty_disk(&place, "a");
+    let answers = format!("\nn1\n{}\n{disk}\nerase\n", free_address());
+    for end in ["", "\n", "\n\n", "\nno\n"] {
+        let (_, asked) = setup(&place, &format!("{answers}{end}"));
+        assert!(
+            asked.contains("nothing was changed") && !is_formatted(&disk),
+            "{asked}"
+        );
+    }
+    let made = Command::new("/sbin/mkfs.ext4")
+        .args(["-q", &disk])
+        .stdin(Stdio::null())
+        .status();
+    assert!(made.unwrap().success());
+    let before = fs::read(&disk).unwrap();
+    let (_, asked) = setup(&place, &format!("{answers}\nyes\n"));
+    assert!(asked.contains("--force"), "{asked}");
+    assert!(fs::read(&disk).unwrap() == before && !place.path("node").exists());
+}
+
+#[test]
+fn init_says_that_a_node_needs_a_disk() {
+    let place = Place::new();
+    let made = output(&[
+        "node",
+        "init",
+        "--setup-only",
+        "--dir",
+        &place.str("node"),
+        "--listen",
+        &free_address(),
+    ]);
+    let said = String::from_utf8(made.stderr).unwrap();
+    assert!(
+        said.contains("no --disk was given") && said.contains("add `--disk DISK`"),
+        "{said}"
+    );
+}
