@@ -1,7 +1,10 @@
 //! Project automation. `cargo xtask test` is everything CI runs, and installs what it needs for that.
 //!
-//! `--quick` leaves out what is slow (guests, most seeds), `--soak` runs many more seeds.
+//! `--quick` leaves out what is slow (guests, most seeds), `--soak` runs many more seeds. `cargo xtask deb` builds the Debian package.
 
+mod deb;
+
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::Instant;
 
@@ -25,6 +28,20 @@ const PACKAGES: &[(&str, &str)] = &[
     ("e2fsprogs", "/sbin/mkfs.ext4"),
     ("btrfs-progs", "/sbin/mkfs.btrfs"),
     ("strace", "/usr/bin/strace"),
+    ("dnsmasq-base", "/usr/sbin/dnsmasq"),
+    ("ovmf", "/usr/share/OVMF/OVMF_CODE_4M.fd"),
+    ("openssh-client", "/usr/bin/ssh"),
+    ("xorriso", "/usr/bin/xorriso"),
+    ("mtools", "/usr/bin/mcopy"),
+    ("ethtool", "/usr/sbin/ethtool"),
+    ("iptables", "/usr/sbin/iptables"),
+    (
+        "debian-installer-12-netboot-amd64",
+        "/usr/lib/debian-installer/images/12/amd64",
+    ),
+    ("mmdebstrap", "/usr/bin/mmdebstrap"),
+    ("fdisk", "/sbin/sfdisk"),
+    ("dpkg-dev", "/usr/bin/dpkg-shlibdeps"),
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -37,22 +54,44 @@ enum Amount {
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let amount = match arguments[..] {
-        ["test"] => Amount::Normal,
-        ["test", "--quick"] => Amount::Quick,
-        ["test", "--soak"] => Amount::Soak,
+    let result = match arguments[..] {
+        ["test"] => test(Amount::Normal),
+        ["test", "--quick"] => test(Amount::Quick),
+        ["test", "--soak"] => test(Amount::Soak),
+        ["deb"] => package(None),
+        ["deb", "--program", program] => package(Some(program)),
         _ => {
-            eprintln!("use: cargo xtask test [--quick | --soak]");
+            eprintln!("use: cargo xtask test [--quick | --soak]\n     cargo xtask deb [--program PATH]");
             return ExitCode::from(2);
         }
     };
-    match test(amount) {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("xtask: {error:#}");
             ExitCode::FAILURE
         }
     }
+}
+
+/// Packages the given program, or else a release build. Prints the path of the package.
+fn package(program: Option<&str>) -> Result<()> {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../..")
+        .canonicalize()?;
+    let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| source.join("target"), PathBuf::from);
+    if program.is_none() {
+        let build = ["build", "--release", "--locked", "--package", "unibody-tools"];
+        run(Command::new("cargo").args(build).arg("--target-dir").arg(&target))?;
+    }
+    let package = deb::Package {
+        source: &source,
+        program: &program.map_or_else(|| target.join("release/unibody"), PathBuf::from),
+        revision: 1,
+        compression: "xz",
+    };
+    println!("{}", package.build(&target.join("debian"))?.display());
+    Ok(())
 }
 
 fn test(amount: Amount) -> Result<()> {
@@ -109,12 +148,13 @@ fn works(program: &str, argument: &str) -> bool {
         .is_ok_and(|output| output.status.success())
 }
 
+fn missing_packages() -> Vec<&'static str> {
+    let missing = PACKAGES.iter().filter(|(_, file)| !Path::new(file).exists());
+    missing.map(|&(name, _)| name).collect()
+}
+
 fn install_packages() -> Result<()> {
-    let missing: Vec<&str> = PACKAGES
-        .iter()
-        .filter(|(_, file)| !std::path::Path::new(file).exists())
-        .map(|&(name, _)| name)
-        .collect();
+    let missing = missing_packages();
     // The guests' kernel is fetched, not installed, so its package must be known.
     let lists = Command::new("apt-cache")
         .args(["show", "linux-image-cloud-amd64"])
@@ -132,6 +172,12 @@ fn install_packages() -> Result<()> {
         }
     }
     run(Command::new("apt-get").args(["update", "-qq"]))?;
+    install(&missing)?;
+    // apt may have removed one package to install another: qemu-system-x86 conflicts with a backport of qemu-utils.
+    install(&missing_packages())
+}
+
+fn install(missing: &[&str]) -> Result<()> {
     if missing.is_empty() {
         return Ok(());
     }
@@ -174,7 +220,7 @@ fn tests(amount: Amount) -> Result<()> {
         Amount::Quick => {
             command
                 .env("UNIBODY_SEEDS", "100")
-                .args(["-E", "not (binary(/^guest/) | test(/planted/))"]);
+                .args(["-E", "not (binary(/^guest/) | binary(debian) | test(/planted/))"]);
         }
         Amount::Normal => {}
         Amount::Soak => {

@@ -1,0 +1,111 @@
+//! Builds the Debian package from a compiled program and the files in `contrib/`, with the tools of dpkg-dev.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+
+/// Files of the source tree, with their directory in the package and their mode.
+const FILES: &[(&str, &str, &str)] = &[
+    ("contrib/debian/conffiles", "DEBIAN", "644"),
+    ("contrib/debian/postinst", "DEBIAN", "755"),
+    ("contrib/debian/prerm", "DEBIAN", "755"),
+    ("contrib/debian/postrm", "DEBIAN", "755"),
+    ("contrib/systemd/environment", "etc/unibody", "644"),
+    ("contrib/systemd/unibody.service", "usr/lib/systemd/system", "644"),
+    (
+        "contrib/systemd/05-unibody.network",
+        "usr/lib/systemd/network",
+        "644",
+    ),
+    (
+        "contrib/systemd/05-unibody.link",
+        "usr/lib/systemd/network",
+        "644",
+    ),
+    (
+        "contrib/networkmanager/unibody.conf",
+        "usr/lib/NetworkManager/conf.d",
+        "644",
+    ),
+    ("CHANGELOG.md", "usr/share/doc/unibody", "644"),
+];
+
+/// What goes into a package.
+pub(crate) struct Package<'a> {
+    /// The root of the source tree.
+    pub(crate) source: &'a Path,
+    /// The program `unibody`, built for this machine.
+    pub(crate) program: &'a Path,
+    /// The Debian revision, which follows the version.
+    pub(crate) revision: u32,
+    /// As for `dpkg-deb -Z`.
+    pub(crate) compression: &'a str,
+}
+
+fn run(command: &mut Command) -> Result<String> {
+    let output = command
+        .output()
+        .with_context(|| format!("{command:?} can not be started: is dpkg-dev installed?"))?;
+    ensure!(
+        output.status.success(),
+        "{command:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
+
+impl Package<'_> {
+    /// Writes the package into the directory `out`. Returns its path.
+    pub(crate) fn build(&self, out: &Path) -> Result<PathBuf> {
+        let out = std::path::absolute(out)?;
+        // The tools of dpkg-dev expect this layout.
+        let (debian, root) = (out.join("debian"), out.join("debian/tmp"));
+        if debian.exists() {
+            fs::remove_dir_all(&debian)?;
+        }
+        let program = self.install(&root)?;
+        let said = run(Command::new(&program).arg("--version"))?;
+        let version = said
+            .strip_prefix("unibody ")
+            .context("the program is not unibody")?;
+        // In Debian a tilde sorts a pre-release before its release.
+        let version = format!("{}-{}", version.replace('-', "~"), self.revision);
+        fs::copy(self.source.join("contrib/debian/control"), debian.join("control"))?;
+        // dpkg-gencontrol takes the version from here.
+        fs::write(
+            debian.join("changelog"),
+            format!("unibody ({version}) stable; urgency=medium\n"),
+        )?;
+        run(Command::new("dpkg-shlibdeps").arg(&program).current_dir(&out))?;
+        run(Command::new("dpkg-gencontrol").current_dir(&out))?;
+        // The modes must not depend on the umask.
+        run(Command::new("chmod").args(["-R", "u=rwX,go=rX,g-s"]).arg(&root))?;
+        let architecture = run(Command::new("dpkg").arg("--print-architecture"))?;
+        let package = out.join(format!("unibody_{version}_{architecture}.deb"));
+        let options = ["--root-owner-group", "-Z", self.compression, "--build"];
+        run(Command::new("dpkg-deb").args(options).args([&root, &package]))?;
+        fs::remove_dir_all(&debian)?;
+        Ok(package)
+    }
+
+    /// Puts all files of the package below `root`. Returns the path of the program there.
+    fn install(&self, root: &Path) -> Result<PathBuf> {
+        for (file, dir, mode) in FILES {
+            let paths = [root.join(dir), self.source.join(file)];
+            run(Command::new("install").args(["-D", "-m", mode, "-t"]).args(paths))?;
+        }
+        let (program, share) = (root.join("usr/bin/unibody"), root.join("usr/share"));
+        fs::copy(self.source.join("LICENSE"), share.join("doc/unibody/copyright"))?;
+        run(Command::new("cp")
+            .arg("-r")
+            .args([self.source.join("docs"), share.join("doc/unibody")]))?;
+        run(Command::new("install")
+            .args(["-D", "--strip"])
+            .args([self.program, &program]))?;
+        run(Command::new(&program).arg("manual").arg(&share))?;
+        run(Command::new("gzip").arg("-9nr").arg(share.join("man")))?;
+        Ok(program)
+    }
+}
