@@ -15,8 +15,8 @@ use anyhow::{Context, Result, bail};
 use super::cpio::Archive;
 use super::{Owned, POLL, kernel, run, tail, tool};
 
-/// Time for the guest to accept commands. It boots in seconds, but the machine may be busy.
-const BOOT_TIMEOUT: Duration = Duration::from_secs(180);
+/// Time for the guest to accept commands. It boots within a minute, but the machine may be busy.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time for the virtual machine to end after a power-off.
 const POWEROFF_TIMEOUT: Duration = Duration::from_secs(60);
 /// Largest output of one command, bytes.
@@ -67,9 +67,6 @@ impl LinuxGuest {
     pub fn start(options: &LinuxOptions) -> Result<Self> {
         let qemu = tool("qemu-system-x86_64", "qemu-system-x86")?;
         let (kernel, initramfs) = boot_files(&options.cache, &options.workdir)?;
-        let console = options.workdir.join("console.log");
-        let socket = options.workdir.join("commands.sock");
-        let log = fs::File::create(options.workdir.join("qemu.log"))?;
         let mut command = Command::new(qemu);
         command.args([
             "-machine",
@@ -80,14 +77,7 @@ impl LinuxGuest {
             "512M",
         ]);
         command.args(["-object", "memory-backend-memfd,id=mem0,size=512M,share=on"]);
-        command.args(["-nodefaults", "-no-user-config", "-no-reboot", "-display", "none"]);
         command.args(["-smp", &options.vcpus.to_string()]);
-        command.arg("-serial").arg(format!("file:{}", console.display()));
-        command.arg("-chardev").arg(format!(
-            "socket,id=commands,path={},server=on,wait=off",
-            socket.display()
-        ));
-        command.args(["-serial", "chardev:commands"]);
         command.arg("-kernel").arg(&kernel).arg("-initrd").arg(&initramfs);
         command.args([
             "-append",
@@ -102,10 +92,25 @@ impl LinuxGuest {
                 "vhost-user-blk-pci,chardev=disk{index},num-queues={queues}"
             ));
         }
+        Self::launch(command, &options.workdir)
+    }
+
+    /// Adds the serial ports to a command line of QEMU, runs it, and waits until the guest accepts commands.
+    pub(super) fn launch(mut command: Command, workdir: &Path) -> Result<Self> {
+        let console = workdir.join("console.log");
+        let socket = workdir.join("commands.sock");
+        let log = fs::File::create(workdir.join("qemu.log"))?;
+        command.args(["-nodefaults", "-no-user-config", "-no-reboot", "-display", "none"]);
+        command.arg("-serial").arg(format!("file:{}", console.display()));
+        command.arg("-chardev").arg(format!(
+            "socket,id=commands,path={},server=on,wait=off",
+            socket.display()
+        ));
+        command.args(["-serial", "chardev:commands"]);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let mut qemu = Owned::new(command.spawn().context("starting QEMU")?);
         let port = connect(&socket, &mut qemu)
-            .with_context(|| format!("QEMU did not start:\n{}", tail(&options.workdir.join("qemu.log"))))?;
+            .with_context(|| format!("QEMU did not start:\n{}", tail(&workdir.join("qemu.log"))))?;
         let mut guest = LinuxGuest { qemu, port, console };
         let deadline = Instant::now() + BOOT_TIMEOUT;
         loop {
@@ -190,12 +195,18 @@ impl LinuxGuest {
     ///
     /// # Errors
     /// QEMU does not end in time.
-    pub fn poweroff(mut self) -> Result<()> {
-        self.port
-            .write_all(b"sync; poweroff -f\n")
-            .with_context(|| self.trouble("poweroff"))?;
-        if !self.qemu.wait(POWEROFF_TIMEOUT) {
-            bail!("{}", self.trouble("poweroff"));
+    pub fn poweroff(self) -> Result<()> {
+        self.end("sync; poweroff -f", POWEROFF_TIMEOUT)
+    }
+
+    /// Runs a command that powers the guest off or reboots it, and waits for the end of QEMU.
+    ///
+    /// # Errors
+    /// QEMU does not end within `timeout`.
+    pub fn end(mut self, line: &str, timeout: Duration) -> Result<()> {
+        writeln!(self.port, "{line}").with_context(|| self.trouble(line))?;
+        if !self.qemu.wait(timeout) {
+            bail!("{}", self.trouble(line));
         }
         Ok(())
     }

@@ -10,6 +10,7 @@
 pub mod backend;
 pub mod boot_disk;
 mod cpio;
+pub mod debian;
 mod kernel;
 mod linux;
 pub mod pvh;

@@ -1,0 +1,93 @@
+//! A real Debian 12 cloud image, with GRUB, systemd, cloud-init and sshd. `tests/guest/debian.sh` builds it.
+//!
+//! Invariant: the copy of the script in the cache gets its final name last. So an image is used only if it is complete and was
+//! built by the present script.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result};
+
+use super::{LinuxGuest, run, tool};
+
+const SCRIPT: &str = include_str!("../../guest/debian.sh");
+/// The kernel's command line of a guest that executes commands.
+const CMDLINE: &str = "root=/dev/vda1 rw console=ttyS0 panic=-1 loglevel=4 mitigations=off tsc=nowatchdog no_timer_check \
+                       cryptomgr.notests cloud-init=disabled systemd.mask=ssh.service systemd.wants=commands.service \
+                       systemd.mask=systemd-networkd-wait-online.service norandmaps init_on_alloc=0";
+
+/// The image, in its cache directory.
+pub struct Debian(PathBuf);
+
+impl Debian {
+    /// Checks that this machine can build and boot the image.
+    ///
+    /// # Errors
+    /// A program or a privilege is missing. The message names it.
+    pub fn check_machine() -> Result<()> {
+        tool("mmdebstrap", "mmdebstrap")?;
+        tool("sfdisk", "fdisk")?;
+        tool("qemu-img", "qemu-utils")?;
+        tool("qemu-system-x86_64", "qemu-system-x86")?;
+        run(Command::new("unshare").args(["--mount", "true"]))
+            .context("it needs root")
+            .map(drop)
+    }
+
+    /// Returns the image in `cache`. Builds it first if it is not there, which takes minutes.
+    ///
+    /// # Errors
+    /// The build fails. The message has its output.
+    pub fn get(cache: &Path) -> Result<Self> {
+        fs::create_dir_all(cache).with_context(|| format!("making {}", cache.display()))?;
+        let lock = File::create(cache.join("debian.lock"))?;
+        lock.lock()
+            .context("waiting for another test that builds the image")?;
+        let dir = cache.join("debian");
+        if !fs::read_to_string(dir.join("built.sh")).is_ok_and(|built| built == SCRIPT) {
+            if dir.exists() {
+                fs::remove_dir_all(&dir)?;
+            }
+            fs::create_dir(&dir)?;
+            fs::write(dir.join("build.sh"), SCRIPT)?;
+            run(Command::new("unshare")
+                .args(["--mount", "sh", "build.sh"])
+                .current_dir(&dir))?;
+            fs::rename(dir.join("build.sh"), dir.join("built.sh"))?;
+        }
+        Ok(Debian(dir))
+    }
+
+    /// The path of the qcow2 file.
+    pub fn image(&self) -> PathBuf {
+        self.0.join("debian.qcow2")
+    }
+
+    /// Boots the image as a machine without a network that executes commands. `disks` are raw files, from `/dev/vdb` on. The
+    /// guest's changes are kept in `workdir` for the next boot. QEMU ends when the guest reboots.
+    ///
+    /// # Errors
+    /// The guest does not boot. The message has the end of its console.
+    pub fn boot(&self, workdir: &Path, disks: &[&Path]) -> Result<LinuxGuest> {
+        let system = workdir.join("system.qcow2");
+        if !system.exists() {
+            let create = ["create", "-f", "qcow2", "-F", "qcow2", "-b"];
+            run(Command::new("qemu-img")
+                .args(create)
+                .arg(self.image())
+                .arg(&system))?;
+        }
+        let mut command = Command::new(tool("qemu-system-x86_64", "qemu-system-x86")?);
+        command.args(["-machine", "q35,accel=tcg", "-cpu", "Westmere", "-m", "3G"]);
+        command.args(["-device", "virtio-rng-pci", "-append", CMDLINE]);
+        command.arg("-kernel").arg(self.0.join("vmlinuz"));
+        command.arg("-initrd").arg(self.0.join("initrd.img"));
+        let raw = disks.iter().map(|disk| ("raw", *disk));
+        for (format, path) in [("qcow2", system.as_path())].into_iter().chain(raw) {
+            let drive = format!("if=virtio,cache=unsafe,format={format},file={}", path.display());
+            command.args(["-drive", &drive]);
+        }
+        LinuxGuest::launch(command, workdir)
+    }
+}
