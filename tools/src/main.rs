@@ -23,18 +23,20 @@ mod given;
 mod host;
 mod image;
 mod log;
+mod manual;
 mod node;
 mod output;
 mod progress;
 mod serve;
 mod service;
+mod setup;
 mod target;
 mod vm;
 mod volume;
 
 use std::process::ExitCode;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use log::LogArgs;
 use output::Out;
 
@@ -51,6 +53,8 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Make this machine a node, by questions: create a cluster or join one.
+    Setup(setup::WizardArgs),
     /// Run this node's data plane in the foreground.
     Serve(serve::ServeArgs),
     /// Found or join a cluster, run a node of it, and list, drain and remove nodes.
@@ -70,6 +74,8 @@ enum Command {
     Bench(bench::BenchArgs),
     /// Show all of it on this machine: disks, a volume, load, a failure, healing, verification.
     Demo(demo::DemoArgs),
+    /// Write man pages, and completions for bash, zsh and fish.
+    Manual(manual::ManualArgs),
 }
 
 impl Command {
@@ -118,6 +124,8 @@ fn main() -> ExitCode {
         Command::Volume(command) => volume::run(command, out).map(|()| ExitCode::SUCCESS),
         Command::Vm(args) => vm::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Bench(args) => bench::run(args, out).map(|()| ExitCode::SUCCESS),
+        Command::Setup(args) => setup::run(&args, out).map(|()| ExitCode::SUCCESS),
+        Command::Manual(args) => manual::run(&args, &Cli::command(), out).map(|()| ExitCode::SUCCESS),
         Command::Demo(_) if json => Err(anyhow::anyhow!("the demo is for people: it has no JSON")),
         Command::Demo(args) => demo::run(args).map(|()| ExitCode::SUCCESS),
     };

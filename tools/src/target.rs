@@ -20,7 +20,7 @@ use unibody_control::cluster::{LocalRequest, NodeConfig};
 /// The default directory of a cluster's node.
 pub(crate) const NODE_DIR: &str = "./node";
 /// The directory of the node that systemd runs.
-const SYSTEM_DIR: &str = "/var/lib/unibody";
+pub(crate) const SYSTEM_DIR: &str = "/var/lib/unibody";
 /// The default control socket of a node by itself.
 const CONTROL: &str = "./state/control.sock";
 /// Time for a node to answer. Some requests wait for other nodes.

@@ -6,6 +6,7 @@
    hold TOKEN    is `write` without the power-off: the VM stays, and ignores the power button
    yield TOKEN   is `hold` for Cloud Hypervisor: it releases every PCI device that the VMM wants to remove
    live TOKEN    verifies if the disk has blocks of this token, writes them otherwise, and stays; it obeys QEMU's power button
+   save TOKEN    is `live`, and writes, flushes and reads once more after the power button
    work TOKEN    writes, flushes and reads back without end, with new content in each round, and prints each round's number
 
    The guest does as little as possible, because it also has to run where every instruction of the processor is emulated. It
@@ -258,7 +259,7 @@ static struct { u16 low, selector, flags, high; } gates[48];
 extern void wake(void);
 __asm__("wake: iret");
 
-static void __attribute__((noreturn)) wait_for_the_button(void)
+static void wait_for_the_button(void)
 {
     u32 selector, address = (u32)wake;
     __asm__ volatile("mov %%cs, %0" : "=r"(selector));
@@ -280,10 +281,7 @@ static void __attribute__((noreturn)) wait_for_the_button(void)
     for (;;) {
         /* An interrupt between the two instructions is taken at the second one. */
         __asm__ volatile("sti; hlt; cli" : : : "memory");
-        if (inw(0x600) & 0x100) {
-            put("UNIBODY-GUEST OK stopped\n");
-            power_off();
-        }
+        if (inw(0x600) & 0x100) return;
         outb(0xa0, 0x20);
         outb(0x20, 0x20);
     }
@@ -331,12 +329,12 @@ void guest_main(const u32 *info)
     const char *line = (const char *)info[6]; /* cmdline_paddr; its upper half is zero below 4 GiB */
     if (info[0] != 0x336ec578) fail("no start info", info[0]);
     while (*line == ' ') line++;
-    enum { WRITE, HOLD, LIVE, WORK, YIELD, VERIFY, MODES };
-    static const char *const modes[MODES] = { "write ", "hold ", "live ", "work ", "yield ", "verify " };
+    enum { WRITE, HOLD, LIVE, SAVE, WORK, YIELD, VERIFY, MODES };
+    static const char *const modes[MODES] = { "write ", "hold ", "live ", "save ", "work ", "yield ", "verify " };
     const char *token = 0;
     u32 mode = 0;
     while (mode < MODES && !(token = after(line, modes[mode]))) mode++;
-    if (!token) fail("the command line must be `write`, `hold`, `live`, `work`, `yield` or `verify` and a token", 0);
+    if (!token) fail("the command line must be `write`, `hold`, `live`, `save`, `work`, `yield` or `verify` and a token", 0);
     u32 seed = 2166136261u;
     for (const char *c = token; *c && *c != ' '; c++) seed = (seed ^ (u8)*c) * 16777619u;
 
@@ -355,7 +353,8 @@ void guest_main(const u32 *info)
         put_hex(round);
         put("\n");
     }
-    u32 writes = mode != VERIFY && !(mode == LIVE && was_here(seed));
+    u32 stays = mode == LIVE || mode == SAVE;
+    u32 writes = mode != VERIFY && !(stays && was_here(seed));
     if (writes) write_blocks(seed, stride);
     verify_blocks(seed, stride);
     put("UNIBODY-GUEST OK ");
@@ -363,7 +362,12 @@ void guest_main(const u32 *info)
     put_hex(seed);
     put("\n");
     while (mode == HOLD) __asm__ volatile("cli; hlt");
-    if (mode == LIVE) wait_for_the_button();
+    if (stays) wait_for_the_button();
+    if (mode == SAVE) {
+        write_blocks(seed, stride);
+        verify_blocks(seed, stride);
+    }
+    if (stays) put("UNIBODY-GUEST OK stopped\n");
     if (mode == YIELD) release_devices((const char *)info[8]); /* rsdp_paddr: the other tables follow it */
     power_off();
 }

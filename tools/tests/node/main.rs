@@ -17,6 +17,7 @@ mod released;
 mod restart;
 mod restored;
 mod service;
+mod setup;
 mod small;
 #[path = "../../src/bench/stamp.rs"]
 mod stamp;
