@@ -32,10 +32,9 @@ pub(crate) struct KvmSigns {
 impl KvmSigns {
     /// Reads the signs of this machine.
     pub(crate) fn read() -> Self {
-        let device = File::options().read(true).write(true).open("/dev/kvm");
         let cpuinfo = std::fs::read_to_string(Path::new("/proc/cpuinfo")).unwrap_or_default();
         KvmSigns {
-            device: device.map(drop).map_err(|error| error.to_string()),
+            device: open_kvm(),
             processor: has_virtualisation(&cpuinfo),
         }
     }
@@ -74,6 +73,12 @@ impl KvmSigns {
             },
         }
     }
+}
+
+/// Whether `/dev/kvm` opens for reading and writing, or the reason why it does not.
+pub(crate) fn open_kvm() -> Result<(), String> {
+    let device = File::options().read(true).write(true).open("/dev/kvm");
+    device.map(drop).map_err(|error| error.to_string())
 }
 
 fn has_virtualisation(cpuinfo: &str) -> bool {

@@ -19,7 +19,7 @@ use cloud_hypervisor_client::models::{
 };
 use cloud_hypervisor_client::{SocketBasedApiClient, socket_based_api_client};
 
-use crate::accel::KvmSigns;
+use crate::accel::{KvmSigns, open_kvm};
 use crate::binary::Binary;
 use crate::lifecycle::{self, Launch};
 use crate::process::{POLL, Process};
@@ -89,24 +89,29 @@ impl Vmm for CloudHypervisor {
     }
 
     fn check(&self, spec: &VmSpec) -> Result<(), VmmError> {
-        firmware(spec).map(drop)
+        BINARY.find()?;
+        if spec.accelerator == Accelerator::Tcg {
+            return Err(unsupported(
+                "accelerator = \"tcg\" asks for emulation, which it does not have; run this VM under qemu, or use \"auto\"",
+            ));
+        }
+        if !spec.cdroms.is_empty() {
+            return Err(unsupported(
+                "it has no CD-ROM drive; run this VM under qemu, or remove its `cdroms`",
+            ));
+        }
+        open_kvm().map_err(|error| no_kvm(&error))?;
+        firmware(spec)?;
+        lifecycle::check_machine(KIND, spec)
     }
 
     fn start(&self, spec: &VmSpec) -> Result<Started, VmmError> {
         spec.check()?;
-        let binary = BINARY.find()?;
-        if spec.accelerator == Accelerator::Tcg {
-            let problem = "accelerator = \"tcg\" asks for emulation, which it does not have; run this VM under qemu, or use \"auto\"";
-            return Err(VmmError::Unsupported {
-                kind: KIND,
-                problem: problem.to_owned(),
-            });
-        }
+        self.check(spec)?;
         let signs = KvmSigns::read();
-        signs.device.as_ref().map_err(|error| no_kvm(error))?;
         let dir = self.root.vm(&spec.name);
         let config = config(spec, firmware(spec)?, &dir);
-        let mut command = Command::new(&binary);
+        let mut command = command(&BINARY.find()?, spec.serial_log.as_deref());
         command
             .arg("--api-socket")
             .arg(format!("path={}", dir.api_socket().display()));
@@ -286,6 +291,22 @@ impl<'a> Api<'a> {
     }
 }
 
+/// The command that runs the VMM. Cloud Hypervisor empties a log file that it opens itself. So it writes the serial port to its
+/// standard output, which is opened for appending.
+fn command(binary: &Path, serial_log: Option<&Path>) -> Command {
+    let Some(log) = serial_log else {
+        return Command::new(binary);
+    };
+    let mut command = Command::new("/bin/sh");
+    command.args(["-c", r#"exec "$@" >>"$0""#]).arg(log).arg(binary);
+    command
+}
+
+fn unsupported(problem: &str) -> VmmError {
+    let problem = problem.to_owned();
+    VmmError::Unsupported { kind: KIND, problem }
+}
+
 fn no_kvm(error: &str) -> VmmError {
     let problem = format!(
         "it needs KVM, and /dev/kvm does not open ({error}); load the kvm module or give this user access"
@@ -361,10 +382,7 @@ fn config(spec: &VmSpec, firmware: Option<&Path>, dir: &VmDir) -> VmConfig {
     };
     // Cloud Hypervisor can not have both a log file and a socket for its serial port.
     let serial = match &spec.serial_log {
-        Some(path) => SerialConfig {
-            file: Some(text(path)),
-            ..SerialConfig::new(ConsoleMode::File)
-        },
+        Some(_) => SerialConfig::new(ConsoleMode::Tty),
         None => SerialConfig {
             socket: Some(text(&dir.serial_socket())),
             ..SerialConfig::new(ConsoleMode::Socket)
@@ -381,6 +399,7 @@ fn config(spec: &VmSpec, firmware: Option<&Path>, dir: &VmDir) -> VmConfig {
         .map(|network| NetConfig {
             tap: Some(network.tap.clone()),
             mac: network.mac.clone(),
+            mtu: network.mtu.map(i32::from),
             ..NetConfig::new()
         })
         .collect();
@@ -487,10 +506,22 @@ mod tests {
     }
 
     #[test]
+    fn the_serial_log_is_appended_to() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("a $b.log");
+        std::fs::write(&log, "before\n").unwrap();
+        command(Path::new("echo"), Some(&log))
+            .arg("after")
+            .status()
+            .unwrap();
+        assert_eq!(std::fs::read_to_string(log).unwrap(), "before\nafter\n");
+    }
+
+    #[test]
     fn the_vm_config_has_all_values_of_the_specification() {
         let spec = VmSpec::parse(
             "name='v'\nvcpus=3\nmemory='1G'\nserial_log='/log'\n[boot]\nkernel='/k'\ncmdline='x y'\n\
-             [[volumes]]\nname='root'\nsocket='/s'\nqueues=2\n[[networks]]\ntap='tap0'",
+             [[volumes]]\nname='root'\nsocket='/s'\nqueues=2\n[[networks]]\ntap='tap0'\nmtu=1400",
         )
         .unwrap();
         let root = RuntimeRoot::new("/r");
@@ -508,8 +539,8 @@ mod tests {
         expect("/disks/0/num_queues", 2.into());
         expect("/disks/0/id", "vol-root".into());
         expect("/net/0/tap", "tap0".into());
-        expect("/serial/mode", "File".into());
-        expect("/serial/file", "/log".into());
+        expect("/serial/mode", "Tty".into());
+        expect("/net/0/mtu", 1400.into());
         expect("/console/mode", "Off".into());
     }
 }

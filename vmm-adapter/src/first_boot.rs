@@ -8,7 +8,7 @@ use std::io::{Cursor, Write};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::spec::{SpecError, check_name, invalid};
+use crate::spec::{NetworkSpec, SpecError, check_name, invalid};
 
 /// Longest text of the user's own, bytes.
 const USER_DATA_MAX: usize = 32 << 10;
@@ -78,12 +78,14 @@ impl CloudInit {
     ///
     /// # Errors
     /// The texts do not fit.
-    pub(crate) fn disk(&self, vm: &str) -> std::io::Result<Vec<u8>> {
+    pub(crate) fn disk(&self, vm: &str, nics: &[NetworkSpec]) -> std::io::Result<Vec<u8>> {
         let mut disk = Cursor::new(vec![0; DISK]);
         let options = fatfs::FormatVolumeOptions::new().volume_label(*b"CIDATA     ");
         fatfs::format_volume(&mut disk, options)?;
         let files = fatfs::FileSystem::new(&mut disk, fatfs::FsOptions::new())?;
-        for (name, text) in [("meta-data", self.meta_data(vm)), ("user-data", self.texts())] {
+        let texts = [("meta-data", self.meta_data(vm)), ("user-data", self.texts())];
+        let network = network_config(nics).map(|text| ("network-config", text));
+        for (name, text) in texts.into_iter().chain(network) {
             files.root_dir().create_file(name)?.write_all(text.as_bytes())?;
         }
         files.unmount()?;
@@ -121,6 +123,31 @@ impl CloudInit {
             part("text/plain", theirs)
         )
     }
+}
+
+/// The guest's network configuration: DHCP on every interface. A VM that has only the operator's tap devices gets none, so
+/// the image's own applies.
+fn network_config(nics: &[NetworkSpec]) -> Option<String> {
+    nics.iter().find(|nic| nic.network.is_some())?;
+    let mut ethernets = json!({});
+    for (index, nic) in nics.iter().enumerate() {
+        let Some(mac) = &nic.mac else { continue };
+        let name = format!("eth{index}");
+        let mut config = json!({
+            "match": { "macaddress": mac.to_ascii_lowercase() },
+            "set-name": name,
+            "dhcp4": true,
+            // Copies of one image have one machine id, and would get one address.
+            "dhcp-identifier": "mac",
+        });
+        if nics.len() > 1 {
+            // The first interface has the default route, and the boot waits for no other.
+            config["dhcp4-overrides"] = json!({ "route-metric": 100 * (index + 1) });
+            config["optional"] = json!(index > 0);
+        }
+        ethernets[name] = config;
+    }
+    Some(json!({ "version": 2, "ethernets": ethernets }).to_string())
 }
 
 /// A text as "quoted-printable". Of a part that is not encoded, Python damages whatever is not ASCII.
@@ -174,7 +201,7 @@ mod tests {
 
     #[test]
     fn the_disk_has_what_cloud_init_looks_for() {
-        let disk = cloud_init().disk("web1").unwrap();
+        let disk = cloud_init().disk("web1", &[]).unwrap();
         let meta: serde_json::Value = serde_json::from_str(&read(&disk, "meta-data")).unwrap();
         assert_eq!(meta, json!({ "instance-id": "i-1", "local-hostname": "web1" }));
         let text = read(&disk, "user-data");
@@ -186,13 +213,33 @@ mod tests {
     }
 
     #[test]
+    fn interfaces_are_configured_by_their_hardware_address() {
+        let nic = |network: Option<&str>, mac: &str| NetworkSpec {
+            network: network.map(str::to_owned),
+            mac: Some(mac.into()),
+            ..NetworkSpec::default()
+        };
+        let nics = [
+            nic(Some("default"), "52:00:00:00:00:0A"),
+            nic(None, "52:00:00:00:00:02"),
+        ];
+        let text = read(&cloud_init().disk("web1", &nics).unwrap(), "network-config");
+        let config: serde_json::Value = serde_json::from_str(&text).unwrap();
+        let (first, second) = (&config["ethernets"]["eth0"], &config["ethernets"]["eth1"]);
+        assert_eq!(first["match"]["macaddress"], "52:00:00:00:00:0a");
+        assert_eq!(first["dhcp-identifier"], "mac");
+        assert_eq!(second["dhcp4-overrides"]["route-metric"], 200);
+        assert_eq!(network_config(&nics[1..]), None);
+    }
+
+    #[test]
     fn what_a_user_adds_comes_as_it_is() {
         let theirs = "#!/bin/sh\necho part-0 é=1 > /x\n";
         let more = CloudInit {
             user_data: Some(theirs.into()),
             ..cloud_init()
         };
-        let text = read(&more.disk("web1").unwrap(), "user-data");
+        let text = read(&more.disk("web1", &[]).unwrap(), "user-data");
         let encoded = "#!/bin/sh\necho=20part-0=20=C3=A9=3D1=20>=20/x\n";
         assert!(
             text.contains(&format!("quoted-printable\n\n{encoded}\n--part-1--")),

@@ -40,7 +40,7 @@ pub use error::VmmError;
 pub use first_boot::{CloudInit, USER};
 pub use process::Process;
 pub use qemu::Qemu;
-pub use runtime::{RUNTIME_ENV, RuntimeRoot, VmState};
+pub use runtime::{RUNTIME_ENV, RuntimeRoot, VmState, boot as boot_id};
 pub use spec::{VmSpec, VolumeSpec, fuzz_spec};
 pub use timeout::Timeout;
 
@@ -166,10 +166,10 @@ pub trait Vmm: Send + Sync {
     /// The program is not installed or does not run.
     fn probe(&self) -> Result<Probe, VmmError>;
 
-    /// Checks that this machine has the firmware that the VM needs to boot under this VMM.
+    /// Checks that this VMM can run the VM on this machine. It only looks for files and devices, and starts no process.
     ///
     /// # Errors
-    /// The firmware is missing.
+    /// The program, KVM, a firmware, a file or a tap device is missing, or the VMM does not have a device of the VM.
     fn check(&self, spec: &VmSpec) -> Result<(), VmmError>;
 
     /// Starts the VM. Returns when the guest runs.
@@ -225,13 +225,26 @@ pub trait Vmm: Send + Sync {
     fn remove_volume(&self, name: &str, volume: &str, timeout: Timeout<'_>) -> Result<(), VmmError>;
 }
 
-/// The first VMM that is installed and can boot the VM. If none can, the first that is installed: its start fails with the
-/// reason.
-pub fn choose(root: &RuntimeRoot, spec: &VmSpec) -> Option<Box<dyn Vmm>> {
-    let adapters = VmmKind::ALL.into_iter().map(|kind| kind.adapter(root.clone()));
-    let mut installed: Vec<_> = adapters.filter(|vmm| vmm.probe().is_ok()).collect();
-    let able = installed.iter().position(|vmm| vmm.check(spec).is_ok());
-    (!installed.is_empty()).then(|| installed.swap_remove(able.unwrap_or(0)))
+/// The first VMM that is installed and can run the VM, and a notice if an installed one was passed over. If none can, the last
+/// that is installed: its start fails with the reason.
+pub fn choose(root: &RuntimeRoot, spec: &VmSpec) -> Option<(Box<dyn Vmm>, Option<String>)> {
+    let mut kinds = VmmKind::ALL;
+    if spec.boot.variables.is_some() {
+        // Only QEMU has UEFI variables.
+        kinds.sort_by_key(|kind| *kind != VmmKind::Qemu);
+    }
+    let adapters = kinds.into_iter().map(|kind| kind.adapter(root.clone()));
+    let (mut last, mut reason) = (None, None);
+    for vmm in adapters.filter(|vmm| vmm.probe().is_ok()) {
+        match vmm.check(spec) {
+            Ok(()) => {
+                let notice = reason.map(|reason| format!("{} is used, because {reason}", vmm.kind()));
+                return Some((vmm, notice));
+            }
+            Err(error) => (last, reason) = (Some((vmm, None)), Some(error)),
+        }
+    }
+    last
 }
 
 /// The adapter of the VMM that runs the VM `name`. `None` if the VM does not run.
@@ -246,7 +259,7 @@ pub fn find(root: &RuntimeRoot, name: &str) -> Result<Option<Box<dyn Vmm>>, VmmE
 /// the VM is left stopped and its volumes are intact, so that it can be started again under either.
 ///
 /// # Errors
-/// `to` is not installed (then the VM still runs), or [`Vmm::stop`] or [`Vmm::start`] fails.
+/// `to` cannot run the VM (then the VM still runs), or [`Vmm::stop`] or [`Vmm::start`] fails.
 pub fn swap(
     spec: &VmSpec,
     from: &dyn Vmm,
@@ -255,6 +268,7 @@ pub fn swap(
 ) -> Result<(Stopped, Started), VmmError> {
     spec.check()?;
     to.probe()?;
+    to.check(spec)?;
     let stopped = from.stop(&spec.name, timeout.into())?;
     Ok((stopped, to.start(spec)?))
 }

@@ -5,6 +5,7 @@
 
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -43,10 +44,11 @@ impl Launch<'_> {
                 pid: state.process.pid,
             });
         }
-        self.check_files()?;
-        self.check_networks()?;
+        check_files(self.kind, self.spec)?;
+        let mut networks = self.spec.networks.iter();
+        networks.try_for_each(|network| check_tap(self.kind, &network.tap))?;
         self.spec.volumes.iter().try_for_each(backend::check)?;
-        self.dir.clear()?;
+        self.dir.clear(self.kind)?;
         self.dir.write_spec(self.spec)?;
         self.write_files()?;
         let log = self.dir.open_log()?;
@@ -78,7 +80,7 @@ impl Launch<'_> {
     fn write_files(&self) -> Result<(), VmmError> {
         let (seed, variables) = (self.dir.seed(), self.dir.uefi_variables());
         if let Some(cloud_init) = &self.spec.cloud_init {
-            let disk = cloud_init.disk(&self.spec.name);
+            let disk = cloud_init.disk(&self.spec.name, &self.spec.networks);
             let written = disk.and_then(|disk| write_private(&seed, &disk));
             written.map_err(VmmError::io("writing the disk for cloud-init", seed))?;
         }
@@ -90,6 +92,10 @@ impl Launch<'_> {
                 let fit = std::fs::metadata(&variables).is_ok_and(|old| old.len() == new.len() as u64);
                 if fit {
                     Ok(())
+                } else if self.spec.boot.variables.is_some() && variables.exists() {
+                    Err(std::io::Error::other(
+                        "the VM has those of a firmware of another size; install the same ovmf on all nodes",
+                    ))
                 } else {
                     write_private(&variables, &new)
                 }
@@ -98,41 +104,48 @@ impl Launch<'_> {
         }
         Ok(())
     }
+}
 
-    /// Checks that all tap devices exist. QEMU would create a missing one, which would not be connected to any network.
-    fn check_networks(&self) -> Result<(), VmmError> {
-        let mut taps = self.spec.networks.iter().map(|network| &network.tap);
-        match taps.find(|tap| !Path::new("/sys/class/net").join(tap).exists()) {
-            Some(tap) => Err(VmmError::Unsupported {
-                kind: self.kind,
-                problem: format!(
-                    "there is no tap device {tap}; create and connect it, or correct networks.tap"
-                ),
-            }),
-            None => Ok(()),
-        }
+/// Checks what the operator provides on this machine: the files and tap devices that the specification names.
+pub(crate) fn check_machine(kind: VmmKind, spec: &VmSpec) -> Result<(), VmmError> {
+    check_files(kind, spec)?;
+    if let Some(dir) = spec.serial_log.as_deref().and_then(Path::parent) {
+        std::fs::metadata(dir).map_err(VmmError::io("finding the directory of serial_log", dir))?;
     }
+    let mut taps = spec.networks.iter().filter(|nic| nic.network.is_none());
+    taps.try_for_each(|nic| check_tap(kind, &nic.tap))
+}
 
-    fn check_files(&self) -> Result<(), VmmError> {
-        let boot = &self.spec.boot;
-        let firmware = boot.firmware.as_ref().and_then(|firmware| match self.kind {
-            VmmKind::CloudHypervisor => firmware.cloud_hypervisor.as_ref(),
-            VmmKind::Qemu => firmware.qemu.as_ref(),
+/// Checks that a tap device exists. QEMU would create a missing one, which would not be connected to any network.
+fn check_tap(kind: VmmKind, tap: &str) -> Result<(), VmmError> {
+    // Unlike /sys, a socket always belongs to the network namespace of this process.
+    let socket = UnixDatagram::unbound().map_err(VmmError::io("looking for the tap device", tap))?;
+    let found = rustix::net::netdevice::name_to_index(socket, tap);
+    found.map(drop).map_err(|_| VmmError::Unsupported {
+        kind,
+        problem: format!("there is no tap device {tap}; create and connect it, or correct networks.tap"),
+    })
+}
+
+fn check_files(kind: VmmKind, spec: &VmSpec) -> Result<(), VmmError> {
+    let boot = &spec.boot;
+    let firmware = boot.firmware.as_ref().and_then(|firmware| match kind {
+        VmmKind::CloudHypervisor => firmware.cloud_hypervisor.as_ref(),
+        VmmKind::Qemu => firmware.qemu.as_ref(),
+    });
+    if boot.firmware.is_some() && firmware.is_none() {
+        return Err(VmmError::Unsupported {
+            kind,
+            problem: format!("boot.firmware has no image for it; give `{kind}`"),
         });
-        if boot.firmware.is_some() && firmware.is_none() {
-            return Err(VmmError::Unsupported {
-                kind: self.kind,
-                problem: format!("boot.firmware has no image for it; give `{}`", self.kind),
-            });
-        }
-        for path in [boot.kernel.as_ref(), boot.initramfs.as_ref(), firmware]
-            .into_iter()
-            .flatten()
-        {
-            std::fs::File::open(path).map_err(VmmError::io("opening a boot file of the VM", path))?;
-        }
-        Ok(())
     }
+    for path in [boot.kernel.as_ref(), boot.initramfs.as_ref(), firmware]
+        .into_iter()
+        .flatten()
+    {
+        std::fs::File::open(path).map_err(VmmError::io("opening a boot file of the VM", path))?;
+    }
+    Ok(())
 }
 
 /// Writes a file atomically. Only this user can read it.
@@ -175,16 +188,13 @@ pub(crate) fn stop(
         // A VMM that does not answer has to be killed. The reason does not matter.
         _ => {}
     }
-    let graceful = !process.is_alive();
-    if !graceful && timeout.is_cancelled() {
+    if !process.is_alive() {
+        return Ok(Stopped::Graceful);
+    }
+    if timeout.is_cancelled() {
         return Err(VmmError::Cancelled);
     }
-    kill_and_wait(name, &process)?;
-    Ok(if graceful {
-        Stopped::Graceful
-    } else {
-        Stopped::Killed
-    })
+    kill(root, kind, name)
 }
 
 /// Kills the VM. This takes no lock, because it must work while another command is waiting for the VM.
@@ -193,6 +203,8 @@ pub(crate) fn kill(root: &RuntimeRoot, kind: VmmKind, name: &str) -> Result<Stop
     let Some(process) = running_process(&dir, kind)? else {
         return Ok(Stopped::WasNotRunning);
     };
+    // The file is only for a later message, so a full disk must not prevent the kill.
+    std::fs::write(dir.killed(), format!("{}@{}", process.pid, process.start_ticks)).ok();
     kill_and_wait(name, &process)?;
     Ok(Stopped::Killed)
 }

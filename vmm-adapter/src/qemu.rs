@@ -16,12 +16,15 @@ use std::time::{Duration, Instant};
 use qapi::qmp;
 use serde_json::json;
 
-use crate::accel::KvmSigns;
+use crate::accel::{KvmSigns, open_kvm};
 use crate::binary::Binary;
 use crate::lifecycle::{self, Launch};
 use crate::process::{POLL, Process};
-use crate::qemu_arguments::{SPARE_PORTS, arguments, chardev_id, device_id, parse_version, reconnect};
+use crate::qemu_arguments::{
+    SPARE_PORTS, arguments, cdrom_id, chardev_id, device_id, parse_version, reconnect,
+};
 use crate::runtime::{RuntimeRoot, VmDir};
+use crate::spec::Accelerator;
 use crate::{
     Phase, Probe, Started, Stopped, Timeout, VmSpec, VmStatus, Vmm, VmmError, VmmKind, VolumeSpec, backend,
     uefi,
@@ -94,10 +97,13 @@ impl Vmm for Qemu {
     }
 
     fn check(&self, spec: &VmSpec) -> Result<(), VmmError> {
-        match spec.boot.uefi {
-            true => uefi::find().map(drop),
-            false => Ok(()),
+        BINARY.find()?;
+        if spec.accelerator == Accelerator::Kvm && open_kvm().is_err() {
+            let chosen = KvmSigns::read().choose(spec.accelerator);
+            chosen.map_err(|problem| VmmError::Unsupported { kind: KIND, problem })?;
         }
+        spec.boot.uefi.then(uefi::find).transpose()?;
+        lifecycle::check_machine(KIND, spec)
     }
 
     fn start(&self, spec: &VmSpec) -> Result<Started, VmmError> {
@@ -175,6 +181,13 @@ impl Vmm for Qemu {
         let _lock = dir.lock()?;
         dir.require(KIND)?;
         let mut spec = self.root.spec(name)?;
+        if let Some(index) = spec.cdroms.iter().position(|cdrom| cdrom == volume) {
+            spec.cdroms.remove(index);
+            spec.check()?;
+            let (id, force) = (cdrom_id(volume), true);
+            Monitor::connect(&dir)?.execute("eject", &Eject { id, force })?;
+            return dir.write_spec(&spec);
+        }
         let before = spec.volumes.len();
         spec.volumes.retain(|candidate| candidate.name != volume);
         if spec.volumes.len() == before {
@@ -408,6 +421,19 @@ struct ChardevAdd {
 impl qapi::Command for ChardevAdd {
     type Ok = serde_json::Value;
     const NAME: &'static str = "chardev-add";
+    const ALLOW_OOB: bool = false;
+}
+
+/// `eject` without its deprecated argument. With `force` it also opens a tray that the guest has locked.
+#[derive(Debug, Clone, serde::Serialize)]
+struct Eject {
+    id: String,
+    force: bool,
+}
+
+impl qapi::Command for Eject {
+    type Ok = serde_json::Value;
+    const NAME: &'static str = "eject";
     const ALLOW_OOB: bool = false;
 }
 

@@ -11,6 +11,12 @@ use crate::{Accel, VmSpec};
 pub(crate) const SPARE_PORTS: usize = 4;
 /// Seconds between attempts to reconnect to a data plane.
 const RECONNECT_SECONDS: u32 = 1;
+/// Seconds for which reads of a CD-ROM wait for its server to return. Then they fail until it does.
+const CDROM_WAIT_SECONDS: u32 = 3600;
+
+pub(crate) fn cdrom_id(volume: &str) -> String {
+    format!("cd-{volume}")
+}
 
 pub(crate) fn device_id(volume: &str) -> String {
     format!("vol-{volume}")
@@ -155,7 +161,35 @@ pub(crate) fn arguments(
             "netdev",
             format!("tap,id=net{index},ifname={},script=no,downscript=no", network.tap),
         );
-        option("device", format!("virtio-net-pci,netdev=net{index}{mac}"));
+        let mtu = network
+            .mtu
+            .map(|mtu| format!(",host_mtu={mtu}"))
+            .unwrap_or_default();
+        option("device", format!("virtio-net-pci,netdev=net{index}{mac}{mtu}"));
+    }
+    for (index, volume) in spec.cdroms.iter().enumerate() {
+        let socket = escaped(&dir.cdrom_socket(index));
+        option(
+            "drive",
+            format!(
+                "if=none,id=cd{index},media=cdrom,readonly=on,driver=raw,file.driver=nbd,file.server.type=unix,\
+                 file.server.path={socket},file.reconnect-delay={CDROM_WAIT_SECONDS}"
+            ),
+        );
+        // After the disks: the firmware skips an empty disk, and boots it once a system is installed.
+        let (id, order) = (cdrom_id(volume), VOLUMES_MAX + 1 + index);
+        option(
+            "device",
+            format!("ide-cd,id={id},drive=cd{index},bus=ide.{index},bootindex={order}"),
+        );
+    }
+    if spec.display {
+        option("vnc", format!("unix:{},share=ignore", escaped(&dir.vnc_socket())));
+        // Both share the last free slot, so that the addresses of the other devices do not depend on the display.
+        option("device", "VGA,addr=1e.0,multifunction=on".to_owned());
+        option("device", "qemu-xhci,addr=1e.1".to_owned());
+        // A tablet keeps the guest's pointer under the viewer's. The machine has a PS/2 keyboard.
+        option("device", "usb-tablet".to_owned());
     }
     args.extend(["-nodefaults".to_owned(), "-no-user-config".to_owned()]);
     args
@@ -169,7 +203,7 @@ mod tests {
     fn spec() -> VmSpec {
         VmSpec::parse(
             "name='v'\nvcpus=3\nmemory='1G'\nserial_log='/a,b'\n[boot]\nkernel='/k'\ncmdline='x y'\n\
-             [[volumes]]\nname='root'\nsocket='/s,1'\nqueues=2\n[[networks]]\ntap='tap0'\nmac='52:54:00:00:00:01'",
+             [[volumes]]\nname='root'\nsocket='/s,1'\nqueues=2\n[[networks]]\ntap='tap0'\nmac='52:54:00:00:00:01'\nmtu=1400",
         )
         .unwrap()
     }
@@ -191,7 +225,7 @@ mod tests {
             "socket,id=chr-root,path=/s,,1,reconnect=1 ",
             "vhost-user-blk-pci,id=vol-root,chardev=chr-root,num-queues=2,bus=port0,bootindex=1 ",
             "tap,id=net0,ifname=tap0,script=no,downscript=no",
-            "virtio-net-pci,netdev=net0,mac=52:54:00:00:00:01",
+            "virtio-net-pci,netdev=net0,mac=52:54:00:00:00:01,host_mtu=1400",
         ] {
             assert!(line.contains(part), "{part} is missing in {line}");
         }

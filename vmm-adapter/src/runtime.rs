@@ -10,6 +10,9 @@
 //! <root>/<name>/tty.log     what the guest has written there, without `serial_log` under QEMU
 //! <root>/<name>/seed.img    the disk from which cloud-init reads
 //! <root>/<name>/uefi.vars   the guest's UEFI variables
+//! <root>/<name>/vnc.sock    the guest's display
+//! <root>/<name>/cdN.sock    where QEMU reads CD-ROM number N by NBD; the caller of the start serves it
+//! <root>/<name>/killed      the last process of the VM that was killed
 //! ```
 //!
 //! Invariants:
@@ -137,6 +140,35 @@ impl RuntimeRoot {
         self.vm(name).serial_log()
     }
 
+    /// The VNC socket of the VM of this name. It exists if the VM has a display and runs under QEMU.
+    pub fn vnc_socket(&self, name: &str) -> PathBuf {
+        self.vm(name).vnc_socket()
+    }
+
+    /// The socket at which QEMU expects an NBD server for the CD-ROM with this index.
+    pub fn cdrom_socket(&self, name: &str, index: usize) -> PathBuf {
+        self.vm(name).cdrom_socket(index)
+    }
+
+    /// The file in which QEMU keeps the UEFI variables. A start creates it if it is missing.
+    pub fn uefi_variables(&self, name: &str) -> PathBuf {
+        self.vm(name).uefi_variables()
+    }
+
+    /// Identifies the last process of the VM of this name that was killed. The text changes with every kill.
+    pub fn last_killed(&self, name: &str) -> Option<String> {
+        fs::read_to_string(self.vm(name).killed()).ok()
+    }
+
+    /// Creates the directory of a VM, for files and sockets that have to be there before its start.
+    ///
+    /// # Errors
+    /// The directory cannot be created.
+    pub fn create(&self, name: &str) -> Result<(), VmmError> {
+        self.vm(name).create()?;
+        self.vm(name).create_lock()
+    }
+
     /// The specification with which the VM of this name was started, with the volumes added and removed since.
     ///
     /// # Errors
@@ -219,6 +251,18 @@ impl VmDir {
 
     pub(crate) fn serial_log(&self) -> PathBuf {
         self.path.join("tty.log")
+    }
+
+    pub(crate) fn vnc_socket(&self) -> PathBuf {
+        self.path.join("vnc.sock")
+    }
+
+    pub(crate) fn cdrom_socket(&self, index: usize) -> PathBuf {
+        self.path.join(format!("cd{index}.sock"))
+    }
+
+    pub(crate) fn killed(&self) -> PathBuf {
+        self.path.join("killed")
     }
 
     pub(crate) fn seed(&self) -> PathBuf {
@@ -306,13 +350,19 @@ impl VmDir {
 
     /// Removes the files of a process that has ended. Log and specification stay. The caller must hold the lock: otherwise this
     /// could remove the state of a VM that is being started.
-    pub(crate) fn clear(&self) -> Result<(), VmmError> {
-        for path in [
+    ///
+    /// `next` is the VMM that is about to start. If the last one was another, the VM is being swapped and keeps its serial log.
+    pub(crate) fn clear(&self, next: VmmKind) -> Result<(), VmmError> {
+        let state = fs::read_to_string(self.state_path()).unwrap_or_default();
+        let last = serde_json::from_str::<StateHeader>(state.lines().next().unwrap_or_default());
+        let is_swap = last.is_ok_and(|last| last.vmm != next);
+        let files = [
             self.state_path(),
             self.api_socket(),
             self.serial_socket(),
-            self.serial_log(),
-        ] {
+            self.vnc_socket(),
+        ];
+        for path in files.into_iter().chain((!is_swap).then(|| self.serial_log())) {
             match fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     return Err(VmmError::io("removing", path)(error));
@@ -325,7 +375,10 @@ impl VmDir {
 }
 
 /// The id of the machine's current boot.
-fn boot() -> Result<String, VmmError> {
+///
+/// # Errors
+/// `/proc` is not mounted.
+pub fn boot() -> Result<String, VmmError> {
     let path = "/proc/sys/kernel/random/boot_id";
     fs::read_to_string(path).map_err(VmmError::io("reading the id of this boot", path))
 }
@@ -379,7 +432,7 @@ mod tests {
             vm.require(VmmKind::CloudHypervisor),
             Err(VmmError::OtherVmm { .. })
         ));
-        vm.clear().unwrap();
+        vm.clear(VmmKind::Qemu).unwrap();
         assert!(vm.running().unwrap().is_none());
     }
 
@@ -395,6 +448,19 @@ mod tests {
         for left in ["", &state[..20], &"\0".repeat(state.len()), &other] {
             fs::write(vm.state_path(), left).unwrap();
             assert_eq!(vm.running().unwrap(), None, "{left:?}");
+        }
+    }
+
+    #[test]
+    fn the_serial_log_survives_a_swap() {
+        let dir = tempfile::tempdir().unwrap();
+        let vm = RuntimeRoot::new(dir.path()).vm("a");
+        vm.create().unwrap();
+        fs::write(vm.serial_log(), "login:").unwrap();
+        for (next, is_kept) in [(VmmKind::CloudHypervisor, true), (VmmKind::Qemu, false)] {
+            state(&vm);
+            vm.clear(next).unwrap();
+            assert_eq!(vm.serial_log().exists(), is_kept);
         }
     }
 

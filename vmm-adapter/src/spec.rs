@@ -4,9 +4,13 @@
 //! names, sizes and counts again. An unknown key is an error, never ignored. Errors name the line, so the text is checked as
 //! the user wrote it, never after it was generated again.
 //!
-//! The specification has no keys that only one VMM understands, because the VMM can be swapped. A volume has no `serial`:
-//! with vhost-user the data plane answers the guest's GET_ID, not the VMM. Whether files exist is checked at the start, on the
-//! machine that starts the VM.
+//! A volume has no `serial`: with vhost-user the data plane answers the guest's GET_ID, not the VMM. Whether files exist,
+//! and whether a VMM has the devices, is checked on the machine that starts the VM.
+//!
+//! A key that is added must not be written while it has its default value: nodes of earlier versions refuse unknown keys.
+
+mod memory;
+mod network;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -16,6 +20,9 @@ use serde::{Deserialize, Serialize};
 use crate::VmmKind;
 use crate::first_boot::CloudInit;
 use crate::lines::{line_of, stray_array};
+
+pub use memory::Memory;
+pub use network::{NETWORKS_MAX, NetworkSpec, PUBLISH_MAX, Publish};
 
 /// Most virtual CPUs of a VM.
 pub const VCPUS_MAX: u32 = 254;
@@ -27,8 +34,8 @@ pub const MEMORY_BYTES_MAX: u64 = 16 << 40;
 pub const VOLUMES_MAX: usize = 24;
 /// Most queues of one volume.
 pub const QUEUES_MAX: u16 = 64;
-/// Most network interfaces of one VM.
-pub const NETWORKS_MAX: usize = 4;
+/// Most CD-ROM drives of one VM: the ports of its SATA controller.
+pub const CDROMS_MAX: usize = 6;
 /// Longest name of a VM or a volume, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
 /// Longest path of a Unix socket, in bytes: the kernel's limit without the final zero.
@@ -115,6 +122,18 @@ pub struct VmSpec {
     /// File to which the output of the guest's first serial port is appended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub serial_log: Option<PathBuf>,
+    /// Whether another node of the cluster starts the VM when its node is lost.
+    #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
+    pub ha: bool,
+    /// Whether the VM has a screen, a keyboard and a tablet, which are served by VNC. Cloud Hypervisor runs it without them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub display: bool,
+    /// Volumes of the cluster that the guest sees as CD-ROMs. The firmware tries them after the disks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cdroms: Vec<String>,
+    /// TCP ports of the guest that every node of the cluster forwards.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub publish: Vec<Publish>,
     /// What the VM boots.
     #[serde(default)]
     pub boot: Boot,
@@ -127,6 +146,14 @@ pub struct VmSpec {
     /// The VM's network interfaces.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<NetworkSpec>,
+}
+
+fn yes() -> bool {
+    true
+}
+
+fn is_unset(path: &Path) -> bool {
+    path.as_os_str().is_empty()
 }
 
 fn one() -> u32 {
@@ -144,7 +171,7 @@ pub struct VolumeSpec {
     /// The volume's name, unique in the VM.
     pub name: String,
     /// Absolute path of the vhost-user-blk socket. A cluster fills it in when it has placed the VM on a node.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "is_unset")]
     pub socket: PathBuf,
     /// Number of request queues: at most as many as the data plane offers, and as the VM has virtual CPUs.
     #[serde(default = "one_queue")]
@@ -152,18 +179,8 @@ pub struct VolumeSpec {
     /// Whether the volume is read-only. The data plane has to enforce this, because a VMM cannot. So the VM does not start if the
     /// data plane serves the volume writable.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(alias = "read_only", alias = "read-only")]
     pub readonly: bool,
-}
-
-/// One network interface: a tap device, which has to exist and to be connected before the VM starts.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct NetworkSpec {
-    /// Name of the tap device on the host.
-    pub tap: String,
-    /// Hardware address, as in `52:54:00:12:34:56`. Without one, the address changes when the VMM is swapped.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub mac: Option<String>,
 }
 
 /// What a VM boots: a kernel, or else its first volume by means of a firmware.
@@ -183,6 +200,9 @@ pub struct Boot {
     /// VMM has one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub uefi: bool,
+    /// The volume of the cluster that keeps the UEFI variables. Without it they stay on the machine that set them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub variables: Option<String>,
     /// Firmware images. Each VMM needs its own build.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub firmware: Option<Firmware>,
@@ -211,53 +231,6 @@ pub enum Accelerator {
     Kvm,
     /// QEMU's emulation, even if the machine has KVM.
     Tcg,
-}
-
-/// An amount of memory in bytes, written in TOML as `"512M"`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Memory(pub u64);
-
-impl std::str::FromStr for Memory {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
-        let problem = || format!("{text:?} is not an amount of memory; write for example \"512M\" or \"4G\"");
-        let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-        let shift = match text[digits.len()..].to_ascii_uppercase().as_str() {
-            "" | "B" => 0,
-            "K" | "KB" | "KIB" => 10,
-            "M" | "MB" | "MIB" => 20,
-            "G" | "GB" | "GIB" => 30,
-            "T" | "TB" | "TIB" => 40,
-            _ => return Err(problem()),
-        };
-        let number: u64 = digits.trim_end().parse().map_err(|_| problem())?;
-        number.checked_mul(1 << shift).map(Memory).ok_or_else(problem)
-    }
-}
-
-impl std::fmt::Display for Memory {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        for (shift, suffix) in [(40, "T"), (30, "G"), (20, "M"), (10, "K")] {
-            if self.0 != 0 && self.0.is_multiple_of(1 << shift) {
-                return write!(f, "{}{suffix}", self.0 >> shift);
-            }
-        }
-        write!(f, "{}", self.0)
-    }
-}
-
-impl Serialize for Memory {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
-    }
-}
-
-impl<'de> Deserialize<'de> for Memory {
-    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?
-            .parse()
-            .map_err(serde::de::Error::custom)
-    }
 }
 
 impl VmSpec {
@@ -310,6 +283,7 @@ impl VmSpec {
                 .at_index(number)
                 .with_line(text));
         }
+        network::check_unplaced(&spec.networks).map_err(|error| error.with_line(text))?;
         spec.unplace();
         spec.check().map_err(|error| error.with_line(text))?;
         Ok(spec)
@@ -389,16 +363,13 @@ impl VmSpec {
         if let Some(path) = &self.serial_log {
             check_path("serial_log", path)?;
         }
-        self.boot.check(!self.volumes.is_empty())?;
+        self.boot
+            .check(!self.volumes.is_empty() || !self.cdroms.is_empty())?;
         if let Some(cloud_init) = &self.cloud_init {
             cloud_init.check()?;
         }
-        if self.volumes.len() > VOLUMES_MAX {
-            return Err(invalid(
-                "volumes",
-                format!("{} are too many; at most {VOLUMES_MAX}", self.volumes.len()),
-            ));
-        }
+        check_count("volumes", self.volumes.len(), VOLUMES_MAX)?;
+        check_count("cdroms", self.cdroms.len(), CDROMS_MAX)?;
         let (mut names, mut sockets) = (BTreeSet::new(), BTreeSet::new());
         for (number, volume) in self.volumes.iter().enumerate() {
             let invalid = |field: &str, problem| Err(invalid(field, problem).at_index(number));
@@ -429,21 +400,51 @@ impl VmSpec {
                 );
             }
         }
-        if self.networks.len() > NETWORKS_MAX {
-            return Err(invalid(
-                "networks",
-                format!("{} are too many; at most {NETWORKS_MAX}", self.networks.len()),
-            ));
+        let cdroms = self.cdroms.iter().map(|name| ("cdroms", name));
+        let variables = self.boot.variables.iter().map(|name| ("boot.variables", name));
+        for (number, (field, name)) in cdroms.chain(variables).enumerate() {
+            check_name(field, name).map_err(|error| error.at_index(number))?;
+            if !names.insert(name) {
+                let problem = format!("the VM has volume {name} twice; a volume can be attached only once");
+                return Err(invalid(field, problem).at_index(number));
+            }
         }
-        for (number, network) in self.networks.iter().enumerate() {
-            network.check().map_err(|error| error.at_index(number))?;
-        }
-        Ok(())
+        network::check(&self.networks, &self.publish)
+    }
+
+    /// The names of all volumes: the disks, the CD-ROMs, and the volume with the UEFI variables.
+    pub fn volume_names(&self) -> impl Iterator<Item = &String> {
+        let disks = self.volumes.iter().map(|volume| &volume.name);
+        disks.chain(&self.cdroms).chain(&self.boot.variables)
+    }
+
+    /// The first key in use that works only in a cluster.
+    pub fn cluster_key(&self) -> Option<&'static str> {
+        let keys = [
+            ("cdroms", !self.cdroms.is_empty()),
+            ("boot.variables", self.boot.variables.is_some()),
+            ("publish", !self.publish.is_empty()),
+            (
+                "networks.network",
+                self.networks.iter().any(|nic| nic.network.is_some()),
+            ),
+        ];
+        keys.into_iter().find_map(|(key, is_used)| is_used.then_some(key))
+    }
+}
+
+fn check_count(field: &str, count: usize, most: usize) -> Result<(), SpecError> {
+    match count <= most {
+        true => Ok(()),
+        false => Err(invalid(field, format!("{count} are too many; at most {most}"))),
     }
 }
 
 impl Boot {
     fn check(&self, has_volume: bool) -> Result<(), SpecError> {
+        if self.variables.is_some() && !self.uefi {
+            return Err(invalid("boot.variables", "needs `uefi = true`; add it"));
+        }
         if self.uefi && (self.kernel.is_some() || self.firmware.is_some()) {
             return Err(invalid(
                 "boot.uefi",
@@ -527,37 +528,6 @@ impl VolumeSpec {
         }
         Ok(())
     }
-}
-
-impl NetworkSpec {
-    fn check(&self) -> Result<(), SpecError> {
-        let good = |c: u8| c.is_ascii_alphanumeric() || b"-_.".contains(&c);
-        if self.tap.is_empty() || self.tap.len() > 15 || !self.tap.bytes().all(good) {
-            return Err(invalid(
-                "networks.tap",
-                format!(
-                    "{:?} is not a valid interface name; use 1 to 15 of a-z A-Z 0-9 - _ .",
-                    self.tap
-                ),
-            ));
-        }
-        match &self.mac {
-            Some(mac) if !is_mac(mac) => Err(invalid(
-                "networks.mac",
-                format!("{mac:?} is not a unicast hardware address; write six bytes as in 52:54:00:12:34:56"),
-            )),
-            _ => Ok(()),
-        }
-    }
-}
-
-fn is_mac(text: &str) -> bool {
-    let byte = |part: &str| match part.len() {
-        2 if part.bytes().all(|b| b.is_ascii_hexdigit()) => u8::from_str_radix(part, 16).ok(),
-        _ => None,
-    };
-    let bytes: Option<Vec<u8>> = text.split(':').map(byte).collect();
-    bytes.is_some_and(|b| b.len() == 6 && b[0] & 1 == 0)
 }
 
 /// Checks a name. It is used as a directory name, as a device id and in a command line, so only characters that are ordinary in all

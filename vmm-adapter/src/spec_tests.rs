@@ -109,7 +109,11 @@ fn memory_is_written_as_it_was_read() {
     for text in ["2g", "2GB", "2 GiB"] {
         assert_eq!(text.parse::<Memory>(), Ok(Memory(2 << 30)), "{text}");
     }
-    for text in ["", "M", "-1M", "1.5G", "18446744073709551616", "1GG"] {
+    for (text, mebibytes) in [("'1.5G'", 1536), ("'0.7 gb'", 716), ("1073741824", 1024)] {
+        let spec = VmSpec::parse(&FULL.replace("\"512M\"", text)).unwrap();
+        assert_eq!(spec.memory, Memory(mebibytes << 20), "{text}");
+    }
+    for text in ["", "M", "-1M", "1.5.G", "18446744073709551616", "1GG"] {
         assert!(text.parse::<Memory>().is_err(), "{text:?}");
     }
 }
@@ -154,4 +158,60 @@ fn a_vm_boots_its_first_volume_by_default() {
     assert!(error.contains("nothing to boot"), "{error}");
     let spec = VmSpec::parse(&format!("{text}[[volumes]]\nname = 'a'\nsocket = '/s'")).unwrap();
     assert_eq!(spec.boot, Default::default());
+}
+
+const CLUSTER: &str = "name = 'v'
+memory = '1G'
+ha = false
+display = true
+cdroms = ['a', 'b']
+publish = ['2222:22', '80']
+[boot]
+uefi = true
+variables = 'u'
+[[networks]]
+network = 'default'
+";
+
+#[test]
+fn the_keys_for_a_cluster_are_checked_with_their_line() {
+    let spec = VmSpec::parse_unplaced(CLUSTER).unwrap();
+    assert_eq!(spec.volume_names().collect::<Vec<_>>(), ["a", "b", "u"]);
+    assert_eq!(
+        spec.publish[0],
+        Publish {
+            node: 2222,
+            guest: 22
+        }
+    );
+    assert_eq!(VmSpec::parse_unplaced(&spec.to_toml().unwrap()).unwrap(), spec);
+    for (from, to, message) in [
+        ("'b'", "'a'", "line 5: cdroms: the VM has volume a twice"),
+        ("'b'", "'b,file=/x'", "line 5: cdroms"),
+        ("'b'", "'b','c','d','e','f','g'", "at most 6"),
+        ("'u'", "'a'", "line 9: boot.variables"),
+        ("uefi = true", "", "needs `uefi = true`"),
+        ("'80'", "'2222:80'", "line 6: publish: port 2222"),
+        ("'80'", "'0:80'", "NODE_PORT:GUEST_PORT"),
+        ("'80'", "'80:65536'", "NODE_PORT:GUEST_PORT"),
+        ("network = 'default'", "tap = 't'", "publish: needs an interface"),
+        ("network = 'default'", "", "give `network` or `tap`"),
+        (
+            "network = 'default'",
+            "tap = 't'\nmtu = 5",
+            "line 12: networks.mtu",
+        ),
+        ("'default'", "'default'\ntap = 't'", "line 11: networks.network"),
+    ] {
+        let error = VmSpec::parse_unplaced(&CLUSTER.replace(from, to)).unwrap_err();
+        let error = format!("{error}: {:?}", std::error::Error::source(&error));
+        assert!(error.contains(message), "{from} -> {to}: {error}");
+    }
+}
+
+#[test]
+fn read_only_has_three_spellings() {
+    for key in ["readonly", "read_only", "read-only"] {
+        assert!(VmSpec::parse(&FULL.replace("readonly", key)).unwrap().volumes[1].readonly);
+    }
 }
