@@ -1,4 +1,4 @@
-//! `unibody vm create`: from a disk image to a VM that somebody can log in to.
+//! `unibody vm create`: makes the volumes and the definition of a VM, from a disk image or for an installer.
 
 use std::io::{BufRead, IsTerminal, Write};
 use std::path::{Path, PathBuf};
@@ -8,17 +8,22 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use sha_crypt::{PasswordHasher, ShaCrypt};
-use unibody_control::api::types::{NewVolume, VmDefinition};
+use unibody_control::api::types::{ClusterStatus, NewVolume, VmDefinition};
 use unibody_control::cluster::vm_host::VmHost;
 use unibody_control::state::DEFINITION_MAX;
-use unibody_vmm_adapter::spec::{Boot, Memory, NetworkSpec, VmSpec, VolumeSpec};
+use unibody_vmm_adapter::spec::{
+    Accelerator, Boot, Memory, NAME_BYTES_MAX, NetworkSpec, Publish, VmSpec, VolumeSpec,
+};
 use unibody_vmm_adapter::{CloudInit, RuntimeRoot, VmmKind};
 
-use crate::host::Host;
+use crate::host::{Host, VARIABLES_BYTES};
 use crate::image::{self, Format, Import};
-use crate::output::{Out, parse_size};
+use crate::output::{self, Out, parse_size};
 use crate::target::{Client, Target, segment};
 use crate::volume;
+
+/// The value of `--network` for a VM without a network.
+const NO_NETWORK: &str = "none";
 
 #[derive(Args)]
 pub(crate) struct CreateArgs {
@@ -26,14 +31,17 @@ pub(crate) struct CreateArgs {
     pub(crate) name: String,
     /// The image of its disk: a file, an http or https URL, or - for the standard input.
     #[arg(long)]
-    image: String,
+    image: Option<String>,
     /// The image's format [default: what its name says].
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, requires = "image")]
     format: Option<Format>,
-    /// Size of its disk, for example 20G [default: that of the image].
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    /// The image of a CD-ROM, such as an installer: a file or a URL. Several can be given.
+    #[arg(long, value_name = "IMAGE")]
+    iso: Vec<String>,
+    /// Size of its disk, for example 20G. Without --image the disk is empty [default: the size of the image].
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, required_unless_present = "image")]
     disk: Option<u64>,
-    /// Copies of its disk, 1 to 3.
+    /// Copies of its volumes, 1 to 3.
     #[arg(long, default_value_t = 2)]
     mirror: u32,
     /// Virtual CPUs.
@@ -60,6 +68,18 @@ pub(crate) struct CreateArgs {
     /// Boot by UEFI.
     #[arg(long)]
     uefi: bool,
+    /// Connect it to this network of the cluster, or to none. Several can be given [default: default, unless there is --tap].
+    #[arg(long, value_name = "NAME|none")]
+    network: Vec<String>,
+    /// Forward a TCP port of every node to the guest, as in 2222:22. Several can be given.
+    #[arg(long, value_name = "NODE_PORT:GUEST_PORT")]
+    publish: Vec<Publish>,
+    /// Do not start it on another node when its node is lost. Its network is then never cut off.
+    #[arg(long)]
+    no_ha: bool,
+    /// auto, kvm, or tcg for QEMU's emulation.
+    #[arg(long, default_value = "auto", value_parser = accelerator)]
+    accelerator: Accelerator,
     /// Connect it to this tap device, which is there on every node that may run it; several can be given.
     #[arg(long)]
     tap: Vec<String>,
@@ -71,9 +91,43 @@ pub(crate) struct CreateArgs {
     no_start: bool,
 }
 
+fn accelerator(text: &str) -> Result<Accelerator, serde_json::Error> {
+    serde_json::from_value(text.into())
+}
+
 impl CreateArgs {
-    /// What the VM is. Whatever is wrong with it is said before anything is made.
-    fn spec(&self) -> Result<VmSpec> {
+    fn has_login(&self) -> bool {
+        !self.ssh_key.is_empty() || self.password.is_some() || self.user_data.is_some()
+    }
+
+    /// The name of another volume of the VM. A long name of a VM is shortened to make room for the ending.
+    fn volume_name(&self, ending: &str) -> String {
+        let name: String = self.name.chars().take(NAME_BYTES_MAX - ending.len()).collect();
+        name + ending
+    }
+
+    fn networks(&self, is_upgraded: bool) -> Result<Vec<NetworkSpec>> {
+        let names = match &self.network[..] {
+            [] if self.tap.is_empty() && is_upgraded => vec!["default".to_owned()],
+            [only] if only == NO_NETWORK => Vec::new(),
+            names if names.iter().any(|name| name == NO_NETWORK) => {
+                bail!("--network none contradicts the other --network: leave one of them out")
+            }
+            names => names.to_vec(),
+        };
+        let networks = names.into_iter().map(|name| NetworkSpec {
+            network: Some(name),
+            ..NetworkSpec::default()
+        });
+        let taps = self.tap.iter().map(|tap| NetworkSpec {
+            tap: tap.clone(),
+            ..NetworkSpec::default()
+        });
+        Ok(networks.chain(taps).collect())
+    }
+
+    /// The VM's specification. Until all nodes are upgraded, it has no default that the others would refuse.
+    fn spec(&self, is_upgraded: bool) -> Result<VmSpec> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let password = self.password.as_deref().map(password).transpose()?;
         let user_data = self.user_data.as_deref().map(read).transpose()?;
@@ -93,69 +147,131 @@ impl CreateArgs {
             queues: u16::try_from(self.cpus.min(4)).unwrap_or(1).max(1),
             readonly: false,
         };
-        let network = |tap: &String| NetworkSpec {
-            tap: tap.clone(),
-            mac: None,
-        };
         Ok(VmSpec {
             name: self.name.clone(),
             vcpus: self.cpus,
             memory: self.memory,
-            accelerator: Default::default(),
+            accelerator: self.accelerator,
             vmm: self.vmm,
             serial_log: None,
+            ha: !self.no_ha,
+            display: is_upgraded,
+            cdroms: (1..=self.iso.len())
+                .map(|number| self.volume_name(&format!(".iso{number}")))
+                .collect(),
+            publish: self.publish.clone(),
             boot: Boot {
                 uefi: self.uefi,
+                variables: (self.uefi && is_upgraded).then(|| self.volume_name(".uefi")),
                 ..Boot::default()
             },
-            cloud_init: Some(cloud_init),
+            cloud_init: (self.image.is_some() || self.has_login() || self.hostname.is_some())
+                .then_some(cloud_init),
             volumes: vec![volume],
-            networks: self.tap.iter().map(network).collect(),
+            networks: self.networks(is_upgraded)?,
         })
     }
 }
 
-/// Makes the disk and the VM. Answers whether it is to be started now.
+/// Makes the volumes and the VM, or nothing. Returns whether the VM is to be started now.
 pub(crate) fn create(client: &Client, args: &CreateArgs, out: Out) -> Result<bool> {
-    if args.ssh_key.is_empty() && args.password.is_none() && args.user_data.is_none() {
+    if args.image.is_some() && args.iso.is_empty() && !args.has_login() {
         bail!("nobody could log in: give --ssh-key ~/.ssh/id_ed25519.pub, --password, or --user-data");
     }
-    if args.image == "-" && args.password.as_deref() == Some(Path::new("-")) {
-        bail!("the image and the password can not both come from the standard input: give --password a file");
+    let sources = args
+        .image
+        .iter()
+        .chain(&args.iso)
+        .map(Path::new)
+        .chain(args.password.as_deref());
+    if sources.filter(|source| *source == Path::new("-")).count() > 1 {
+        bail!(
+            "only one of --image, --iso and --password can read the standard input: give the others a file"
+        );
     }
-    let spec = args.spec()?;
+    let status = client.status()?;
+    let spec = args.spec(true)?;
     let definition = spec.to_toml()?;
     check(&definition)?;
-    if client.status()?.vms.iter().any(|vm| vm.name == args.name) {
-        bail!("there is a VM {} already", args.name);
+    check_cluster(&status, &spec)?;
+    let volumes = open_volumes(args, &spec)?;
+    let target = Target::Cluster(client.clone());
+    let mut created = Vec::new();
+    let make = || {
+        for (new, import) in volumes {
+            client.post::<()>("/v1/volumes", &new)?;
+            if let Some(import) = import {
+                volume::fill(&target, &new.name, import, out)?;
+            }
+            created.push(new.name);
+        }
+        client.put::<()>(
+            &format!("/v1/vms/{}", segment(&args.name)),
+            &VmDefinition { definition },
+        )
+    };
+    if let Err(error) = make() {
+        for name in created {
+            if let Err(why) = volume::delete_unused(&target, &name) {
+                eprintln!("unibody: volume {name} is left over: {why:#}");
+            }
+        }
+        return Err(error);
     }
-    let import = Import::open(&args.image, args.format, args.disk)?;
-    let new = NewVolume {
-        name: args.name.clone(),
-        size: import.size,
+    output::warn_if_too_large(client);
+    // Who waits for its start may end that.
+    image::heed_signals_no_more().with_context(|| format!("VM {} is made, but not started", args.name))?;
+    Ok(!args.no_start)
+}
+
+/// The volumes to create, each with its opened image if it has one.
+fn open_volumes(args: &CreateArgs, spec: &VmSpec) -> Result<Vec<(NewVolume, Option<Import>)>> {
+    let new = |name: &String, size| NewVolume {
+        name: name.clone(),
+        size,
         mirror: args.mirror,
         stripe_unit: volume::STRIPE_UNIT,
         stripe_width: None,
         read_only: false,
         near: None,
     };
-    client.post::<()>("/v1/volumes", &new)?;
-    let target = Target::Cluster(client.clone());
-    volume::fill(&target, &args.name, import, out)?;
-    let path = format!("/v1/vms/{}", segment(&args.name));
-    if let Err(error) = client.put::<()>(&path, &VmDefinition { definition }) {
-        // It was made for this VM alone.
-        volume::delete_unused(&target, &args.name).ok();
-        return Err(error);
+    let filled = |name, import: Import| (new(name, import.size), Some(import));
+    let mut volumes = vec![match &args.image {
+        Some(image) => filled(&args.name, Import::open(image, args.format, args.disk)?),
+        None => (new(&args.name, args.disk.context("--disk is needed")?), None),
+    }];
+    for (name, image) in spec.cdroms.iter().zip(&args.iso) {
+        volumes.push(filled(name, Import::open(image, Some(Format::Raw), None)?));
     }
-    // Who waits for its start may end that.
-    image::heed_signals_no_more().with_context(|| format!("VM {} is made, but not started", args.name))?;
-    Ok(!args.no_start)
+    if let Some(name) = &spec.boot.variables {
+        volumes.push((
+            NewVolume {
+                stripe_width: Some(1),
+                ..new(name, VARIABLES_BYTES as u64)
+            },
+            None,
+        ));
+    }
+    Ok(volumes)
+}
+
+/// Refuses a VM that conflicts with what the cluster has.
+fn check_cluster(status: &ClusterStatus, spec: &VmSpec) -> Result<()> {
+    if status.vms.iter().any(|vm| vm.name == spec.name) {
+        bail!("there is a VM {} already", spec.name);
+    }
+    let exists = |name: &&String| status.volumes.iter().any(|known| known.volume.name == **name);
+    if let Some(name) = spec.volume_names().find(exists) {
+        bail!(
+            "there is a volume {name} already: choose another name for the VM, or `unibody volume delete {name}`"
+        );
+    }
+    Ok(())
 }
 
 /// Refuses what the cluster would refuse: it sees the definition only after the import, which may take hours.
 fn check(definition: &str) -> Result<()> {
-    let (_, kept) = Host(RuntimeRoot::from_env())
+    let (_, kept) = Host::new(RuntimeRoot::from_env())
         .check(definition)
         .map_err(anyhow::Error::msg)?;
     if kept.len() > DEFINITION_MAX {
@@ -236,16 +352,68 @@ mod tests {
         }
     }
 
-    #[test]
-    fn what_the_cluster_would_refuse_is_refused_before_the_import() {
+    fn spec(line: &str, is_upgraded: bool) -> Result<VmSpec> {
         #[derive(clap::Parser)]
         struct Command {
             #[command(flatten)]
             args: CreateArgs,
         }
-        let name = "n".repeat(unibody_vmm_adapter::spec::NAME_BYTES_MAX);
-        let command = <Command as clap::Parser>::parse_from(["create", &name, "--image", "a.raw"]);
-        let mut spec = command.args.spec().unwrap();
+        let words = ["create"].into_iter().chain(line.split(' '));
+        <Command as clap::Parser>::try_parse_from(words)?
+            .args
+            .spec(is_upgraded)
+    }
+
+    #[test]
+    fn an_installer_gets_cdroms_a_display_and_no_seed() {
+        let spec = spec(
+            "win1 --iso server2022.iso --iso virtio-win.iso --disk 60G --uefi",
+            true,
+        )
+        .unwrap();
+        let volumes: Vec<_> = spec.volume_names().collect();
+        assert_eq!(volumes, ["win1", "win1.iso1", "win1.iso2", "win1.uefi"]);
+        assert!(spec.display && spec.ha && spec.cloud_init.is_none());
+    }
+
+    #[test]
+    fn the_default_network_is_used_unless_another_connection_is_named() {
+        let links = |flags: &str| {
+            let nics = spec(&format!("a --disk 1G{flags}"), true)
+                .ok()?
+                .networks
+                .into_iter();
+            Some(
+                nics.map(|nic| nic.network.unwrap_or(nic.tap))
+                    .collect::<Vec<_>>()
+                    .join(" "),
+            )
+        };
+        assert_eq!(links("").unwrap(), "default");
+        assert_eq!(links(" --network none").unwrap(), "");
+        assert_eq!(links(" --tap t").unwrap(), "t");
+        assert_eq!(links(" --network lan --network default").unwrap(), "lan default");
+        assert_eq!(links(" --network lan --network none"), None);
+    }
+
+    #[test]
+    fn only_new_flags_need_upgraded_nodes() {
+        let needs_upgrade = |line| {
+            let text = spec(line, false).unwrap().to_toml().unwrap();
+            Host::new(RuntimeRoot::new("/nonexistent"))
+                .check(&text)
+                .unwrap()
+                .0
+                .needs_format_9
+        };
+        assert!(!needs_upgrade("a --image a.raw --uefi") && !needs_upgrade("a --image a.raw --tap t"));
+        assert!(needs_upgrade("a --image a.raw --no-ha") && needs_upgrade("a --image a.raw --network lan"));
+    }
+
+    #[test]
+    fn what_the_cluster_would_refuse_is_refused_before_the_import() {
+        let name = "n".repeat(NAME_BYTES_MAX);
+        let mut spec = spec(&format!("{name} --image a.raw --uefi --iso a.iso"), true).unwrap();
         check(&spec.to_toml().unwrap()).unwrap();
         let cloud_init = spec.cloud_init.as_mut().unwrap();
         cloud_init.ssh_keys = vec![format!("ssh-rsa {}", "A".repeat(1100)); 64];

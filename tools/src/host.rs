@@ -3,16 +3,34 @@
 //! A definition has what `unibody vm start` reads from a file, except for the sockets of volumes: they differ from node
 //! to node. `vmm` chooses the VMM; without it the first installed one is used.
 
+mod services;
+mod variables;
+pub(crate) mod worker;
+
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
-use std::time::Duration;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
+use anyhow::Context;
 use serde::{Deserialize, Serialize};
-use unibody_control::cluster::vm_host::{VmAct, VmChange, VmConsole, VmHost, VmNeeds};
+use unibody_control::cluster::vm_host::{
+    NicLink, NicNeed, VmAct, VmChange, VmConsole, VmHost, VmNeeds, VmNic, not_served,
+};
 use unibody_control::text;
+use unibody_vmm_adapter::spec::NetworkSpec;
 use unibody_vmm_adapter::{
     Phase, RuntimeRoot, Timeout, VmSpec, Vmm, VmmError, VmmKind, VolumeSpec, choose, find,
 };
+
+use crate::service;
+use services::Services;
+pub(crate) use variables::VOLUME_BYTES as VARIABLES_BYTES;
+
+/// How long the stop of a VM waits until its UEFI variables are saved, and the pause between two checks.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
+const SAVE_PAUSE: Duration = Duration::from_millis(20);
 
 /// The definition of a VM, as the cluster keeps it.
 #[derive(Serialize, Deserialize)]
@@ -22,7 +40,16 @@ struct Definition {
 }
 
 /// Runs VMs in a runtime directory.
-pub(crate) struct Host(pub(crate) RuntimeRoot);
+pub(crate) struct Host {
+    root: RuntimeRoot,
+    services: Services,
+    /// The VMs that were paused when they were last seen.
+    paused: Mutex<BTreeSet<String>>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 fn chain(error: &dyn std::error::Error) -> String {
     let sources = std::iter::successors(Some(error), |error| error.source());
@@ -31,18 +58,33 @@ fn chain(error: &dyn std::error::Error) -> String {
 }
 
 impl Host {
+    pub(crate) fn new(root: RuntimeRoot) -> Self {
+        Host {
+            services: Services::new(root.clone()),
+            root,
+            paused: Mutex::default(),
+        }
+    }
+
+    fn set_paused(&self, name: &str, is_paused: bool) {
+        match is_paused {
+            true => lock(&self.paused).insert(name.to_owned()),
+            false => lock(&self.paused).remove(name),
+        };
+    }
+
     /// The VMM of a VM, if its process runs.
     fn find(&self, name: &str) -> Result<Option<Box<dyn Vmm>>, String> {
-        find(&self.0, name).map_err(|error| chain(&error))
+        find(&self.root, name).map_err(|error| chain(&error))
     }
 
     /// The present specification of a running VM.
     fn spec(&self, name: &str) -> Result<VmSpec, String> {
-        self.0.spec(name).map_err(|error| chain(&error))
+        self.root.spec(name).map_err(|error| chain(&error))
     }
 
     fn try_stop(&self, name: &str, patience: Duration, off: &AtomicBool) -> Result<(), VmmError> {
-        match find(&self.0, name)? {
+        match find(&self.root, name)? {
             Some(vmm) if patience.is_zero() => vmm.kill(name).map(drop),
             Some(vmm) => vmm.stop(name, Timeout::cancellable(patience, off)).map(drop),
             None => Ok(()),
@@ -65,17 +107,45 @@ pub(crate) fn process(vmm: &dyn Vmm, name: &str) -> Result<serde_json::Value, Vm
 }
 
 impl Definition {
+    fn parse(json: &str) -> Result<Self, String> {
+        serde_json::from_str(json).map_err(|error| format!("the VM's definition can not be read: {error}"))
+    }
+
     /// What the VM needs, and the definition as JSON.
     fn to_json(&self) -> Result<(VmNeeds, String), String> {
         let spec = &self.spec;
+        let nic = |nic: &NetworkSpec| NicNeed {
+            link: match &nic.network {
+                Some(network) => NicLink::Network(network.clone()),
+                None => NicLink::Tap(nic.tap.clone()),
+            },
+            mac: nic.mac.as_deref().map(str::to_ascii_lowercase),
+        };
+        let has_mtu = spec.networks.iter().any(|nic| nic.mtu.is_some());
         let needs = VmNeeds {
             name: spec.name.clone(),
             memory: spec.memory.0,
-            volumes: spec.volumes.iter().map(|volume| volume.name.clone()).collect(),
+            volumes: spec.volume_names().cloned().collect(),
+            nics: spec.networks.iter().map(nic).collect(),
+            publish: spec.publish.iter().map(|port| (port.node, port.guest)).collect(),
+            ha: spec.ha,
+            needs_format_9: spec.cluster_key().is_some() || !spec.ha || spec.display || has_mtu,
         };
         let text = serde_json::to_string(self).map_err(|error| error.to_string())?;
         Ok((needs, text))
     }
+}
+
+/// The specification in a definition as the API returns it.
+pub(crate) fn spec_of(definition: &serde_json::Value) -> anyhow::Result<VmSpec> {
+    let Definition { vmm, spec } = Definition::deserialize(definition)
+        .context("the VM's definition can not be read: use the version of the program that the nodes run")?;
+    Ok(VmSpec { vmm, ..spec })
+}
+
+/// Whether a disk of a VM is read-only, if the VM has it.
+fn is_read_only(spec: &VmSpec, volume: &str) -> Option<bool> {
+    Some(spec.volumes.iter().find(|disk| disk.name == volume)?.readonly)
 }
 
 /// The number of virtqueues for another volume of a VM: the requested one, otherwise the largest of its other volumes.
@@ -92,8 +162,7 @@ impl VmHost for Host {
     }
 
     fn amend(&self, definition: &str, change: &VmChange) -> Result<(VmNeeds, String), String> {
-        let mut definition: Definition = serde_json::from_str(definition)
-            .map_err(|error| format!("the VM's definition can not be read: {error}"))?;
+        let mut definition = Definition::parse(definition)?;
         let like_others = queues(None, &definition.spec);
         let volumes = &mut definition.spec.volumes;
         match change {
@@ -104,40 +173,76 @@ impl VmHost for Host {
                 queues: volume.queues.unwrap_or(like_others),
                 readonly: volume.readonly,
             }),
-            VmChange::RemoveVolume(name) => volumes.retain(|volume| volume.name != *name),
+            VmChange::RemoveVolume(name) if definition.spec.boot.variables.as_ref() == Some(name) => {
+                return Err(format!(
+                    "volume {name} keeps the VM's UEFI variables: to give them up, remove `variables` with `unibody vm edit`"
+                ));
+            }
+            VmChange::RemoveVolume(name) => {
+                volumes.retain(|volume| volume.name != *name);
+                definition.spec.cdroms.retain(|cdrom| cdrom != name);
+            }
         }
         definition.spec.unplace();
         definition.spec.check().map_err(|error| chain(&error))?;
         definition.to_json()
     }
 
-    fn start(&self, definition: &str, volumes: &[(String, PathBuf)]) -> Result<(), String> {
-        let Definition { vmm, mut spec } = serde_json::from_str(definition)
-            .map_err(|error| format!("the VM's definition can not be read: {error}"))?;
+    fn start(&self, definition: &str, volumes: &[(String, PathBuf)], nics: &[VmNic]) -> Result<(), String> {
+        let Definition { vmm, mut spec } = Definition::parse(definition)?;
+        let _permit = service::start_permit();
+        let socket = |volume: &String| {
+            let found = volumes.iter().find(|(name, _)| name == volume);
+            let (_, socket) = found.with_context(|| not_served(volume))?;
+            anyhow::Ok(std::path::absolute(socket)?)
+        };
         for volume in &mut spec.volumes {
-            let found = volumes.iter().find(|(name, _)| *name == volume.name);
-            let (_, socket) =
-                found.ok_or_else(|| format!("volume {} is not served on this node", volume.name))?;
-            volume.socket = std::path::absolute(socket).map_err(|error| error.to_string())?;
+            volume.socket = socket(&volume.name).map_err(|error| chain(&*error))?;
+        }
+        for (network, nic) in spec.networks.iter_mut().zip(nics) {
+            network.tap.clone_from(&nic.tap);
+            network.mac = nic.mac.clone().or(network.mac.take());
+            network.mtu = nic.mtu.or(network.mtu);
         }
         spec.check().map_err(|error| chain(&error))?;
         // The guest of an earlier run has ended, but its VMM may still be there.
         self.try_stop(&spec.name, Duration::ZERO, &AtomicBool::new(false))
             .map_err(|error| chain(&error))?;
-        let adapter = match vmm {
-            Some(kind) => kind.adapter(self.0.clone()),
-            None => choose(&self.0, &spec)
+        let (adapter, notice) = match vmm {
+            Some(kind) => (kind.adapter(self.root.clone()), None),
+            None => choose(&self.root, &spec)
                 .ok_or("neither Cloud Hypervisor nor QEMU can be used on this node: see `unibody vm vmms`")?,
         };
-        let started = adapter.start(&spec).map_err(|error| chain(&error))?;
-        for notice in started.notices {
+        let started = self.services.start(&spec, socket, || Ok(adapter.start(&spec)?));
+        let started = started.map_err(|error| chain(&*error))?;
+        self.set_paused(&spec.name, false);
+        service::move_to_scope(&spec.name, started.process.pid);
+        for notice in notice.into_iter().chain(started.notices) {
             tracing::warn!(vm = spec.name, "VM {}: {notice}", spec.name);
         }
         Ok(())
     }
 
     fn stop(&self, name: &str, patience: Duration, off: &AtomicBool) -> Result<(), String> {
-        self.try_stop(name, patience, off).map_err(|error| chain(&error))
+        self.try_stop(name, patience, off)
+            .map_err(|error| chain(&error))?;
+        let end = Instant::now() + SAVE_TIMEOUT;
+        while !self.services.end(name) && Instant::now() < end {
+            std::thread::sleep(SAVE_PAUSE);
+        }
+        Ok(())
+    }
+
+    fn defines_read_only(&self, definition: &str, volume: &str) -> bool {
+        // Most definitions do not have the key, and need not be parsed.
+        definition.contains("\"readonly\"")
+            && Definition::parse(definition)
+                .is_ok_and(|definition| is_read_only(&definition.spec, volume) == Some(true))
+    }
+
+    fn runs_read_only(&self, name: &str, volume: &str) -> Option<bool> {
+        self.pid(name)?;
+        is_read_only(&self.spec(name).ok()?, volume)
     }
 
     fn act(
@@ -149,7 +254,9 @@ impl VmHost for Host {
     ) -> Result<serde_json::Value, String> {
         let Some(vmm) = self.find(name)? else {
             return match act {
+                VmAct::LastKilled => Ok(self.root.last_killed(name).into()),
                 VmAct::Status
+                | VmAct::CheckVmm { .. }
                 | VmAct::Kill
                 | VmAct::Stop { .. }
                 | VmAct::AddVolume(_)
@@ -167,18 +274,25 @@ impl VmHost for Host {
                 process["volumes"] = volumes.collect();
                 return Ok(process);
             }
+            VmAct::LastKilled => return Ok(self.root.last_killed(name).into()),
+            VmAct::CheckVmm { vmm } => {
+                let checked = vmm
+                    .parse::<VmmKind>()?
+                    .adapter(self.root.clone())
+                    .check(&self.spec(name)?);
+                return Ok(checked.err().map(|error| chain(&error)).into());
+            }
             VmAct::Kill => vmm.kill(name).map(drop),
             VmAct::Stop { .. } => vmm.stop(name, patience).map(drop),
-            VmAct::Pause => vmm.pause(name),
-            VmAct::Resume => vmm.resume(name),
+            VmAct::Pause => vmm.pause(name).map(|()| self.set_paused(name, true)),
+            VmAct::Resume => vmm.resume(name).map(|()| self.set_paused(name, false)),
             VmAct::AddVolume(volume) => {
                 let spec = self.spec(name)?;
                 if spec.volumes.iter().any(|has| has.name == volume.volume) {
                     // The VM was started with it.
                     return Ok(serde_json::Value::Null);
                 }
-                let socket =
-                    socket.ok_or_else(|| format!("volume {} is not served on this node", volume.volume))?;
+                let socket = socket.ok_or_else(|| not_served(&volume.volume))?;
                 let volume = VolumeSpec {
                     name: volume.volume.clone(),
                     socket: std::path::absolute(socket).map_err(|error| error.to_string())?,
@@ -188,7 +302,7 @@ impl VmHost for Host {
                 vmm.add_volume(name, &volume)
             }
             VmAct::RemoveVolume { volume, .. } => {
-                match self.spec(name)?.volumes.iter().any(|has| has.name == *volume) {
+                match self.spec(name)?.volume_names().any(|has| has == volume) {
                     true => vmm.remove_volume(name, volume, patience),
                     // The VM was started without it.
                     false => Ok(()),
@@ -200,38 +314,86 @@ impl VmHost for Host {
     }
 
     fn console(&self, name: &str) -> Option<VmConsole> {
-        let named = self.0.spec(name).ok()?.serial_log;
+        let named = self.root.spec(name).ok()?.serial_log;
         Some(VmConsole {
-            socket: self.0.serial_socket(name),
+            socket: self.root.serial_socket(name),
             is_log_ours: named.is_none(),
-            log: named.unwrap_or_else(|| self.0.serial_log(name)),
+            log: named.unwrap_or_else(|| self.root.serial_log(name)),
         })
     }
 
+    fn lacks(&self, definition: &str) -> Vec<String> {
+        let Definition { vmm, spec } = match Definition::parse(definition) {
+            Ok(definition) => definition,
+            Err(why) => return vec![why],
+        };
+        let mut errors = Vec::new();
+        for kind in VmmKind::ALL
+            .into_iter()
+            .filter(|kind| vmm.is_none_or(|vmm| vmm == *kind))
+        {
+            match kind.adapter(self.root.clone()).check(&spec) {
+                Ok(()) => return Vec::new(),
+                Err(error) => errors.push(error),
+            }
+        }
+        // One VMM is enough, so a missing one matters only if all are missing.
+        let is_installed = |error: &VmmError| !matches!(error, VmmError::NoBinary { .. });
+        if errors.iter().any(is_installed) {
+            errors.retain(is_installed);
+        }
+        let mut lacks: Vec<_> = errors.iter().map(|error| chain(error)).collect();
+        lacks.dedup();
+        lacks
+    }
+
+    fn vnc(&self, name: &str) -> Result<PathBuf, String> {
+        match self.find(name)?.map(|vmm| vmm.kind()) {
+            None => Err(format!("VM {name} does not run: see `unibody vm status {name}`")),
+            Some(VmmKind::CloudHypervisor) => Err(format!(
+                "VM {name} runs under Cloud Hypervisor, which has no display: use `unibody vm swap {name} --to qemu`"
+            )),
+            Some(VmmKind::Qemu) if self.spec(name)?.display => Ok(self.root.vnc_socket(name)),
+            Some(VmmKind::Qemu) => Err(format!(
+                "VM {name} has no display: set `display = true` in its definition, and start it again"
+            )),
+        }
+    }
+
+    fn pid(&self, name: &str) -> Option<u32> {
+        Some(self.root.running(name).ok()??.process.pid)
+    }
+
+    fn paused(&self) -> Vec<String> {
+        lock(&self.paused).iter().cloned().collect()
+    }
+
     fn vmms(&self) -> serde_json::Value {
-        vmms(&self.0)
+        vmms(&self.root)
     }
 
     fn running(&self) -> Result<Vec<String>, String> {
         let mut running = Vec::new();
-        for name in self.0.names().map_err(|error| chain(&error))? {
+        for name in self.root.names().map_err(|error| chain(&error))? {
             let vmm = match self.find(&name) {
                 Ok(Some(vmm)) => vmm,
-                Ok(None) => continue,
-                // It may run, so it must not be started anywhere. This does not affect the other VMs.
-                Err(_) => {
+                Ok(None) if self.services.end(&name) => continue,
+                // It may run, or its UEFI variables are being saved, so it must not be started anywhere. This does not
+                // affect the other VMs.
+                Ok(None) | Err(_) => {
                     running.push(name);
                     continue;
                 }
             };
+            self.services.resume(&name);
             // A VM whose VMM does not answer may still run.
-            let ended = vmm
-                .status(&name)
-                .is_ok_and(|status| matches!(status.phase, Phase::Ended(_)));
-            if !ended {
+            let phase = vmm.status(&name).map(|status| status.phase);
+            self.set_paused(&name, matches!(phase, Ok(Phase::Paused)));
+            if !matches!(phase, Ok(Phase::Ended(_))) {
                 running.push(name);
             }
         }
+        lock(&self.paused).retain(|name| running.contains(name));
         Ok(running)
     }
 }
@@ -239,7 +401,6 @@ impl VmHost for Host {
 /// Reads a definition from a file. Returns the VM's name, and the text with the chosen VMM in it, which nodes of all
 /// versions understand. Errors name the file and the line.
 pub(crate) fn definition(path: &Path, vmm: Option<VmmKind>) -> anyhow::Result<(String, String)> {
-    use anyhow::Context;
     let text = text::read(path).with_context(|| format!("{} can not be read", path.display()))?;
     let spec = VmSpec::parse_unplaced(&text)
         .with_context(|| format!("{} is not the specification of a VM in a cluster", path.display()))?;
@@ -301,6 +462,10 @@ mod tests {
             accelerator: _,
             vmm: _,
             serial_log: _,
+            ha: _,
+            display: _,
+            cdroms: _,
+            publish: _,
             boot: _,
             cloud_init,
             volumes: _,
@@ -311,7 +476,7 @@ mod tests {
     }
 
     fn host() -> Host {
-        Host(RuntimeRoot::new("/nonexistent"))
+        Host::new(RuntimeRoot::new("/nonexistent"))
     }
 
     #[test]
@@ -419,7 +584,7 @@ mod tests {
     #[test]
     fn a_vm_whose_state_can_not_be_read_is_in_nobody_elses_way() {
         let dir = tempfile::tempdir().unwrap();
-        let host = Host(RuntimeRoot::new(dir.path()));
+        let host = Host::new(RuntimeRoot::new(dir.path()));
         // A directory in place of the file.
         std::fs::create_dir_all(dir.path().join("m/state")).unwrap();
         std::fs::write(dir.path().join("m/vm.toml"), "").unwrap();
@@ -432,7 +597,7 @@ mod tests {
     #[test]
     fn a_vm_does_not_start_without_its_volumes() {
         let (_, definition) = host().check(TEXT).unwrap();
-        let error = host().start(&definition, &[]).unwrap_err();
+        let error = host().start(&definition, &[], &[]).unwrap_err();
         assert!(error.contains("volume root"), "{error}");
     }
 }

@@ -1,19 +1,22 @@
 //! `unibody vm`: manages VMs under Cloud Hypervisor or QEMU, on this machine or in a cluster. A cluster keeps the
 //! definitions and chooses the nodes.
 
+mod definition;
+mod state;
+
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use unibody_control::api::types::{OnNode, Swap, VmDefinition, VmDetail, VmStop, VolumeOff};
+use unibody_control::api::types::{OnNode, Swap, VmDetail, VmStop, VolumeOff};
 use unibody_control::cluster::LocalRequest;
 use unibody_control::cluster::vm_host::VmVolume;
 use unibody_control::state::is_name;
 use unibody_control::text;
 use unibody_vmm_adapter::{
-    RuntimeRoot, Started, VmSpec, VmStatus, Vmm, VmmKind, VolumeSpec, choose, find, swap,
+    RuntimeRoot, Started, Stopped, VmSpec, VmStatus, Vmm, VmmKind, VolumeSpec, choose, find, swap,
 };
 
 use crate::console;
@@ -22,11 +25,12 @@ use crate::given::SECONDS_MAX;
 use crate::host;
 use crate::output::{self, Out};
 use crate::target::{Client, NodeArgs, Target, segment};
+use state::{Kills, process_text, until, until_started, until_under};
 
-/// Pause between two checks of a VM's state.
-const PAUSE: Duration = Duration::from_millis(200);
 /// Time for a VM to start, or for a volume to be attached to its node.
 const START: Duration = Duration::from_secs(60);
+/// Time for a VM to be killed, and for its node to report that.
+const KILL: Duration = Duration::from_secs(30);
 
 #[derive(Args)]
 pub(crate) struct VmArgs {
@@ -38,7 +42,7 @@ pub(crate) struct VmArgs {
 
 #[derive(Subcommand)]
 enum VmCommand {
-    /// Create a VM from a disk image, and start it.
+    /// Create a VM from a disk image or for an installer, and start it.
     Create(Box<CreateArgs>),
     /// Type into the guest's first serial port, and see what it writes. Ctrl-] ends that.
     Console {
@@ -55,6 +59,9 @@ enum VmCommand {
         /// In a cluster: the node that is to run it [default: one that has room].
         #[arg(long, value_name = "NODE")]
         on: Option<String>,
+        /// In a cluster: replace the definition even if the VM loses volumes by that.
+        #[arg(long)]
+        force: bool,
     },
     /// Define a VM of a cluster, or change its definition, without starting it.
     Define {
@@ -64,11 +71,37 @@ enum VmCommand {
         /// on its node].
         #[arg(long)]
         vmm: Option<VmmKind>,
+        /// Replace the definition even if the VM loses volumes by that.
+        #[arg(long)]
+        force: bool,
     },
-    /// Delete a stopped VM of a cluster. Its volumes stay.
+    /// Show the definition of a VM.
+    Show {
+        /// Its name.
+        name: String,
+        /// Print it as the file that `vm define` reads.
+        #[arg(long)]
+        toml: bool,
+    },
+    /// Change the definition of a cluster's VM in the editor that VISUAL or EDITOR names.
+    Edit {
+        /// Its name.
+        name: String,
+    },
+    /// Delete a stopped VM of a cluster. Its volumes stay, unless --volumes is given.
     Delete {
         /// Its name.
         name: String,
+        /// Delete its disks, CD-ROMs and UEFI variables too, with all their data.
+        #[arg(long)]
+        volumes: bool,
+    },
+    /// Shut a VM down, and start it again with its present definition.
+    Reboot {
+        /// Its name.
+        name: String,
+        #[command(flatten)]
+        guest: GuestTimeout,
     },
     /// Shut a VM down. If the guest does not shut down in time, the VM is killed.
     Stop {
@@ -111,10 +144,10 @@ enum VmCommand {
         #[arg(long)]
         queues: Option<u16>,
         /// Refuse writes of the guest.
-        #[arg(long, alias = "read-only")]
+        #[arg(long, visible_alias = "read-only")]
         readonly: bool,
     },
-    /// Remove a volume from a running VM. In a cluster also from its definition.
+    /// Remove a disk or a CD-ROM from a running VM. In a cluster also from its definition.
     RemoveVolume {
         /// Its name.
         name: String,
@@ -139,6 +172,9 @@ enum VmCommand {
         #[arg(long, value_name = "NODE")]
         on: Option<String>,
     },
+    /// A child process of a node.
+    #[command(subcommand, hide = true)]
+    Worker(host::worker::Task),
 }
 
 #[derive(Args)]
@@ -152,6 +188,22 @@ impl GuestTimeout {
     fn timeout(&self) -> Duration {
         Duration::from_secs(self.timeout)
     }
+
+    /// How a VM has ended, for the user.
+    fn outcome(&self, was_killed: bool) -> String {
+        match was_killed {
+            true => format!(
+                "killed, because its guest did not shut down within {} s",
+                self.timeout
+            ),
+            false => "stopped".to_owned(),
+        }
+    }
+}
+
+/// The path of a VM in the API.
+fn path(name: &str) -> String {
+    format!("/v1/vms/{}", segment(name))
 }
 
 fn read_spec(path: &Path) -> Result<VmSpec> {
@@ -180,6 +232,9 @@ impl Here {
 /// Runs a command in the cluster that [`NodeArgs`] names, or on this machine.
 pub(crate) fn run(args: VmArgs, out: Out) -> Result<()> {
     let VmArgs { node, command } = args;
+    if let VmCommand::Worker(task) = command {
+        return host::worker::run(task);
+    }
     match node.target()? {
         Target::Cluster(client) => in_cluster(client, command, out),
         Target::Alone(_) => here(&Here(RuntimeRoot::from_env()), command, out),
@@ -193,14 +248,42 @@ fn here(here: &Here, command: VmCommand, out: Out) -> Result<()> {
         | VmCommand::Vmms { on: Some(_) }
         | VmCommand::Create(_)
         | VmCommand::Define { .. }
+        | VmCommand::Edit { .. }
         | VmCommand::Delete { .. } => {
             bail!("this command needs a cluster: name one of its nodes with --node-dir or --api")
         }
-        VmCommand::Start { spec, vmm, on: None } => start(root, read_spec(&spec)?, vmm, out)?,
+        VmCommand::Worker(task) => host::worker::run(task)?,
+        VmCommand::Start { spec, vmm, .. } => start(root, read_spec(&spec)?, vmm, out)?,
+        VmCommand::Show { name, toml } => {
+            let vmm = Some(here.vmm(&name)?.kind());
+            definition::show(
+                &VmSpec {
+                    vmm,
+                    ..root.spec(&name)?
+                },
+                toml,
+                out,
+            )?;
+        }
         VmCommand::Stop { name, guest } => {
-            let stopped = json!(here.vmm(&name)?.stop(&name, guest.timeout().into())?);
-            let text = format!("{name}: {}", stopped.as_str().unwrap_or_default());
-            out.done(&text, &json!({ "vm": name, "stopped": stopped }))?;
+            let stopped = here.vmm(&name)?.stop(&name, guest.timeout().into())?;
+            let killed = stopped == Stopped::Killed;
+            let text = format!("{name}: {}", guest.outcome(killed));
+            out.done(
+                &text,
+                &json!({ "vm": name, "stopped": stopped, "killed": killed }),
+            )?;
+        }
+        VmCommand::Reboot { name, guest } => {
+            let vmm = here.vmm(&name)?;
+            let (stopped, started) = swap(&root.spec(&name)?, &*vmm, &*vmm, guest.timeout())?;
+            tell_notices(&started);
+            let killed = stopped == Stopped::Killed;
+            let text = format!("{name}: {}, then started again", guest.outcome(killed));
+            out.done(
+                &text,
+                &json!({ "vm": name, "killed": killed, "started": started }),
+            )?;
         }
         VmCommand::Kill { name } => {
             here.vmm(&name)?.kill(&name)?;
@@ -256,7 +339,10 @@ fn here(here: &Here, command: VmCommand, out: Out) -> Result<()> {
             let (stopped, started) = swap(&spec, &*from, &*to_vmm, guest.timeout())?;
             tell_notices(&started);
             out.done(
-                &format!("{name}: {stopped:?}, then started under {to}"),
+                &format!(
+                    "{name}: {}, then started under {to}",
+                    guest.outcome(stopped == Stopped::Killed)
+                ),
                 &json!({ "vm": name, "vmm": to, "stopped": stopped, "started": started }),
             )?;
         }
@@ -266,30 +352,25 @@ fn here(here: &Here, command: VmCommand, out: Out) -> Result<()> {
 }
 
 fn in_cluster(client: Client, command: VmCommand, out: Out) -> Result<()> {
-    let path = |name: &str| format!("/v1/vms/{}", segment(name));
-    let define = |spec: &Path, vmm: Option<VmmKind>| -> Result<String> {
-        let (name, definition) = host::definition(spec, vmm)?;
-        client.put::<()>(&path(&name), &VmDefinition { definition })?;
-        Ok(name)
-    };
     let start = |name: &str, on: Option<String>| -> Result<()> {
         client.post::<()>(&format!("{}/start", path(name)), &OnNode { node: on })?;
-        let node = until(&client, name, "running", Duration::from_secs(60))?;
-        let text = format!("{name}: runs on {}", node.as_deref().unwrap_or_default());
-        out.done(&text, &json!({ "vm": name, "node": node }))
+        state::report_start(&client, name, out)
     };
     match command {
         VmCommand::Create(args) => match create(&client, &args, out)? {
             true => start(&args.name, None)?,
             false => out.done("", &json!({ "vm": args.name }))?,
         },
-        VmCommand::Define { spec, vmm } => {
-            let name = define(&spec, vmm)?;
+        VmCommand::Worker(task) => host::worker::run(task)?,
+        VmCommand::Show { name, toml } => definition::show(&definition::fetch(&client, &name)?.0, toml, out)?,
+        VmCommand::Edit { name } => definition::edit(&client, &name, out)?,
+        VmCommand::Define { spec, vmm, force } => {
+            let name = definition::define(&client, &spec, vmm, force)?;
             out.done("", &json!({ "vm": name }))?;
         }
-        VmCommand::Start { spec, vmm, on } => {
+        VmCommand::Start { spec, vmm, on, force } => {
             let name = match spec.is_file() && !is_known(&client, &spec)? {
-                true => define(&spec, vmm)?,
+                true => definition::define(&client, &spec, vmm, force)?,
                 false if vmm.is_some() => {
                     bail!("--vmm needs the file with the specification, not the name of a VM")
                 }
@@ -299,39 +380,33 @@ fn in_cluster(client: Client, command: VmCommand, out: Out) -> Result<()> {
         }
         VmCommand::Stop { name, guest } => {
             let seconds = guest.timeout;
+            let kills = Kills::watch(&client, &name)?;
             client.post::<()>(&format!("{}/stop", path(&name)), &VmStop { seconds })?;
-            let end = guest.timeout() + Duration::from_secs(10);
-            until(&client, &name, "stopped", end)?;
-            out.done(
-                &format!("{name}: stopped"),
-                &json!({ "vm": name, "stopped": true }),
-            )?;
+            until(&client, &name, "stopped", guest.timeout() + KILL)?;
+            let killed = kills.was_killed();
+            let text = format!("{name}: {}", guest.outcome(killed));
+            out.done(&text, &json!({ "vm": name, "stopped": true, "killed": killed }))?;
+        }
+        VmCommand::Reboot { name, guest } => {
+            let client = client.with_more_time(guest.timeout());
+            let (seconds, kills) = (guest.timeout, Kills::watch(&client, &name)?);
+            client.post::<()>(&format!("{}/reboot", path(&name)), &VmStop { seconds })?;
+            let killed = kills.was_killed();
+            let node = until_started(&client, &name)?.node;
+            let text = format!("{name}: {}, then started again", guest.outcome(killed));
+            out.done(&text, &json!({ "vm": name, "node": node, "killed": killed }))?;
         }
         VmCommand::Kill { name } => {
             client.post::<()>(&format!("{}/kill", path(&name)), &())?;
-            until(&client, &name, "stopped", Duration::from_secs(30))?;
+            until(&client, &name, "stopped", KILL)?;
             out.done("", &json!({ "vm": name, "stopped": "killed" }))?;
         }
-        VmCommand::Delete { name } => {
-            client.delete(&path(&name))?;
-            out.done("", &json!({ "vm": name, "deleted": true }))?;
-        }
+        VmCommand::Delete { name, volumes } => delete(client, &name, volumes, out)?,
         VmCommand::Console { name } => console::in_cluster(&client, &name)?,
         VmCommand::List => output::vms(&client, out)?,
         VmCommand::Status { name } => {
             let detail: VmDetail = client.get(&path(&name))?;
-            let vm = &detail.summary;
-            let mut text = match &vm.node {
-                Some(node) => format!("{name}: {} on {node}", vm.state),
-                None => format!("{name}: {}", vm.state),
-            };
-            if let Some(error) = &vm.error {
-                text = format!("{text}; {error}");
-            }
-            if !detail.process.is_null() {
-                text = format!("{text}\n{}", process_text("its process", &detail.process));
-            }
-            out.done(&text, &json!(detail))?;
+            out.done(&state::text(&detail), &json!(detail))?;
         }
         VmCommand::Pause { name } => {
             client.post::<()>(&format!("{}/pause", path(&name)), &())?;
@@ -376,7 +451,12 @@ fn in_cluster(client: Client, command: VmCommand, out: Out) -> Result<()> {
                 to: to.to_string(),
                 seconds: guest.timeout,
             };
+            let kills = Kills::watch(&client, &name)?;
             client.post::<()>(&format!("{}/swap", path(&name)), &ask)?;
+            let killed = kills.was_killed();
+            if killed {
+                eprintln!("unibody: VM {name} was {}", guest.outcome(killed));
+            }
             let detail = until_under(&client, &path(&name), to)?;
             let text = match &detail.summary.node {
                 Some(node) => format!("{name}: runs under {to} on {node}"),
@@ -384,7 +464,7 @@ fn in_cluster(client: Client, command: VmCommand, out: Out) -> Result<()> {
             };
             out.done(
                 &text,
-                &json!({ "vm": name, "vmm": to, "node": detail.summary.node }),
+                &json!({ "vm": name, "vmm": to, "node": detail.summary.node, "killed": killed }),
             )?;
         }
         VmCommand::Vmms { on } => vmms(&client.command(on.as_deref(), &LocalRequest::Vmms)?, out)?,
@@ -404,39 +484,31 @@ fn is_known(client: &Client, word: &Path) -> Result<bool> {
     Ok(known)
 }
 
-/// Waits until a VM runs under the wanted VMM, or is placed on no node.
-fn until_under(client: &Client, path: &str, to: VmmKind) -> Result<VmDetail> {
-    let end = Instant::now() + START;
-    loop {
-        let detail: VmDetail = client.get(path)?;
-        if detail.summary.node.is_none() || detail.process["vmm"] == json!(to) {
-            return Ok(detail);
-        }
-        if Instant::now() >= end {
-            bail!(
-                "VM {} does not run under {to} yet: check the output of its node, and swap back if it can not run there",
-                detail.summary.name
-            );
-        }
-        std::thread::sleep(PAUSE);
+/// Deletes a VM, and its volumes if that is asked for.
+fn delete(client: Client, name: &str, with_volumes: bool, out: Out) -> Result<()> {
+    let volumes = client.get::<VmDetail>(&path(name))?.summary.volumes;
+    client.delete(&path(name))?;
+    let target = Target::Cluster(client);
+    let (deleted, kept) = volumes.split_at(if with_volumes { volumes.len() } else { 0 });
+    for (index, volume) in deleted.iter().enumerate() {
+        crate::volume::delete_unused(&target, volume).with_context(|| {
+            format!(
+                "VM {name} is deleted, but these volumes are not: {}",
+                deleted[index..].join(", ")
+            )
+        })?;
     }
-}
-
-/// The process of a VM as text.
-fn process_text(who: &str, process: &Value) -> String {
-    let status = &process["status"];
-    let phase = match &status["phase"] {
-        Value::String(phase) => phase.clone(),
-        phase => phase["ended"].as_str().unwrap_or("ended").to_owned(),
+    let text = match kept {
+        [] => String::new(),
+        _ => format!(
+            "{name}: deleted; its volumes stay until `unibody volume delete`: {}",
+            kept.join(", ")
+        ),
     };
-    let mut text = format!(
-        "{who}: {phase} under {}",
-        process["vmm"].as_str().unwrap_or_default()
-    );
-    if let Some(accel) = status["accel"].as_str() {
-        text += &format!("; guest instructions: {accel}");
-    }
-    text
+    out.done(
+        &text,
+        &json!({ "vm": name, "deleted": true, "volumes_deleted": deleted, "volumes_kept": kept }),
+    )
 }
 
 fn tell_notices(started: &Started) {
@@ -445,31 +517,14 @@ fn tell_notices(started: &Started) {
     }
 }
 
-/// Waits until a VM is in a state. Returns its node.
-fn until(client: &Client, name: &str, state: &str, timeout: Duration) -> Result<Option<String>> {
-    let end = Instant::now() + timeout;
-    loop {
-        let vms = client.status()?.vms;
-        let vm = vms.into_iter().find(|vm| vm.name == name);
-        let vm = vm.with_context(|| format!("VM {name} was deleted meanwhile"))?;
-        if vm.state == state {
-            return Ok(vm.node);
-        }
-        if Instant::now() >= end {
-            match vm.error {
-                Some(error) => bail!("VM {name} is {}; {error}", vm.state),
-                None => bail!("VM {name} is {}: see `unibody status`", vm.state),
-            }
-        }
-        std::thread::sleep(PAUSE);
-    }
-}
-
 fn start(root: &RuntimeRoot, mut spec: VmSpec, vmm: Option<VmmKind>, out: Out) -> Result<()> {
     // The kept specification does not name the VMM, since the VM can be swapped to another.
     let named = spec.vmm.take();
-    let adapter = match vmm.or(named) {
-        Some(kind) => kind.adapter(root.clone()),
+    if let Some(key) = spec.cluster_key() {
+        bail!("`{key}` works only in a cluster: leave it out, or name a node with --node-dir or --api");
+    }
+    let (adapter, notice) = match vmm.or(named) {
+        Some(kind) => (kind.adapter(root.clone()), None),
         None => choose(root, &spec).context(
             "neither Cloud Hypervisor nor QEMU can be used: install one, or name one with --vmm to see why it can not be used",
         )?,
@@ -477,7 +532,8 @@ fn start(root: &RuntimeRoot, mut spec: VmSpec, vmm: Option<VmmKind>, out: Out) -
     if find(root, &spec.name)?.is_some() {
         bail!("{} is running already", spec.name);
     }
-    let started = adapter.start(&spec)?;
+    let mut started = adapter.start(&spec)?;
+    started.notices.extend(notice);
     tell_notices(&started);
     out.done(
         &format!(

@@ -73,7 +73,7 @@ pub(crate) struct ServeArgs {
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(QUEUES_MAX)))]
     queues: Option<u16>,
     /// Refuse writes.
-    #[arg(long, alias = "readonly")]
+    #[arg(long, visible_alias = "readonly")]
     read_only: bool,
 }
 
@@ -157,7 +157,7 @@ pub(crate) fn run(command: VolumeCommand, out: Out) -> Result<()> {
                 serve.refuse_in_cluster()?;
                 if serve.read_only {
                     bail!(
-                        "a volume of a cluster can be made read-only at its creation, or for one VM: see `unibody volume create --help` and `unibody vm add-volume --help`"
+                        "a cluster makes a volume read-only for a VM: use `unibody vm add-volume VM {name} --read-only`, or `readonly = true` in its definition. For other programs use `unibody volume export {name} --nbd SOCKET`"
                     );
                 }
                 let path = format!("/v1/volumes/{}/attach", segment(&name));
@@ -222,7 +222,9 @@ fn names(target: &Target) -> Result<Vec<String>> {
 fn create(args: CreateArgs, out: Out) -> Result<()> {
     let target = args.node.target()?;
     if args.from.is_some() && args.serve.read_only {
-        bail!("an image can not be written to a volume that refuses writes: leave out --read-only");
+        bail!(
+            "an image can not be written to a volume that refuses writes: leave out --read-only here, and give it to `unibody vm add-volume` (on a node by itself: to `unibody volume attach`)"
+        );
     }
     if args.from.is_some() && matches!(target, Target::Alone(_)) && args.serve.socket.is_none() {
         bail!("a node by itself needs a path for the volume's socket: add --socket PATH");

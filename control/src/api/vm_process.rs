@@ -2,20 +2,22 @@
 //! the definition of the VM, it is also made in the control state, so that it still applies after the next start, on
 //! any node.
 
+use std::time::Duration;
+
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use serde_json::Value;
 
-use super::extract::{JsonBody, Path};
+use super::extract::{JsonBody, OptionalBody, Path};
 use super::failure::{Failure, bad_request, conflict, unavailable};
 use super::names::name_of;
-use super::types::{Swap, VmDetail, VolumeOff};
+use super::types::{Swap, VmDetail, VmStop, VolumeOff};
 use super::vms::{check_names, check_seconds, stop};
 use super::volumes::attach;
 use super::{Api, Done, status};
 use crate::cluster::LocalRequest;
-use crate::cluster::vm_host::{VmAct, VmChange, VmVolume};
+use crate::cluster::vm_host::{VmAct, VmChange, VmVolume, not_served};
 use crate::state::{Command, DefinitionDigest, Refused, State as Control, Vm, VmSpec};
 
 /// Most attempts to change a definition. An attempt fails if another request changes the definition at the same time.
@@ -24,6 +26,11 @@ const AMEND_ATTEMPTS_MAX: u32 = 50;
 const MOVES_MAX: u32 = 5;
 /// Seconds that a guest has to release a volume whose addition is undone.
 const UNDO_SECONDS: u64 = 10;
+/// Seconds that a guest has to shut down for a reboot, unless the request names them.
+const REBOOT_SECONDS: u64 = 60;
+/// Attempts to add a volume that its node is attaching again, and the pause between them.
+const SERVED_ATTEMPTS: u32 = 100;
+const SERVED_PAUSE: Duration = Duration::from_millis(200);
 
 /// Finds a VM by name.
 pub(super) fn find<'a>(state: &'a Control, name: &str) -> Result<&'a Vm, Failure> {
@@ -72,7 +79,18 @@ async fn apply_to_process(api: &Api, name: &str, what: &VmAct) -> Result<(), Fai
             attach(api, &volume.volume, Some(&node.to_string())).await?;
         }
         let epoch = vm.epoch;
-        let applied = api.ask(&view.state, node, request(name, what.clone())).await;
+        let ask = || api.ask(&view.state, node, request(name, what.clone()));
+        let mut applied = ask().await;
+        // To serve a volume read-only, the node attaches it again.
+        for _ in 0..SERVED_ATTEMPTS {
+            match (what, &applied) {
+                (VmAct::AddVolume(add), Err(why)) if why.contains(&not_served(&add.volume)) => {
+                    tokio::time::sleep(SERVED_PAUSE).await;
+                    applied = ask().await;
+                }
+                _ => break,
+            }
+        }
         applied.map_err(conflict)?;
         let (view, _) = api.view().await;
         if find(&view.state, name)?.epoch == epoch {
@@ -178,6 +196,24 @@ pub(super) async fn resume_vm(State(api): State<Api>, Path(name): Path<String>) 
     act(&api, &name, VmAct::Resume).await
 }
 
+/// Shuts a VM down. Its node then starts it again with its present definition. Without a body the guest has one minute,
+/// then the VM is killed.
+#[utoipa::path(post, path = "/v1/vms/{name}/reboot", params(("name" = String, Path)), request_body = Option<VmStop>, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+pub(super) async fn reboot_vm(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    OptionalBody(body): OptionalBody<VmStop>,
+) -> Done {
+    let seconds = check_seconds(body.map_or(REBOOT_SECONDS, |body| body.seconds))?;
+    let (view, _) = api.view().await;
+    if !find(&view.state, &name)?.spec.run {
+        return Err(conflict(format!(
+            "VM {name} was stopped: use `unibody vm start {name}`"
+        )));
+    }
+    act(&api, &name, VmAct::Stop { seconds }).await
+}
+
 /// Runs a VM under another VMM. The VM is shut down, and its node starts it again with the same volumes. A stopped VM
 /// uses the other VMM from its next start on.
 #[utoipa::path(post, path = "/v1/vms/{name}/swap", params(("name" = String, Path)), request_body = Swap, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
@@ -195,7 +231,10 @@ pub(super) async fn swap_vm(
         let vmms = vmms.map_err(conflict)?;
         let mut vmms = vmms.as_array().into_iter().flatten();
         let found = vmms.find(|vmm| vmm["vmm"] == to.as_str());
-        if let Some(why) = found.and_then(|vmm| vmm["error"].as_str()) {
+        // A node of an earlier version refuses this question.
+        let check = request(&name, VmAct::CheckVmm { vmm: to.clone() });
+        let unfit = api.ask(&view.state, node, check).await.unwrap_or_default();
+        if let Some(why) = found.and_then(|vmm| vmm["error"].as_str()).or(unfit.as_str()) {
             let node = name_of(&view.state, node);
             return Err(conflict(format!("VM {name} is on node {node}, where {why}")));
         }
@@ -293,17 +332,21 @@ pub(super) async fn remove_volume(
 ) -> Done {
     let seconds = check_seconds(seconds)?;
     let (view, _) = api.view().await;
-    if !find(&view.state, &name)?.spec.volumes.contains(&volume) {
+    let spec = &find(&view.state, &name)?.spec;
+    if !spec.volumes.contains(&volume) {
         let why = format!("VM {name} has no volume {volume}: see `unibody vm status {name}`");
         return Err(Failure(StatusCode::NOT_FOUND, why));
     }
+    // The process must not lose a volume that the definition needs.
+    let change = VmChange::RemoveVolume(volume.clone());
+    api.0.host.amend(&spec.definition, &change).map_err(conflict)?;
     let remove = VmAct::RemoveVolume {
         volume: volume.clone(),
         seconds,
     };
     // The definition keeps the volume until the guest has released it.
     apply_to_process(&api, &name, &remove).await?;
-    amend(&api, &name, &VmChange::RemoveVolume(volume)).await?;
+    amend(&api, &name, &change).await?;
     // The VM may have been started in between and still have the volume, so the removal is repeated.
     apply_to_process(&api, &name, &remove).await?;
     Ok(StatusCode::NO_CONTENT)

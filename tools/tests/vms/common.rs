@@ -207,11 +207,20 @@ impl Cluster {
         wait("the process ends", || child.try_wait().unwrap());
     }
 
+    /// A command for this node.
+    pub(crate) fn command(&self, node: usize, arguments: &[&str]) -> Command {
+        let mut command = program(arguments);
+        command.env("UNIBODY_NODE", self.home(node));
+        command
+    }
+
     fn output(&self, node: usize, arguments: &[&str]) -> Output {
-        program(arguments)
-            .env("UNIBODY_NODE", self.home(node))
-            .output()
-            .unwrap()
+        self.command(node, arguments).output().unwrap()
+    }
+
+    /// Runs a command with `--json`. It has to succeed.
+    pub(crate) fn json(&self, node: usize, arguments: &[&str]) -> Value {
+        serde_json::from_str(&self.run(node, &[arguments, &["--json"]].concat())).unwrap()
     }
 
     /// Runs a command for this node in the background.

@@ -7,7 +7,17 @@ use super::common::{Cluster, can_run, vm};
 
 fn create<'a>(image: &'a str, more: &[&'a str]) -> Vec<&'a str> {
     let all = [
-        "vm", "create", "web", "--image", image, "--memory", "64M", "--vmm", "qemu",
+        "vm",
+        "create",
+        "web",
+        "--image",
+        image,
+        "--memory",
+        "64M",
+        "--vmm",
+        "qemu",
+        "--network",
+        "none",
     ];
     [&all[..], more].concat()
 }

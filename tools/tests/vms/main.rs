@@ -1,5 +1,6 @@
 //! VMs of a cluster, with real nodes and VMMs. Our own guest reports whether it finds its data.
 
+mod commands;
 mod common;
 mod create;
 mod files;

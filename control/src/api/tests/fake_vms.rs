@@ -1,5 +1,6 @@
 //! A [`VmHost`] for tests that starts no processes. A VM counts as running from its start until it is stopped. The text
-//! of a definition is `NAME MEMORY VOLUME...`.
+//! of a definition is `NAME MEMORY WORD...`. A word is `net=NETWORK`, `tap=TAP` (both with an optional `,MAC`),
+//! `publish=2222:22`, `ha=false`, or the name of a volume.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -9,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::cluster::vm_host::{VmAct, VmChange, VmHost, VmNeeds};
+use crate::cluster::vm_host::{NicLink, NicNeed, VmAct, VmChange, VmHost, VmNeeds, VmNic};
 
 /// A running VM.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,6 +26,8 @@ pub(super) struct Behaviour {
     pub(super) running: BTreeMap<String, Running>,
     /// Number of starts.
     pub(super) starts: u32,
+    /// What the machine lacks for every VM.
+    pub(super) lacks: Vec<String>,
     /// Every start fails.
     pub(super) starts_fail: bool,
     /// A start blocks until this is false.
@@ -74,24 +77,70 @@ impl FakeVms {
     }
 }
 
+fn needs(definition: &Value) -> VmNeeds {
+    let mut needs = VmNeeds {
+        name: definition["name"].as_str().unwrap().to_owned(),
+        memory: definition["memory"].as_u64().unwrap(),
+        volumes: serde_json::from_value(definition["volumes"].clone()).unwrap(),
+        nics: Vec::new(),
+        publish: Vec::new(),
+        ha: true,
+        needs_format_9: false,
+    };
+    for word in definition["keys"].as_array().into_iter().flatten() {
+        let (key, value) = word.as_str().unwrap().split_once('=').unwrap();
+        let nic = |link: fn(String) -> NicLink| {
+            let mut parts = value.split(',').map(str::to_owned);
+            NicNeed {
+                link: link(parts.next().unwrap()),
+                mac: parts.next(),
+            }
+        };
+        needs.needs_format_9 |= key != "tap";
+        match key {
+            "net" => needs.nics.push(nic(NicLink::Network)),
+            "tap" => needs.nics.push(nic(NicLink::Tap)),
+            "ha" => needs.ha = value.parse().unwrap(),
+            "publish" => {
+                let (node, guest) = value.split_once(':').unwrap();
+                needs
+                    .publish
+                    .push((node.parse().unwrap(), guest.parse().unwrap()));
+            }
+            _ => panic!("unknown key {key}"),
+        }
+    }
+    needs
+}
+
 impl VmHost for FakeVms {
     fn check(&self, text: &str) -> Result<(VmNeeds, String), String> {
         let mut words = text.split(' ').map(str::to_owned);
         let (name, memory) = (words.next(), words.next());
-        let (Some(name), Some(Ok(memory))) = (name, memory.map(|memory| memory.parse())) else {
+        let (Some(name), Some(Ok(memory))) = (name, memory.map(|memory| memory.parse::<u64>())) else {
             return Err("not a valid VM definition".into());
         };
-        let volumes: Vec<String> = words.collect();
-        let definition = json!({ "name": name, "memory": memory, "volumes": volumes }).to_string();
-        let needs = VmNeeds {
-            name,
-            memory,
-            volumes,
-        };
-        Ok((needs, definition))
+        let (keys, volumes): (Vec<_>, Vec<_>) = words.partition(|word| word.contains('='));
+        let mut definition = json!({ "name": name, "memory": memory, "volumes": volumes });
+        if !keys.is_empty() {
+            definition["keys"] = json!(keys);
+        }
+        Ok((needs(&definition), definition.to_string()))
     }
 
-    fn start(&self, definition: &str, volumes: &[(String, PathBuf)]) -> Result<(), String> {
+    fn lacks(&self, _: &str) -> Vec<String> {
+        self.lock().lacks.clone()
+    }
+
+    fn paused(&self) -> Vec<String> {
+        let running = self.lock().running.clone().into_iter();
+        running
+            .filter(|(_, vm)| vm.paused)
+            .map(|(name, _)| name)
+            .collect()
+    }
+
+    fn start(&self, definition: &str, volumes: &[(String, PathBuf)], _: &[VmNic]) -> Result<(), String> {
         assert!(volumes.iter().all(|(_, socket)| socket.exists()));
         let definition: Value = serde_json::from_str(definition).unwrap();
         self.lock().starts += 1;
@@ -131,12 +180,7 @@ impl VmHost for FakeVms {
             VmChange::RemoveVolume(name) => volumes.retain(|volume| volume != name),
             VmChange::Vmm(name) => definition["vmm"] = json!(name),
         }
-        let needs = VmNeeds {
-            name: definition["name"].as_str().unwrap().to_owned(),
-            memory: definition["memory"].as_u64().unwrap(),
-            volumes: serde_json::from_value(definition["volumes"].clone()).unwrap(),
-        };
-        Ok((needs, definition.to_string()))
+        Ok((needs(&definition), definition.to_string()))
     }
 
     fn act(
@@ -160,6 +204,8 @@ impl VmHost for FakeVms {
         }
         match act {
             VmAct::Status => unreachable!("answered above"),
+            VmAct::LastKilled => return Ok(Value::Null),
+            VmAct::CheckVmm { .. } => return Ok(json!(self.lock().lacks.first())),
             VmAct::Kill => drop(self.lock().running.remove(name)),
             VmAct::Stop { .. } => self.stop(name, act.guest_timeout(), cancelled)?,
             VmAct::Pause => vm.paused = true,

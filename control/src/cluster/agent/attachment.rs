@@ -27,7 +27,7 @@ pub(super) enum DetachAction {
     Release,
     /// Another node becomes the owner.
     HandOver(NodeId),
-    /// Nothing, because another node is already the owner.
+    /// Nothing: another node is already the owner, or this node attaches the volume again.
     Nothing,
 }
 
@@ -55,6 +55,15 @@ pub(super) enum Renewal {
     PendingAfterRefusal,
 }
 
+/// Whether a volume refuses writes. That is a property of the volume, or of the VM that uses it on this node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Access {
+    /// What the export does.
+    pub(super) is_read_only: bool,
+    /// The VM's next process needs the opposite, so it must not use the export.
+    pub(super) is_outdated: bool,
+}
+
 /// A volume that is attached to this node, or is being attached or detached.
 pub(super) struct Attachment {
     pub(super) name: String,
@@ -77,6 +86,7 @@ pub(super) struct Attachment {
     /// finished after that.
     pub(super) owner_ended: bool,
     pub(super) export: Option<Export>,
+    pub(super) access: Access,
     /// Whether a failure to serve the volume was logged already.
     pub(super) failure_logged: bool,
 }
@@ -96,13 +106,32 @@ impl Attachment {
         Some(status)
     }
 
+    /// Updates [`Attachment::access`]. Returns false if the export has to be replaced now.
+    ///
+    /// A running VM keeps the access that it started with, also over a restart of the node.
+    pub(super) fn update_access(&mut self, context: &Context, state: &State, record: &Volume) -> bool {
+        let user = state
+            .vm_using(&self.name)
+            .and_then(|name| state.vms.get_key_value(name));
+        let user = user.filter(|(_, vm)| vm.node == Some(context.me) && !record.read_only);
+        let wanted = user.map_or(record.read_only, |(_, vm)| {
+            context.host.defines_read_only(&vm.spec.definition, &self.name)
+        });
+        let running = || context.host.runs_read_only(user?.0, &self.name);
+        if self.export.is_none() {
+            self.access.is_read_only = running().unwrap_or(wanted);
+        }
+        self.access.is_outdated = self.access.is_read_only != wanted;
+        !self.access.is_outdated || self.export.as_ref().is_none_or(Export::connected) || running().is_some()
+    }
+
     /// Starts to serve the volume. Returns false if that is not possible now.
     pub(super) fn serve(&mut self, context: &Context, record: &Volume, sessions: &Arc<Sessions>) -> bool {
         let device = DeviceConfig {
             capacity_bytes: record.size,
             queues_max: QUEUES,
             queue_size_max: exports::QUEUE_SIZE,
-            read_only: record.read_only,
+            read_only: self.access.is_read_only,
             name: self.name.clone(),
             instance: self.instance.unwrap_or(record.instance),
         };
@@ -127,4 +156,50 @@ impl Attachment {
 
 pub(super) fn socket(dir: &Path, name: &str) -> PathBuf {
     dir.join("volumes").join(format!("{name}.sock"))
+}
+
+/// Whether the former owner of a volume still has to be told of `generation`. `told`: the last one that it was told of.
+/// There may be two: one when the volume is revoked, and one when another node becomes the owner.
+pub(super) fn is_newer(told: Option<u32>, generation: u32) -> bool {
+    told < Some(generation)
+}
+
+/// How to detach a volume of this node that no guest is connected to, or `None` if it stays here. `user`: the node of
+/// the VM that uses the volume.
+pub(super) fn next_detachment(user: Option<NodeId>, me: NodeId, drained: bool) -> Option<DetachAction> {
+    match user {
+        // The volume follows the VM that uses it.
+        Some(node) if node != me => Some(DetachAction::HandOver(node)),
+        // The leader then chooses another owner.
+        None if drained => Some(DetachAction::Release),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_former_owner_is_told_of_each_new_generation_once() {
+        assert!(is_newer(None, 3), "the volume was revoked");
+        assert!(!is_newer(Some(3), 3));
+        assert!(is_newer(Some(3), 4), "another node is the owner");
+    }
+
+    #[test]
+    fn an_idle_volume_follows_its_vm_or_leaves_a_drained_node() {
+        let (a, b) = (NodeId(1), NodeId(2));
+        assert_eq!(
+            next_detachment(Some(b), a, false),
+            Some(DetachAction::HandOver(b))
+        );
+        assert_eq!(
+            next_detachment(Some(a), a, true),
+            None,
+            "the VM that uses the volume is still on the drained node"
+        );
+        assert_eq!(next_detachment(None, a, true), Some(DetachAction::Release));
+        assert_eq!(next_detachment(None, a, false), None);
+    }
 }

@@ -21,8 +21,46 @@ pub struct VmNeeds {
     pub name: String,
     /// Memory, bytes.
     pub memory: u64,
-    /// Names of its volumes, in the order in which the guest sees them.
+    /// Names of all its volumes: its disks in the order in which the guest sees them, its CD-ROMs, and the volume with
+    /// its UEFI variables.
     pub volumes: Vec<String>,
+    /// Its network interfaces, in the order in which the guest sees them.
+    pub nics: Vec<NicNeed>,
+    /// Published TCP ports: the port on the nodes, and the port of the guest.
+    pub publish: Vec<(u16, u16)>,
+    /// Whether another node starts the VM when its node is lost.
+    pub ha: bool,
+    /// Whether the definition has keys that only nodes with control format 9 or later can read.
+    pub needs_format_9: bool,
+}
+
+/// A network interface that the definition of a VM asks for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NicNeed {
+    /// What the interface is connected to.
+    pub link: NicLink,
+    /// The hardware address, if the definition names one. It is a unicast address in lower case.
+    pub mac: Option<String>,
+}
+
+/// What a network interface is connected to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NicLink {
+    /// The cluster's network with this name.
+    Network(String),
+    /// The operator's tap device with this name.
+    Tap(String),
+}
+
+/// A network interface that a node has prepared for the start of a VM.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VmNic {
+    /// The tap device. It exists.
+    pub tap: String,
+    /// The guest's hardware address, as in `52:54:00:12:34:56`. If absent, the definition or the VMM chooses it.
+    pub mac: Option<String>,
+    /// The MTU that the guest is told, if any.
+    pub mtu: Option<u16>,
 }
 
 /// A volume of a VM, as its definition has it.
@@ -56,6 +94,13 @@ pub enum VmChange {
 pub enum VmAct {
     /// Report the status of the process: null if the VM does not run.
     Status,
+    /// Report a text that changes whenever the VM is killed on this node: null if it never was.
+    LastKilled,
+    /// Report why a VMM can not run the running VM: null if it can.
+    CheckVmm {
+        /// The name of the VMM.
+        vmm: String,
+    },
     /// Kill the VM at once.
     Kill,
     /// Ask the guest to shut down, and kill the VM if that takes too long.
@@ -79,6 +124,11 @@ pub enum VmAct {
     },
 }
 
+/// The error of [`VmAct::AddVolume`] while the node does not serve the volume in the way that the VM needs.
+pub fn not_served(volume: &str) -> String {
+    format!("volume {volume} is not served on this node")
+}
+
 /// Longest time that a guest can be given to do what it was asked to do, seconds.
 pub(crate) const SECONDS_MAX: u64 = 3600;
 
@@ -86,7 +136,10 @@ impl VmAct {
     /// Whether the action runs at once, even while another one is in progress. Such an action does not disturb others,
     /// and must not wait for them: it has to be possible to kill a VM whose guest does not shut down.
     pub(crate) fn is_immediate(&self) -> bool {
-        matches!(self, VmAct::Status | VmAct::Kill)
+        matches!(
+            self,
+            VmAct::Status | VmAct::LastKilled | VmAct::CheckVmm { .. } | VmAct::Kill
+        )
     }
 
     /// Whether the agent needs the newest control state before this action. The agent may start the VM again right
@@ -127,11 +180,28 @@ pub trait VmHost: Send + Sync {
     /// If the text is not a valid definition: what is wrong, and what to write instead.
     fn check(&self, text: &str) -> Result<(VmNeeds, String), String>;
 
-    /// Starts a VM whose volumes are served at these sockets. Succeeds if the VM already runs.
+    /// Starts a VM whose volumes are served at these sockets. Succeeds if the VM already runs. `nics` has one
+    /// entry for each of [`VmNeeds::nics`]. It may be empty if the definition names only tap devices.
     ///
     /// # Errors
     /// If the VM does not run afterwards: the reason.
-    fn start(&self, definition: &str, volumes: &[(String, PathBuf)]) -> Result<(), String>;
+    fn start(&self, definition: &str, volumes: &[(String, PathBuf)], nics: &[VmNic]) -> Result<(), String>;
+
+    /// What this machine lacks to run a VM: a VMM, a firmware, a file, or a tap device of the operator. Each text says
+    /// what to do. The call only looks for files and starts no process.
+    fn lacks(&self, _definition: &str) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Whether a definition lets the guest only read a volume. The call does not block.
+    fn defines_read_only(&self, _definition: &str, _volume: &str) -> bool {
+        false
+    }
+
+    /// Whether the process of a VM may only read a volume. `None` if the VM does not run with that volume.
+    fn runs_read_only(&self, _name: &str, _volume: &str) -> Option<bool> {
+        None
+    }
 
     /// Ends a VM: asks its guest to shut down, and kills the VM if it still runs after `timeout`. Succeeds if the VM
     /// does not run. Once `cancelled` is set, the call stops waiting and leaves the VM as it is.
@@ -163,6 +233,24 @@ pub trait VmHost: Send + Sync {
     /// Where the first serial port of a VM is, if it has one.
     fn console(&self, _name: &str) -> Option<VmConsole> {
         None
+    }
+
+    /// The Unix socket on which the VMM of a running VM speaks VNC. It accepts several connections.
+    ///
+    /// # Errors
+    /// If there is none: the reason, and what to do.
+    fn vnc(&self, name: &str) -> Result<PathBuf, String> {
+        Err(format!("VM {name} has no display"))
+    }
+
+    /// The process id of the VMM, if the VM runs.
+    fn pid(&self, _name: &str) -> Option<u32> {
+        None
+    }
+
+    /// The names of the paused VMs, as of the last [`VmHost::running`] or [`VmHost::act`]. The call does not block.
+    fn paused(&self) -> Vec<String> {
+        Vec::new()
     }
 
     /// The VMMs on this machine. For those that can not be used, the reason is included.

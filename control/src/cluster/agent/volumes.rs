@@ -16,7 +16,9 @@ use unibody_dataplane::frontend::Export;
 use unibody_dataplane::ids::VolumeId;
 use unibody_dataplane::plane::{DiskUp, ShardStatus, VOLUMES_MAX, VolumeIndex};
 
-use super::attachment::{Attachment, DetachAction, Renewal, Stage, socket};
+use super::attachment::{
+    Access, Attachment, DetachAction, Renewal, Stage, is_newer, next_detachment, socket,
+};
 use super::context::Context;
 use super::input::Input;
 use crate::admin::VolumeStatus;
@@ -44,6 +46,8 @@ pub(crate) struct Volumes {
     changed: BTreeSet<String>,
     /// Volumes whose next step depends on time or on a guest's connection. They are compared at every tick.
     polled: BTreeSet<String>,
+    /// Volumes that are read-only for a VM. They are compared whenever a VM changes, since it may have given one up.
+    restricted: BTreeSet<String>,
     /// No volume is attached yet, because the disks may know more than the control state (`restored`).
     pub(super) is_catching_up: bool,
     /// The node has as many volumes as it can have, and the state gives it more.
@@ -65,6 +69,7 @@ impl Volumes {
             undecided: BTreeSet::new(),
             changed: BTreeSet::new(),
             polled: BTreeSet::new(),
+            restricted: BTreeSet::new(),
             is_catching_up: false,
             is_full: false,
             last_compared: Default::default(),
@@ -85,10 +90,10 @@ impl Volumes {
         self.attachments.len() > 0
     }
 
-    /// The socket of a volume, if the volume is being served.
+    /// The socket of a volume, if the volume is being served with the access that its VM asks for.
     pub(crate) fn socket(&self, dir: &Path, name: &str) -> Option<PathBuf> {
         let attachment = self.attachments.find(name)?;
-        attachment.export.as_ref().map(|_| socket(dir, name))
+        (attachment.export.is_some() && !attachment.access.is_outdated).then(|| socket(dir, name))
     }
 
     /// Reconciles the volumes that have changed on this node or in the state. `changes`: what has changed in the state,
@@ -137,6 +142,9 @@ impl Volumes {
                 names.extend(changes.volumes.iter().cloned());
                 let vms = changes.vms.iter().filter_map(|name| state.vms.get(name));
                 names.extend(vms.flat_map(|vm| vm.spec.volumes.iter().cloned()));
+                if !changes.vms.is_empty() {
+                    names.append(&mut self.restricted);
+                }
                 // A node that is being drained releases a volume as soon as no VM uses it.
                 all |= changes.nodes.contains(&me) || drained && !changes.vms.is_empty();
             }
@@ -252,6 +260,17 @@ impl Volumes {
             }
             self.polled.insert(attachment.name.clone());
         }
+        if !attachment.update_access(context, state, record) {
+            // This node stays the owner, and attaches the volume again.
+            self.begin_detach(context, index, DetachAction::Nothing);
+            return false;
+        }
+        if attachment.access.is_outdated {
+            self.polled.insert(attachment.name.clone());
+        }
+        if attachment.access.is_read_only != record.read_only {
+            self.restricted.insert(attachment.name.clone());
+        }
         if record.size > attachment.size {
             attachment.size = record.size;
             if let Some(export) = &attachment.export {
@@ -320,6 +339,7 @@ impl Volumes {
             superseded_by: None,
             owner_ended: false,
             export: None,
+            access: Access::default(),
             failure_logged: false,
         };
         self.attachments.insert(index, name.to_owned(), attachment);
@@ -635,51 +655,5 @@ impl Volumes {
         self.attachments
             .find(name)?
             .status(dir, state, &status::mirrors(shards))
-    }
-}
-
-/// Whether the former owner of a volume still has to be told of `generation`. `told`: the last one that it was told of.
-/// There may be two: one when the volume is revoked, and one when another node becomes the owner.
-fn is_newer(told: Option<u32>, generation: u32) -> bool {
-    told < Some(generation)
-}
-
-/// How to detach a volume of this node that no guest is connected to, or `None` if it stays here. `user`: the node of
-/// the VM that uses the volume.
-fn next_detachment(user: Option<NodeId>, me: NodeId, drained: bool) -> Option<DetachAction> {
-    match user {
-        // The volume follows the VM that uses it.
-        Some(node) if node != me => Some(DetachAction::HandOver(node)),
-        // The leader then chooses another owner.
-        None if drained => Some(DetachAction::Release),
-        _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_former_owner_is_told_of_each_new_generation_once() {
-        assert!(is_newer(None, 3), "the volume was revoked");
-        assert!(!is_newer(Some(3), 3));
-        assert!(is_newer(Some(3), 4), "another node is the owner");
-    }
-
-    #[test]
-    fn an_idle_volume_follows_its_vm_or_leaves_a_drained_node() {
-        let (a, b) = (NodeId(1), NodeId(2));
-        assert_eq!(
-            next_detachment(Some(b), a, false),
-            Some(DetachAction::HandOver(b))
-        );
-        assert_eq!(
-            next_detachment(Some(a), a, true),
-            None,
-            "the VM that uses the volume is still on the drained node"
-        );
-        assert_eq!(next_detachment(None, a, true), Some(DetachAction::Release));
-        assert_eq!(next_detachment(None, a, false), None);
     }
 }

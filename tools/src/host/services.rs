@@ -1,0 +1,254 @@
+//! What the node does for a VM while it runs: it serves the CD-ROMs and saves the UEFI variables.
+//!
+//! The VMM outlives the node's process. So `services.json` in the VM's runtime directory tells the next process what to
+//! resume. Until then reads of CD-ROMs wait, and changed variables stay in their local file.
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
+use std::os::unix::net::UnixListener;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::thread::{Builder, JoinHandle};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use serde::{Deserialize, Serialize};
+use unibody_vmm_adapter::{RuntimeRoot, VmSpec, boot_id};
+
+use super::variables::{Job, NO_RUN, Step};
+use super::worker;
+
+/// Pause between two looks at the UEFI variables, and after a failure.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// The content of `services.json`.
+#[derive(Default, Serialize, Deserialize)]
+struct Plan {
+    /// The machine's boot. After a power loss the local file of variables may be incomplete.
+    boot: String,
+    /// The sockets of the volumes that are CD-ROMs.
+    cdroms: Vec<PathBuf>,
+    /// The socket of the volume with the UEFI variables, and the VM's run.
+    variables: Option<(PathBuf, u64)>,
+}
+
+/// The threads for one VM. They end when this is dropped.
+#[derive(Default)]
+struct Threads {
+    /// The VM is being started, so it may have no process yet.
+    is_starting: bool,
+    cdroms: Vec<CdromServer>,
+    saver: Option<JoinHandle<()>>,
+    /// When this is dropped, the saver saves for the last time.
+    keeps_saving: Option<mpsc::Sender<()>>,
+}
+
+/// The services for all VMs of a node.
+pub(super) struct Services {
+    root: RuntimeRoot,
+    vms: Mutex<BTreeMap<String, Threads>>,
+}
+
+impl Services {
+    pub(super) fn new(root: RuntimeRoot) -> Self {
+        Services {
+            root,
+            vms: Mutex::default(),
+        }
+    }
+
+    fn vms(&self) -> MutexGuard<'_, BTreeMap<String, Threads>> {
+        self.vms.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn plan_file(&self, name: &str) -> PathBuf {
+        self.root.path().join(name).join("services.json")
+    }
+
+    fn plan(&self, name: &str) -> Result<Plan> {
+        match std::fs::read(self.plan_file(name)) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Plan::default()),
+            read => Ok(serde_json::from_slice(&read?)?),
+        }
+    }
+
+    /// Starts the services of a VM that does not run, and then the VM by `start`. `socket` finds the socket of a volume.
+    pub(super) fn start<T>(
+        &self,
+        spec: &VmSpec,
+        socket: impl Fn(&String) -> Result<PathBuf>,
+        start: impl FnOnce() -> Result<T>,
+    ) -> Result<T> {
+        let name = &spec.name;
+        let starting = Threads {
+            is_starting: true,
+            ..Threads::default()
+        };
+        let former = self.vms().insert(name.clone(), starting);
+        if let Some(saver) = former.and_then(|former| former.saver) {
+            saver.join().ok();
+        }
+        let threads = self.prepare(spec, socket).and_then(|()| self.spawn(name));
+        let outcome = threads.and_then(|threads| Ok((start()?, threads)));
+        let mut vms = self.vms();
+        vms.remove(name);
+        let (started, threads) = outcome?;
+        vms.insert(name.clone(), threads);
+        Ok(started)
+    }
+
+    /// Fetches the UEFI variables and writes the plan.
+    fn prepare(&self, spec: &VmSpec, socket: impl Fn(&String) -> Result<PathBuf>) -> Result<()> {
+        let name = &spec.name;
+        self.root.create(name)?;
+        let mut plan = Plan {
+            boot: boot_id()?,
+            cdroms: spec.cdroms.iter().map(&socket).collect::<Result<_>>()?,
+            variables: None,
+        };
+        if let Some(volume) = &spec.boot.variables {
+            let file_run = self.plan(name).ok().and_then(|last| match last.variables {
+                Some((_, run)) => (last.boot == plan.boot).then_some(run),
+                None => Some(NO_RUN),
+            });
+            let job = Job {
+                volume: socket(volume)?,
+                file: self.root.uefi_variables(name),
+                run: RandomState::new().hash_one(name),
+                step: Step::Restore { file_run },
+            };
+            worker::copy_variables(&job)
+                .with_context(|| format!("the UEFI variables can not be read from volume {volume}"))?;
+            plan.variables = Some((job.volume, job.run));
+        }
+        let file = self.plan_file(name);
+        std::fs::write(&file, serde_json::to_vec(&plan)?)
+            .with_context(|| format!("{} can not be written", file.display()))
+    }
+
+    fn spawn(&self, name: &str) -> Result<Threads> {
+        let plan = self.plan(name)?;
+        let mut threads = Threads::default();
+        for (index, volume) in plan.cdroms.into_iter().enumerate() {
+            let path = self.root.cdrom_socket(name, index);
+            threads
+                .cdroms
+                .push(CdromServer::start(name.to_owned(), &path, volume)?);
+        }
+        if let Some((volume, run)) = plan.variables {
+            let (file, step) = (self.root.uefi_variables(name), Step::Save);
+            let (job, name) = (
+                Job {
+                    volume,
+                    file,
+                    run,
+                    step,
+                },
+                name.to_owned(),
+            );
+            let (sender, receiver) = mpsc::channel();
+            threads.saver = Some(
+                Builder::new()
+                    .name("uefi".into())
+                    .spawn(move || save_changes(&name, &job, &receiver))?,
+            );
+            threads.keeps_saving = Some(sender);
+        }
+        Ok(threads)
+    }
+
+    /// Resumes the services of a running VM that an earlier process of the node has started. After a failure the next
+    /// call tries again.
+    pub(super) fn resume(&self, name: &str) {
+        let mut vms = self.vms();
+        if !vms.contains_key(name) {
+            match self.spawn(name) {
+                Ok(threads) => drop(vms.insert(name.to_owned(), threads)),
+                Err(error) => tracing::warn!(
+                    vm = name,
+                    "VM {name}: its CD-ROMs and UEFI variables are not served: {error:#}"
+                ),
+            }
+        }
+    }
+
+    /// Ends the services of a VM whose process has ended. Returns false while its variables are still being saved.
+    pub(super) fn end(&self, name: &str) -> bool {
+        let mut vms = self.vms();
+        // The VM may have been started again since the caller looked.
+        let has_ended =
+            |threads: &&mut Threads| !threads.is_starting && matches!(self.root.running(name), Ok(None));
+        let Some(threads) = vms.get_mut(name).filter(has_ended) else {
+            return true;
+        };
+        threads.keeps_saving = None;
+        let is_saved = threads.saver.as_ref().is_none_or(JoinHandle::is_finished);
+        if is_saved {
+            vms.remove(name);
+        }
+        is_saved
+    }
+}
+
+/// Saves the variables whenever their file has changed, until the sender of `end` is dropped.
+fn save_changes(name: &str, job: &Job, end: &mpsc::Receiver<()>) {
+    let (mut saved, mut seen, mut has_failed) = (None, None, false);
+    loop {
+        let is_last = end.recv_timeout(PAUSE) != Err(RecvTimeoutError::Timeout);
+        let modified = job.file.metadata().and_then(|meta| meta.modified()).ok();
+        if modified != saved {
+            let outcome = worker::copy_variables(job);
+            match &outcome {
+                // Time stamps are coarse: a write right after the first look may have left the same one.
+                Ok(()) if modified == seen => saved = modified,
+                Err(error) if !has_failed => tracing::warn!(
+                    vm = name,
+                    "VM {name}: its UEFI variables are not saved yet: {error:#}"
+                ),
+                _ => {}
+            }
+            (seen, has_failed) = (modified, outcome.is_err());
+        }
+        if is_last {
+            return;
+        }
+    }
+}
+
+/// Accepts QEMU's connections to one CD-ROM, until it is dropped.
+struct CdromServer(UnixListener);
+
+impl CdromServer {
+    fn start(name: String, path: &Path, volume: PathBuf) -> Result<Self> {
+        // If the old socket can not be removed, the next line reports that.
+        std::fs::remove_file(path).ok();
+        let listener =
+            UnixListener::bind(path).with_context(|| format!("{} can not be created", path.display()))?;
+        let server = CdromServer(listener.try_clone()?);
+        Builder::new().name("cdrom".into()).spawn(move || {
+            for client in listener.incoming() {
+                let served = match client {
+                    Ok(client) => worker::serve_cdrom(&volume, client),
+                    // The server was dropped.
+                    Err(error) if error.kind() == std::io::ErrorKind::InvalidInput => return,
+                    Err(error) => Err(error.into()),
+                };
+                if let Err(error) = served {
+                    tracing::warn!(
+                        vm = name,
+                        "VM {name}: a CD-ROM is not served at the moment: {error:#}"
+                    );
+                    std::thread::sleep(PAUSE);
+                }
+            }
+        })?;
+        Ok(server)
+    }
+}
+
+impl Drop for CdromServer {
+    fn drop(&mut self) {
+        rustix::net::shutdown(&self.0, rustix::net::Shutdown::Both).ok();
+    }
+}

@@ -1,0 +1,72 @@
+//! Child processes of the node that read and write volumes on behalf of a VM.
+//!
+//! The client library for volumes can panic, and its memory would be inherited by every VMM that the node starts. So
+//! the node does not use it in its own process. A worker ends when the node does.
+
+use std::ffi::OsStr;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, bail};
+use clap::Subcommand;
+
+use super::variables::{self, Job};
+use crate::image;
+
+/// The task of a worker.
+#[derive(Subcommand)]
+pub(crate) enum Task {
+    /// Serve a volume to the NBD client that is connected to the standard output.
+    Cdrom { volume: PathBuf },
+    /// Copy UEFI variables between a file and a volume.
+    Variables { job: String },
+}
+
+/// Serves one connection of QEMU to a CD-ROM, and returns when it has ended.
+pub(super) fn serve_cdrom(volume: &Path, client: UnixStream) -> Result<()> {
+    call("cdrom", volume.as_os_str(), OwnedFd::from(client).into())
+}
+
+/// Carries out a job on UEFI variables.
+pub(super) fn copy_variables(job: &Job) -> Result<()> {
+    call("variables", serde_json::to_string(job)?.as_ref(), Stdio::null())
+}
+
+fn call(task: &str, argument: &OsStr, output: Stdio) -> Result<()> {
+    // This path names the node's own version of the program, also after an upgrade has replaced the file.
+    let mut child = Command::new("/proc/self/exe")
+        .arg0("unibody")
+        .args(["vm", "worker", task])
+        .arg(argument)
+        .stdin(Stdio::piped())
+        .stdout(output)
+        .stderr(Stdio::piped())
+        .spawn()
+        .context("a worker process can not be started")?;
+    // The worker ends when this pipe is closed.
+    let _input = child.stdin.take();
+    let ended = child.wait_with_output()?;
+    match String::from_utf8_lossy(&ended.stderr).trim() {
+        _ if ended.status.success() => Ok(()),
+        "" => bail!("a worker process ended with {}", ended.status),
+        error => bail!("{}", error.trim_start_matches("unibody: ")),
+    }
+}
+
+/// The main function of a worker.
+pub(crate) fn run(task: Task) -> Result<()> {
+    std::thread::Builder::new().spawn(|| {
+        std::io::copy(&mut std::io::stdin(), &mut std::io::sink()).ok();
+        std::process::exit(1);
+    })?;
+    match task {
+        Task::Cdrom { volume } => {
+            let client = UnixStream::from(std::io::stdout().as_fd().try_clone_to_owned()?);
+            image::serve_read_only(&client, &volume)
+        }
+        Task::Variables { job } => variables::run(&serde_json::from_str(&job)?),
+    }
+}

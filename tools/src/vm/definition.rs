@@ -1,0 +1,198 @@
+//! `vm define`, `vm edit` and `vm show`: the commands that read and replace the definition of a VM.
+
+use std::io::{IsTerminal, Write};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::{Value, json};
+use unibody_control::api::types::{VmDefinition, VmDetail};
+use unibody_vmm_adapter::{USER, VmSpec, VmmKind};
+
+use super::path;
+use crate::host;
+use crate::output::{self, Out};
+use crate::target::Client;
+
+/// The specification of a cluster's VM as a file that `vm define` reads.
+fn to_file(spec: &VmSpec) -> Result<String> {
+    Ok(without_sockets(spec.clone()).to_toml()?)
+}
+
+fn without_sockets(mut spec: VmSpec) -> VmSpec {
+    for volume in &mut spec.volumes {
+        volume.socket = PathBuf::new();
+    }
+    spec
+}
+
+/// The specification of a cluster's VM, and the form in which the cluster keeps it.
+pub(super) fn fetch(client: &Client, name: &str) -> Result<(VmSpec, Value)> {
+    let detail: VmDetail = client.get(&path(name))?;
+    Ok((
+        without_sockets(host::spec_of(&detail.definition)?),
+        detail.definition,
+    ))
+}
+
+/// Defines the VM of a file, and returns its name. Unless `force` is set, the VM loses no volume without consent.
+pub(super) fn define(client: &Client, file: &Path, vmm: Option<VmmKind>, force: bool) -> Result<String> {
+    let (name, definition) = host::definition(file, vmm)?;
+    let new = VmSpec::parse_unplaced(&definition)?;
+    let known = client.status()?.vms.into_iter().find(|vm| vm.name == name);
+    let mut dropped = known.map(|vm| vm.volumes).unwrap_or_default();
+    dropped.retain(|volume| !new.volume_names().any(|kept| kept == volume));
+    if !dropped.is_empty() && !force {
+        let (before, after) = (to_file(&fetch(client, &name)?.0)?, to_file(&new)?);
+        let difference = similar::TextDiff::from_lines(&before, &after);
+        let file = file.display().to_string();
+        eprintln!("{}", difference.unified_diff().header("the cluster", &file));
+        let loss = format!(
+            "{file} would remove these volumes from VM {name}: {}",
+            dropped.join(", ")
+        );
+        if !confirm(&format!("{loss}. Go on?"))? {
+            bail!("{loss}. Nothing was changed: add --force, or start from `unibody vm show {name} --toml`");
+        }
+    }
+    client.put::<()>(&path(&name), &VmDefinition { definition })?;
+    warn_of_local_variables(&new);
+    Ok(name)
+}
+
+fn warn_of_local_variables(spec: &VmSpec) {
+    if spec.boot.uefi && spec.boot.variables.is_none() {
+        eprintln!(
+            "unibody: the UEFI variables of VM {0} stay on the node that sets them. To keep them with the VM, run \
+             `unibody volume create {0}.uefi --size 4M` and add `variables = \"{0}.uefi\"` to [boot]",
+            spec.name
+        );
+    }
+}
+
+/// Asks a question on the terminal. Without a terminal the answer is no.
+fn confirm(question: &str) -> Result<bool> {
+    if !std::io::stdin().is_terminal() {
+        return Ok(false);
+    }
+    write!(std::io::stderr(), "{question} [y/N] ")?;
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer)?;
+    Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
+}
+
+/// Opens the definition in an editor, and stores the result. A refused text is kept in a file.
+pub(super) fn edit(client: &Client, name: &str, out: Out) -> Result<()> {
+    let (old, stored) = fetch(client, name)?;
+    let file = tempfile::Builder::new()
+        .prefix(&format!("{name}-"))
+        .suffix(".toml")
+        .tempfile();
+    let file = file
+        .context("no temporary file can be created: check TMPDIR")?
+        .into_temp_path();
+    std::fs::write(&file, old.to_toml()?)?;
+    let store = || {
+        let (_, definition) = host::definition(&file, None)?;
+        let new = without_sockets(VmSpec::parse_unplaced(&definition)?);
+        ensure!(
+            new.name == name,
+            "a VM can not be renamed: keep `name = \"{name}\"`"
+        );
+        if new != old {
+            ensure!(
+                fetch(client, name)?.1 == stored,
+                "VM {name} was changed meanwhile: edit it again"
+            );
+            client.put::<()>(&path(name), &VmDefinition { definition })?;
+            warn_of_local_variables(&new);
+        }
+        Ok(new != old)
+    };
+    let changed = loop {
+        run_editor(&file)?;
+        match store() {
+            Ok(changed) => break changed,
+            Err(error) if confirm(&format!("{error:#}\nEdit it again?"))? => {}
+            Err(error) => bail!("{error:#}\nYour text is kept in {}", file.keep()?.display()),
+        }
+    };
+    let text = match changed {
+        true => format!("{name}: changed; if it runs, `unibody vm reboot {name}` applies that"),
+        false => format!("{name}: not changed"),
+    };
+    out.done(&text, &json!({ "vm": name, "changed": changed }))
+}
+
+fn run_editor(file: &Path) -> Result<()> {
+    let named = |key| std::env::var(key).ok().filter(|editor| !editor.trim().is_empty());
+    let editor = match named("VISUAL").or_else(|| named("EDITOR")) {
+        Some(editor) => editor,
+        None if !std::io::stdin().is_terminal() => {
+            bail!(
+                "an editor needs a terminal: in a script use `unibody vm show --toml` and `unibody vm define`"
+            )
+        }
+        None if Path::new("/usr/bin/editor").exists() => "editor".to_owned(),
+        None => "vi".to_owned(),
+    };
+    // By convention these variables hold a shell command, which may have arguments.
+    let status = Command::new("/bin/sh")
+        .args(["-c", &format!("{editor} \"$1\""), "sh"])
+        .arg(file)
+        .status()?;
+    ensure!(
+        status.success(),
+        "the editor `{editor}` ended with {status}, so nothing was changed: check VISUAL and EDITOR"
+    );
+    Ok(())
+}
+
+/// Prints a specification: as a summary, or as its file.
+pub(super) fn show(spec: &VmSpec, as_toml: bool, out: Out) -> Result<()> {
+    let toml = spec.to_toml()?;
+    let text = if as_toml { toml.clone() } else { summary(spec) };
+    out.done(
+        text.trim_end(),
+        &json!({ "vm": spec.name, "spec": spec, "toml": toml }),
+    )
+}
+
+fn summary(spec: &VmSpec) -> String {
+    let mut text = String::new();
+    let mut row = |key: &str, value: &str| text += &format!("{key:<9}{value}\n");
+    let yes = |is: bool| if is { "yes" } else { "no" };
+    row("name", &spec.name);
+    row("cpus", &spec.vcpus.to_string());
+    row("memory", &output::size(spec.memory.0));
+    row("vmm", &spec.vmm.map_or("any".to_owned(), |vmm| vmm.to_string()));
+    match (&spec.boot.kernel, &spec.boot.variables) {
+        (Some(kernel), _) => row("boot", &kernel.to_string_lossy()),
+        (_, Some(volume)) => row("boot", &format!("UEFI, variables in {volume}")),
+        _ if spec.boot.uefi => row("boot", "UEFI"),
+        _ if spec.boot.firmware.is_some() => row("boot", "own firmware"),
+        _ => row("boot", "BIOS"),
+    }
+    row("display", yes(spec.display));
+    row("ha", yes(spec.ha));
+    for volume in &spec.volumes {
+        let mode = if volume.readonly { " (read-only)" } else { "" };
+        row("disk", &format!("{}{mode}", volume.name));
+    }
+    for cdrom in &spec.cdroms {
+        row("cdrom", cdrom);
+    }
+    for nic in &spec.networks {
+        match &nic.network {
+            Some(network) => row("network", network),
+            None => row("tap", &nic.tap),
+        }
+    }
+    for ports in &spec.publish {
+        row("publish", &String::from(*ports));
+    }
+    if let Some(cloud_init) = &spec.cloud_init {
+        row("user", cloud_init.user.as_deref().unwrap_or(USER));
+    }
+    text
+}

@@ -1,0 +1,161 @@
+//! Waits for the state of a cluster's VM, and describes it.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use serde_json::{Value, json};
+use unibody_control::api::types::{VmDetail, VmSummary};
+use unibody_control::cluster::LocalRequest;
+use unibody_control::cluster::vm_host::VmAct;
+use unibody_vmm_adapter::VmmKind;
+
+use super::{START, path};
+use crate::output::Out;
+use crate::target::Client;
+
+/// Pause between two checks of a VM's state.
+const PAUSE: Duration = Duration::from_millis(200);
+
+fn summary(client: &Client, name: &str) -> Result<Option<VmSummary>> {
+    Ok(client.status()?.vms.into_iter().find(|vm| vm.name == name))
+}
+
+/// The error for a VM that has not reached a state.
+fn stuck(vm: &VmSummary) -> anyhow::Error {
+    match &vm.error {
+        Some(error) => anyhow::anyhow!("VM {} is {}; {error}", vm.name, vm.state),
+        None => anyhow::anyhow!("VM {} is {}: see `unibody status`", vm.name, vm.state),
+    }
+}
+
+/// Waits until a VM is in a state.
+pub(super) fn until(client: &Client, name: &str, state: &str, timeout: Duration) -> Result<()> {
+    let end = Instant::now() + timeout;
+    loop {
+        let vm = summary(client, name)?.with_context(|| format!("VM {name} was deleted meanwhile"))?;
+        if vm.state == state {
+            return Ok(());
+        }
+        if Instant::now() >= end {
+            return Err(stuck(&vm));
+        }
+        std::thread::sleep(PAUSE);
+    }
+}
+
+/// Waits until a VM has a process. Meanwhile it prints each new reason for the wait.
+pub(super) fn until_started(client: &Client, name: &str) -> Result<VmSummary> {
+    let (end, mut told) = (Instant::now() + START, None);
+    loop {
+        let VmDetail {
+            summary: vm, process, ..
+        } = client.get(&path(name))?;
+        if matches!(vm.state.as_str(), "running" | "paused") && !process.is_null() {
+            return Ok(vm);
+        }
+        if Instant::now() >= end {
+            return Err(stuck(&vm));
+        }
+        if vm.error.is_some() && vm.error != told {
+            eprintln!("unibody: {}", stuck(&vm));
+            told = vm.error;
+        }
+        std::thread::sleep(PAUSE);
+    }
+}
+
+/// Waits until a VM is started, and prints where it runs.
+pub(super) fn report_start(client: &Client, name: &str, out: Out) -> Result<()> {
+    let vm = until_started(client, name)?;
+    let text = format!("{name}: runs on {}", vm.node.as_deref().unwrap_or_default());
+    out.done(&text, &json!({ "vm": name, "node": vm.node }))
+}
+
+/// Finds out whether a VM was killed during a command. Only its node knows that.
+pub(super) struct Kills<'a> {
+    client: &'a Client,
+    name: &'a str,
+    node: Option<String>,
+    before: Option<Value>,
+}
+
+impl<'a> Kills<'a> {
+    /// To be called before the VM is asked to stop.
+    pub(super) fn watch(client: &'a Client, name: &'a str) -> Result<Self> {
+        let vm = summary(client, name)?.filter(|vm| vm.state != "unknown");
+        let mut kills = Kills {
+            client,
+            name,
+            node: vm.and_then(|vm| vm.node),
+            before: None,
+        };
+        kills.before = kills.last();
+        Ok(kills)
+    }
+
+    /// `None` if the node does not answer, or runs an earlier version.
+    fn last(&self) -> Option<Value> {
+        let request = LocalRequest::Vm {
+            name: self.name.to_owned(),
+            act: VmAct::LastKilled,
+        };
+        self.client.command(Some(self.node.as_ref()?), &request).ok()
+    }
+
+    pub(super) fn was_killed(&self) -> bool {
+        self.before
+            .as_ref()
+            .is_some_and(|before| self.last().is_some_and(|after| after != *before))
+    }
+}
+
+/// The text of `vm status`.
+pub(super) fn text(detail: &VmDetail) -> String {
+    let vm = &detail.summary;
+    let mut text = format!("{}: {}", vm.name, vm.state);
+    if let Some(node) = &vm.node {
+        text += &format!(" on {node}");
+    }
+    if let Some(error) = &vm.error {
+        text += &format!("; {error}");
+    }
+    if !detail.process.is_null() {
+        text += &format!("\n{}", process_text("its process", &detail.process));
+    }
+    text
+}
+
+/// Waits until a VM runs under the wanted VMM, or is placed on no node.
+pub(super) fn until_under(client: &Client, path: &str, to: VmmKind) -> Result<VmDetail> {
+    let end = Instant::now() + START;
+    loop {
+        let detail: VmDetail = client.get(path)?;
+        if detail.summary.node.is_none() || detail.process["vmm"] == json!(to) {
+            return Ok(detail);
+        }
+        if Instant::now() >= end {
+            bail!(
+                "VM {} does not run under {to} yet: check the output of its node, and swap back if it can not run there",
+                detail.summary.name
+            );
+        }
+        std::thread::sleep(PAUSE);
+    }
+}
+
+/// The process of a VM as text.
+pub(super) fn process_text(who: &str, process: &Value) -> String {
+    let status = &process["status"];
+    let phase = match &status["phase"] {
+        Value::String(phase) => phase.clone(),
+        phase => phase["ended"].as_str().unwrap_or("ended").to_owned(),
+    };
+    let mut text = format!(
+        "{who}: {phase} under {}",
+        process["vmm"].as_str().unwrap_or_default()
+    );
+    if let Some(accel) = status["accel"].as_str() {
+        text += &format!("; guest instructions: {accel}");
+    }
+    text
+}

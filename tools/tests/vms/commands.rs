@@ -1,0 +1,175 @@
+//! Commands that show, change, reboot and stop a VM of a cluster.
+
+use std::io::Write;
+use std::path::Path;
+use std::process::Output;
+
+use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
+use serde_json::json;
+use unibody_vmm_adapter::{VmmKind, guest, offered_features};
+
+use crate::common::{Cluster, can_run, vm, wait};
+
+/// One node with the volumes `web` and `data`, and the stopped VM `web`. Returns the VM's file, too.
+fn one_node() -> (Cluster, String) {
+    let cluster = Cluster::start(1, "256M");
+    for name in ["web", "data"] {
+        cluster.run(1, &["volume", "create", name, "--size", "128M", "--mirror", "1"]);
+    }
+    let file = cluster.definition("web", "64M");
+    cluster.run(1, &["vm", "define", &file, "--vmm", "qemu"]);
+    (cluster, file)
+}
+
+fn run_editor(cluster: &Cluster, editor: &str) -> Output {
+    let mut command = cluster.command(1, &["vm", "edit", "web"]);
+    command
+        .env("VISUAL", editor)
+        .env("TMPDIR", cluster.str(""))
+        .output()
+        .unwrap()
+}
+
+/// Changes the definition with a script for `sed`.
+fn edit(cluster: &Cluster, script: &str) {
+    let output = run_editor(cluster, &format!("sed -i '{script}'"));
+    assert!(output.stdout.starts_with(b"web: changed"), "{output:?}");
+}
+
+#[test]
+fn a_definition_is_shown_and_edited() {
+    let (cluster, file) = one_node();
+    let shown = || cluster.run(1, &["vm", "show", "web", "--toml"]);
+    let first = shown();
+    assert!(
+        first.contains("vmm = \"qemu\"") && !first.contains("socket"),
+        "{first}"
+    );
+    edit(&cluster, "s/^memory.*/memory = \"0.125 GB\"/");
+    assert!(cluster.run(1, &["vm", "show", "web"]).contains("128 MiB"));
+    std::fs::write(&file, &first).unwrap();
+    cluster.run(1, &["vm", "define", &file]);
+    assert_eq!(run_editor(&cluster, "true").stdout, b"web: not changed\n");
+    let refusal = |editor: &str| String::from_utf8(run_editor(&cluster, editor).stderr).unwrap();
+    assert!(refusal("false").contains("nothing was changed"));
+    assert!(refusal("sed -i 1s/web/other/").contains("renamed"));
+    let typo = refusal("sed -i s/vcpus/cores/");
+    let (_, kept) = typo.trim().split_once("kept in ").expect(&typo);
+    assert!(std::fs::read_to_string(kept).unwrap().contains("cores"));
+    assert_eq!(shown(), first);
+
+    let program = env!("CARGO_BIN_EXE_unibody");
+    let late = refusal(&format!("'{program}' vm add-volume web data; sed -i s/64M/32M/"));
+    assert!(late.contains("kept in"), "{late}");
+    assert!(shown().contains("\"data\""), "the concurrent change is not lost");
+}
+
+#[test]
+fn a_file_drops_volumes_only_with_consent() {
+    let (cluster, file) = one_node();
+    let has_data = || vm(&cluster.status(1), "web")["volumes"] == json!(["web", "data"]);
+    cluster.run(1, &["vm", "add-volume", "web", "data"]);
+    for command in ["define", "start"] {
+        let error = cluster.fails(1, &["vm", command, &file]);
+        assert!(
+            error.contains("-name = \"data\"") && error.contains("--force"),
+            "{error}"
+        );
+    }
+    for (answer, agrees) in [("\n", false), ("y\n", true)] {
+        let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+        let mut keyboard = std::fs::File::from(openpt(flags).unwrap());
+        unlockpt(&keyboard).unwrap();
+        let mut command = cluster.command(1, &["vm", "define", &file]);
+        command.stdin(ioctl_tiocgptpeer(&keyboard, flags).unwrap());
+        keyboard.write_all(answer.as_bytes()).unwrap();
+        assert_eq!(command.output().unwrap().status.success(), agrees);
+        assert_eq!(has_data(), !agrees);
+    }
+    cluster.run(1, &["vm", "add-volume", "web", "data"]);
+    cluster.run(1, &["vm", "define", &file, "--force"]);
+    assert!(!has_data());
+    assert_eq!(
+        cluster.json(1, &["vm", "delete", "web"])["volumes_kept"],
+        json!(["web"])
+    );
+}
+
+#[test]
+fn reboot_and_stop_say_whether_they_killed() {
+    if !can_run("reboot_and_stop_say_whether_they_killed", VmmKind::Qemu) {
+        return;
+    }
+    let (cluster, _) = one_node();
+    assert!(
+        cluster
+            .fails(1, &["vm", "reboot", "web"])
+            .contains("vm start web")
+    );
+    // With `hold` the guest ignores the power button.
+    edit(&cluster, "s/live web/hold web/");
+    cluster.run(1, &["vm", "start", "web"]);
+    cluster.guest_says("web");
+    let said = cluster.run(1, &["vm", "stop", "web", "--timeout", "1"]);
+    assert!(said.contains("killed"), "{said}");
+    cluster.run(1, &["vm", "start", "web"]);
+    cluster.guest_says("web");
+    edit(&cluster, "s/hold web/live web/");
+    assert_eq!(
+        cluster.json(1, &["vm", "reboot", "web", "--timeout", "1"])["killed"],
+        true
+    );
+    assert_eq!(
+        cluster.guest_says("web"),
+        "verified",
+        "the new definition is used"
+    );
+    assert_eq!(cluster.run(1, &["vm", "stop", "web"]), "web: stopped\n");
+}
+
+#[test]
+fn a_volume_is_read_only_while_its_vm_asks_for_that() {
+    const VIRTIO_BLK_F_RO: u64 = 1 << 5;
+    if !can_run("a_volume_is_read_only_while_its_vm_asks_for_that", VmmKind::Qemu) {
+        return;
+    }
+    let (mut cluster, _) = one_node();
+    let serial = cluster.str("web.serial");
+    edit(&cluster, "s/live web/work web/");
+    cluster.run(1, &["vm", "start", "web"]);
+    let writes_more = || {
+        let rounds = || std::fs::read_to_string(&serial).unwrap().lines().count();
+        let before = rounds();
+        wait("the guest writes", || (rounds() > before + 5).then_some(()));
+    };
+    writes_more();
+    // A running guest keeps its access, also over a restart of its node.
+    edit(&cluster, "s/work web/live other/; s/^queues.*/read_only = true/");
+    cluster.kill(1);
+    cluster.restart(1);
+    writes_more();
+
+    // The VMM's adapter refuses this unless the node serves the volume read-only.
+    cluster.run(1, &["vm", "add-volume", "web", "data", "--read-only"]);
+    cluster.run(1, &["vm", "kill", "web"]);
+    let socket = cluster.str("n1/volumes/data.sock");
+    wait("the volume is writable again", || {
+        offered_features(Path::new(&socket))
+            .ok()
+            .filter(|features| features & VIRTIO_BLK_F_RO == 0)
+    });
+    cluster.run(1, &["vm", "remove-volume", "web", "data"]);
+
+    std::fs::write(&serial, "").unwrap();
+    // The guest powers off after each failure, and its node starts it again.
+    let mut start = cluster.begin(1, &["vm", "start", "web"]);
+    wait("the guest reports", || guest::verdict(Path::new(&serial))).expect_err("its write fails");
+    edit(&cluster, "/^readonly/d");
+    start.wait().unwrap();
+    wait("the guest writes", || {
+        std::fs::read_to_string(&serial)
+            .unwrap()
+            .contains("wrote")
+            .then_some(())
+    });
+}
