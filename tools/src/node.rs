@@ -426,7 +426,7 @@ fn run_node(dir: &Path, start: &Start, setup_only: bool, shutdown_seconds: u64, 
         warn_if_unreachable(&config);
     }
     let running: Arc<OnceLock<AgentHandle>> = Arc::default();
-    let host = Arc::new(Host(RuntimeRoot::new(runtime(&dir))));
+    let host = Arc::new(Host::new(RuntimeRoot::new(runtime(&dir))));
     let (started, vms) = (Arc::clone(&running), Arc::clone(&host));
     std::thread::Builder::new()
         .name("signals".into())

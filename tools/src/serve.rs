@@ -205,7 +205,7 @@ fn parse_volume(text: &str) -> Result<VolumeSpec> {
             "unit" => spec.stripe_unit = Some(bytes()?),
             "socket" => spec.socket = Some(PathBuf::from(value)),
             "queues" => spec.queues = Some(number()?.try_into().context("queues: at most 65535")?),
-            "readonly" if value.is_empty() => spec.read_only = true,
+            "readonly" | "read-only" if value.is_empty() => spec.read_only = true,
             _ => bail!("{key}: unknown; use size, mirror, width, unit, socket, queues or readonly"),
         }
     }

@@ -27,6 +27,7 @@ use crate::state::{MIRROR_MAX, NAME_BYTES_MAX, VOLUME_BYTES_MAX};
         vms::define_vm, vms::start_vm, vms::stop_vm, vms::delete_vm,
         nodes::drain_node, nodes::remove_node, disks::remove_disk, disks::give_up_disk, disks::accept_older_disk, nodes::command,
         vm_process::vm, vm_process::kill_vm, vm_process::pause_vm, vm_process::resume_vm, vm_process::swap_vm,
+        vm_process::reboot_vm,
         vm_process::add_volume, vm_process::remove_volume, console::console,
     ),
     components(schemas(types::Problem, types::Changes)),

@@ -154,6 +154,7 @@ fn router(api: Api) -> Router {
         .route("/v1/vms/{name}/kill", post(vm_process::kill_vm))
         .route("/v1/vms/{name}/pause", post(vm_process::pause_vm))
         .route("/v1/vms/{name}/resume", post(vm_process::resume_vm))
+        .route("/v1/vms/{name}/reboot", post(vm_process::reboot_vm))
         .route("/v1/vms/{name}/swap", post(vm_process::swap_vm))
         .route("/v1/vms/{name}/console", get(console::console))
         .route("/v1/vms/{name}/volumes", post(vm_process::add_volume))

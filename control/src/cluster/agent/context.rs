@@ -7,6 +7,7 @@ use unibody_dataplane::plane::Plane;
 
 use super::input::Input;
 use super::proposer::Proposer;
+use super::vm_host::VmHost;
 use crate::raft::Cluster;
 use crate::spawn::spawn_or_abort;
 use crate::state::{Applied, Command, NodeId, Refused};
@@ -18,6 +19,7 @@ pub(crate) struct Context {
     /// This node.
     pub(crate) me: NodeId,
     pub(crate) cluster: Arc<Cluster>,
+    pub(crate) host: Arc<dyn VmHost>,
     pub(crate) plane: Arc<Plane>,
     pub(crate) proposer: Proposer,
     pub(crate) inputs: mpsc::Sender<Input>,

@@ -178,6 +178,7 @@ impl Agent {
         let context = Context {
             state_dir: dir.to_path_buf(),
             me: node,
+            host: Arc::clone(&host),
             proposer: Proposer::start(Arc::clone(&cluster), &runtime),
             cluster: Arc::clone(&cluster),
             plane: Arc::clone(&plane),

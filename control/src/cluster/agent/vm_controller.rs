@@ -242,7 +242,7 @@ impl VmController {
                     (vm.spec.definition.clone(), vm.epoch, context.state_dir.clone());
                 self.work(context, name, None, move |host, name, _| {
                     forget_placement(&dir, name)?;
-                    host.start(&definition, &sockets)?;
+                    host.start(&definition, &sockets, &[])?;
                     record_placement(&dir, name, epoch)
                 });
             }
@@ -619,7 +619,12 @@ mod tests {
             Err("there is none".into())
         }
 
-        fn start(&self, _: &str, _: &[(String, PathBuf)]) -> Result<(), String> {
+        fn start(
+            &self,
+            _: &str,
+            _: &[(String, PathBuf)],
+            _: &[super::super::vm_host::VmNic],
+        ) -> Result<(), String> {
             Ok(())
         }
 
