@@ -100,3 +100,14 @@ pub(crate) fn node_setup(name: &str, listen: &str, disks: &[&str]) -> NodeSetup 
         out_after: Duration::from_secs(600),
     }
 }
+
+/// An event of node `n1`.
+pub(crate) fn event(kind: crate::state::EventKind, text: &str) -> crate::state::Event {
+    crate::state::Event {
+        time: 1_800_000_000,
+        node: "n1".into(),
+        kind: kind.name().into(),
+        subject: "n2".into(),
+        text: text.into(),
+    }
+}

@@ -548,6 +548,7 @@ fn difference(before: &State, after: &State) -> Changed {
         disks: of(&before.disks, &after.disks),
         volumes: of(&before.volumes, &after.volumes),
         vms: of(&before.vms, &after.vms),
+        networks: of(&before.networks, &after.networks),
     }
 }
 

@@ -45,16 +45,19 @@ impl Failure {
 impl From<Refused> for Failure {
     fn from(refused: Refused) -> Self {
         let status = match &refused {
-            Refused::NoVolume(_) | Refused::NoDisk(_) | Refused::NoNode(_) | Refused::NoVm(_) => {
-                StatusCode::NOT_FOUND
-            }
+            Refused::NoVolume(_)
+            | Refused::NoDisk(_)
+            | Refused::NoNode(_)
+            | Refused::NoVm(_)
+            | Refused::NoNetwork(_) => StatusCode::NOT_FOUND,
             Refused::Name(_)
             | Refused::Size(_)
             | Refused::Shrink { .. }
             | Refused::Mirror(_)
             | Refused::Geometry(_)
             | Refused::Node(_)
-            | Refused::Vm(_) => StatusCode::BAD_REQUEST,
+            | Refused::Vm(_)
+            | Refused::Invalid(_) => StatusCode::BAD_REQUEST,
             _ => StatusCode::CONFLICT,
         };
         Failure(status, refused.to_string())

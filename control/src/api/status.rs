@@ -8,13 +8,13 @@ use axum::extract::State;
 
 use super::ask::Reported;
 use super::names::name_of;
-use super::types::{Balance, ClusterStatus, DiskSummary, NodeSummary, VmSummary, VolumeSummary};
+use super::types::{Balance, ClusterStatus, DiskSummary, NicSummary, NodeSummary, VmSummary, VolumeSummary};
 use super::{Api, room};
 use crate::admin::{DiskStatus, NodeStatus, VolumeStatus};
 use crate::cluster::{self, DiskReport};
 use crate::planner::balance::{self, DiskUsage};
 use crate::raft;
-use crate::state::{Disk, DiskRecord, Node, NodeId, ReplicaState, State as Control, Vm, Volume};
+use crate::state::{Disk, DiskRecord, Link, Nic, Node, NodeId, ReplicaState, State as Control, Vm, Volume};
 
 /// Nodes, disks, volumes and VMs of the cluster, and the progress of healing and balancing.
 #[utoipa::path(get, path = "/v1/status", responses((status = 200, body = ClusterStatus)))]
@@ -38,6 +38,8 @@ pub(super) async fn status(State(api): State<Api>) -> Json<ClusterStatus> {
             left: balance::remaining(state),
         },
         space: room::space(state),
+        networks: Vec::new(),
+        format: state.format,
     })
 }
 
@@ -56,7 +58,8 @@ pub(super) fn nodes(state: &Control, raft: &raft::Status, reported: &Reported) -
         role: role(id).into(),
         alive: reported.contains_key(id),
         draining: node.drain,
-        memory: node.memory,
+        maintenance: node.maintenance,
+        memory: node.memory_for_vms(),
         memory_free: state.memory_free(*id),
         notices: reported
             .get(id)
@@ -251,7 +254,22 @@ pub(super) fn vm(state: &Control, name: &str, vm: &Vm, runs: Option<bool>) -> Vm
         memory: vm.spec.memory,
         volumes: vm.spec.volumes.clone(),
         state: phase.into(),
-        error: None,
+        nics: vm.nics.iter().map(nic).collect(),
+        publish: vm.publish.iter().map(ToString::to_string).collect(),
+        ha: vm.ha,
+        ..VmSummary::default()
+    }
+}
+
+fn nic(nic: &Nic) -> NicSummary {
+    NicSummary {
+        network: nic.network().map(str::to_owned),
+        tap: match &nic.link {
+            Link::Tap(tap) => Some(tap.clone()),
+            Link::Network(_) => None,
+        },
+        mac: nic.mac.map(String::from),
+        address: nic.address.map(|address| address.to_string()),
     }
 }
 

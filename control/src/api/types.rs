@@ -1,6 +1,8 @@
 //! The JSON of requests and answers. Sizes are in bytes, and identities are hexadecimal text. Requests with unknown
 //! keys are refused.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -32,6 +34,12 @@ pub struct ClusterStatus {
     /// The space of all disks.
     #[serde(default)]
     pub space: Space,
+    /// All networks.
+    #[serde(default)]
+    pub networks: Vec<NetworkSummary>,
+    /// The format of the control state. It rises once all nodes run a program that supports a newer one.
+    #[serde(default)]
+    pub format: u32,
 }
 
 /// The space of all disks, bytes.
@@ -72,6 +80,9 @@ pub struct NodeSummary {
     pub alive: bool,
     /// Whether the node is being drained.
     pub draining: bool,
+    /// Whether the node is in maintenance: its VMs leave, and its data stays.
+    #[serde(default)]
+    pub maintenance: bool,
     /// Memory for VMs, bytes.
     pub memory: u64,
     /// The part of `memory` that no VM has reserved, bytes.
@@ -131,13 +142,164 @@ pub struct VmSummary {
     pub memory: u64,
     /// The volumes of the VM.
     pub volumes: Vec<String>,
-    /// `running`, `starting`, `stopping`, `stopped`, `waiting` if no node has room for it, or `unknown` if its node
+    /// `running`, `paused`, `starting`, `stopping`, `stopped`, `waiting` if it has no node, or `unknown` if its node
     /// does not answer. In the stream of changes a running VM is `starting`, because the stream does not ask the nodes.
     pub state: String,
     /// The last error and the node on which it occurred, if the VM is not in the wanted state. Only in the status, not
     /// in the stream of changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    /// What each node lacks, if the VM needs another node and none fits. Only in the status.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub waits_for: BTreeMap<String, Vec<String>>,
+    /// Why the VM is cut off from the network, if it is. Only in the status.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cut_off: Option<String>,
+    /// The NICs of the VM.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nics: Vec<NicSummary>,
+    /// The published ports, each as `NODE_PORT:GUEST_PORT`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub publish: Vec<String>,
+    /// Whether the definition asks for a restart on another node when the VM's node is lost.
+    #[serde(default = "yes")]
+    pub ha: bool,
+}
+
+fn yes() -> bool {
+    true
+}
+
+/// A NIC of a VM.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct NicSummary {
+    /// The network, unless the NIC uses the operator's tap.
+    pub network: Option<String>,
+    /// The operator's tap device.
+    pub tap: Option<String>,
+    /// The hardware address. Null if the VMM chooses it.
+    pub mac: Option<String>,
+    /// The IPv4 address in a NAT network.
+    pub address: Option<String>,
+}
+
+/// A network.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct NetworkSummary {
+    /// The name of the network.
+    pub name: String,
+    /// The number in the names of its devices. For `nat` it is also the VXLAN identifier.
+    pub id: u32,
+    /// `nat` or `bridge`.
+    pub kind: String,
+    /// For `nat`: the subnet.
+    pub subnet: Option<String>,
+    /// For `nat`: the address of the gateway.
+    pub gateway: Option<String>,
+    /// For `nat`: the UDP port of the tunnel between nodes.
+    pub port: Option<u16>,
+    /// For `nat`: the MTU of guests.
+    pub mtu: Option<u16>,
+    /// For `bridge`: the interface of the nodes.
+    pub interface: Option<String>,
+    /// For `bridge`: the interfaces of nodes that use another one.
+    pub exceptions: BTreeMap<String, String>,
+    /// For `bridge`: the VLAN, if frames are tagged.
+    pub vlan: Option<u16>,
+    /// The VMs that have a NIC in the network.
+    pub vms: Vec<String>,
+    /// The nodes that can not provide the network, each with the reason.
+    pub lacks: BTreeMap<String, String>,
+}
+
+/// A new network. It is bridged if it has an interface, and a NAT network otherwise.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewNetwork {
+    /// The name of the network: at most 64 letters, digits, `.`, `_` and `-`.
+    pub name: String,
+    /// For NAT: the subnet, as in `10.200.0.0/20`. If absent, the cluster chooses one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subnet: Option<String>,
+    /// For NAT: the UDP port of the tunnel between nodes. If absent, 7400.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
+    /// For NAT: the MTU of guests. If absent, the largest that all nodes can carry, but at most 1400.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mtu: Option<u16>,
+    /// The interface of the nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interface: Option<String>,
+    /// The interfaces of nodes that use another one, by the name of the node.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub exceptions: BTreeMap<String, String>,
+    /// The VLAN on the interface, 1 to 4094.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vlan: Option<u16>,
+}
+
+/// A change of a NAT network. What is absent stays as it is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NetworkEdit {
+    /// The new subnet. All VMs of the network get new addresses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subnet: Option<String>,
+    /// The new MTU of guests.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mtu: Option<u16>,
+}
+
+/// The settings of the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Settings {
+    /// Seconds after which the VMs of a node without a lease are cut off from the network, 6 to 600. One second later
+    /// other nodes start them.
+    pub vm_timeout: u32,
+}
+
+/// Starts or ends the maintenance of a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Maintenance {
+    /// True starts it, false ends it.
+    pub on: bool,
+}
+
+/// The memory for VMs on a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NodeMemory {
+    /// Bytes. If null, the amount in the node's configuration applies again.
+    pub memory: Option<u64>,
+}
+
+/// VMs of a node that is switched off.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct FailOver {
+    /// Their names. In a request, none means all VMs of the node.
+    #[serde(default)]
+    pub vms: Vec<String>,
+}
+
+/// Something that happened in the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct EventRecord {
+    /// Events are numbered in the order in which the cluster stored them.
+    pub number: u64,
+    /// Seconds since 1970, by the clock of the node that recorded the event.
+    pub time: u64,
+    /// The node that recorded the event.
+    pub node: String,
+    /// `node-lost`, `node-back`, `disk-failed`, `disk-back`, `vm-moved`, `vm`, `cut-off`, `reconnected`, `network`,
+    /// `request` or `dropped`. Later versions may add kinds.
+    pub kind: String,
+    /// The node, disk, VM or network that the event is about, or the address from which a request came.
+    pub subject: String,
+    /// What happened.
+    pub text: String,
 }
 
 /// A new volume.
@@ -213,7 +375,7 @@ pub struct VmDefinition {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct GivenUp {
     /// For each volume, the number of chunks that have no other readable copy now.
-    pub unreadable: std::collections::BTreeMap<String, u64>,
+    pub unreadable: BTreeMap<String, u64>,
 }
 
 /// The state, the definition and the process of a VM.
@@ -280,21 +442,21 @@ pub struct Changes {
     /// Number of the last entry of Raft's log that the state includes.
     pub applied: u64,
     /// Nodes by name. A removed node is `null`.
-    #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
-    #[schema(value_type = std::collections::BTreeMap<String, NodeSummary>)]
-    pub nodes: std::collections::BTreeMap<String, Option<NodeSummary>>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(value_type = BTreeMap<String, NodeSummary>)]
+    pub nodes: BTreeMap<String, Option<NodeSummary>>,
     /// Disks by identity. A removed disk is `null`.
-    #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
-    #[schema(value_type = std::collections::BTreeMap<String, DiskSummary>)]
-    pub disks: std::collections::BTreeMap<String, Option<DiskSummary>>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(value_type = BTreeMap<String, DiskSummary>)]
+    pub disks: BTreeMap<String, Option<DiskSummary>>,
     /// Volumes by name. A deleted volume is `null`.
-    #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
-    #[schema(value_type = std::collections::BTreeMap<String, VolumeSummary>)]
-    pub volumes: std::collections::BTreeMap<String, Option<VolumeSummary>>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(value_type = BTreeMap<String, VolumeSummary>)]
+    pub volumes: BTreeMap<String, Option<VolumeSummary>>,
     /// VMs by name. A deleted VM is `null`.
-    #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
-    #[schema(value_type = std::collections::BTreeMap<String, VmSummary>)]
-    pub vms: std::collections::BTreeMap<String, Option<VmSummary>>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(value_type = BTreeMap<String, VmSummary>)]
+    pub vms: BTreeMap<String, Option<VmSummary>>,
 }
 
 /// Why a request was refused.

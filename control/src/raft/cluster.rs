@@ -25,7 +25,7 @@ use super::net;
 use super::options::{Options, Start};
 use super::store::{Identity, Store, StoreError};
 use super::view::{Status, View};
-use crate::state::{Applied, Command, NodeId};
+use crate::state::{Applied, Command, EventKind, NodeId};
 
 /// Limit on simultaneous connections that are not authenticated yet.
 const UNAUTHENTICATED_MAX: usize = 64;
@@ -189,11 +189,16 @@ impl Cluster {
     }
 
     /// Proposes, as the leader, a change that is allowed only because the lease of `node` is over: revoking its
-    /// volumes, placing its VMs elsewhere.
+    /// volumes, placing its VMs elsewhere. For [`Command::TakeVm`], the time that it names must have passed too.
     ///
     /// When this node does not lead, the node may still hold a lease, or a rule forbids the change.
     pub fn propose_after_lease(&self, node: NodeId, command: &Command) -> Result<Applied, ProposeError> {
         self.block_on(self.core.propose_after_lease(node, command))
+    }
+
+    /// Records an event in the background. This never blocks or fails. The texts must not contain secrets.
+    pub fn record(&self, kind: EventKind, subject: &str, text: String) {
+        self.core.record(kind, subject, text);
     }
 
     /// The applied state as this node has it. It may lag behind the leader's.
@@ -251,15 +256,15 @@ impl Cluster {
         self.block_on(self.core.renew_lease())
     }
 
-    /// On the leader: the time until a node's lease is certainly over.
+    /// On the leader: the time for which no leader has granted a node a lease.
     ///
     /// # Errors
     /// When this node does not lead.
-    pub fn lease_remaining(&self, node: NodeId) -> Result<Duration, ProposeError> {
+    pub fn lease_age(&self, node: NodeId) -> Result<Duration, ProposeError> {
         self.core.update_term();
         let leases = self.core.leases();
         leases
-            .remaining(node, Instant::now())
+            .age(node, Instant::now())
             .map_err(|()| ProposeError::NotLeader)
     }
 

@@ -8,6 +8,7 @@
 //! * `watch_free_space` checks the file system.
 //! * `announce` makes the node a member and keeps it one; `ask_whether_removed` finds out whether it was removed.
 //! * `manage_members` runs on the leader.
+//! * `propose_events` records this node's events.
 //!
 //! The rules that they follow are pure functions in `membership` and `lease`.
 
@@ -27,6 +28,7 @@ use super::join::JoinProgress;
 use super::lease::Leases;
 use super::net::{Me, Network, Peers};
 use super::options::{Options, Timing};
+use super::recorder::Recorder;
 use super::restored::{self, Process};
 use super::store::{FILE, Identity, LogStore, MachineStore, Store};
 use super::view::{Status, View};
@@ -66,6 +68,7 @@ pub(super) struct Core {
     pub(super) handshakes: Counts,
     pub(super) answered: AtomicU64,
     pub(super) unknown: AtomicU64,
+    pub(super) recorder: Recorder,
 }
 
 impl Core {
@@ -132,6 +135,7 @@ impl Core {
             handshakes: Counts::default(),
             answered: AtomicU64::new(0),
             unknown: AtomicU64::new(0),
+            recorder: Recorder::default(),
         });
         if core.identity.seeds.is_empty() {
             let initialized = core.raft.is_initialized().await;
@@ -152,6 +156,7 @@ impl Core {
         tokio::spawn(Arc::clone(&core).manage_members());
         tokio::spawn(Arc::clone(&core).announce());
         tokio::spawn(Arc::clone(&core).ask_whether_removed());
+        tokio::spawn(Arc::clone(&core).propose_events());
         Ok(core)
     }
 

@@ -77,20 +77,26 @@ impl Leases {
         true
     }
 
-    /// The time until the node's lease is certainly over, or zero. `Err`: this node does not lead.
-    pub(super) fn remaining(&self, node: NodeId, now: Instant) -> Result<Duration, ()> {
+    /// The time for which no leader has granted the node a lease. `Err`: this node does not lead.
+    pub(super) fn age(&self, node: NodeId, now: Instant) -> Result<Duration, ()> {
         let (_, since) = self.leading.ok_or(())?;
         let last = self
             .granted
             .get(&node)
             .map_or(since, |&granted| granted.max(since));
-        Ok((last + LEASE + LEASE_MARGIN).saturating_duration_since(now))
+        Ok(now.saturating_duration_since(last))
     }
 
-    /// If the node's lease is over, stops granting it leases. Otherwise returns the remaining time, or `None` if this
-    /// node does not lead.
-    pub(super) fn bar(&mut self, node: NodeId, now: Instant) -> Result<(), Option<Duration>> {
-        match self.remaining(node, now) {
+    /// Stops granting the node leases, if its last one is over and certainly older than `timeout`. Otherwise returns
+    /// the remaining time, or `None` if this node does not lead.
+    pub(super) fn bar(
+        &mut self,
+        node: NodeId,
+        timeout: Duration,
+        now: Instant,
+    ) -> Result<(), Option<Duration>> {
+        let needed = timeout.max(LEASE) + LEASE_MARGIN;
+        match self.age(node, now).map(|age| needed.saturating_sub(age)) {
             Ok(remaining) if remaining.is_zero() => {
                 self.barred.insert(node);
                 self.bars += 1;
@@ -120,14 +126,32 @@ mod tests {
     }
 
     #[test]
+    fn the_vm_timeout_counts_from_the_last_lease_that_any_leader_may_have_granted() {
+        let (start, timeout) = (Instant::now(), Duration::from_secs(20));
+        let at = |seconds: f64| start + Duration::from_secs_f64(seconds);
+        let mut leases = Leases::default();
+        leases.set_term(Some(3), start);
+        assert!(grant(&mut leases, 3, at(5.0)));
+        assert!(leases.bar(N, timeout, at(25.9)).is_err());
+        assert_eq!(leases.bar(N, timeout, at(26.0)), Ok(()));
+        leases.set_term(Some(5), at(30.0));
+        assert!(leases.bar(N, timeout, at(50.9)).is_err());
+        assert_eq!(leases.bar(N, timeout, at(51.0)), Ok(()));
+    }
+
+    #[test]
     fn nothing_is_taken_before_the_lease_is_over() {
         let start = Instant::now();
         let at = |seconds: f64| start + Duration::from_secs_f64(seconds);
         let mut leases = Leases::default();
-        assert_eq!(leases.bar(N, at(100.0)), Err(None), "only a leader may");
+        assert_eq!(
+            leases.bar(N, Duration::ZERO, at(100.0)),
+            Err(None),
+            "only a leader may"
+        );
         leases.set_term(Some(3), start);
         assert!(
-            leases.bar(N, at(6.9)).is_err(),
+            leases.bar(N, Duration::ZERO, at(6.9)).is_err(),
             "an earlier leader may have granted a lease"
         );
         assert!(grant(&mut leases, 3, at(5.0)));
@@ -135,9 +159,9 @@ mod tests {
             !grant(&mut leases, 2, at(5.0)),
             "confirmed in a term that is over"
         );
-        assert!(leases.bar(N, at(11.9)).is_err());
+        assert!(leases.bar(N, Duration::ZERO, at(11.9)).is_err());
         let before = leases.ticket();
-        assert_eq!(leases.bar(N, at(12.0)), Ok(()));
+        assert_eq!(leases.bar(N, Duration::ZERO, at(12.0)), Ok(()));
         assert!(
             !grant(&mut leases, 3, at(12.0)),
             "something is being taken from the node"
@@ -159,9 +183,9 @@ mod tests {
         leases.set_term(None, at(14.0));
         leases.set_term(Some(5), at(15.0));
         assert!(
-            leases.bar(N, at(21.9)).is_err(),
+            leases.bar(N, Duration::ZERO, at(21.9)).is_err(),
             "a new leader has to wait for the whole time again"
         );
-        assert_eq!(leases.bar(N, at(22.0)), Ok(()));
+        assert_eq!(leases.bar(N, Duration::ZERO, at(22.0)), Ok(()));
     }
 }

@@ -449,7 +449,7 @@ fn newer_damaged_and_foreign_documents_are_refused_with_the_reason() {
     let text = String::from_utf8(snapshot.clone()).unwrap();
     let with_format = |format: u32| text.replacen("\"format\":6", &format!("\"format\":{format}"), 1);
     let refused = |format| Machine::decode(with_format(format).as_bytes()).err();
-    assert_eq!(refused(9), Some(Unreadable::Newer(9)));
+    assert_eq!(refused(10), Some(Unreadable::Newer(10)));
     assert_eq!(refused(5), Some(Unreadable::Older(5)));
     let entry = encode_entry(&entries(all_commands())[5]);
     assert!(

@@ -11,6 +11,7 @@
 //! * `net`, `frame`: messages between nodes, over connections that `unibody_dataplane::wire::handshake` has
 //!   authenticated; `names`: addresses
 //! * `membership`: which nodes should vote; `lease`: until when a node may rely on its state
+//! * `recorder`: proposes this node's events in batches
 //!
 //! Invariants:
 //! * Nothing is acknowledged before it is durable: log entries, votes and snapshots are flushed before Raft is told
@@ -43,6 +44,7 @@ mod names;
 mod net;
 mod options;
 mod proposals;
+mod recorder;
 mod restored;
 mod store;
 #[cfg(test)]

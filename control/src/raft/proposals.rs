@@ -379,7 +379,8 @@ impl Core {
     ) -> Result<Applied, ProposeError> {
         self.update_term();
         let term = self.term_led().ok_or(ProposeError::NotLeader)?;
-        let is_barred = self.leases().bar(node, Instant::now());
+        let timeout = Duration::from_secs(command.waited().into());
+        let is_barred = self.leases().bar(node, timeout, Instant::now());
         is_barred.map_err(|remaining| remaining.map_or(ProposeError::NotLeader, ProposeError::Leased))?;
         let request = Request {
             request: self.request(),

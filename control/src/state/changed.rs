@@ -15,6 +15,8 @@ pub struct Changed {
     pub volumes: BTreeSet<String>,
     /// The changed VMs.
     pub vms: BTreeSet<String>,
+    /// The changed networks.
+    pub networks: BTreeSet<String>,
 }
 
 impl Changed {
@@ -24,6 +26,7 @@ impl Changed {
         self.disks.extend(&other.disks);
         self.volumes.extend(other.volumes.iter().cloned());
         self.vms.extend(other.vms.iter().cloned());
+        self.networks.extend(other.networks.iter().cloned());
     }
 }
 
@@ -34,6 +37,7 @@ impl State {
         self.disks.update_counts();
         self.volumes.update_counts();
         self.vms.update_counts();
+        self.networks.update_counts();
     }
 
     /// Whether anything was changed since [`State::take_changed`].
@@ -42,6 +46,7 @@ impl State {
             || self.disks.has_changed()
             || self.volumes.has_changed()
             || self.vms.has_changed()
+            || self.networks.has_changed()
     }
 
     /// The rows that were changed since the last call. They are neither serialised nor compared.
@@ -51,6 +56,7 @@ impl State {
             disks: self.disks.take_changed(),
             volumes: self.volumes.take_changed(),
             vms: self.vms.take_changed(),
+            networks: self.networks.take_changed(),
         }
     }
 

@@ -6,9 +6,9 @@ use unibody_dataplane::config::Proposal;
 use unibody_dataplane::ids::{DiskUuid, VolumeId};
 use unibody_dataplane::store::Position;
 
-use super::Found;
 use super::ids::{DefinitionDigest, NodeId, disk_uuid, hex_u128, moves, placement, position, proposal};
 use super::older::{AbsentDisk, OlderDisk};
+use super::{Event, Found, NetworkKind, Subnet, VmOptions};
 
 /// Limit on the commands in one [`Command::Batch`].
 pub const BATCH_MAX: usize = 4096;
@@ -25,6 +25,39 @@ pub struct VmSpec {
     pub volumes: Vec<String>,
     /// Whether the VM should run.
     pub run: bool,
+}
+
+/// The definition that a new one may replace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Replaces {
+    /// Any definition. The VM is created if it does not exist.
+    Any,
+    /// None: the VM must be new.
+    Nothing,
+    /// Only the definition with this digest.
+    Only(DefinitionDigest),
+}
+
+/// The arguments of [`Command::DefineVm`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DefineVm {
+    /// The name of the VM.
+    pub name: String,
+    /// The definition that may be replaced.
+    pub replaces: Replaces,
+    /// As in [`VmSpec`].
+    pub definition: String,
+    /// As in [`VmSpec`].
+    pub memory: u64,
+    /// As in [`VmSpec`].
+    pub volumes: Vec<String>,
+    /// NICs, published ports and `ha`.
+    pub options: VmOptions,
+    /// A random number, for new MACs and the number of the first placement.
+    #[serde(with = "hex_u128")]
+    pub random: u128,
 }
 
 /// A change of the state.
@@ -365,7 +398,7 @@ pub enum Command {
         /// Its new definition.
         vm: VmSpec,
     },
-    /// Replaces the definition of a VM, but not whether it should run.
+    /// Replaces the definition of a VM, but not its [`VmOptions`] or whether it should run.
     DescribeVm {
         /// Name.
         name: String,
@@ -411,6 +444,77 @@ pub enum Command {
         /// The number of its placement that the caller has seen.
         epoch: u32,
     },
+    /// Defines a stopped VM or replaces a definition, and assigns MACs and addresses. Since format 9.
+    DefineVm(DefineVm),
+    /// Takes a VM and its volumes from a silent node. Since format 9.
+    TakeVm {
+        /// Name.
+        name: String,
+        /// The number of its placement that the caller has seen.
+        epoch: u32,
+        /// The node's lease is over, and it has got none for more than so many seconds.
+        waited: u32,
+        /// Its next node. If the VM cannot be placed there, it gets none.
+        to: Option<NodeId>,
+    },
+    /// Allows the leader to take a VM whose node, according to an operator, is switched off. Since format 9.
+    AbandonVm {
+        /// Name.
+        name: String,
+        /// The number of its placement that the caller has seen.
+        epoch: u32,
+    },
+    /// Reports that a node has set the timeouts of its taps. See [`super::State::confirm_timeouts`]. Since format 9.
+    ConfirmTimeouts {
+        /// The node.
+        node: NodeId,
+        /// The version of the timeouts that it has set.
+        version: u64,
+    },
+    /// Sets the cluster's VM timeout. Since format 9.
+    SetVmTimeout {
+        /// See [`super::VM_TIMEOUTS`].
+        seconds: u32,
+    },
+    /// Overrides the memory for VMs that a node's configuration has. Since format 9.
+    SetMemory {
+        /// The node.
+        node: NodeId,
+        /// Bytes, or `None` to use the configured amount again.
+        memory: Option<u64>,
+    },
+    /// Starts or ends the maintenance of a node: its VMs leave, and its data stays. Since format 9.
+    Maintenance {
+        /// The node.
+        node: NodeId,
+        /// True starts it, false ends it.
+        on: bool,
+    },
+    /// Creates a network. Since format 9.
+    CreateNetwork {
+        /// Name.
+        name: String,
+        /// How it is connected.
+        kind: NetworkKind,
+        /// A random number, from which its number is made.
+        random: u32,
+    },
+    /// Changes a NAT network in which no VM runs. Since format 9.
+    EditNetwork {
+        /// Name.
+        name: String,
+        /// The new subnet, if any. All NICs in the network get new addresses.
+        subnet: Option<Subnet>,
+        /// The new MTU, if any.
+        mtu: Option<u16>,
+    },
+    /// Deletes a network that no VM uses. Since format 9.
+    DeleteNetwork {
+        /// Name.
+        name: String,
+    },
+    /// Appends events, and forgets the oldest ones. Since format 9.
+    RecordEvents(Vec<Event>),
     /// Several commands in one log entry. Each gets its own answer, and a refusal does not stop the others.
     Batch(Vec<Command>),
 }
@@ -426,12 +530,32 @@ impl Command {
             | Command::DiskOlder(_)
             | Command::AcceptOlder { .. } => 7,
             Command::DiskUp { position, .. } if !position::is_unknown(position) => 7,
+            Command::DefineVm(_)
+            | Command::TakeVm { .. }
+            | Command::AbandonVm { .. }
+            | Command::ConfirmTimeouts { .. }
+            | Command::SetVmTimeout { .. }
+            | Command::SetMemory { .. }
+            | Command::Maintenance { .. }
+            | Command::CreateNetwork { .. }
+            | Command::EditNetwork { .. }
+            | Command::DeleteNetwork { .. }
+            | Command::RecordEvents(_) => 9,
             Command::Of { command, .. } => command.format(),
             Command::Batch(commands) => {
                 let formats = commands.iter().map(Command::format);
                 formats.max().unwrap_or(super::FORMAT_OLDEST)
             }
             _ => super::FORMAT_OLDEST,
+        }
+    }
+
+    /// For how many seconds a node must have had no lease before this command may be proposed.
+    pub(crate) fn waited(&self) -> u32 {
+        match self {
+            Command::TakeVm { waited, .. } => *waited,
+            Command::Batch(commands) => commands.iter().map(Command::waited).max().unwrap_or(0),
+            _ => 0,
         }
     }
 
@@ -466,6 +590,8 @@ impl Command {
                 | Command::ResizeVolume { .. }
                 | Command::CreateVm { .. }
                 | Command::DescribeVm { .. }
+                | Command::DefineVm(_)
+                | Command::CreateNetwork { .. }
         )
     }
 

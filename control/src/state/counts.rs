@@ -7,7 +7,7 @@ use std::sync::Arc;
 use unibody_dataplane::placement::Placement;
 
 use super::rows::Row;
-use super::{Disk, DiskRecord, Node, NodeId, Replica, ReplicaState, Vm, Volume};
+use super::{Disk, DiskRecord, Network, Node, NodeId, Replica, ReplicaState, Vm, Volume};
 
 impl Row for Node {
     type Key = NodeId;
@@ -21,6 +21,13 @@ impl Row for DiskRecord {
     type Counts = ();
 
     fn count(_: &mut (), _: &Disk, _: Option<&Self>, _: Option<&Self>) {}
+}
+
+impl Row for Network {
+    type Key = String;
+    type Counts = ();
+
+    fn count(_: &mut (), _: &String, _: Option<&Self>, _: Option<&Self>) {}
 }
 
 /// Numbers of replicas on a disk.
@@ -72,6 +79,8 @@ pub struct VmCounts {
     pub waiting: BTreeSet<String>,
     /// The VMs that should move to another node but have not been stopped yet.
     pub leaving: BTreeSet<String>,
+    /// The VM that publishes each port of the nodes.
+    pub ports: BTreeMap<u16, String>,
 }
 
 /// Changes the value of a key. Removes the key if the value becomes the default.
@@ -175,6 +184,9 @@ impl Row for Arc<Vm> {
                     placed.memory -= u128::from(vm.memory());
                 });
             }
+            for publish in &vm.publish {
+                counts.ports.remove(&publish.node_port);
+            }
             counts.waiting.remove(name);
             counts.leaving.remove(name);
         }
@@ -187,6 +199,9 @@ impl Row for Arc<Vm> {
                     placed.vms.insert(name.clone());
                     placed.memory += u128::from(vm.memory());
                 });
+            }
+            for publish in &vm.publish {
+                counts.ports.insert(publish.node_port, name.clone());
             }
             if is_waiting(vm) {
                 counts.waiting.insert(name.clone());

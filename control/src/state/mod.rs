@@ -6,19 +6,24 @@
 //!
 //! * `command` has the commands, `refused` the reasons for refusing them, `ids` the JSON form of identities.
 //! * Each rule is listed in the module that enforces it: `volumes`, `owners`, `replicas`, `moves`, `nodes`, `disks`,
-//!   `vms`, `older` (a disk was replaced by an older copy) and `restored` (the state itself was restored from a
-//!   backup).
+//!   `vms`, `nics`, `networks`, `ha` (when a VM may be taken from its node), `events`, `older` (a disk was replaced by
+//!   an older copy) and `restored` (the state itself was restored from a backup).
 //! * `rows` and `shared` implement the tables, `counts` the sums over their rows, `changed` the lists of changed rows.
 //!
 //! Not used here: clocks, randomness, hash maps, I/O. The planner chooses disks, and the leader decides which nodes are
 //! dead; both arrive as commands.
 
+mod addresses;
 mod changed;
 mod command;
 mod counts;
 mod disks;
+mod events;
+mod ha;
 mod ids;
 mod moves;
+mod networks;
+mod nics;
 mod nodes;
 mod older;
 mod owners;
@@ -38,13 +43,18 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use unibody_dataplane::ids::VolumeId;
 
+pub use addresses::{Mac, Subnet};
 pub use changed::Changed;
-pub use command::{BATCH_MAX, Command, VmSpec};
+pub use command::{BATCH_MAX, Command, DefineVm, Replaces, VmSpec};
 pub use counts::{Load, Placed, VmCounts, VolumeCounts};
 pub(crate) use disks::parts;
 pub use disks::{DISKS_MAX, DiskRecord};
+pub use events::{EVENT_BYTES_MAX, EVENTS_KEPT, Event, EventKind};
+pub use ha::{Fence, HA_NODES_MIN, VM_TIMEOUT, VM_TIMEOUTS};
 pub(crate) use ids::hex_u128;
 pub use ids::{DefinitionDigest, Disk, NodeId};
+pub use networks::{DEFAULT_NETWORK, NAT_MTU, NETWORKS_MAX, Network, NetworkKind, TUNNEL_PORT};
+pub use nics::{Link, NICS_MAX, Nic, NicSpec, PUBLISH_MAX, Publish, VmOptions, legacy_nics};
 pub(crate) use nodes::check_domain;
 pub use nodes::{ADDRESSES_MAX, NODES_MAX, Node};
 pub use older::{AbsentDisk, OlderDisk};
@@ -64,7 +74,10 @@ pub use volumes::{MIRROR_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX};
 /// A state follows the rules of its own format, [`State::format`]. [`Command::UseFormat`] raises that once every node
 /// of the cluster supports the newer one. Until then nothing is written that needs the newer format, so that nodes of
 /// both versions can follow one log.
-pub const FORMAT: u32 = 8;
+pub const FORMAT: u32 = 9;
+
+/// The first format with networks, NICs, `ha`, maintenance and events.
+pub const FORMAT_WITH_NETWORKS: u32 = 9;
 
 /// The oldest format that can be read: that of the first release. New states start with it, because a log may have been
 /// started in it.
@@ -86,6 +99,18 @@ pub struct State {
     pub volumes: Rows<Arc<Volume>>,
     /// VMs by name.
     pub vms: Rows<Arc<Vm>>,
+    /// Networks by name.
+    #[serde(default, skip_serializing_if = "Rows::is_empty")]
+    pub networks: Rows<Network>,
+    /// The latest events by number.
+    #[serde(default, skip_serializing_if = "Rows::is_empty")]
+    pub events: Rows<Event>,
+    /// The VM timeout in seconds, if an operator has set one.
+    #[serde(default, skip_serializing_if = "is_default")]
+    vm_timeout: Option<u32>,
+    /// Grows whenever [`State::tap_timeout`] changes for any VM.
+    #[serde(default, skip_serializing_if = "is_default")]
+    timeouts_version: u64,
 }
 
 impl Default for State {
@@ -98,6 +123,10 @@ impl Default for State {
             disks: Rows::default(),
             volumes: Rows::default(),
             vms: Rows::default(),
+            networks: Rows::default(),
+            events: Rows::default(),
+            vm_timeout: None,
+            timeouts_version: 0,
         }
     }
 }
@@ -122,13 +151,33 @@ fn check_limit(count: usize, max: usize, what: &'static str) -> Result<(), Refus
     (count < max).then_some(()).ok_or_else(refused)
 }
 
+/// Refuses a number outside of a range. `what` names it in the message.
+fn check_range<T: PartialOrd + std::fmt::Display>(
+    what: &str,
+    value: T,
+    range: std::ops::RangeInclusive<T>,
+) -> Result<(), Refused> {
+    let (least, most) = (range.start(), range.end());
+    let refused = || Refused::Invalid(format!("{what} cannot be {value}: use {least} to {most}"));
+    range.contains(&value).then_some(()).ok_or_else(refused)
+}
+
+/// Keys with default values are not written, so that a state of an older format has no newer keys.
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
 impl State {
     /// Applies a command.
     ///
     /// # Errors
     /// If a rule forbids it. Then the state has not changed.
     pub fn apply(&mut self, command: &Command) -> Result<Applied, Refused> {
+        let timeout = self.ha_timeout();
         let applied = self.apply_uncounted(command);
+        if self.ha_timeout() != timeout {
+            self.timeout_changed();
+        }
         self.update_counts();
         applied
     }
@@ -250,6 +299,22 @@ impl State {
             Command::DeleteVm { name } => self.delete_vm(name),
             Command::PlaceVm { name, node, epoch } => self.place_vm(name, *node, *epoch),
             Command::LeaveVm { name, epoch } => self.leave_vm(name, *epoch),
+            Command::DefineVm(define) => self.define_vm(define),
+            Command::TakeVm {
+                name,
+                epoch,
+                waited,
+                to,
+            } => self.take_vm(name, *epoch, *waited, *to),
+            Command::AbandonVm { name, epoch } => self.abandon_vm(name, *epoch),
+            Command::ConfirmTimeouts { node, version } => self.lower_fences(*node, *version),
+            Command::SetVmTimeout { seconds } => self.set_vm_timeout(*seconds),
+            Command::SetMemory { node, memory } => self.set_memory(*node, *memory),
+            Command::Maintenance { node, on } => self.set_maintenance(*node, *on),
+            Command::CreateNetwork { name, kind, random } => self.create_network(name, kind, *random),
+            Command::EditNetwork { name, subnet, mtu } => self.edit_network(name, *subnet, *mtu),
+            Command::DeleteNetwork { name } => self.delete_network(name),
+            Command::RecordEvents(events) => self.record_events(events),
             Command::Batch(commands) => self.batch(commands),
         }
     }
@@ -261,7 +326,11 @@ impl State {
         }
         // A command that arrives late must not lower the format.
         if format > self.format {
-            self.format = format;
+            let before = std::mem::replace(&mut self.format, format);
+            if before < FORMAT_WITH_NETWORKS && format >= FORMAT_WITH_NETWORKS {
+                self.create_default_network();
+                self.record_legacy_nics();
+            }
             let is_other = |volume: &Arc<Volume>| !volume.chunks.matches_format(format);
             self.volumes.change_each(is_other, |volume| {
                 Arc::make_mut(volume).chunks.use_format(format);
@@ -307,6 +376,9 @@ impl State {
         }
         self.check_nodes()?;
         self.check_volumes()?;
-        self.check_vms()
+        self.check_vms()?;
+        self.check_networks()?;
+        self.check_nics()?;
+        self.check_fences()
     }
 }

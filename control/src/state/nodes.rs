@@ -31,13 +31,31 @@ pub struct Node {
     pub addresses: Vec<String>,
     /// Its failure domain. It applies to those of its disks that have none of their own.
     pub domain: String,
-    /// Memory for VMs, in bytes.
+    /// Memory for VMs according to its configuration, in bytes. See [`Node::memory_for_vms`].
     pub memory: u64,
     /// Identifies the last process of the node that was reported: a random number.
     #[serde(with = "hex_u128")]
     pub incarnation: u128,
     /// The node is being drained: nothing new is placed on it.
     pub drain: bool,
+    /// The node is in maintenance: its VMs leave, and its data stays.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub maintenance: bool,
+    /// Memory for VMs that an operator has set since the configuration last changed, in bytes.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub memory_override: Option<u64>,
+}
+
+impl Node {
+    /// The memory that VMs may reserve on the node, in bytes.
+    pub fn memory_for_vms(&self) -> u64 {
+        self.memory_override.unwrap_or(self.memory)
+    }
+
+    /// Whether VMs and the ownership of volumes should move to other nodes.
+    pub fn is_vacating(&self) -> bool {
+        self.drain || self.maintenance
+    }
 }
 
 impl State {
@@ -88,11 +106,15 @@ impl State {
             memory: *memory,
             incarnation: *incarnation,
             drain: known.is_some_and(|known| known.drain),
+            maintenance: known.is_some_and(|known| known.maintenance),
+            memory_override: known.and_then(|known| known.memory_override),
         };
         if known.is_some_and(|known| known.domain != *domain) {
             self.check_node_domain(*node, domain)?;
         }
-        self.nodes.insert(*node, record);
+        if self.nodes.insert(*node, record).is_none() && self.nodes.len() == 1 {
+            self.create_default_network();
+        }
         Ok(Applied::Done)
     }
 
@@ -106,6 +128,9 @@ impl State {
         check_addresses(addresses)?;
         let record = self.nodes.get_mut(&node).ok_or(Refused::NoNode(node))?;
         addresses.clone_into(&mut record.addresses);
+        if record.memory != memory {
+            record.memory_override = None;
+        }
         (record.memory, record.incarnation) = (memory, incarnation);
         Ok(Applied::Done)
     }
@@ -196,6 +221,7 @@ impl State {
             self.disks.remove(&Disk(*disk));
         });
         self.nodes.remove(&node);
+        self.forget_interfaces(node);
         Ok(Applied::Done)
     }
 
@@ -204,6 +230,22 @@ impl State {
         if !on {
             self.end_drain(node);
         }
+        Ok(Applied::Done)
+    }
+
+    pub(super) fn set_maintenance(&mut self, node: NodeId, on: bool) -> Result<Applied, Refused> {
+        self.nodes
+            .get_mut(&node)
+            .ok_or(Refused::NoNode(node))?
+            .maintenance = on;
+        Ok(Applied::Done)
+    }
+
+    pub(super) fn set_memory(&mut self, node: NodeId, memory: Option<u64>) -> Result<Applied, Refused> {
+        self.nodes
+            .get_mut(&node)
+            .ok_or(Refused::NoNode(node))?
+            .memory_override = memory;
         Ok(Applied::Done)
     }
 

@@ -165,6 +165,15 @@ pub enum Refused {
         /// Bytes that are needed.
         wanted: u64,
     },
+    /// The network does not exist. Since format 9.
+    #[error("there is no network {0}: see `unibody network list`")]
+    NoNetwork(String),
+    /// An argument is not valid in any state. Since format 9.
+    #[error("{0}")]
+    Invalid(String),
+    /// Something else in the state is in the way. Since format 9.
+    #[error("{0}")]
+    Conflict(String),
     /// The state cannot have more items of this kind.
     #[error("there can be no more than {max} {what}")]
     TooMany {

@@ -1,6 +1,6 @@
 //! The rules for VMs: their definitions, and the nodes on which they are placed.
 //!
-//! The state uses only the memory and the volumes of a VM, and does not interpret its definition. A placement reserves
+//! Commands name the memory, volumes and NICs of a VM, so the state need not interpret its definition. A placement reserves
 //! memory on a node. The number of the placement (`epoch`) makes sure that only one of two concurrent placements
 //! succeeds. The proposer of a placement has made sure that the VM runs nowhere else. If it does run elsewhere after
 //! all, the new generation of its volumes fences it.
@@ -11,7 +11,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Applied, DefinitionDigest, NodeId, Refused, State, VmSpec, is_name};
+use super::nics::legacy_nics;
+use super::{
+    Applied, DefineVm, DefinitionDigest, FORMAT_WITH_NETWORKS, Fence, Nic, Node, NodeId, Publish, Refused,
+    Replaces, State, VmSpec, is_name,
+};
 
 /// Limit on the number of VMs.
 pub const VMS_MAX: usize = 1 << 14;
@@ -39,6 +43,28 @@ pub struct Vm {
     /// How long its guest may take to shut down, in seconds, if the VM should stop and the operator has set a limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seconds: Option<u32>,
+    /// The NICs of its definition. Empty before format 9.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub nics: Vec<Nic>,
+    /// NICs that were removed from its definition since it was placed. Its process may still have them.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub retired: Vec<Nic>,
+    /// Its published ports.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub publish: Vec<Publish>,
+    /// Whether it is restarted on another node when its own is lost.
+    #[serde(default = "default_ha", skip_serializing_if = "bool::clone")]
+    pub ha: bool,
+    /// How long it may still send after its node's last lease.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub fence: Fence,
+    /// An operator has said that its node is switched off.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub abandoned: bool,
+}
+
+fn default_ha() -> bool {
+    true
 }
 
 impl Vm {
@@ -74,7 +100,7 @@ impl State {
             .map_or(0, |placed| placed.memory);
         let own = self.vms.get(name).filter(|vm| vm.node == Some(node));
         let used = all - own.map_or(0, |vm| u128::from(vm.memory()));
-        let total = self.nodes.get(&node).map_or(0, |node| node.memory);
+        let total = self.nodes.get(&node).map_or(0, Node::memory_for_vms);
         u64::try_from(u128::from(total).saturating_sub(used)).unwrap_or(total)
     }
 
@@ -94,15 +120,76 @@ impl State {
             leaves: false,
             held: 0,
             seconds: None,
+            nics: match self.format >= FORMAT_WITH_NETWORKS {
+                true => legacy_nics(&spec.definition),
+                false => Vec::new(),
+            },
+            retired: Vec::new(),
+            publish: Vec::new(),
+            ha: true,
+            fence: Fence::NoNics,
+            abandoned: false,
         };
         self.vms.insert(name.to_owned(), Arc::new(vm));
+        Ok(Applied::Done)
+    }
+
+    pub(super) fn vm_mut(&mut self, name: &str) -> Result<&mut Vm, Refused> {
+        let vm = self.vms.get_mut(name).map(Arc::make_mut);
+        vm.ok_or_else(|| Refused::NoVm(name.to_owned()))
+    }
+
+    /// Records the taps of VMs that were defined before format 9. Those of placed VMs have no timeout yet.
+    pub(super) fn record_legacy_nics(&mut self) {
+        let has_nics = |vm: &Arc<Vm>| !legacy_nics(&vm.spec.definition).is_empty();
+        self.vms.change_each(has_nics, |vm| {
+            let vm = Arc::make_mut(vm);
+            vm.nics = legacy_nics(&vm.spec.definition);
+            vm.raise_fence(None);
+        });
+    }
+
+    pub(super) fn define_vm(&mut self, define: &DefineVm) -> Result<Applied, Refused> {
+        let DefineVm { name, options, .. } = define;
+        let assigned = self.assign_nics(name, &options.nics, define.random)?;
+        self.check_publish(name, &options.publish, &assigned.nics)?;
+        self.check_node_ports(&options.publish)?;
+        let (definition, memory, volumes) = (&define.definition, define.memory, &define.volumes);
+        match define.replaces {
+            Replaces::Only(of) => self.describe_vm(name, Some(of), definition, memory, volumes),
+            Replaces::Any if self.vms.contains_key(name) => {
+                self.describe_vm(name, None, definition, memory, volumes)
+            }
+            Replaces::Any | Replaces::Nothing => {
+                let spec = VmSpec {
+                    definition: definition.clone(),
+                    memory,
+                    volumes: volumes.clone(),
+                    run: false,
+                };
+                self.create_vm(name, &spec, (define.random >> 64) as u32)
+            }
+        }?;
+        for (name, last) in assigned.last {
+            if let Some(network) = self.networks.get_mut(&name) {
+                network.last = Some(last);
+            }
+        }
+        if self.vms[name].ha != options.ha {
+            self.timeouts_version = self.timeouts_version.wrapping_add(1);
+        }
+        let timeout = self.ha_timeout();
+        let vm = self.vm_mut(name)?;
+        (vm.nics, vm.retired) = (assigned.nics, assigned.retired);
+        (vm.publish, vm.ha) = (options.publish.clone(), options.ha);
+        vm.raise_fence(timeout);
         Ok(Applied::Done)
     }
 
     /// Replaces the definition of a VM and whether it should run. Only old logs need this: see
     /// [`Command::UpdateVm`](super::Command::UpdateVm).
     pub(super) fn update_vm(&mut self, name: &str, spec: &VmSpec) -> Result<Applied, Refused> {
-        self.define_vm(name, spec.clone(), |vm| vm.spec.memory)
+        self.replace_spec(name, spec.clone(), |vm| vm.spec.memory)
     }
 
     pub(super) fn describe_vm(
@@ -125,12 +212,12 @@ impl State {
             volumes: volumes.to_vec(),
             run: vm.spec.run,
         };
-        self.define_vm(name, spec, Vm::memory)
+        self.replace_spec(name, spec, Vm::memory)
     }
 
     /// Replaces the definition of a VM. If the VM is placed, `held` computes its new [`Vm::held`]; the argument of
     /// `held` already has the new definition.
-    fn define_vm(&mut self, name: &str, spec: VmSpec, held: fn(&Vm) -> u64) -> Result<Applied, Refused> {
+    fn replace_spec(&mut self, name: &str, spec: VmSpec, held: fn(&Vm) -> u64) -> Result<Applied, Refused> {
         let vm = self.vms.get(name).ok_or_else(|| Refused::NoVm(name.to_owned()))?;
         self.check_vm(name, &spec)?;
         // A VM may keep the memory that it has, even if its node now has less memory for VMs.
@@ -145,8 +232,7 @@ impl State {
     }
 
     pub(super) fn run_vm(&mut self, name: &str, run: bool, seconds: Option<u32>) -> Result<Applied, Refused> {
-        let vm = self.vms.get_mut(name).map(Arc::make_mut);
-        let vm = vm.ok_or_else(|| Refused::NoVm(name.to_owned()))?;
+        let vm = self.vm_mut(name)?;
         vm.spec.run = run;
         vm.seconds = seconds.filter(|_| !run);
         Ok(Applied::Done)
@@ -178,8 +264,15 @@ impl State {
             if record.drain {
                 return Err(Refused::Draining(id));
             }
+            if record.maintenance {
+                return Err(Refused::Conflict(format!(
+                    "node {} is in maintenance: choose another, or end the maintenance",
+                    record.name
+                )));
+            }
             self.check_memory(id, name, vm.spec.memory)?;
         }
+        let timeout = self.ha_timeout();
         if let Some(vm) = self.vms.get_mut(name).map(Arc::make_mut) {
             // On another node the VM starts with its present definition. On the same node it may still be running with
             // an earlier one.
@@ -187,7 +280,13 @@ impl State {
                 true => vm.memory(),
                 false => node.map_or(0, |_| vm.spec.memory),
             };
+            if node != vm.node {
+                vm.retired.clear();
+                vm.fence = Fence::NoNics;
+            }
             vm.node = node;
+            vm.raise_fence(timeout);
+            vm.abandoned = false;
             vm.leaves = false;
             vm.epoch = vm.epoch.wrapping_add(1);
         }
@@ -195,8 +294,7 @@ impl State {
     }
 
     pub(super) fn leave_vm(&mut self, name: &str, epoch: u32) -> Result<Applied, Refused> {
-        let vm = self.vms.get_mut(name).map(Arc::make_mut);
-        let vm = vm.ok_or_else(|| Refused::NoVm(name.to_owned()))?;
+        let vm = self.vm_mut(name)?;
         if vm.epoch != epoch || vm.node.is_none() {
             return Err(Refused::Overtaken {
                 name: name.to_owned(),

@@ -22,7 +22,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use super::COMMANDS_PER_ENTRY;
-use crate::raft::{Cluster, ProposeError, View};
+use crate::raft::{Cluster, LEASE, LEASE_MARGIN, ProposeError, View};
 use crate::state::{Command, Disk, NodeId, Refused, State};
 
 pub(crate) use evacuate::can_evacuate;
@@ -178,7 +178,9 @@ fn run_round(
             continue;
         }
         let since = *memory.silent_since.entry(node).or_insert(now);
-        let lease_is_over = cluster.lease_remaining(node).is_ok_and(|left| left.is_zero());
+        let lease_is_over = cluster
+            .lease_age(node)
+            .is_ok_and(|age| age >= LEASE + LEASE_MARGIN);
         let judged = match lease_is_over {
             false => NodeHealth::Suspect,
             true if now.duration_since(since) >= out_after => NodeHealth::Out,
