@@ -271,12 +271,6 @@ pub struct NodeStatus {
     /// Those of `vms` that are paused.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub paused: Vec<String>,
-    /// What the node lacks to run a VM, by VM. A VM for which it lacks nothing is left out.
-    #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
-    pub vm_lacks: std::collections::BTreeMap<String, Vec<String>>,
-    /// The log index up to which `vm_lacks` covers all VMs. Absent if the node does not check VMs.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub vms_checked: Option<u64>,
     /// Why the node can not provide a network, by network.
     #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
     pub network_lacks: std::collections::BTreeMap<String, String>,
@@ -293,6 +287,15 @@ pub struct NodeStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<u64>)]
     pub gone: Vec<crate::state::NodeId>,
+}
+
+/// Why a node is not a good place for a VM.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lacks {
+    /// What the VM needs and the node does not have. Each text says what to do.
+    pub missing: Vec<String>,
+    /// The last error, if the VM has recently failed to start on the node several times.
+    pub failed: Option<String>,
 }
 
 /// The answer to a request. Nodes send an [`Answer`]; clients decode the type that they expect.

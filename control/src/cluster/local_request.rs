@@ -70,6 +70,19 @@ pub enum LocalRequest {
     },
     /// List the VMMs that the node has.
     Vmms,
+    /// Report for each of these VMs what the node lacks to run it (`missing`), and why it has failed to start there
+    /// (`failed`).
+    Lacks {
+        /// The names of the VMs. Unknown ones are left out of the answer.
+        vms: Vec<String>,
+    },
+    /// Check that a bridged network can use an interface of the node.
+    CheckInterface {
+        /// The name of the interface.
+        interface: String,
+        /// The VLAN, if frames are to be tagged.
+        vlan: Option<u16>,
+    },
 }
 
 impl LocalRequest {

@@ -1,5 +1,6 @@
 //! A network of machines for tests: network namespaces on a common bridge, each with its own address.
 
+use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -9,12 +10,13 @@ pub(crate) struct Net {
     machines: usize,
 }
 
-fn run(command: &str) -> Result<(), String> {
+/// Runs a command whose words are separated by spaces, and returns its output.
+pub(crate) fn run(command: &str) -> Result<String, String> {
     let words: Vec<&str> = command.split(' ').collect();
     let output = Command::new(words[0]).args(&words[1..]).output();
     let output = output.map_err(|error| format!("{command}: {error}"))?;
     match output.status.success() {
-        true => Ok(()),
+        true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
         false => Err(format!("{command}: {}", String::from_utf8_lossy(&output.stderr))),
     }
 }
@@ -100,8 +102,28 @@ pub(crate) fn address(machine: usize) -> String {
 impl Drop for Net {
     fn drop(&mut self) {
         for machine in 0..=self.machines {
-            // It may not exist yet.
-            run(&format!("ip netns del {}", self.space(machine))).ok();
+            delete_space(&self.space(machine));
         }
     }
+}
+
+/// Deletes a namespace of a test if it exists, with the `dnsmasq` that outlives its nodes, and the files of that.
+pub(crate) fn delete_space(space: &str) {
+    let Ok(file) = std::fs::metadata(format!("/run/netns/{space}")) else {
+        return;
+    };
+    for pid in run(&format!("ip netns pids {space}")).unwrap_or_default().lines() {
+        run(&format!("kill -KILL {pid}")).ok();
+    }
+    let prefix = format!("{}-", file.ino());
+    for entry in std::fs::read_dir("/run/unibody-net")
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
+        if entry.file_name().to_string_lossy().starts_with(&prefix) {
+            std::fs::remove_dir_all(entry.path()).ok();
+        }
+    }
+    run(&format!("ip netns del {space}")).ok();
 }

@@ -8,6 +8,7 @@ use unibody_dataplane::plane::Plane;
 use super::input::Input;
 use super::proposer::Proposer;
 use super::vm_host::VmHost;
+use crate::network::Networks;
 use crate::raft::Cluster;
 use crate::spawn::spawn_or_abort;
 use crate::state::{Applied, Command, NodeId, Refused};
@@ -22,6 +23,7 @@ pub(crate) struct Context {
     pub(crate) host: Arc<dyn VmHost>,
     pub(crate) plane: Arc<Plane>,
     pub(crate) proposer: Proposer,
+    pub(crate) networks: Networks,
     pub(crate) inputs: mpsc::Sender<Input>,
 }
 

@@ -10,7 +10,7 @@
 //! * `listener`: the node's port; `reach`: checks that the node can be reached at its address; `peers`: links to the
 //!   disks of other nodes
 //! * `disks`, `volumes`, `vm_controller`: the controllers of disks, volumes and VMs; `vm_host`: the interface for
-//!   running VMs
+//!   running VMs; `vm_nics`: their taps; `lacks`: what the node lacks for them
 //! * `seek`, `older`, `standing`, `restored`: parts of `disks`, for disks that were moved, for older copies of disks,
 //!   for telling disks which of their replicas are in sync, and for a node whose directory was restored from a backup
 //! * `proposer`: sends proposals to Raft; `requests`: answers requests; `shut_down`: the clean shutdown of a node
@@ -27,6 +27,7 @@ mod attachment;
 mod context;
 mod disks;
 mod input;
+mod lacks;
 mod listener;
 mod older;
 mod peers;
@@ -39,6 +40,7 @@ mod shut_down;
 mod standing;
 mod vm_controller;
 pub mod vm_host;
+mod vm_nics;
 pub(super) mod volumes;
 mod watch;
 
@@ -59,6 +61,7 @@ use crate::disks::answer_when_released;
 use crate::error::NodeError;
 use crate::exports::Sessions;
 use crate::heal_eta::HealEta;
+use crate::network::Networks;
 use crate::raft::{Cluster, ClusterError, Follower, Lease, Options, Start, View};
 use crate::random::random;
 use crate::state::{NodeId, State};
@@ -68,6 +71,7 @@ use context::Context;
 use disks::Disks;
 pub use input::AgentHandle;
 use input::{Cause, Input};
+use lacks::{Check, Checker};
 use listener::Services;
 use peers::Peers;
 use proposer::Proposer;
@@ -94,6 +98,7 @@ pub struct Agent {
     disks: Disks,
     volumes: Volumes,
     vms: VmController,
+    checker: Checker,
     heal_eta: HealEta,
     peers: Peers,
     inputs: mpsc::Receiver<Input>,
@@ -175,16 +180,21 @@ impl Agent {
             .enable_all()
             .build()?;
         let (sender, inputs) = mpsc::channel();
+        let proposer = Proposer::start(Arc::clone(&cluster), &runtime);
+        let confirm = proposer.clone().one_at_a_time();
+        let (networks, connected) = Networks::start(dir, &cluster, &config.api_token(), confirm)?;
+        let checker = Checker::start(&cluster, Arc::clone(&host), networks.clone())?;
         let context = Context {
             state_dir: dir.to_path_buf(),
             me: node,
             host: Arc::clone(&host),
-            proposer: Proposer::start(Arc::clone(&cluster), &runtime),
+            proposer,
+            networks: networks.clone(),
             cluster: Arc::clone(&cluster),
             plane: Arc::clone(&plane),
             inputs: sender.clone(),
         };
-        let leases = watch::start(&cluster, events, &sender)?;
+        let leases = watch::start(&cluster, networks, events, &sender)?;
         let reports = Arc::new(Reports::default());
         leader::start(&cluster, Duration::from_secs(config.out_after_s), &reports)?;
         let sessions = Arc::new(Sessions(plane));
@@ -192,7 +202,8 @@ impl Agent {
         let mut agent = Agent {
             volumes: Volumes::new(sessions),
             disks: Disks::new(config.cache_bytes, config.faults),
-            vms: VmController::new(host),
+            vms: VmController::new(host, connected),
+            checker,
             heal_eta: HealEta::default(),
             view: cluster.view(),
             follower: Follower::default(),
@@ -290,7 +301,7 @@ impl Agent {
             }
         }
         // A removed node does not return to the cluster, so its VMs are ended.
-        self.vms.kill_all();
+        self.vms.kill_all(&self.context);
         self.shut_down()?;
         Err(ClusterError::Removed.into())
     }
@@ -329,6 +340,15 @@ impl Agent {
                     .act(&self.context, &self.volumes, &name, UserRequest { act, reply });
             }
             Input::Request(LocalRequest::Vmms, reply) => self.vms.vmms(&self.context, reply),
+            Input::Request(LocalRequest::Lacks { vms }, reply) => {
+                let vms = vms
+                    .iter()
+                    .map(|name| (name.clone(), self.vms.repeated_failure(name)));
+                self.checker.check(Check::Vms(vms.collect(), reply));
+            }
+            Input::Request(LocalRequest::CheckInterface { interface, vlan }, reply) => {
+                self.checker.check(Check::Interface(interface, vlan, reply));
+            }
             Input::Request(LocalRequest::DiskFail { disk, .. }, reply) => {
                 answer_when_released(self.disks.fail(&self.context, &disk), move |result| {
                     reply.send(result.map_err(|error| chain(&error))).ok();
@@ -388,6 +408,9 @@ impl Agent {
         let view = Arc::clone(&self.view);
         let changes = self.follower.changes(&view);
         let changes = changes.as_ref();
+        if changes.is_none_or(|changes| !changes.networks.is_empty()) {
+            self.checker.check(Check::Networks);
+        }
         self.peers.reconcile(&self.context, &view.state);
         self.disks.reconcile(&self.context, &view.state, changes);
         let (disks, notices) = (&mut self.disks, &self.notices);

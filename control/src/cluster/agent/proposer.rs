@@ -8,6 +8,7 @@
 //! the failure of a disk with replicas of a thousand volumes costs only a few entries.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::mpsc;
@@ -42,6 +43,18 @@ impl Proposer {
     ) {
         // Sending fails only while the node shuts down.
         self.0.send((command, Box::new(answer))).ok();
+    }
+
+    /// Returns a function that proposes a command, unless the outcome of its previous one is still unknown. It is for
+    /// callers that repeat a proposal until the state shows its effect.
+    pub(crate) fn one_at_a_time(self) -> impl Fn(Command) + Send + 'static {
+        let is_busy = Arc::new(AtomicBool::new(false));
+        move |command| {
+            if !is_busy.swap(true, Ordering::Relaxed) {
+                let is_busy = Arc::clone(&is_busy);
+                self.propose(command, move |_| is_busy.store(false, Ordering::Relaxed));
+            }
+        }
     }
 }
 

@@ -4,6 +4,7 @@ use unibody_dataplane::disk::spec::{Backend, DiskSpec};
 use unibody_dataplane::plane::ShardStatus;
 
 use super::Agent;
+use super::lacks::Check;
 use crate::admin::{NodeStatus, VolumeStatus};
 use crate::cluster::{LocalAnswer, LocalRequest};
 use crate::error::NodeError;
@@ -43,7 +44,11 @@ impl Agent {
                 .detach(&self.context, &volume, to)
                 .map(serde_json::Value::from)
                 .map_err(message),
-            LocalRequest::Vm { .. } | LocalRequest::Vmms | LocalRequest::DiskFail { .. } => {
+            LocalRequest::Vm { .. }
+            | LocalRequest::Vmms
+            | LocalRequest::DiskFail { .. }
+            | LocalRequest::Lacks { .. }
+            | LocalRequest::CheckInterface { .. } => {
                 unreachable!("the caller starts these, because they take long")
             }
         }
@@ -68,6 +73,7 @@ impl Agent {
     }
 
     pub(super) fn status(&self) -> NodeStatus {
+        self.checker.check(Check::Networks);
         let shards = self.context.plane.status();
         let mut volumes = self
             .volumes
@@ -77,11 +83,12 @@ impl Agent {
     }
 
     fn status_with(&self, volumes: Vec<VolumeStatus>, shards: &[ShardStatus]) -> NodeStatus {
-        NodeStatus {
+        let mut status = NodeStatus {
             disks: self.disks.status(&self.view.state, shards),
             volumes,
             reactors: shards.iter().map(status::reactor_status).collect(),
             vms: self.vms.running(),
+            paused: self.vms.paused(),
             vm_errors: self.vms.errors(),
             notices: self
                 .notices
@@ -91,6 +98,8 @@ impl Agent {
                 .collect(),
             gone: self.reports.nodes_down(),
             ..NodeStatus::default()
-        }
+        };
+        self.context.networks.report(&mut status);
+        status
     }
 }

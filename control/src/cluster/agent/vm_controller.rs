@@ -11,10 +11,12 @@
 //! finished. A change of the control state does not wait for a guest: if the VM has to end, a request that waits for
 //! its guest is cancelled.
 //!
-//! A VM that does not start here is moved to another node after some attempts, because a kernel or a VMM may be missing
-//! on this node.
+//! The taps of a VM are connected before each start, and disconnected once a listing shows that the VM has ended.
+//!
+//! A VM that does not start here gives up its placement after some attempts. The leader then looks for a node that has
+//! everything that the VM needs.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,10 +25,11 @@ use std::time::{Duration, Instant};
 use super::context::Context;
 use super::input::Input;
 use super::vm_host::{VmAct, VmHost};
+use super::vm_nics;
 use super::volumes::Volumes;
 use crate::cluster::LocalAnswer;
 use crate::random::random;
-use crate::state::{Command, NodeId, State};
+use crate::state::{Command, FORMAT_WITH_NETWORKS, NodeId, State};
 
 /// How long a guest may take to shut down by default.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -56,6 +59,7 @@ impl UserRequest {
 }
 
 /// Work on a VM that is in progress.
+#[derive(Default)]
 struct Work {
     /// When the work kills the VM if the guest has not shut down by then. `None` if the work does not end the VM.
     kills_at: Option<Instant>,
@@ -83,6 +87,11 @@ struct ManagedVm {
 }
 
 impl ManagedVm {
+    /// Whether no work is in progress, and the pause after a failure has ended.
+    fn is_ready(&self) -> bool {
+        self.work.is_none() && self.not_before.is_none_or(|at| Instant::now() >= at)
+    }
+
     /// Forgets earlier failures, because the VM is in its desired state.
     fn clear_failures(&mut self) {
         (
@@ -112,10 +121,15 @@ pub(crate) struct VmController {
     is_listing_outdated: bool,
     /// Time of the next listing, or `None` for at once.
     next_listing: Option<Instant>,
+    /// The VMs that may have taps.
+    connected: BTreeSet<String>,
+    /// The networks know the VMs that earlier processes have started.
+    has_adopted: bool,
 }
 
 impl VmController {
-    pub(crate) fn new(host: Arc<dyn VmHost>) -> Self {
+    /// `connected` are the VMs for which an earlier process has connected taps.
+    pub(crate) fn new(host: Arc<dyn VmHost>, connected: BTreeSet<String>) -> Self {
         VmController {
             host,
             vms: BTreeMap::new(),
@@ -124,6 +138,8 @@ impl VmController {
             is_listing: false,
             is_listing_outdated: false,
             next_listing: None,
+            connected,
+            has_adopted: false,
         }
     }
 
@@ -174,13 +190,28 @@ impl VmController {
         vms.filter_map(error).collect()
     }
 
-    /// Kills all VMs, because this node was removed from the cluster.
-    pub(crate) fn kill_all(&self) {
+    /// The names of the paused VMs.
+    pub(crate) fn paused(&self) -> Vec<String> {
+        self.host.paused()
+    }
+
+    /// The last error of a VM that has recently failed here so often that another node should be preferred.
+    pub(crate) fn repeated_failure(&self, name: &str) -> Option<String> {
+        let vm = self.vms.get(name).filter(|vm| vm.failures >= ATTEMPTS)?;
+        vm.last_failure.clone().map(|(_, error)| error)
+    }
+
+    /// Kills all VMs and removes their networks, because this node was removed from the cluster.
+    pub(crate) fn kill_all(&self, context: &Context) {
         for name in self.host.running().unwrap_or_default() {
             let cancelled = AtomicBool::new(false);
             if let Err(error) = self.host.stop(&name, Duration::ZERO, &cancelled) {
                 tracing::warn!(vm = name, "VM {name}: {error}");
             }
+        }
+        // A VM that still runs has to stay fenced.
+        if self.host.running().is_ok_and(|running| running.is_empty()) {
+            context.networks.leave();
         }
     }
 
@@ -204,10 +235,14 @@ impl VmController {
     }
 
     /// Compares the VMs that run with the control state, and starts or ends some.
-    pub(crate) fn reconcile(&mut self, context: &Context, state: &State, volumes: &Volumes) {
+    pub(crate) fn reconcile(&mut self, context: &Context, state: &Arc<State>, volumes: &Volumes) {
         let Some(running) = self.running.take() else {
             return;
         };
+        if !std::mem::replace(&mut self.has_adopted, true) {
+            self.adopt(context, state, &running);
+        }
+        self.disconnect_ended(context, &running);
         for (name, &placement) in &running {
             match time_to_end(state, context.me, name, placement) {
                 Some(timeout) => self.end_vm(context, name, timeout),
@@ -228,7 +263,9 @@ impl VmController {
             if self.take_should_move(name)
                 && let Some(node) = choose_other_node(state, context.me, vm.spec.memory, random())
             {
-                self.place(context, name, Some(node), vm.epoch);
+                // The leader of an older cluster does not ask what nodes lack, and would choose this one again.
+                let node = (state.format < FORMAT_WITH_NETWORKS).then_some(node);
+                self.place(context, name, node, vm.epoch);
                 continue;
             }
             let sockets: Option<Vec<(String, PathBuf)>> = vm
@@ -237,13 +274,17 @@ impl VmController {
                 .iter()
                 .map(|volume| Some((volume.clone(), volumes.socket(&context.state_dir, volume)?)))
                 .collect();
-            if let Some(sockets) = sockets {
-                let (definition, epoch, dir) =
-                    (vm.spec.definition.clone(), vm.epoch, context.state_dir.clone());
+            if let Some(sockets) = sockets.filter(|_| self.vms.get(name).is_none_or(ManagedVm::is_ready)) {
+                let (networks, dir) = (context.networks.clone(), context.state_dir.clone());
+                let (state, vm) = (Arc::clone(state), Arc::clone(vm));
+                if networks.has_taps(name, &vm) {
+                    self.connected.insert(name.clone());
+                }
                 self.work(context, name, None, move |host, name, _| {
                     forget_placement(&dir, name)?;
-                    host.start(&definition, &sockets, &[])?;
-                    record_placement(&dir, name, epoch)
+                    let nics = vm_nics::connect(&networks, &state, name, &vm)?;
+                    host.start(&vm.spec.definition, &sockets, &nics)?;
+                    record_placement(&dir, name, vm.epoch)
                 });
             }
         }
@@ -261,6 +302,33 @@ impl VmController {
             self.start_next_request(context, volumes, &name);
         }
         self.running = Some(running);
+    }
+
+    /// Tells the networks about the VMs that an older version has started, so that their taps are fenced too.
+    fn adopt(&mut self, context: &Context, state: &State, running: &Running) {
+        let unknown = running.keys().filter(|name| !self.connected.contains(*name));
+        let vms = unknown.filter_map(|name| Some((name, &**state.vms.get(name)?)));
+        let vms: Vec<_> = vms
+            .filter(|(name, vm)| context.networks.has_taps(name, vm))
+            .collect();
+        self.connected.extend(vms.iter().map(|(name, _)| (*name).clone()));
+        context.networks.adopt(vms.into_iter());
+    }
+
+    /// Deletes the taps of the VMs that have ended.
+    fn disconnect_ended(&mut self, context: &Context, running: &Running) {
+        let is_idle = |name: &String| self.vms.get(name).is_none_or(|vm| vm.work.is_none());
+        let ended = self
+            .connected
+            .extract_if(.., |name| !running.contains_key(name) && is_idle(name));
+        for name in ended.collect::<Vec<_>>() {
+            self.vms.entry(name.clone()).or_default().work = Some(Work::default());
+            let networks = context.networks.clone();
+            context.spawn_or_abort("vm", move || {
+                networks.disconnect(&name);
+                Input::VmWorkDone(name, Ok(()))
+            });
+        }
     }
 
     /// Carries out a user's request to a VM, on a thread of its own. Requests to the same VM wait for each other,
@@ -342,10 +410,7 @@ impl VmController {
     /// Proposes a new placement for a VM that does not run here: on another node, or on none.
     fn place(&mut self, context: &Context, name: &str, node: Option<NodeId>, epoch: u32) {
         let name = name.to_owned();
-        self.vms.entry(name.clone()).or_default().work = Some(Work {
-            kills_at: None,
-            cancelled: Arc::default(),
-        });
+        self.vms.entry(name.clone()).or_default().work = Some(Work::default());
         let place = Command::PlaceVm {
             name: name.clone(),
             node,
@@ -383,7 +448,7 @@ impl VmController {
         work: impl FnOnce(&dyn VmHost, &str, &AtomicBool) -> Result<(), String> + Send + 'static,
     ) {
         let vm = self.vms.entry(name.to_owned()).or_default();
-        if vm.work.is_some() || vm.not_before.is_some_and(|at| Instant::now() < at) {
+        if !vm.is_ready() {
             return;
         }
         let cancelled = Arc::new(AtomicBool::new(false));
@@ -460,216 +525,5 @@ fn record_placement(dir: &Path, name: &str, epoch: u32) -> Result<(), String> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::state::VmSpec;
-
-    const A: NodeId = NodeId(1);
-    const B: NodeId = NodeId(2);
-
-    /// Two nodes, and a VM that runs on the first.
-    fn state() -> State {
-        let mut state = State::default();
-        for node in [A, B] {
-            let add = Command::AddNode {
-                node,
-                store: u128::from(node.0),
-                name: format!("n{}", node.0),
-                addresses: vec![format!("127.0.0.1:{}", node.0)],
-                domain: format!("d{}", node.0),
-                memory: 1 << 30,
-                incarnation: 1,
-            };
-            state.apply(&add).unwrap();
-        }
-        let vm = VmSpec {
-            definition: "{}".into(),
-            memory: 1 << 29,
-            volumes: Vec::new(),
-            run: true,
-        };
-        let name = "m".to_owned();
-        let epoch = 7;
-        state.apply(&Command::CreateVm { name, vm, epoch }).unwrap();
-        place(&mut state, Some(A));
-        state
-    }
-
-    fn place(state: &mut State, node: Option<NodeId>) {
-        let (name, epoch) = ("m".to_owned(), state.vms["m"].epoch);
-        state.apply(&Command::PlaceVm { name, node, epoch }).unwrap();
-    }
-
-    #[test]
-    fn a_vm_keeps_running_only_under_the_placement_for_which_it_was_started() {
-        let mut state = state();
-        let first = Some(state.vms["m"].epoch);
-        assert_eq!(time_to_end(&state, A, "m", first), None);
-        assert_eq!(
-            time_to_end(&state, A, "m", None),
-            Some(Duration::ZERO),
-            "started by a process that ended during the start"
-        );
-        assert_eq!(
-            time_to_end(&state, A, "other", first),
-            Some(Duration::ZERO),
-            "the VM was deleted"
-        );
-        place(&mut state, Some(B));
-        assert_eq!(
-            time_to_end(&state, A, "m", first),
-            Some(Duration::ZERO),
-            "the VM was moved"
-        );
-        place(&mut state, Some(A));
-        assert_eq!(
-            time_to_end(&state, A, "m", first),
-            Some(Duration::ZERO),
-            "the VM was moved away and back, so it does not know what was written in the meantime"
-        );
-        assert_eq!(time_to_end(&state, A, "m", Some(state.vms["m"].epoch)), None);
-    }
-
-    #[test]
-    fn a_deleted_vm_does_not_keep_running_as_a_new_one_with_its_name() {
-        let mut state = state();
-        let first = Some(state.vms["m"].epoch);
-        place(&mut state, None);
-        let (name, vm) = ("m".to_owned(), state.vms["m"].spec.clone());
-        state.apply(&Command::DeleteVm { name: name.clone() }).unwrap();
-        let epoch = 1 << 20;
-        state.apply(&Command::CreateVm { name, vm, epoch }).unwrap();
-        place(&mut state, Some(A));
-        assert_eq!(time_to_end(&state, A, "m", first), Some(Duration::ZERO));
-        assert_eq!(time_to_end(&state, A, "m", Some(state.vms["m"].epoch)), None);
-    }
-
-    #[test]
-    fn a_vm_that_should_stop_or_leave_gets_time_to_shut_down() {
-        let mut state = state();
-        let epoch = state.vms["m"].epoch;
-        let placement = Some(epoch);
-        let (node, on) = (A, true);
-        state.apply(&Command::Drain { node, on }).unwrap();
-        assert_eq!(
-            time_to_end(&state, A, "m", placement),
-            None,
-            "another node may not have room"
-        );
-        let mut leaving = state.clone();
-        let leave = |epoch| Command::LeaveVm {
-            name: "m".into(),
-            epoch,
-        };
-        assert!(
-            leaving.apply(&leave(epoch - 1)).is_err(),
-            "the VM has a newer placement"
-        );
-        leaving.apply(&leave(epoch)).unwrap();
-        assert_eq!(time_to_end(&leaving, A, "m", placement), Some(SHUTDOWN_TIMEOUT));
-        place(&mut leaving, Some(B));
-        assert_eq!(
-            time_to_end(&leaving, B, "m", Some(leaving.vms["m"].epoch)),
-            None,
-            "the VM has moved"
-        );
-        let mut stop = |seconds| {
-            let name = "m".to_owned();
-            let run = false;
-            state.apply(&Command::RunVm { name, run, seconds }).unwrap();
-            time_to_end(&state, A, "m", placement)
-        };
-        assert_eq!(stop(None), Some(SHUTDOWN_TIMEOUT));
-        assert_eq!(
-            stop(Some(300)),
-            Some(Duration::from_secs(300)),
-            "the requested timeout"
-        );
-        assert_eq!(stop(Some(0)), Some(Duration::ZERO), "the VM is killed at once");
-    }
-
-    #[test]
-    fn the_other_node_has_room_and_is_not_being_drained() {
-        let mut state = state();
-        let choose = |state: &State, memory| {
-            [0, 1, u128::MAX].map(|random_number| choose_other_node(state, A, memory, random_number))
-        };
-        assert_eq!(choose(&state, 1 << 29), [Some(B); 3]);
-        assert_eq!(choose(&state, 1 << 31), [None; 3]);
-        let drain = Command::Drain { node: B, on: true };
-        state.apply(&drain).unwrap();
-        assert_eq!(choose(&state, 1 << 29), [None; 3]);
-    }
-
-    #[test]
-    fn a_placement_is_remembered_from_one_process_to_the_next() {
-        let dir = tempfile::tempdir().unwrap();
-        assert_eq!(placement(dir.path(), "m"), None);
-        forget_placement(dir.path(), "m").unwrap();
-        record_placement(dir.path(), "m", 7).unwrap();
-        assert_eq!(placement(dir.path(), "m"), Some(7));
-        forget_placement(dir.path(), "m").unwrap();
-        assert_eq!(placement(dir.path(), "m"), None);
-    }
-
-    struct Nothing;
-
-    impl VmHost for Nothing {
-        fn check(&self, _: &str) -> Result<(super::super::vm_host::VmNeeds, String), String> {
-            Err("there is none".into())
-        }
-
-        fn start(
-            &self,
-            _: &str,
-            _: &[(String, PathBuf)],
-            _: &[super::super::vm_host::VmNic],
-        ) -> Result<(), String> {
-            Ok(())
-        }
-
-        fn stop(&self, _: &str, _: Duration, _: &AtomicBool) -> Result<(), String> {
-            Ok(())
-        }
-
-        fn amend(
-            &self,
-            _: &str,
-            _: &super::super::vm_host::VmChange,
-        ) -> Result<(super::super::vm_host::VmNeeds, String), String> {
-            Err("there is none".into())
-        }
-
-        fn act(
-            &self,
-            _: &str,
-            _: &VmAct,
-            _: Option<&Path>,
-            _: &AtomicBool,
-        ) -> Result<serde_json::Value, String> {
-            Err("there is none".into())
-        }
-
-        fn vmms(&self) -> serde_json::Value {
-            serde_json::Value::Null
-        }
-
-        fn running(&self) -> Result<Vec<String>, String> {
-            Ok(Vec::new())
-        }
-    }
-
-    #[test]
-    fn a_listing_that_began_before_a_change_is_discarded() {
-        let mut vms = VmController::new(Arc::new(Nothing));
-        vms.is_listing = true;
-        vms.work_done("m", Ok(()));
-        vms.listed(Ok(Running::new()));
-        assert!(vms.running.is_none(), "the VM would be started a second time");
-        vms.is_listing = true;
-        vms.listed(Ok(Running::from([("m".to_owned(), None)])));
-        assert_eq!(vms.running(), ["m"]);
-        vms.work_done("m", Ok(()));
-        assert_eq!(vms.running(), ["m"], "the names are kept until the next listing");
-    }
-}
+#[path = "vm_controller_tests.rs"]
+mod tests;

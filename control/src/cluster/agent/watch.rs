@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use unibody_dataplane::plane::Event;
 
 use super::input::Input;
+use crate::network::{Networks, Uptime, raise_priority};
 use crate::raft::{Cluster, Lease};
 use crate::spawn::forward;
 
@@ -15,9 +16,10 @@ const RENEWAL_INTERVAL: Duration = Duration::from_millis(1500);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Starts the threads that forward these inputs. Leases have a separate channel, so that they do not wait behind other
-/// inputs. [`Input::Leased`] wakes the agent for a new lease.
+/// inputs. [`Input::Leased`] wakes the agent for a new lease. The timeouts of taps are renewed without the agent.
 pub(super) fn start(
     cluster: &Arc<Cluster>,
+    networks: Networks,
     events: mpsc::Receiver<Event>,
     inputs: &mpsc::Sender<Input>,
 ) -> std::io::Result<mpsc::Receiver<Lease>> {
@@ -27,9 +29,10 @@ pub(super) fn start(
     let (leased, renewing) = (inputs.clone(), Arc::downgrade(cluster));
     let (leases, receiver) = mpsc::channel();
     std::thread::Builder::new().name("lease".into()).spawn(move || {
+        raise_priority();
         while let Some(cluster) = renewing.upgrade() {
-            let started = Instant::now();
-            let renewed = cluster.renew_lease();
+            let (started, asked) = (Instant::now(), Uptime::now());
+            let renewed = cluster.renew_lease().inspect(|_| networks.leased(asked));
             drop(cluster);
             let pause = match renewed {
                 Ok(lease) if leases.send(lease).is_err() || leased.send(Input::Leased).is_err() => return,

@@ -1,0 +1,248 @@
+//! Makes, repairs and removes what one network needs on this machine: rules, bridge, tunnel and `dnsmasq`.
+//!
+//! Every step compares first and can be repeated, so nodes in one network namespace need no lock. The rules come before
+//! the devices, so that no guest is connected without them.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+
+use super::devices::{self, Bridge};
+use super::dnsmasq::Server;
+use super::firewall::Firewalls;
+use super::machine::Links;
+use super::plan::{self, Guest, Key, Kind, Nat, Owner};
+use super::rules::{self, Surroundings};
+use super::tool::{BRIDGE, ETHTOOL, NFT, NMCLI, ip, nft};
+use super::tunnel::{Addresses, Ends, Probe, guest_mtu};
+use crate::raft::Cluster;
+use crate::state::{EventKind, NodeId, State};
+
+/// The inputs of one round of the controller.
+pub(super) struct Round<'a> {
+    pub(super) cluster: &'a Cluster,
+    pub(super) state: &'a State,
+    pub(super) owner: &'a Owner,
+    pub(super) links: &'a Links,
+    pub(super) firewalls: &'a Firewalls,
+    pub(super) addresses: Addresses,
+}
+
+impl Round<'_> {
+    fn surroundings(&self) -> Surroundings {
+        let port = |network| match Kind::of(network, self.owner.node) {
+            Kind::Nat(nat) => Some(nat.port),
+            Kind::Bridged(..) => None,
+        };
+        Surroundings {
+            nodes: self.addresses.values().flatten().copied().collect(),
+            published: self.state.vms.counts().ports.keys().copied().collect(),
+            tunnels: self.state.networks.values().filter_map(port).collect(),
+        }
+    }
+}
+
+/// Provides one network while VMs of this node use it.
+pub(super) struct Provider {
+    name: String,
+    key: Key,
+    /// The rules that were written last, and how `nft` listed them then.
+    rules: Option<(String, String)>,
+    /// The guests that `dnsmasq` knows. `None` if the state has changed since.
+    guests: Option<Vec<Guest>>,
+    probe: Probe,
+    /// Problems from the last round that do not keep a VM from starting.
+    pub(super) warnings: Vec<String>,
+}
+
+impl Provider {
+    pub(super) fn new(name: &str, key: Key) -> Self {
+        Provider {
+            name: name.to_owned(),
+            key,
+            rules: None,
+            guests: None,
+            probe: Probe::default(),
+            warnings: Vec::new(),
+        }
+    }
+
+    /// Notes that VMs or networks have changed.
+    pub(super) fn state_changed(&mut self) {
+        self.guests = None;
+    }
+
+    /// Makes what is missing, and returns the bridge for taps.
+    pub(super) fn reconcile(&mut self, round: &Round, kind: Kind) -> Result<Bridge, String> {
+        self.warnings.clear();
+        match kind {
+            Kind::Nat(nat) => self.nat(round, &nat),
+            Kind::Bridged(interface, vlan) => self.bridged(round, interface, vlan),
+        }
+    }
+
+    fn bridged(&mut self, round: &Round, interface: &str, vlan: Option<u16>) -> Result<Bridge, String> {
+        let link = devices::check_interface(round.owner, round.links, interface, vlan)?;
+        let (key, mtu) = (self.key, link.mtu);
+        if link.is_bridge() && vlan.is_none() {
+            return Ok(Bridge {
+                name: interface.to_owned(),
+                mtu,
+                key,
+            });
+        }
+        self.write_rules(round, rules::bridged(key))?;
+        if vlan.is_none() && link.master.is_none() && Path::new("/run/NetworkManager").exists() {
+            // This fails if NetworkManager is not running, and then it is not needed.
+            NMCLI.run(&["device", "set", interface, "managed", "no"]).ok();
+        }
+        ip(&devices::bridged(round.owner, round.links, key, link, vlan))?;
+        disable_ipv6(&key.bridge());
+        disable_ipv6(&key.vlan_link());
+        self.warnings.extend(round.firewalls.open(key, None).err());
+        Ok(Bridge {
+            name: key.bridge(),
+            mtu,
+            key,
+        })
+    }
+
+    fn nat(&mut self, round: &Round, nat: &Nat) -> Result<Bridge, String> {
+        let (key, server) = (self.key, Server::new(self.key));
+        self.write_rules(round, rules::nat(key, nat, &round.surroundings()))?;
+        let commands = devices::nat(round.owner, round.links, key, nat);
+        if !commands.is_empty() {
+            // Its sockets may be bound to an earlier bridge.
+            server.stop();
+            ip(&commands)?;
+        }
+        disable_ipv6(&key.bridge());
+        switch_on("/proc/sys/net/ipv4/ip_forward")?;
+        let ends = Ends::new(round.owner.node, &round.addresses, round.links);
+        self.tunnel(round, nat, &ends)?;
+        if self.guests.is_none() || !server.is_running() {
+            let guests = plan::guests(round.state, &self.name);
+            server.reconcile(nat, &guests)?;
+            self.guests = Some(guests);
+        }
+        let uplink = ends.local.and_then(|local| round.links.with_address(local));
+        let tunnel = (!ends.peers.is_empty()).then_some((uplink.map(|link| &*link.name), nat.port));
+        self.warnings.extend(round.firewalls.open(key, tunnel).err());
+        self.warnings.extend(round.firewalls.check_ufw(nat.port).err());
+        if !super::machine::has_default_route() {
+            self.warnings.push(
+                "the node has no default route for IPv4, so its guests do not reach the internet".into(),
+            );
+        }
+        self.check_tunnel(round, nat, &ends);
+        Ok(Bridge {
+            name: key.bridge(),
+            mtu: nat.mtu,
+            key,
+        })
+    }
+
+    fn tunnel(&self, round: &Round, nat: &Nat, ends: &Ends) -> Result<(), String> {
+        let tunnel = devices::tunnel(round.owner, round.links, self.key, nat, ends);
+        ip(&tunnel.make)?;
+        if !tunnel.flood.is_empty() {
+            BRIDGE.feed(&["-batch", "-"], &tunnel.flood)?;
+            disable_ipv6(&self.key.tunnel());
+            // Some virtual NICs damage offloaded checksums of tunnelled packets. All others work without this step.
+            if let Err(why) = ETHTOOL.run(&["--offload", &self.key.tunnel(), "tx", "off"]) {
+                tracing::warn!(
+                    "network {}: the tunnel keeps its checksum offload: {why}",
+                    self.name
+                );
+            }
+        }
+        ip(&tunnel.join)
+    }
+
+    fn check_tunnel(&mut self, round: &Round, nat: &Nat, ends: &Ends) {
+        let users: BTreeSet<NodeId> = self
+            .guests
+            .iter()
+            .flatten()
+            .filter_map(|guest| guest.node)
+            .collect();
+        let addresses = users
+            .iter()
+            .filter_map(|node| round.addresses.get(node))
+            .flatten();
+        let expected = addresses
+            .copied()
+            .filter(|peer| ends.peers.contains(peer))
+            .collect();
+        for peer in self
+            .probe
+            .silent(round.owner.node, self.key, nat, ends, &expected)
+        {
+            self.warnings.push(format!(
+                "the tunnel receives nothing from {peer}, which has VMs in it: allow UDP port {} between the nodes",
+                nat.port
+            ));
+        }
+        for node in ends
+            .unreachable
+            .iter()
+            .filter_map(|node| round.state.nodes.get(node))
+        {
+            self.warnings.push(format!(
+                "there is no tunnel to node {}: its address must resolve, and be of the same IP version as this node's",
+                node.name
+            ));
+        }
+        let fits = ends.local.and_then(|local| guest_mtu(round.links, local));
+        if let Some(mtu) = fits.filter(|mtu| *mtu < nat.mtu && !ends.peers.is_empty()) {
+            self.warnings.push(format!(
+                "the node has to fragment the guests' packets: run `unibody network edit {} --mtu {mtu}`",
+                self.name
+            ));
+        }
+    }
+
+    fn write_rules(&mut self, round: &Round, text: String) -> Result<(), String> {
+        let list_one = |family| NFT.run(&["list", "table", family, &self.key.table()]);
+        let list = || Ok::<_, String>(list_one("inet")? + &list_one("bridge")?);
+        let mut was_deleted = false;
+        if let Some((_, listed)) = self.rules.as_ref().filter(|(written, _)| *written == text) {
+            match list() {
+                Ok(now) if now == *listed => return Ok(()),
+                now => was_deleted = now.is_err(),
+            }
+        }
+        nft(&text)?;
+        self.rules = Some((text, list()?));
+        if was_deleted {
+            let text = format!(
+                "the nftables rules of network {} were missing, and the node has made them again",
+                self.name
+            );
+            round.cluster.record(EventKind::Network, &self.name, text);
+        }
+        Ok(())
+    }
+}
+
+/// Removes everything of a network.
+pub(super) fn remove(key: Key, links: &Links, firewalls: &Firewalls) -> Result<(), String> {
+    Server::new(key).remove();
+    firewalls.close(key)?;
+    // The bridge is the last, so that the next round finds the network again if this one is interrupted.
+    ip(&devices::delete(links, [key.tunnel(), key.vlan_link()]))?;
+    nft(&rules::delete(&key.table()))?;
+    ip(&devices::delete(links, [key.bridge()]))
+}
+
+/// Keeps the node from getting an IPv6 address on a device. The kernel may have no IPv6, so a failure is ignored.
+pub(super) fn disable_ipv6(device: &str) {
+    switch_on(&format!("/proc/sys/net/ipv6/conf/{device}/disable_ipv6")).ok();
+}
+
+fn switch_on(path: &str) -> Result<(), String> {
+    match fs::read_to_string(path) {
+        Ok(value) if value.trim() == "1" => Ok(()),
+        _ => fs::write(path, "1").map_err(|error| format!("{path} can not be set to 1: {error}")),
+    }
+}

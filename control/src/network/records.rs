@@ -1,0 +1,103 @@
+//! The taps with which each VM was started. The definition of a VM may change while it runs, and the VM outlives the
+//! node's process, so they are kept in `taps/NAME` in the node's directory. The files need not survive a loss of power,
+//! since the VMs and the devices do not either.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::plan::Owner;
+use crate::state::{Link, Vm, is_name, legacy_nics};
+
+/// A tap of a VM.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Tap {
+    pub(super) name: String,
+    /// The network, unless the tap is the operator's.
+    pub(super) network: Option<String>,
+}
+
+/// The taps of a VM.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Record {
+    /// The placement for which the VM was started.
+    pub(super) epoch: u32,
+    pub(super) taps: Vec<Tap>,
+}
+
+impl Record {
+    /// The taps for the present definition and placement of a VM.
+    pub(super) fn new(owner: &Owner, name: &str, vm: &Vm) -> Self {
+        let nics = match vm.nics.is_empty() {
+            true => legacy_nics(&vm.spec.definition),
+            false => vm.nics.clone(),
+        };
+        let taps = nics.into_iter().enumerate().map(|(index, nic)| match nic.link {
+            Link::Tap(name) => Tap { name, network: None },
+            Link::Network(network) => Tap {
+                name: owner.tap(name, vm.epoch, index),
+                network: Some(network),
+            },
+        });
+        Record {
+            epoch: vm.epoch,
+            taps: taps.collect(),
+        }
+    }
+
+    /// Whether the node makes one of the taps.
+    pub(super) fn has_networks(&self) -> bool {
+        self.taps.iter().any(|tap| tap.network.is_some())
+    }
+
+    /// Whether every name can be put into a command or a rule as it is.
+    pub(super) fn is_valid(&self) -> bool {
+        let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
+        self.taps
+            .iter()
+            .all(|tap| (1..=15).contains(&tap.name.len()) && tap.name.chars().all(fits))
+    }
+}
+
+/// The records by the names of their VMs.
+pub(super) type Records = BTreeMap<String, Record>;
+
+/// The directory with the records. It exists as long as the node may have devices or rules in the kernel.
+pub(super) struct RecordDir(PathBuf);
+
+impl RecordDir {
+    pub(super) fn new(node_dir: &Path) -> Self {
+        RecordDir(node_dir.join("taps"))
+    }
+
+    /// The readable records, or `None` if the directory does not exist.
+    pub(super) fn load(&self) -> Option<Records> {
+        let read = |entry: fs::DirEntry| {
+            let name = entry
+                .file_name()
+                .into_string()
+                .ok()
+                .filter(|name| is_name(name))?;
+            let record = serde_json::from_slice(&fs::read(entry.path()).ok()?).ok();
+            Some((name, record.filter(Record::is_valid)?))
+        };
+        Some(fs::read_dir(&self.0).ok()?.flatten().filter_map(read).collect())
+    }
+
+    pub(super) fn save(&self, name: &str, record: &Record) -> Result<(), String> {
+        let path = self.0.join(name);
+        let saved = fs::create_dir_all(&self.0).and_then(|()| fs::write(&path, serde_json::to_vec(record)?));
+        saved.map_err(|error| format!("{} can not be written: {error}", path.display()))
+    }
+
+    /// Deletes a record. If that fails, the next process finds that the VM does not run, and tries again.
+    pub(super) fn delete(&self, name: &str) {
+        fs::remove_file(self.0.join(name)).ok();
+    }
+
+    pub(super) fn delete_all(&self) {
+        fs::remove_dir_all(&self.0).ok();
+    }
+}
