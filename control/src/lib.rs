@@ -4,6 +4,7 @@
 //! * `state`: the control state and its rules; `planner`: the placement of replicas
 //! * `local`, `raft`: the state stores, for a node by itself and for a cluster
 //! * `node`: the agent of a node by itself; `cluster`: the agent of a node in a cluster, and the leader
+//! * `network`: the taps, bridges and fencing of a node's VMs
 //! * `disks`, `exports`, `status`, `error`: code that both agents share
 //! * `api`: the HTTP API of a cluster's node; `admin`: the protocol of the control socket of a node by itself
 //! * `address`, `text`: reading input that people write; `durable`, `envelope`: files
@@ -19,6 +20,7 @@ mod error;
 mod exports;
 mod heal_eta;
 pub mod local;
+mod network;
 pub mod node;
 pub mod planner;
 pub mod raft;
