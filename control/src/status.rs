@@ -8,7 +8,7 @@ use unibody_dataplane::mirror::{MirrorStatus, Phase};
 use unibody_dataplane::plane::{ShardStatus, VolumeIndex};
 
 use crate::admin::{DiskStatus, OlderStatus, ReactorStatus, VolumeStatus};
-use crate::disks::{NodeDisk, Phase as DiskPhase};
+use crate::disks::{NodeDisk, Phase as DiskPhase, file_path};
 use crate::state::{Disk, State, Volume};
 
 /// The status of a disk of this node.
@@ -39,6 +39,9 @@ pub(crate) fn disk_status(disk: &NodeDisk, state: &State, shards: &[ShardStatus]
         kind: kind.into(),
         ..DiskStatus::default()
     };
+    if disk.kind == DiskKind::BlockDevice && !disk.absent {
+        status.health = file_path(&disk.spec).and_then(|device| disk.monitor.health(device));
+    }
     if let Some(record) = disk.uuid.and_then(|uuid| state.disks.get(&Disk(uuid))) {
         status.capacity = record.bytes;
     }
@@ -121,6 +124,11 @@ pub(crate) fn volume_status(
     status.counters = counters(mirror);
     if let Some(export) = export {
         let shared = export.shared();
+        // Zeros are left out, because the status of thousands of idle volumes is long enough.
+        let traffic = shared.traffic.list().into_iter().filter(|(_, value)| *value > 0);
+        status
+            .counters
+            .extend(traffic.map(|(name, value)| (name.to_owned(), value)));
         status.counters.extend(
             shared
                 .counters

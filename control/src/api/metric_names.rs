@@ -80,6 +80,16 @@ pub(super) const METRICS: &[(&str, Kind, &str)] = &[
     ("disk_free_bytes", Gauge, "Free space on the disk."),
     ("disk_freed", Counter, "Extents that were freed."),
     (
+        "disk_health_passed",
+        Gauge,
+        "0 if the device reports that it is failing, otherwise 1.",
+    ),
+    (
+        "disk_health_timestamp_seconds",
+        Gauge,
+        "When the device last reported its health.",
+    ),
+    (
         "disk_installs",
         Counter,
         "Extents that were written to bring a replica up to date.",
@@ -92,6 +102,11 @@ pub(super) const METRICS: &[(&str, Kind, &str)] = &[
     ("disk_journal_size", Gauge, "Size of the journal."),
     ("disk_journal_used", Gauge, "Part of the journal that is in use."),
     ("disk_marks", Counter, "Regions that were marked dirty."),
+    (
+        "disk_media_errors",
+        Gauge,
+        "Media errors or bad sectors that the device reports.",
+    ),
     (
         "disk_mismatches",
         Counter,
@@ -128,12 +143,18 @@ pub(super) const METRICS: &[(&str, Kind, &str)] = &[
         Gauge,
         "Chunks with damage that is not repaired yet.",
     ),
+    ("disk_temperature_celsius", Gauge, "Temperature of the device."),
     (
         "disk_under_way",
         Gauge,
         "Requests that are in progress or waiting.",
     ),
     ("disk_up", Gauge, "1 if the disk is in service, otherwise 0."),
+    (
+        "disk_wear_percent",
+        Gauge,
+        "Used part of the device's rated write endurance.",
+    ),
     ("disk_writes", Counter, "Completed writes."),
     ("disk_zeroes", Counter, "Completed requests to write zeros."),
     (
@@ -202,6 +223,13 @@ pub(super) const METRICS: &[(&str, Kind, &str)] = &[
         Counter,
         "Requests that had to wait for memory or another limited resource.",
     ),
+    ("vm_cpu_us", Counter, "CPU time of the guest and its VMM."),
+    (
+        "vm_memory_resident_bytes",
+        Gauge,
+        "Resident memory of the guest and its VMM.",
+    ),
+    ("vm_volume_info", Gauge, "1 for each volume of a running VM."),
     ("vms_running", Gauge, "VMs of the cluster that run on this node."),
     (
         "volume_answers_odd",
@@ -223,11 +251,13 @@ pub(super) const METRICS: &[(&str, Kind, &str)] = &[
         Counter,
         "Damaged blocks that were written again from a good replica.",
     ),
+    ("volume_bytes_read", Counter, "Data that was read."),
     (
         "volume_bytes_synced",
         Counter,
         "Data that was copied to replicas to bring them up to date.",
     ),
+    ("volume_bytes_written", Counter, "Data that was written."),
     (
         "volume_chains_malformed",
         Counter,
@@ -264,6 +294,8 @@ pub(super) const METRICS: &[(&str, Kind, &str)] = &[
         Counter,
         "Requests that made no progress before the timeout, and failed.",
     ),
+    ("volume_flush_us", Counter, "Sum of the times that flushes took."),
+    ("volume_flushes", Counter, "Completed flushes."),
     (
         "volume_generations_renewed",
         Counter,
@@ -304,6 +336,8 @@ pub(super) const METRICS: &[(&str, Kind, &str)] = &[
         Counter,
         "Damaged blocks that were found by a read, which then used another replica.",
     ),
+    ("volume_read_us", Counter, "Sum of the times that reads took."),
+    ("volume_reads", Counter, "Completed reads."),
     (
         "volume_regions_to_heal",
         Gauge,
@@ -352,6 +386,12 @@ pub(super) const METRICS: &[(&str, Kind, &str)] = &[
         "Requests of an unknown kind or with unknown flags.",
     ),
     ("volume_size_bytes", Gauge, "Size of the volume."),
+    ("volume_write_us", Counter, "Sum of the times that writes took."),
+    (
+        "volume_writes",
+        Counter,
+        "Completed writes, discards and requests to write zeros.",
+    ),
 ];
 
 /// Metrics whose standard name is not just the released name with `_total`: the released name, the standard name, and
@@ -396,6 +436,37 @@ const RENAMED: &[(&str, &str, Unit)] = &[
         "volume_verified_bytes_total",
         Unit::Regions,
     ),
+    ("vm_cpu_us", "vm_cpu_seconds_total", Unit::Microseconds),
+    ("volume_read_us", "volume_read_seconds_total", Unit::Microseconds),
+    (
+        "volume_write_us",
+        "volume_write_seconds_total",
+        Unit::Microseconds,
+    ),
+    (
+        "volume_flush_us",
+        "volume_flush_seconds_total",
+        Unit::Microseconds,
+    ),
+    ("volume_bytes_read", "volume_read_bytes_total", Unit::Standard),
+    (
+        "volume_bytes_written",
+        "volume_written_bytes_total",
+        Unit::Standard,
+    ),
+];
+
+/// Counters that were added after the first release. They are served under their standard names only.
+pub(super) const WITHOUT_ALIAS: &[&str] = &[
+    "vm_cpu_us",
+    "volume_reads",
+    "volume_writes",
+    "volume_flushes",
+    "volume_bytes_read",
+    "volume_bytes_written",
+    "volume_read_us",
+    "volume_write_us",
+    "volume_flush_us",
 ];
 
 /// The unit in which the code counts.

@@ -8,10 +8,11 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 
 use super::failure::{Failure, unavailable};
-use super::metric_names::{Kind, METRICS, Unit, standard};
-use super::{Api, room};
+use super::metric_names::{Kind, METRICS, Unit, WITHOUT_ALIAS, standard};
+use super::{Api, room, usage};
 use crate::admin::NodeStatus;
 use crate::raft;
+use crate::usage::{VmUsage, traffic_counters};
 
 /// Counters and states of this node, in Prometheus's text format (version 0.0.4).
 #[utoipa::path(get, path = "/metrics", responses((status = 200, body = String, content_type = "text/plain")))]
@@ -22,7 +23,9 @@ pub(super) async fn metrics(State(api): State<Api>) -> Result<Response, Failure>
     let usable = room::space(&view.state).usable;
     let cluster = api.0.cluster.status();
     // Of thousands of volumes it is long, and this thread has other requests to answer.
-    let text = tokio::task::spawn_blocking(move || text(&status, &cluster, usable)).await;
+    let text =
+        tokio::task::spawn_blocking(move || text(&status, &usage::vms(&api, &status.vms), &cluster, usable))
+            .await;
     let text = text.map_err(|error| unavailable(error.to_string()))?;
     let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4")];
     Ok((kind, text).into_response())
@@ -52,7 +55,7 @@ impl Samples {
     }
 }
 
-/// The object that the next samples describe: a disk, a volume, a reactor, or a part of the node.
+/// The object that the next samples describe: a disk, a volume, a VM, a reactor, or a part of the node.
 struct Subject<'a> {
     samples: &'a mut Samples,
     kind: &'a str,
@@ -82,7 +85,12 @@ fn escape(text: &str) -> String {
         .replace('\n', "\\n")
 }
 
-pub(super) fn text(status: &NodeStatus, raft: &raft::Status, usable: u64) -> String {
+pub(super) fn text(
+    status: &NodeStatus,
+    vms: &BTreeMap<String, VmUsage>,
+    raft: &raft::Status,
+    usable: u64,
+) -> String {
     let mut samples = Samples::default();
     for disk in &status.disks {
         let mut subject = samples.begin("disk", &[("disk", &disk.name), ("uuid", &disk.uuid)]);
@@ -92,6 +100,19 @@ pub(super) fn text(status: &NodeStatus, raft: &raft::Status, usable: u64) -> Str
             subject.add("free_bytes", free);
         }
         subject.add_all(&disk.counters);
+        if let Some(health) = &disk.health {
+            subject.add("health_passed", health.passed.into());
+            subject.add("health_timestamp_seconds", health.checked);
+            for (name, value) in [
+                ("temperature_celsius", health.celsius),
+                ("wear_percent", health.wear_percent),
+                ("media_errors", health.media_errors),
+            ] {
+                if let Some(value) = value {
+                    subject.add(name, value);
+                }
+            }
+        }
     }
     for volume in &status.volumes {
         let mut subject = samples.begin("volume", &[("volume", &volume.name)]);
@@ -103,6 +124,22 @@ pub(super) fn text(status: &NodeStatus, raft: &raft::Status, usable: u64) -> Str
             subject.add("heal_seconds", seconds);
         }
         subject.add_all(&volume.counters);
+        // Prometheus misses the first increase of a counter that it has not seen at zero.
+        for name in traffic_counters() {
+            if !volume.counters.contains_key(name) {
+                subject.add(name, 0);
+            }
+        }
+    }
+    for (name, vm) in vms {
+        let mut subject = samples.begin("vm", &[("vm", name)]);
+        subject.add("cpu_us", vm.cpu_us);
+        subject.add("memory_resident_bytes", vm.memory);
+        for volume in &vm.volumes {
+            samples
+                .begin("vm", &[("vm", name), ("volume", volume)])
+                .add("volume_info", 1);
+        }
     }
     for reactor in &status.reactors {
         let mut subject = samples.begin("reactor", &[("core", &reactor.core.to_string())]);
@@ -143,7 +180,7 @@ impl Samples {
             };
             let (name, unit) = standard(released_name, kind);
             self.write_metric(&mut text, &name, type_name, help, values, unit);
-            if name != *released_name {
+            if name != *released_name && !WITHOUT_ALIAS.contains(&released_name.as_str()) {
                 let help = format!("Alias of unibody_{name}{}.", unit.suffix());
                 self.write_metric(&mut text, released_name, type_name, &help, values, Unit::Standard);
             }

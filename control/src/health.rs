@@ -1,0 +1,221 @@
+//! The health that a device reports about itself (SMART, NVMe), as `smartctl` reads it. It is only shown: no data moves
+//! because of it.
+
+use std::ffi::OsStr;
+use std::io::{self, Read};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use utoipa::ToSchema;
+
+/// Shortest time between two readings of a device. Some devices delay I/O while they answer.
+const INTERVAL: Duration = Duration::from_secs(15 * 60);
+/// Time after which `smartctl` is killed.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Longest output of `smartctl`, bytes.
+const OUTPUT_MAX: usize = 1 << 20;
+/// The ATA attributes that count reallocated and pending sectors.
+const ATA_BAD_SECTORS: [u64; 2] = [5, 197];
+
+/// What a device reports about itself. Values that it does not have are null.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct DiskHealth {
+    /// False if the device expects to fail.
+    pub passed: bool,
+    /// Temperature, degrees Celsius.
+    pub celsius: Option<u64>,
+    /// Used part of the rated write endurance, percent. It can exceed 100.
+    pub wear_percent: Option<u64>,
+    /// NVMe: media errors. ATA: reallocated and pending sectors. SCSI: grown defects.
+    pub media_errors: Option<u64>,
+    /// When this was read, seconds since 1970. It stays while the device sleeps or does not answer.
+    pub checked: u64,
+}
+
+impl DiskHealth {
+    /// What the operator should do, if anything.
+    pub fn warning(&self) -> Option<&'static str> {
+        match self.passed {
+            false => Some("the device reports that it is failing: replace it"),
+            true if self.wear_percent >= Some(100) => {
+                Some("the device has used up its rated endurance: plan to replace it")
+            }
+            true => None,
+        }
+    }
+}
+
+impl std::fmt::Display for DiskHealth {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(if self.passed { "ok" } else { "FAILING" })?;
+        let errors = self.media_errors.filter(|errors| *errors > 0);
+        for (value, unit) in [
+            (self.celsius, "°C"),
+            (self.wear_percent, "% worn"),
+            (errors, "media errors"),
+        ] {
+            if let Some(value) = value {
+                write!(f, ", {value} {unit}")?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Keeps the last health of one disk.
+#[derive(Clone, Default)]
+pub(crate) struct Monitor(Arc<Mutex<Last>>);
+
+#[derive(Default)]
+struct Last {
+    device: PathBuf,
+    health: Option<DiskHealth>,
+    started: Option<Instant>,
+    /// A process that hangs in the kernel can not be killed. No second one is started then.
+    is_reading: bool,
+}
+
+impl Monitor {
+    fn lock(&self) -> MutexGuard<'_, Last> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The last health of `device`. If a reading is due, a thread takes it: the call does not wait.
+    pub(crate) fn health(&self, device: &Path) -> Option<DiskHealth> {
+        let mut last = self.lock();
+        if last.device != device {
+            (last.device, last.health, last.started) = (device.to_owned(), None, None);
+        }
+        if !last.is_reading && last.started.is_none_or(|started| started.elapsed() >= INTERVAL) {
+            let (monitor, device) = (self.clone(), device.to_owned());
+            let thread = std::thread::Builder::new().name("health".into());
+            last.is_reading = thread.spawn(move || monitor.read(&device)).is_ok();
+            last.started = Some(Instant::now());
+        }
+        last.health.clone()
+    }
+
+    fn read(&self, device: &Path) {
+        let program = std::env::var_os("UNIBODY_SMARTCTL");
+        let mut smartctl = Command::new(program.as_deref().unwrap_or(OsStr::new("smartctl")));
+        smartctl
+            .args(["--json", "--health", "--attributes", "--nocheck=standby", "--"])
+            .arg(device);
+        let output = output(smartctl, TIMEOUT)
+            .inspect_err(|error| tracing::debug!("smartctl {}: {error}", device.display()));
+        let health = output.ok().and_then(|output| parse(&output));
+        let mut last = self.lock();
+        last.is_reading = false;
+        let Some(health) = health.filter(|_| last.device == device) else {
+            return;
+        };
+        let warning = health.warning();
+        let before = last.health.replace(health).and_then(|health| health.warning());
+        drop(last);
+        if let Some(warning) = warning.filter(|_| warning != before) {
+            tracing::warn!("disk {}: {warning}", device.display());
+        }
+    }
+}
+
+/// The output of a command. Its exit status is ignored, since that of `smartctl` is not 0 for a failing device.
+fn output(mut command: Command, timeout: Duration) -> io::Result<Vec<u8>> {
+    let (mut reader, writer) = UnixStream::pair()?;
+    command
+        .stdin(Stdio::null())
+        .stdout(OwnedFd::from(writer))
+        .stderr(Stdio::null());
+    let mut child = command.spawn()?;
+    // This closes our copy of the writer.
+    drop(command);
+    let end = Instant::now() + timeout;
+    let (mut output, mut bytes) = (Vec::new(), [0; 4096]);
+    let result = loop {
+        // A timeout of zero is an error.
+        let in_time = reader.set_read_timeout(Some(end.saturating_duration_since(Instant::now())));
+        match in_time.and_then(|()| reader.read(&mut bytes)) {
+            Ok(0) => break Ok(output),
+            Ok(got) if output.len() + got > OUTPUT_MAX => break Err(io::ErrorKind::FileTooLarge.into()),
+            Ok(got) => output.extend(&bytes[..got]),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(_) => break Err(io::ErrorKind::TimedOut.into()),
+        }
+    };
+    // It may have ended already.
+    child.kill().ok();
+    child.wait()?;
+    result
+}
+
+/// `None` if the device reports no health.
+fn parse(output: &[u8]) -> Option<DiskHealth> {
+    let all: Value = serde_json::from_slice(output).ok()?;
+    let nvme = &all["nvme_smart_health_information_log"];
+    let attributes = all["ata_smart_attributes"]["table"]
+        .as_array()
+        .into_iter()
+        .flatten();
+    let bad_sectors = attributes
+        .filter(|attribute| ATA_BAD_SECTORS.iter().any(|id| attribute["id"] == *id))
+        .filter_map(|attribute| attribute["raw"]["value"].as_u64())
+        .reduce(u64::saturating_add);
+    let scsi = |key: &str| all[key].as_u64();
+    Some(DiskHealth {
+        passed: all["smart_status"]["passed"].as_bool()?,
+        celsius: all["temperature"]["current"].as_u64(),
+        wear_percent: nvme["percentage_used"]
+            .as_u64()
+            .or(scsi("scsi_percentage_used_endurance_indicator")),
+        media_errors: nvme["media_errors"]
+            .as_u64()
+            .or(bad_sectors)
+            .or(scsi("scsi_grown_defect_list")),
+        checked: SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_health_of_nvme_ata_and_scsi_devices_is_read() {
+        let read = |passed: bool, rest: &str| {
+            let health =
+                parse(format!(r#"{{"smart_status": {{"passed": {passed}}}, {rest}}}"#).as_bytes()).unwrap();
+            (health.to_string(), health.warning().is_some())
+        };
+        let nvme = r#""temperature": {"current": 41},
+            "nvme_smart_health_information_log": {"percentage_used": 3, "media_errors": 0}"#;
+        assert_eq!(read(true, nvme), ("ok, 41 °C, 3 % worn".into(), false));
+        let ata = r#""ata_smart_attributes": {"table": [{"id": 5, "raw": {"value": 8}},
+            {"id": 9, "raw": {"value": 1000}}, {"id": 197, "raw": {"value": 2}}]}"#;
+        assert_eq!(read(false, ata), ("FAILING, 10 media errors".into(), true));
+        let scsi = r#""scsi_grown_defect_list": 4, "scsi_percentage_used_endurance_indicator": 100"#;
+        assert_eq!(read(true, scsi), ("ok, 100 % worn, 4 media errors".into(), true));
+        for none in ["", "[]", "usage: smartctl", r#"{"smartctl": {"exit_status": 2}}"#] {
+            assert_eq!(parse(none.as_bytes()), None, "{none}");
+        }
+    }
+
+    #[test]
+    fn a_program_that_hangs_or_writes_without_end_is_killed() {
+        let run = |script: &str, timeout| {
+            let mut shell = Command::new("sh");
+            shell.args(["-c", script]);
+            output(shell, timeout).map_err(|error| error.kind())
+        };
+        assert_eq!(run("echo a; exit 8", TIMEOUT), Ok(b"a\n".into()));
+        assert_eq!(run("exec yes", TIMEOUT), Err(io::ErrorKind::FileTooLarge));
+        assert_eq!(
+            run("exec sleep 3600", Duration::from_millis(50)),
+            Err(io::ErrorKind::TimedOut)
+        );
+    }
+}
