@@ -2,9 +2,9 @@
 
 use std::fs::File;
 use std::io::{IsTerminal, Read, Write};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use rustix::event::{PollFd, PollFlags, poll};
@@ -19,6 +19,8 @@ use crate::target::{Client, segment};
 const END: u8 = 0x1d;
 /// Before a VM that restarts or moves is looked for again.
 const AGAIN: Duration = Duration::from_secs(1);
+/// Time for the last keys to reach the VM's node.
+const DELIVERY: Duration = Duration::from_secs(2);
 
 /// Who ended a conversation.
 #[derive(Debug, PartialEq, Eq)]
@@ -61,11 +63,7 @@ pub(crate) fn here(root: &RuntimeRoot, name: &str) -> Result<()> {
     })?;
     eprintln!("unibody: Ctrl-] ends this, not the VM");
     let _raw = Raw::begin()?;
-    talk(
-        &File::from(OwnedFd::from(line)),
-        &mut keys()?,
-        &mut std::io::stdout(),
-    )?;
+    talk(&line, &mut keys()?, &mut std::io::stdout())?;
     Ok(())
 }
 
@@ -77,13 +75,15 @@ fn keys() -> std::io::Result<File> {
 /// Talks to a VM of a cluster, wherever it runs, until the user has had enough or the VM is to run no more.
 pub(crate) fn in_cluster(client: &Client, name: &str) -> Result<()> {
     let vm = format!("/v1/vms/{}", segment(name));
-    let mut line = client.upgrade(&format!("{vm}/console"))?;
+    let mut line = client.stream(name, "console")?.socket;
     eprintln!("unibody: Ctrl-] ends this, not the VM");
     loop {
         let raw = Raw::begin()?;
         let end = talk(&line, &mut keys()?, &mut std::io::stdout())?;
         drop(raw);
         if end == End::User {
+            // A connection that has broken has nothing more to deliver.
+            deliver(&line).ok();
             return Ok(());
         }
         eprintln!("\nunibody: the guest has ended, or moves: it is waited for");
@@ -93,15 +93,24 @@ pub(crate) fn in_cluster(client: &Client, name: &str) -> Result<()> {
                 eprintln!("unibody: VM {name} is stopped");
                 return Ok(());
             }
-            if let Ok(line) = client.upgrade(&format!("{vm}/console")) {
-                break line;
+            if let Ok(stream) = client.stream(name, "console") {
+                break stream.socket;
             }
         };
     }
 }
 
+/// Waits until the node has received all keys. It then closes the stream.
+fn deliver(mut line: &UnixStream) -> std::io::Result<()> {
+    line.shutdown(std::net::Shutdown::Write)?;
+    line.set_read_timeout(Some(DELIVERY))?;
+    let end = Instant::now() + DELIVERY;
+    while line.read(&mut [0; 4096])? > 0 && Instant::now() < end {}
+    Ok(())
+}
+
 /// Passes on what is typed and what the guest writes.
-fn talk(mut line: &File, input: &mut File, screen: &mut impl Write) -> Result<End> {
+fn talk(mut line: &UnixStream, input: &mut File, screen: &mut impl Write) -> Result<End> {
     let mut bytes = [0; 4096];
     let mut is_typed = true;
     loop {
@@ -146,12 +155,13 @@ fn talk(mut line: &File, input: &mut File, screen: &mut impl Write) -> Result<En
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::OwnedFd;
+
     use super::*;
 
     #[test]
     fn keys_go_to_the_guest_and_one_of_them_ends_the_conversation() {
-        let (ours, mut guest) = UnixStream::pair().unwrap();
-        let line = File::from(OwnedFd::from(ours));
+        let (line, mut guest) = UnixStream::pair().unwrap();
         let (input, mut keys) = std::io::pipe().unwrap();
         let mut input = File::from(OwnedFd::from(input));
         guest.write_all(b"login: ").unwrap();

@@ -3,11 +3,8 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::fs::File;
-use std::io::{Read, Write};
-use std::net::TcpStream;
-use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -15,6 +12,7 @@ use clap::Args;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use unibody_control::api::types::{ClusterStatus, DiskSummary, Problem};
+use unibody_control::api::{Credentials, Security, Stream, Untrusted};
 use unibody_control::cluster::{LocalRequest, NodeConfig};
 
 /// The default directory of a cluster's node.
@@ -38,7 +36,8 @@ pub(crate) struct NodeArgs {
     /// The directory of a cluster's node on this machine [env: UNIBODY_NODE].
     #[arg(long, global = true, value_name = "DIR")]
     node_dir: Option<PathBuf>,
-    /// The address of any node of a cluster, HOST:PORT. UNIBODY_TOKEN must have the API token [env: UNIBODY_API].
+    /// The address of any node of a cluster, HOST:PORT. With https:// in front, a node without TLS is refused.
+    /// UNIBODY_TOKEN must have the API token [env: UNIBODY_API].
     #[arg(long, global = true, value_name = "ADDRESS")]
     api: Option<String>,
 }
@@ -97,7 +96,11 @@ impl NodeArgs {
             Named::Api(address) => {
                 let token = std::env::var("UNIBODY_TOKEN")
                     .context("UNIBODY_TOKEN is not set: `unibody node token --api` prints it on a node")?;
-                Ok(Target::Cluster(Client::new(&address, &token)))
+                let token = token.trim();
+                if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+                    bail!("UNIBODY_TOKEN is not a token: `unibody node token --api` prints it on a node");
+                }
+                Ok(Target::Cluster(Client::new(&address, token)))
             }
             Named::Dir(dir) => Client::of(&dir).map(Target::Cluster),
             Named::Control(control) => Ok(Target::Alone(control)),
@@ -120,13 +123,12 @@ pub(crate) fn runtime(dir: &Path) -> PathBuf {
     dir.join("vms")
 }
 
-fn agent(timeout: Duration) -> ureq::Agent {
-    ureq::Agent::config_builder()
+fn agent(credentials: &Credentials, security: Security, timeout: Duration) -> ureq::Agent {
+    let config = ureq::Agent::config_builder()
         .timeout_global(Some(timeout))
         .http_status_as_error(false)
-        .proxy(None)
-        .build()
-        .into()
+        .proxy(None);
+    credentials.agent(config.build(), security)
 }
 
 /// The API of a node.
@@ -134,22 +136,35 @@ fn agent(timeout: Duration) -> ureq::Agent {
 pub(crate) struct Client {
     address: String,
     token: String,
+    credentials: Credentials,
+    security: Security,
     agent: ureq::Agent,
+    /// The variable of the environment that names the same node, and its value.
+    variable: (&'static str, OsString),
 }
 
 impl Client {
-    fn new(address: &str, token: &str) -> Self {
+    fn new(given: &str, token: &str) -> Self {
+        let (security, address) = match given.split_once("://") {
+            Some(("https", address)) => (Security::Tls, address),
+            Some(("http", address)) => (Security::Plain, address),
+            _ => (Security::TlsIfSupported, given),
+        };
+        let credentials = Credentials::new(token);
         Client {
-            address: address.to_owned(),
+            address: address.trim_end_matches('/').to_owned(),
             token: token.to_owned(),
-            agent: agent(TIMEOUT),
+            agent: agent(&credentials, security, TIMEOUT),
+            credentials,
+            security,
+            variable: ("UNIBODY_API", given.into()),
         }
     }
 
     /// The same client with a longer timeout.
     pub(crate) fn with_more_time(self, more: Duration) -> Self {
         Client {
-            agent: agent(TIMEOUT + more),
+            agent: agent(&self.credentials, self.security, TIMEOUT + more),
             ..self
         }
     }
@@ -157,7 +172,22 @@ impl Client {
     /// The API of the node in a directory on this machine.
     pub(crate) fn of(dir: &Path) -> Result<Self> {
         let config = NodeConfig::load(dir)?;
-        Ok(Client::new(&config.address, &config.api_token()))
+        Ok(Client {
+            variable: ("UNIBODY_NODE", dir.into()),
+            ..Client::new(&config.address, &config.api_token())
+        })
+    }
+
+    /// Makes this program talk to the same node when `command` starts it. It finds the token where this process did.
+    pub(crate) fn hand_to(&self, command: &mut Command) {
+        command
+            .env_remove("UNIBODY_API")
+            .env(self.variable.0, &self.variable.1);
+    }
+
+    /// The certificate of the cluster, as PEM.
+    pub(crate) fn certificate(&self) -> String {
+        unibody_control::api::certificate(&self.token)
     }
 
     fn url(&self, path: &str) -> String {
@@ -165,13 +195,18 @@ impl Client {
     }
 
     fn bearer(&self) -> String {
-        format!("Bearer {}", self.token)
+        self.credentials.bearer()
     }
 
     fn answer<T: DeserializeOwned>(
         &self,
         answer: Result<ureq::http::Response<ureq::Body>, ureq::Error>,
     ) -> Result<T> {
+        if let Err(ureq::Error::Io(error)) = &answer
+            && let Some(why) = Untrusted::of(error)
+        {
+            bail!("the node at {} can not be used: {why}", self.address);
+        }
         let mut answer = answer.with_context(|| {
             format!(
                 "no node answers at {}: start it with `unibody node run`, or name another one with --api",
@@ -222,38 +257,15 @@ impl Client {
         self.answer(request.call())
     }
 
-    /// Turns a request into a stream of bytes in both directions.
-    pub(crate) fn upgrade(&self, path: &str) -> Result<File> {
-        let mut stream = TcpStream::connect(&self.address)
-            .with_context(|| format!("no node answers at {}", self.address))?;
-        stream.set_nodelay(true)?;
-        unibody_control::api::end_when_lost(&stream, unibody_control::api::LOST)?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        let (host, token) = (&self.address, self.bearer());
-        let head = format!(
-            "GET {path} HTTP/1.1\r\nhost: {host}\r\nauthorization: {token}\r\nconnection: upgrade\r\nupgrade: tcp\r\n\r\n"
-        );
-        stream.write_all(head.as_bytes())?;
-        let mut head = Vec::new();
-        while !head.ends_with(b"\r\n\r\n") {
-            // What follows the head belongs to the stream.
-            let mut byte = [0];
-            stream.read_exact(&mut byte)?;
-            head.push(byte[0]);
-        }
-        if head.starts_with(b"HTTP/1.1 101") {
-            stream.set_read_timeout(None)?;
-            return Ok(OwnedFd::from(stream).into());
-        }
-        let head = String::from_utf8_lossy(&head).to_ascii_lowercase();
-        let mut lengths = head
-            .lines()
-            .filter_map(|line| line.strip_prefix("content-length:"));
-        let length = lengths.find_map(|length| length.trim().parse().ok());
-        let mut body = String::new();
-        stream.take(length.unwrap_or(0)).read_to_string(&mut body)?;
-        let problem: Result<Problem, _> = serde_json::from_str(&body);
-        bail!(problem.map_or(body, |problem| problem.error))
+    /// Opens a stream to a VM. `endpoint` is `console`, `vnc` or `port/N`.
+    pub(crate) fn stream(&self, vm: &str, endpoint: &str) -> Result<Stream> {
+        let path = format!("/v1/vms/{}/{endpoint}", segment(vm));
+        Ok(Stream::open(
+            &self.credentials,
+            &self.address,
+            self.security,
+            &path,
+        )?)
     }
 
     pub(crate) fn status(&self) -> Result<ClusterStatus> {

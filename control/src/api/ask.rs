@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
 
 use super::Api;
+use super::client::{Credentials, Security, describe};
 use super::types::Problem;
 use crate::admin::{LINE_MAX, NodeStatus};
 use crate::cluster::vm_host::VmAct;
@@ -22,6 +23,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const ACTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// From this format of the control state on, every node supports [`LocalRequest::Disks`] and [`LocalRequest::Volume`].
 pub(super) const FORMAT_WITH_VOLUME_REQUEST: u32 = 7;
+/// From this format of the control state on, every node speaks TLS.
+const FORMAT_WITH_TLS: u32 = 9;
 /// The header that marks a request as forwarded by a node. Such a request is never forwarded again, because a wrong
 /// address could lead it back to its sender.
 pub(super) const PASSED_ON: &str = "x-unibody-passed-on";
@@ -67,19 +70,35 @@ impl Api {
         node: NodeId,
         request: LocalRequest,
     ) -> Result<T, String> {
+        self.call(state, node, format!("/v1/nodes/{node}/command"), Some(request))
+            .await
+    }
+
+    /// Posts `request` to a path of another node's API, or gets the path if there is no request.
+    pub(super) async fn call<T: DeserializeOwned + Send + 'static>(
+        &self,
+        state: &State,
+        node: NodeId,
+        path: String,
+        request: Option<LocalRequest>,
+    ) -> Result<T, String> {
         let Some(record) = state.nodes.get(&node) else {
             return Err(format!("there is no node {node}"));
         };
         let (name, addresses) = (record.name.clone(), record.addresses.clone());
-        let token = self.0.token.clone();
-        let asked = tokio::task::spawn_blocking(move || post(&name, &addresses, node, &token, &request));
+        let (credentials, format) = (self.0.relay.credentials.clone(), state.format);
+        let asked = tokio::task::spawn_blocking(move || {
+            send(&name, &addresses, &credentials, format, &path, request.as_ref())
+        });
         asked.await.unwrap_or_else(|error| Err(error.to_string()))
     }
 
     /// The status of this node. `None` if its agent is too busy to answer in time.
     pub(super) async fn own_status(&self) -> Option<NodeStatus> {
         let status = tokio::time::timeout(STATUS_TIMEOUT, self.0.agent.status()).await;
-        status.ok().flatten()
+        let mut status = status.ok().flatten()?;
+        status.notices.extend_from_slice(&self.0.relay.notices.borrow());
+        Some(status)
     }
 
     /// The status of all nodes that answer in time. They are asked concurrently.
@@ -123,27 +142,40 @@ impl Api {
 }
 
 /// Sends a request to the API of a node, at the first of its addresses that accepts a connection.
-fn post<T: DeserializeOwned>(
+/// `format` is that of the control state: plain HTTP is possible only while the cluster may have nodes without TLS.
+fn send<T: DeserializeOwned>(
     name: &str,
     addresses: &[String],
-    node: NodeId,
-    token: &str,
-    request: &LocalRequest,
+    credentials: &Credentials,
+    format: u32,
+    path: &str,
+    request: Option<&LocalRequest>,
 ) -> Result<T, String> {
-    let agent: ureq::Agent = ureq::Agent::config_builder()
+    let config = ureq::Agent::config_builder()
         .timeout_connect(Some(CONNECT_TIMEOUT))
-        .timeout_global(Some(timeout(request)))
+        .timeout_global(Some(request.map_or(STATUS_TIMEOUT, timeout)))
         .http_status_as_error(false)
-        .proxy(None)
-        .build()
-        .into();
+        .proxy(None);
+    let security = match format >= FORMAT_WITH_TLS {
+        true => Security::Tls,
+        false => Security::TlsIfSupported,
+    };
+    let agent = credentials.agent(config.build(), security);
     let mut last_error = String::from("it has no address");
     for address in addresses {
-        let answer = agent
-            .post(format!("http://{address}/v1/nodes/{node}/command"))
-            .header("authorization", format!("Bearer {token}"))
-            .header(PASSED_ON, "1")
-            .send_json(request);
+        let (url, bearer) = (format!("http://{address}{path}"), credentials.bearer());
+        let answer = match request {
+            Some(request) => agent
+                .post(url)
+                .header("authorization", bearer)
+                .header(PASSED_ON, "1")
+                .send_json(request),
+            None => agent
+                .get(url)
+                .header("authorization", bearer)
+                .header(PASSED_ON, "1")
+                .call(),
+        };
         match answer {
             Ok(mut answer) => {
                 let is_done = answer.status().is_success();
@@ -158,7 +190,8 @@ fn post<T: DeserializeOwned>(
                 };
             }
             // Once connected, the node may have carried out the request. Trying another address could then repeat it.
-            Err(error @ (ureq::Error::Io(_) | ureq::Error::ConnectionFailed | ureq::Error::HostNotFound)) => {
+            Err(ureq::Error::Io(error)) => last_error = describe(&error),
+            Err(error @ (ureq::Error::ConnectionFailed | ureq::Error::HostNotFound)) => {
                 last_error = error.to_string();
             }
             Err(error) => return Err(format!("node {name} did not answer: {error}")),
@@ -169,10 +202,31 @@ fn post<T: DeserializeOwned>(
 
 #[cfg(test)]
 mod tests {
-    use std::io::{Read, Write};
-
     use super::*;
     use crate::admin::VolumeStatus;
+    use crate::api::tests::tls::PlainNode;
+
+    fn ask<T: DeserializeOwned>(node: &PlainNode, format: u32) -> Result<T, String> {
+        let addresses = std::slice::from_ref(&node.address);
+        send(
+            "n",
+            addresses,
+            &Credentials::new("token"),
+            format,
+            "/",
+            Some(&LocalRequest::Status),
+        )
+    }
+
+    #[test]
+    fn plain_http_is_used_only_until_all_nodes_are_upgraded() {
+        let node = PlainNode::start(b"7".into());
+        let why = ask::<u32>(&node, FORMAT_WITH_TLS).unwrap_err();
+        assert!(why.contains("does not speak TLS"), "{why}");
+        assert_eq!(node.requests(), 0);
+        assert_eq!(ask(&node, FORMAT_WITH_TLS - 1), Ok(7));
+        assert_eq!(node.requests(), 1);
+    }
 
     #[test]
     fn a_status_longer_than_10_mib_is_read() {
@@ -189,22 +243,6 @@ mod tests {
         };
         let body = serde_json::to_vec(&status).unwrap();
         assert!(body.len() > 10 << 20);
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let server = std::thread::spawn(move || {
-            let (mut stream, _) = listener.accept().unwrap();
-            let mut request = Vec::new();
-            while !request.ends_with(b"}") {
-                let mut byte = [0];
-                stream.read_exact(&mut byte).unwrap();
-                request.push(byte[0]);
-            }
-            let length = body.len();
-            write!(stream, "HTTP/1.1 200 OK\r\ncontent-length: {length}\r\n\r\n").unwrap();
-            stream.write_all(&body).unwrap();
-        });
-        let answer: NodeStatus = post("n", &[address], NodeId(1), "", &LocalRequest::Status).unwrap();
-        assert_eq!(answer, status);
-        server.join().unwrap();
+        assert_eq!(ask(&PlainNode::start(body), FORMAT_WITH_TLS - 1), Ok(status));
     }
 }

@@ -1,5 +1,6 @@
 //! Limits the connections of a node's users to [`CONNECTIONS_MAX`]. At the limit a new connection replaces the one that
-//! has been idle for longest, so clients that have vanished or never send a request do not keep others out.
+//! has been idle for longest, so clients that have vanished or never send a request do not keep others out. If none is
+//! idle, it replaces the oldest one that has not shown the token, such as a slow handshake.
 //!
 //! A connection is idle while no data is transferred in either direction and none of its requests is in progress.
 
@@ -33,6 +34,8 @@ pub(super) struct Connection {
     last_transfer: AtomicU64,
     /// Whether a request is in progress.
     busy: AtomicBool,
+    /// Whether a request with the token has arrived.
+    admitted: AtomicBool,
     /// Wakes the connection's task when another connection replaces it.
     replaced: Notify,
 }
@@ -70,11 +73,14 @@ impl Connections {
         let (all, next) = &mut *self.lock();
         if all.len() >= CONNECTIONS_MAX {
             let idle = all.iter().filter(|(_, one)| !one.busy.load(Ordering::Relaxed));
-            let (last_transfer, number) = idle
+            let (last_transfer, mut number) = idle
                 .map(|(number, one)| (one.last_transfer.load(Ordering::Relaxed), *number))
                 .min()?;
             if now.saturating_sub(last_transfer) < IDLE_MIN.as_millis() as u64 {
-                return None;
+                number = *all
+                    .iter()
+                    .find(|(_, one)| !one.admitted.load(Ordering::Relaxed))?
+                    .0;
             }
             all.remove(&number)?.replaced.notify_one();
         }
@@ -115,6 +121,7 @@ impl Place {
 impl Connection {
     /// Marks the connection as busy until the returned guard is dropped.
     pub(super) fn mark_busy(self: &Arc<Self>) -> BusyGuard {
+        self.admitted.store(true, Ordering::Relaxed);
         self.busy.store(true, Ordering::Relaxed);
         BusyGuard(Arc::clone(self))
     }
@@ -177,12 +184,25 @@ mod tests {
     use super::*;
 
     #[test]
+    fn active_connections_without_the_token_do_not_keep_others_out() {
+        let connections = Connections::new();
+        let places: Vec<_> = (0..CONNECTIONS_MAX)
+            .map(|_| connections.enter_at(0).unwrap())
+            .collect();
+        drop(places[0].connection.mark_busy());
+        let _new = connections.enter_at(0).unwrap();
+        let is_open = |place: &Place| connections.lock().0.contains_key(&place.number);
+        assert!(is_open(&places[0]) && !is_open(&places[1]) && is_open(&places[2]));
+    }
+
+    #[test]
     fn the_connection_that_was_idle_for_longest_is_replaced() {
         let connections = Connections::new();
         let second = IDLE_MIN.as_millis() as u64;
         let mut places: Vec<_> = (0..CONNECTIONS_MAX as u64)
             .map(|number| connections.enter_at(number).unwrap())
             .collect();
+        places.iter().for_each(|place| drop(place.connection.mark_busy()));
         assert!(
             connections.enter_at(second - 1).is_none(),
             "no connection has been idle for long enough"

@@ -1,32 +1,21 @@
 //! The console of a VM: its first serial port, which can be typed into from any node.
 //!
-//! A request is upgraded to a stream of bytes in both directions. If the VM runs on another node, this one passes the stream on.
 //! The VM's node keeps the only connection that a VMM accepts, and the last [`HISTORY`] bytes, which every viewer gets first. The
 //! guest never waits for a viewer: one that is slow misses output.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
-use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::extract::{Request, State};
-use axum::http::{StatusCode, header};
-use axum::response::Response;
-use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpStream, UnixStream};
-use tokio::sync::{Semaphore, broadcast, mpsc};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
+use tokio::net::UnixStream;
+use tokio::sync::{broadcast, mpsc};
 
 use super::Api;
-use super::ask::PASSED_ON;
-use super::extract::Path;
-use super::failure::{Failure, conflict, unavailable};
-use super::types::Problem;
+use super::failure::{Failure, conflict};
 use crate::cluster::vm_host::VmConsole;
-use crate::state::NodeId;
 
 /// Bytes that a viewer gets of what the guest has written before.
 const HISTORY: usize = 64 << 10;
@@ -34,23 +23,17 @@ const HISTORY: usize = 64 << 10;
 const LOG_MAX: u64 = 1 << 20;
 /// Between two looks whether logs have grown too long.
 const LOG_LOOK: Duration = Duration::from_secs(60);
-/// Most viewers of all VMs, at the node that they ask.
-const VIEWERS_MAX: usize = 64;
 /// Pieces of output that a slow viewer may be behind.
 const BEHIND_MAX: usize = 1024;
 /// Between two looks for VMs whose console is not open yet.
 const LOOK: Duration = Duration::from_secs(1);
-/// How long another node may take to answer.
-const ANSWER: Duration = Duration::from_secs(5);
-/// When a machine that says nothing more has gone: it may have lost its power, or its network.
-pub const LOST: Duration = Duration::from_secs(20);
-/// Longest head of an answer, bytes.
-const HEAD_MAX: usize = 8 << 10;
+/// How long a viewer waits for the console of a VM that has just started.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The consoles of the VMs that run on this node.
+#[derive(Default)]
 pub(super) struct Consoles {
     open: Mutex<BTreeMap<String, Arc<Console>>>,
-    viewers: Arc<Semaphore>,
 }
 
 struct Console {
@@ -64,19 +47,27 @@ struct Output {
     viewers: Option<broadcast::Sender<Arc<[u8]>>>,
 }
 
-impl Default for Consoles {
-    fn default() -> Self {
-        Consoles {
-            open: Mutex::default(),
-            viewers: Arc::new(Semaphore::new(VIEWERS_MAX)),
-        }
-    }
-}
-
 impl Consoles {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Console>>> {
         // The map is complete after each statement, so a panic can not have damaged it.
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A stream for one more viewer of a console.
+    pub(super) async fn view(&self, name: &str) -> Result<DuplexStream, Failure> {
+        let end = tokio::time::Instant::now() + OPEN_TIMEOUT;
+        while tokio::time::Instant::now() < end {
+            if let Some(console) = self.lock().get(name).cloned() {
+                let (viewer, served) = tokio::io::duplex(HISTORY);
+                // An error means that the viewer has disconnected.
+                tokio::spawn(async move { console.serve(served).await.ok() });
+                return Ok(viewer);
+            }
+            tokio::time::sleep(LOOK / 10).await;
+        }
+        Err(conflict(format!(
+            "VM {name} has no console: it is starting, was started by an older version, or writes to its `serial_log` under Cloud Hypervisor"
+        )))
     }
 
     /// Connects to a VM's serial port, and stays connected until the VMM ends.
@@ -196,20 +187,6 @@ impl Console {
     }
 }
 
-/// Has a connection end when its other end has not answered for so long. By itself TCP waits for hours if nothing is sent.
-///
-/// # Errors
-/// It is no connection of TCP.
-pub fn end_when_lost(stream: &impl AsFd, after: Duration) -> std::io::Result<()> {
-    use rustix::net::sockopt;
-    sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, after / 4)?;
-    sockopt::set_tcp_keepintvl(stream, after / 4)?;
-    sockopt::set_tcp_keepcnt(stream, 3)?;
-    sockopt::set_tcp_user_timeout(stream, after.as_millis() as u32)?;
-    Ok(())
-}
-
 /// Opens the consoles of VMs that run here, for as long as the node runs: what a guest writes before anybody looks is kept, too.
 pub(super) async fn keep(api: Api) {
     let mut due = tokio::time::interval(LOOK);
@@ -228,7 +205,7 @@ pub(super) async fn keep(api: Api) {
             counts.nodes.get(&api.0.me).map(|placed| placed.vms.clone())
         };
         for name in placed.into_iter().flatten() {
-            let is_open = api.0.consoles.lock().contains_key(&name);
+            let is_open = api.0.relay.consoles.lock().contains_key(&name);
             if is_open && !logs_due {
                 continue;
             }
@@ -239,148 +216,16 @@ pub(super) async fn keep(api: Api) {
                     // It empties a long one.
                     tokio::task::spawn_blocking(move || read_log(&port)).await.ok();
                 }
-                Ok(Some(port)) => api.0.consoles.open(name, port).await,
+                Ok(Some(port)) => api.0.relay.consoles.open(name, port).await,
                 _ => {}
             }
         }
     }
 }
 
-/// The first serial port of a VM, as a stream of bytes in both directions. The request needs `connection: upgrade` and
-/// `upgrade: tcp`.
-#[utoipa::path(get, path = "/v1/vms/{name}/console", params(("name" = String, Path)), responses((status = 101, description = "From here on the connection is the serial port."), (status = "4XX", body = super::types::Problem)))]
-pub(super) async fn console(
-    State(api): State<Api>,
-    Path(name): Path<String>,
-    request: Request,
-) -> Result<Response, Failure> {
-    let is_passed_on = request.headers().contains_key(PASSED_ON);
-    if !request.headers().contains_key(header::UPGRADE) {
-        let why = "this is a stream: ask with `connection: upgrade` and `upgrade: tcp`";
-        return Err(Failure(StatusCode::UPGRADE_REQUIRED, why.into()));
-    }
-    let (view, _) = api.view().await;
-    let vm = super::vm_process::find(&view.state, &name)?;
-    let Some(node) = vm.node else {
-        return Err(conflict(format!("VM {name} does not run")));
-    };
-    let place = Arc::clone(&api.0.consoles.viewers).try_acquire_owned();
-    let place =
-        place.map_err(|_| unavailable(format!("{VIEWERS_MAX} consoles are open at this node: close one")))?;
-    let upgraded = hyper::upgrade::on(request);
-    if node == api.0.me {
-        let console = api.0.consoles.lock().get(&name).cloned();
-        let console = console.ok_or_else(|| {
-            conflict(format!(
-                "VM {name} has no console: it is starting, was started by an older version, or writes to its `serial_log` under Cloud Hypervisor"
-            ))
-        })?;
-        tokio::spawn(async move {
-            if let Ok(viewer) = upgraded.await {
-                // A viewer that has gone needs no error.
-                console.serve(TokioIo::new(viewer)).await.ok();
-            }
-            drop(place);
-        });
-    } else if is_passed_on {
-        return Err(conflict(format!("VM {name} is being moved: try again")));
-    } else {
-        let record = view.state.nodes.get(&node);
-        let addresses = record.map(|record| record.addresses.clone()).unwrap_or_default();
-        let mut there = pass_on(&addresses, &name, &api.0.token, node).await?;
-        tokio::spawn(async move {
-            if let Ok(viewer) = upgraded.await {
-                tokio::io::copy_bidirectional(&mut TokioIo::new(viewer), &mut there)
-                    .await
-                    .ok();
-            }
-            drop(place);
-        });
-    }
-    let answer = Response::builder()
-        .status(StatusCode::SWITCHING_PROTOCOLS)
-        .header(header::CONNECTION, "upgrade")
-        .header(header::UPGRADE, "tcp");
-    answer
-        .body(Body::empty())
-        .map_err(|error| unavailable(error.to_string()))
-}
-
-/// Asks a VM's node for the same.
-async fn pass_on(addresses: &[String], name: &str, token: &str, node: NodeId) -> Result<TcpStream, Failure> {
-    let ask = async |address: &String| -> std::io::Result<Result<TcpStream, Failure>> {
-        let mut stream = TcpStream::connect(address).await?;
-        stream.set_nodelay(true)?;
-        end_when_lost(&stream, LOST)?;
-        let head = format!(
-            "GET /v1/vms/{name}/console HTTP/1.1\r\nhost: {address}\r\nauthorization: Bearer {token}\r\n\
-             connection: upgrade\r\nupgrade: tcp\r\n{PASSED_ON}: 1\r\n\r\n"
-        );
-        stream.write_all(head.as_bytes()).await?;
-        let mut head = Vec::new();
-        while !head.ends_with(b"\r\n\r\n") {
-            // What follows the head is the console's.
-            head.push(stream.read_u8().await?);
-            if head.len() > HEAD_MAX {
-                return Err(std::io::ErrorKind::InvalidData.into());
-            }
-        }
-        if head.starts_with(b"HTTP/1.1 101") {
-            return Ok(Ok(stream));
-        }
-        let mut body = Vec::new();
-        let length = String::from_utf8_lossy(&head).to_ascii_lowercase();
-        let length = length
-            .lines()
-            .find_map(|line| line.strip_prefix("content-length:")?.trim().parse().ok());
-        stream
-            .take(length.unwrap_or(0).min(HEAD_MAX as u64))
-            .read_to_end(&mut body)
-            .await?;
-        // The VM is known, so it is the path that is not.
-        let is_older = head.starts_with(b"HTTP/1.1 404");
-        Ok(Err(conflict(match serde_json::from_slice(&body) {
-            Ok(Problem { error }) if !is_older => error,
-            _ => "its node has no consoles yet: upgrade it".into(),
-        })))
-    };
-    for address in addresses {
-        if let Ok(Ok(answer)) = tokio::time::timeout(ANSWER, ask(address)).await {
-            return answer;
-        }
-    }
-    Err(unavailable(format!("node {node} can not be reached")))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_connection_to_a_lost_machine_ends() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let stream = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        end_when_lost(&stream, LOST).unwrap();
-        assert!(rustix::net::sockopt::socket_keepalive(&stream).unwrap());
-        assert_eq!(rustix::net::sockopt::tcp_user_timeout(&stream).unwrap(), 20_000);
-    }
-
-    #[tokio::test]
-    async fn a_node_of_an_older_version_is_to_be_upgraded() {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let addresses = [listener.local_addr().unwrap().to_string()];
-        let older = async {
-            let (mut asks, _) = listener.accept().await.unwrap();
-            asks.read_u8().await.unwrap();
-            let body = "{\"error\":\"there is nothing here\"}";
-            let head = format!("HTTP/1.1 404 Not Found\r\ncontent-length: {}\r\n\r\n", body.len());
-            asks.write_all((head + body).as_bytes()).await.unwrap();
-            asks
-        };
-        let (asked, _open) = tokio::join!(pass_on(&addresses, "web1", "token", NodeId(1)), older);
-        let why = asked.unwrap_err().1;
-        assert!(why.contains("upgrade"), "{why}");
-    }
 
     #[tokio::test]
     async fn a_viewer_sees_what_was_written_before_and_all_may_type() {

@@ -1,7 +1,7 @@
 //! The port of a node, which serves both other nodes and the users of the API.
 //!
 //! A connection that begins like a handshake has to prove that it knows the cluster's token before anything more is
-//! read from it. Any other connection is treated as HTTP. Until a connection is identified, it has a thread of its own,
+//! read from it. Any other connection is for the API. Until a connection is identified, it has a thread of its own,
 //! for a few seconds at most. There are at most [`UNKNOWN_MAX`] such connections. A further one replaces the oldest, so
 //! that silent connections can not block the port.
 

@@ -1,0 +1,184 @@
+//! Connects to the API of a node, for the program and for other nodes.
+//!
+//! Over TLS the token is sent only after the node has proven that it belongs to the token's cluster. Nodes of the first
+//! release do not speak TLS: [`Security`] says what happens then.
+
+use std::collections::BTreeSet;
+use std::io::{self, Read, Write};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use rustls::{ClientConfig, ClientConnection, InvalidMessage, StreamOwned};
+use ureq::unversioned::resolver::DefaultResolver;
+use ureq::unversioned::transport::{
+    Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, TcpConnector, Transport,
+    TransportAdapter,
+};
+
+use super::tls;
+
+/// Whether a connection is encrypted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Security {
+    /// Always.
+    Tls,
+    /// Unless the node answers the handshake in another protocol. Then plain HTTP is used, with a warning.
+    TlsIfSupported,
+    /// Never.
+    Plain,
+}
+
+/// Why a handshake failed although the other side answered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Untrusted {
+    /// The answer was not TLS.
+    #[error("it does not speak TLS: if it is a node of an older version, upgrade it")]
+    NoTls,
+    /// The cluster's authority has not signed the certificate.
+    #[error(
+        "the API token is wrong, or the node belongs to another cluster: `unibody node token --api` prints the token on a node"
+    )]
+    Certificate,
+}
+
+impl Untrusted {
+    /// The reason of an error, if it is one of these.
+    pub fn of(error: &io::Error) -> Option<Self> {
+        match error.get_ref()?.downcast_ref()? {
+            rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => Some(Untrusted::NoTls),
+            rustls::Error::InvalidCertificate(_) => Some(Untrusted::Certificate),
+            _ => None,
+        }
+    }
+}
+
+/// The message for a connection that failed.
+pub(super) fn describe(error: &io::Error) -> String {
+    Untrusted::of(error).map_or_else(|| error.to_string(), |why| why.to_string())
+}
+
+/// The API token, and the settings of TLS that follow from it.
+#[derive(Clone)]
+pub struct Credentials {
+    token: String,
+    pub(super) tls: Arc<ClientConfig>,
+    /// The addresses for which plain HTTP was reported.
+    warned: Arc<Mutex<BTreeSet<String>>>,
+}
+
+impl Credentials {
+    /// The credentials for the cluster with this API token.
+    pub fn new(token: &str) -> Self {
+        Credentials {
+            token: token.to_owned(),
+            tls: tls::client(token),
+            warned: Arc::default(),
+        }
+    }
+
+    /// The value of the header `authorization`.
+    pub fn bearer(&self) -> String {
+        format!("Bearer {}", self.token)
+    }
+
+    /// A client of HTTP. Its URLs begin with `http://`, whatever `security` is.
+    pub fn agent(&self, config: ureq::config::Config, security: Security) -> ureq::Agent {
+        let connector = NodeConnector {
+            tls: Arc::clone(&self.tls),
+            warned: Arc::clone(&self.warned),
+            security,
+        };
+        ureq::Agent::with_parts(config, connector, DefaultResolver::default())
+    }
+}
+
+#[derive(Debug)]
+struct NodeConnector {
+    tls: Arc<ClientConfig>,
+    warned: Arc<Mutex<BTreeSet<String>>>,
+    security: Security,
+}
+
+impl Connector for NodeConnector {
+    type Out = Box<dyn Transport>;
+
+    fn connect(&self, details: &ConnectionDetails, _: Option<()>) -> Result<Option<Self::Out>, ureq::Error> {
+        let tcp = || -> Result<Self::Out, ureq::Error> {
+            let tcp = TcpConnector::default().connect(details, None::<()>)?;
+            Ok(Box::new(tcp.ok_or(ureq::Error::ConnectionFailed)?))
+        };
+        if self.security == Security::Plain {
+            return tcp().map(Some);
+        }
+        let error = match self.handshake(tcp()?, details) {
+            Ok(encrypted) => return Ok(Some(Box::new(encrypted))),
+            Err(error) => error,
+        };
+        if self.security == Security::Tls || Untrusted::of(&error) != Some(Untrusted::NoTls) {
+            return Err(error.into());
+        }
+        let address = details.uri.authority().map_or("", |address| address.as_str());
+        let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
+        if warned.insert(address.to_owned()) {
+            tracing::warn!(
+                "the node at {address} does not speak TLS, so requests and the API token are sent unencrypted: upgrade it"
+            );
+        }
+        drop(warned);
+        tcp().map(Some)
+    }
+}
+
+impl NodeConnector {
+    fn handshake(&self, tcp: Box<dyn Transport>, details: &ConnectionDetails) -> io::Result<Encrypted> {
+        let config = details.config;
+        let mut tcp = TransportAdapter::new(tcp, Arc::clone(&details.current_time));
+        // The kernel of a busy node accepts at once, but the handshake may take as long as an answer.
+        let mut timeout = details.timeout;
+        if let Some(limit) = config.timeouts().global.or(config.timeouts().recv_response) {
+            timeout.after = limit.into();
+        }
+        tcp.set_timeout(timeout);
+        let mut session =
+            ClientConnection::new(Arc::clone(&self.tls), tls::server_name()).map_err(io::Error::other)?;
+        session.complete_io(&mut tcp)?;
+        Ok(Encrypted {
+            stream: StreamOwned::new(session, tcp),
+            buffers: LazyBuffers::new(config.input_buffer_size(), config.output_buffer_size()),
+        })
+    }
+}
+
+/// A connection with TLS, in the form that `ureq` needs.
+struct Encrypted {
+    stream: StreamOwned<ClientConnection, TransportAdapter>,
+    buffers: LazyBuffers,
+}
+
+impl std::fmt::Debug for Encrypted {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Encrypted")
+    }
+}
+
+impl Transport for Encrypted {
+    fn buffers(&mut self) -> &mut dyn Buffers {
+        &mut self.buffers
+    }
+
+    fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), ureq::Error> {
+        self.stream.sock.set_timeout(timeout);
+        self.stream.write_all(&self.buffers.output()[..amount])?;
+        Ok(self.stream.flush()?)
+    }
+
+    fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, ureq::Error> {
+        self.stream.sock.set_timeout(timeout);
+        let got = self.stream.read(self.buffers.input_append_buf())?;
+        self.buffers.input_appended(got);
+        Ok(got > 0)
+    }
+
+    fn is_open(&mut self) -> bool {
+        self.stream.sock.get_mut().is_open()
+    }
+}

@@ -1,0 +1,136 @@
+//! TLS on the port of a node.
+
+use std::net::TcpListener;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use super::*;
+use crate::api::tls::FIRST_BYTE;
+
+/// A server without TLS, as in the first release. It gives the same answer to every request.
+pub(in crate::api) struct PlainNode {
+    pub(in crate::api) address: String,
+    requests: Arc<AtomicUsize>,
+    _runtime: tokio::runtime::Runtime,
+}
+
+impl PlainNode {
+    pub(in crate::api) fn start(answer: Vec<u8>) -> Self {
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let listener = runtime
+            .block_on(tokio::net::TcpListener::bind("127.0.0.1:0"))
+            .unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let requests = Arc::new(AtomicUsize::new(0));
+        let count = Arc::clone(&requests);
+        let router = Router::new().fallback(move |_body: String| async move {
+            count.fetch_add(1, Ordering::Relaxed);
+            answer
+        });
+        runtime.spawn(axum::serve(listener, router).into_future());
+        PlainNode {
+            address,
+            requests,
+            _runtime: runtime,
+        }
+    }
+
+    pub(in crate::api) fn requests(&self) -> usize {
+        self.requests.load(Ordering::Relaxed)
+    }
+}
+
+/// Asks for the status. Returns whether the answer warns of plain HTTP.
+fn get(address: &str, token: &str, security: Security) -> Result<bool, Option<Untrusted>> {
+    let credentials = Credentials::new(token);
+    let config = ureq::Agent::config_builder()
+        .proxy(None)
+        .timeout_global(Some(Duration::from_secs(60)));
+    let request = credentials
+        .agent(config.build(), security)
+        .get(format!("http://{address}/v1/status"));
+    let answer = request.header("authorization", credentials.bearer()).call();
+    let answer = answer.map_err(|error| Untrusted::of(&error.into_io()))?;
+    Ok(answer.headers().contains_key("warning"))
+}
+
+#[test]
+fn one_port_serves_tls_and_plain_http_and_the_token_identifies_the_cluster() {
+    let node = Node::start();
+    assert_eq!(get(&node.address, &node.token, Security::Plain), Ok(true));
+    for security in [Security::Tls, Security::TlsIfSupported] {
+        assert_eq!(get(&node.address, &node.token, security), Ok(false));
+        assert_eq!(
+            get(&node.address, "another", security),
+            Err(Some(Untrusted::Certificate))
+        );
+    }
+}
+
+#[test]
+fn a_node_without_tls_gets_the_token_only_if_that_is_allowed() {
+    let node = PlainNode::start(Vec::new());
+    assert_eq!(
+        get(&node.address, "token", Security::Tls),
+        Err(Some(Untrusted::NoTls))
+    );
+    let stream = Stream::open(
+        &Credentials::new("token"),
+        &node.address,
+        Security::TlsIfSupported,
+        "/",
+    );
+    let why = stream.err().unwrap().to_string();
+    assert!(why.contains("upgrade it"), "{why}");
+    assert_eq!(node.requests(), 0);
+    get(&node.address, "token", Security::TlsIfSupported).unwrap();
+    assert_eq!(node.requests(), 1);
+}
+
+/// A node that is busy or restarts closes connections.
+#[test]
+fn a_closed_connection_does_not_lead_to_plain_http() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    std::thread::scope(|scope| {
+        scope.spawn(|| drop(listener.accept()));
+        assert_eq!(get(&address, "token", Security::TlsIfSupported), Err(None));
+    });
+    listener.set_nonblocking(true).unwrap();
+    assert!(listener.accept().is_err(), "there was a second connection");
+}
+
+#[test]
+fn stalled_handshakes_do_not_keep_others_out() {
+    let node = Node::start();
+    let stall = |_| {
+        let mut client = TcpStream::connect(&node.address).unwrap();
+        // The node may close the connection at once.
+        client.write_all(&[FIRST_BYTE, 3, 1]).ok();
+        client
+    };
+    let mut stalled = Vec::new();
+    while stalled.len() < connections::CONNECTIONS_MAX + 32 {
+        stalled.extend((0..16).map(stall));
+        assert_eq!(get(&node.address, &node.token, Security::Tls), Ok(false));
+    }
+}
+
+/// Users keep the certificate in files.
+#[test]
+fn a_saved_certificate_stays_valid() {
+    assert_eq!(certificate("token"), include_str!("certificate.pem"));
+}
+
+#[test]
+fn names_that_no_certificate_can_have_are_left_out() {
+    let hosts = ["", "größe", "fe80::1%eth0", "a..b", "7", "n_1"].map(String::from);
+    let server = crate::api::tls::server("token", hosts.into());
+    let (near, far) = tokio::io::duplex(1 << 16);
+    let connector = tokio_rustls::TlsConnector::from(crate::api::tls::client("token"));
+    let connect = connector.connect("n_1".try_into().unwrap(), near);
+    let accept = tokio_rustls::TlsAcceptor::from(server).accept(far);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    runtime
+        .block_on(async { tokio::try_join!(connect, accept) })
+        .unwrap();
+}

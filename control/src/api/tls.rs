@@ -1,0 +1,113 @@
+//! The certificates of the API.
+//!
+//! The key of the cluster's certificate authority is derived from the API token. Every node and every holder of the
+//! token therefore computes the same authority, and nothing has to be stored or distributed. Each start of a node
+//! draws a new key, and certifies it with that authority.
+
+use std::sync::Arc;
+
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
+    KeyUsagePurpose,
+};
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::{PrivatePkcs8KeyDer, ServerName};
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
+
+use crate::address::Address;
+use crate::cluster::NodeConfig;
+
+/// The name that is in the certificate of every node. Clients that ask for it can use any address.
+const NAME: &str = "unibody";
+/// The first byte that a client of TLS sends. No request of HTTP begins with it.
+pub(super) const FIRST_BYTE: u8 = 22;
+/// What precedes the 32 bytes of an Ed25519 key in PKCS #8 (RFC 8410).
+const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+
+#[allow(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but is much smaller than AWS-LC"
+)]
+fn provider() -> Arc<CryptoProvider> {
+    rustls::crypto::ring::default_provider().into()
+}
+
+fn key(seed: &[u8; 32]) -> KeyPair {
+    KeyPair::from_pkcs8_der_and_sign_algo(&[PKCS8_PREFIX, seed].concat().into(), &rcgen::PKCS_ED25519)
+        .expect("any 32 bytes are an Ed25519 key")
+}
+
+/// A certificate that is always valid, so that a wrong clock locks nobody out. Invalid `hosts` are left out.
+fn parameters(subject: &str, mut hosts: Vec<String>) -> CertificateParams {
+    hosts.retain(|host| ServerName::try_from(host.as_str()).is_ok());
+    let mut parameters = CertificateParams::new(hosts).expect("valid names are ASCII");
+    parameters.distinguished_name.push(DnType::CommonName, subject);
+    parameters.not_before = rcgen::date_time_ymd(1970, 1, 1);
+    parameters.not_after = rcgen::date_time_ymd(9999, 1, 1);
+    parameters
+}
+
+/// Users keep copies of this certificate: its key and its subject must never change.
+fn authority(token: &str) -> CertifiedIssuer<'static, KeyPair> {
+    let seed = blake3::derive_key("unibody 2026-12 certificate authority", token.as_bytes());
+    let mut parameters = parameters("Unibody cluster", Vec::new());
+    parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    CertifiedIssuer::self_signed(parameters, key(&seed)).expect("the parameters are constant")
+}
+
+/// The certificate of the cluster that has this API token, as PEM. It is not secret.
+pub fn certificate(token: &str) -> String {
+    authority(token).pem()
+}
+
+/// The names and addresses under which users may reach a node.
+pub(super) fn hosts(config: &NodeConfig) -> Vec<String> {
+    let addresses = [&config.address, &config.listen].into_iter();
+    let hosts = addresses.filter_map(|text| Some(text.parse::<Address>().ok()?.host().to_owned()));
+    hosts.chain([config.name.clone()]).collect()
+}
+
+/// The settings of a node that is known as `hosts`.
+pub(super) fn server(token: &str, mut hosts: Vec<String>) -> Arc<ServerConfig> {
+    hosts.extend([NAME, "localhost", "127.0.0.1", "::1"].map(String::from));
+    hosts.sort();
+    hosts.dedup();
+    let mut parameters = parameters("Unibody node", hosts);
+    parameters.use_authority_key_identifier_extension = true;
+    parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    let mut seed = [0; 32];
+    crate::random::fill_random(&mut seed);
+    let key = key(&seed);
+    let certificate = parameters
+        .signed_by(&key, &authority(token))
+        .expect("the names were checked");
+    let key = PrivatePkcs8KeyDer::from(key.serialize_der());
+    let mut config = ServerConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .expect("ring supports TLS 1.3")
+        .with_no_client_auth()
+        .with_single_cert(vec![certificate.into()], key.into())
+        .expect("the certificate was made for this key");
+    config.send_tls13_tickets = 0;
+    Arc::new(config)
+}
+
+/// The settings of a client that accepts only the nodes of the cluster with this token.
+pub(super) fn client(token: &str) -> Arc<ClientConfig> {
+    let mut roots = RootCertStore::empty();
+    roots
+        .add(authority(token).der().clone())
+        .expect("the certificate is well-formed");
+    let config = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .expect("ring supports TLS 1.3")
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    Arc::new(config)
+}
+
+/// The name that a [`client`] asks for.
+pub(super) fn server_name() -> ServerName<'static> {
+    ServerName::try_from(NAME).expect("the name is valid")
+}

@@ -1,0 +1,222 @@
+//! Reaching and watching VMs by way of another node than theirs.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use serde_json::Value;
+use unibody_vmm_adapter::VmmKind;
+
+use super::common::{Cluster, can_run, wait};
+
+const PROGRAM: &str = env!("CARGO_BIN_EXE_unibody");
+
+/// A process that is killed at the end.
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.kill().ok();
+        self.0.wait().ok();
+    }
+}
+
+fn has(test: &str, program: &str) -> bool {
+    let is_there = Command::new(program).arg("-V").output().is_ok();
+    if !is_there {
+        eprintln!("SKIPPED {test}: it needs {program}");
+    }
+    is_there
+}
+
+fn address(cluster: &Cluster, node: usize) -> String {
+    cluster.status(1)["nodes"][node - 1]["addresses"][0]
+        .as_str()
+        .unwrap()
+        .to_owned()
+}
+
+/// Defines the VM `web` with more keys, which go before and after the usual ones.
+fn define(cluster: &Cluster, before: &str, after: &str) {
+    cluster.create_volume("web");
+    let file = cluster.definition("web", "64M");
+    let usual = std::fs::read_to_string(&file).unwrap();
+    std::fs::write(&file, format!("vmm = 'qemu'\n{before}\n{usual}{after}")).unwrap();
+    cluster.run(1, &["vm", "define", &file]);
+}
+
+/// The metrics of a node, read by curl over TLS.
+fn metrics(cluster: &Cluster, node: usize) -> String {
+    let certificate = cluster.str("cluster.pem");
+    std::fs::write(&certificate, cluster.run(1, &["node", "certificate"])).unwrap();
+    let output = Command::new("curl")
+        .args(["--fail", "--noproxy", "*", "--cacert", &certificate])
+        .args(["--oauth2-bearer", &cluster.token(&["--api"])])
+        .arg(format!("https://{}/metrics", address(cluster, node)))
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn top(cluster: &Cluster) -> Value {
+    serde_json::from_str(&cluster.run(1, &["top", "--interval", "1", "--json"])).unwrap()
+}
+
+#[test]
+fn the_screen_and_the_load_of_a_vm_are_seen_from_another_node() {
+    let name = "the_screen_and_the_load_of_a_vm_are_seen_from_another_node";
+    if !can_run(name, VmmKind::Qemu) || !has(name, "curl") {
+        return;
+    }
+    let cluster = Cluster::start(2, "256M");
+    define(&cluster, "display = true", "");
+    assert!(cluster.fails(1, &["vm", "vnc", "web"]).contains("does not run"));
+    cluster.run(1, &["vm", "start", "web", "--on", "n2"]);
+    let mut command = Command::new(PROGRAM);
+    command.args([
+        "vm",
+        "vnc",
+        "web",
+        "--port",
+        "0",
+        "--node-dir",
+        &cluster.str("n1"),
+    ]);
+    let mut vnc = Running(command.stdout(Stdio::piped()).spawn().unwrap());
+    let local = BufReader::new(vnc.0.stdout.take().unwrap())
+        .lines()
+        .next()
+        .unwrap()
+        .unwrap();
+    for mut viewer in [(); 2].map(|()| TcpStream::connect(&local).unwrap()) {
+        viewer.set_read_timeout(Some(Duration::from_secs(90))).unwrap();
+        let (mut version, mut security) = ([0; 12], [0; 2]);
+        viewer.read_exact(&mut version).unwrap();
+        viewer.write_all(&version).unwrap();
+        viewer.read_exact(&mut security).unwrap();
+        assert_eq!((&version, security), (b"RFB 003.008\n", [1, 1]));
+    }
+
+    let vm = wait("top shows the VM", || top(&cluster)["vms"].get(0).cloned());
+    assert!(
+        vm["name"] == "web" && vm["node"] == "n2" && vm["memory"].as_u64() > Some(1 << 20),
+        "{vm}"
+    );
+    let metrics = metrics(&cluster, 2);
+    assert!(metrics.contains("unibody_vm_cpu_seconds_total{vm=\"web\"} "));
+    assert!(metrics.contains("unibody_vm_volume_info{vm=\"web\",volume=\"web\"} 1\n"));
+}
+
+#[test]
+fn the_requests_of_a_volume_are_counted_exactly() {
+    if !has("the_requests_of_a_volume_are_counted_exactly", "curl") {
+        return;
+    }
+    let mut cluster = Cluster::start(2, "256M");
+    cluster.create_volume("v");
+    cluster.run(1, &["volume", "attach", "v", "--on", "n2"]);
+    let socket = cluster.str("n2/volumes/v.sock");
+    let counts = || {
+        let text = metrics(&cluster, 2);
+        ["writes", "written_bytes", "reads", "read_bytes", "write_seconds"].map(|name| {
+            let name = format!("unibody_volume_{name}_total{{volume=\"v\"}} ");
+            text.lines()
+                .find_map(|line| line.strip_prefix(&name)?.parse::<f64>().ok())
+                .unwrap()
+        })
+    };
+    assert_eq!(counts(), [0.0; 5]);
+    for (mode, size) in [("--fill", "4M"), ("--verify-only", "1M")] {
+        cluster.run(
+            1,
+            &[
+                "bench", &socket, mode, "--seed", "1", "--bs", "64K", "--size", size,
+            ],
+        );
+    }
+    let [counts @ .., seconds] = counts();
+    assert_eq!(counts, [64, 4 << 20, 16, 1 << 20].map(f64::from));
+    assert!(seconds > 0.0);
+
+    let volume = wait("top shows the reads", || {
+        let _load = Running(cluster.begin(1, &["bench", &socket, "--rw", "randread", "--bs", "4K"]));
+        Some(top(&cluster)["volumes"][0].take()).filter(|volume| volume["read_iops"].as_f64() > Some(0.0))
+    });
+    assert!(volume["node"] == "n2" && volume["write_iops"] == 0.0, "{volume}");
+    cluster.kill(2);
+    assert!(
+        cluster
+            .run(1, &["top", "--interval", "1"])
+            .contains("node n2 is left out")
+    );
+}
+
+#[test]
+fn ssh_gets_the_user_of_the_definition_and_connects_by_way_of_the_node() {
+    if !has(
+        "ssh_gets_the_user_of_the_definition_and_connects_by_way_of_the_node",
+        "ssh",
+    ) {
+        return;
+    }
+    let cluster = Cluster::start(2, "256M");
+    define(
+        &cluster,
+        "",
+        "[cloud_init]\ninstance = 'i-1'\nhostname = 'web'\nuser = 'anna'\n",
+    );
+    let (token, api) = (cluster.token(&["--api"]), address(&cluster, 2));
+    let settings = cluster.run(1, &["vm", "ssh", "web", "--", "-F", "none", "-G"]);
+    assert!(
+        settings.contains("user anna\n") && settings.contains("hostkeyalias web.i-1.unibody\n"),
+        "{settings}"
+    );
+    assert!(!settings.contains(&token));
+    for node in [["--api", &api], ["--node-dir", &cluster.str("n1")]] {
+        let mut ssh = Command::new(PROGRAM);
+        ssh.args(["vm", "ssh", "web"])
+            .args(node)
+            .args(["--", "-F", "none", "true"]);
+        let output = ssh
+            .env("UNIBODY_TOKEN", &token)
+            .env("UNIBODY_API", "not an address")
+            .output()
+            .unwrap();
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            output.status.code() == Some(255) && errors.contains("VM web does not run"),
+            "{errors}"
+        );
+    }
+}
+
+#[test]
+fn the_program_warns_of_a_node_without_tls_and_refuses_it_with_https() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    std::thread::spawn(move || {
+        for mut client in listener.incoming().flatten() {
+            let mut first = [0];
+            client.read_exact(&mut first).unwrap();
+            let status = if first == *b"D" { 204 } else { 400 };
+            let answer = format!("HTTP/1.1 {status} -\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
+            client.write_all(answer.as_bytes()).unwrap();
+            client.read_to_end(&mut Vec::new()).ok();
+        }
+    });
+    for (scheme, succeeds, says) in [
+        ("", true, "unencrypted"),
+        ("https://", false, "does not speak TLS"),
+    ] {
+        let mut command = Command::new(PROGRAM);
+        command.args(["node", "remove", "n9", "--api", &format!("{scheme}{address}")]);
+        let output = command.env("UNIBODY_TOKEN", "token").output().unwrap();
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            output.status.success() == succeeds && errors.contains(says),
+            "{errors}"
+        );
+    }
+}
