@@ -159,6 +159,9 @@ pub struct DiskStatus {
     /// The positions of an older copy and of the disk itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub older: Option<OlderStatus>,
+    /// What the device reports about itself, if anything.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<crate::health::DiskHealth>,
     /// Its back end: `memory`, `null`, `file` or `block`.
     #[serde(default)]
     pub kind: String,

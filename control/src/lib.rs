@@ -19,6 +19,7 @@ mod envelope;
 mod error;
 mod exports;
 mod heal_eta;
+pub mod health;
 pub mod local;
 mod network;
 pub mod node;
@@ -30,6 +31,7 @@ mod spawn;
 pub mod state;
 mod status;
 pub mod text;
+pub mod usage;
 
 #[cfg(test)]
 mod fixtures;

@@ -27,10 +27,12 @@ mod manual;
 mod node;
 mod output;
 mod progress;
+mod remote;
 mod serve;
 mod service;
 mod setup;
 mod target;
+mod top;
 mod vm;
 mod volume;
 
@@ -62,6 +64,8 @@ enum Command {
     Node(node::NodeCommand),
     /// Show nodes, disks, volumes, VMs, redundancy, what is being healed and when it will be done.
     Status(StatusArgs),
+    /// Show the current load of VMs and volumes: requests, bandwidth, latency, CPU and memory.
+    Top(top::TopArgs),
     /// Format, check, list, add, fail, return and replace disks.
     #[command(subcommand)]
     Disk(disk::DiskCommand),
@@ -120,6 +124,7 @@ fn main() -> ExitCode {
         Command::Serve(args) => serve::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Node(command) => node::run(command, out).map(|()| ExitCode::SUCCESS),
         Command::Status(args) => output::status(&args.node, out).map(|()| ExitCode::SUCCESS),
+        Command::Top(args) => top::run(&args, out).map(|()| ExitCode::SUCCESS),
         Command::Disk(command) => disk::run(command, out),
         Command::Volume(command) => volume::run(command, out).map(|()| ExitCode::SUCCESS),
         Command::Vm(args) => vm::run(args, out).map(|()| ExitCode::SUCCESS),

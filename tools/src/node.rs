@@ -73,6 +73,11 @@ pub(crate) enum NodeCommand {
         #[arg(long, default_value = existing_dir(), hide_default_value = true)]
         dir: PathBuf,
     },
+    /// Print the cluster's certificate, with which curl and Prometheus verify its nodes. It is not secret.
+    Certificate {
+        #[command(flatten)]
+        node: NodeArgs,
+    },
     /// List the nodes of the cluster.
     List {
         #[command(flatten)]
@@ -373,6 +378,10 @@ pub(crate) fn run(command: NodeCommand, out: Out) -> Result<()> {
                 false => join_token(&dir)?.to_string(),
             };
             out.done(&token, &json!({ "token": token }))
+        }
+        NodeCommand::Certificate { node } => {
+            let certificate = node.cluster()?.certificate();
+            out.done(certificate.trim_end(), &json!({ "certificate": certificate }))
         }
         NodeCommand::List { node } => output::nodes(&node, out),
         NodeCommand::Drain {

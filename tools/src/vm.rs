@@ -24,6 +24,7 @@ use crate::create::{CreateArgs, create};
 use crate::given::SECONDS_MAX;
 use crate::host;
 use crate::output::{self, Out};
+use crate::remote;
 use crate::target::{Client, NodeArgs, Target, segment};
 use state::{Kills, process_text, until, until_started, until_under};
 
@@ -44,6 +45,12 @@ pub(crate) struct VmArgs {
 enum VmCommand {
     /// Create a VM from a disk image or for an installer, and start it.
     Create(Box<CreateArgs>),
+    /// Log in to a guest with ssh, by way of any node.
+    Ssh(remote::SshArgs),
+    /// Serve the screen of a VM at a local port, for a VNC viewer.
+    Vnc(remote::VncArgs),
+    /// Connect the standard input and output to a TCP port of a guest.
+    Connect(remote::ConnectArgs),
     /// Type into the guest's first serial port, and see what it writes. Ctrl-] ends that.
     Console {
         /// Name of the VM.
@@ -247,6 +254,8 @@ fn here(here: &Here, command: VmCommand, out: Out) -> Result<()> {
         VmCommand::Start { on: Some(_), .. }
         | VmCommand::Vmms { on: Some(_) }
         | VmCommand::Create(_)
+        | VmCommand::Ssh(_)
+        | VmCommand::Connect(_)
         | VmCommand::Define { .. }
         | VmCommand::Edit { .. }
         | VmCommand::Delete { .. } => {
@@ -294,6 +303,7 @@ fn here(here: &Here, command: VmCommand, out: Out) -> Result<()> {
             out.done(&process_text(&name, &process), &process)?;
         }
         VmCommand::Console { name } => console::here(root, &name)?,
+        VmCommand::Vnc(args) => remote::vnc_here(root, &args, out)?,
         VmCommand::List => list(root, out)?,
         VmCommand::Pause { name } => {
             here.vmm(&name)?.pause(&name)?;
@@ -403,6 +413,9 @@ fn in_cluster(client: Client, command: VmCommand, out: Out) -> Result<()> {
         }
         VmCommand::Delete { name, volumes } => delete(client, &name, volumes, out)?,
         VmCommand::Console { name } => console::in_cluster(&client, &name)?,
+        VmCommand::Ssh(args) => remote::ssh(&client, &args)?,
+        VmCommand::Vnc(args) => remote::vnc(&client, &args, out)?,
+        VmCommand::Connect(args) => remote::connect(&client, &args)?,
         VmCommand::List => output::vms(&client, out)?,
         VmCommand::Status { name } => {
             let detail: VmDetail = client.get(&path(&name))?;

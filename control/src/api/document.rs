@@ -14,7 +14,7 @@ use utoipa::openapi::schema::{AdditionalProperties, Object, OneOfBuilder, Schema
 use utoipa::openapi::{ContentBuilder, Ref, RefOr, ResponseBuilder};
 use utoipa::{Number, OpenApi};
 
-use super::{console, disks, metrics, nodes, status, types, vm_process, vms, volumes, watch};
+use super::{disks, metrics, nodes, relay, status, types, usage, vm_process, vms, volumes, watch};
 use crate::cluster::vm_host::SECONDS_MAX;
 use crate::state::{MIRROR_MAX, NAME_BYTES_MAX, VOLUME_BYTES_MAX};
 
@@ -28,7 +28,8 @@ use crate::state::{MIRROR_MAX, NAME_BYTES_MAX, VOLUME_BYTES_MAX};
         nodes::drain_node, nodes::remove_node, disks::remove_disk, disks::give_up_disk, disks::accept_older_disk, nodes::command,
         vm_process::vm, vm_process::kill_vm, vm_process::pause_vm, vm_process::resume_vm, vm_process::swap_vm,
         vm_process::reboot_vm,
-        vm_process::add_volume, vm_process::remove_volume, console::console,
+        vm_process::add_volume, vm_process::remove_volume,
+        relay::console, relay::vnc, relay::port, usage::usage,
     ),
     components(schemas(types::Problem, types::Changes)),
     modifiers(&Tags, &Token, &Limits, &Nulls, &Variants, &Failures),

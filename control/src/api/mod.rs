@@ -10,14 +10,17 @@
 //! * `propose`: reads and changes the control state; `ask`: sends requests to nodes; `failure`, `names`: turn refusals
 //!   and node numbers into messages for users
 //! * handlers: `status` and `watch` (the state and its changes), `volumes` (with `room`, the space for them), `disks`,
-//!   `vms` (which VMs are to run), `vm_process` (changes to running VMs), `console`, `nodes`, `metrics` (with
+//!   `vms` (which VMs are to run), `vm_process` (changes to running VMs), `usage`, `nodes`, `metrics` (with
 //!   `metric_names`)
+//! * `relay`: streams to VMs, with `console` and `publish` (published ports)
+//! * `tls`: certificates; `client`, `stream`: connections to a node
 //!
 //! Every request carries the cluster's API token (`authorization: Bearer TOKEN`). Without it only the head of the
 //! request is read. The size of heads and bodies, the number of connections and the time for a request are limited.
-//! There is no encryption: put the port on a private network of the cluster, or behind a proxy that speaks TLS.
+//! The port speaks both TLS and plain HTTP.
 
 mod ask;
+mod client;
 mod connections;
 mod console;
 mod disks;
@@ -29,12 +32,17 @@ mod metrics;
 mod names;
 mod nodes;
 mod propose;
+mod publish;
+mod relay;
 mod room;
 mod server;
 mod status;
+mod stream;
 #[cfg(test)]
 mod tests;
+mod tls;
 pub mod types;
+mod usage;
 mod vm_process;
 mod vms;
 mod volumes;
@@ -52,9 +60,11 @@ use crate::cluster::vm_host::VmHost;
 use crate::cluster::{Agent, AgentHandle, LocalRequest, Reports};
 use crate::raft::Cluster;
 use crate::state::NodeId;
-pub use console::{LOST, end_when_lost};
+pub use client::{Credentials, Security, Untrusted};
 pub use document::document;
 use failure::Failure;
+pub use stream::Stream;
+pub use tls::certificate;
 
 /// How often the leader asks the nodes about their disks.
 const DISK_REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -66,7 +76,7 @@ struct Inner {
     host: Arc<dyn VmHost>,
     token: String,
     me: NodeId,
-    consoles: Arc<console::Consoles>,
+    relay: Arc<relay::Relay>,
 }
 
 /// The API of one node.
@@ -108,19 +118,25 @@ pub fn fuzz_body(bytes: &[u8]) {
 pub fn serve(agent: &mut Agent, host: Arc<dyn VmHost>) {
     let users = agent.users().expect("the API of this agent is already served");
     let cluster = agent.cluster();
+    let (me, token) = (cluster.identity().node, agent.config().api_token());
+    let tls = tls::server(&token, tls::hosts(agent.config()));
     let api = Api(Arc::new(Inner {
         agent: agent.handle(),
-        me: cluster.identity().node,
-        token: agent.config().api_token(),
+        relay: relay::Relay::new(me, cluster.views(), Arc::clone(&host), &token),
+        me,
+        token,
         cluster,
         host,
-        consoles: Arc::default(),
     }));
     agent
         .runtime()
         .spawn(collect_disk_reports(api.clone(), agent.reports()));
     agent.runtime().spawn(console::keep(api.clone()));
-    agent.runtime().spawn(server::run(users, router(api)));
+    let address = publish::address(&agent.config().listen);
+    agent
+        .runtime()
+        .spawn(publish::run(Arc::clone(&api.0.relay), address));
+    agent.runtime().spawn(server::run(users, router(api), tls.into()));
 }
 
 /// While this node leads, asks all nodes about their disks at regular intervals. The leader uses these reports to
@@ -156,7 +172,9 @@ fn router(api: Api) -> Router {
         .route("/v1/vms/{name}/resume", post(vm_process::resume_vm))
         .route("/v1/vms/{name}/reboot", post(vm_process::reboot_vm))
         .route("/v1/vms/{name}/swap", post(vm_process::swap_vm))
-        .route("/v1/vms/{name}/console", get(console::console))
+        .route("/v1/vms/{name}/console", get(relay::console))
+        .route("/v1/vms/{name}/vnc", get(relay::vnc))
+        .route("/v1/vms/{name}/port/{port}", get(relay::port))
         .route("/v1/vms/{name}/volumes", post(vm_process::add_volume))
         .route("/v1/vms/{name}/volumes/remove", post(vm_process::remove_volume))
         .route("/v1/nodes/{node}", delete(nodes::remove_node))
@@ -166,6 +184,7 @@ fn router(api: Api) -> Router {
         .route("/v1/disks/{disk}/give-up", post(disks::give_up_disk))
         .route("/v1/disks/{disk}/accept-older", post(disks::accept_older_disk))
         .route("/v1/openapi.json", get(document::openapi))
+        .route("/v1/usage", get(usage::usage))
         .route("/metrics", get(metrics::metrics))
         .fallback(async || {
             Failure(

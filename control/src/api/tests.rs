@@ -6,7 +6,9 @@ mod document;
 mod fake_vms;
 mod metrics;
 mod node;
+mod relay;
 mod restored;
+pub(super) mod tls;
 mod vms;
 
 use std::io::{BufRead, BufReader, Read, Write};
@@ -416,7 +418,12 @@ fn api(node: &Node) -> Api {
         host: node.vms.clone(),
         token: String::new(),
         me: node.cluster.identity().node,
-        consoles: Arc::default(),
+        relay: super::relay::Relay::new(
+            node.cluster.identity().node,
+            node.cluster.views(),
+            node.vms.clone(),
+            "",
+        ),
     }))
 }
 

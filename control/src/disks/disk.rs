@@ -14,6 +14,7 @@ use unibody_dataplane::store::Position;
 
 use super::OlderCopy;
 use super::restored::DiskContents;
+use crate::health::Monitor;
 use crate::spawn::spawn_or_abort;
 use crate::state::{DiskRecord, Refused, State};
 
@@ -86,6 +87,7 @@ pub(crate) struct NodeDisk {
     pub(crate) contents: DiskContents,
     /// How often the disk has failed or was taken out of service.
     pub(crate) failures: u64,
+    pub(crate) monitor: Monitor,
     failed_at: Option<Instant>,
     retries: u32,
     retry_at: Option<Instant>,
@@ -112,6 +114,7 @@ impl NodeDisk {
             found: Vec::new(),
             contents: DiskContents::default(),
             failures: 0,
+            monitor: Monitor::default(),
             failed_at: None,
             retries: 0,
             retry_at: None,

@@ -23,7 +23,7 @@ pub struct Changes {
 
 impl Changes {
     /// Records a new view that differs from the previous one only in `changed`.
-    pub(super) fn add(&mut self, changed: Changed) {
+    pub(crate) fn add(&mut self, changed: Changed) {
         self.views += 1;
         self.lists.push_back(Arc::new(changed));
         if self.lists.len() > KEPT {

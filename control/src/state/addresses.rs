@@ -76,7 +76,7 @@ pub struct Subnet {
 
 impl Subnet {
     /// The subnet that contains an address. `prefix` is 1 to 30.
-    pub(super) const fn around(address: Ipv4Addr, prefix: u8) -> Self {
+    pub(crate) const fn around(address: Ipv4Addr, prefix: u8) -> Self {
         let first = address.to_bits() & (u32::MAX << (32 - prefix));
         Subnet { first, prefix }
     }

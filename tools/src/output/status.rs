@@ -53,6 +53,13 @@ impl Text {
     }
 }
 
+/// A table with aligned columns.
+pub(crate) fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
+    let mut text = Text::default();
+    text.table(headings, rows);
+    text.0
+}
+
 /// Prints a part of a status: as JSON, or as text.
 fn print<T: serde::Serialize>(out: Out, part: &T, text: impl FnOnce(&mut Text)) -> Result<()> {
     if out.json {
@@ -309,6 +316,7 @@ fn disk_row(d: &DiskStatus) -> Vec<String> {
         true => format!("{} (suspect)", d.state),
         false => d.state.clone(),
     };
+    let health = d.health.as_ref().map(|health| format!(" (SMART {health})"));
     let ways = [(d.direct, ", direct"), (d.iopoll, ", polled")];
     let ways = ways.into_iter().filter(|(is, _)| *is).map(|(_, way)| way);
     vec![
@@ -317,7 +325,7 @@ fn disk_row(d: &DiskStatus) -> Vec<String> {
         d.kind.clone() + &ways.collect::<String>(),
         size(d.capacity),
         d.free.map_or_else(|| "-".into(), size),
-        state,
+        state + &health.unwrap_or_default(),
     ]
 }
 
@@ -326,6 +334,8 @@ fn disks_of_node(text: &mut Text, disks: &[DiskStatus]) {
     text.table(&DISK_HEADINGS, &rows);
     let reason = |disk: &DiskStatus| Some(format!("{}: {}", disk.name, disk.reason.as_ref()?));
     text.notes(disks.iter().filter_map(reason));
+    let health = |disk: &DiskStatus| Some(format!("{}: {}", disk.name, disk.health.as_ref()?.warning()?));
+    text.notes(disks.iter().filter_map(health));
 }
 
 fn disks_of_cluster(text: &mut Text, disks: &[DiskSummary]) {
@@ -349,7 +359,13 @@ fn disks_of_cluster(text: &mut Text, disks: &[DiskSummary]) {
             (false, true) if replicas > 0 => Some(format!("{replicas} replicas to move")),
             (false, _) => None,
         };
-        let all = [disk.disk.reason.clone(), moves, disk.warning.clone()];
+        let health = disk.disk.health.as_ref().and_then(|health| health.warning());
+        let all = [
+            disk.disk.reason.clone(),
+            moves,
+            disk.warning.clone(),
+            health.map(String::from),
+        ];
         let name = format!("{} {}", disk.node, disk.disk.name);
         all.into_iter()
             .flatten()

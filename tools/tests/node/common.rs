@@ -150,10 +150,13 @@ impl Node {
     /// line that it prints.
     pub(crate) fn spawn(arguments: &[&str], address: [&str; 2]) -> (Self, String) {
         let mut command = program();
-        command
-            .args(arguments)
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped());
+        command.args(arguments);
+        Node::spawn_command(command, address)
+    }
+
+    /// The same for a prepared command.
+    pub(crate) fn spawn_command(mut command: Command, address: [&str; 2]) -> (Self, String) {
+        command.stdin(Stdio::null()).stdout(Stdio::piped());
         let mut child = command.spawn().unwrap();
         let mut line = String::new();
         BufReader::new(child.stdout.take().unwrap())

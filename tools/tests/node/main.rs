@@ -8,6 +8,7 @@ mod client;
 mod common;
 mod disks;
 mod edges;
+mod health;
 mod images;
 mod lost;
 mod older;

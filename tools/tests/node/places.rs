@@ -116,11 +116,11 @@ fn paths_of_disks_may_have_colons() {
 }
 
 /// A loop device for a file. It is removed when this is dropped.
-struct Loop(String);
+pub(crate) struct Loop(pub(crate) String);
 
 impl Loop {
     /// `None` if this machine has no loop devices.
-    fn new(file: &str) -> Option<Self> {
+    pub(crate) fn new(file: &str) -> Option<Self> {
         let made = Command::new("losetup")
             .args(["--find", "--show", file])
             .output()

@@ -5,6 +5,7 @@ mod common;
 mod create;
 mod files;
 mod operator;
+mod remote;
 
 use common::{Cluster, can_run, vm, volume, wait};
 use unibody_vmm_adapter::VmmKind;

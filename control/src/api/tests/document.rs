@@ -271,7 +271,9 @@ fn answers_match_the_document() {
         let name = random.pick(&[NAMES[0], NAMES[1], NAMES[2], NAMES[3], "%FF", "gr%C3%B6%2F"]);
         let named = ["{name}", "{node}", "{disk}"]
             .iter()
-            .fold(path.clone(), |path, part| path.replace(part, name));
+            .fold(path.replace("{port}", "22"), |path, part| {
+                path.replace(part, name)
+            });
         let schema = &request["requestBody"]["content"]["application/json"]["schema"];
         let mut body = schema.is_object().then(|| random.value("", schema));
         if let Some(body) = body.as_mut().filter(|_| number % 2 == 0) {

@@ -123,11 +123,22 @@ fn every_released_name_is_served_beside_the_standard_one() {
     disk.counters.insert("faults_injected".into(), 1);
     disk.counters.insert("device_busy_us".into(), 1_250_000);
     disk.counters.insert("journal_size".into(), 2);
+    disk.health = Some(crate::health::DiskHealth {
+        celsius: Some(61),
+        wear_percent: Some(3),
+        media_errors: Some(0),
+        ..Default::default()
+    });
     let labels = [
         ("disk".to_owned(), disk.name.clone()),
         ("uuid".to_owned(), disk.uuid.clone()),
     ];
-    let served = parse(&metrics::text(&status, &node.cluster.status(), 0));
+    let served = parse(&metrics::text(
+        &status,
+        &[("m".into(), Default::default())].into(),
+        &node.cluster.status(),
+        0,
+    ));
     for line in RELEASED.lines() {
         let (name, kind) = line.split_once(' ').unwrap();
         let metric = served.get(name).unwrap_or_else(|| panic!("{name} is not served"));
@@ -145,6 +156,13 @@ fn every_released_name_is_served_beside_the_standard_one() {
         let value = |name| served[&format!("unibody_{name}")].values[&labels[..]];
         assert_eq!((value(standard), value(alias)), values, "{standard}");
     }
+    let health = ["health_passed", "temperature_celsius"]
+        .map(|name| served[&format!("unibody_disk_{name}")].values[&labels[..]]);
+    assert_eq!(health, [0.0, 61.0]);
+    assert!(
+        !served.contains_key("unibody_volume_read_us"),
+        "a new metric needs no alias"
+    );
     let to_heal = served["unibody_volume_to_heal_bytes"].values[&volume[..]];
     assert_eq!(to_heal, f64::from(3 << 20));
 }
