@@ -118,13 +118,20 @@ fn ova(place: &Place, vmdk: &str) -> String {
     ova
 }
 
-/// The cap is on the private memory of the command and of each program that it runs. The buffer that the command shares with
-/// the node has a fixed size, and does not count.
+/// This measures the peak resident memory of the command and of each program that it runs. A limit on the address space would
+/// count the unused stacks of `qemu-img`, whose number depends on the load.
 #[test]
 fn full_images_of_all_formats_need_less_memory_than_a_tenth_of_their_size() {
     const BYTES: u64 = 640 << 20;
     let place = Place::new();
-    let (node, original) = (node(&place), place.str("full.raw"));
+    let node = Node::start(&["--disk", "mem:2G", "--state", &place.str("state")]);
+    // On a disk, so many writes would hold up the tests that run beside this one.
+    let files = match rustix::fs::statvfs("/dev/shm") {
+        Ok(memory) if memory.f_bavail * memory.f_frsize > 4 * BYTES => tempfile::tempdir_in("/dev/shm"),
+        _ => tempfile::tempdir(),
+    };
+    let files = files.unwrap();
+    let original = format!("{}/full.raw", files.path().display());
     let mut file = File::create(&original).unwrap();
     let mut block = [0x5a; 4096];
     for number in 0..BYTES / 4096 {
@@ -132,17 +139,22 @@ fn full_images_of_all_formats_need_less_memory_than_a_tenth_of_their_size() {
         file.write_all(&block).unwrap();
     }
     let (control, socket) = (place.str("state/control.sock"), place.str("v.sock"));
-    let capped = |arguments: &[&str]| {
-        // The stack of each thread counts with its whole size.
-        let cap = [
-            &format!("--data={}", BYTES / 10),
-            "--stack=1048576",
+    let measure = |arguments: &[&str]| {
+        let report = place.str("peak");
+        let spool = format!("TMPDIR={}", files.path().display());
+        let time = [
+            &spool,
+            "time",
+            "-f",
+            "%M",
+            "-o",
+            &report,
             env!("CARGO_BIN_EXE_unibody"),
         ];
-        tool(
-            "prlimit",
-            &[&cap[..], arguments, &["--control", &control]].concat(),
-        );
+        tool("env", &[&time[..], arguments, &["--control", &control]].concat());
+        let kib: u64 = std::fs::read_to_string(report).unwrap().trim().parse().unwrap();
+        println!("{}: {kib} KiB", arguments.join(" "));
+        assert!(kib << 10 < BYTES / 10);
     };
     tool("zstd", &["-1", &original]);
     // Each export is compared with the original, and is the next import.
@@ -155,12 +167,12 @@ fn full_images_of_all_formats_need_less_memory_than_a_tenth_of_their_size() {
         ("vhd", "vpc"),
         ("raw", "raw"),
     ] {
-        capped(&[
+        measure(&[
             "volume", "create", "v", "--mirror", "1", "--socket", &socket, "--from", &image,
         ]);
         std::fs::remove_file(&image).unwrap();
-        image = place.str(&format!("out.{format}"));
-        capped(&["volume", "export", "v", &image]);
+        image = format!("{original}.{format}");
+        measure(&["volume", "export", "v", &image]);
         tool(
             "qemu-img",
             &["compare", "-f", driver, "-F", "raw", &image, &original],

@@ -40,6 +40,7 @@ const PACKAGES: &[(&str, &str)] = &[
         "/usr/lib/debian-installer/images/12/amd64",
     ),
     ("mmdebstrap", "/usr/bin/mmdebstrap"),
+    ("time", "/usr/bin/time"),
     ("fdisk", "/sbin/sfdisk"),
     ("dpkg-dev", "/usr/bin/dpkg-shlibdeps"),
 ];
