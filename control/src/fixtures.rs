@@ -6,7 +6,9 @@ use unibody_dataplane::ids::{CHUNK, DiskUuid};
 use unibody_dataplane::store::Position;
 
 use crate::cluster::NodeSetup;
-use crate::state::{Command, NodeId, State};
+use crate::state::{
+    Command, DefineVm, Event, EventKind, Link, NetworkKind, NicSpec, NodeId, Replaces, State, VmOptions,
+};
 
 /// The state of a node by itself that has these disks, each of 1 GiB and in its own failure domain.
 pub(crate) fn state_with(disks: impl IntoIterator<Item = DiskUuid>) -> State {
@@ -102,12 +104,43 @@ pub(crate) fn node_setup(name: &str, listen: &str, disks: &[&str]) -> NodeSetup 
 }
 
 /// An event of node `n1`.
-pub(crate) fn event(kind: crate::state::EventKind, text: &str) -> crate::state::Event {
-    crate::state::Event {
+pub(crate) fn event(kind: EventKind, text: &str) -> Event {
+    Event {
         time: 1_800_000_000,
         node: "n1".into(),
         kind: kind.name().into(),
         subject: "n2".into(),
         text: text.into(),
     }
+}
+
+/// A command that creates a NAT network.
+pub(crate) fn nat(name: &str, subnet: &str) -> Command {
+    let (subnet, port, mtu) = (subnet.parse().unwrap(), 7400, 1400);
+    Command::CreateNetwork {
+        name: name.into(),
+        kind: NetworkKind::Nat { subnet, port, mtu },
+        random: 1,
+    }
+}
+
+/// A NIC in a network, whose MAC the cluster chooses.
+pub(crate) fn nic(network: &str) -> NicSpec {
+    NicSpec {
+        link: Link::Network(network.into()),
+        mac: None,
+    }
+}
+
+/// A command that defines a VM with one byte of memory.
+pub(crate) fn define_vm(name: &str, volumes: &[&str], options: VmOptions, random: u128) -> Command {
+    Command::DefineVm(DefineVm {
+        name: name.into(),
+        replaces: Replaces::Any,
+        definition: "{}".into(),
+        memory: 1,
+        volumes: volumes.iter().map(|&volume| volume.into()).collect(),
+        options,
+        random,
+    })
 }

@@ -1,6 +1,7 @@
 //! Applies random commands to the control state, and checks its invariants after each.
 
 mod cases;
+mod vms;
 
 use std::collections::BTreeSet;
 
@@ -59,6 +60,8 @@ enum Step {
     PlaceVm(u8, u8, bool),
     LeaveVm(u8, bool),
     DeleteVm(u8),
+    /// A command of format 9.
+    Hosting(vms::Step),
     /// A command that is bound to the volume with the name or, if the flag is set, to an earlier one.
     Of(Box<Step>, bool),
     Batch(Vec<Step>),
@@ -105,6 +108,7 @@ fn single_step() -> impl Strategy<Value = Step> {
         2 => (0u8..4, 0u8..7, prop::bool::weighted(0.1)).prop_map(|(n, node, old)| Step::PlaceVm(n, node, old)),
         1 => (0u8..4, prop::bool::weighted(0.1)).prop_map(|(n, old)| Step::LeaveVm(n, old)),
         1 => (0u8..4).prop_map(Step::DeleteVm),
+        16 => vms::step().prop_map(Step::Hosting),
     ]
 }
 
@@ -384,6 +388,7 @@ fn command(state: &State, step: &Step) -> Option<Command> {
             (Command::Of { volume, command }, true) => command.of(VolumeId(volume - 1)),
             (command, _) => command,
         },
+        Step::Hosting(step) => vms::command(state, step)?,
         Step::DeleteVm(n) => Command::DeleteVm {
             name: format!("m{n}"),
         },
@@ -416,12 +421,16 @@ fn check_change(before: &State, after: &State, command: &Command, result: &Appli
         );
         return check_change(before, after, command, result);
     }
+    vms::check_change(before, after, command);
     for id in after.nodes.keys() {
         let placed = after.vms.values().filter(|vm| vm.node == Some(*id));
         let used: u64 = placed.map(|vm| vm.memory()).sum();
-        let shrunk = matches!(command, Command::NodeUp { .. } | Command::AddNode { .. });
+        let shrunk = matches!(
+            command,
+            Command::NodeUp { .. } | Command::AddNode { .. } | Command::SetMemory { .. }
+        );
         assert!(
-            used <= after.nodes[id].memory
+            used <= after.nodes[id].memory_for_vms()
                 || shrunk
                 || before.nodes[id].memory == after.nodes[id].memory && before.memory_free(*id) == 0,
             "{command:?}: memory reserved twice"
@@ -555,7 +564,7 @@ fn difference(before: &State, after: &State) -> Changed {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
     #[test]
-    fn random_commands_never_break_a_rule(cluster: bool, newest: bool, steps in prop::collection::vec(step(), 1..120)) {
+    fn random_commands_never_break_a_rule(cluster: bool, newest: bool, steps in prop::collection::vec(step(), 1..150)) {
         let mut state = State::default();
         if newest {
             state.apply(&Command::UseFormat { format: FORMAT }).unwrap();

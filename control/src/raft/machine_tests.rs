@@ -1,5 +1,7 @@
 //! Tests repeated requests, and the stored formats of log and snapshot.
 
+mod format_9;
+
 use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Membership};
 use proptest::prelude::*;
 use unibody_dataplane::config::{Change, Outcome, Proposal};

@@ -1,6 +1,8 @@
 //! The commands that change the control state. Raft's log holds them, so their JSON is a format
 //! (`docs/formats/control.md`). A new or changed command raises [`super::FORMAT`].
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use unibody_dataplane::config::Proposal;
 use unibody_dataplane::ids::{DiskUuid, VolumeId};
@@ -508,6 +510,13 @@ pub enum Command {
         /// The new MTU, if any.
         mtu: Option<u16>,
     },
+    /// Changes the interfaces of a bridged network on some nodes. Since format 9.
+    SetInterfaces {
+        /// Name.
+        name: String,
+        /// The nodes, and the new interface of each.
+        interfaces: BTreeMap<NodeId, String>,
+    },
     /// Deletes a network that no VM uses. Since format 9.
     DeleteNetwork {
         /// Name.
@@ -539,6 +548,7 @@ impl Command {
             | Command::Maintenance { .. }
             | Command::CreateNetwork { .. }
             | Command::EditNetwork { .. }
+            | Command::SetInterfaces { .. }
             | Command::DeleteNetwork { .. }
             | Command::RecordEvents(_) => 9,
             Command::Of { command, .. } => command.format(),

@@ -53,7 +53,7 @@ pub use events::{EVENT_BYTES_MAX, EVENTS_KEPT, Event, EventKind};
 pub use ha::{Fence, HA_NODES_MIN, VM_TIMEOUT, VM_TIMEOUTS};
 pub(crate) use ids::hex_u128;
 pub use ids::{DefinitionDigest, Disk, NodeId};
-pub use networks::{DEFAULT_NETWORK, NAT_MTU, NETWORKS_MAX, Network, NetworkKind, TUNNEL_PORT};
+pub use networks::{DEFAULT_NETWORK, MTUS, NAT_MTU, NETWORKS_MAX, Network, NetworkKind, TUNNEL_PORT, VLANS};
 pub use nics::{Link, NICS_MAX, Nic, NicSpec, PUBLISH_MAX, Publish, VmOptions, legacy_nics};
 pub(crate) use nodes::check_domain;
 pub use nodes::{ADDRESSES_MAX, NODES_MAX, Node};
@@ -175,7 +175,8 @@ impl State {
     pub fn apply(&mut self, command: &Command) -> Result<Applied, Refused> {
         let timeout = self.ha_timeout();
         let applied = self.apply_uncounted(command);
-        if self.ha_timeout() != timeout {
+        // The commands of a batch have each done this already.
+        if self.ha_timeout() != timeout && !matches!(command, Command::Batch(_)) {
             self.timeout_changed();
         }
         self.update_counts();
@@ -313,6 +314,7 @@ impl State {
             Command::Maintenance { node, on } => self.set_maintenance(*node, *on),
             Command::CreateNetwork { name, kind, random } => self.create_network(name, kind, *random),
             Command::EditNetwork { name, subnet, mtu } => self.edit_network(name, *subnet, *mtu),
+            Command::SetInterfaces { name, interfaces } => self.set_interfaces(name, interfaces),
             Command::DeleteNetwork { name } => self.delete_network(name),
             Command::RecordEvents(events) => self.record_events(events),
             Command::Batch(commands) => self.batch(commands),

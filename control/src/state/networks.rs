@@ -20,8 +20,10 @@ pub const NETWORKS_MAX: usize = 256;
 pub const TUNNEL_PORT: u16 = 7400;
 /// The default MTU of a NAT network.
 pub const NAT_MTU: u16 = 1400;
-const MTUS: RangeInclusive<u16> = 576..=9000;
-const VLANS: RangeInclusive<u16> = 1..=4094;
+/// The possible MTUs of a NAT network.
+pub const MTUS: RangeInclusive<u16> = 576..=9000;
+/// The possible VLANs.
+pub const VLANS: RangeInclusive<u16> = 1..=4094;
 /// The highest number of a network. A VXLAN identifier has 24 bits.
 const ID_MAX: u32 = (1 << 24) - 1;
 /// Longest name of a network interface in Linux, in bytes.
@@ -163,7 +165,7 @@ impl State {
         let (kind, last) = (kind.clone(), None);
         let network = Network { id, kind, last };
         self.check_network(name, &network)?;
-        self.check_against_nodes(&network)?;
+        self.check_against_nodes(name, &network)?;
         self.networks.insert(name.to_owned(), network);
         Ok(Applied::Done)
     }
@@ -186,7 +188,7 @@ impl State {
             return Ok(Applied::Done);
         }
         self.check_network(name, &network)?;
-        self.check_against_nodes(&network)?;
+        self.check_against_nodes(name, &network)?;
         if let Some((vm, _)) = self.vms.iter().find(|(_, vm)| vm.node.is_some() && vm.uses(name)) {
             return Err(Refused::Conflict(format!(
                 "VM {vm} runs in network {name}: stop all VMs of the network first"
@@ -195,6 +197,30 @@ impl State {
         if let Some(subnet) = renumbered {
             network.last = self.renumber(name, subnet)?;
         }
+        self.networks.insert(name.to_owned(), network);
+        Ok(Applied::Done)
+    }
+
+    pub(super) fn set_interfaces(
+        &mut self,
+        name: &str,
+        interfaces: &BTreeMap<NodeId, String>,
+    ) -> Result<Applied, Refused> {
+        let mut network = self.network(name)?.clone();
+        let NetworkKind::Bridge {
+            interface,
+            exceptions,
+            ..
+        } = &mut network.kind
+        else {
+            return Err(Refused::Invalid(format!(
+                "network {name} uses NAT, so it has no interface: create a bridged network instead"
+            )));
+        };
+        exceptions.extend(interfaces.clone());
+        exceptions.retain(|_, other| other != interface);
+        self.check_network(name, &network)?;
+        self.check_against_nodes(name, &network)?;
         self.networks.insert(name.to_owned(), network);
         Ok(Applied::Done)
     }
@@ -242,7 +268,7 @@ impl State {
     }
 
     /// Checks a new or changed network against the present nodes. This is not an invariant, since nodes can join later.
-    fn check_against_nodes(&self, network: &Network) -> Result<(), Refused> {
+    fn check_against_nodes(&self, name: &str, network: &Network) -> Result<(), Refused> {
         if let Some(subnet) = network.subnet()
             && let Some((node, address)) = self
                 .node_addresses()
@@ -257,7 +283,7 @@ impl State {
                 && let Some((other, _)) = self
                     .networks
                     .iter()
-                    .find(|(_, other)| other.uplink(id) == Some(uplink))
+                    .find(|(other, record)| *other != name && record.uplink(id) == Some(uplink))
             {
                 return Err(Refused::Conflict(format!(
                     "network {other} already uses {} of node {} in the same way: use that network, or another VLAN",
