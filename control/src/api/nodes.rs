@@ -1,4 +1,4 @@
-//! Drains and removes nodes, and forwards requests that only one particular node can fulfil.
+//! Changes, empties and removes nodes, and forwards requests that only one particular node can fulfil.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use super::ask::{ACTION_TIMEOUT, PASSED_ON};
 use super::extract::{JsonBody, Path};
 use super::failure::{Failure, conflict, unavailable};
 use super::names::{find_node, name_of};
-use super::types::Drain;
+use super::types::{Drain, FailOver, Maintenance, NodeMemory};
 use super::{Api, Done, disks};
 use crate::admin::{Answer, NodeStatus};
 use crate::cluster::LocalRequest;
 use crate::disks::file_path;
-use crate::state::{Command, NodeId, State as Control};
+use crate::state::{BATCH_MAX, Command, NodeId, State as Control};
 
 /// Pause between two checks of whether a new disk is in service.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -33,6 +33,65 @@ pub(super) async fn drain_node(
     let (view, _) = api.view().await;
     let node = find_node(&view.state, &node)?;
     api.propose_no_content(Command::Drain { node, on }).await
+}
+
+/// Starts or ends the maintenance of a node. Its VMs are shut down and started on other nodes, and its data stays.
+#[utoipa::path(post, path = "/v1/nodes/{node}/maintenance", params(("node" = String, Path)), request_body = Maintenance, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+pub(super) async fn maintain_node(
+    State(api): State<Api>,
+    Path(node): Path<String>,
+    JsonBody(Maintenance { on }): JsonBody<Maintenance>,
+) -> Done {
+    let node = find_node(&api.view().await.0.state, &node)?;
+    api.propose_no_content(Command::Maintenance { node, on }).await
+}
+
+/// Sets the memory that VMs may reserve on a node. VMs that run there keep theirs.
+#[utoipa::path(post, path = "/v1/nodes/{node}/memory", params(("node" = String, Path)), request_body = NodeMemory, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+pub(super) async fn set_memory(
+    State(api): State<Api>,
+    Path(node): Path<String>,
+    JsonBody(NodeMemory { memory }): JsonBody<NodeMemory>,
+) -> Done {
+    let node = find_node(&api.view().await.0.state, &node)?;
+    api.propose_no_content(Command::SetMemory { node, memory }).await
+}
+
+/// Lets other nodes start the VMs of a silent node, also those that the cluster does not move by itself. The caller has
+/// made sure that they no longer run. The answer names the VMs.
+#[utoipa::path(post, path = "/v1/nodes/{node}/fail-over", params(("node" = String, Path)), request_body = FailOver, responses((status = 200, body = FailOver), (status = "4XX", body = super::types::Problem)))]
+pub(super) async fn fail_over(
+    State(api): State<Api>,
+    Path(node): Path<String>,
+    JsonBody(FailOver { mut vms }): JsonBody<FailOver>,
+) -> Result<Json<FailOver>, Failure> {
+    let (view, _) = api.view().await;
+    let state = &*view.state;
+    let id = find_node(state, &node)?;
+    if id == api.0.me || api.ask(state, id, LocalRequest::Status).await.is_ok() {
+        return Err(conflict(format!(
+            "node {node} answers: `unibody node maintenance {node}` shuts its VMs down and moves them"
+        )));
+    }
+    let placed = state.vms.counts().nodes.get(&id).cloned().unwrap_or_default().vms;
+    if let Some(vm) = vms.iter().find(|vm| !placed.contains(*vm)) {
+        return Err(conflict(format!(
+            "there is no VM {vm} on node {node}: see `unibody vm list`"
+        )));
+    }
+    if vms.is_empty() {
+        vms.extend(placed);
+    }
+    for names in vms.chunks(BATCH_MAX) {
+        let abandon = |name: &String| Command::AbandonVm {
+            name: name.clone(),
+            epoch: state.vms[name].epoch,
+        };
+        // A command is refused only if its VM has left the node meanwhile.
+        let batch = Command::Batch(names.iter().map(abandon).collect());
+        api.propose(batch).await?;
+    }
+    Ok(Json(FailOver { vms }))
 }
 
 /// Removes a node that has no data and no VMs, together with its disks. It can join again only as a new node.
@@ -70,6 +129,11 @@ fn in_use(state: &Control, node: NodeId) -> Option<String> {
     let what = format!(
         "node {name} can not be removed yet: it has {replicas} replicas, {volumes} attached volumes and {vms} VMs"
     );
+    let mut placed = state.vms.values().filter(|vm| vm.node == Some(node));
+    let what = match placed.any(|vm| vm.failover_wait().is_none()) {
+        true => format!("{what}. If its machine is off, `unibody node fail-over {name}` moves the VMs"),
+        false => what,
+    };
     Some(match state.nodes.get(&node).is_some_and(|node| node.drain) {
         true => format!(
             "{what}. It is being drained: `unibody node drain {name} --wait` returns when it is empty"
@@ -101,6 +165,13 @@ pub(super) async fn command(
         let status = api.own_status().await;
         let status = status.ok_or_else(|| conflict("the node is busy: try again"))?;
         return Ok(Json(Answer::Status(Box::new(status))));
+    } else if let LocalRequest::Lacks { .. } = request {
+        // The answer has to be about the newest definitions.
+        if !api.view().await.1 {
+            return Err(unavailable(
+                "no majority of the nodes answers: try again when one does",
+            ));
+        }
     } else if let LocalRequest::DiskFail { disk, force: false } = &request {
         disks::check_copies(&api, &view.state, disk).await?;
     } else if let LocalRequest::DiskReturn { disk } = &request

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 
-use super::failure::{Failure, bad_request, explain, explain_timeout, unavailable};
+use super::failure::{Failure, bad_request, conflict, explain, explain_timeout, unavailable};
 use super::{Api, Done};
 use crate::raft::{ProposeError, View};
-use crate::state::{Applied, Command, Refused};
+use crate::state::{Applied, Command, FORMAT_WITH_NETWORKS, Refused, State};
 
 /// How long a request waits for its change to be committed.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -17,6 +17,18 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// How long a request waits for a majority to confirm the control state. After that it gets the last state that this
 /// node knows.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a request waits for a cluster of one node to raise its format. That normally takes one heartbeat.
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Refuses a request that needs format 9 while the cluster has an older one.
+pub(super) fn check_upgraded(state: &State) -> Result<(), Failure> {
+    match state.format >= FORMAT_WITH_NETWORKS {
+        true => Ok(()),
+        false => Err(conflict(
+            "some nodes run an older version of the program, which does not support this: upgrade and start all nodes first",
+        )),
+    }
+}
 
 impl Api {
     /// The control state, and whether a majority has confirmed that it is the newest.
@@ -26,6 +38,15 @@ impl Api {
             Ok(Ok(view)) => (view, true),
             _ => (cluster.view(), false),
         }
+    }
+
+    /// Like [`Api::view`]. In a cluster that was just founded, it first waits for the format with networks.
+    pub(super) async fn upgraded_view(&self) -> (Arc<View>, bool) {
+        let mut views = self.0.cluster.views();
+        let is_ready =
+            views.wait_for(|view| view.state.format >= FORMAT_WITH_NETWORKS || view.state.nodes.len() > 1);
+        drop(tokio::time::timeout(UPGRADE_TIMEOUT, is_ready).await);
+        self.view().await
     }
 
     /// Proposes a command and waits for its outcome. A refusal is returned as a failure, explained for the user.
@@ -44,6 +65,9 @@ impl Api {
     /// themselves.
     pub(super) async fn propose_raw(&self, command: Command) -> Result<Result<Applied, Refused>, Failure> {
         let cluster = &self.0.cluster;
+        if command.format() >= FORMAT_WITH_NETWORKS && cluster.view().state.format < FORMAT_WITH_NETWORKS {
+            check_upgraded(&self.upgraded_view().await.0.state)?;
+        }
         if command.grows_state()
             && let Some(why) = cluster.growth_refusal().await
         {

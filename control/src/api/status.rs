@@ -9,20 +9,26 @@ use axum::extract::State;
 use super::ask::Reported;
 use super::names::name_of;
 use super::types::{Balance, ClusterStatus, DiskSummary, NicSummary, NodeSummary, VmSummary, VolumeSummary};
-use super::{Api, room};
+use super::{Api, networks, placement, room};
 use crate::admin::{DiskStatus, NodeStatus, VolumeStatus};
+use crate::cluster::leader::fit;
 use crate::cluster::{self, DiskReport};
 use crate::planner::balance::{self, DiskUsage};
 use crate::raft;
-use crate::state::{Disk, DiskRecord, Link, Nic, Node, NodeId, ReplicaState, State as Control, Vm, Volume};
+use crate::state::{
+    Disk, DiskRecord, Fence, HA_NODES_MIN, Link, Nic, Node, NodeId, ReplicaState, State as Control, Vm,
+    Volume,
+};
 
 /// Nodes, disks, volumes and VMs of the cluster, and the progress of healing and balancing.
 #[utoipa::path(get, path = "/v1/status", responses((status = 200, body = ClusterStatus)))]
 pub(super) async fn status(State(api): State<Api>) -> Json<ClusterStatus> {
-    let (view, confirmed) = api.view().await;
+    let (view, confirmed) = api.upgraded_view().await;
     let mut reported = api.reports(&view.state).await;
     let raft = api.0.cluster.status();
     let state = &*view.state;
+    let mut vms = vms(state, Some(&reported));
+    explain_waiting(&api, state, &reported, &mut vms).await;
     let disks = disks(state, &reported);
     Json(ClusterStatus {
         node: name_of(state, api.0.me),
@@ -31,14 +37,14 @@ pub(super) async fn status(State(api): State<Api>) -> Json<ClusterStatus> {
         applied: view.applied,
         nodes: nodes(state, &raft, &reported),
         disks: with_warnings(state, &reported, disks),
-        vms: vms(state, Some(&reported)),
+        vms,
         volumes: volumes(state, &mut reported),
         balance: Balance {
             moving: balance::moving(state) as u64,
             left: balance::remaining(state),
         },
         space: room::space(state),
-        networks: Vec::new(),
+        networks: networks::summaries(state, &reported),
         format: state.format,
     })
 }
@@ -233,9 +239,71 @@ pub(super) fn vms(state: &Control, reported: Option<&Reported>) -> Vec<VmSummary
         summary.error = reported
             .filter(|_| may_have_failed)
             .and_then(|reported| last_error(state, reported, name, record.node));
+        match reported
+            .zip(record.node)
+            .map(|(reported, node)| (node, reported.get(&node)))
+        {
+            Some((_, Some(status))) => {
+                if summary.state == "running" && status.paused.contains(name) {
+                    summary.state = "paused".into();
+                }
+                summary.cut_off = status.cut_off.get(name).cloned();
+            }
+            Some((node, None)) => summary.error = Some(on_silent_node(state, record, node)),
+            None => {}
+        }
         summary
     };
     state.vms.iter().map(summary).collect()
+}
+
+/// What happens to a VM whose node does not answer.
+fn on_silent_node(state: &Control, vm: &Vm, node: NodeId) -> String {
+    let node = name_of(state, node);
+    let next = match (vm.failover_wait(), vm.fence) {
+        (Some(_), Fence::Seconds(seconds)) => {
+            format!(
+                "{seconds} s after its last lease the VM is cut off from the network, and then taken from it"
+            )
+        }
+        (Some(_), _) => "The VM is taken from it when its lease is over".into(),
+        (None, _) => {
+            let why = match (vm.ha, state.nodes.len() < HA_NODES_MIN) {
+                (false, _) => "it has `ha = false`",
+                (true, true) => "a cluster of fewer than three nodes can not cut it off",
+                (true, false) => "the node has not confirmed that it would cut it off",
+            };
+            format!(
+                "The VM may still run, and stays there because {why}. Its volumes do not heal meanwhile. If the machine is off, `unibody node fail-over {node}` moves the VM"
+            )
+        }
+    };
+    format!("node {node} does not answer. {next}")
+}
+
+/// Adds to VMs that need a node and fit on none what each node lacks. `vms` is sorted by name.
+pub(super) async fn explain_waiting(api: &Api, state: &Control, reported: &Reported, vms: &mut [VmSummary]) {
+    let mut question = fit::question(state, |node| reported.contains_key(&node));
+    question
+        .vms
+        .retain(|name, _| vms.binary_search_by(|vm| vm.name.cmp(name)).is_ok());
+    let survey = api.survey(state, question).await;
+    for vm in vms {
+        vm.waits_for = placement::waits_for(state, &survey, &vm.name);
+        if !vm.waits_for.is_empty() {
+            let other = if vm.node.is_some() { "other " } else { "" };
+            let nodes = vm
+                .waits_for
+                .iter()
+                .map(|(node, reasons)| format!("Node {node}: {}", reasons.join("; ")));
+            let silent = vm.error.take().filter(|_| vm.state == "unknown");
+            let parts: Vec<_> = [format!("it fits on no {other}node")]
+                .into_iter()
+                .chain(nodes)
+                .collect();
+            vm.error = Some(silent.map_or(String::new(), |silent| silent + ", but ") + &parts.join(". "));
+        }
+    }
 }
 
 /// Summarises a VM. `runs`: whether it runs on the node on which it is placed, or `None` if that is unknown.

@@ -238,14 +238,17 @@ pub struct NewNetwork {
     pub vlan: Option<u16>,
 }
 
-/// A change of a NAT network. What is absent stays as it is.
+/// A change of a network. What is absent stays as it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkEdit {
-    /// The new subnet. All VMs of the network get new addresses.
+    /// For a bridged network: new interfaces, by the name of the node. Other nodes keep theirs.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub exceptions: BTreeMap<String, String>,
+    /// For NAT: the new subnet. All VMs of the network get new addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subnet: Option<String>,
-    /// The new MTU of guests.
+    /// For NAT: the new MTU of guests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u16>,
 }
@@ -364,11 +367,18 @@ pub struct Attached {
 }
 
 /// The definition of a VM.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VmDefinition {
     /// The definition as TOML, as in a file for `unibody vm start`, but without the sockets of the volumes.
     pub definition: String,
+    /// The definition as the client has read it. The request is refused if the VM has another one by now.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Object>)]
+    pub replaces: Option<serde_json::Value>,
+    /// Refuse the request if the VM exists.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub only_new: bool,
 }
 
 /// The data that can not be read after a disk was given up.

@@ -6,10 +6,16 @@ use axum::http::StatusCode;
 use super::extract::{JsonBody, OptionalBody, Path};
 use super::failure::{Failure, bad_request, conflict, explain};
 use super::names::{find_optional, name_of};
+use super::placement::fits_on;
+use super::propose::check_upgraded;
 use super::types::{OnNode, VmDefinition, VmStop};
 use super::{Api, Done};
-use crate::cluster::vm_host::{SECONDS_MAX, VmNeeds};
-use crate::state::{Applied, Command, Refused, State as Control, VmSpec};
+use crate::cluster::leader::fit::Question;
+use crate::cluster::vm_host::{NicLink, SECONDS_MAX, VmNeeds};
+use crate::state::{
+    Applied, Command, DefineVm, DefinitionDigest, FORMAT_WITH_NETWORKS, Link, NicSpec, Publish, Refused,
+    Replaces, State as Control, VmOptions, VmSpec,
+};
 
 /// Longest name in a VM's definition that every released version accepts, bytes.
 const SHORT_NAME_BYTES: usize = 48;
@@ -39,27 +45,103 @@ pub(super) fn check_names(state: &Control, needs: &VmNeeds) -> Result<(), Failur
     }
 }
 
+/// The NICs, published ports and `ha` of a definition, as the state takes them.
+fn options(needs: &VmNeeds) -> Result<VmOptions, Failure> {
+    let mut options = VmOptions {
+        ha: needs.ha,
+        ..VmOptions::default()
+    };
+    for nic in &needs.nics {
+        let link = match nic.link.clone() {
+            NicLink::Network(name) => Link::Network(name),
+            NicLink::Tap(name) => Link::Tap(name),
+        };
+        let mac = nic
+            .mac
+            .as_deref()
+            .map(str::parse)
+            .transpose()
+            .map_err(bad_request)?;
+        options.nics.push(NicSpec { link, mac });
+    }
+    for &(node_port, guest_port) in &needs.publish {
+        if node_port == crate::network::DNS_PORT {
+            return Err(bad_request(format!(
+                "the nodes use port {node_port} for the DNS of guests: publish another port"
+            )));
+        }
+        options.publish.push(Publish {
+            node_port,
+            guest_port,
+        });
+    }
+    Ok(options)
+}
+
+/// The definition that a request may replace.
+fn replaces(state: &Control, name: &str, request: &VmDefinition) -> Result<Replaces, Failure> {
+    let expected = match (&request.replaces, request.only_new) {
+        (None, false) => return Ok(Replaces::Any),
+        (None, true) => return Ok(Replaces::Nothing),
+        (Some(_), true) => {
+            return Err(bad_request(
+                "`replaces` and `only_new` contradict each other: use one of them",
+            ));
+        }
+        (Some(expected), false) => expected,
+    };
+    let vm = state.vms.get(name).ok_or(Refused::NoVm(name.to_owned()))?;
+    let present = serde_json::from_str::<serde_json::Value>(&vm.spec.definition);
+    match present.is_ok_and(|present| present == *expected) {
+        true => Ok(Replaces::Only(DefinitionDigest::of(&vm.spec.definition))),
+        false => Err(Refused::Overtaken {
+            name: name.to_owned(),
+        }
+        .into()),
+    }
+}
+
 /// Defines a VM, or replaces its definition. A running VM gets the new definition at its next start.
 #[utoipa::path(put, path = "/v1/vms/{name}", params(("name" = String, Path)), request_body = VmDefinition, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
 pub(super) async fn define_vm(
     State(api): State<Api>,
     Path(name): Path<String>,
-    JsonBody(VmDefinition { definition }): JsonBody<VmDefinition>,
+    JsonBody(request): JsonBody<VmDefinition>,
 ) -> Done {
-    let (needs, definition) = api.0.host.check(&definition).map_err(bad_request)?;
+    let (needs, definition) = api.0.host.check(&request.definition).map_err(bad_request)?;
     if needs.name != name {
         return Err(bad_request(format!(
             "this is the definition of VM {}, not of VM {name}",
             needs.name
         )));
     }
-    let (view, _) = api.view().await;
-    check_names(&view.state, &needs)?;
+    let (view, _) = api.upgraded_view().await;
+    let state = &*view.state;
+    check_names(state, &needs)?;
+    let replaces = replaces(state, &name, &request)?;
+    if state.format >= FORMAT_WITH_NETWORKS {
+        let define = DefineVm {
+            name,
+            replaces,
+            definition,
+            options: options(&needs)?,
+            memory: needs.memory,
+            volumes: needs.volumes,
+            random: crate::raft::random(),
+        };
+        return api.propose_no_content(Command::DefineVm(define)).await;
+    }
+    if needs.needs_format_9 {
+        check_upgraded(state)?;
+    }
     let (memory, volumes) = (needs.memory, needs.volumes);
-    let command = match view.state.vms.contains_key(&name) {
+    let command = match state.vms.contains_key(&name) && replaces != Replaces::Nothing {
         true => Command::DescribeVm {
             name,
-            of: None,
+            of: match replaces {
+                Replaces::Only(digest) => Some(digest),
+                _ => None,
+            },
             definition,
             memory,
             volumes,
@@ -78,8 +160,8 @@ pub(super) async fn define_vm(
     api.propose_no_content(command).await
 }
 
-/// Starts a VM on the named node, or on one that has room. From then on the cluster keeps it running: if its node
-/// fails, another node starts it.
+/// Starts a VM on the named node, or on one on which it fits. If it fits on none, it waits, and its status says for
+/// what. From then on the cluster keeps it running: if its node fails and it has `ha`, another node starts it.
 #[utoipa::path(post, path = "/v1/vms/{name}/start", params(("name" = String, Path)), request_body = OnNode, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
 pub(super) async fn start_vm(
     State(api): State<Api>,
@@ -100,20 +182,29 @@ pub(super) async fn start_vm(
     };
     if let Some(present) = vm.node {
         let node = name_of(state, present);
-        return Err(conflict(format!("VM {name} is on node {node}: stop it first")));
+        let hint = match vm.failover_wait() {
+            Some(_) => String::new(),
+            None => format!(". If that machine is off, also run `unibody node fail-over {node}`"),
+        };
+        return Err(conflict(format!(
+            "VM {name} is on node {node}: stop it first{hint}"
+        )));
+    }
+    let question = Question {
+        vms: [(name.clone(), vm.clone())].into(),
+        nodes: vec![node],
+    };
+    if let Err(reasons) = fits_on(state, &api.survey(state, question).await, &name, node) {
+        let (node, reasons) = (name_of(state, node), reasons.join("; "));
+        return Err(conflict(format!(
+            "VM {name} can not start on node {node}: {reasons}"
+        )));
     }
     let place = Command::PlaceVm {
         name: name.clone(),
         node: Some(node),
         epoch: vm.epoch,
     };
-    // If the placement is refused, `run` must not take effect, or the leader would place the VM on a node of its own
-    // choice. A batch carries out its second command even if the first is refused, so the placement is first tried on a
-    // copy of the state.
-    state
-        .clone()
-        .apply(&place)
-        .map_err(|refused| explain(state, refused))?;
     let Applied::Batch(outcomes) = api.propose(Command::Batch(vec![place, run])).await? else {
         let why = format!(
             "the cluster gave an unexpected answer to the start of VM {name}: check `unibody vm status {name}`"

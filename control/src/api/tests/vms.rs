@@ -87,6 +87,10 @@ fn long_names_are_refused_until_all_nodes_accept_them() {
         name: name(vm),
         memory: 1,
         volumes: vec![name(1), name(volume)],
+        nics: Vec::new(),
+        publish: Vec::new(),
+        ha: true,
+        needs_format_9: false,
     };
     let mut state = Control::default();
     assert!(check_names(&state, &needs(48, 48)).is_ok());
@@ -434,37 +438,25 @@ fn a_request_for_a_vm_on_a_node_that_hangs_fails_soon() {
     );
 }
 
-/// A node may lack a kernel or a VMM that another node has.
+/// The node gives up the placement after some attempts. The other node is silent, so it gets the VM again.
 #[test]
-fn a_vm_that_does_not_start_moves_to_another_node_and_its_status_has_the_error() {
+fn a_vm_that_does_not_start_is_placed_again_and_its_status_has_the_error() {
     let node = Node::start();
     node.vms.lock().starts_fail = true;
     define(&node, "m 1");
+    let epoch = || node.cluster.view().state.vms["m"].epoch;
+    let first = epoch();
     node.done("POST", "/v1/vms/m/start", &json!({}));
     node.wait("the status says why the VM does not run", |status| {
         let vm = &status["vms"][0];
         vm["state"] == "starting" && vm["error"] == "on node n1: there is no kernel"
     });
-    let other = NodeId(77);
-    let add = Command::AddNode {
-        node: other,
-        store: 77,
-        name: "n2".into(),
-        addresses: vec![DEAD_ADDRESS.into()],
-        domain: "n2".into(),
-        memory: 1 << 30,
-        incarnation: 1,
-    };
-    let cluster = &node.cluster;
-    cluster.propose(cluster.request(), &add).unwrap();
-    let end = Instant::now() + Duration::from_secs(30);
-    while cluster.view().state.vms["m"].node != Some(other) {
-        assert!(Instant::now() < end, "the VM stays on a node that can not run it");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    // The other node does not answer, and the first one can run the VM now.
+    let add = add_node(NodeId(77), "n2", &crate::fixtures::free_address());
+    node.cluster.propose(node.cluster.request(), &add).unwrap();
+    node.done("POST", "/v1/nodes/n2/memory", &json!({ "memory": 1 << 30 }));
+    node.wait("the node gives the VM up", |_| epoch().wrapping_sub(first) > 1);
     node.vms.lock().starts_fail = false;
-    node.wait("the VM runs on the first node", |status| {
+    node.wait("the VM runs", |status| {
         let vm = &status["vms"][0];
         vm["state"] == "running" && vm["error"].is_null()
     });

@@ -32,7 +32,7 @@ fn observed(state: &State, health: &BTreeMap<NodeId, NodeHealth>) -> ObservedSta
 
 /// Plans the next actions. Disks are planned only if there is nothing else to do.
 fn next_actions(state: &State, health: &BTreeMap<NodeId, NodeHealth>) -> Vec<Action> {
-    let actions = failover::plan(state, health);
+    let actions = failover::tests::plan(state, health);
     if !actions.is_empty() {
         return actions;
     }
@@ -514,7 +514,7 @@ fn a_replica_on_a_lost_node_is_kept_while_no_other_is_in_service() {
     let before = state.volumes["v"].chunks.clone();
     let mut health = alive(3);
     health.insert(NodeId(1), NodeHealth::Out);
-    until_done(&mut state, |state| failover::plan(state, &health));
+    until_done(&mut state, |state| failover::tests::plan(state, &health));
     let closed = [20, 21].map(|disk| Disk(DiskUuid(disk)));
     let plan_without = |state: &State, closed: &[Disk]| {
         let mut observed = observed(state, &health);

@@ -2,17 +2,19 @@
 //! heals, and every VM that should run gets a node. Disks are less urgent, and are planned only when there is nothing
 //! to do here: see `evacuate` and `balancing`.
 //!
-//! The plan depends only on the control state and on the health of the nodes. The state checks each command again when
-//! it is applied, so a plan from an old state does no harm.
+//! The plan depends only on the control state and on what is known of the nodes. The state checks each command again
+//! when it is applied, so a plan from an old state does no harm.
 //!
 //! This module does not decide when a lease is over. `raft` does (see [`Action::Take`]).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use unibody_dataplane::plane::VOLUMES_MAX;
 
+use super::fit::{Candidate, Survey, fits};
 use crate::cluster::COMMANDS_PER_ENTRY;
-use crate::state::{Command, NodeId, ReplicaState, State, Vm, Volume};
+use crate::state::{Command, FORMAT_WITH_NETWORKS, NodeId, ReplicaState, State, Vm, Volume};
 
 /// The health of a node, as the leader sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,58 +38,93 @@ pub(crate) enum Action {
     Do(Command),
 }
 
+/// What the leader needs to know, beyond the health of the nodes, to move VMs.
+#[derive(Default)]
+pub(crate) struct VmFacts {
+    /// For each silent node, the whole seconds for which it has certainly had no lease.
+    pub(super) waited: BTreeMap<NodeId, u64>,
+    pub(super) survey: Arc<Survey>,
+}
+
 /// Plans the next actions.
-pub(crate) fn plan(state: &State, health: &BTreeMap<NodeId, NodeHealth>) -> Vec<Action> {
+pub(crate) fn plan(state: &State, health: &BTreeMap<NodeId, NodeHealth>, facts: &VmFacts) -> Vec<Action> {
     let health = |node: NodeId| health.get(&node).copied().unwrap_or(NodeHealth::Suspect);
+    let mut placer = VmPlacer::new(state, &facts.survey, &health);
     let mut actions = Vec::new();
-    for (&node, _) in state
-        .nodes
-        .iter()
-        .filter(|(node, _)| matches!(health(**node), NodeHealth::Down | NodeHealth::Out))
-    {
-        let commands = take_from(state, node, &health);
+    let is_down = |node: &&NodeId| matches!(health(**node), NodeHealth::Down | NodeHealth::Out);
+    for &node in state.nodes.keys().filter(is_down) {
+        let mut commands = take_volumes(state, node);
+        let waited = facts.waited.get(&node).copied().unwrap_or(0);
+        commands.extend(take_vms(state, node, waited, &mut placer));
         let batches = commands.chunks(COMMANDS_PER_ENTRY);
         actions.extend(batches.map(|batch| Action::Take(node, Command::Batch(batch.to_vec()))));
     }
     actions.extend(assign_owners(state, &health).into_iter().map(Action::Do));
-    actions.extend(place_vms(state, &health).into_iter().map(Action::Do));
+    actions.extend(place_vms(state, &health, &mut placer).into_iter().map(Action::Do));
     actions
 }
 
-/// Takes all volumes and VMs from a node that is down.
-fn take_from(state: &State, node: NodeId, health: &impl Fn(NodeId) -> NodeHealth) -> Vec<Command> {
-    let mut commands = Vec::new();
-    if state.volumes.counts().owned.contains_key(&node) {
-        let owned = state
-            .volumes
-            .iter()
-            .filter(|(_, volume)| volume.owner == Some(node));
-        commands.extend(owned.map(|(name, volume)| Command::Revoke {
+/// The VMs that are placed on a node.
+fn vms_on(state: &State, node: NodeId) -> Vec<(&String, &Arc<Vm>)> {
+    let counts = state.vms.counts();
+    let names = counts.nodes.get(&node).into_iter().flat_map(|placed| &placed.vms);
+    names.filter_map(|name| state.vms.get_key_value(name)).collect()
+}
+
+/// Takes the volumes from a node that is down, except those that [`Command::TakeVm`] takes with their VMs.
+fn take_volumes(state: &State, node: NodeId) -> Vec<Command> {
+    let is_owned = |volume: &Volume| volume.owner == Some(node);
+    let goes_with_vm =
+        |name: &str| state.format >= FORMAT_WITH_NETWORKS && state.node_using(name) == Some(node);
+    // VMs can stay on a lost node for long. Counting their volumes avoids a loop over all volumes in each round.
+    let of_vms = vms_on(state, node)
+        .into_iter()
+        .flat_map(|(_, vm)| &vm.spec.volumes);
+    let kept = of_vms
+        .filter(|name| goes_with_vm(name) && is_owned(&state.volumes[*name]))
+        .count();
+    if state
+        .volumes
+        .counts()
+        .owned
+        .get(&node)
+        .is_none_or(|owned| *owned == kept)
+    {
+        return Vec::new();
+    }
+    let volumes = state.volumes.iter();
+    volumes
+        .filter(|(name, volume)| is_owned(volume) && !goes_with_vm(name))
+        .map(|(name, volume)| Command::Revoke {
             name: name.clone(),
             generation: volume.generation,
-        }));
-    }
-    if !state.vms.counts().nodes.contains_key(&node) {
-        return commands;
-    }
-    let mut free_memory = FreeMemory::new(state, health);
-    for (name, vm) in &state.vms {
-        if vm.node == Some(node) {
-            // If a VM should stop, or fits on no other node, it gets no node at all. If it kept the dead node, its
-            // volumes would be handed to that node. Each round looks for room again.
-            let to = if vm.spec.run {
-                free_memory.reserve(vm.spec.memory, None)
-            } else {
-                None
-            };
-            commands.push(Command::PlaceVm {
-                name: name.clone(),
+        })
+        .collect()
+}
+
+/// Takes the VMs that can no longer send from a node that has had no lease for `seconds`.
+fn take_vms(state: &State, node: NodeId, seconds: u64, placer: &mut VmPlacer<'_>) -> Vec<Command> {
+    let take = |(name, vm): (&String, &Arc<Vm>)| {
+        let waited = vm.failover_wait().filter(|wait| u64::from(*wait) <= seconds)?;
+        // If a VM should stop, or fits on no other node, it gets no node at all. If it kept the dead node, its volumes
+        // would be handed to that node. Each round looks for room again.
+        let to = vm.spec.run.then(|| placer.reserve(name, vm, None)).flatten();
+        let (name, epoch) = (name.clone(), vm.epoch);
+        Some(match state.format >= FORMAT_WITH_NETWORKS {
+            true => Command::TakeVm {
+                name,
+                epoch,
+                waited,
+                to,
+            },
+            false => Command::PlaceVm {
+                name,
                 node: to,
-                epoch: vm.epoch,
-            });
-        }
-    }
-    commands
+                epoch,
+            },
+        })
+    };
+    vms_on(state, node).into_iter().filter_map(take).collect()
 }
 
 /// Most volumes that a node can own. While the state has format 6, some nodes may run an older version, which supports
@@ -107,9 +144,10 @@ fn assign_owners(state: &State, health: &impl Fn(NodeId) -> NodeHealth) -> Vec<C
     let mut load = counts.owned.clone();
     let free = counts.free.iter();
     for (name, volume) in free.filter_map(|name| state.volumes.get_key_value(name)) {
-        let user = state
-            .node_using(name)
-            .filter(|node| health(*node) == NodeHealth::Up);
+        // A node that shuts down releases its volumes. They stay with a VM that is not taken from it at once.
+        let stays = |vm: &&Vm| vm.failover_wait() != Some(0) || vm.node.map(health) == Some(NodeHealth::Up);
+        let vm = state.vm_using(name).map(|vm| &*state.vms[vm]);
+        let user = vm.filter(stays).and_then(|vm| vm.node);
         let nearest = || {
             let local_replicas = replicas_by_node(state, volume);
             state
@@ -121,7 +159,7 @@ fn assign_owners(state: &State, health: &impl Fn(NodeId) -> NodeHealth) -> Vec<C
                 .max_by_key(|node| {
                     let owned = load.get(node).copied().unwrap_or(0);
                     (
-                        !state.nodes[node].drain,
+                        !state.nodes[node].is_vacating(),
                         local_replicas.get(node).copied().unwrap_or(0),
                         std::cmp::Reverse(owned),
                         std::cmp::Reverse(*node),
@@ -153,48 +191,75 @@ fn replicas_by_node(state: &State, volume: &Volume) -> BTreeMap<NodeId, usize> {
     found
 }
 
-/// The memory that each usable node still has for VMs, while VMs are being placed.
-struct FreeMemory(BTreeMap<NodeId, u64>);
+/// Chooses nodes for the VMs of one round, and counts the memory that they will need.
+struct VmPlacer<'a> {
+    state: &'a State,
+    survey: &'a Survey,
+    nodes: Vec<Candidate>,
+}
 
-impl FreeMemory {
-    /// The free memory of all nodes that answer and are not being drained.
-    fn new(state: &State, health: &impl Fn(NodeId) -> NodeHealth) -> Self {
-        let usable = |node: &NodeId| health(*node) == NodeHealth::Up && !state.nodes[node].drain;
-        let free = state.nodes.keys().copied().filter(usable);
-        FreeMemory(free.map(|node| (node, state.memory_free(node))).collect())
+impl<'a> VmPlacer<'a> {
+    fn new(state: &'a State, survey: &'a Survey, health: &impl Fn(NodeId) -> NodeHealth) -> Self {
+        let candidate = |&node| Candidate {
+            node,
+            is_up: health(node) == NodeHealth::Up,
+            free: state.memory_free(node),
+        };
+        let nodes = state.nodes.keys().map(candidate).collect();
+        VmPlacer { state, survey, nodes }
     }
 
-    /// Reserves memory on `preferred` if it has enough, or else on the node that has most. Returns the node.
-    fn reserve(&mut self, memory: u64, preferred: Option<NodeId>) -> Option<NodeId> {
-        let fits = |node: &NodeId| self.0.get(node).is_some_and(|free| *free >= memory);
-        let best = || {
-            let fit = self.0.iter().filter(|(_, free)| **free >= memory);
-            fit.max_by_key(|(node, free)| (**free, std::cmp::Reverse(**node)))
-                .map(|(node, _)| *node)
+    /// Reserves memory on a node on which the VM fits, and returns that node. Nodes on which the VM has recently failed
+    /// to start come last. Among the rest, `preferred` comes first, then the node with the most free memory.
+    fn reserve(&mut self, name: &str, vm: &Vm, preferred: Option<NodeId>) -> Option<NodeId> {
+        let (state, survey) = (self.state, self.survey);
+        let has_failed = |node| {
+            survey
+                .lacks(name, vm, node)
+                .is_some_and(|lacks| lacks.failed.is_some())
         };
-        let node = preferred.filter(fits).or_else(best)?;
-        *self.0.get_mut(&node)? -= memory;
-        Some(node)
+        let nodes = self.nodes.iter_mut();
+        let best = nodes
+            .filter(|on| fits(state, survey, name, vm, **on).is_ok())
+            .max_by_key(|on| {
+                (
+                    !has_failed(on.node),
+                    Some(on.node) == preferred,
+                    on.free,
+                    std::cmp::Reverse(on.node),
+                )
+            })?;
+        best.free -= vm.spec.memory;
+        Some(best.node)
     }
 }
 
-/// Gives a node to every VM that should run and has none. Of the VMs on drained nodes, one at a time is told to leave,
-/// if another node has room for it.
-fn place_vms(state: &State, health: &impl Fn(NodeId) -> NodeHealth) -> Vec<Command> {
-    let mut free_memory = FreeMemory::new(state, health);
+/// Gives a node to every VM that should run and has none. Of the VMs on nodes that are drained or in maintenance, one
+/// at a time is told to leave, if it fits on another node.
+fn place_vms(
+    state: &State,
+    health: &impl Fn(NodeId) -> NodeHealth,
+    placer: &mut VmPlacer<'_>,
+) -> Vec<Command> {
+    let is_up = |node| health(node) == NodeHealth::Up;
     let mut commands = Vec::new();
     let mut is_one_leaving = false;
     let counts = state.vms.counts();
-    for vm in counts.leaving.iter().filter_map(|name| state.vms.get(name)) {
+    let leaving = counts
+        .leaving
+        .iter()
+        .filter_map(|name| state.vms.get_key_value(name));
+    // A VM that stays on a lost node must not hold up the others.
+    for (name, vm) in leaving.filter(|(_, vm)| vm.node.is_some_and(is_up) || vm.failover_wait().is_some()) {
         // The memory that was found for this VM when it was told to leave stays reserved until it has moved.
-        free_memory.reserve(vm.spec.memory, None);
+        placer.reserve(name, vm, None);
         is_one_leaving = true;
     }
     let waiting = counts.waiting.iter();
     for (name, vm) in waiting.filter_map(|name| state.vms.get_key_value(name)) {
         let owner = |volume: &String| state.volumes.get(volume)?.owner;
         let preferred = vm.spec.volumes.first().and_then(owner);
-        if let Some(node) = free_memory.reserve(vm.spec.memory, preferred) {
+        if let Some(node) = placer.reserve(name, vm, preferred) {
             commands.push(Command::PlaceVm {
                 name: name.clone(),
                 node: Some(node),
@@ -202,13 +267,14 @@ fn place_vms(state: &State, health: &impl Fn(NodeId) -> NodeHealth) -> Vec<Comma
             });
         }
     }
-    let drained = |node: NodeId| state.nodes[&node].drain && health(node) == NodeHealth::Up;
-    let mut can_leave = |vm: &Vm| {
-        vm.spec.run && vm.node.is_some_and(drained) && free_memory.reserve(vm.spec.memory, None).is_some()
-    };
+    let vacating = state
+        .nodes
+        .iter()
+        .filter(|(id, node)| node.is_vacating() && is_up(**id));
+    let mut vms = vacating.flat_map(|(id, _)| vms_on(state, *id));
     if !is_one_leaving
-        && state.nodes.values().any(|node| node.drain)
-        && let Some((name, vm)) = state.vms.iter().find(|(_, vm)| can_leave(vm))
+        && let Some((name, vm)) =
+            vms.find(|(name, vm)| vm.spec.run && placer.reserve(name, vm, None).is_some())
     {
         commands.push(Command::LeaveVm {
             name: name.clone(),

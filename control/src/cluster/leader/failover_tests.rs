@@ -9,6 +9,11 @@ use unibody_dataplane::ids::DiskUuid;
 
 const GIB: u64 = 1 << 30;
 
+/// Plans for a state whose format needs no facts about VMs.
+pub(in crate::cluster) fn plan(state: &State, health: &BTreeMap<NodeId, NodeHealth>) -> Vec<Action> {
+    super::plan(state, health, &VmFacts::default())
+}
+
 /// A cluster with two disks in each node.
 pub(in crate::cluster) fn cluster(nodes: u64) -> State {
     let mut state = State::default();

@@ -6,12 +6,17 @@
 //! * `balancing`: moves replicas so that all disks are equally full; `slow`: finds disks that are much slower than the
 //!   others
 //! * `reports`: the nodes' reports about their disks
+//! * `fit`: whether a VM fits on a node; `events`: what the leader records for `unibody events`
 //!
 //! This is a thread of its own, so that a proposal that waits for a majority does not block the agent of the node.
 
 pub(super) mod balancing;
 pub(super) mod evacuate;
+mod events;
 pub(super) mod failover;
+pub(crate) mod fit;
+#[cfg(test)]
+mod ha_tests;
 pub(crate) mod older;
 mod reports;
 mod slow;
@@ -22,13 +27,14 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use super::COMMANDS_PER_ENTRY;
-use crate::raft::{Cluster, LEASE, LEASE_MARGIN, ProposeError, View};
+use crate::raft::{Cluster, Follower, LEASE, LEASE_MARGIN, ProposeError, View};
 use crate::state::{Command, Disk, NodeId, Refused, State};
 
 pub(crate) use evacuate::can_evacuate;
 pub use evacuate::plan as plan_evacuation;
-use failover::Action;
+use events::Recorded;
 pub use failover::NodeHealth;
+use failover::{Action, VmFacts};
 pub use reports::ObservedState;
 pub(crate) use reports::{DiskReport, Reports};
 
@@ -60,6 +66,7 @@ fn run(cluster: &Weak<Cluster>, out_after: Duration, reports: &Reports) {
         let view = cluster.view();
         if !cluster.is_leader() {
             memory = Memory::default();
+            reports.ask(fit::Question::default());
             cluster.wait_beyond(view.applied, TICK);
             continue;
         }
@@ -70,6 +77,7 @@ fn run(cluster: &Weak<Cluster>, out_after: Duration, reports: &Reports) {
             continue;
         }
         match run_round(&cluster, &view, &mut memory, out_after, reports) {
+            Ok(0) if reports.is_asking() => drop(cluster.wait_beyond(view.applied, PAUSE)),
             Ok(0) => drop(cluster.wait_beyond(view.applied, TICK)),
             Ok(_) => std::thread::sleep(PAUSE),
             Err(error) => {
@@ -94,6 +102,9 @@ struct Memory {
     balance_checked: Option<Instant>,
     /// The log index and the observation at which there was last nothing to do for the disks.
     idle: Option<(u64, ObservedState)>,
+    /// The events of this term so far.
+    recorded: Option<Recorded>,
+    follower: Follower,
 }
 
 impl Memory {
@@ -127,6 +138,25 @@ impl Memory {
             older: report.older,
             nodes,
         }
+    }
+
+    /// Finds the events since the last round.
+    fn events(
+        &mut self,
+        view: &View,
+        health: &BTreeMap<NodeId, NodeHealth>,
+        report: Option<&DiskReport>,
+    ) -> Vec<events::Found> {
+        let state = &*view.state;
+        let recorded = self.recorded.get_or_insert_with(|| Recorded::new(state));
+        let mut found = recorded.vms(state, self.follower.changes(view));
+        found.extend(recorded.nodes(state, health));
+        found.extend(
+            report
+                .into_iter()
+                .flat_map(|report| recorded.disks(state, report)),
+        );
+        found
     }
 
     /// Plans the next commands for the disks.
@@ -169,7 +199,7 @@ fn run_round(
     let state = &*view.state;
     let now = Instant::now();
     let me = cluster.identity().node;
-    let mut health = BTreeMap::new();
+    let (mut health, mut waited) = (BTreeMap::new(), BTreeMap::new());
     for &node in state.nodes.keys() {
         let heard = cluster.last_answer(node);
         if node == me || heard.is_some_and(|heard| now.duration_since(heard) < SUSPECT_AFTER) {
@@ -178,10 +208,12 @@ fn run_round(
             continue;
         }
         let since = *memory.silent_since.entry(node).or_insert(now);
-        let lease_is_over = cluster
+        let age = cluster
             .lease_age(node)
-            .is_ok_and(|age| age >= LEASE + LEASE_MARGIN);
-        let judged = match lease_is_over {
+            .unwrap_or_default()
+            .saturating_sub(LEASE_MARGIN);
+        waited.insert(node, age.as_secs());
+        let judged = match age >= LEASE {
             false => NodeHealth::Suspect,
             true if now.duration_since(since) >= out_after => NodeHealth::Out,
             true => NodeHealth::Down,
@@ -198,8 +230,14 @@ fn run_round(
         cluster.confirmed()?;
     }
     reports.set_nodes_down(down);
+    let report = reports.last();
+    for (kind, subject, text) in memory.events(view, &health, report.as_ref()) {
+        cluster.record(kind, &subject, text);
+    }
     let mut commands = Vec::new();
-    let actions = failover::plan(state, &health);
+    reports.ask(fit::question(state, |node| health[&node] == NodeHealth::Up));
+    let survey = Arc::clone(&reports.survey.borrow());
+    let actions = failover::plan(state, &health, &VmFacts { waited, survey });
     let mut count = actions.len();
     for action in actions {
         match action {
@@ -209,7 +247,7 @@ fn run_round(
     }
     // Disks are planned only in rounds without failover, so that failover does not wait for that. Without a recent
     // report, nothing is concluded about the disks.
-    match reports.last() {
+    match report {
         Some(report) => {
             let observed = memory.observe(state, health, report, now, out_after);
             if count == 0 {

@@ -2,10 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicBool;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use tokio::sync::watch;
+
 use super::failover::NodeHealth;
+use super::fit::{Question, Survey};
 use super::older;
 use super::slow::Speeds;
 use crate::admin::NodeStatus;
@@ -49,6 +52,8 @@ pub(crate) struct DiskReport {
     pub(crate) online: BTreeSet<Disk>,
     /// Disks that are out of service according to their own node.
     pub(crate) missing: BTreeSet<Disk>,
+    /// Those of `missing` that their node is not just opening, each with the reason.
+    pub(crate) failed: BTreeMap<Disk, String>,
     /// How full the disks are.
     pub(crate) usage: DiskUsage,
     /// A disk that has been slow for a long time: see [`Speeds::update`].
@@ -62,6 +67,7 @@ impl DiskReport {
     pub(crate) fn update(&mut self, state: &State, reported: &BTreeMap<NodeId, NodeStatus>) {
         self.online.clear();
         self.missing.clear();
+        self.failed.clear();
         for (&disk, record) in &state.disks {
             let Some(node) = reported.get(&record.node) else {
                 continue;
@@ -75,6 +81,7 @@ impl DiskReport {
                 }
             } else {
                 self.missing.insert(disk);
+                self.failed.extend(failure(node, &uuid).map(|why| (disk, why)));
             }
         }
         self.usage.complete = balance::complete(state);
@@ -88,6 +95,20 @@ impl DiskReport {
     }
 }
 
+/// Why a disk that is not in service has failed. `None` if its node may be opening it.
+fn failure(node: &NodeStatus, uuid: &str) -> Option<String> {
+    match node.disks.iter().find(|found| found.uuid == uuid) {
+        Some(found) if found.state == "opening" => None,
+        Some(found) => Some(format!(
+            "{}: {}",
+            found.name,
+            found.reason.as_ref().unwrap_or(&found.state)
+        )),
+        None if node.disks.iter().any(|found| found.state == "opening") => None,
+        None => Some("its node has not found it".into()),
+    }
+}
+
 /// The last report, the speeds of the disks, and the nodes that are down. Shared by the API, which collects the
 /// reports, and the leader.
 #[derive(Debug, Default)]
@@ -98,6 +119,10 @@ pub(crate) struct Reports {
     down: Mutex<Option<(Instant, Vec<NodeId>)>>,
     /// Whether the control state has everything that the disks of this node know.
     pub(in crate::cluster) caught_up: AtomicBool,
+    /// The VMs for which the leader needs a node.
+    pub(crate) question: watch::Sender<Question>,
+    /// The nodes' latest answers.
+    pub(crate) survey: watch::Sender<Arc<Survey>>,
 }
 
 impl Reports {
@@ -109,6 +134,18 @@ impl Reports {
         report.update(state, reported);
         report.slow = speeds.update(now, state, reported);
         *at = Some(now);
+    }
+
+    /// Has the API ask the nodes about these VMs, until the question changes.
+    pub(super) fn ask(&self, question: Question) {
+        self.question
+            .send_if_modified(|known| std::mem::replace(known, question) != *known);
+    }
+
+    /// Whether the nodes have yet to answer the present question about VMs.
+    pub(super) fn is_asking(&self) -> bool {
+        let survey = Arc::clone(&self.survey.borrow());
+        survey.question.vms != self.question.borrow().vms
     }
 
     /// The last report, if it is recent.

@@ -1,0 +1,148 @@
+//! Lists the events of the cluster, and records users' requests as events.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::{ConnectInfo, Request, State};
+use axum::http::{StatusCode, Uri, header};
+use axum::middleware::Next;
+use axum::response::Response;
+use serde_json::Value;
+
+use super::Api;
+use super::ask::PASSED_ON;
+use super::failure::{Failure, bad_request};
+use super::propose::check_upgraded;
+use super::server::BODY_MAX;
+use super::types::EventRecord;
+use crate::state::EventKind;
+
+/// Longest time that a request can wait for a new event, seconds.
+const WAIT_MAX: u64 = 60;
+/// The only keys of a body that are recorded. Others, such as the definition of a VM, can contain secrets.
+const RECORDED_KEYS: [&str; 14] = [
+    "command",
+    "name",
+    "node",
+    "volume",
+    "disk",
+    "spec",
+    "size",
+    "to",
+    "on",
+    "memory",
+    "subnet",
+    "interface",
+    "vlan",
+    "vm_timeout",
+];
+/// Commands to nodes that change nothing.
+const READING_COMMANDS: [&str; 6] = ["status", "disks", "volume", "vmms", "lacks", "check-interface"];
+
+/// The latest events, the oldest first. To follow them, repeat the request with `after` and `wait`.
+#[utoipa::path(get, path = "/v1/events",
+    params(
+        ("after" = Option<u64>, Query, description = "Only events with a greater number."),
+        ("wait" = Option<u64>, Query, description = "Seconds to wait if there is no such event yet, at most 60."),
+    ),
+    responses((status = 200, body = Vec<EventRecord>), (status = "4XX", body = super::types::Problem)))]
+pub(super) async fn events(State(api): State<Api>, uri: Uri) -> Result<Json<Vec<EventRecord>>, Failure> {
+    let (mut after, mut wait) = (0, 0);
+    for pair in uri.query().unwrap_or_default().split_terminator('&') {
+        match pair
+            .split_once('=')
+            .map(|(key, value)| (key, value.parse::<u64>()))
+        {
+            Some(("after", Ok(number))) => after = number,
+            Some(("wait", Ok(seconds @ ..=WAIT_MAX))) => wait = seconds,
+            _ => {
+                return Err(bad_request(format!(
+                    "{pair:?} is not a valid parameter: use after=NUMBER, and wait=SECONDS with at most {WAIT_MAX}"
+                )));
+            }
+        }
+    }
+    check_upgraded(&api.upgraded_view().await.0.state)?;
+    let mut views = api.0.cluster.views();
+    let has_new = views.wait_for(|view| view.state.last_event() > after);
+    // Without a new event, the answer is empty.
+    drop(tokio::time::timeout(Duration::from_secs(wait), has_new).await);
+    let view = api.0.cluster.view();
+    let records = view
+        .state
+        .events
+        .after(&after)
+        .map(|(&number, event)| EventRecord {
+            number,
+            time: event.time,
+            node: event.node.clone(),
+            kind: event.kind.clone(),
+            subject: event.subject.clone(),
+            text: event.text.clone(),
+        });
+    Ok(Json(records.collect()))
+}
+
+/// A request in progress. It is recorded when it is dropped, so also if the client disconnects before the answer.
+struct Pending {
+    api: Api,
+    from: String,
+    text: String,
+    status: Option<StatusCode>,
+}
+
+impl Drop for Pending {
+    fn drop(&mut self) {
+        let outcome = match self.status {
+            Some(status) if status.as_u16() < 400 => "done".into(),
+            Some(status) => format!("failed with {status}"),
+            None => "the client did not wait for the answer".into(),
+        };
+        let text = format!("{} from {}: {outcome}", self.text, self.from);
+        self.api.0.cluster.record(EventKind::Request, &self.from, text);
+    }
+}
+
+/// Records requests that change something or open a connection to a VM. The token was checked and the body read before.
+pub(super) async fn record_request(State(api): State<Api>, request: Request, next: Next) -> Response {
+    let (is_read, headers) = (request.method().is_safe(), request.headers());
+    // The node that the user has asked records these.
+    let is_forwarded =
+        headers.contains_key(PASSED_ON) && (is_read || request.uri().path().ends_with("/command"));
+    if is_forwarded || is_read && !headers.contains_key(header::UPGRADE) {
+        return next.run(request).await;
+    }
+    let (head, body) = request.into_parts();
+    let bytes = axum::body::to_bytes(body, BODY_MAX).await.unwrap_or_default();
+    let peer = head.extensions.get::<ConnectInfo<SocketAddr>>();
+    let mut pending = arguments(head.uri.path(), &bytes).map(|arguments| Pending {
+        api,
+        from: peer.map_or("an unknown address".into(), |peer| {
+            peer.ip().to_canonical().to_string()
+        }),
+        text: format!("{} {}{arguments}", head.method, head.uri.path()),
+        status: None,
+    });
+    let response = next.run(Request::from_parts(head, bytes.into())).await;
+    if let Some(pending) = &mut pending {
+        pending.status = Some(response.status());
+    }
+    response
+}
+
+/// The recorded part of a body, as ` key=value` for each key. `None` for a command that changes nothing.
+fn arguments(path: &str, body: &[u8]) -> Option<String> {
+    let body: Value = serde_json::from_slice(body).unwrap_or_default();
+    let only_reads =
+        READING_COMMANDS.iter().any(|command| body["command"] == *command) || body["act"]["do"] == "status";
+    if path.starts_with("/v1/nodes/") && path.ends_with("/command") && only_reads {
+        return None;
+    }
+    let argument = |key| match &body[key] {
+        Value::String(text) => Some(format!(" {key}={text}")),
+        value @ (Value::Bool(_) | Value::Number(_)) => Some(format!(" {key}={value}")),
+        _ => None,
+    };
+    Some(RECORDED_KEYS.into_iter().filter_map(argument).collect())
+}

@@ -1,0 +1,92 @@
+//! Asks the nodes what they lack for VMs, for the leader and for users.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::Api;
+use crate::admin::Lacks;
+use crate::cluster::leader::fit::{Candidate, Question, Survey, fits};
+use crate::cluster::{LocalRequest, Reports};
+use crate::state::{FORMAT_WITH_NETWORKS, NodeId, State};
+
+/// Pause before the leader's question is asked again. An operator may have installed what was missing.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
+/// Most VMs in one request, so that its body is short enough.
+const VMS_PER_REQUEST: usize = 1024;
+
+impl Api {
+    /// Asks all nodes of a question concurrently.
+    pub(super) async fn survey(&self, state: &State, question: Question) -> Survey {
+        let names: Vec<String> = question.vms.keys().cloned().collect();
+        let mut answers = BTreeMap::new();
+        if state.format >= FORMAT_WITH_NETWORKS {
+            let asked: Vec<_> = question
+                .nodes
+                .iter()
+                .map(|node| self.lacks(state, *node, &names))
+                .collect();
+            let all = join_all(asked).await;
+            answers.extend(question.nodes.iter().copied().zip(all));
+        }
+        Survey { question, answers }
+    }
+
+    /// A node's answers, as far as they arrive.
+    async fn lacks(&self, state: &State, node: NodeId, names: &[String]) -> BTreeMap<String, Lacks> {
+        let mut all = BTreeMap::new();
+        for vms in names.chunks(VMS_PER_REQUEST) {
+            let answer = self
+                .ask(state, node, LocalRequest::Lacks { vms: vms.to_vec() })
+                .await;
+            match answer.ok().and_then(|value| serde_json::from_value(value).ok()) {
+                Some(mut part) => all.append(&mut part),
+                None => break,
+            }
+        }
+        all
+    }
+}
+
+/// Whether a VM of the state fits on a node. Nodes that the survey has not asked count as silent.
+pub(super) fn fits_on(state: &State, survey: &Survey, name: &str, node: NodeId) -> Result<(), Vec<String>> {
+    let is_up = survey.question.nodes.contains(&node);
+    let free = state.memory_free(node);
+    fits(
+        state,
+        survey,
+        name,
+        &state.vms[name],
+        Candidate { node, is_up, free },
+    )
+}
+
+/// Why each other node can not take a VM that needs one, by the name of the node. Empty if any can.
+pub(super) fn waits_for(state: &State, survey: &Survey, name: &str) -> BTreeMap<String, Vec<String>> {
+    let Some(vm) = survey.question.vms.get(name) else {
+        return BTreeMap::new();
+    };
+    let others = state.nodes.iter().filter(|(id, _)| Some(**id) != vm.node);
+    let reasons =
+        others.map(|(id, node)| Some((node.name.clone(), fits_on(state, survey, name, *id).err()?)));
+    reasons.collect::<Option<_>>().unwrap_or_default()
+}
+
+/// Answers the questions of the leader on this node. The leader's thread does not wait for other nodes itself, because
+/// that would delay the failover of volumes.
+pub(super) async fn survey_for_leader(api: Api, reports: Arc<Reports>) {
+    let mut questions = reports.question.subscribe();
+    loop {
+        let question = questions.borrow_and_update().clone();
+        let is_idle = question.vms.is_empty();
+        let survey = api.survey(&api.0.cluster.view().state, question).await;
+        reports.survey.send_replace(Arc::new(survey));
+        tokio::select! {
+            // This can not fail, since `reports` has the sender.
+            _ = questions.changed() => {}
+            () = tokio::time::sleep(SURVEY_INTERVAL), if !is_idle => {}
+        }
+    }
+}

@@ -1,0 +1,23 @@
+//! Reads and changes the settings of the cluster.
+
+use axum::Json;
+use axum::extract::State;
+
+use super::extract::JsonBody;
+use super::types::Settings;
+use super::{Api, Done};
+use crate::state::Command;
+
+/// The settings of the cluster.
+#[utoipa::path(get, path = "/v1/settings", responses((status = 200, body = Settings)))]
+pub(super) async fn settings(State(api): State<Api>) -> Json<Settings> {
+    let vm_timeout = api.view().await.0.state.vm_timeout();
+    Json(Settings { vm_timeout })
+}
+
+/// Changes the settings of the cluster. A shorter VM timeout applies to a node once that node has set it.
+#[utoipa::path(put, path = "/v1/settings", request_body = Settings, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+pub(super) async fn set_settings(State(api): State<Api>, JsonBody(new): JsonBody<Settings>) -> Done {
+    let seconds = new.vm_timeout;
+    api.propose_no_content(Command::SetVmTimeout { seconds }).await
+}
