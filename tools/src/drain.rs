@@ -1,8 +1,10 @@
-//! `unibody node drain --wait`: waits until a node is empty, or until it is clear that something can not leave it.
+//! `--wait` of `unibody node drain` and `unibody node maintenance`: shows the progress until a node is empty, or until it
+//! is clear that something can not leave it.
 
+use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use unibody_control::api::types::{ClusterStatus, NodeSummary, VmSummary, VolumeSummary};
 
 use crate::output::{Out, size};
@@ -14,12 +16,32 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// The node has to be stuck for so long before the command gives up. Another node may just be restarting.
 const STUCK_FOR: Duration = Duration::from_secs(30);
 
-/// The number of replicas, attached volumes and VMs on a node.
-fn left_on(status: &ClusterStatus, name: &str) -> u64 {
+/// Shortest time between two lines of progress, where there is no terminal.
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Finds a node by its name or number.
+pub(crate) fn find_node<'a>(status: &'a ClusterStatus, name: &str) -> Result<&'a NodeSummary> {
+    let named = status.nodes.iter().find(|node| node.name == name);
+    let found = named.or_else(|| status.nodes.iter().find(|node| node.id.to_string() == name));
+    found.with_context(|| format!("there is no node {name}: see `unibody node list`"))
+}
+
+/// The numbers of replicas, attached volumes and VMs on a node.
+fn left_on(status: &ClusterStatus, name: &str) -> [u64; 3] {
     let disks = status.disks.iter().filter(|disk| disk.node == name);
     let replicas: u64 = disks.map(|disk| disk.replicas).sum();
     let volumes = status.volumes.iter().filter(|volume| is_of(volume, name)).count() as u64;
-    replicas + volumes + vms_on(status, name).count() as u64
+    [replicas, volumes, vms_on(status, name).count() as u64]
+}
+
+/// What is left on a node, as text.
+fn describe(left: [u64; 3]) -> String {
+    let parts = left
+        .into_iter()
+        .zip(["replica", "volume", "VM"])
+        .filter(|(count, _)| *count > 0);
+    let parts = parts.map(|(count, what)| format!("{count} {what}{}", if count == 1 { "" } else { "s" }));
+    parts.collect::<Vec<_>>().join(", ")
 }
 
 fn is_of(volume: &VolumeSummary, node: &str) -> bool {
@@ -36,7 +58,8 @@ fn vms_on<'a>(status: &'a ClusterStatus, node: &'a str) -> impl Iterator<Item = 
 /// What can not leave a node, and what would help. `None` as long as anything can leave it.
 fn stuck(status: &ClusterStatus, name: &str) -> Option<String> {
     let others = || {
-        let other = |node: &&NodeSummary| node.name != name && !node.draining && node.alive;
+        let other =
+            |node: &&NodeSummary| node.name != name && !node.draining && !node.maintenance && node.alive;
         status.nodes.iter().filter(other)
     };
     let mut stays = Vec::new();
@@ -59,16 +82,24 @@ fn stuck(status: &ClusterStatus, name: &str) -> Option<String> {
             ),
         });
     }
-    let ends = |vm: &VmSummary| matches!(vm.state.as_str(), "stopping" | "unknown");
     for vm in vms_on(status, name) {
-        if ends(vm) || others().any(|node| node.memory_free >= vm.memory) {
+        let has_room = vm.waits_for.is_empty() && others().any(|node| node.memory_free >= vm.memory);
+        // The cluster moves most VMs of a silent node by itself. The error of the others names this command.
+        let needs_operator = vm
+            .error
+            .as_ref()
+            .is_some_and(|error| error.contains("unibody node fail-over"));
+        if !needs_operator && (has_room || matches!(vm.state.as_str(), "stopping" | "unknown")) {
             return None;
         }
-        stays.push(format!(
-            "VM {} needs {} of memory, which no other node has free: stop this VM or another one, or add a node",
-            vm.name,
-            size(vm.memory)
-        ));
+        stays.push(match &vm.error {
+            Some(why) => format!("VM {}: {why}", vm.name),
+            None => format!(
+                "VM {} needs {} of memory, which no other node has free: stop this VM or another one, or add a node",
+                vm.name,
+                size(vm.memory)
+            ),
+        });
     }
     let with_vm = |volume: &VolumeSummary| {
         let vm = volume.vm.as_deref();
@@ -80,7 +111,7 @@ fn stuck(status: &ClusterStatus, name: &str) -> Option<String> {
             return None;
         }
         stays.push(format!(
-            "volume {} is attached to it, and all other nodes are being drained or do not answer",
+            "volume {} is attached to it, and all other nodes are being drained, are in maintenance or do not answer",
             volume.volume.name
         ));
     }
@@ -95,34 +126,64 @@ fn gives_up(since: &mut Option<Instant>, now: Instant, is_stuck: bool) -> bool {
 
 /// Waits until a node that is being drained is empty.
 pub(crate) fn wait_empty(client: &Client, name: &str, out: Out) -> Result<()> {
-    let mut bar = Bar::new(&format!("draining {name}"), out);
+    wait(client, name, false, out)
+}
+
+/// Waits until a node in maintenance has no VMs.
+pub(crate) fn wait_for_maintenance(client: &Client, name: &str, out: Out) -> Result<()> {
+    wait(client, name, true, out)
+}
+
+fn wait(client: &Client, name: &str, only_vms: bool, out: Out) -> Result<()> {
+    let (what, command) = match only_vms {
+        true => ("maintenance", "maintenance"),
+        false => ("draining", "drain"),
+    };
+    let has_lines = !out.json && !std::io::stderr().is_terminal();
     let (mut most, mut since) = (0, None);
+    let mut printed: Option<(Instant, String)> = None;
+    let mut status = client.status()?;
+    let name = &find_node(&status, name)?.name.clone();
     loop {
-        let status = client.status()?;
-        let Some(node) = status.nodes.iter().find(|node| node.name == name) else {
-            bail!("node {name} was removed meanwhile");
-        };
-        if !node.draining {
-            bail!("the draining of node {name} was ended by another command");
+        let node = find_node(&status, name)?;
+        let is_on = if only_vms { node.maintenance } else { node.draining };
+        if !is_on {
+            bail!("the {what} of node {name} was ended by another command");
         }
-        let left = left_on(&status, name);
+        if only_vms {
+            status.disks.clear();
+            status.volumes.clear();
+        }
+        let counts = left_on(&status, name);
+        let left: u64 = counts.iter().sum();
         most = left.max(most);
         if left == 0 {
-            bar.end();
             return Ok(());
         }
-        bar.show(most - left, most);
         // A state that no majority has confirmed may be old.
         let why = stuck(&status, name).filter(|_| status.confirmed);
         let gives_up = gives_up(&mut since, Instant::now(), why.is_some());
         if let Some(why) = why.filter(|_| gives_up) {
-            bar.end();
             bail!(
-                "node {name} can not be emptied now: {why}. Everything else has left it. The draining continues by itself when there is \
-                 room; `unibody node drain {name} --off` ends it"
+                "node {name} can not be emptied now: {why}. Everything else has left it. The {what} continues by itself when there is \
+                 room; `unibody node {command} {name} --off` ends it"
             );
         }
+        let line = format!("{name}: {} to move", describe(counts));
+        let mut bar = Bar::new(&line, out);
+        bar.show(most - left, most);
+        if has_lines
+            && printed
+                .as_ref()
+                .is_none_or(|(at, last)| *last != line && at.elapsed() >= LINE_INTERVAL)
+        {
+            eprintln!("{line}");
+            printed = Some((Instant::now(), line));
+        }
         std::thread::sleep(PAUSE);
+        let next = client.status();
+        bar.end();
+        status = next?;
     }
 }
 
@@ -203,6 +264,7 @@ mod tests {
             why.contains("d.img") && why.contains("VM web needs 6 B of memory"),
             "{why}"
         );
+        assert_eq!(describe(left_on(&status, "n1")), "3 replicas, 1 volume, 1 VM");
         status.vms[0].state = "stopping".into();
         assert_eq!(stuck(&status, "n1"), None, "it ends");
         status.vms[0] = vm(5, "running");
@@ -213,6 +275,11 @@ mod tests {
             "not on a node that does not answer"
         );
         status.nodes[1].alive = true;
+        status.vms[0]
+            .waits_for
+            .insert("n2".into(), vec!["no QEMU".into()]);
+        status.vms[0].error = Some("no QEMU".into());
+        assert!(stuck(&status, "n1").unwrap().contains("VM web: no QEMU"));
         status.vms.clear();
 
         assert_eq!(stuck(&status, "n1"), None, "the volume goes");

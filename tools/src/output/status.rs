@@ -5,7 +5,8 @@ use std::fmt::{Display, Write};
 use anyhow::Result;
 use unibody_control::admin::{self, DiskStatus, NodeStatus, VolumeStatus};
 use unibody_control::api::types::{
-    Balance, ClusterStatus, DiskSummary, NodeSummary, Space, VmSummary, VolumeSummary,
+    Balance, ClusterStatus, DiskSummary, NetworkSummary, NicSummary, NodeSummary, Space, VmSummary,
+    VolumeSummary,
 };
 
 use super::{Out, json, size};
@@ -106,6 +107,10 @@ fn cluster_status(text: &mut Text, status: &ClusterStatus) {
     disks_of_cluster(text, &status.disks);
     text.line("");
     volumes_of_cluster(text, &status.volumes);
+    if !status.networks.is_empty() {
+        text.line("");
+        networks_table(text, &status.networks);
+    }
     if !status.vms.is_empty() {
         text.line("");
         vms_table(text, &status.vms);
@@ -210,8 +215,10 @@ pub(crate) fn vms(client: &Client, out: Out) -> Result<()> {
 fn nodes_table(text: &mut Text, nodes: &[NodeSummary]) {
     let row = |node: &NodeSummary| {
         let state = match (node.alive, node.draining) {
+            (false, _) if node.maintenance => "silent, maintenance",
             (false, _) => "silent",
             (true, true) => "draining",
+            (true, false) if node.maintenance => "maintenance",
             (true, false) => "alive",
         };
         vec![
@@ -232,20 +239,60 @@ fn nodes_table(text: &mut Text, nodes: &[NodeSummary]) {
     }));
 }
 
+fn networks_table(text: &mut Text, networks: &[NetworkSummary]) {
+    let row = |network: &NetworkSummary| {
+        let exceptions = network
+            .exceptions
+            .iter()
+            .map(|(node, interface)| format!("{node}:{interface}"));
+        let interfaces = network.interface.iter().cloned().chain(exceptions);
+        let cells = [
+            network.subnet.clone(),
+            network.mtu.map(|mtu| mtu.to_string()),
+            interfaces.reduce(|all, next| format!("{all} {next}")),
+            network.vlan.map(|vlan| vlan.to_string()),
+        ];
+        let mut row = vec![network.name.clone(), network.kind.clone()];
+        row.extend(cells.map(|cell| cell.unwrap_or_else(|| "-".into())));
+        row.push(network.vms.len().to_string());
+        row
+    };
+    let rows: Vec<_> = networks.iter().map(row).collect();
+    text.table(
+        &["NETWORK", "KIND", "SUBNET", "MTU", "INTERFACE", "VLAN", "VMS"],
+        &rows,
+    );
+    text.notes(networks.iter().flat_map(|network| {
+        let lacks = network.lacks.iter();
+        lacks.map(|(node, why)| format!("{} on node {node}: {why}", network.name))
+    }));
+}
+
 fn vms_table(text: &mut Text, vms: &[VmSummary]) {
+    let nic = |nic: &NicSummary| nic.address.clone().or(nic.network.clone()).or(nic.tap.clone());
     let row = |vm: &VmSummary| {
         vec![
             vm.name.clone(),
             vm.node.clone().unwrap_or_else(|| "-".into()),
             size(vm.memory),
             vm.volumes.join(" "),
-            vm.state.clone(),
+            match vm.cut_off {
+                Some(_) => format!("{}, cut off", vm.state),
+                None => vm.state.clone(),
+            },
+            vm.nics.iter().filter_map(nic).collect::<Vec<_>>().join(" "),
+            vm.publish.join(" "),
         ]
     };
     let rows: Vec<_> = vms.iter().map(row).collect();
-    text.table(&["VM", "NODE", "MEMORY", "VOLUMES", "STATE"], &rows);
+    text.table(
+        &["VM", "NODE", "MEMORY", "VOLUMES", "STATE", "NETWORK", "PORTS"],
+        &rows,
+    );
     let error = |vm: &VmSummary| Some(format!("{}: {}", vm.name, vm.error.as_ref()?));
     text.notes(vms.iter().filter_map(error));
+    let cut_off = |vm: &VmSummary| Some(format!("{} is cut off: {}", vm.name, vm.cut_off.as_ref()?));
+    text.notes(vms.iter().filter_map(cut_off));
 }
 
 const VOLUME_HEADINGS: [&str; 7] = [

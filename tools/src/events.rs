@@ -1,0 +1,68 @@
+//! `unibody events`: lists and follows the events of the cluster.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use chrono::{DateTime, Local};
+use clap::Args;
+use unibody_control::api::types::EventRecord;
+
+use crate::output::Out;
+use crate::target::NodeArgs;
+
+/// Seconds that one request waits for a new event.
+const WAIT_SECONDS: u64 = 30;
+/// Pause after a request that has failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+#[derive(Args)]
+pub(crate) struct EventsArgs {
+    /// Keep running, and print new events. With --json, each event is one line.
+    #[arg(long, short)]
+    follow: bool,
+    /// Print only so many of the past events [default: all that the cluster keeps].
+    #[arg(long, short = 'n', value_name = "COUNT")]
+    last: Option<usize>,
+    #[command(flatten)]
+    node: NodeArgs,
+}
+
+pub(crate) fn run(args: &EventsArgs, out: Out) -> Result<()> {
+    let client = args.node.cluster()?;
+    let mut events: Vec<EventRecord> = client.get("/v1/events")?;
+    let mut after = events.last().map_or(0, |event| event.number);
+    events.drain(..events.len().saturating_sub(args.last.unwrap_or(usize::MAX)));
+    if !args.follow {
+        let lines: Vec<_> = events.iter().map(line).collect();
+        return out.done(&lines.join("\n"), &serde_json::to_value(events)?);
+    }
+    let mut has_failed = false;
+    loop {
+        for event in events.drain(..) {
+            after = event.number;
+            match out.json {
+                true => println!("{}", serde_json::to_string(&event)?),
+                false => println!("{}", line(&event)),
+            }
+        }
+        match client.get(&format!("/v1/events?after={after}&wait={WAIT_SECONDS}")) {
+            Ok(new) => (events, has_failed) = (new, false),
+            // The node may be restarting. The next request continues after the last event.
+            Err(error) => {
+                if !std::mem::replace(&mut has_failed, true) {
+                    eprintln!("unibody: {error:#}; trying again");
+                }
+                std::thread::sleep(RETRY_PAUSE);
+            }
+        }
+    }
+}
+
+/// An event with its local time.
+fn line(event: &EventRecord) -> String {
+    let time = i64::try_from(event.time)
+        .ok()
+        .and_then(DateTime::from_timestamp_secs);
+    let time = time.unwrap_or_default().with_timezone(&Local).format("%F %T");
+    format!("{time}  {}  {:11}  {}", event.node, event.kind, event.text)
+}

@@ -1,0 +1,202 @@
+//! The commands of `unibody node` that concern a node's VMs: `maintenance`, `memory` and `fail-over`.
+
+use anyhow::{Context, Result};
+use clap::Subcommand;
+use serde_json::json;
+use unibody_control::api::types::{ClusterStatus, FailOver, Maintenance, NodeMemory};
+
+use crate::drain::{find_node, wait_for_maintenance};
+use crate::output::{Out, parse_size, size};
+use crate::target::{NodeArgs, segment};
+
+/// The fixed part of the memory that is kept for the system and the node, bytes.
+const RESERVE_BYTES: u64 = 2 << 30;
+/// The part that grows with the machine, for page tables and the VMMs themselves.
+const RESERVE_PERCENT: u64 = 5;
+
+#[derive(Subcommand)]
+pub(crate) enum HostingCommand {
+    /// Prepare a node for a reboot: its VMs are shut down and started on other nodes, and its data stays.
+    Maintenance {
+        /// Its name.
+        name: String,
+        /// End the maintenance, so that the node gets VMs again.
+        #[arg(long, conflicts_with = "wait")]
+        off: bool,
+        /// Wait until all VMs have left. If one can not leave, an error says why.
+        #[arg(long)]
+        wait: bool,
+        #[command(flatten)]
+        node: NodeArgs,
+    },
+    /// Show or change the memory that VMs may use on a node. VMs that run there keep theirs.
+    Memory {
+        /// Its name.
+        name: String,
+        /// The new amount, as in 48G.
+        #[arg(value_parser = parse_size, value_name = "SIZE")]
+        memory: Option<u64>,
+        /// Use the amount in the node's node.json again.
+        #[arg(long, conflicts_with = "memory")]
+        reset: bool,
+        #[command(flatten)]
+        node: NodeArgs,
+    },
+    /// Let other nodes start the VMs of a node whose machine is off, also those that the cluster does not move itself.
+    ///
+    /// Switch the machine off first. A VM that still runs there keeps answering on the network beside its successor.
+    FailOver {
+        /// Its name.
+        name: String,
+        /// Move only this VM. Can be repeated.
+        #[arg(long = "vm", value_name = "VM")]
+        vms: Vec<String>,
+        #[command(flatten)]
+        node: NodeArgs,
+    },
+}
+
+pub(crate) fn run(command: HostingCommand, out: Out) -> Result<()> {
+    let path = |name: &str, what: &str| format!("/v1/nodes/{}/{what}", segment(name));
+    match command {
+        HostingCommand::Maintenance {
+            name,
+            off,
+            wait,
+            node,
+        } => {
+            let client = node.cluster()?;
+            client.post::<()>(&path(&name, "maintenance"), &Maintenance { on: !off })?;
+            let warnings = match off {
+                true => Vec::new(),
+                false => reboot_warnings(&client.status()?, &name)?,
+            };
+            warnings
+                .iter()
+                .for_each(|warning| eprintln!("unibody: {warning}"));
+            if wait {
+                wait_for_maintenance(&client, &name, out)?;
+            }
+            let end = format!("`unibody node maintenance {name} --off` ends the maintenance");
+            let text = match (off, wait) {
+                (true, _) => format!("{name}: takes VMs again"),
+                (false, true) => format!("{name}: has no VMs. {end}"),
+                (false, false) => format!("{name}: its VMs are leaving. {end}"),
+            };
+            out.done(
+                &text,
+                &json!({ "node": name, "maintenance": !off, "empty": wait, "warnings": warnings }),
+            )
+        }
+        HostingCommand::Memory {
+            name,
+            memory,
+            reset,
+            node,
+        } => {
+            let client = node.cluster()?;
+            if reset || memory.is_some() {
+                client.post::<()>(&path(&name, "memory"), &NodeMemory { memory })?;
+            }
+            let status = client.status()?;
+            let node = find_node(&status, &name)?;
+            let (memory, free) = (node.memory, node.memory_free);
+            let text = format!("{name}: {} for VMs, {} free", size(memory), size(free));
+            out.done(
+                &text,
+                &json!({ "node": name, "memory": memory, "memory_free": free }),
+            )
+        }
+        HostingCommand::FailOver { name, vms, node } => {
+            let FailOver { vms } = node
+                .cluster()?
+                .post(&path(&name, "fail-over"), &FailOver { vms })?;
+            let text = match vms.is_empty() {
+                true => format!("{name}: has no VMs"),
+                false => format!("{name}: these VMs leave it: {}", vms.join(", ")),
+            };
+            out.done(&text, &json!({ "node": name, "vms": vms }))
+        }
+    }
+}
+
+/// What would stop working while a node is down.
+fn reboot_warnings(status: &ClusterStatus, name: &str) -> Result<Vec<String>> {
+    let id = find_node(status, name)?.id;
+    let mut warnings = Vec::new();
+    let voters = status
+        .nodes
+        .iter()
+        .filter(|node| matches!(&*node.role, "leader" | "voter"));
+    if 2 * voters.clone().filter(|node| node.alive && node.id != id).count() <= voters.count() {
+        warnings.push(format!(
+            "the cluster has no majority without node {name}: all volumes wait while it is down"
+        ));
+    }
+    let volumes = status.volumes.iter().map(|volume| &volume.volume);
+    let mut exposed = volumes.filter(|volume| volume.mirror == 1 || volume.in_sync < volume.replicas);
+    if let Some(first) = exposed.next() {
+        warnings.push(format!(
+            "node {name} may have the only current copy of data of volume {} and {} more: check `unibody volume list` before a reboot",
+            first.name,
+            exposed.count()
+        ));
+    }
+    Ok(warnings)
+}
+
+/// The default memory for VMs on this machine, bytes.
+pub(crate) fn default_memory() -> Result<u64> {
+    let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    memory_for_vms(&text).context("/proc/meminfo does not show the memory of this machine: use --memory")
+}
+
+/// The total in the text of `/proc/meminfo` less the reserve, in whole MiB. The reserve is at most half of the total.
+fn memory_for_vms(meminfo: &str) -> Option<u64> {
+    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let total = line
+        .strip_suffix("kB")?
+        .trim()
+        .parse::<u64>()
+        .ok()?
+        .checked_mul(1024)?;
+    let reserve = (RESERVE_BYTES + total / 100 * RESERVE_PERCENT).min(total / 2);
+    Some((total - reserve) >> 20 << 20)
+}
+
+#[cfg(test)]
+mod tests {
+    use unibody_control::api::types::{NodeSummary, VolumeSummary};
+
+    use super::*;
+
+    #[test]
+    fn vms_get_the_memory_of_the_machine_less_the_reserve() {
+        let of = |gib: u64| memory_for_vms(&format!("MemTotal:   {} kB\nMemFree: 1 kB\n", gib << 20));
+        assert_eq!(of(100), Some(93 << 30));
+        assert_eq!(of(2), Some(1 << 30));
+        assert_eq!(memory_for_vms(""), None);
+        assert!(default_memory().unwrap() > 0);
+    }
+
+    #[test]
+    fn maintenance_warns_of_a_lost_majority_and_of_single_copies() {
+        let node = |id| NodeSummary {
+            id,
+            name: format!("n{id}"),
+            role: "voter".into(),
+            alive: true,
+            ..NodeSummary::default()
+        };
+        let mut status = ClusterStatus {
+            nodes: (1..=3).map(node).collect(),
+            volumes: vec![VolumeSummary::default()],
+            ..ClusterStatus::default()
+        };
+        assert!(reboot_warnings(&status, "n1").unwrap().is_empty());
+        status.nodes[1].alive = false;
+        status.volumes[0].volume.mirror = 1;
+        let warnings = reboot_warnings(&status, "n1").unwrap();
+        assert!(warnings[0].contains("no majority") && warnings[1].contains("only current copy"));
+    }
+}
