@@ -207,7 +207,10 @@ pub(crate) fn create(client: &Client, args: &CreateArgs, out: Out) -> Result<boo
         }
         client.put::<()>(
             &format!("/v1/vms/{}", segment(&args.name)),
-            &VmDefinition { definition },
+            &VmDefinition {
+                definition,
+                ..VmDefinition::default()
+            },
         )
     };
     if let Err(error) = make() {

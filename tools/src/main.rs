@@ -13,14 +13,17 @@ macro_rules! eprintln {
 }
 
 mod bench;
+mod cluster;
 mod console;
 mod create;
 mod demo;
 mod disk;
 mod drain;
+mod events;
 mod finding;
 mod given;
 mod host;
+mod hosting;
 mod image;
 mod log;
 mod manual;
@@ -66,6 +69,11 @@ enum Command {
     Status(StatusArgs),
     /// Show the current load of VMs and volumes: requests, bandwidth, latency, CPU and memory.
     Top(top::TopArgs),
+    /// List what happened in the cluster: lost nodes, failed disks, moved VMs, requests.
+    Events(events::EventsArgs),
+    /// Show and change the settings of the cluster.
+    #[command(subcommand)]
+    Cluster(cluster::ClusterCommand),
     /// Format, check, list, add, fail, return and replace disks.
     #[command(subcommand)]
     Disk(disk::DiskCommand),
@@ -125,6 +133,8 @@ fn main() -> ExitCode {
         Command::Node(command) => node::run(command, out).map(|()| ExitCode::SUCCESS),
         Command::Status(args) => output::status(&args.node, out).map(|()| ExitCode::SUCCESS),
         Command::Top(args) => top::run(&args, out).map(|()| ExitCode::SUCCESS),
+        Command::Events(args) => events::run(&args, out).map(|()| ExitCode::SUCCESS),
+        Command::Cluster(command) => cluster::run(command, out).map(|()| ExitCode::SUCCESS),
         Command::Disk(command) => disk::run(command, out),
         Command::Volume(command) => volume::run(command, out).map(|()| ExitCode::SUCCESS),
         Command::Vm(args) => vm::run(args, out).map(|()| ExitCode::SUCCESS),

@@ -22,6 +22,7 @@ use unibody_vmm_adapter::RuntimeRoot;
 use crate::drain::wait_empty;
 use crate::given::{SECONDS_MAX, whole_path};
 use crate::host::Host;
+use crate::hosting;
 use crate::log::LogArgs;
 use crate::output::{self, Out, parse_size};
 use crate::service;
@@ -96,6 +97,8 @@ pub(crate) enum NodeCommand {
         #[command(flatten)]
         node: NodeArgs,
     },
+    #[command(flatten)]
+    Hosting(hosting::HostingCommand),
     /// Remove an empty node from the cluster. It can join again only as a new node.
     Remove {
         /// Its name.
@@ -136,9 +139,10 @@ pub(crate) struct SetupArgs {
     /// is a domain of its own].
     #[arg(long)]
     domain: Option<String>,
-    /// Memory for VMs. The cluster places no more VMs on the node than fit.
-    #[arg(long, value_parser = parse_size, default_value = "4G")]
-    memory: u64,
+    /// Memory for VMs. The cluster places no more VMs on the node than fit [default: this machine's memory less a
+    /// reserve of 2 GiB and 5 %, but at least half of it].
+    #[arg(long, value_parser = parse_size)]
+    memory: Option<u64>,
     /// CPU cores for storage. One reactor runs on each.
     #[arg(long, value_delimiter = ',', default_value = "0")]
     cores: Vec<usize>,
@@ -316,7 +320,7 @@ impl SetupArgs {
             address,
             listen,
             domain: self.domain,
-            memory: self.memory,
+            memory: self.memory.map_or_else(hosting::default_memory, Ok)?,
             cores: self.cores,
             cache_bytes: self.cache as usize,
             disks: disks.collect::<Result<_>>()?,
@@ -383,6 +387,7 @@ pub(crate) fn run(command: NodeCommand, out: Out) -> Result<()> {
             let certificate = node.cluster()?.certificate();
             out.done(certificate.trim_end(), &json!({ "certificate": certificate }))
         }
+        NodeCommand::Hosting(command) => hosting::run(command, out),
         NodeCommand::List { node } => output::nodes(&node, out),
         NodeCommand::Drain {
             name,

@@ -36,6 +36,7 @@ fn timeout(request: &LocalRequest) -> Duration {
     match request {
         LocalRequest::Status
         | LocalRequest::Disks
+        | LocalRequest::Lacks { .. }
         | LocalRequest::Volume { .. }
         | LocalRequest::Vm {
             act: VmAct::Status, ..

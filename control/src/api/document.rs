@@ -14,9 +14,12 @@ use utoipa::openapi::schema::{AdditionalProperties, Object, OneOfBuilder, Schema
 use utoipa::openapi::{ContentBuilder, Ref, RefOr, ResponseBuilder};
 use utoipa::{Number, OpenApi};
 
-use super::{disks, metrics, nodes, relay, status, types, usage, vm_process, vms, volumes, watch};
+use super::{
+    disks, events, metrics, networks, nodes, relay, settings, status, types, usage, vm_process, vms, volumes,
+    watch,
+};
 use crate::cluster::vm_host::SECONDS_MAX;
-use crate::state::{MIRROR_MAX, NAME_BYTES_MAX, VOLUME_BYTES_MAX};
+use crate::state::{MIRROR_MAX, MTUS, NAME_BYTES_MAX, VLANS, VM_TIMEOUTS, VOLUME_BYTES_MAX};
 
 #[derive(OpenApi)]
 #[openapi(
@@ -25,6 +28,8 @@ use crate::state::{MIRROR_MAX, NAME_BYTES_MAX, VOLUME_BYTES_MAX};
         openapi, status::status, watch::watch, metrics::metrics,
         volumes::create_volume, volumes::resize_volume, volumes::delete_volume, volumes::attach_volume,
         vms::define_vm, vms::start_vm, vms::stop_vm, vms::delete_vm,
+        networks::list_networks, networks::create_network, networks::edit_network, networks::delete_network,
+        nodes::maintain_node, nodes::set_memory, nodes::fail_over, settings::settings, settings::set_settings, events::events,
         nodes::drain_node, nodes::remove_node, disks::remove_disk, disks::give_up_disk, disks::accept_older_disk, nodes::command,
         vm_process::vm, vm_process::kill_vm, vm_process::pause_vm, vm_process::resume_vm, vm_process::swap_vm,
         vm_process::reboot_vm,
@@ -127,6 +132,14 @@ impl utoipa::Modify for Limits {
         });
         set("NewVolume", "stripe_width", &within(1, WIDTH_MAX.into()));
         set("Resize", "size", &size);
+        let range =
+            |range: std::ops::RangeInclusive<u16>| within((*range.start()).into(), (*range.end()).into());
+        set("NewNetwork", "port", &range(1..=u16::MAX));
+        set("NewNetwork", "vlan", &range(VLANS));
+        set("NewNetwork", "mtu", &range(MTUS));
+        set("NetworkEdit", "mtu", &range(MTUS));
+        let (least, most) = VM_TIMEOUTS.into_inner();
+        set("Settings", "vm_timeout", &within(least.into(), most.into()));
         set("VmVolume", "queues", &within(1, QUEUES_MAX.into()));
         for request in ["Swap", "VmStop", "VolumeOff"] {
             set(request, "seconds", &within(0, SECONDS_MAX));

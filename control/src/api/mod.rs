@@ -11,7 +11,7 @@
 //!   and node numbers into messages for users
 //! * handlers: `status` and `watch` (the state and its changes), `volumes` (with `room`, the space for them), `disks`,
 //!   `vms` (which VMs are to run), `vm_process` (changes to running VMs), `usage`, `nodes`, `metrics` (with
-//!   `metric_names`)
+//!   `metric_names`), `networks`, `settings`, `events`; `placement`: what nodes lack for VMs
 //! * `relay`: streams to VMs, with `console` and `publish` (published ports)
 //! * `tls`: certificates; `client`, `stream`: connections to a node
 //!
@@ -25,17 +25,21 @@ mod connections;
 mod console;
 mod disks;
 mod document;
+mod events;
 mod extract;
 mod failure;
 mod metric_names;
 mod metrics;
 mod names;
+mod networks;
 mod nodes;
+mod placement;
 mod propose;
 mod publish;
 mod relay;
 mod room;
 mod server;
+mod settings;
 mod status;
 mod stream;
 #[cfg(test)]
@@ -104,6 +108,12 @@ pub fn fuzz_body(bytes: &[u8]) {
     body::<types::OnNode>(bytes);
     body::<types::VmDefinition>(bytes);
     body::<types::Drain>(bytes);
+    body::<types::NewNetwork>(bytes);
+    body::<types::NetworkEdit>(bytes);
+    body::<types::Settings>(bytes);
+    body::<types::Maintenance>(bytes);
+    body::<types::NodeMemory>(bytes);
+    body::<types::FailOver>(bytes);
     body::<types::Swap>(bytes);
     body::<types::VolumeOff>(bytes);
     body::<types::VmStop>(bytes);
@@ -131,6 +141,9 @@ pub fn serve(agent: &mut Agent, host: Arc<dyn VmHost>) {
     agent
         .runtime()
         .spawn(collect_disk_reports(api.clone(), agent.reports()));
+    agent
+        .runtime()
+        .spawn(placement::survey_for_leader(api.clone(), agent.reports()));
     agent.runtime().spawn(console::keep(api.clone()));
     let address = publish::address(&agent.config().listen);
     agent
@@ -148,7 +161,12 @@ async fn collect_disk_reports(api: Api, reports: Arc<Reports>) {
         interval.tick().await;
         if api.0.cluster.is_leader() {
             let view = api.0.cluster.view();
-            reports.record(&view.state, &api.disk_reports(&view.state).await);
+            let reported = api.disk_reports(&view.state).await;
+            reports.record(&view.state, &reported);
+            for edit in networks::mtu_corrections(&view.state, &reported) {
+                // If this fails, the next round tries again.
+                api.propose(edit).await.ok();
+            }
         }
     }
 }
@@ -179,13 +197,31 @@ fn router(api: Api) -> Router {
         .route("/v1/vms/{name}/volumes/remove", post(vm_process::remove_volume))
         .route("/v1/nodes/{node}", delete(nodes::remove_node))
         .route("/v1/nodes/{node}/drain", post(nodes::drain_node))
+        .route("/v1/nodes/{node}/maintenance", post(nodes::maintain_node))
+        .route("/v1/nodes/{node}/memory", post(nodes::set_memory))
+        .route("/v1/nodes/{node}/fail-over", post(nodes::fail_over))
         .route("/v1/nodes/{node}/command", post(nodes::command))
         .route("/v1/disks/{disk}", delete(disks::remove_disk))
         .route("/v1/disks/{disk}/give-up", post(disks::give_up_disk))
         .route("/v1/disks/{disk}/accept-older", post(disks::accept_older_disk))
+        .route(
+            "/v1/networks",
+            get(networks::list_networks).post(networks::create_network),
+        )
+        .route("/v1/networks/{name}", delete(networks::delete_network))
+        .route("/v1/networks/{name}/edit", post(networks::edit_network))
+        .route(
+            "/v1/settings",
+            get(settings::settings).put(settings::set_settings),
+        )
+        .route("/v1/events", get(events::events))
         .route("/v1/openapi.json", get(document::openapi))
         .route("/v1/usage", get(usage::usage))
         .route("/metrics", get(metrics::metrics))
+        .route_layer(axum::middleware::from_fn_with_state(
+            api.clone(),
+            events::record_request,
+        ))
         .fallback(async || {
             Failure(
                 StatusCode::NOT_FOUND,

@@ -4,6 +4,7 @@ mod alone;
 mod disks;
 mod document;
 mod fake_vms;
+mod hosting;
 mod metrics;
 mod node;
 mod relay;

@@ -156,7 +156,8 @@ pub(super) async fn vm(State(api): State<Api>, Path(name): Path<String>) -> Resu
     };
     let (reported, process) = tokio::join!(api.reports(state), process);
     let mut vms = status::vms(state, Some(&reported)).into_iter();
-    let summary = vms.find(|vm| vm.name == name);
+    let mut summary = vms.find(|vm| vm.name == name);
+    status::explain_waiting(&api, state, &reported, summary.as_mut_slice()).await;
     Ok(Json(VmDetail {
         summary: summary.unwrap_or_default(),
         definition: serde_json::from_str(&vm.spec.definition).unwrap_or_default(),

@@ -66,7 +66,7 @@ fn the_cost_of_a_new_volume_does_not_depend_on_the_number_of_volumes() {
             let create = create(&state, "new");
             state.apply(&create).unwrap();
         });
-        let (failover, actions) = count_reads(|| failover::plan(&state, &observed.nodes));
+        let (failover, actions) = count_reads(|| failover::tests::plan(&state, &observed.nodes));
         assert_eq!(actions.len(), 1, "the new volume gets an owner");
         let (planning, actions) = count_reads(|| {
             let mut actions = evacuate::plan(&state, &observed);

@@ -36,6 +36,7 @@ use fence::Fence;
 pub(crate) use fence::{Uptime, raise_priority};
 use lacks::Survey;
 use machine::Links;
+pub(crate) use plan::DNS_PORT;
 use plan::Owner;
 use records::{Record, RecordDir};
 use report::SharedReport;

@@ -6,7 +6,7 @@ use super::machine::Link;
 use crate::state::{Mac, Network, NetworkKind, NodeId, State, Subnet};
 
 /// The port of the guests' DNS server on the gateway. Port 53 is redirected to it, since another server may have that.
-pub(super) const DNS_PORT: u16 = 7353;
+pub(crate) const DNS_PORT: u16 = 7353;
 
 /// The id of a network, from which the names of its devices and tables follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

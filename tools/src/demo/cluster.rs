@@ -176,7 +176,13 @@ impl Cluster {
             text(self.dir.join("guest")),
         );
         let path = format!("/v1/vms/{VM}");
-        self.client.put::<()>(&path, &VmDefinition { definition })?;
+        self.client.put::<()>(
+            &path,
+            &VmDefinition {
+                definition,
+                ..VmDefinition::default()
+            },
+        )?;
         let on = OnNode {
             node: Some(name(node)),
         };

@@ -55,7 +55,13 @@ pub(super) fn define(client: &Client, file: &Path, vmm: Option<VmmKind>, force: 
             bail!("{loss}. Nothing was changed: add --force, or start from `unibody vm show {name} --toml`");
         }
     }
-    client.put::<()>(&path(&name), &VmDefinition { definition })?;
+    client.put::<()>(
+        &path(&name),
+        &VmDefinition {
+            definition,
+            ..VmDefinition::default()
+        },
+    )?;
     warn_of_local_variables(&new);
     Ok(name)
 }
@@ -104,7 +110,13 @@ pub(super) fn edit(client: &Client, name: &str, out: Out) -> Result<()> {
                 fetch(client, name)?.1 == stored,
                 "VM {name} was changed meanwhile: edit it again"
             );
-            client.put::<()>(&path(name), &VmDefinition { definition })?;
+            client.put::<()>(
+                &path(name),
+                &VmDefinition {
+                    definition,
+                    ..VmDefinition::default()
+                },
+            )?;
             warn_of_local_variables(&new);
         }
         Ok(new != old)

@@ -4,6 +4,7 @@ mod commands;
 mod common;
 mod create;
 mod files;
+mod hosting;
 mod operator;
 mod remote;
 

@@ -193,6 +193,9 @@ impl Generator<'_> {
                 "spec" => self.pick(&["mem:0", "nothing,domain=x", "", "mem:64M,x"]),
                 _ => self.pick(&[NAMES[0], NAMES[1], NAMES[2], NAMES[3], "", "größe / %", "a\nb"]),
             }),
+            "array" => (0..self.below(3))
+                .map(|_| self.value(name, &schema["items"]))
+                .collect(),
             "object" => {
                 let required = schema["required"].as_array().cloned().unwrap_or_default();
                 let mut object = Map::new();
@@ -305,7 +308,7 @@ fn answers_match_the_document() {
             _ => assert_ne!(status, 422, "the API refuses a valid body: {exchange}"),
         }
         succeeded += u32::from(status < 300);
-        if path.ends_with("/drain") && status < 300 {
+        if (path.ends_with("/drain") || path.ends_with("/maintenance")) && status < 300 {
             node.done("POST", &named, &json!({ "on": false }));
         }
     }

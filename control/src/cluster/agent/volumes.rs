@@ -113,7 +113,10 @@ impl Volumes {
                 .filter_map(|attachment| attachment.export.as_ref());
             exports.for_each(Export::look);
         }
-        let drained = state.nodes.get(&context.me).is_some_and(|node| node.drain);
+        let drained = state
+            .nodes
+            .get(&context.me)
+            .is_some_and(|node| node.is_vacating());
         let mut served = false;
         for name in self.names_to_compare(context.me, state, changes, tick, drained) {
             match self.attachments.index_of(&name) {
