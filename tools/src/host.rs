@@ -462,15 +462,16 @@ mod tests {
             accelerator: _,
             vmm: _,
             serial_log: _,
-            ha: _,
-            display: _,
-            cdroms: _,
-            publish: _,
+            ha,
+            display,
+            cdroms,
+            publish,
             boot: _,
             cloud_init,
             volumes: _,
             networks: _,
         } = one;
+        assert!(!ha && display && !cdroms.is_empty() && !publish.is_empty());
         let cloud_init = cloud_init.unwrap();
         assert!(cloud_init.password.is_some() && cloud_init.user_data.is_some());
     }
@@ -592,6 +593,44 @@ mod tests {
         std::fs::create_dir_all(dir.path().join("n")).unwrap();
         std::fs::write(dir.path().join("n/vm.toml"), "").unwrap();
         assert_eq!(host.running(), Ok(vec!["m".to_owned()]), "it may run");
+    }
+
+    /// Nodes of earlier versions refuse unknown keys.
+    #[test]
+    fn a_definition_without_new_keys_is_stored_as_before() {
+        let text = format!("{TEXT}[[networks]]\ntap = 't'\n");
+        let (needs, definition) = host().check(&text).unwrap();
+        let released = concat!(
+            r#"{"vmm":null,"spec":{"name":"web1","vcpus":1,"memory":"1G","accelerator":"auto","#,
+            r#""boot":{"kernel":"/boot/vmlinuz"},"volumes":[{"name":"root","socket":"/0","queues":1}],"#,
+            r#""networks":[{"tap":"t"}]}}"#
+        );
+        assert_eq!((definition.as_str(), needs.needs_format_9), (released, false));
+        let newer = ["display = true", "ha = false", "cdroms = ['c']"].map(|key| format!("{key}{text}"));
+        for text in newer.into_iter().chain([text + "mtu = 1400"]) {
+            assert!(host().check(&text).unwrap().0.needs_format_9, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_machine_says_what_it_lacks() {
+        if VmmKind::Qemu.adapter(host().root).probe().is_err() {
+            return eprintln!("SKIPPED a_machine_says_what_it_lacks: it needs qemu");
+        }
+        let lacks = |text: &str| host().lacks(&host().check(text).unwrap().1).join("; ");
+        let fit = TEXT.replace("/boot/vmlinuz", "/dev/null");
+        assert_eq!(lacks(&fit), "");
+        for (text, missing) in [
+            (fit.replace("/dev/null", "/no/kernel"), "/no/kernel"),
+            (format!("serial_log = '/no/dir/log'{fit}"), "/no/dir"),
+            (format!("{fit}[[networks]]\ntap = 'no-such-tap'"), "no-such-tap"),
+            (
+                format!("vmm = 'cloud-hypervisor'\ncdroms = ['c']{fit}"),
+                "cloud-hypervisor",
+            ),
+        ] {
+            assert!(lacks(&text).contains(missing), "{text}: {}", lacks(&text));
+        }
     }
 
     #[test]

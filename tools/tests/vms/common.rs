@@ -235,18 +235,25 @@ impl Cluster {
 
     /// Looks at a VM's console by way of a node until it shows a text, then ends that as a person does.
     pub(crate) fn console_shows(&self, node: usize, name: &str, text: &str) {
-        let mut command = program(&["vm", "console", name]);
-        command.env("UNIBODY_NODE", self.home(node));
+        self.console_dialog(node, name, &[(text, "")]);
+    }
+
+    /// Waits for each text on a VM's console, and types the answer to it.
+    pub(crate) fn console_dialog(&self, node: usize, name: &str, dialog: &[(&str, &str)]) {
+        let mut command = self.command(node, &["vm", "console", name]);
         let screen = self.path("screen");
         command
             .stdin(Stdio::piped())
             .stdout(File::create(&screen).unwrap());
         let mut child = command.spawn().unwrap();
         let mut keys = child.stdin.take().unwrap();
-        wait("the console shows it", || {
-            let shown = std::fs::read(&screen).unwrap();
-            String::from_utf8_lossy(&shown).contains(text).then_some(())
-        });
+        for (text, answer) in dialog {
+            wait(&format!("the console shows {text}"), || {
+                let shown = std::fs::read(&screen).unwrap();
+                String::from_utf8_lossy(&shown).contains(text).then_some(())
+            });
+            keys.write_all(answer.as_bytes()).unwrap();
+        }
         keys.write_all(b"\x1d").unwrap();
         assert!(child.wait().unwrap().success());
     }

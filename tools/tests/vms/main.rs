@@ -1,5 +1,6 @@
 //! VMs of a cluster, with real nodes and VMMs. Our own guest reports whether it finds its data.
 
+mod boot;
 mod commands;
 mod common;
 mod create;
@@ -7,6 +8,7 @@ mod files;
 mod hosting;
 mod operator;
 mod remote;
+mod viewer;
 
 use common::{Cluster, can_run, vm, volume, wait};
 use unibody_vmm_adapter::VmmKind;
@@ -92,6 +94,9 @@ fn a_vm_is_worked_on_from_any_node_and_stays_what_it_became() {
     let phase = || of(&["status", "web"])["process"]["status"]["phase"].clone();
     of(&["pause", "web"]);
     assert_eq!(phase(), "paused");
+    wait("the list says so", || {
+        cluster.run(1, &["vm", "list"]).contains("paused").then_some(())
+    });
     of(&["resume", "web"]);
     assert_eq!(phase(), "running");
     let here = cluster.fails(1, &["vm", "pause", "nobody"]);

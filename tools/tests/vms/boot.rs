@@ -1,0 +1,184 @@
+//! VMs that boot from CD-ROMs, and their UEFI variables.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use serde_json::json;
+use unibody_tests::guest::boot_disk;
+use unibody_vmm_adapter::VmmKind;
+
+use crate::common::{Cluster, can_run};
+use crate::viewer::{DOWN, ENTER, Screen, Viewer};
+
+/// A file that a test needs, and its Debian package.
+type Need = (&'static str, &'static str);
+const XORRISO: Need = ("/usr/bin/xorriso", "xorriso");
+const MTOOLS: Need = ("/usr/bin/mformat", "mtools");
+const OVMF: Need = ("/usr/share/OVMF/OVMF_CODE_4M.fd", "ovmf");
+const NETBOOT: Need = (
+    "/usr/lib/debian-installer/images/12/amd64/text",
+    "debian-installer-12-netboot-amd64",
+);
+
+fn has(test: &str, needs: &[Need]) -> bool {
+    let missing = needs.iter().find(|(path, _)| !Path::new(path).exists());
+    if let Some((_, package)) = missing {
+        eprintln!("SKIPPED {test}: it needs the package {package}");
+    }
+    missing.is_none() && can_run(test, VmmKind::Qemu)
+}
+
+/// Runs a command line in a directory.
+fn tool(dir: &Path, line: &str) {
+    let mut words = line.split(' ');
+    let output = Command::new(words.next().unwrap())
+        .args(words)
+        .current_dir(dir)
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{line}: {output:?}");
+}
+
+/// The arguments that create a stopped, emulated VM without a network.
+fn create<'a>(name: &'a str, memory: &'a str, more: &[&'a str]) -> Vec<&'a str> {
+    let common = "--disk 64M --network none --accelerator tcg --no-start".split(' ');
+    [
+        &["vm", "create", name, "--memory", memory],
+        more,
+        &common.collect::<Vec<_>>(),
+    ]
+    .concat()
+}
+
+/// An ISO with Debian's installer that boots by UEFI. It is made once.
+fn installer_iso() -> PathBuf {
+    let cache = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let iso = cache.join("debian-12-installer.iso");
+    if !iso.exists() {
+        let dir = tempfile::tempdir_in(cache).unwrap();
+        let (tree, _) = NETBOOT;
+        let files = format!("{tree}/debian-installer/amd64");
+        for line in [
+            "mformat -C -T 16384 -i efi.img ::",
+            "mmd -i efi.img ::EFI ::EFI/BOOT",
+            &format!("mcopy -i efi.img {files}/grubx64.efi ::EFI/BOOT/BOOTX64.EFI"),
+            &format!(
+                "xorriso -as mkisofs -r -f -o new.iso -e efi.img -no-emul-boot -graft-points efi.img {tree} \
+                 /boot/grub/grub.cfg={files}/grub/grub.cfg"
+            ),
+        ] {
+            tool(dir.path(), line);
+        }
+        std::fs::rename(dir.path().join("new.iso"), &iso).unwrap();
+    }
+    iso
+}
+
+/// The first row of the red bar that marks the installer's selected language.
+fn selected_language(screen: &Screen) -> Option<usize> {
+    let is_red = |[red, green, blue]: &[u8; 3]| *red > 150 && *green < 30 && *blue < 30;
+    screen
+        .iter()
+        .position(|row| row.chunks_exact(50).any(|run| run.iter().all(is_red)))
+}
+
+#[test]
+fn the_debian_installer_boots_by_uefi_and_is_typed_into_over_vnc() {
+    let test = "the_debian_installer_boots_by_uefi_and_is_typed_into_over_vnc";
+    if !has(test, &[XORRISO, MTOOLS, OVMF, NETBOOT]) {
+        return;
+    }
+    let mut cluster = Cluster::start(2, "1G");
+    let iso = installer_iso();
+    cluster.run(
+        1,
+        &create(
+            "new",
+            "1G",
+            &["--iso", iso.to_str().unwrap(), "--uefi", "--no-ha"],
+        ),
+    );
+    cluster.run(1, &["vm", "start", "new", "--on", "n2"]);
+    Viewer::open(&cluster, 1, "new").wait("boot-menu", |screen| {
+        // GRUB has set its resolution, and has drawn the white frame of its menu over the background.
+        let is_frame = |row: &Vec<[u8; 3]>| row.iter().filter(|pixel| pixel[0] > 150).count() > 700;
+        (screen.len() == 600 && screen.iter().any(is_frame)).then_some(())
+    });
+
+    // The node's next process serves the CD-ROM from which GRUB loads the installer.
+    let process = cluster.vmm(2, "new");
+    cluster.kill(2);
+    cluster.restart(2);
+    for volume in ["new", "new.iso1"] {
+        cluster.run(1, &["volume", "attach", volume, "--on", "n2"]);
+    }
+    let mut viewer = Viewer::open(&cluster, 1, "new");
+    viewer.press(ENTER);
+    let english = viewer.wait("languages", selected_language);
+    viewer.press(DOWN);
+    viewer.wait("next-language", |screen| {
+        selected_language(screen).filter(|row| *row > english)
+    });
+    assert_eq!(cluster.vmm(2, "new"), process);
+}
+
+#[test]
+fn the_bios_boots_a_cdrom_unless_the_disk_has_a_system() {
+    if !has("the_bios_boots_a_cdrom_unless_the_disk_has_a_system", &[XORRISO]) {
+        return;
+    }
+    let cluster = Cluster::start(2, "256M");
+    let [dir, disk, iso] = ["", "disk.raw", "cd.iso"].map(|name| cluster.str(name));
+    std::fs::write(&disk, boot_disk::sectors().repeat(64)).unwrap();
+    tool(
+        Path::new(&dir),
+        "xorriso -as mkisofs -o cd.iso -b disk.raw -no-emul-boot -boot-load-size 4 disk.raw",
+    );
+    // The boot sector prints the second sector of its medium.
+    let (mut bytes, text) = (std::fs::read(&iso).unwrap(), b"from the CD-ROM\n\0");
+    bytes[2048..][..text.len()].copy_from_slice(text);
+    std::fs::write(&iso, bytes).unwrap();
+
+    let missing = cluster.fails(1, &create("a", "64M", &["--iso", &iso, "--iso", "missing.iso"]));
+    assert!(missing.contains("missing.iso"), "{missing}");
+    cluster.run(1, &create("a", "64M", &["--iso", &iso, "--iso", &disk]));
+    cluster.run(1, &["vm", "start", "a", "--on", "n2"]);
+    cluster.console_shows(1, "a", "from the CD-ROM");
+    // An ejected CD-ROM is free at once.
+    cluster.run(1, &["vm", "remove-volume", "a", "a.iso1"]);
+    crate::common::wait("the volume is deleted", || {
+        let deleted = cluster.command(1, &["volume", "delete", "a.iso1"]).output();
+        deleted.unwrap().status.success().then_some(())
+    });
+
+    cluster.run(1, &create("b", "64M", &["--iso", &iso, "--image", &disk]));
+    cluster.run(1, &["vm", "start", "b"]);
+    cluster.console_shows(1, "b", "both sectors");
+    for name in ["a", "b"] {
+        cluster.run(1, &["vm", "kill", name]);
+        cluster.run(1, &["vm", "delete", name, "--volumes"]);
+    }
+    assert_eq!(cluster.status(1)["volumes"], json!([]));
+}
+
+#[test]
+fn uefi_variables_follow_the_vm_to_another_node() {
+    const VARIABLE: &str = "setvar Mark -guid 3f2c1a90-5b7e-4d11-9c55-0a1b2c3d4e5f";
+    if !has("uefi_variables_follow_the_vm_to_another_node", &[OVMF]) {
+        return;
+    }
+    let cluster = Cluster::start(2, "256M");
+    cluster.run(1, &create("a", "256M", &["--uefi"]));
+    let (set, get) = (format!("{VARIABLE} -bs -nv =c0ffee\r"), format!("{VARIABLE}\r"));
+    // With nothing to boot, the firmware starts its shell.
+    for (node, keys) in [("n1", set + &get), ("n2", get)] {
+        cluster.run(1, &["vm", "start", "a", "--on", node]);
+        cluster.console_dialog(1, "a", &[("Shell>", &keys), ("C0 FF EE", "")]);
+        cluster.run(1, &["vm", "kill", "a"]);
+    }
+    assert!(
+        cluster
+            .fails(1, &["vm", "remove-volume", "a", "a.uefi"])
+            .contains("UEFI variables")
+    );
+}
