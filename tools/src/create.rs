@@ -9,8 +9,8 @@ use clap::Args;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use sha_crypt::{PasswordHasher, ShaCrypt};
 use unibody_control::api::types::{ClusterStatus, NewVolume, VmDefinition};
-use unibody_control::cluster::vm_host::VmHost;
-use unibody_control::state::DEFINITION_MAX;
+use unibody_control::cluster::vm_host::{VmHost, VmNeeds};
+use unibody_control::state::{DEFAULT_NETWORK, DEFINITION_MAX, FORMAT_WITH_NETWORKS};
 use unibody_vmm_adapter::spec::{
     Accelerator, Boot, Memory, NAME_BYTES_MAX, NetworkSpec, Publish, VmSpec, VolumeSpec,
 };
@@ -108,7 +108,7 @@ impl CreateArgs {
 
     fn networks(&self, is_upgraded: bool) -> Result<Vec<NetworkSpec>> {
         let names = match &self.network[..] {
-            [] if self.tap.is_empty() && is_upgraded => vec!["default".to_owned()],
+            [] if self.tap.is_empty() && is_upgraded => vec![DEFAULT_NETWORK.to_owned()],
             [only] if only == NO_NETWORK => Vec::new(),
             names if names.iter().any(|name| name == NO_NETWORK) => {
                 bail!("--network none contradicts the other --network: leave one of them out")
@@ -190,9 +190,13 @@ pub(crate) fn create(client: &Client, args: &CreateArgs, out: Out) -> Result<boo
         );
     }
     let status = client.status()?;
-    let spec = args.spec(true)?;
+    let spec = args.spec(status.format >= FORMAT_WITH_NETWORKS)?;
     let definition = spec.to_toml()?;
-    check(&definition)?;
+    if check(&definition)?.needs_format_9 && status.format < FORMAT_WITH_NETWORKS {
+        bail!(
+            "--network, --publish, --no-ha and --iso need this version of the program on all nodes: upgrade them first"
+        );
+    }
     check_cluster(&status, &spec)?;
     let volumes = open_volumes(args, &spec)?;
     let target = Target::Cluster(client.clone());
@@ -209,7 +213,8 @@ pub(crate) fn create(client: &Client, args: &CreateArgs, out: Out) -> Result<boo
             &format!("/v1/vms/{}", segment(&args.name)),
             &VmDefinition {
                 definition,
-                ..VmDefinition::default()
+                replaces: None,
+                only_new: true,
             },
         )
     };
@@ -269,12 +274,27 @@ fn check_cluster(status: &ClusterStatus, spec: &VmSpec) -> Result<()> {
             "there is a volume {name} already: choose another name for the VM, or `unibody volume delete {name}`"
         );
     }
+    for name in spec.networks.iter().filter_map(|nic| nic.network.as_ref()) {
+        if !status.networks.iter().any(|network| network.name == *name) {
+            bail!("there is no network {name}: see `unibody network list`");
+        }
+    }
+    for Publish { node: port, .. } in &spec.publish {
+        let prefix = format!("{port}:");
+        let mut vms = status.vms.iter();
+        if let Some(vm) = vms.find(|vm| vm.publish.iter().any(|ports| ports.starts_with(&prefix))) {
+            bail!(
+                "port {port} is published for VM {} already: choose another",
+                vm.name
+            );
+        }
+    }
     Ok(())
 }
 
 /// Refuses what the cluster would refuse: it sees the definition only after the import, which may take hours.
-fn check(definition: &str) -> Result<()> {
-    let (_, kept) = Host::new(RuntimeRoot::from_env())
+fn check(definition: &str) -> Result<VmNeeds> {
+    let (needs, kept) = Host::new(RuntimeRoot::from_env())
         .check(definition)
         .map_err(anyhow::Error::msg)?;
     if kept.len() > DEFINITION_MAX {
@@ -283,7 +303,7 @@ fn check(definition: &str) -> Result<()> {
             DEFINITION_MAX >> 10
         );
     }
-    Ok(())
+    Ok(needs)
 }
 
 fn read(path: &Path) -> Result<String> {
@@ -403,11 +423,7 @@ mod tests {
     fn only_new_flags_need_upgraded_nodes() {
         let needs_upgrade = |line| {
             let text = spec(line, false).unwrap().to_toml().unwrap();
-            Host::new(RuntimeRoot::new("/nonexistent"))
-                .check(&text)
-                .unwrap()
-                .0
-                .needs_format_9
+            check(&text).unwrap().needs_format_9
         };
         assert!(!needs_upgrade("a --image a.raw --uefi") && !needs_upgrade("a --image a.raw --tap t"));
         assert!(needs_upgrade("a --image a.raw --no-ha") && needs_upgrade("a --image a.raw --network lan"));

@@ -66,6 +66,11 @@ impl Host {
         }
     }
 
+    /// The file with the notices of a VM's last start, one in each line.
+    fn notices_file(&self, name: &str) -> PathBuf {
+        self.root.path().join(name).join("notices")
+    }
+
     fn set_paused(&self, name: &str, is_paused: bool) {
         match is_paused {
             true => lock(&self.paused).insert(name.to_owned()),
@@ -217,7 +222,10 @@ impl VmHost for Host {
         let started = started.map_err(|error| chain(&*error))?;
         self.set_paused(&spec.name, false);
         service::move_to_scope(&spec.name, started.process.pid);
-        for notice in notice.into_iter().chain(started.notices) {
+        let notices: Vec<_> = notice.into_iter().chain(started.notices).collect();
+        // The VM runs, and the log has the notices too.
+        std::fs::write(self.notices_file(&spec.name), notices.join("\n")).ok();
+        for notice in notices {
             tracing::warn!(vm = spec.name, "VM {}: {notice}", spec.name);
         }
         Ok(())
@@ -272,6 +280,8 @@ impl VmHost for Host {
                 let mut process = process(&*vmm, name).map_err(|error| chain(&error))?;
                 let volumes = self.spec(name)?.volumes.into_iter().map(|volume| volume.name);
                 process["volumes"] = volumes.collect();
+                let notices = std::fs::read_to_string(self.notices_file(name)).unwrap_or_default();
+                process["notices"] = notices.lines().collect();
                 return Ok(process);
             }
             VmAct::LastKilled => return Ok(self.root.last_killed(name).into()),

@@ -277,7 +277,10 @@ fn here(here: &Here, command: VmCommand, out: Out) -> Result<()> {
         VmCommand::Stop { name, guest } => {
             let stopped = here.vmm(&name)?.stop(&name, guest.timeout().into())?;
             let killed = stopped == Stopped::Killed;
-            let text = format!("{name}: {}", guest.outcome(killed));
+            let text = match killed {
+                true => format!("{name}: {}", guest.outcome(killed)),
+                false => format!("{name}: {}", json!(stopped).as_str().unwrap_or_default()),
+            };
             out.done(
                 &text,
                 &json!({ "vm": name, "stopped": stopped, "killed": killed }),
@@ -402,7 +405,7 @@ fn in_cluster(client: Client, command: VmCommand, out: Out) -> Result<()> {
             let (seconds, kills) = (guest.timeout, Kills::watch(&client, &name)?);
             client.post::<()>(&format!("{}/reboot", path(&name)), &VmStop { seconds })?;
             let killed = kills.was_killed();
-            let node = until_started(&client, &name)?.node;
+            let node = until_started(&client, &name)?.summary.node;
             let text = format!("{name}: {}, then started again", guest.outcome(killed));
             out.done(&text, &json!({ "vm": name, "node": node, "killed": killed }))?;
         }

@@ -106,15 +106,12 @@ pub(super) fn edit(client: &Client, name: &str, out: Out) -> Result<()> {
             "a VM can not be renamed: keep `name = \"{name}\"`"
         );
         if new != old {
-            ensure!(
-                fetch(client, name)?.1 == stored,
-                "VM {name} was changed meanwhile: edit it again"
-            );
             client.put::<()>(
                 &path(name),
                 &VmDefinition {
                     definition,
-                    ..VmDefinition::default()
+                    replaces: Some(stored.clone()),
+                    only_new: false,
                 },
             )?;
             warn_of_local_variables(&new);

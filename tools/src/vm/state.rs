@@ -44,21 +44,23 @@ pub(super) fn until(client: &Client, name: &str, state: &str, timeout: Duration)
 }
 
 /// Waits until a VM has a process. Meanwhile it prints each new reason for the wait.
-pub(super) fn until_started(client: &Client, name: &str) -> Result<VmSummary> {
+pub(super) fn until_started(client: &Client, name: &str) -> Result<VmDetail> {
     let (end, mut told) = (Instant::now() + START, None);
     loop {
-        let VmDetail {
-            summary: vm, process, ..
-        } = client.get(&path(name))?;
-        if matches!(vm.state.as_str(), "running" | "paused") && !process.is_null() {
-            return Ok(vm);
+        let detail: VmDetail = client.get(&path(name))?;
+        let vm = &detail.summary;
+        if matches!(vm.state.as_str(), "running" | "paused") && !detail.process.is_null() {
+            return Ok(detail);
         }
         if Instant::now() >= end {
-            return Err(stuck(&vm));
+            bail!(
+                "{}. The cluster keeps trying until `unibody vm stop {name}`",
+                stuck(vm)
+            );
         }
         if vm.error.is_some() && vm.error != told {
-            eprintln!("unibody: {}", stuck(&vm));
-            told = vm.error;
+            eprintln!("unibody: {}", stuck(vm));
+            told = detail.summary.error;
         }
         std::thread::sleep(PAUSE);
     }
@@ -66,9 +68,52 @@ pub(super) fn until_started(client: &Client, name: &str) -> Result<VmSummary> {
 
 /// Waits until a VM is started, and prints where it runs.
 pub(super) fn report_start(client: &Client, name: &str, out: Out) -> Result<()> {
-    let vm = until_started(client, name)?;
-    let text = format!("{name}: runs on {}", vm.node.as_deref().unwrap_or_default());
-    out.done(&text, &json!({ "vm": name, "node": vm.node }))
+    let detail = until_started(client, name)?;
+    let vm = &detail.summary;
+    let node = vm.node.as_deref().unwrap_or_default();
+    let mut notices = start_notices(&detail);
+    if vm.nics.iter().any(|nic| nic.network.is_some()) {
+        // The VM runs, so a missing status is no reason to fail.
+        let nodes = client.status().unwrap_or_default().nodes.into_iter();
+        let of_node = nodes
+            .filter(|other| other.name == node)
+            .flat_map(|node| node.notices);
+        notices.extend(of_node.filter(|notice| notice.starts_with("network ")));
+    }
+    for notice in &notices {
+        eprintln!("unibody: {notice}");
+    }
+    let address = vm.nics.iter().find_map(|nic| nic.address.as_ref());
+    out.done(
+        &format!("{name}: runs on {node}{}", connections(vm)),
+        &json!({ "vm": name, "node": node, "address": address, "nics": vm.nics, "notices": notices }),
+    )
+}
+
+/// What the VM's node has noted at the start, such as that the guest is emulated.
+fn start_notices(detail: &VmDetail) -> Vec<String> {
+    serde_json::from_value(detail.process["notices"].clone()).unwrap_or_default()
+}
+
+/// The interfaces and the published ports of a VM. Each line begins with a line break.
+fn connections(vm: &VmSummary) -> String {
+    let mut text = String::new();
+    for nic in &vm.nics {
+        let parts = [
+            ("network", &nic.network),
+            ("tap", &nic.tap),
+            ("address", &nic.address),
+            ("MAC", &nic.mac),
+        ];
+        let parts = parts
+            .iter()
+            .filter_map(|(key, value)| Some(format!("{key} {}", value.as_ref()?)));
+        text += &format!("\n{}", parts.collect::<Vec<_>>().join(", "));
+    }
+    if !vm.publish.is_empty() {
+        text += &format!("\npublished on every node: {}", vm.publish.join(", "));
+    }
+    text
 }
 
 /// Finds out whether a VM was killed during a command. Only its node knows that.
@@ -121,6 +166,16 @@ pub(super) fn text(detail: &VmDetail) -> String {
     }
     if !detail.process.is_null() {
         text += &format!("\n{}", process_text("its process", &detail.process));
+    }
+    text += &connections(vm);
+    if let Some(why) = &vm.cut_off {
+        text += &format!("\ncut off from the network: {why}");
+    }
+    if !vm.ha {
+        text += "\nha = false: no other node starts it when its node is lost";
+    }
+    for notice in start_notices(detail) {
+        text += &format!("\n{notice}");
     }
     text
 }

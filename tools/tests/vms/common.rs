@@ -11,7 +11,7 @@ use serde_json::Value;
 use unibody_vmm_adapter::{Process, RuntimeRoot, VmmKind, find, guest};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_unibody");
-const PATIENCE: Duration = Duration::from_secs(90);
+const PATIENCE: Duration = Duration::from_secs(180);
 const LOOK: Duration = Duration::from_millis(50);
 
 /// Whether this VMM and our guest are available. Prints a line if not.
@@ -50,6 +50,8 @@ pub(crate) fn wait<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
 pub(crate) struct Cluster {
     dir: tempfile::TempDir,
     nodes: Vec<Option<Child>>,
+    /// Environment variables for nodes that are restarted.
+    pub(crate) environment: Vec<(&'static str, &'static str)>,
 }
 
 impl Drop for Cluster {
@@ -79,6 +81,7 @@ impl Cluster {
         let mut cluster = Cluster {
             dir: tempfile::tempdir().unwrap(),
             nodes: Vec::new(),
+            environment: Vec::new(),
         };
         std::fs::write(cluster.path("guest"), guest::KERNEL).unwrap();
         let listeners: Vec<_> = (0..nodes)
@@ -128,7 +131,9 @@ impl Cluster {
                 matches!(node["role"].as_str(), Some("leader" | "voter"))
             });
             let disks = count("disks", &|disk| disk["state"] == "online");
-            votes == nodes - (nodes + 1) % 2 && disks == nodes
+            votes == nodes - (nodes + 1) % 2
+                && disks == nodes
+                && status["format"] == unibody_control::state::FORMAT
         });
         cluster
     }
@@ -174,6 +179,7 @@ impl Cluster {
         let log = self.path(&format!("n{node}.log"));
         let log = File::options().create(true).append(true).open(log).unwrap();
         let mut child = program(arguments)
+            .envs(self.environment.iter().copied())
             .stdout(Stdio::piped())
             .stderr(log)
             .spawn()

@@ -3,7 +3,7 @@
 use unibody_tests::guest::boot_disk;
 use unibody_vmm_adapter::VmmKind;
 
-use super::common::{Cluster, can_run, vm};
+use super::common::{Cluster, can_run, vm, wait};
 
 fn create<'a>(image: &'a str, more: &[&'a str]) -> Vec<&'a str> {
     let all = [
@@ -55,4 +55,78 @@ fn a_disk_image_becomes_a_vm_that_boots_and_that_its_owner_can_log_in_to() {
     let twice = cluster.fails(1, &create(&image, &["--ssh-key", &key]));
     assert!(twice.contains("already"), "{twice}");
     cluster.run(1, &["vm", "kill", "web"]);
+}
+
+/// The words of a command line that creates a small VM with an empty disk.
+fn empty(line: &str) -> Vec<&str> {
+    let common = "vm create --disk 8M --memory 64M --mirror 1".split(' ');
+    common.chain(line.split(' ')).collect()
+}
+
+#[test]
+fn a_new_vm_has_an_address_and_a_refused_one_leaves_no_volume() {
+    let cluster = Cluster::start(1, "256M");
+    cluster.run(1, &empty("a --no-start --no-ha --hostname www"));
+    let status = cluster.status(1);
+    let address = vm(&status, "a")["nics"][0]["address"].as_str().unwrap();
+    let text = cluster.run(1, &["vm", "status", "a"]);
+    assert!(
+        text.contains(&format!("network default, address {address}")) && text.contains("ha = false"),
+        "{text}"
+    );
+    assert_eq!(
+        cluster.json(1, &["vm", "show", "a"])["spec"]["cloud_init"]["hostname"],
+        "www"
+    );
+    assert!(
+        cluster
+            .fails(1, &empty("b --network lan"))
+            .contains("no network lan")
+    );
+    assert!(
+        cluster
+            .fails(1, &empty("b --network none --publish 2222:22"))
+            .contains("NAT")
+    );
+    // Only the cluster knows that the node's own port is taken, so the volumes are created first.
+    let (_, port) = status["nodes"][0]["addresses"][0]
+        .as_str()
+        .unwrap()
+        .rsplit_once(':')
+        .unwrap();
+    let refused = cluster.fails(1, &empty(&format!("b --no-start --uefi --publish {port}:22")));
+    assert!(refused.contains(port), "{refused}");
+    let volumes = cluster.status(1)["volumes"].as_array().unwrap().len();
+    assert_eq!(volumes, 1);
+}
+
+#[test]
+fn cloud_hypervisor_without_its_firmware_is_passed_over() {
+    let test = "cloud_hypervisor_without_its_firmware_is_passed_over";
+    let has_kvm = std::fs::File::options().write(true).open("/dev/kvm").is_ok();
+    let has_firmware = ["/usr/share/cloud-hypervisor", "/usr/local/share/cloud-hypervisor"]
+        .iter()
+        .any(|dir| std::path::Path::new(dir).exists());
+    if !can_run(test, VmmKind::Qemu) || !has_kvm || has_firmware {
+        return eprintln!("SKIPPED {test}: it needs qemu, /dev/kvm, and no firmware for Cloud Hypervisor");
+    }
+    let mut cluster = Cluster::start(1, "256M");
+    // The program is only asked for its version.
+    cluster
+        .environment
+        .push(("UNIBODY_CLOUD_HYPERVISOR", "/bin/echo"));
+    cluster.kill(1);
+    cluster.restart(1);
+    cluster.run(1, &empty("a --network none"));
+    wait("the status names the missing file", || {
+        let text = cluster.run(1, &["vm", "status", "a"]);
+        (text.contains("under qemu") && text.contains("CLOUDHV.fd")).then_some(())
+    });
+    let process = cluster.vmm(1, "a");
+    let refused = cluster.fails(
+        1,
+        &["vm", "swap", "a", "--to", "cloud-hypervisor", "--timeout", "0"],
+    );
+    assert!(refused.contains("CLOUDHV.fd"), "{refused}");
+    assert_eq!(cluster.vmm(1, "a"), process, "the VM still runs");
 }
