@@ -117,13 +117,14 @@ impl Server {
 
     /// Ends the server, if it runs.
     pub(super) fn stop(&self) {
-        let end = Instant::now() + END_TIMEOUT;
-        while self
-            .pid()
-            .is_some_and(|pid| kill_process(pid, Signal::KILL).is_ok())
-            && Instant::now() < end
-        {
-            std::thread::sleep(Duration::from_millis(20));
+        // With SIGTERM it also ends its children, which have its sockets.
+        for signal in [Signal::TERM, Signal::KILL] {
+            if self.pid().is_some_and(|pid| kill_process(pid, signal).is_ok()) {
+                let end = Instant::now() + END_TIMEOUT;
+                while self.is_running() && Instant::now() < end {
+                    std::thread::sleep(Duration::from_millis(20));
+                }
+            }
         }
     }
 

@@ -5,11 +5,16 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use serde::{Deserialize, Serialize};
 
 use super::plan::Owner;
 use crate::state::{Link, Vm, is_name, legacy_nics};
+
+/// Identifies this boot of the machine.
+static BOOT: LazyLock<String> =
+    LazyLock::new(|| fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default());
 
 /// A tap of a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +30,8 @@ pub(super) struct Record {
     /// The placement for which the VM was started.
     pub(super) epoch: u32,
     pub(super) taps: Vec<Tap>,
+    /// The boot of the machine in which the VM was started.
+    pub(super) boot: String,
 }
 
 impl Record {
@@ -44,6 +51,7 @@ impl Record {
         Record {
             epoch: vm.epoch,
             taps: taps.collect(),
+            boot: BOOT.clone(),
         }
     }
 
@@ -72,7 +80,7 @@ impl RecordDir {
         RecordDir(node_dir.join("taps"))
     }
 
-    /// The readable records, or `None` if the directory does not exist.
+    /// The readable records of this boot, or `None` if the directory does not exist. Those of earlier boots are deleted.
     pub(super) fn load(&self) -> Option<Records> {
         let read = |entry: fs::DirEntry| {
             let name = entry
@@ -80,8 +88,12 @@ impl RecordDir {
                 .into_string()
                 .ok()
                 .filter(|name| is_name(name))?;
-            let record = serde_json::from_slice(&fs::read(entry.path()).ok()?).ok();
-            Some((name, record.filter(Record::is_valid)?))
+            let record: Record = serde_json::from_slice(&fs::read(entry.path()).ok()?).ok()?;
+            if record.boot != *BOOT {
+                self.delete(&name);
+                return None;
+            }
+            record.is_valid().then_some((name, record))
         };
         Some(fs::read_dir(&self.0).ok()?.flatten().filter_map(read).collect())
     }

@@ -238,12 +238,17 @@ fn a_tap_is_renewed_only_for_its_placement_and_never_without_a_timeout() {
 }
 
 #[test]
-fn only_valid_records_are_loaded() {
+fn only_valid_records_of_this_boot_are_loaded() {
     let node_dir = tempfile::tempdir().unwrap();
     let dir = RecordDir::new(node_dir.path());
     assert_eq!(dir.load(), None);
     let (_, records) = older_cluster("tap0");
     dir.save("m", &records["m"]).unwrap();
+    let earlier = Record {
+        boot: "earlier".into(),
+        ..records["m"].clone()
+    };
+    dir.save("earlier", &earlier).unwrap();
     dir.save("quoted", &older_cluster("a\" }").1["m"]).unwrap();
     std::fs::write(node_dir.path().join("taps/torn"), "{").unwrap();
     assert_eq!(dir.load(), Some(records));
