@@ -21,6 +21,8 @@ pub(crate) struct Cluster {
     children: Vec<Option<Child>>,
     /// The node that is stopped by SIGSTOP, if there is one.
     stopped: Option<usize>,
+    /// All nodes are on the first machine.
+    is_shared: bool,
 }
 
 /// Waits until `condition` is true. `name` describes it in the panic after a timeout.
@@ -35,11 +37,21 @@ pub(crate) fn wait_until(name: &str, mut condition: impl FnMut() -> bool) {
 impl Cluster {
     /// Starts a node on each machine. The first `disks` nodes have a disk.
     pub(crate) fn start(net: Net, nodes: usize, disks: usize) -> Self {
+        Self::start_on(net, nodes, disks, false)
+    }
+
+    /// Starts nodes without disks, all on the first machine.
+    pub(crate) fn start_shared(net: Net, nodes: usize) -> Self {
+        Self::start_on(net, nodes, 0, true)
+    }
+
+    fn start_on(net: Net, nodes: usize, disks: usize, is_shared: bool) -> Self {
         let mut cluster = Cluster {
             dir: tempfile::tempdir().unwrap(),
             net,
             children: Vec::new(),
             stopped: None,
+            is_shared,
         };
         for node in 1..=nodes {
             cluster.children.push(None);
@@ -69,7 +81,13 @@ impl Cluster {
         cluster
     }
 
-    fn str(&self, name: &str) -> String {
+    /// The namespace of a node's machine.
+    pub(crate) fn space(&self, node: usize) -> String {
+        self.net.space(if self.is_shared { 1 } else { node })
+    }
+
+    /// The path of a file in the directory of the test.
+    pub(crate) fn str(&self, name: &str) -> String {
         self.dir.path().join(name).to_str().unwrap().to_owned()
     }
 
@@ -84,7 +102,7 @@ impl Cluster {
     fn command(&self, node: usize, arguments: &[&str]) -> Command {
         let mut command = Command::new("ip");
         command
-            .args(["netns", "exec", &self.net.space(node), PROGRAM])
+            .args(["netns", "exec", &self.space(node), PROGRAM])
             .args(arguments)
             .stdin(Stdio::null());
         command
@@ -103,6 +121,13 @@ impl Cluster {
         String::from_utf8_lossy(&output.stdout).trim().to_owned()
     }
 
+    /// Runs a command that has to fail, and returns its error.
+    pub(crate) fn fails(&self, node: usize, arguments: &[&str]) -> String {
+        let output = self.output(node, &[arguments, &["--node-dir", &self.home(node)]].concat());
+        assert!(!output.status.success(), "{arguments:?} succeeded");
+        String::from_utf8_lossy(&output.stderr).into_owned()
+    }
+
     /// Removes a disk of a dead node, as soon as the cluster knows that the node is dead.
     pub(crate) fn remove_disk(&self, disk: &str) {
         let home = self.home(1);
@@ -119,7 +144,8 @@ impl Cluster {
             .filter(|_| self.stopped != Some(node))?;
         let home = self.home(node);
         let output = self.output(node, &["status", "--json", "--node-dir", &home]);
-        serde_json::from_slice(&output.stdout).ok()
+        let status: Value = serde_json::from_slice(&output.stdout).ok()?;
+        status["error"].is_null().then_some(status)
     }
 
     /// The status of the volume with the highest generation that any node reports.
@@ -168,6 +194,10 @@ impl Cluster {
                 token = String::from_utf8(output.stdout).unwrap();
                 arguments.extend(["join", token.trim()]);
             }
+        }
+        let beside = format!("{}:{}", address(1), 7400 + node);
+        if self.is_shared && node > 1 {
+            arguments.extend(["--listen", &beside]);
         }
         arguments.extend(["--dir", &home, "--name", &name, "--out-after", "3600"]);
         if disk {
@@ -222,7 +252,7 @@ impl Cluster {
         self.stopped = None;
     }
 
-    fn signal(&self, node: usize, signal: &str) {
+    pub(crate) fn signal(&self, node: usize, signal: &str) {
         let child = self.children[node - 1]
             .as_ref()
             .expect("the node should be running");

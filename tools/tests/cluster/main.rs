@@ -6,9 +6,12 @@
 #[path = "../../src/bench/client.rs"]
 mod client;
 mod common;
+mod fake_guest;
+mod fencing;
 mod guest;
 mod load;
 mod net;
+mod networks;
 mod vm;
 
 use std::path::Path;
