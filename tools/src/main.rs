@@ -27,6 +27,7 @@ mod hosting;
 mod image;
 mod log;
 mod manual;
+mod network;
 mod node;
 mod output;
 mod progress;
@@ -80,6 +81,8 @@ enum Command {
     /// Create, list, resize and delete volumes.
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
+    /// Create, list, change and delete the networks of VMs.
+    Network(network::NetworkArgs),
     /// Start, stop, watch and swap virtual machines.
     Vm(vm::VmArgs),
     /// Put load on volumes and measure, or write and verify their contents.
@@ -137,6 +140,7 @@ fn main() -> ExitCode {
         Command::Cluster(command) => cluster::run(command, out).map(|()| ExitCode::SUCCESS),
         Command::Disk(command) => disk::run(command, out),
         Command::Volume(command) => volume::run(command, out).map(|()| ExitCode::SUCCESS),
+        Command::Network(args) => network::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Vm(args) => vm::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Bench(args) => bench::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Setup(args) => setup::run(&args, out).map(|()| ExitCode::SUCCESS),

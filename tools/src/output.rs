@@ -6,7 +6,7 @@ use std::io::{ErrorKind, Write};
 
 use anyhow::Result;
 
-pub(crate) use status::{disks, nodes, status, table, vms, volumes, warn_if_too_large};
+pub(crate) use status::{disks, networks, nodes, status, table, vms, volumes, warn_if_too_large};
 
 /// Prints a line of an answer, for the macro `println` of this crate.
 pub(crate) fn say(text: std::fmt::Arguments<'_>) {

@@ -239,6 +239,11 @@ fn nodes_table(text: &mut Text, nodes: &[NodeSummary]) {
     }));
 }
 
+/// Prints networks.
+pub(crate) fn networks(networks: &[NetworkSummary], out: Out) -> Result<()> {
+    print(out, &networks, |text| networks_table(text, networks))
+}
+
 fn networks_table(text: &mut Text, networks: &[NetworkSummary]) {
     let row = |network: &NetworkSummary| {
         let exceptions = network
