@@ -74,7 +74,9 @@ struct Io {
 pub(crate) fn run(args: &TopArgs, out: Out) -> Result<()> {
     let target = args.node.target()?;
     let read = || match &target {
-        Target::Cluster(client) => client.get("/v1/usage").context("the node reports no usage"),
+        Target::Cluster(client) => client
+            .get("/v1/usage")
+            .context("the load can not be read (a node of an older version does not report it)"),
         Target::Alone(control) => usage_of_this_machine(control),
     };
     let is_live = std::io::stdout().is_terminal() && !args.once && !out.json;

@@ -178,6 +178,9 @@ fn send<T: DeserializeOwned>(
                 .call(),
         };
         match answer {
+            Ok(answer) if request.is_none() && answer.status() == 404 => {
+                return Err(format!("node {name} has an older version: upgrade it"));
+            }
             Ok(mut answer) => {
                 let is_done = answer.status().is_success();
                 // By default ureq reads 10 MiB. The status of a node with 16,384 volumes is longer.
