@@ -84,12 +84,7 @@ fn stuck(status: &ClusterStatus, name: &str) -> Option<String> {
     }
     for vm in vms_on(status, name) {
         let has_room = vm.waits_for.is_empty() && others().any(|node| node.memory_free >= vm.memory);
-        // The cluster moves most VMs of a silent node by itself. The error of the others names this command.
-        let needs_operator = vm
-            .error
-            .as_ref()
-            .is_some_and(|error| error.contains("unibody node fail-over"));
-        if !needs_operator && (has_room || matches!(vm.state.as_str(), "stopping" | "unknown")) {
+        if !vm.needs_operator && (has_room || matches!(vm.state.as_str(), "stopping" | "unknown")) {
             return None;
         }
         stays.push(match &vm.error {

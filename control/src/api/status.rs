@@ -249,7 +249,10 @@ pub(super) fn vms(state: &Control, reported: Option<&Reported>) -> Vec<VmSummary
                 }
                 summary.cut_off = status.cut_off.get(name).cloned();
             }
-            Some((node, None)) => summary.error = Some(on_silent_node(state, record, node)),
+            Some((node, None)) => {
+                summary.needs_operator = record.failover_wait().is_none();
+                summary.error = Some(on_silent_node(state, record, node));
+            }
             None => {}
         }
         summary

@@ -155,6 +155,9 @@ pub struct VmSummary {
     /// Why the VM is cut off from the network, if it is. Only in the status.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cut_off: Option<String>,
+    /// Whether the VM stays on its silent node until an operator asks for a failover. Only in the status.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_operator: bool,
     /// The NICs of the VM.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nics: Vec<NicSummary>,

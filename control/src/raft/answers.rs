@@ -64,6 +64,10 @@ impl net::Serve for Core {
             // available.
             return Reply::Busy(why);
         }
+        if matches!(call, Call::Join { .. }) && self.view().state.nodes.len() == 1 {
+            // A cluster that was just founded would otherwise keep the oldest format until the new node has a lease.
+            self.raise_format().await;
+        }
         match call {
             Call::Append { format, rpc } => match refuse_format(format) {
                 Some(reply) => reply,

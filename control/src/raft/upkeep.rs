@@ -40,7 +40,7 @@ impl Core {
 
     /// Raises the format of the control state to the newest one that the programs of all nodes support, as far as the
     /// leader knows.
-    async fn raise_format(&self) {
+    pub(super) async fn raise_format(&self) {
         let state = Arc::clone(&self.view().state);
         let format = {
             let formats = self.formats();

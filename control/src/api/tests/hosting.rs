@@ -201,6 +201,7 @@ fn a_silent_node_loses_a_vm_after_the_timeout_and_one_without_ha_on_request() {
         .propose_after_lease(NodeId(2), &Command::Batch(vec![early]));
     assert!(matches!(early, Err(ProposeError::Leased(_))), "{early:?}");
     wait_for_event(&node, "node n2 does not answer");
+    assert_eq!(node.get("/v1/vms/pinned")["needs_operator"], true);
     let error = node.get("/v1/vms/pinned")["error"].to_string();
     assert!(
         error.contains("`ha = false`") && error.contains("unibody node fail-over n2"),
