@@ -159,6 +159,9 @@ pub struct DiskStatus {
     /// The positions of an older copy and of the disk itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub older: Option<OlderStatus>,
+    /// What the device reports about itself, if anything.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<crate::health::DiskHealth>,
     /// Its back end: `memory`, `null`, `file` or `block`.
     #[serde(default)]
     pub kind: String,
@@ -268,6 +271,18 @@ pub struct NodeStatus {
     /// The errors of VMs that recently could not be started, by VM.
     #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
     pub vm_errors: std::collections::BTreeMap<String, String>,
+    /// Those of `vms` that are paused.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub paused: Vec<String>,
+    /// Why the node can not provide a network, by network.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub network_lacks: std::collections::BTreeMap<String, String>,
+    /// Why the kernel drops what a VM sends, by VM.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub cut_off: std::collections::BTreeMap<String, String>,
+    /// The largest MTU for guests that the node can tunnel without fragments, at most 1400.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mtu: Option<u32>,
     /// Problems of the node, and how to solve them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<String>,
@@ -275,6 +290,15 @@ pub struct NodeStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<u64>)]
     pub gone: Vec<crate::state::NodeId>,
+}
+
+/// Why a node is not a good place for a VM.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lacks {
+    /// What the VM needs and the node does not have. Each text says what to do.
+    pub missing: Vec<String>,
+    /// The last error, if the VM has recently failed to start on the node several times.
+    pub failed: Option<String>,
 }
 
 /// The answer to a request. Nodes send an [`Answer`]; clients decode the type that they expect.

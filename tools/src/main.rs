@@ -13,28 +13,36 @@ macro_rules! eprintln {
 }
 
 mod bench;
+mod cluster;
 mod console;
 mod create;
 mod demo;
 mod disk;
 mod drain;
+mod events;
 mod finding;
 mod given;
 mod host;
+mod hosting;
 mod image;
 mod log;
+mod manual;
+mod network;
 mod node;
 mod output;
 mod progress;
+mod remote;
 mod serve;
 mod service;
+mod setup;
 mod target;
+mod top;
 mod vm;
 mod volume;
 
 use std::process::ExitCode;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use log::LogArgs;
 use output::Out;
 
@@ -51,6 +59,8 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Make this machine a node, by questions: create a cluster or join one.
+    Setup(setup::WizardArgs),
     /// Run this node's data plane in the foreground.
     Serve(serve::ServeArgs),
     /// Found or join a cluster, run a node of it, and list, drain and remove nodes.
@@ -58,18 +68,29 @@ enum Command {
     Node(node::NodeCommand),
     /// Show nodes, disks, volumes, VMs, redundancy, what is being healed and when it will be done.
     Status(StatusArgs),
+    /// Show the current load of VMs and volumes: requests, bandwidth, latency, CPU and memory.
+    Top(top::TopArgs),
+    /// List what happened in the cluster: lost nodes, failed disks, moved VMs, requests.
+    Events(events::EventsArgs),
+    /// Show and change the settings of the cluster.
+    #[command(subcommand)]
+    Cluster(cluster::ClusterCommand),
     /// Format, check, list, add, fail, return and replace disks.
     #[command(subcommand)]
     Disk(disk::DiskCommand),
     /// Create, list, resize and delete volumes.
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
+    /// Create, list, change and delete the networks of VMs.
+    Network(network::NetworkArgs),
     /// Start, stop, watch and swap virtual machines.
     Vm(vm::VmArgs),
     /// Put load on volumes and measure, or write and verify their contents.
     Bench(bench::BenchArgs),
     /// Show all of it on this machine: disks, a volume, load, a failure, healing, verification.
     Demo(demo::DemoArgs),
+    /// Write man pages, and completions for bash, zsh and fish.
+    Manual(manual::ManualArgs),
 }
 
 impl Command {
@@ -114,10 +135,16 @@ fn main() -> ExitCode {
         Command::Serve(args) => serve::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Node(command) => node::run(command, out).map(|()| ExitCode::SUCCESS),
         Command::Status(args) => output::status(&args.node, out).map(|()| ExitCode::SUCCESS),
+        Command::Top(args) => top::run(&args, out).map(|()| ExitCode::SUCCESS),
+        Command::Events(args) => events::run(&args, out).map(|()| ExitCode::SUCCESS),
+        Command::Cluster(command) => cluster::run(command, out).map(|()| ExitCode::SUCCESS),
         Command::Disk(command) => disk::run(command, out),
         Command::Volume(command) => volume::run(command, out).map(|()| ExitCode::SUCCESS),
+        Command::Network(args) => network::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Vm(args) => vm::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Bench(args) => bench::run(args, out).map(|()| ExitCode::SUCCESS),
+        Command::Setup(args) => setup::run(&args, out).map(|()| ExitCode::SUCCESS),
+        Command::Manual(args) => manual::run(&args, &Cli::command(), out).map(|()| ExitCode::SUCCESS),
         Command::Demo(_) if json => Err(anyhow::anyhow!("the demo is for people: it has no JSON")),
         Command::Demo(args) => demo::run(args).map(|()| ExitCode::SUCCESS),
     };

@@ -10,31 +10,43 @@
 //! * `propose`: reads and changes the control state; `ask`: sends requests to nodes; `failure`, `names`: turn refusals
 //!   and node numbers into messages for users
 //! * handlers: `status` and `watch` (the state and its changes), `volumes` (with `room`, the space for them), `disks`,
-//!   `vms` (which VMs are to run), `vm_process` (changes to running VMs), `console`, `nodes`, `metrics` (with
-//!   `metric_names`)
+//!   `vms` (which VMs are to run), `vm_process` (changes to running VMs), `usage`, `nodes`, `metrics` (with
+//!   `metric_names`), `networks`, `settings`, `events`; `placement`: what nodes lack for VMs
+//! * `relay`: streams to VMs, with `console` and `publish` (published ports)
+//! * `tls`: certificates; `client`, `stream`: connections to a node
 //!
 //! Every request carries the cluster's API token (`authorization: Bearer TOKEN`). Without it only the head of the
 //! request is read. The size of heads and bodies, the number of connections and the time for a request are limited.
-//! There is no encryption: put the port on a private network of the cluster, or behind a proxy that speaks TLS.
+//! The port speaks both TLS and plain HTTP.
 
 mod ask;
+mod client;
 mod connections;
 mod console;
 mod disks;
 mod document;
+mod events;
 mod extract;
 mod failure;
 mod metric_names;
 mod metrics;
 mod names;
+mod networks;
 mod nodes;
+mod placement;
 mod propose;
+mod publish;
+mod relay;
 mod room;
 mod server;
+mod settings;
 mod status;
+mod stream;
 #[cfg(test)]
 mod tests;
+mod tls;
 pub mod types;
+mod usage;
 mod vm_process;
 mod vms;
 mod volumes;
@@ -52,9 +64,11 @@ use crate::cluster::vm_host::VmHost;
 use crate::cluster::{Agent, AgentHandle, LocalRequest, Reports};
 use crate::raft::Cluster;
 use crate::state::NodeId;
-pub use console::{LOST, end_when_lost};
+pub use client::{Credentials, Security, Untrusted};
 pub use document::document;
 use failure::Failure;
+pub use stream::Stream;
+pub use tls::certificate;
 
 /// How often the leader asks the nodes about their disks.
 const DISK_REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -66,7 +80,7 @@ struct Inner {
     host: Arc<dyn VmHost>,
     token: String,
     me: NodeId,
-    consoles: Arc<console::Consoles>,
+    relay: Arc<relay::Relay>,
 }
 
 /// The API of one node.
@@ -94,6 +108,12 @@ pub fn fuzz_body(bytes: &[u8]) {
     body::<types::OnNode>(bytes);
     body::<types::VmDefinition>(bytes);
     body::<types::Drain>(bytes);
+    body::<types::NewNetwork>(bytes);
+    body::<types::NetworkEdit>(bytes);
+    body::<types::Settings>(bytes);
+    body::<types::Maintenance>(bytes);
+    body::<types::NodeMemory>(bytes);
+    body::<types::FailOver>(bytes);
     body::<types::Swap>(bytes);
     body::<types::VolumeOff>(bytes);
     body::<types::VmStop>(bytes);
@@ -108,19 +128,28 @@ pub fn fuzz_body(bytes: &[u8]) {
 pub fn serve(agent: &mut Agent, host: Arc<dyn VmHost>) {
     let users = agent.users().expect("the API of this agent is already served");
     let cluster = agent.cluster();
+    let (me, token) = (cluster.identity().node, agent.config().api_token());
+    let tls = tls::server(&token, tls::hosts(agent.config()));
     let api = Api(Arc::new(Inner {
         agent: agent.handle(),
-        me: cluster.identity().node,
-        token: agent.config().api_token(),
+        relay: relay::Relay::new(me, cluster.views(), Arc::clone(&host), &token),
+        me,
+        token,
         cluster,
         host,
-        consoles: Arc::default(),
     }));
     agent
         .runtime()
         .spawn(collect_disk_reports(api.clone(), agent.reports()));
+    agent
+        .runtime()
+        .spawn(placement::survey_for_leader(api.clone(), agent.reports()));
     agent.runtime().spawn(console::keep(api.clone()));
-    agent.runtime().spawn(server::run(users, router(api)));
+    let address = publish::address(&agent.config().listen);
+    agent
+        .runtime()
+        .spawn(publish::run(Arc::clone(&api.0.relay), address));
+    agent.runtime().spawn(server::run(users, router(api), tls.into()));
 }
 
 /// While this node leads, asks all nodes about their disks at regular intervals. The leader uses these reports to
@@ -132,7 +161,12 @@ async fn collect_disk_reports(api: Api, reports: Arc<Reports>) {
         interval.tick().await;
         if api.0.cluster.is_leader() {
             let view = api.0.cluster.view();
-            reports.record(&view.state, &api.disk_reports(&view.state).await);
+            let reported = api.disk_reports(&view.state).await;
+            reports.record(&view.state, &reported);
+            for edit in networks::mtu_corrections(&view.state, &reported) {
+                // If this fails, the next round tries again.
+                api.propose(edit).await.ok();
+            }
         }
     }
 }
@@ -154,18 +188,40 @@ fn router(api: Api) -> Router {
         .route("/v1/vms/{name}/kill", post(vm_process::kill_vm))
         .route("/v1/vms/{name}/pause", post(vm_process::pause_vm))
         .route("/v1/vms/{name}/resume", post(vm_process::resume_vm))
+        .route("/v1/vms/{name}/reboot", post(vm_process::reboot_vm))
         .route("/v1/vms/{name}/swap", post(vm_process::swap_vm))
-        .route("/v1/vms/{name}/console", get(console::console))
+        .route("/v1/vms/{name}/console", get(relay::console))
+        .route("/v1/vms/{name}/vnc", get(relay::vnc))
+        .route("/v1/vms/{name}/port/{port}", get(relay::port))
         .route("/v1/vms/{name}/volumes", post(vm_process::add_volume))
         .route("/v1/vms/{name}/volumes/remove", post(vm_process::remove_volume))
         .route("/v1/nodes/{node}", delete(nodes::remove_node))
         .route("/v1/nodes/{node}/drain", post(nodes::drain_node))
+        .route("/v1/nodes/{node}/maintenance", post(nodes::maintain_node))
+        .route("/v1/nodes/{node}/memory", post(nodes::set_memory))
+        .route("/v1/nodes/{node}/fail-over", post(nodes::fail_over))
         .route("/v1/nodes/{node}/command", post(nodes::command))
         .route("/v1/disks/{disk}", delete(disks::remove_disk))
         .route("/v1/disks/{disk}/give-up", post(disks::give_up_disk))
         .route("/v1/disks/{disk}/accept-older", post(disks::accept_older_disk))
+        .route(
+            "/v1/networks",
+            get(networks::list_networks).post(networks::create_network),
+        )
+        .route("/v1/networks/{name}", delete(networks::delete_network))
+        .route("/v1/networks/{name}/edit", post(networks::edit_network))
+        .route(
+            "/v1/settings",
+            get(settings::settings).put(settings::set_settings),
+        )
+        .route("/v1/events", get(events::events))
         .route("/v1/openapi.json", get(document::openapi))
+        .route("/v1/usage", get(usage::usage))
         .route("/metrics", get(metrics::metrics))
+        .route_layer(axum::middleware::from_fn_with_state(
+            api.clone(),
+            events::record_request,
+        ))
         .fallback(async || {
             Failure(
                 StatusCode::NOT_FOUND,

@@ -5,7 +5,8 @@ use std::fmt::{Display, Write};
 use anyhow::Result;
 use unibody_control::admin::{self, DiskStatus, NodeStatus, VolumeStatus};
 use unibody_control::api::types::{
-    Balance, ClusterStatus, DiskSummary, NodeSummary, Space, VmSummary, VolumeSummary,
+    Balance, ClusterStatus, DiskSummary, NetworkSummary, NicSummary, NodeSummary, Space, VmSummary,
+    VolumeSummary,
 };
 
 use super::{Out, json, size};
@@ -51,6 +52,13 @@ impl Text {
     fn print(self) {
         println!("{}", self.0.trim_end_matches('\n'));
     }
+}
+
+/// A table with aligned columns.
+pub(crate) fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
+    let mut text = Text::default();
+    text.table(headings, rows);
+    text.0
 }
 
 /// Prints a part of a status: as JSON, or as text.
@@ -99,6 +107,10 @@ fn cluster_status(text: &mut Text, status: &ClusterStatus) {
     disks_of_cluster(text, &status.disks);
     text.line("");
     volumes_of_cluster(text, &status.volumes);
+    if !status.networks.is_empty() {
+        text.line("");
+        networks_table(text, &status.networks);
+    }
     if !status.vms.is_empty() {
         text.line("");
         vms_table(text, &status.vms);
@@ -203,8 +215,10 @@ pub(crate) fn vms(client: &Client, out: Out) -> Result<()> {
 fn nodes_table(text: &mut Text, nodes: &[NodeSummary]) {
     let row = |node: &NodeSummary| {
         let state = match (node.alive, node.draining) {
+            (false, _) if node.maintenance => "silent, maintenance",
             (false, _) => "silent",
             (true, true) => "draining",
+            (true, false) if node.maintenance => "maintenance",
             (true, false) => "alive",
         };
         vec![
@@ -225,20 +239,65 @@ fn nodes_table(text: &mut Text, nodes: &[NodeSummary]) {
     }));
 }
 
+/// Prints networks.
+pub(crate) fn networks(networks: &[NetworkSummary], out: Out) -> Result<()> {
+    print(out, &networks, |text| networks_table(text, networks))
+}
+
+fn networks_table(text: &mut Text, networks: &[NetworkSummary]) {
+    let row = |network: &NetworkSummary| {
+        let exceptions = network
+            .exceptions
+            .iter()
+            .map(|(node, interface)| format!("{node}:{interface}"));
+        let interfaces = network.interface.iter().cloned().chain(exceptions);
+        let cells = [
+            network.subnet.clone(),
+            network.mtu.map(|mtu| mtu.to_string()),
+            interfaces.reduce(|all, next| format!("{all} {next}")),
+            network.vlan.map(|vlan| vlan.to_string()),
+        ];
+        let mut row = vec![network.name.clone(), network.kind.clone()];
+        row.extend(cells.map(|cell| cell.unwrap_or_else(|| "-".into())));
+        row.push(network.vms.len().to_string());
+        row
+    };
+    let rows: Vec<_> = networks.iter().map(row).collect();
+    text.table(
+        &["NETWORK", "KIND", "SUBNET", "MTU", "INTERFACE", "VLAN", "VMS"],
+        &rows,
+    );
+    text.notes(networks.iter().flat_map(|network| {
+        let lacks = network.lacks.iter();
+        lacks.map(|(node, why)| format!("{} on node {node}: {why}", network.name))
+    }));
+}
+
 fn vms_table(text: &mut Text, vms: &[VmSummary]) {
+    let nic = |nic: &NicSummary| nic.address.clone().or(nic.network.clone()).or(nic.tap.clone());
     let row = |vm: &VmSummary| {
         vec![
             vm.name.clone(),
             vm.node.clone().unwrap_or_else(|| "-".into()),
             size(vm.memory),
             vm.volumes.join(" "),
-            vm.state.clone(),
+            match vm.cut_off {
+                Some(_) => format!("{}, cut off", vm.state),
+                None => vm.state.clone(),
+            },
+            vm.nics.iter().filter_map(nic).collect::<Vec<_>>().join(" "),
+            vm.publish.join(" "),
         ]
     };
     let rows: Vec<_> = vms.iter().map(row).collect();
-    text.table(&["VM", "NODE", "MEMORY", "VOLUMES", "STATE"], &rows);
+    text.table(
+        &["VM", "NODE", "MEMORY", "VOLUMES", "STATE", "NETWORK", "PORTS"],
+        &rows,
+    );
     let error = |vm: &VmSummary| Some(format!("{}: {}", vm.name, vm.error.as_ref()?));
     text.notes(vms.iter().filter_map(error));
+    let cut_off = |vm: &VmSummary| Some(format!("{} is cut off: {}", vm.name, vm.cut_off.as_ref()?));
+    text.notes(vms.iter().filter_map(cut_off));
 }
 
 const VOLUME_HEADINGS: [&str; 7] = [
@@ -309,6 +368,7 @@ fn disk_row(d: &DiskStatus) -> Vec<String> {
         true => format!("{} (suspect)", d.state),
         false => d.state.clone(),
     };
+    let health = d.health.as_ref().map(|health| format!(" (SMART {health})"));
     let ways = [(d.direct, ", direct"), (d.iopoll, ", polled")];
     let ways = ways.into_iter().filter(|(is, _)| *is).map(|(_, way)| way);
     vec![
@@ -317,7 +377,7 @@ fn disk_row(d: &DiskStatus) -> Vec<String> {
         d.kind.clone() + &ways.collect::<String>(),
         size(d.capacity),
         d.free.map_or_else(|| "-".into(), size),
-        state,
+        state + &health.unwrap_or_default(),
     ]
 }
 
@@ -326,6 +386,8 @@ fn disks_of_node(text: &mut Text, disks: &[DiskStatus]) {
     text.table(&DISK_HEADINGS, &rows);
     let reason = |disk: &DiskStatus| Some(format!("{}: {}", disk.name, disk.reason.as_ref()?));
     text.notes(disks.iter().filter_map(reason));
+    let health = |disk: &DiskStatus| Some(format!("{}: {}", disk.name, disk.health.as_ref()?.warning()?));
+    text.notes(disks.iter().filter_map(health));
 }
 
 fn disks_of_cluster(text: &mut Text, disks: &[DiskSummary]) {
@@ -349,7 +411,13 @@ fn disks_of_cluster(text: &mut Text, disks: &[DiskSummary]) {
             (false, true) if replicas > 0 => Some(format!("{replicas} replicas to move")),
             (false, _) => None,
         };
-        let all = [disk.disk.reason.clone(), moves, disk.warning.clone()];
+        let health = disk.disk.health.as_ref().and_then(|health| health.warning());
+        let all = [
+            disk.disk.reason.clone(),
+            moves,
+            disk.warning.clone(),
+            health.map(String::from),
+        ];
         let name = format!("{} {}", disk.node, disk.disk.name);
         all.into_iter()
             .flatten()

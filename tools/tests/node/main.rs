@@ -8,6 +8,7 @@ mod client;
 mod common;
 mod disks;
 mod edges;
+mod health;
 mod images;
 mod lost;
 mod older;
@@ -17,6 +18,7 @@ mod released;
 mod restart;
 mod restored;
 mod service;
+mod setup;
 mod small;
 #[path = "../../src/bench/stamp.rs"]
 mod stamp;

@@ -11,7 +11,7 @@ use serde_json::Value;
 use unibody_vmm_adapter::{Process, RuntimeRoot, VmmKind, find, guest};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_unibody");
-const PATIENCE: Duration = Duration::from_secs(90);
+const PATIENCE: Duration = Duration::from_secs(180);
 const LOOK: Duration = Duration::from_millis(50);
 
 /// Whether this VMM and our guest are available. Prints a line if not.
@@ -50,6 +50,8 @@ pub(crate) fn wait<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
 pub(crate) struct Cluster {
     dir: tempfile::TempDir,
     nodes: Vec<Option<Child>>,
+    /// Environment variables for nodes that are restarted.
+    pub(crate) environment: Vec<(&'static str, &'static str)>,
 }
 
 impl Drop for Cluster {
@@ -79,6 +81,7 @@ impl Cluster {
         let mut cluster = Cluster {
             dir: tempfile::tempdir().unwrap(),
             nodes: Vec::new(),
+            environment: Vec::new(),
         };
         std::fs::write(cluster.path("guest"), guest::KERNEL).unwrap();
         let listeners: Vec<_> = (0..nodes)
@@ -128,7 +131,9 @@ impl Cluster {
                 matches!(node["role"].as_str(), Some("leader" | "voter"))
             });
             let disks = count("disks", &|disk| disk["state"] == "online");
-            votes == nodes - (nodes + 1) % 2 && disks == nodes
+            votes == nodes - (nodes + 1) % 2
+                && disks == nodes
+                && status["format"] == unibody_control::state::FORMAT
         });
         cluster
     }
@@ -174,6 +179,7 @@ impl Cluster {
         let log = self.path(&format!("n{node}.log"));
         let log = File::options().create(true).append(true).open(log).unwrap();
         let mut child = program(arguments)
+            .envs(self.environment.iter().copied())
             .stdout(Stdio::piped())
             .stderr(log)
             .spawn()
@@ -207,11 +213,20 @@ impl Cluster {
         wait("the process ends", || child.try_wait().unwrap());
     }
 
+    /// A command for this node.
+    pub(crate) fn command(&self, node: usize, arguments: &[&str]) -> Command {
+        let mut command = program(arguments);
+        command.env("UNIBODY_NODE", self.home(node));
+        command
+    }
+
     fn output(&self, node: usize, arguments: &[&str]) -> Output {
-        program(arguments)
-            .env("UNIBODY_NODE", self.home(node))
-            .output()
-            .unwrap()
+        self.command(node, arguments).output().unwrap()
+    }
+
+    /// Runs a command with `--json`. It has to succeed.
+    pub(crate) fn json(&self, node: usize, arguments: &[&str]) -> Value {
+        serde_json::from_str(&self.run(node, &[arguments, &["--json"]].concat())).unwrap()
     }
 
     /// Runs a command for this node in the background.
@@ -226,18 +241,25 @@ impl Cluster {
 
     /// Looks at a VM's console by way of a node until it shows a text, then ends that as a person does.
     pub(crate) fn console_shows(&self, node: usize, name: &str, text: &str) {
-        let mut command = program(&["vm", "console", name]);
-        command.env("UNIBODY_NODE", self.home(node));
+        self.console_dialog(node, name, &[(text, "")]);
+    }
+
+    /// Waits for each text on a VM's console, and types the answer to it.
+    pub(crate) fn console_dialog(&self, node: usize, name: &str, dialog: &[(&str, &str)]) {
+        let mut command = self.command(node, &["vm", "console", name]);
         let screen = self.path("screen");
         command
             .stdin(Stdio::piped())
             .stdout(File::create(&screen).unwrap());
         let mut child = command.spawn().unwrap();
         let mut keys = child.stdin.take().unwrap();
-        wait("the console shows it", || {
-            let shown = std::fs::read(&screen).unwrap();
-            String::from_utf8_lossy(&shown).contains(text).then_some(())
-        });
+        for (text, answer) in dialog {
+            wait(&format!("the console shows {text}"), || {
+                let shown = std::fs::read(&screen).unwrap();
+                String::from_utf8_lossy(&shown).contains(text).then_some(())
+            });
+            keys.write_all(answer.as_bytes()).unwrap();
+        }
         keys.write_all(b"\x1d").unwrap();
         assert!(child.wait().unwrap().success());
     }
