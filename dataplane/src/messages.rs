@@ -67,6 +67,7 @@ pub(crate) enum Command {
     Accepted(OwnedFd, Peer, u16),
     ForgetNode(NodeId),
     Status(mpsc::Sender<ShardStatus>),
+    StatusWithoutVolumes(mpsc::Sender<ShardStatus>),
     Stop,
 }
 

@@ -400,7 +400,7 @@ impl Node {
         self.check_older(now);
         let plane = &self.plane;
         self.positions
-            .save_if_due(now, self.disks.iter(), || plane.status());
+            .save_if_due(now, self.disks.iter(), || plane.status_without_volumes());
         self.move_replicas();
         self.retry_waiting(now);
         if self.waiting.unattached().is_empty() {

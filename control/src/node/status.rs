@@ -43,7 +43,7 @@ impl Node {
 
     /// The capacity of a disk in service and its free space, both in bytes, and the number of its replicas.
     pub(super) fn space(&self, index: DiskIndex) -> (u64, u64, u64) {
-        let shards = self.plane.status();
+        let shards = self.plane.status_without_volumes();
         let mut disks = shards.iter().flat_map(|shard| &shard.disks);
         let found = disks.find(|(disk, ..)| *disk == index);
         // A null disk never fills up.

@@ -365,7 +365,12 @@ impl Node {
             self.disk_mut(old).by_hand = false;
         }
         if let Some(request) = request {
-            let disk = |()| self.disk_status(&self.disks[usize::from(index.0)], &self.plane.status());
+            let disk = |()| {
+                self.disk_status(
+                    &self.disks[usize::from(index.0)],
+                    &self.plane.status_without_volumes(),
+                )
+            };
             respond(
                 &request.reply,
                 result.map(disk).map(|disk| serde_json::json!(disk)),
@@ -561,7 +566,11 @@ impl Node {
 
     /// The disks that must not get replicas: those not in service and, if `full` is true, those that are nearly full.
     fn excluded(&self, full: bool) -> BTreeSet<Disk> {
-        let shards = if full { self.plane.status() } else { Vec::new() };
+        let shards = if full {
+            self.plane.status_without_volumes()
+        } else {
+            Vec::new()
+        };
         let stats = |index| {
             let mut disks = shards.iter().flat_map(|shard| &shard.disks);
             disks.find(|(disk, ..)| *disk == index)

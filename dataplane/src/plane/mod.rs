@@ -128,6 +128,13 @@ impl Plane {
         usize::from(index) % self.ports.len()
     }
 
+    /// The status of all reactors, without their volumes. Its cost does not depend on the number of volumes.
+    pub fn status_without_volumes(&self) -> Vec<ShardStatus> {
+        (0..self.ports.len())
+            .filter_map(|shard| self.ask(shard, Command::StatusWithoutVolumes))
+            .collect()
+    }
+
     /// The status of all reactors.
     pub fn status(&self) -> Vec<ShardStatus> {
         (0..self.ports.len())

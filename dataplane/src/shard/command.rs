@@ -58,13 +58,18 @@ impl Shard {
             Command::Accepted(fd, peer, reactor) => self.accepted(fd, peer, reactor),
             Command::ForgetNode(node) => self.forget_node(node),
             Command::Status(reply) => {
-                reply.send(self.status()).ok();
+                let mut status = self.status_without_volumes();
+                status.volumes = self.volume_status();
+                reply.send(status).ok();
+            }
+            Command::StatusWithoutVolumes(reply) => {
+                reply.send(self.status_without_volumes()).ok();
             }
             Command::Stop => self.stopping = true,
         }
     }
 
-    fn status(&mut self) -> ShardStatus {
+    fn status_without_volumes(&self) -> ShardStatus {
         let mut reactor = self.stats;
         reactor.enters = self.ring.stats().enters;
         (reactor.queues_polled, reactor.queues_idle) = self.queues.counts();
@@ -79,7 +84,7 @@ impl Shard {
                 .map(|(disk, served)| (disk, served.disk.info().clone()))
                 .collect(),
             links: self.links.status(),
-            volumes: self.volume_status(),
+            volumes: Vec::new(),
         }
     }
 }

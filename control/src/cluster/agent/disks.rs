@@ -505,7 +505,8 @@ impl Disks {
         }
         let plane = &context.plane;
         let disks = self.entries.iter().map(|entry| &entry.disk);
-        self.positions.save_if_due(now, disks, || plane.status());
+        self.positions
+            .save_if_due(now, disks, || plane.status_without_volumes());
     }
 
     fn find(&mut self, name: &str) -> Result<&mut DiskEntry, NodeError> {

@@ -18,10 +18,10 @@ impl Agent {
         let message = |error: NodeError| chain(&error);
         match request {
             LocalRequest::Status => serde_json::to_value(self.status()).map_err(|error| error.to_string()),
-            LocalRequest::Disks => {
-                serde_json::to_value(self.status_with(Vec::new(), &self.context.plane.status()))
-                    .map_err(|error| error.to_string())
-            }
+            LocalRequest::Disks => serde_json::to_value(
+                self.status_with(Vec::new(), &self.context.plane.status_without_volumes()),
+            )
+            .map_err(|error| error.to_string()),
             LocalRequest::Volume { volume } => {
                 let shards = self.context.plane.status();
                 let status =
