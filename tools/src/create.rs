@@ -197,13 +197,23 @@ pub(crate) fn create(client: &Client, args: &CreateArgs, out: Out) -> Result<boo
             "--network, --publish, --no-ha and --iso need this version of the program on all nodes: upgrade them first"
         );
     }
+    if status.format < FORMAT_WITH_NETWORKS {
+        eprintln!(
+            "unibody: not all nodes are upgraded yet, so the VM gets no default network and no display"
+        );
+    }
     check_cluster(&status, &spec)?;
     let volumes = open_volumes(args, &spec)?;
     let target = Target::Cluster(client.clone());
     let mut created = Vec::new();
     let make = || {
         for (new, import) in volumes {
-            client.post::<()>("/v1/volumes", &new)?;
+            client.post::<()>("/v1/volumes", &new).with_context(|| {
+                format!(
+                    "volume {} can not be created with --mirror {}",
+                    new.name, new.mirror
+                )
+            })?;
             if let Some(import) = import {
                 volume::fill(&target, &new.name, import, out)?;
             }

@@ -561,7 +561,7 @@ mod tests {
         let (needs, definition) = host().amend(&definition, &add).unwrap();
         assert_eq!(needs.volumes, ["root", "data"]);
         let twice = host().amend(&definition, &add).unwrap_err();
-        assert!(twice.contains("twice"), "{twice}");
+        assert!(twice.contains("two volumes"), "{twice}");
         let (_, definition) = host().amend(&definition, &VmChange::Vmm("qemu".into())).unwrap();
         let (needs, definition) = host()
             .amend(&definition, &VmChange::RemoveVolume("root".into()))

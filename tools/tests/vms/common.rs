@@ -357,13 +357,10 @@ impl Cluster {
             .map(|state| state.process)
     }
 
-    /// Kills the process of a VM.
-    pub(crate) fn kill_vmm(&self, node: usize, name: &str) {
-        find(&self.runtime(node), name)
-            .unwrap()
-            .unwrap()
-            .kill(name)
-            .unwrap();
+    /// Kills the process of a VM. Returns whether there was one.
+    pub(crate) fn kill_vmm(&self, node: usize, name: &str) -> bool {
+        let vmm = find(&self.runtime(node), name).unwrap();
+        vmm.map(|vmm| vmm.kill(name).unwrap()).is_some()
     }
 }
 

@@ -89,3 +89,17 @@ fn a_word_is_never_taken_for_a_file_when_a_vm_has_that_name() {
     assert!(said.contains("--vmm needs the file"), "{said}");
     assert!(said.contains("./web1"), "{said}");
 }
+
+#[test]
+fn the_file_of_a_node_takes_sizes_with_units() {
+    let mut cluster = Cluster::start(1, "256M");
+    cluster.kill(1);
+    let file = cluster.str("n1/node.json");
+    let mut config: serde_json::Value = serde_json::from_slice(&std::fs::read(&file).unwrap()).unwrap();
+    (config["memory"], config["cache_bytes"]) = ("1.5 GB".into(), "16MiB".into());
+    std::fs::write(&file, config.to_string()).unwrap();
+    cluster.restart(1);
+    cluster.wait(1, "the node has that memory", |status| {
+        status["nodes"][0]["memory_free"] == 1536 << 20
+    });
+}

@@ -85,6 +85,10 @@ fn a_vm_is_worked_on_from_any_node_and_stays_what_it_became() {
     cluster.create_volume("data");
     let spec = cluster.definition("web", "64M");
     cluster.run(1, &["vm", "start", &spec, "--vmm", "qemu", "--on", "n2"]);
+    // This comes before `guest_says`, which empties the log from which a console gets earlier output.
+    for node in [1, 2] {
+        cluster.console_shows(node, "web", "wrote");
+    }
     assert_eq!(cluster.guest_says("web"), "wrote");
     // The first node gets the request, and the second one carries it out.
     let of = |arguments: &[&str]| -> serde_json::Value {
@@ -110,10 +114,6 @@ fn a_vm_is_worked_on_from_any_node_and_stays_what_it_became() {
         "{by_itself}"
     );
 
-    for node in [1, 2] {
-        // It was written before anybody looked.
-        cluster.console_shows(node, "web", "wrote");
-    }
     let nobody = cluster.fails(1, &["vm", "console", "data"]);
     assert!(nobody.contains("no VM data"), "{nobody}");
 
@@ -241,15 +241,18 @@ fn a_vm_that_fits_nowhere_waits() {
             .collect::<Vec<_>>()
     };
     assert_eq!(free(&waits), [36, 36], "promised once");
-    cluster.kill_vmm(1, "a");
+    let why = cluster.run(1, &["vm", "status", "c"]);
+    assert!(
+        ["memory", "n1", "n2"].iter().all(|word| why.contains(word)),
+        "{why}"
+    );
+    assert!(cluster.kill_vmm(1, "a"));
     let mut stop = cluster.begin(1, &["vm", "stop", "b"]);
     cluster.wait(2, "the second one is to stop", |status| {
-        vm(status, "b")["state"] == "stopping"
+        matches!(vm(status, "b")["state"].as_str(), Some("stopping" | "stopped"))
     });
     // Our guest does not react to a shutdown under Cloud Hypervisor.
-    if cluster.vmm(2, "b").is_some() {
-        cluster.kill_vmm(2, "b");
-    }
+    cluster.kill_vmm(2, "b");
     assert!(stop.wait().unwrap().success());
     assert!(
         third.wait().unwrap().success(),

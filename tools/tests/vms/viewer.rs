@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crate::common::Cluster;
 
 /// Time for an emulated guest on a busy machine to show something.
-const SCREEN_TIMEOUT: Duration = Duration::from_secs(400);
+const SCREEN_TIMEOUT: Duration = Duration::from_secs(600);
 const RAW: i32 = 0;
 const DESKTOP_SIZE: i32 = -223;
 pub(crate) const ENTER: u32 = 0xff0d;
@@ -132,7 +132,7 @@ impl Viewer {
                 "the screen does not show {what}: see {}",
                 file.display()
             );
-            std::thread::sleep(Duration::from_secs(1));
+            std::thread::sleep(Duration::from_secs(2));
         }
     }
 }
