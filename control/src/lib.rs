@@ -26,6 +26,7 @@ pub mod node;
 pub mod planner;
 pub mod raft;
 mod random;
+mod size;
 mod slots;
 mod spawn;
 pub mod state;

@@ -75,10 +75,12 @@ pub struct NodeConfig {
     /// Failure domain of the node's disks, unless a disk names its own.
     pub domain: String,
     /// Memory for VMs, bytes.
+    #[serde(deserialize_with = "crate::size::read")]
     pub memory: u64,
     /// The cores that run a reactor each.
     pub cores: Vec<usize>,
     /// Memory for the extent records of each disk, bytes.
+    #[serde(deserialize_with = "crate::size::read")]
     pub cache_bytes: usize,
     /// The node's disks, written as for the option `--disk`.
     pub disks: Vec<String>,
