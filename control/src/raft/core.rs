@@ -30,7 +30,7 @@ use super::net::{Me, Network, Peers};
 use super::options::{Options, Timing};
 use super::recorder::Recorder;
 use super::restored::{self, Process};
-use super::store::{FILE, Identity, LogStore, MachineStore, Store};
+use super::store::{FILE, Identity, LogStore, MachineStore, Store, Trouble};
 use super::view::{Status, View};
 use super::{Contact, Raft};
 use crate::state::NodeId;
@@ -78,13 +78,13 @@ impl Core {
         store: Store,
         seeds: Vec<String>,
     ) -> Result<Arc<Self>, ClusterError> {
-        let machine = store
-            .machine()
-            .map_err(|trouble| ClusterError::Unreadable(trouble.to_string()))?;
+        let unreadable = |trouble: Trouble| ClusterError::Unreadable(trouble.to_string());
+        let machine = store.machine().map_err(unreadable)?;
+        let was_older = store.is_marked_older().map_err(unreadable)?;
         let identity = store.identity.clone();
         // This must be durable before another node hears of this process.
         let processes = store.record_process(Process(options.incarnation)).await;
-        let processes = processes.map_err(|trouble| ClusterError::Unreadable(trouble.to_string()))?;
+        let processes = processes.map_err(unreadable)?;
         let me = Me {
             node: identity.node,
             incarnation: options.incarnation,
@@ -104,7 +104,11 @@ impl Core {
         store.start();
         let view = views.borrow().clone();
         let own = (identity.node, &options.addresses[..], &seeds[..]);
-        if restored::is_older(&raft, &store, &peers, &view, own, processes).await {
+        // A node that is silent for the longest election timeout counts as absent, as a leader does.
+        let limit = options.timing.election.1;
+        if was_older || restored::is_older(&raft, &store, &peers, &view, own, processes, limit).await {
+            // At the next start there may be no node that answers.
+            store.mark_older().await.map_err(unreadable)?;
             store.close();
             // An error means that Raft had already stopped.
             let _ = raft.shutdown().await;

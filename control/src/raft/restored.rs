@@ -8,7 +8,7 @@
 //!   contain. Each process is recorded in the store before another node hears of it.
 //!
 //! There is no proof that the store is complete. If no node answers, or none knows more, the node continues: all nodes
-//! may be starting at once.
+//! may be starting at once. But a store that was once found to be older is marked, and is refused at every later start.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,8 +24,6 @@ use super::store::Store;
 use super::view::View;
 use crate::state::{NodeId, hex_u128};
 
-/// Timeout for the answers of the other nodes.
-const ASKED_FOR: Duration = Duration::from_secs(1);
 /// Limit on nodes that are asked.
 const ASKED_MAX: usize = 32;
 /// The number of processes of this node that the store remembers.
@@ -62,7 +60,7 @@ fn proves_older(known: &Known, last: u64, is_mine: impl FnOnce(Process) -> bool)
 }
 
 /// Asks the other nodes whether this node's store once had more than now. `processes` are those that the store knew
-/// before this process, or `None` if it records none.
+/// before this process, or `None` if it records none. `limit` is the timeout for the answers.
 pub(super) async fn is_older(
     raft: &Raft,
     store: &Store,
@@ -70,6 +68,7 @@ pub(super) async fn is_older(
     view: &View,
     (me, addresses, seeds): (NodeId, &[String], &[String]),
     processes: Option<Vec<Process>>,
+    limit: Duration,
 ) -> bool {
     // Raft answers this only after reading its log, so the metrics below are complete. A node without a log has lost
     // nothing.
@@ -93,7 +92,7 @@ pub(super) async fn is_older(
         .take(ASKED_MAX)
     {
         let peers = std::sync::Arc::clone(peers);
-        answers.spawn(async move { peers.call_address(&address, &Call::Known, ASKED_FOR).await });
+        answers.spawn(async move { peers.call_address(&address, &Call::Known, limit).await });
     }
     let is_mine = |process: Process| {
         let Some(processes) = &processes else { return true };

@@ -60,6 +60,8 @@ const NEXT: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("next-snapsho
 const IDENTITY_MAGIC: &str = "unibody node";
 /// The key of this node's processes in `meta`.
 const PROCESSES: &str = "processes";
+/// The key in `meta` that marks an older copy of the store.
+const OLDER: &str = "older";
 const META_MAGIC: &str = "unibody raft";
 const ENTRY_MAGIC: &str = "unibody log entry";
 
@@ -520,6 +522,18 @@ impl Store {
         let written = self.retry(write, |e| StorageIOError::write(e)).await;
         written.map_err(|error| Trouble::Closed(error.to_string()))?;
         Ok(known)
+    }
+
+    /// Records that this store is an older copy.
+    pub(super) async fn mark_older(&self) -> Answer<()> {
+        let write = |store: &Store| store.put(OLDER, &true, Durability::Immediate);
+        let written = self.retry(write, |e| StorageIOError::write(e)).await;
+        written.map_err(|error| Trouble::Closed(error.to_string()))
+    }
+
+    /// Whether an earlier start found that this store is an older copy.
+    pub(super) fn is_marked_older(&self) -> Answer<bool> {
+        Ok(self.get(OLDER)?.unwrap_or(false))
     }
 
     /// Whether the log contains the incarnation of a process.

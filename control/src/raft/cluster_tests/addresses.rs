@@ -15,12 +15,12 @@ fn nodes_that_all_have_new_addresses_find_each_other() {
     let taken: Vec<_> = members
         .iter()
         .map(|member| {
-            loop {
-                match TcpListener::bind(&member.options.addresses[0]) {
-                    Ok(listener) => break listener,
-                    Err(_) => std::thread::sleep(Duration::from_millis(20)),
-                }
-            }
+            let mut listener = None;
+            wait_until("the old address is free", || {
+                listener = TcpListener::bind(&member.options.addresses[0]).ok();
+                listener.is_some()
+            });
+            listener
         })
         .collect();
     let mut last = Vec::new();

@@ -24,7 +24,9 @@ fn a_node_recovers_by_itself_when_its_store_works_again() {
         members[failing].full.store(false, Ordering::Relaxed);
         wait_equal(&members);
         assert_eq!(members[failing].state().disks.len() as u128, number);
-        assert_eq!(members[failing].up().status().stopped, None);
+        wait_until("the error is cleared", || {
+            members[failing].up().status().stopped.is_none()
+        });
     }
 }
 
@@ -67,9 +69,10 @@ fn a_leader_that_cannot_write_a_snapshot_is_replaced() {
         propose(other, &add_disk(other, number % 40 + 1));
     };
     failing.snapshots_fail.store(true, Ordering::Relaxed);
-    while failing.up().status().stopped.is_none() {
+    wait_until("a snapshot fails", || {
         add();
-    }
+        failing.up().status().stopped.is_some()
+    });
     std::thread::scope(|scope| {
         // If the failing node asked the others to confirm that it leads, they would keep waiting for it.
         let confirmed = scope.spawn(|| failing.up().confirmed());
@@ -79,7 +82,7 @@ fn a_leader_that_cannot_write_a_snapshot_is_replaced() {
         confirmed.join().unwrap().unwrap();
     });
     wait_equal(&members);
-    assert_eq!(failing.up().status().stopped, None);
+    wait_until("the error is cleared", || failing.up().status().stopped.is_none());
 }
 
 /// The only voter cannot be replaced: the second node is a learner.
@@ -98,16 +101,17 @@ fn a_single_voter_continues_without_snapshots() {
         notices.iter().any(|notice| notice.contains("shortened"))
     };
     let mut number = 0;
-    while !members.iter().all(is_unsaved) {
+    wait_until("a snapshot fails on each node", || {
         number += 1;
         propose(
             &members[number as usize % 2],
             &add_disk(&members[0], number % 40 + 1),
         );
-    }
+        members.iter().all(is_unsaved)
+    });
     for member in &members {
         assert_eq!(member.up().status().stopped, None);
-        member.up().renew_lease().unwrap();
+        wait_until("a lease is granted", || member.up().renew_lease().is_ok());
     }
     fail(false);
     wait_until("the snapshots are written", || {

@@ -33,7 +33,7 @@ fn a_node_without_the_token_gets_nothing() {
     });
     assert!(matches!(
         outsider.up().wait_member(LIMIT),
-        Err(ClusterError::WrongCluster(address)) if address == address
+        Err(ClusterError::WrongCluster(at)) if at == address
     ));
     assert_eq!(members[0].state().nodes.len(), 1);
     assert_eq!(members[0].up().view().members.len(), 1);

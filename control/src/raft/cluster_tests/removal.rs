@@ -108,8 +108,10 @@ fn a_removed_founder_does_not_come_back_by_itself() {
     });
     members[0].cluster = None;
     members[0].start(&Start::Resume(vec![]));
-    let waited = members[0].up().wait_member(LIMIT);
-    assert!(matches!(waited, Err(ClusterError::Removed)), "{waited:?}");
+    // The node may start with a state from before its removal.
+    wait_until("the founder is refused", || {
+        matches!(members[0].up().wait_member(LIMIT), Err(ClusterError::Removed))
+    });
     assert!(
         !members[1]
             .up()

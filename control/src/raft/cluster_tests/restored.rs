@@ -8,9 +8,33 @@ fn stop(member: &mut Member) -> Vec<u8> {
     std::fs::read(member.options.dir.join(FILE)).unwrap()
 }
 
-fn resume(member: &mut Member) {
-    member.start(&Start::Resume(vec![]));
-    member.up().wait_member(LIMIT).unwrap();
+/// Starts a node, and waits until all running nodes know its new process.
+fn resume(members: &mut [Member], number: usize) {
+    members[number].start(&Start::Resume(vec![]));
+    let (id, incarnation) = (members[number].id(), members[number].options.incarnation);
+    wait_until("the new process is known", || {
+        let mut running = members.iter().filter(|member| member.cluster.is_some());
+        running.all(|member| {
+            member
+                .state()
+                .nodes
+                .get(&id)
+                .is_some_and(|node| node.incarnation == incarnation)
+        })
+    });
+}
+
+/// Checks that a node with this store does not start. Returns the store as the attempt has left it.
+fn assert_refused(member: &Member, store: &[u8]) -> Vec<u8> {
+    let mut options = member.options.clone();
+    let file = options.dir.join(FILE);
+    std::fs::write(&file, store).unwrap();
+    options.incarnation = crate::raft::random();
+    // The node waits this long for the answers of the others.
+    options.timing.election.1 = LIMIT;
+    let started = Cluster::start(options, &Start::Resume(vec![])).map(drop);
+    assert!(matches!(started, Err(ClusterError::Older(_))), "{started:?}");
+    std::fs::read(file).unwrap()
 }
 
 #[test]
@@ -22,25 +46,26 @@ fn a_member_with_an_older_store_does_not_take_part() {
     let backup = stop(&mut members[restored]);
     // A node that only missed entries while it was down is accepted.
     propose(&members[leader_index], &add_disk(&members[leader_index], 1));
-    resume(&mut members[restored]);
+    resume(&mut members, restored);
     wait_equal(&members);
+    let mut marked = Vec::new();
     // This works with the same leader, and with a new one, which has no record of what the node had.
     for another_leads in [false, true] {
         let newest = stop(&mut members[restored]);
         if another_leads {
             let leader_index = leader(&members);
             stop(&mut members[leader_index]);
-            resume(&mut members[leader_index]);
+            resume(&mut members, leader_index);
             leader(&members);
         }
-        let file = members[restored].options.dir.join(FILE);
-        std::fs::write(&file, &backup).unwrap();
-        members[restored].options.incarnation = crate::raft::random();
-        let started = Cluster::start(members[restored].options.clone(), &Start::Resume(vec![]));
-        let started = started.map(drop);
-        assert!(matches!(started, Err(ClusterError::Older(_))), "{started:?}");
-        std::fs::write(&file, &newest).unwrap();
-        resume(&mut members[restored]);
+        marked = assert_refused(&members[restored], &backup);
+        std::fs::write(members[restored].options.dir.join(FILE), &newest).unwrap();
+        resume(&mut members, restored);
         wait_equal(&members);
     }
+    // The store stays refused when no other node answers.
+    for member in &mut members {
+        stop(member);
+    }
+    assert_refused(&members[restored], &marked);
 }

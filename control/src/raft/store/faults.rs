@@ -271,6 +271,26 @@ async fn a_snapshot_that_waits_for_space_does_not_block_the_log() {
     );
 }
 
+#[tokio::test]
+async fn the_error_of_a_snapshot_is_cleared_once_it_only_waits_for_space() {
+    let store = Store::open_on(Box::new(Faulty::default()), Path::new("nowhere"), Some(&[])).unwrap();
+    // For each attempt, whether the store had an error before it.
+    let had_error = Arc::new(Mutex::new(Vec::new()));
+    let attempts = Arc::clone(&had_error);
+    let write = move |store: &Store| {
+        let mut attempts = lock(&attempts);
+        attempts.push(store.trouble().is_some());
+        match attempts.len() {
+            1 => Err(redb::Error::Io(std::io::ErrorKind::StorageFull.into()).into()),
+            2 => Err(Trouble::Short),
+            _ => Ok(()),
+        }
+    };
+    let written = store.retry(write, |e| StorageIOError::write_snapshot(None, e));
+    written.await.unwrap();
+    assert_eq!(*lock(&had_error), [false, true, false]);
+}
+
 /// The threads that call `is_short` serve the whole node, so they must not block.
 #[test]
 fn a_hung_disk_does_not_block_is_short() {

@@ -64,6 +64,9 @@ impl Store {
             if !lacks_space {
                 failed = true;
                 self.report_failure(&trouble, on_failure);
+            } else if on_failure == OnFailure::Wait {
+                // An earlier attempt may have failed on the full file system. Now only the snapshot waits, not the log.
+                self.report_success(std::mem::take(&mut failed), on_failure);
             }
             if !lacks_space && on_failure == OnFailure::Continue {
                 // Open the file before the pause, because the log needs it meanwhile.
