@@ -20,6 +20,7 @@ use crate::random::random;
 
 /// Formats a file or block device. With `size`, a missing file is created, and a smaller one is enlarged.
 ///
+/// # Errors
 /// When the file or device is in use, has contents and `force` is not given, has another size, or cannot be written.
 pub fn format_disk(
     path: &Path,
@@ -32,6 +33,7 @@ pub fn format_disk(
 
 /// [`format_disk`], with progress reports: `progress(done, all)`, in bytes.
 ///
+/// # Errors
 /// See [`format_disk`].
 pub fn format_with_progress(
     path: &Path,

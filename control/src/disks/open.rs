@@ -35,6 +35,7 @@ pub(crate) fn power(salt: u128) -> PowerId {
 
 /// Verifies a whole disk that no node is using.
 ///
+/// # Errors
 /// When the disk cannot be opened.
 pub fn check_disk(path: &Path, progress: &mut dyn FnMut(u64, u64)) -> Result<CheckReport, DiskError> {
     let mut disk = OpenDisk::open(&Backend::Path(path.to_path_buf()))?;

@@ -22,8 +22,9 @@ use unibody_dataplane::plane::ShardStatus;
 use unibody_dataplane::store::Position;
 
 use super::NodeDisk;
-use crate::envelope;
+use super::restored::DiskContents;
 use crate::state::{Disk, FORMAT_OLDEST, State, Volume};
+use crate::{durable, envelope};
 
 const FILE: &str = "positions.json";
 const MAGIC: &str = "unibody positions";
@@ -159,11 +160,11 @@ impl Positions {
     }
 
     /// Records what the absent disks can know: those that are in the control state and not among `present`. Call this
-    /// before volumes get owners without them.
+    /// before volumes get owners without them. Disks that are being removed count too, because the leader of a cluster
+    /// removes a disk that stays out of service.
     pub(crate) fn record_absent(&mut self, state: &State, present: &[Disk]) {
         let before = self.saved.left.clone();
-        let is_absent =
-            |disk: &Disk| !present.contains(disk) && state.disks.get(disk).is_some_and(|record| !record.out);
+        let is_absent = |disk: &Disk| !present.contains(disk) && state.disks.contains_key(disk);
         self.saved.left.retain(|disk, _| is_absent(disk));
         for (&disk, record) in state.disks.iter().filter(|(disk, _)| is_absent(disk)) {
             let position = (record.position.checkpoint, record.position.journal);
@@ -183,39 +184,68 @@ impl Positions {
                 .left
                 .insert(disk, AbsentKnowledge { position, volumes });
         }
-        self.save_if_changed(&before);
+        if self.saved.left != before {
+            self.save();
+        }
     }
 
-    /// Records that the state has adopted what disks hold of a volume, up to this owner. An absent disk may have
-    /// recorded later configurations of the same owner, for example of a replica that was being rebuilt on it, and
-    /// still has nothing newer.
-    pub(crate) fn record_adopted(&mut self, volume: u32, generation: u32) {
-        let before = self.saved.left.clone();
+    /// Records that the state adopts what disks hold of these volumes, each up to the owner of this generation. An
+    /// absent disk may have recorded later configurations of the same owner, for example of a replica that was being
+    /// rebuilt on it, and still has nothing newer.
+    pub(crate) fn record_adopted(&mut self, owners: &[(u32, u32)]) {
+        let mut has_changed = false;
         for left in self.saved.left.values_mut() {
-            left.volumes.insert(volume, (generation, u32::MAX));
+            for &(volume, generation) in owners {
+                let can_know = (generation, u32::MAX);
+                has_changed |= left.volumes.insert(volume, can_know) != Some(can_know);
+            }
         }
-        self.save_if_changed(&before);
+        if has_changed {
+            self.save();
+        }
     }
 
     /// Records that a disk is in service again.
     pub(crate) fn record_returned(&mut self, disk: Disk) {
-        let before = self.saved.left.clone();
-        self.saved.left.remove(&disk);
-        self.save_if_changed(&before);
+        if self.saved.left.remove(&disk).is_some() {
+            self.save();
+        }
+    }
+
+    /// The name of a volume of which an opened disk has data that the state never knew and can no longer adopt. Such a
+    /// disk must not be used: it would be rebuilt from older replicas. `is_settled` tells whether this process has
+    /// finished adopting for a volume.
+    pub(crate) fn diverged<'a>(
+        &self,
+        state: &'a State,
+        disk: Disk,
+        contents: &DiskContents,
+        is_settled: impl Fn(&str) -> bool,
+    ) -> Option<&'a str> {
+        let known = self.known_when_absent(state, disk);
+        let has_diverged = |name: &str, volume: &Volume| {
+            let Some(recorded) = contents.last(volume) else {
+                return false;
+            };
+            let Some(known) = known else {
+                return recorded.0 > volume.generation && is_settled(name);
+            };
+            // The disk does not know a volume that was created while it was absent.
+            let can_know = known.get(&volume.id).copied().unwrap_or_default();
+            let had_owner_since = can_know.0 != volume.generation;
+            recorded > can_know && (had_owner_since || is_settled(name))
+        };
+        let mut volumes = state.volumes.iter();
+        let (name, _) = volumes.find(|(name, volume)| has_diverged(name, volume))?;
+        Some(name)
     }
 
     /// What a disk can know that was absent when volumes got their owners. `None` if it was not absent, or was in
     /// service again since.
-    pub(crate) fn known_when_absent(&self, state: &State, disk: Disk) -> Option<&LastOwners> {
+    fn known_when_absent(&self, state: &State, disk: Disk) -> Option<&LastOwners> {
         let position = state.disks.get(&disk)?.position;
         let left = self.saved.left.get(&disk)?;
         (left.position == (position.checkpoint, position.journal)).then_some(&left.volumes)
-    }
-
-    fn save_if_changed(&mut self, before: &BTreeMap<Disk, AbsentKnowledge>) {
-        if self.saved.left != *before {
-            self.save();
-        }
     }
 
     fn save(&mut self) {
@@ -244,20 +274,23 @@ impl Positions {
     }
 }
 
-/// Replaces the file atomically. Its directory is not flushed, because the old file would do as well after a crash.
+/// Replaces the file atomically. Its directory is flushed, because the record of absent disks must survive a crash.
 fn write(file: &Path, bytes: &[u8]) -> io::Result<()> {
     let fresh = file.with_extension("new");
     let mut new = File::create(&fresh)?;
     new.write_all(bytes)?;
     new.sync_all()?;
-    fs::rename(&fresh, file)
+    fs::rename(&fresh, file)?;
+    file.parent().map_or(Ok(()), durable::flush_directory)
 }
 
 #[cfg(test)]
 mod tests {
+    use unibody_dataplane::ids::{Generation, VolumeId};
+
     use super::*;
     use crate::fixtures::{position as at, state_with};
-    use crate::state::{Command, FORMAT};
+    use crate::state::{Command, FORMAT, NodeId};
 
     #[test]
     fn an_absent_disk_may_know_later_configurations_of_the_adopted_owner() {
@@ -267,7 +300,7 @@ mod tests {
         let mut positions = Positions::default();
         positions.record_absent(&state, &[]);
         let volume = state.volumes.values().next().unwrap().id;
-        positions.record_adopted(volume, 5);
+        positions.record_adopted(&[(volume, 5)]);
         let can_know = positions.known_when_absent(&state, Disk(disk)).unwrap()[&volume];
         // A replica that was being created on the absent disk may have a later configuration than any other disk has
         // recorded.
@@ -298,5 +331,38 @@ mod tests {
         assert_eq!(known(dir.path(), &state), at(12));
         let nowhere = dir.path().join("no/such/directory");
         Positions::open(&nowhere).save_closed(vec![(disk, at(13))]);
+    }
+
+    #[test]
+    fn an_absent_disk_with_a_later_owner_is_refused_once_the_state_cannot_adopt_it() {
+        let disk = DiskUuid(7);
+        let mut state = state_with([disk]);
+        state.apply(&Command::small_volume(disk)).unwrap();
+        let (id, generation) = (state.volumes["v"].id, state.volumes["v"].generation);
+        let is_refused = |positions: &Positions, state: &State, seal, is_settled| {
+            let mut contents = DiskContents::default();
+            contents.seals.insert(VolumeId(id), Generation(seal));
+            positions
+                .diverged(state, Disk(disk), &contents, |_| is_settled)
+                .is_some()
+        };
+        let mut positions = Positions::default();
+        positions.record_absent(&state, &[]);
+        assert!(!is_refused(&positions, &state, generation + 1, false));
+        assert!(is_refused(&positions, &state, generation + 1, true));
+        let attach = Command::Attach {
+            name: "v".into(),
+            node: NodeId::LOCAL,
+            generation,
+        };
+        for command in [attach, Command::DiskOut { disk, lost: false }] {
+            state.apply(&command).unwrap();
+            positions.record_absent(&state, &[]);
+            assert!(
+                is_refused(&positions, &state, generation + 1, false),
+                "{command:?}"
+            );
+            assert!(!is_refused(&positions, &state, generation, true), "{command:?}");
+        }
     }
 }

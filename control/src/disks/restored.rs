@@ -84,9 +84,9 @@ pub(crate) fn has_all(state: &State, disks: &[&NodeDisk], volume: &Volume) -> bo
     last.is_some_and(|last| state.has_all(volume, &found(disks, volume, last)))
 }
 
-/// The command that updates the state, if one of these disks knows a later owner of a volume, and that owner's
-/// generation.
-pub(crate) fn raise(disks: &[&NodeDisk], name: &str, volume: &Volume) -> Option<(u32, Command)> {
+/// The generation of the last owner of a volume, if one of these disks knows a later owner or configuration than the
+/// state.
+pub(crate) fn later_owner(disks: &[&NodeDisk], volume: &Volume) -> Option<u32> {
     let last = last_owner(disks, volume)?;
     // The same owner may have continued after the backup was made. Disks that missed the last owner have no information
     // about this.
@@ -95,12 +95,30 @@ pub(crate) fn raise(disks: &[&NodeDisk], name: &str, volume: &Volume) -> Option<
         recorded.is_some_and(|(seal, config)| seal == last && config > volume.config)
     };
     let is_behind = last > volume.generation || last == volume.generation && disks.iter().any(is_later);
-    is_behind.then(|| {
-        let command = Command::Raise {
-            name: name.to_owned(),
-            generation: last,
-            found: found(disks, volume, last),
-        };
-        (last, command)
-    })
+    is_behind.then_some(last)
+}
+
+/// The commands that update the state to what the disks hold.
+#[derive(Debug, Default)]
+pub(crate) struct Updates {
+    pub(crate) commands: Vec<Command>,
+    /// For each command, the name of the volume.
+    pub(crate) names: Vec<String>,
+    /// For each command, the number of the volume and the generation of its last owner.
+    pub(crate) owners: Vec<(u32, u32)>,
+}
+
+impl Updates {
+    /// Adds the update of a volume, if these disks know more of it than the state.
+    pub(crate) fn add(&mut self, disks: &[&NodeDisk], name: &str, volume: &Volume) {
+        if let Some(generation) = later_owner(disks, volume) {
+            self.commands.push(Command::Raise {
+                name: name.to_owned(),
+                generation,
+                found: found(disks, volume, generation),
+            });
+            self.names.push(name.to_owned());
+            self.owners.push((volume.id, generation));
+        }
+    }
 }

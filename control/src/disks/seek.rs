@@ -256,7 +256,9 @@ mod tests {
             "only one thread waits for the hanging device"
         );
         drop(answer);
+        let end = Instant::now() + Duration::from_secs(60);
         while reads.change(|reads| !reads.is_empty()) {
+            assert!(Instant::now() < end, "a read does not end");
             std::thread::sleep(Duration::from_millis(1));
         }
         assert_eq!(

@@ -77,8 +77,19 @@ pub(crate) fn changed(before: Option<&Volume>, now: &Volume) -> Vec<u32> {
             .all(|(slot, before)| (slot.disk, slot.state) == (before.disk, before.state));
         slots.len() != before.len() || !same
     };
-    let chunks = (0..now.chunks.len()).filter(|&chunk| is_new(chunk));
-    chunks.map(|chunk| chunk as u32).collect()
+    let mut chunks = candidates(before, now);
+    chunks.retain(|&chunk| (chunk as usize) < now.chunks.len() && is_new(chunk as usize));
+    chunks
+}
+
+/// The chunks that [`changed`] has to check.
+fn candidates(before: Option<&Volume>, now: &Volume) -> Vec<u32> {
+    let mut replicas = now.chunks.lists().flat_map(|(slots, _)| slots);
+    match before {
+        Some(before) => before.chunks.differences(&now.chunks).collect(),
+        None if replicas.all(|slot| slot.state == ReplicaState::InSync) => Vec::new(),
+        None => (0..now.chunks.len() as u32).collect(),
+    }
 }
 
 /// Sends the standing of the replicas of these chunks to the disks in service.
@@ -114,4 +125,25 @@ fn of_chunks(volume: &Volume, chunks: &[u32], disk: DiskUuid) -> Vec<(ChunkRef, 
         .iter()
         .filter_map(|&chunk| volume.replica(chunk, Disk(disk)));
     replicas.map(|replica| standing_of(volume, replica)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::{create_volume, state_with};
+
+    #[test]
+    fn only_chunks_with_other_replicas_are_checked() {
+        let disks = [1, 2].map(DiskUuid);
+        let mut state = state_with(disks);
+        state.apply(&create_volume("v", vec![disks.to_vec(); 8])).unwrap();
+        let before = &*state.volumes["v"];
+        assert!(candidates(None, before).is_empty());
+        let mut now = before.clone();
+        now.chunks.edit(2)[0].boot = 9;
+        now.chunks.edit(5)[1].state = ReplicaState::Stale;
+        assert_eq!(candidates(Some(before), &now), [2, 5]);
+        assert_eq!(changed(Some(before), &now), [5]);
+        assert_eq!(changed(None, &now), [5]);
+    }
 }

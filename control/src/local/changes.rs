@@ -5,7 +5,8 @@
 //! [`State::apply`](crate::state::State::apply) applies again at the next start, and the BLAKE3 hash of its
 //! predecessor: the state's file or the line before. Lines that follow another version of the file are ignored: either
 //! the file already includes them, or it was restored from a backup. Each line is durable before the next one is
-//! written. So only the last one can be incomplete, and then its success was never reported.
+//! written. So only the last one can be incomplete, and then its success was never reported. A last line that
+//! has its whole length and is damaged may have been durable: it is ignored too, and the operator is told.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read};
@@ -61,6 +62,7 @@ impl Changes {
 
     /// Reads the changes that follow the state's file, which has the contents `state`.
     ///
+    /// # Errors
     /// When the system reports an error, or a line other than the last one is damaged.
     pub(super) fn open(path: &Path, state: &[u8]) -> io::Result<Result<Found, Unreadable>> {
         let mut file = match File::open(path) {
@@ -73,12 +75,20 @@ impl Changes {
         file.read_to_end(&mut bytes)?;
         let mut changes = Changes::new(path, hash(state))?;
         let mut commands = Vec::new();
+        let mut is_last_damaged = false;
         let mut lines = bytes.split_inclusive(|byte| *byte == b'\n').peekable();
         while let Some(line) = lines.next() {
             let read: Line = match envelope::open(MAGIC, line) {
-                _ if !line.ends_with(b"\n") => break,
+                _ if !line.ends_with(b"\n") => {
+                    // The line may be whole, with another byte in the place of its line break.
+                    is_last_damaged = envelope::open::<Line>(MAGIC, &line[..line.len() - 1]).is_ok();
+                    break;
+                }
                 Ok(read) => read,
-                Err(Unreadable::Foreign { .. } | Unreadable::Damaged(_)) if lines.peek().is_none() => break,
+                Err(Unreadable::Foreign { .. } | Unreadable::Damaged(_)) if lines.peek().is_none() => {
+                    is_last_damaged = true;
+                    break;
+                }
                 Err(why) => return Ok(Err(why)),
             };
             if read.after != changes.last {
@@ -93,6 +103,7 @@ impl Changes {
         Ok(Ok(Found {
             changes: is_whole.then_some(changes),
             commands,
+            is_last_damaged,
         }))
     }
 
@@ -103,6 +114,7 @@ impl Changes {
 
     /// Appends a line with these commands.
     ///
+    /// # Errors
     /// When the line is not certainly durable.
     pub(super) fn append(&mut self, format: u32, commands: &[Command]) -> Result<(), AppendError> {
         let line = Line {
@@ -150,4 +162,6 @@ pub(super) struct Found {
     /// The log, if it can be continued. Otherwise the next change has to write the whole state.
     pub(super) changes: Option<Changes>,
     pub(super) commands: Vec<Command>,
+    /// The last line was ignored although it was not cut off.
+    pub(super) is_last_damaged: bool,
 }

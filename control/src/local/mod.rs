@@ -114,6 +114,7 @@ impl ExecuteError {
 pub struct LocalState {
     state: State,
     files: Option<Files>,
+    notice: Option<String>,
 }
 
 /// The files of the state.
@@ -133,11 +134,13 @@ impl LocalState {
         LocalState {
             state: raise_format(State::default()),
             files: None,
+            notice: None,
         }
     }
 
     /// Opens the state in `dir`. Creates the directory if it does not exist.
     ///
+    /// # Errors
     /// When the state is in use, foreign, newer or damaged, or the system reports an error.
     pub fn open(dir: &Path) -> Result<Self, OpenError> {
         let system = |doing, path: &Path| {
@@ -174,7 +177,18 @@ impl LocalState {
         // An older program would ignore the log of changes. So changes are appended only to a file that such a program
         // refuses.
         let is_newest = state.format == FORMAT;
-        let Found { changes, commands } = found;
+        let Found {
+            changes,
+            commands,
+            is_last_damaged,
+        } = found;
+        let notice = is_last_damaged.then(|| {
+            format!(
+                "the last line of {} is damaged and was ignored. Unless the machine crashed while writing it, the last \
+                 change of the state is lost: check the volumes with `unibody status`, and check the system disk",
+                dir.join(CHANGES).display()
+            )
+        });
         for command in &commands {
             // A command that was refused before is refused again.
             state.apply(command).ok();
@@ -186,6 +200,7 @@ impl LocalState {
         }
         let local = LocalState {
             state: raise_format(state),
+            notice,
             files: Some(Files {
                 path,
                 bytes,
@@ -201,12 +216,18 @@ impl LocalState {
     /// Reserves space for the next version of the state, so that the node's own changes can be written even when the
     /// file system is full.
     ///
+    /// # Errors
     /// When there is not enough space. Then users' changes should be refused, because they could use up the rest.
     pub fn reserve(&self) -> io::Result<()> {
         match &self.files {
             Some(files) => durable::reserve(&files.path, files.bytes * 2 + RESERVE),
             None => Ok(()),
         }
+    }
+
+    /// A message for the operator, if damage was found when the state was opened.
+    pub fn notice(&self) -> Option<&str> {
+        self.notice.as_deref()
     }
 
     /// The present state. It is durable.
@@ -216,6 +237,7 @@ impl LocalState {
 
     /// Changes the state durably.
     ///
+    /// # Errors
     /// When a rule forbids the change or it cannot be written. Then nothing was changed.
     ///
     /// If it is not known whether the change is durable, this returns only once that is settled: the node must not act
@@ -227,6 +249,7 @@ impl LocalState {
 
     /// Applies several commands in turn, with one write. A refused command does not stop the others.
     ///
+    /// # Errors
     /// When the changes cannot be written. Then nothing was changed.
     pub fn execute_all(
         &mut self,
@@ -254,6 +277,7 @@ impl LocalState {
 
     /// Writes the whole state if there are appended changes, so that its file is complete while the node is off.
     ///
+    /// # Errors
     /// When the file cannot be written. The appended changes are still durable.
     pub fn write_all(&mut self) -> Result<(), ExecuteError> {
         match &mut self.files {
@@ -441,6 +465,7 @@ mod tests {
             fs::write(dir.path().join(FILE), &state).unwrap();
             fs::write(dir.path().join(CHANGES), &changes[..cut]).unwrap();
             let mut local = LocalState::open(dir.path()).unwrap();
+            assert_eq!(local.notice(), None, "cut at {cut}");
             let reported = durable
                 .iter()
                 .filter(|(len, _)| *len <= cut)
@@ -466,6 +491,25 @@ mod tests {
         fs::write(dir.path().join(CHANGES), &damaged).unwrap();
         let open_error = LocalState::open(dir.path()).unwrap_err().to_string();
         assert!(open_error.contains(CHANGES), "{open_error}");
+    }
+
+    #[test]
+    fn a_damaged_last_line_is_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut local = LocalState::open(dir.path()).unwrap();
+        for disk in 1..=3 {
+            local.execute(&add_disk(disk)).unwrap();
+        }
+        drop(local);
+        let [_, changes] = files(dir.path()).map(Option::unwrap);
+        for from_end in [1, 20] {
+            let mut damaged = changes.clone();
+            damaged[changes.len() - from_end] ^= 1;
+            fs::write(dir.path().join(CHANGES), damaged).unwrap();
+            let local = LocalState::open(dir.path()).unwrap();
+            assert_eq!(local.state().disks.len(), 2);
+            assert!(local.notice().unwrap().contains(CHANGES));
+        }
     }
 
     #[test]

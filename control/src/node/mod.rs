@@ -141,6 +141,7 @@ pub struct Node {
 
 /// Handles SIGTERM and SIGINT. The receiver gets a message for each signal.
 ///
+/// # Errors
 /// When the system refuses to install the handler or to start its thread.
 pub fn stop_on_signals() -> std::io::Result<mpsc::Receiver<()>> {
     let mut signals =
@@ -164,6 +165,7 @@ impl Node {
     /// connections. If the machine prevents something, for example because a socket's directory is not writable, the
     /// node retries it later and adds a notice.
     ///
+    /// # Errors
     /// When an option is wrong, or the control state cannot be used.
     pub fn start(options: NodeOptions) -> Result<Self, NodeError> {
         let control = match &options.state {
@@ -180,6 +182,7 @@ impl Node {
         let plane = Arc::new(plane);
         let (sender, inputs) = mpsc::channel();
         forward("events", events, sender.clone(), Input::Plane).map_err(NodeError::Thread)?;
+        let notices = control.notice().map(str::to_owned).into_iter().collect();
         let mut node = Node {
             control,
             settings,
@@ -195,7 +198,7 @@ impl Node {
             backlog: VecDeque::new(),
             undecided: Vec::new(),
             sender,
-            notices: Vec::new(),
+            notices,
             waiting: waiting::Waiting::default(),
             heal_eta: HealEta::default(),
             _control_socket: None,

@@ -12,49 +12,65 @@
 //! If no disk in service knows a later owner, a restored state cannot be distinguished from a current one. If a disk
 //! with data that the others lack comes into service later, it is refused ([`Node::is_ahead`]).
 
+use std::collections::BTreeMap;
+
 use super::*;
-use crate::disks::restored::{DiskContents, has_all, raise};
+use crate::disks::restored::{DiskContents, Updates, has_all, later_owner};
 use crate::disks::standing::{self, ReplicaStates, replica_states};
 use crate::state::Volume;
 
 impl Node {
     /// Updates the state to what the disks have recorded. Call this before any volume gets its owner.
     pub(super) fn adopt_disk_records(&mut self) {
-        let mut volumes = self.control.state().volumes.iter();
-        self.is_restored =
-            volumes.any(|(name, volume)| raise(&self.disks_in_service(), name, volume).is_some());
-        let all = self.control.state().volumes.keys().filter(|_| self.is_restored);
-        let all: Vec<String> = all.cloned().collect();
+        let (volumes, disks) = (&self.control.state().volumes, self.disks_in_service());
+        self.is_restored = volumes
+            .values()
+            .any(|volume| later_owner(&disks, volume).is_some());
+        let all: Vec<String> = volumes.keys().filter(|_| self.is_restored).cloned().collect();
         // A change that cannot be written now is retried when the volume is attached.
-        let done = all.iter().map(|name| self.adopt_records_of(name).is_ok());
-        if done.fold(true, |all, done| all & done) {
+        if self.adopt_records_of(&all).is_empty() {
             self.finish_adopting();
         }
     }
 
-    /// Updates the state to what the disks have recorded about one volume.
-    pub(super) fn adopt_records_of(&mut self, name: &str) -> Result<(), NodeError> {
-        let volume = self
-            .control
-            .state()
-            .volumes
-            .get(name)
-            .filter(|_| !self.is_current);
-        let Some(volume) = volume.cloned() else {
-            return Ok(());
+    /// Updates the state to what the disks have recorded about these volumes, with one write. Returns those for which
+    /// it failed, and why.
+    pub(super) fn adopt_records_of(&mut self, names: &[String]) -> BTreeMap<String, NodeError> {
+        let mut failed = BTreeMap::new();
+        if self.is_current {
+            return failed;
+        }
+        let (state, disks) = (self.control.state(), self.disks_in_service());
+        let mut updates = Updates::default();
+        for (name, volume) in names.iter().filter_map(|name| state.volumes.get_key_value(name)) {
+            match self.check_awaited_disk() {
+                Err(error) if !has_all(state, &disks, volume) => {
+                    failed.insert(name.clone(), error);
+                }
+                _ => updates.add(&disks, name, volume),
+            }
+        }
+        self.positions.record_adopted(&updates.owners);
+        let answers = match self.control.execute_all(&updates.commands) {
+            Ok(answers) => answers,
+            Err(error) => {
+                let unwritten = |name| (name, NodeError::Execute(error.duplicate()));
+                failed.extend(updates.names.into_iter().map(unwritten));
+                return failed;
+            }
         };
-        if self.is_restored && !has_all(self.control.state(), &self.disks_in_service(), &volume) {
-            self.check_awaited_disk()?;
+        for ((name, (_, generation)), answer) in updates.names.into_iter().zip(updates.owners).zip(answers) {
+            match answer {
+                Ok(_) => self.notices.push(format!(
+                    "volume {name} was in use after this state was saved, until its generation {generation}: the state directory was \
+                     restored from a backup. It continues with the data on its disks; all copies are compared"
+                )),
+                Err(refused) => {
+                    failed.insert(name, refused.into());
+                }
+            }
         }
-        if let Some((generation, command)) = raise(&self.disks_in_service(), name, &volume) {
-            self.control.execute(&command)?;
-            self.positions.record_adopted(volume.id, generation);
-            self.notices.push(format!(
-                "volume {name} was in use after this state was saved, until its generation {generation}: the state directory was restored from \
-                 a backup. It continues with the data on its disks; all copies are compared"
-            ));
-        }
-        Ok(())
+        failed
     }
 
     /// Fails while a disk that may have newer data than all others is not in service. No volume is created meanwhile
@@ -112,20 +128,8 @@ impl Node {
     /// other lacks.
     pub(super) fn is_ahead(&self, disk: DiskUuid, contents: &DiskContents) -> Option<String> {
         let state = self.control.state();
-        let known = self.positions.known_when_absent(state, Disk(disk));
-        let is_later = |(name, volume): &(&String, &Arc<Volume>)| {
-            let Some(recorded) = contents.last(volume) else {
-                return false;
-            };
-            let Some(known) = known else {
-                return self.volumes.find(name).is_some() && recorded.0 > volume.generation;
-            };
-            // The disk does not know a volume that was created while it was absent.
-            let can_know = known.get(&volume.id).copied().unwrap_or_default();
-            // If the volume has had no owner since, the state can still adopt the disk's data.
-            can_know.0 != volume.generation && recorded > can_know
-        };
-        let (name, _) = state.volumes.iter().find(is_later)?;
+        let is_settled = |name: &str| self.is_current || self.volumes.find(name).is_some();
+        let name = self.positions.diverged(state, Disk(disk), contents, is_settled)?;
         Some(format!(
             "it has data of volume {name} that no other disk has: the state directory was restored from a backup, and the \
              volume was used without this disk. Its data was not changed. To get its data back, and lose what was written since, stop the \

@@ -204,15 +204,21 @@ impl Node {
             let name = &self.disks[usize::from(index.0)].name;
             let why = format!(
                 "{name} holds replicas of volumes that are not in this node's state; they were not changed. Is --state \
-                 the right directory, and up to date? If the disk's contents may be destroyed, format it with --force"
+                 the right directory, and up to date?"
             );
             // If the state has a record of the disk, the disk was used with a later version of this state. Otherwise
             // nothing follows about the state's age.
             let is_known = self.control.state().disks.contains_key(&Disk(up.uuid));
             return Err(if is_known {
-                NodeError::Outdated(why)
+                NodeError::Outdated(format!(
+                    "{why} The disk was used with a later version of this state, and may have the newest data of other \
+                     volumes too: do not format it. Restore a backup that was made after the last volume was created"
+                ))
             } else {
-                NodeError::Wrong(why)
+                NodeError::Wrong(format!(
+                    "{why} If it is a backup from before this disk was added, restore a newer one. Only if the disk's \
+                     contents may be destroyed, format it with --force"
+                ))
             });
         }
         if let Some(why) = self.is_ahead(up.uuid, &opened.contents) {

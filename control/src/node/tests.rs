@@ -93,10 +93,11 @@ fn starting_with_many_volumes_needs_few_writes() {
         .execute_all(&(0..VOLUMES).map(create).collect::<Vec<_>>());
     assert!(created.unwrap().iter().all(Result::is_ok));
     end(node);
+    let backup = std::fs::read(state.join("state.json")).unwrap();
 
     let node = start();
     // Keep the appended changes, by preventing that the whole state is written when the node shuts down.
-    block(&state);
+    let obstacle = block(&state);
     // Let all owners make proposals before the agent runs, and put other events between them.
     let (mut inputs, mut asked) = (Vec::new(), 0);
     while asked < VOLUMES {
@@ -114,4 +115,14 @@ fn starting_with_many_volumes_needs_few_writes() {
         (1..=WRITES_MAX).contains(&count),
         "{count} writes for {VOLUMES} volumes"
     );
+
+    // The same holds after a restore.
+    std::fs::remove_dir(obstacle).unwrap();
+    std::fs::write(state.join("state.json"), backup).unwrap();
+    std::fs::write(state.join("changes.jsonl"), "").unwrap();
+    let node = start();
+    let appended = std::fs::read_to_string(state.join("changes.jsonl")).unwrap();
+    assert_eq!(appended.matches("\"raise\"").count(), VOLUMES);
+    assert!(appended.lines().count() <= WRITES_MAX);
+    end(node);
 }

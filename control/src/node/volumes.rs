@@ -53,14 +53,9 @@ impl Node {
 
     /// Attaches volumes, with one write to the state store. Returns those for which it failed, and why.
     pub(super) fn attach(&mut self, mut names: Vec<String>) -> Vec<(String, NodeError)> {
-        let mut failed = Vec::new();
-        names.retain(|name| match self.adopt_records_of(name) {
-            Ok(()) => true,
-            Err(error) => {
-                failed.push((name.clone(), error));
-                false
-            }
-        });
+        let failed = self.adopt_records_of(&names);
+        names.retain(|name| !failed.contains_key(name));
+        let mut failed: Vec<_> = failed.into_iter().collect();
         let state = self.control.state();
         let mut commands = Vec::new();
         let mut wanted = Vec::new();

@@ -102,6 +102,7 @@ impl Node {
 
     /// Attaches a volume now if that is being retried, because a command needs it.
     ///
+    /// # Errors
     /// When the volume still cannot be attached.
     pub(super) fn attach_waiting(&mut self, name: &str) -> Result<(), NodeError> {
         if !self.waiting.unattached.contains_key(name) {

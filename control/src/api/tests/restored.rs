@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 use unibody_dataplane::ids::DiskUuid;
 
 use super::fake_vms::FakeVms;
-use crate::cluster::{Agent, AgentHandle, NodeConfig};
+use crate::admin::NodeStatus;
+use crate::cluster::{Agent, AgentError, AgentHandle, NodeConfig};
 use crate::fixtures::{create_volume, free_address, node_setup};
 use crate::raft::{Cluster, FILE, Options, ProposeError, Start, Timing};
-use crate::state::{FORMAT, Refused};
+use crate::state::{Command, FORMAT, Refused};
 
 fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
     let end = Instant::now() + Duration::from_secs(60);
@@ -24,9 +25,20 @@ fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
 /// process ends.
 fn run(dir: &Path, start: &Start, act: impl FnOnce(&Cluster, &AgentHandle)) {
     let mut config = NodeConfig::load(dir).unwrap();
-    config.listen = free_address();
-    config.address = config.listen.clone();
-    let agent = Agent::start(dir, config, start, Arc::new(FakeVms::default())).unwrap();
+    let mut started = None;
+    // Another test may take the port first.
+    wait_until("the node has a port", || {
+        config.listen = free_address();
+        config.address = config.listen.clone();
+        started = Some(Agent::start(
+            dir,
+            config.clone(),
+            start,
+            Arc::new(FakeVms::default()),
+        ));
+        !matches!(started, Some(Err(AgentError::Listen { .. })))
+    });
+    let agent = started.unwrap().unwrap();
     let (handle, cluster) = (agent.handle(), agent.cluster());
     let running = std::thread::spawn(move || agent.run());
     act(&cluster, &handle);
@@ -37,19 +49,88 @@ fn run(dir: &Path, start: &Start, act: impl FnOnce(&Cluster, &AgentHandle)) {
 /// Copies the files of a node's directory.
 fn copy(from: &Path, to: &Path) {
     std::fs::create_dir(to).unwrap();
-    for file in [FILE, "node.json"] {
-        std::fs::copy(from.join(file), to.join(file)).unwrap();
+    for file in [FILE, "node.json", "positions.json"] {
+        // The store is still open, and may be written meanwhile.
+        wait_until("the copy is consistent", || {
+            let bytes = std::fs::read(from.join(file)).unwrap();
+            std::fs::write(to.join(file), &bytes).unwrap();
+            std::fs::read(from.join(file)).unwrap() == bytes
+        });
     }
 }
 
-/// Waits until the node serves the volume, and returns the volume's generation.
-fn healthy(cluster: &Cluster, handle: &AgentHandle) -> u32 {
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    wait_until("the volume is healthy", || {
-        let status = runtime.block_on(handle.status()).unwrap();
-        status.volumes.iter().any(|volume| volume.state == "healthy")
+fn wait_for_status(handle: &AgentHandle, what: &str, is_so: impl Fn(&NodeStatus) -> bool) {
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    wait_until(what, || is_so(&runtime.block_on(handle.status()).unwrap()));
+}
+
+/// Waits until the node serves volume `v` in this state, and returns the volume's generation.
+fn served(cluster: &Cluster, handle: &AgentHandle, state: &str) -> u32 {
+    wait_for_status(handle, state, |status| {
+        status
+            .volumes
+            .iter()
+            .any(|volume| volume.name == "v" && volume.state == state)
     });
     cluster.view().state.volumes["v"].generation
+}
+
+fn healthy(cluster: &Cluster, handle: &AgentHandle) -> u32 {
+    served(cluster, handle, "healthy")
+}
+
+/// Waits for a notice with this text. No volume may be attached until then.
+fn blocked(handle: &AgentHandle, text: &str) {
+    wait_for_status(handle, text, |status| {
+        assert!(status.volumes.is_empty(), "a volume is attached");
+        status.notices.iter().any(|notice| notice.contains(text))
+    });
+}
+
+/// Waits until disk `b` is refused with this text. It may not come into service.
+fn refused(handle: &AgentHandle, text: &str) {
+    wait_for_status(handle, text, |status| {
+        assert_ne!(status.disks[1].state, "online", "the newer disk is used");
+        serde_json::to_string(&status.disks[1]).unwrap().contains(text)
+    });
+}
+
+fn hide(dir: &Path, disk: &str) {
+    std::fs::rename(dir.join(disk), dir.join(disk).with_extension("hidden")).unwrap();
+}
+
+fn put_back(dir: &Path, disk: &str) {
+    std::fs::rename(dir.join(disk).with_extension("hidden"), dir.join(disk)).unwrap();
+}
+
+fn uuid(cluster: &Cluster, name: &str) -> DiskUuid {
+    let view = cluster.view();
+    let mut disks = view.state.disks.iter();
+    disks.find(|(_, record)| record.domain == name).unwrap().0.0
+}
+
+fn remove(cluster: &Cluster, name: &str) {
+    let out = Command::DiskOut {
+        disk: uuid(cluster, name),
+        lost: false,
+    };
+    cluster.propose(cluster.request(), &out).unwrap();
+}
+
+/// Creates a volume, and waits until these disks have its replicas.
+fn create(cluster: &Cluster, name: &str, on: Vec<DiskUuid>) {
+    let created = cluster.propose(cluster.request(), &create_volume(name, vec![on]));
+    // The leader may have attached the volume before the answer is read.
+    let is_created = matches!(
+        created,
+        Ok(_) | Err(ProposeError::Refused(Refused::Overtaken { .. }))
+    );
+    assert!(is_created, "{created:?}");
+    wait_until("the replicas exist", || {
+        cluster.view().state.volumes[name].chunks[0]
+            .iter()
+            .all(|slot| slot.boot != 0)
+    });
 }
 
 /// Creates a node in `dir` that has a healthy volume with copies on the disks `a` and `b`, and stops it. Returns the
@@ -65,17 +146,10 @@ fn stopped_node_with_volume(dir: &Path) -> PathBuf {
     let state = dir.join("state");
     NodeConfig::make(&state, setup, None).unwrap();
     run(&state, &Start::Init, |cluster, handle| {
-        wait_until("the state has both disks", || {
-            cluster.view().state.disks.len() == 2
+        wait_for_status(handle, "both disks are in service", |status| {
+            status.disks.iter().all(|disk| disk.state == "online")
         });
-        let on: Vec<DiskUuid> = disks.iter().map(|(_, uuid)| *uuid).collect();
-        let created = cluster.propose(cluster.request(), &create_volume("v", vec![on]));
-        // The leader may have attached the volume before the answer is read.
-        let is_created = matches!(
-            created,
-            Ok(_) | Err(ProposeError::Refused(Refused::Overtaken { .. }))
-        );
-        assert!(is_created, "{created:?}");
+        create(cluster, "v", disks.iter().map(|(_, uuid)| *uuid).collect());
         healthy(cluster, handle);
     });
     state
@@ -111,16 +185,10 @@ fn while_a_restored_node_waits_for_a_disk_no_node_joins_and_no_volume_is_created
     copy(&state, &restored);
     let (resume, mut last) = (Start::Resume(vec![]), 0);
     run(&newer, &resume, |cluster, handle| last = healthy(cluster, handle));
-    let [disk, hidden] = ["b", "b-hidden"].map(|name| dir.path().join(name));
-    std::fs::rename(&disk, &hidden).unwrap();
+    hide(dir.path(), "b");
     run(&restored, &resume, |cluster, handle| {
         let runtime = tokio::runtime::Runtime::new().unwrap();
-        wait_until("the node waits for the disk", || {
-            let notices = runtime.block_on(handle.status()).unwrap().notices;
-            notices
-                .iter()
-                .any(|notice| notice.contains("may have newer data"))
-        });
+        blocked(handle, "may have newer data");
         let first = cluster.identity().node;
         let options = Options {
             dir: joins,
@@ -142,7 +210,7 @@ fn while_a_restored_node_waits_for_a_disk_no_node_joins_and_no_volume_is_created
                 .wait_member(Duration::from_millis(100))
                 .unwrap_err()
                 .to_string();
-            assert!(!why.contains("has admitted it"), "{why}");
+            assert!(!why.contains("the cluster has admitted it"), "{why}");
             why.contains("no node can join")
         });
         second.stop();
@@ -150,8 +218,97 @@ fn while_a_restored_node_waits_for_a_disk_no_node_joins_and_no_volume_is_created
             runtime.block_on(cluster.growth_refusal()).is_some(),
             "a volume could be created"
         );
-        std::fs::rename(&hidden, &disk).unwrap();
+        put_back(dir.path(), "b");
         assert!(healthy(cluster, handle) > last);
         assert_eq!(runtime.block_on(cluster.growth_refusal()), None);
+    });
+}
+
+/// Runs a node on a copy of the directory `from`, and returns that copy.
+fn run_copy(from: &Path, name: &str, act: impl FnOnce(&Cluster, &AgentHandle)) -> PathBuf {
+    let to = from.with_file_name(name);
+    copy(from, &to);
+    run(&to, &Start::Resume(vec![]), act);
+    to
+}
+
+/// Makes a backup, and then serves the volume from disk `b` alone while `act` runs. Returns the backup.
+fn backup_before_a_failed(dir: &Path, act: impl FnOnce(&Cluster)) -> PathBuf {
+    let backup = stopped_node_with_volume(dir);
+    hide(dir, "a");
+    run_copy(&backup, "newer", |cluster, handle| {
+        served(cluster, handle, "degraded");
+        act(cluster);
+    });
+    put_back(dir, "a");
+    backup
+}
+
+#[test]
+fn a_newer_disk_that_comes_late_is_not_rebuilt_from_an_older_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let backup = backup_before_a_failed(dir, |_| ());
+    hide(dir, "b");
+    let restored = run_copy(&backup, "restored", |cluster, handle| {
+        served(cluster, handle, "degraded");
+        put_back(dir, "b");
+        refused(handle, "that no other disk has");
+    });
+    run_copy(&restored, "restarted", |cluster, handle| {
+        refused(handle, "that no other disk has");
+        served(cluster, handle, "degraded");
+    });
+    // Do what the message advises.
+    hide(dir, "a");
+    run_copy(&backup, "again", |cluster, handle| {
+        blocked(handle, "may have newer data");
+        remove(cluster, "a");
+        served(cluster, handle, "degraded");
+    });
+}
+
+#[test]
+fn a_disk_that_comes_late_is_used_if_nothing_was_restored() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = stopped_node_with_volume(dir.path());
+    hide(dir.path(), "b");
+    let second = run_copy(&state, "second", |cluster, handle| {
+        served(cluster, handle, "degraded");
+        put_back(dir.path(), "b");
+        healthy(cluster, handle);
+    });
+    run_copy(&second, "third", |cluster, handle| {
+        healthy(cluster, handle);
+    });
+}
+
+#[test]
+fn a_restored_node_without_any_disk_waits() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let backup = backup_before_a_failed(dir, |_| ());
+    hide(dir, "a");
+    hide(dir, "b");
+    run_copy(&backup, "restored", |cluster, handle| {
+        blocked(handle, "no disk of this node is in service");
+        put_back(dir, "b");
+        blocked(handle, "may have newer data");
+        put_back(dir, "a");
+        healthy(cluster, handle);
+    });
+}
+
+#[test]
+fn a_backup_that_is_older_than_a_volume_serves_no_old_data() {
+    let dir = tempfile::tempdir().unwrap();
+    let backup = backup_before_a_failed(dir.path(), |cluster| {
+        create(cluster, "w", vec![uuid(cluster, "b")])
+    });
+    run_copy(&backup, "restored", |cluster, handle| {
+        blocked(handle, "older than a volume on disk");
+        refused(handle, "do not format it");
+        remove(cluster, "b");
+        served(cluster, handle, "degraded");
     });
 }

@@ -10,9 +10,8 @@ use std::time::{Duration, Instant};
 
 use unibody_dataplane::disk::DiskKind;
 use unibody_dataplane::disk::spec::DiskSpec;
-use unibody_dataplane::ids::{BootId, DiskUuid};
+use unibody_dataplane::ids::BootId;
 use unibody_dataplane::plane::{DISKS_MAX, DiskIndex, DiskUp, ShardStatus};
-use unibody_dataplane::replica::ChunkRef;
 
 use super::context::Context;
 use super::input::Input;
@@ -22,7 +21,7 @@ use super::seek::domain;
 use crate::admin::{DiskStatus, Fault};
 use crate::disks::positions::Positions;
 use crate::disks::seek::Seeker;
-use crate::disks::{self, DiskError, NodeDisk, Opened, Phase, belongs_to_state, file_path, inject};
+use crate::disks::{self, DiskError, NodeDisk, Opened, Phase, file_path, inject};
 use crate::error::NodeError;
 use crate::random::random;
 use crate::state::{Applied, Changed, Command, Disk, DiskRecord, NodeId, Refused, State};
@@ -42,13 +41,13 @@ pub(crate) enum Record {
 pub(super) struct DiskEntry {
     pub(super) disk: NodeDisk,
     /// The opened disk, until its boot is recorded in the control state.
-    opened: Option<Opened>,
+    pub(super) opened: Option<Opened>,
     /// The outcome of a proposal about the disk is not known yet.
     recording: bool,
     /// The disk no longer belongs to this node. Only its number is still taken.
     pub(super) gone: bool,
     /// The disk has been in service, so messages with its number may still arrive, and the number can not be reused.
-    was_in_service: bool,
+    pub(super) was_in_service: bool,
     /// Since when the state's record of the disk names another node ([`RecordMatch::OtherNode`]).
     other_node_since: Option<Instant>,
     /// The disk is `gone` only because the node is being drained, and is used again when the draining ends.
@@ -92,7 +91,7 @@ pub(crate) struct Disks {
     pub(super) seeker: Seeker,
     cache_bytes: usize,
     faults: bool,
-    positions: Positions,
+    pub(super) positions: Positions,
     pub(super) catching_up: CatchingUp,
 }
 
@@ -223,11 +222,8 @@ impl Disks {
             return self.out_of_service(index, &why);
         }
         // If the state of this node is only lagging, it has the volumes by the time the disk is retried.
-        if !self.is_ours(state, index, opened.uuid, &opened.chunks) {
-            let why = "it has replicas of volumes that this cluster does not know. They were not changed. The disk may \
-                       belong to another cluster, or may have been removed from this one. If its contents may be \
-                       destroyed, format it with --force";
-            return self.out_of_service(index, why);
+        if let Some(why) = self.refusal(state, index, &opened) {
+            return self.out_of_service(index, &why);
         }
         let entry = self.entry(index);
         entry.disk.uuid = Some(opened.uuid);
@@ -258,15 +254,6 @@ impl Disks {
             Ok(_) => proposer.propose(record, report),
             refused => report(refused),
         });
-    }
-
-    /// Whether the replicas on a disk belong to this cluster. A disk that was in service here may still have replicas
-    /// that the state no longer has, because the cluster may forget a disk before all of them are deleted.
-    fn is_ours(&self, state: &State, index: DiskIndex, disk: DiskUuid, found: &[ChunkRef]) -> bool {
-        let entry = &self.entries[usize::from(index.0)];
-        let was_known = entry.was_in_service && entry.disk.uuid == Some(disk);
-        let mut volumes = found.iter().map(|chunk| chunk.key.volume);
-        belongs_to_state(state, disk, found) || was_known && volumes.all(|volume| state.has_assigned(volume))
     }
 
     /// Takes a disk out of service that could not be opened or recorded, and logs the reason. It is retried later.
@@ -326,6 +313,7 @@ impl Disks {
         disk.faults = opened.faults;
         disk.older = None;
         (disk.found, disk.contents) = (opened.chunks, not_told);
+        self.positions.record_returned(Disk(up.uuid));
     }
 
     /// Handles the event that a disk may have lost completed writes.
@@ -455,9 +443,15 @@ impl Disks {
                 continue;
             }
             let current = current.filter(|current| current.id == before.id);
+            let chunks: Vec<u32> = match current.filter(|current| current.head == before.head) {
+                Some(current) => before.chunks.differences(&current.chunks).collect(),
+                None => (0..before.chunks.len() as u32).collect(),
+            };
             for entry in self.entries.iter_mut().filter(|entry| entry.disk.up.is_some()) {
                 if let Some(uuid) = entry.disk.uuid {
-                    let placed = before.replicas_on(uuid);
+                    let placed = chunks
+                        .iter()
+                        .filter_map(|&chunk| Some(before.replica(chunk, Disk(uuid))?.0));
                     entry.disk.found.extend(
                         placed.filter(|chunk| current.is_none_or(|current| !current.holds(uuid, chunk))),
                     );
@@ -590,8 +584,8 @@ impl Disks {
 
 #[cfg(test)]
 mod tests {
-    use unibody_dataplane::ids::{ChunkKey, LayerId, VolumeId};
-
+    use unibody_dataplane::ids::{ChunkKey, DiskUuid, LayerId, VolumeId};
+    use unibody_dataplane::replica::ChunkRef;
     use unibody_dataplane::store::Position;
 
     use super::*;

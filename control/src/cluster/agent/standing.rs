@@ -7,7 +7,7 @@ use unibody_dataplane::plane::DiskService;
 
 use super::context::Context;
 use super::disks::Disks;
-use crate::disks::restored::DiskContents;
+use crate::disks::restored::{DiskContents, later_owner};
 use crate::disks::{Opened, standing};
 use crate::state::{Changed, State};
 
@@ -37,6 +37,10 @@ impl Disks {
                 continue;
             };
             if before.is_some_and(|before| std::sync::Arc::ptr_eq(before, current)) {
+                continue;
+            }
+            // Keep the records of the disks until the state has adopted them.
+            if !self.catching_up.is_over() && later_owner(&self.up(), current).is_some() {
                 continue;
             }
             let chunks = standing::changed(before.map(|before| &**before), current);
