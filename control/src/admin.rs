@@ -383,6 +383,7 @@ pub fn call(socket: &Path, request: &Request) -> Result<serde_json::Value, CallE
 
 /// Gets the status of the node at `socket`.
 ///
+/// # Errors
 /// See [`call`].
 pub fn status(socket: &Path) -> Result<NodeStatus, CallError> {
     send(socket, &Request::Status)

@@ -75,6 +75,7 @@ pub(crate) fn flush_directory(dir: &Path) -> io::Result<()> {
 
 /// Replaces a file atomically. Only its owner can read it.
 ///
+/// # Errors
 /// When the system reports an error. The file is then unchanged. But if only its directory could not be flushed, either
 /// version may be there after a loss of power. So use this only where both versions are harmless.
 pub(crate) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
@@ -87,6 +88,7 @@ pub(crate) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
 /// system cannot tell which version is durable, the new one is written again until it is. If the process is told to
 /// stop meanwhile, it exits here. That is as safe as a crash, because nothing has acted on either version.
 ///
+/// # Errors
 /// When the system reports an error. Then the file is unchanged.
 pub(crate) fn replace_or_retry(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let directory = write_next(path, bytes)?;
@@ -127,6 +129,7 @@ pub(crate) fn retry_until_done(attempt: impl Fn() -> io::Result<()>) {
 /// Reserves space for the next version of a file, so that it can be written when the file system is full. File systems
 /// that cannot reserve space (NFS, and copy-on-write ones) report no error, but give no guarantee.
 ///
+/// # Errors
 /// When there is not enough space.
 pub(crate) fn reserve(path: &Path, bytes: u64) -> io::Result<()> {
     match rustix::fs::fallocate(open_next(path)?, FallocateFlags::KEEP_SIZE, 0, bytes) {

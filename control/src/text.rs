@@ -10,6 +10,7 @@ use serde_json::Value;
 
 /// Reads a text file that a person has written.
 ///
+/// # Errors
 /// When the file cannot be read, or is not text. The error says what to do.
 pub fn read(path: &Path) -> io::Result<String> {
     decode(std::fs::read(path)?).map_err(io::Error::other)
@@ -17,6 +18,7 @@ pub fn read(path: &Path) -> io::Result<String> {
 
 /// Decodes UTF-8, with or without a byte order mark, and UTF-16 with one, which Windows calls "Unicode".
 ///
+/// # Errors
 /// When the text has another encoding. The error says which one it seems to be, and what to do.
 pub fn decode(mut bytes: Vec<u8>) -> Result<String, String> {
     match bytes[..] {
@@ -48,6 +50,7 @@ fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> 
 
 /// Reads JSON, and refuses arrays in place of objects. See [`check_objects`].
 ///
+/// # Errors
 /// When the text is not JSON, or does not describe a `T`.
 pub fn from_json<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T, serde_json::Error> {
     let value = serde_json::from_slice(bytes)?;
@@ -58,6 +61,7 @@ pub fn from_json<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T, ser
 /// Checks that a JSON text has no array where an object is expected. Serde also accepts an array with the values in the
 /// order of the fields. Such a text is a mistake, and its meaning would depend on that order.
 ///
+/// # Errors
 /// When there is such an array. The error names its place.
 pub fn check_objects<T: Serialize>(bytes: &[u8], value: &T) -> Result<(), serde_json::Error> {
     // A text without arrays cannot have this mistake.

@@ -41,6 +41,7 @@ impl Cluster {
     /// able to reach it before it can become one: pass their connections to [`Cluster::accept`], then call
     /// [`Cluster::wait_member`].
     ///
+    /// # Errors
     /// When the store cannot be used or Raft does not start.
     pub fn start(options: Options, start: &Start) -> Result<Self, ClusterError> {
         let open = |new| Store::open(&options.dir, new);
@@ -91,6 +92,7 @@ impl Cluster {
 
     /// Waits until this node is a member of the cluster and its own state shows that.
     ///
+    /// # Errors
     /// When the node was refused or removed, or is not a member when `limit` has passed.
     pub fn wait_member(&self, limit: Duration) -> Result<(), ClusterError> {
         self.block_on(async {
@@ -133,6 +135,7 @@ impl Cluster {
 
     /// Listens for calls of other nodes. For nodes that have no common listener for all purposes.
     ///
+    /// # Errors
     /// When the listener cannot be used.
     pub fn listen(&self, listener: TcpListener) -> std::io::Result<()> {
         listener.set_nonblocking(true)?;
@@ -191,6 +194,7 @@ impl Cluster {
     /// Proposes, as the leader, a change that is allowed only because the lease of `node` is over: revoking its
     /// volumes, placing its VMs elsewhere. For [`Command::TakeVm`], the time that it names must have passed too.
     ///
+    /// # Errors
     /// When this node does not lead, the node may still hold a lease, or a rule forbids the change.
     pub fn propose_after_lease(&self, node: NodeId, command: &Command) -> Result<Applied, ProposeError> {
         self.block_on(self.core.propose_after_lease(node, command))
@@ -251,6 +255,7 @@ impl Cluster {
 
     /// Renews this node's lease.
     ///
+    /// # Errors
     /// When no leader grants it. The lease that the node already has stays valid until its end.
     pub fn renew_lease(&self) -> Result<Lease, ProposeError> {
         self.block_on(self.core.renew_lease())

@@ -117,6 +117,7 @@ impl Receipt {
     /// The full answer, with the details taken from `state`, in which the request was applied. If the volume has
     /// changed since, the answer describes its present configuration.
     ///
+    /// # Errors
     /// The refusal, if the request was refused; or the reason, if the volume has been deleted or has changed owners
     /// since.
     pub fn expand(&self, command: &Command, state: &State) -> Result<Applied, Refused> {
@@ -256,6 +257,7 @@ impl Machine {
 
     /// Decodes a snapshot.
     ///
+    /// # Errors
     /// When the bytes are not a snapshot, have an unknown format, or are damaged.
     pub fn decode(bytes: &[u8]) -> Result<Self, Unreadable> {
         let snapshot: Snapshot<'_> = envelope::open(SNAPSHOT, bytes)?;

@@ -367,6 +367,7 @@ impl State {
 
     /// Checks the invariants of every state.
     ///
+    /// # Errors
     /// If [`State::apply`] could not have made this state, as with a damaged file. The message names the first
     /// invariant that is broken.
     pub fn check(&self) -> Result<(), String> {
