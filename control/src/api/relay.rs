@@ -17,6 +17,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use hyper_util::rt::TokioIo;
 use rustix::process::{Resource, getrlimit};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpSocket, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
@@ -49,6 +50,11 @@ const GUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const NODE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for the last bytes of a VM that has left its node.
 const LINGER: Duration = Duration::from_secs(2);
+/// Time without data after which a half-closed stream ends. A side that has closed completely looks half-closed, so
+/// without this limit a silent other side would keep its place for ever.
+const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+/// Size of the buffer for one direction of a stream, bytes.
+const BUFFER: usize = 8 << 10;
 
 /// The part of a VM at which a stream ends.
 #[derive(Clone, Copy)]
@@ -258,7 +264,7 @@ impl Relay {
     }
 
     /// Copies until both directions have ended, or the VM has left `node`. A lost node closes no connections.
-    async fn copy(&self, name: &str, node: NodeId, mut user: impl Duplex, mut vm: impl Duplex) {
+    async fn copy(&self, name: &str, node: NodeId, user: impl Duplex, vm: impl Duplex) {
         let mut views = self.views.clone();
         let left = async {
             let has_left = |view: &Arc<View>| view.state.vms.get(name).and_then(|vm| vm.node) != Some(node);
@@ -268,9 +274,47 @@ impl Relay {
         };
         tokio::select! {
             // After an error both connections are closed, which tells the other side.
-            _ = tokio::io::copy_bidirectional(&mut user, &mut vm) => {}
+            _ = copy_both(user, vm, HALF_CLOSED_TIMEOUT) => {}
             () = left => {}
         }
+    }
+}
+
+/// Copies until both directions have ended, or one has ended and the other gets no data for `idle_max`.
+async fn copy_both(user: impl Duplex, vm: impl Duplex, idle_max: Duration) -> io::Result<()> {
+    let ((from_user, to_user), (from_vm, to_vm)) = (tokio::io::split(user), tokio::io::split(vm));
+    let half_closed = watch::Sender::new(false);
+    tokio::try_join!(
+        copy_one(from_user, to_vm, &half_closed, idle_max),
+        copy_one(from_vm, to_user, &half_closed, idle_max),
+    )
+    .map(drop)
+}
+
+/// One direction of [`copy_both`]. Waiting for a slow receiver does not count as idle.
+async fn copy_one(
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+    half_closed: &watch::Sender<bool>,
+    idle_max: Duration,
+) -> io::Result<()> {
+    let mut bytes = vec![0; BUFFER];
+    loop {
+        let idle = async {
+            half_closed.subscribe().wait_for(|closed| *closed).await.ok();
+            tokio::time::sleep(idle_max).await;
+        };
+        let got = tokio::select! {
+            biased;
+            got = from.read(&mut bytes) => got?,
+            () = idle => return Err(io::ErrorKind::TimedOut.into()),
+        };
+        if got == 0 {
+            half_closed.send_replace(true);
+            return to.shutdown().await;
+        }
+        to.write_all(&bytes[..got]).await?;
+        to.flush().await?;
     }
 }
 
@@ -338,4 +382,29 @@ pub(super) async fn port(
     request: Request,
 ) -> Result<Response, Failure> {
     serve(api, name, Endpoint::Port(port.get()), request).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_idle_stream_ends_only_after_one_side_has_closed() {
+        let idle_max = Duration::from_millis(5);
+        let ((mut user, near), (mut guest, far)) = (tokio::io::duplex(16), tokio::io::duplex(1));
+        let copying = tokio::spawn(copy_both(near, far, idle_max));
+        tokio::time::sleep(10 * idle_max).await;
+        user.write_all(b"late").await.unwrap();
+        guest.shutdown().await.unwrap();
+        // The guest reads late, and the user never closes.
+        tokio::time::sleep(10 * idle_max).await;
+        let mut received = Vec::new();
+        let ended = timeout(Duration::from_secs(60), guest.read_to_end(&mut received)).await;
+        ended.expect("the stream stays open").unwrap();
+        assert_eq!(received, b"late");
+        assert_eq!(
+            copying.await.unwrap().unwrap_err().kind(),
+            io::ErrorKind::TimedOut
+        );
+    }
 }
