@@ -46,11 +46,12 @@ fn define(cluster: &Cluster, before: &str, after: &str) {
     cluster.run(1, &["vm", "define", &file]);
 }
 
-/// The metrics of a node, read by curl over TLS.
+/// The metrics of a node, read by curl over TLS. curl tries again if the node answers that it is busy.
 fn metrics(cluster: &Cluster, node: usize) -> String {
     let certificate = cluster.str("cluster.pem");
     std::fs::write(&certificate, cluster.run(1, &["node", "certificate"])).unwrap();
     let output = Command::new("curl")
+        .args(["--retry", "60", "--retry-delay", "1"])
         .args(["--fail", "--noproxy", "*", "--cacert", &certificate])
         .args(["--oauth2-bearer", &cluster.token(&["--api"])])
         .arg(format!("https://{}/metrics", address(cluster, node)))
@@ -142,7 +143,9 @@ fn the_requests_of_a_volume_are_counted_exactly() {
 
     let volume = wait("top shows the reads", || {
         let _load = Running(cluster.begin(1, &["bench", &socket, "--rw", "randread", "--bs", "4K"]));
-        Some(top(&cluster)["volumes"][0].take()).filter(|volume| volume["read_iops"].as_f64() > Some(0.0))
+        // The list is empty if n2 answers late.
+        let volume = top(&cluster)["volumes"].get(0).cloned();
+        volume.filter(|volume| volume["read_iops"].as_f64() > Some(0.0))
     });
     assert!(volume["node"] == "n2" && volume["write_iops"] == 0.0, "{volume}");
     cluster.kill(2);
