@@ -1,4 +1,4 @@
-//! `unibody vm console`: the first serial port of a guest, typed into from here.
+//! `unibody vm console`: connects the terminal to the first serial port of a guest.
 
 use std::fs::File;
 use std::io::{IsTerminal, Read, Write};
@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
+use rustix::net::{SendFlags, send};
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
 use unibody_control::api::types::VmDetail;
 use unibody_vmm_adapter::RuntimeRoot;
@@ -17,19 +18,22 @@ use crate::target::{Client, segment};
 
 /// Ctrl-], as with `virsh console` and telnet.
 const END: u8 = 0x1d;
-/// Before a VM that restarts or moves is looked for again.
-const AGAIN: Duration = Duration::from_secs(1);
+const HINT: &str = "unibody: connected. Press Ctrl-] to disconnect; the VM keeps running";
+/// Pause between attempts to reconnect to a VM that restarts or moves.
+const RETRY: Duration = Duration::from_secs(1);
 /// Time for the last keys to reach the VM's node.
 const DELIVERY: Duration = Duration::from_secs(2);
+/// No more input is read while this many bytes wait for the guest.
+const UNSENT_MAX: usize = 16 << 10;
 
-/// Who ended a conversation.
+/// The side that ended a session.
 #[derive(Debug, PartialEq, Eq)]
 enum End {
     User,
     Guest,
 }
 
-/// A terminal that passes on every key as it is typed, until this is dropped.
+/// Keeps the terminal in raw mode, and restores its settings when dropped.
 struct Raw(Option<Termios>);
 
 impl Raw {
@@ -49,58 +53,66 @@ impl Raw {
 impl Drop for Raw {
     fn drop(&mut self) {
         if let Some(before) = &self.0 {
-            // A terminal that has gone needs no care.
+            // This fails if the terminal was closed.
             tcsetattr(std::io::stdin(), OptionalActions::Now, before).ok();
         }
     }
 }
 
-/// Talks to a VM of this machine that no cluster has.
+/// Opens the console of a local VM that is not part of a cluster.
 pub(crate) fn here(root: &RuntimeRoot, name: &str) -> Result<()> {
     let socket = root.serial_socket(name);
     let line = UnixStream::connect(&socket).with_context(|| {
-        format!("the console of {name} can not be reached: does it run, and without `serial_log` under Cloud Hypervisor?")
+        format!("the console of VM {name} can not be reached: check that the VM runs. Under Cloud Hypervisor, a VM with `serial_log` has no console")
     })?;
-    eprintln!("unibody: Ctrl-] ends this, not the VM");
+    eprintln!("{HINT}");
     let _raw = Raw::begin()?;
     talk(&line, &mut keys()?, &mut std::io::stdout())?;
     Ok(())
 }
 
-/// The standard input without a buffer, in which a key could stay.
+/// The standard input, unbuffered: `poll` would not report keys that are in a buffer.
 fn keys() -> std::io::Result<File> {
     Ok(std::io::stdin().as_fd().try_clone_to_owned()?.into())
 }
 
-/// Talks to a VM of a cluster, wherever it runs, until the user has had enough or the VM is to run no more.
+/// Opens the console of a cluster's VM. Reconnects until the user presses Ctrl-] or the VM is stopped.
 pub(crate) fn in_cluster(client: &Client, name: &str) -> Result<()> {
     let vm = format!("/v1/vms/{}", segment(name));
     let mut line = client.stream(name, "console")?.socket;
-    eprintln!("unibody: Ctrl-] ends this, not the VM");
     loop {
+        eprintln!("{HINT}");
         let raw = Raw::begin()?;
         let end = talk(&line, &mut keys()?, &mut std::io::stdout())?;
         drop(raw);
         if end == End::User {
-            // A connection that has broken has nothing more to deliver.
+            // The user is leaving, so a broken connection is not an error.
             deliver(&line).ok();
             return Ok(());
         }
-        eprintln!("\nunibody: the guest has ended, or moves: it is waited for");
+        eprintln!(
+            "\nunibody: the console was closed; VM {name} may be restarting or moving. Reconnecting, press Ctrl-C to cancel"
+        );
+        let mut reported = String::new();
         line = loop {
-            std::thread::sleep(AGAIN);
+            std::thread::sleep(RETRY);
             if client.get::<VmDetail>(&vm)?.summary.state == "stopped" {
                 eprintln!("unibody: VM {name} is stopped");
                 return Ok(());
             }
-            if let Ok(stream) = client.stream(name, "console") {
-                break stream.socket;
+            match client.stream(name, "console").map_err(|error| error.to_string()) {
+                Ok(stream) => break stream.socket,
+                Err(why) if why != reported => {
+                    eprintln!("unibody: still trying: {why}");
+                    reported = why;
+                }
+                Err(_) => {}
             }
         };
     }
 }
 
-/// Waits until the node has received all keys. It then closes the stream.
+/// Waits until the node closes the stream, which it does after it has received all keys.
 fn deliver(mut line: &UnixStream) -> std::io::Result<()> {
     line.shutdown(std::net::Shutdown::Write)?;
     line.set_read_timeout(Some(DELIVERY))?;
@@ -109,27 +121,27 @@ fn deliver(mut line: &UnixStream) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Passes on what is typed and what the guest writes.
+/// Copies input to the guest and its output to the screen. Both the output and Ctrl-] work while the guest does not read.
 fn talk(mut line: &UnixStream, input: &mut File, screen: &mut impl Write) -> Result<End> {
     let mut bytes = [0; 4096];
-    let mut is_typed = true;
+    let mut unsent = Vec::new();
+    let mut is_input_open = true;
     loop {
-        let (guest, typed) = {
-            let mut fds = [
-                PollFd::new(line, PollFlags::IN),
-                PollFd::new(input, PollFlags::IN),
-            ];
-            let watched = if is_typed { 2 } else { 1 };
-            match poll(&mut fds[..watched], None) {
+        let (has_output, has_input) = {
+            let mut events = PollFlags::IN;
+            events.set(PollFlags::OUT, !unsent.is_empty());
+            let mut fds = [PollFd::new(line, events), PollFd::new(input, PollFlags::IN)];
+            let wants_input = is_input_open && unsent.len() < UNSENT_MAX;
+            match poll(&mut fds[..1 + usize::from(wants_input)], None) {
                 Ok(_) => {}
                 Err(Errno::INTR) => continue,
                 Err(error) => return Err(error.into()),
             }
-            let has = |fd: &PollFd<'_>| !fd.revents().is_empty();
-            (has(&fds[0]), is_typed && has(&fds[1]))
+            let is_readable = |fd: &PollFd<'_>| !(fd.revents() - PollFlags::OUT).is_empty();
+            (is_readable(&fds[0]), is_readable(&fds[1]))
         };
-        if guest {
-            // A connection that breaks has ended.
+        if has_output {
+            // A broken connection counts as closed.
             let got = line.read(&mut bytes).unwrap_or(0);
             if got == 0 {
                 return Ok(End::Guest);
@@ -137,17 +149,24 @@ fn talk(mut line: &UnixStream, input: &mut File, screen: &mut impl Write) -> Res
             screen.write_all(&bytes[..got])?;
             screen.flush()?;
         }
-        if typed {
+        if has_input {
             let got = input.read(&mut bytes)?;
-            let typed = &bytes[..got];
-            // Whoever pipes commands in wants to see what they do.
-            is_typed = got > 0;
-            let end = typed.iter().position(|byte| *byte == END);
-            if line.write_all(&typed[..end.unwrap_or(got)]).is_err() {
-                return Ok(End::Guest);
-            }
+            // The session continues after the end of the input, to show the output of piped commands.
+            is_input_open = got > 0;
+            let end = bytes[..got].iter().position(|byte| *byte == END);
+            unsent.extend(&bytes[..end.unwrap_or(got)]);
             if end.is_some() {
+                line.set_write_timeout(Some(DELIVERY))?;
+                // Input that the guest does not read in time is discarded.
+                line.write_all(&unsent).ok();
                 return Ok(End::User);
+            }
+        }
+        if !unsent.is_empty() {
+            match send(line, &unsent, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {
+                Ok(sent) => drop(unsent.drain(..sent)),
+                Err(Errno::AGAIN | Errno::INTR) => {}
+                Err(_) => return Ok(End::Guest),
             }
         }
     }
@@ -160,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_go_to_the_guest_and_one_of_them_ends_the_conversation() {
+    fn keys_reach_the_guest_until_the_escape_key() {
         let (line, mut guest) = UnixStream::pair().unwrap();
         let (input, mut keys) = std::io::pipe().unwrap();
         let mut input = File::from(OwnedFd::from(input));
@@ -174,5 +193,33 @@ mod tests {
         assert_eq!(&typed, b"root\r");
         drop((keys, guest));
         assert_eq!(talk(&line, &mut input, &mut screen).unwrap(), End::Guest);
+    }
+
+    #[test]
+    fn the_escape_key_works_while_the_guest_does_not_read() {
+        let (line, _guest) = UnixStream::pair().unwrap();
+        while send(&line, b"x", SendFlags::DONTWAIT).is_ok() {}
+        // Each read of a datagram socket returns one key, as a terminal does.
+        let (input, keys) = std::os::unix::net::UnixDatagram::pair().unwrap();
+        for key in [b'a', b'b', END] {
+            keys.send(&[key]).unwrap();
+        }
+        // With this timeout a blocking write fails the test instead of hanging it.
+        line.set_write_timeout(Some(DELIVERY)).unwrap();
+        let mut input = File::from(OwnedFd::from(input));
+        assert_eq!(talk(&line, &mut input, &mut Vec::new()).unwrap(), End::User);
+    }
+
+    #[test]
+    fn long_input_reaches_a_guest_that_echoes_it() {
+        let (line, guest) = UnixStream::pair().unwrap();
+        let (input, mut keys) = std::io::pipe().unwrap();
+        let text = b"0123456".repeat(300_000);
+        let (typed, length) = (text.clone(), text.len() as u64);
+        std::thread::spawn(move || keys.write_all(&typed));
+        std::thread::spawn(move || std::io::copy(&mut (&guest).take(length), &mut &guest));
+        let (mut input, mut screen) = (File::from(OwnedFd::from(input)), Vec::new());
+        assert_eq!(talk(&line, &mut input, &mut screen).unwrap(), End::Guest);
+        assert!(screen == text, "{} of {length} bytes", screen.len());
     }
 }

@@ -1,4 +1,4 @@
-//! The console of a VM: its first serial port, which can be typed into from any node.
+//! The console of a VM: its first serial port, shared by all viewers.
 //!
 //! The VM's node keeps the only connection that a VMM accepts, and the last [`HISTORY`] bytes, which every viewer gets first. The
 //! guest never waits for a viewer: one that is slow misses output.
@@ -17,16 +17,16 @@ use super::Api;
 use super::failure::{Failure, conflict};
 use crate::cluster::vm_host::VmConsole;
 
-/// Bytes that a viewer gets of what the guest has written before.
+/// Bytes of earlier output that a new viewer gets.
 const HISTORY: usize = 64 << 10;
-/// Longest log that is left as it is, bytes.
+/// Size above which the node empties its own log of a console, bytes.
 const LOG_MAX: u64 = 1 << 20;
-/// Between two looks whether logs have grown too long.
-const LOG_LOOK: Duration = Duration::from_secs(60);
+/// Interval at which the sizes of logs are checked.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Pieces of output that a slow viewer may be behind.
 const BEHIND_MAX: usize = 1024;
-/// Between two looks for VMs whose console is not open yet.
-const LOOK: Duration = Duration::from_secs(1);
+/// Interval at which missing consoles are opened.
+const OPEN_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a viewer waits for the console of a VM that has just started.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -43,7 +43,7 @@ struct Console {
 
 struct Output {
     history: VecDeque<u8>,
-    /// Nothing once the VMM has ended: so viewers hear of it.
+    /// Set to `None` when the VMM ends, which closes the viewers' streams.
     viewers: Option<broadcast::Sender<Arc<[u8]>>>,
 }
 
@@ -63,7 +63,7 @@ impl Consoles {
                 tokio::spawn(async move { console.serve(served).await.ok() });
                 return Ok(viewer);
             }
-            tokio::time::sleep(LOOK / 10).await;
+            tokio::time::sleep(OPEN_INTERVAL / 10).await;
         }
         Err(conflict(format!(
             "VM {name} has no console: it is starting, was started by an older version, or writes to its `serial_log` under Cloud Hypervisor"
@@ -90,7 +90,7 @@ impl Consoles {
         let consoles = Arc::clone(self);
         tokio::spawn(async move {
             let (from, to) = stream.into_split();
-            // A guest that does not read what is typed may write all the same.
+            // Output has to flow even while the guest reads no input.
             tokio::select! {
                 () = console.keep_output(from) => {}
                 () = pass_input(typed, to) => {}
@@ -101,7 +101,7 @@ impl Consoles {
     }
 }
 
-/// The end of what a guest has written. A log that only serves this is emptied when it has grown long.
+/// Reads the end of a console's log. Empties a log above [`LOG_MAX`], unless it is the user's `serial_log`.
 fn read_log(port: &VmConsole) -> Vec<u8> {
     let read = || -> std::io::Result<Vec<u8>> {
         let mut log = File::options()
@@ -144,7 +144,7 @@ impl Console {
             let excess = output.history.len().saturating_sub(HISTORY);
             output.history.drain(..excess);
             if let Some(viewers) = &output.viewers {
-                // Without viewers nobody gets it now.
+                // This fails if there are no viewers.
                 viewers.send(bytes[..got].into()).ok();
             }
         }
@@ -187,18 +187,18 @@ impl Console {
     }
 }
 
-/// Opens the consoles of VMs that run here, for as long as the node runs: what a guest writes before anybody looks is kept, too.
+/// Opens the consoles of VMs that run here, for as long as the node runs, so that output is kept without a viewer.
 pub(super) async fn keep(api: Api) {
-    let mut due = tokio::time::interval(LOOK);
+    let mut due = tokio::time::interval(OPEN_INTERVAL);
     due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut logs_seen = tokio::time::Instant::now();
     loop {
         due.tick().await;
-        let logs_due = logs_seen.elapsed() >= LOG_LOOK;
+        let logs_due = logs_seen.elapsed() >= LOG_INTERVAL;
         if logs_due {
             logs_seen = tokio::time::Instant::now();
         }
-        // Their VMMs are not asked: one that does not answer would keep the others' consoles waiting.
+        // The list comes from the state, because asking a VMM that hangs would delay all other consoles.
         let placed = {
             let view = api.0.cluster.view();
             let counts = view.state.vms.counts();
@@ -213,7 +213,7 @@ pub(super) async fn keep(api: Api) {
             let port = tokio::task::spawn_blocking(move || host.console(&vm)).await;
             match port {
                 Ok(Some(port)) if is_open => {
-                    // It empties a long one.
+                    // This empties a log that is too long.
                     tokio::task::spawn_blocking(move || read_log(&port)).await.ok();
                 }
                 Ok(Some(port)) => api.0.relay.consoles.open(name, port).await,
@@ -240,11 +240,11 @@ mod tests {
         };
         std::fs::write(&port.log, vec![b'x'; LOG_MAX as usize + 1]).unwrap();
         consoles.open("web1".into(), port.clone()).await;
-        assert_eq!(port.log.metadata().unwrap().len(), 0, "it does not grow for ever");
+        assert_eq!(port.log.metadata().unwrap().len(), 0, "a long log is emptied");
         let (mut guest, _) = listener.accept().await.unwrap();
         guest.write_all(b"login: ").await.unwrap();
         let console = Arc::clone(&consoles.lock()["web1"]);
-        let ends_so = || {
+        let has_prompt = || {
             console
                 .output()
                 .history
@@ -253,7 +253,7 @@ mod tests {
                 .collect::<Vec<_>>()
                 .ends_with(b"login: ")
         };
-        while !ends_so() {
+        while !has_prompt() {
             tokio::task::yield_now().await;
         }
         let view = || {

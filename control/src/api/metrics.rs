@@ -22,7 +22,7 @@ pub(super) async fn metrics(State(api): State<Api>) -> Result<Response, Failure>
     let status = status.ok_or_else(|| unavailable("the node is busy: try again"))?;
     let usable = room::space(&view.state).usable;
     let cluster = api.0.cluster.status();
-    // Of thousands of volumes it is long, and this thread has other requests to answer.
+    // Formatting thousands of volumes would delay the other requests of this thread.
     let text =
         tokio::task::spawn_blocking(move || text(&status, &usage::vms(&api, &status.vms), &cluster, usable))
             .await;
