@@ -39,6 +39,8 @@ const RECORDED_KEYS: [&str; 14] = [
 ];
 /// Commands to nodes that change nothing.
 const READING_COMMANDS: [&str; 6] = ["status", "disks", "volume", "vmms", "lacks", "check-interface"];
+/// Actions on VMs that change nothing.
+const READING_ACTS: [&str; 3] = ["status", "last-killed", "check-vmm"];
 
 /// The latest events, the oldest first. To follow them, repeat the request with `after` and `wait`.
 #[utoipa::path(get, path = "/v1/events",
@@ -134,8 +136,8 @@ pub(super) async fn record_request(State(api): State<Api>, request: Request, nex
 /// The recorded part of a body, as ` key=value` for each key. `None` for a command that changes nothing.
 fn arguments(path: &str, body: &[u8]) -> Option<String> {
     let body: Value = serde_json::from_slice(body).unwrap_or_default();
-    let only_reads =
-        READING_COMMANDS.iter().any(|command| body["command"] == *command) || body["act"]["do"] == "status";
+    let only_reads = READING_COMMANDS.iter().any(|command| body["command"] == *command)
+        || READING_ACTS.iter().any(|act| body["act"]["do"] == *act);
     if path.starts_with("/v1/nodes/") && path.ends_with("/command") && only_reads {
         return None;
     }

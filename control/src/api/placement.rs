@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 
@@ -14,6 +14,8 @@ use crate::state::{FORMAT_WITH_NETWORKS, NodeId, State};
 
 /// Pause before the leader's question is asked again. An operator may have installed what was missing.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
+/// How long the node that a user has chosen for a VM is asked again if it does not answer.
+const CHOSEN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Most VMs in one request, so that its body is short enough.
 const VMS_PER_REQUEST: usize = 1024;
 
@@ -34,6 +36,28 @@ impl Api {
         Survey { question, answers }
     }
 
+    /// Whether a VM of the state fits on the node that a user has chosen. A busy node or an election only delays this.
+    pub(super) async fn fits_on_chosen(
+        &self,
+        state: &State,
+        name: &str,
+        node: NodeId,
+    ) -> Result<(), Vec<String>> {
+        let question = Question {
+            vms: [(name.to_owned(), Arc::clone(&state.vms[name]))].into(),
+            nodes: vec![node],
+        };
+        let end = Instant::now() + CHOSEN_TIMEOUT;
+        loop {
+            let survey = self.survey(state, question.clone()).await;
+            let is_silent = survey.answers.get(&node).is_some_and(BTreeMap::is_empty);
+            if !is_silent || Instant::now() >= end {
+                return fits_on(state, &survey, name, node);
+            }
+            tokio::time::sleep(SURVEY_INTERVAL).await;
+        }
+    }
+
     /// A node's answers, as far as they arrive.
     async fn lacks(&self, state: &State, node: NodeId, names: &[String]) -> BTreeMap<String, Lacks> {
         let mut all = BTreeMap::new();
@@ -51,7 +75,7 @@ impl Api {
 }
 
 /// Whether a VM of the state fits on a node. Nodes that the survey has not asked count as silent.
-pub(super) fn fits_on(state: &State, survey: &Survey, name: &str, node: NodeId) -> Result<(), Vec<String>> {
+fn fits_on(state: &State, survey: &Survey, name: &str, node: NodeId) -> Result<(), Vec<String>> {
     let is_up = survey.question.nodes.contains(&node);
     let free = state.memory_free(node);
     fits(

@@ -276,8 +276,12 @@ fn on_silent_node(state: &Control, vm: &Vm, node: NodeId) -> String {
                 (true, true) => "a cluster of fewer than three nodes can not cut it off",
                 (true, false) => "the node has not confirmed that it would cut it off",
             };
+            let volumes = match vm.stranded {
+                true => "Other nodes have taken its volumes, so it restarts when the node returns",
+                false => "Its volumes start to heal when the node has been away for `--out-after`",
+            };
             format!(
-                "The VM may still run, and stays there because {why}. Its volumes do not heal meanwhile. If the machine is off, `unibody node fail-over {node}` moves the VM"
+                "The VM may still run, and stays there because {why}. {volumes}. If the machine is off, `unibody node fail-over {node}` moves the VM"
             )
         }
     };

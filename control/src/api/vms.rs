@@ -6,11 +6,9 @@ use axum::http::StatusCode;
 use super::extract::{JsonBody, OptionalBody, Path};
 use super::failure::{Failure, bad_request, conflict, explain};
 use super::names::{find_optional, name_of};
-use super::placement::fits_on;
 use super::propose::check_upgraded;
 use super::types::{OnNode, VmDefinition, VmStop};
 use super::{Api, Done};
-use crate::cluster::leader::fit::Question;
 use crate::cluster::vm_host::{NicLink, SECONDS_MAX, VmNeeds};
 use crate::state::{
     Applied, Command, DefineVm, DefinitionDigest, FORMAT_WITH_NETWORKS, Link, NicSpec, Publish, Refused,
@@ -190,11 +188,7 @@ pub(super) async fn start_vm(
             "VM {name} is on node {node}: stop it first{hint}"
         )));
     }
-    let question = Question {
-        vms: [(name.clone(), vm.clone())].into(),
-        nodes: vec![node],
-    };
-    if let Err(reasons) = fits_on(state, &api.survey(state, question).await, &name, node) {
+    if let Err(reasons) = api.fits_on_chosen(state, &name, node).await {
         let (node, reasons) = (name_of(state, node), reasons.join("; "));
         return Err(conflict(format!(
             "VM {name} can not start on node {node}: {reasons}"

@@ -26,6 +26,7 @@ pub(super) enum Step {
     Define(u8, VmOptions, u8),
     Take(u8, u32, u8),
     Abandon(u8),
+    Strand(u8),
     Confirm(u8),
     Timeout(u32),
     Memory(u8, Option<u64>),
@@ -61,6 +62,7 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
         12 => (0u8..4, options, 0u8..4).prop_map(|(vm, options, random)| Step::Define(vm, options, random)),
         2 => (0u8..4, 0u32..40, 0u8..6).prop_map(|(vm, waited, to)| Step::Take(vm, waited, to)),
         1 => (0u8..4).prop_map(Step::Abandon),
+        1 => (0u8..4).prop_map(Step::Strand),
         2 => (0u8..6).prop_map(Step::Confirm),
         1 => (0u32..40).prop_map(Step::Timeout),
         1 => (0u8..6, prop::option::of(0u64..12)).prop_map(|(node, memory)| Step::Memory(node, memory)),
@@ -91,6 +93,10 @@ pub(super) fn command(state: &State, step: &Step) -> Option<Command> {
             to: Some(node(state, to)),
         },
         Step::Abandon(vm) => Command::AbandonVm {
+            name: name(vm),
+            epoch: epoch(vm)?,
+        },
+        Step::Strand(vm) => Command::StrandVm {
             name: name(vm),
             epoch: epoch(vm)?,
         },

@@ -31,7 +31,7 @@ impl Changed {
 }
 
 impl State {
-    /// Updates the sums of all tables after a command.
+    /// Updates the sums of the tables after a command. The table of events is updated when events are recorded.
     pub(super) fn update_counts(&mut self) {
         self.nodes.update_counts();
         self.disks.update_counts();
@@ -40,7 +40,7 @@ impl State {
         self.networks.update_counts();
     }
 
-    /// Whether anything was changed since [`State::take_changed`].
+    /// Whether a node, disk, volume, VM or network was changed since [`State::take_changed`].
     pub fn has_changed(&self) -> bool {
         self.nodes.has_changed()
             || self.disks.has_changed()
@@ -49,7 +49,8 @@ impl State {
             || self.networks.has_changed()
     }
 
-    /// The rows that were changed since the last call. They are neither serialised nor compared.
+    /// Returns the keys of the rows that were changed since the last call. These lists exist only in memory, and do not
+    /// affect whether two states are equal.
     pub fn take_changed(&mut self) -> Changed {
         Changed {
             nodes: self.nodes.take_changed(),
@@ -60,7 +61,7 @@ impl State {
         }
     }
 
-    /// Compares the sums of all tables with newly computed ones. For tests.
+    /// Compares the sums over volumes and VMs with newly computed ones. For tests.
     ///
     /// # Errors
     /// If they differ.

@@ -466,6 +466,13 @@ pub enum Command {
         /// The number of its placement that the caller has seen.
         epoch: u32,
     },
+    /// Lets other nodes own and heal the volumes of a VM that stays on a silent node. Since format 9.
+    StrandVm {
+        /// Name.
+        name: String,
+        /// The number of its placement that the caller has seen.
+        epoch: u32,
+    },
     /// Reports that a node has set the timeouts of its taps. See [`super::State::confirm_timeouts`]. Since format 9.
     ConfirmTimeouts {
         /// The node.
@@ -542,6 +549,7 @@ impl Command {
             Command::DefineVm(_)
             | Command::TakeVm { .. }
             | Command::AbandonVm { .. }
+            | Command::StrandVm { .. }
             | Command::ConfirmTimeouts { .. }
             | Command::SetVmTimeout { .. }
             | Command::SetMemory { .. }

@@ -7,6 +7,8 @@
 //! * Only the node lowers the fence, when it confirms that it has set the present timeouts. The confirmation names a
 //!   version, so that one from before a change and its reversal is refused.
 //! * [`Command::TakeVm`] says how long the leader has waited. It is refused if the fence is higher by then.
+//!
+//! A VM that may not be taken loses only its volumes, by [`Command::StrandVm`].
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -149,6 +151,15 @@ impl State {
         // If the node returns first, it stops the VM. Either way the placement ends, and the permission with it.
         self.leave_vm(name, epoch)?;
         self.vm_mut(name)?.abandoned = true;
+        Ok(Applied::Done)
+    }
+
+    pub(super) fn strand_vm(&mut self, name: &str, epoch: u32) -> Result<Applied, Refused> {
+        let vm = self.vm_mut(name)?;
+        if vm.epoch != epoch || vm.node.is_none() {
+            return Err(Refused::overtaken(name));
+        }
+        vm.stranded = true;
         Ok(Applied::Done)
     }
 

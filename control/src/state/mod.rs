@@ -308,6 +308,7 @@ impl State {
                 to,
             } => self.take_vm(name, *epoch, *waited, *to),
             Command::AbandonVm { name, epoch } => self.abandon_vm(name, *epoch),
+            Command::StrandVm { name, epoch } => self.strand_vm(name, *epoch),
             Command::ConfirmTimeouts { node, version } => self.lower_fences(*node, *version),
             Command::SetVmTimeout { seconds } => self.set_vm_timeout(*seconds),
             Command::SetMemory { node, memory } => self.set_memory(*node, *memory),

@@ -61,6 +61,10 @@ pub struct Vm {
     /// An operator has said that its node is switched off.
     #[serde(default, skip_serializing_if = "super::is_default")]
     pub abandoned: bool,
+    /// Its node has been silent for so long that other nodes may own its volumes. It runs again only under a new
+    /// placement.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub stranded: bool,
 }
 
 fn default_ha() -> bool {
@@ -81,9 +85,10 @@ impl State {
         Some(name)
     }
 
-    /// The node of the VM to which a volume belongs.
+    /// The node of the VM to which a volume belongs, unless that VM is [stranded](Vm::stranded).
     pub fn node_using(&self, volume: &str) -> Option<NodeId> {
-        self.vms.get(self.vms.counts().users.get(volume)?)?.node
+        let vm = self.vms.get(self.vms.counts().users.get(volume)?)?;
+        vm.node.filter(|_| !vm.stranded)
     }
 
     /// The memory for VMs on a node that is not reserved, in bytes.
@@ -129,6 +134,7 @@ impl State {
             ha: true,
             fence: Fence::NoNics,
             abandoned: false,
+            stranded: false,
         };
         self.vms.insert(name.to_owned(), Arc::new(vm));
         Ok(Applied::Done)
@@ -287,6 +293,7 @@ impl State {
             vm.node = node;
             vm.raise_fence(timeout);
             vm.abandoned = false;
+            vm.stranded = false;
             vm.leaves = false;
             vm.epoch = vm.epoch.wrapping_add(1);
         }

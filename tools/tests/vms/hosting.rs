@@ -17,6 +17,85 @@ impl Drop for Background {
     }
 }
 
+/// Starts the VM `web` on a node, and waits until its guest has written to its volume.
+fn start_without_ha(cluster: &Cluster, node: &str) {
+    cluster.create_volume("web");
+    let spec = cluster.definition("web", "64M");
+    let text = std::fs::read_to_string(&spec).unwrap();
+    std::fs::write(&spec, format!("ha = false\n{text}")).unwrap();
+    cluster.run(1, &["vm", "start", &spec, "--vmm", "qemu", "--on", node]);
+    assert_eq!(cluster.guest_says("web"), "wrote");
+}
+
+#[test]
+fn a_vm_without_ha_gets_its_volume_healed_and_restarts_when_its_node_returns() {
+    let name = "a_vm_without_ha_gets_its_volume_healed_and_restarts_when_its_node_returns";
+    if !can_run(name, VmmKind::Qemu) {
+        return;
+    }
+    let mut cluster = Cluster::start_with(3, "256M", &["--out-after", "15"]);
+    start_without_ha(&cluster, "n3");
+    cluster.wait_whole(1);
+    let has_replicas = |status: &serde_json::Value| {
+        let mut disks = status["disks"].as_array().unwrap().iter();
+        disks.any(|disk| disk["node"] == "n3" && disk["replicas"] != 0)
+    };
+    assert!(has_replicas(&cluster.status(1)));
+    let old = cluster.vmm(3, "web").expect("it runs there");
+
+    cluster.kill(3);
+    cluster.wait(1, "the data has left the node", |status| !has_replicas(status));
+    cluster.wait_whole(1);
+    assert_eq!(vm(&cluster.status(1), "web")["node"], "n3");
+    assert!(cluster.vmm(1, "web").is_none() && cluster.vmm(2, "web").is_none());
+    assert_eq!(cluster.vmm(3, "web").as_ref(), Some(&old));
+
+    cluster.restart(3);
+    assert_eq!(cluster.guest_says("web"), "verified");
+    wait("the VM has a new process there", || {
+        cluster.vmm(3, "web").filter(|new| *new != old)
+    });
+    assert_eq!(volume(&cluster.status(1), "web")["owner"], "n3");
+}
+
+#[test]
+fn a_node_in_maintenance_serves_a_volume_that_no_other_node_can_take() {
+    let cluster = Cluster::start(1, "64M");
+    cluster.run(1, &["node", "maintenance", "n1"]);
+    cluster.run(1, &["volume", "create", "data", "--size", "64M", "--mirror", "1"]);
+    assert!(cluster.json(1, &["volume", "attach", "data"])["socket"].is_string());
+}
+
+#[test]
+fn vm_start_prints_what_each_node_lacks() {
+    if !can_run("vm_start_prints_what_each_node_lacks", VmmKind::Qemu) {
+        return;
+    }
+    let cluster = Cluster::start(2, "256M");
+    cluster.create_volume("web");
+    cluster.run(
+        1,
+        &["vm", "define", &cluster.definition("web", "64M"), "--vmm", "qemu"],
+    );
+    cluster.run(1, &["node", "memory", "n2", "32M"]);
+    let (kernel, log) = (cluster.str("guest"), cluster.str("start"));
+    std::fs::remove_file(&kernel).unwrap();
+    let mut start = cluster.command(2, &["vm", "start", "web"]);
+    let _start = Background(
+        start
+            .stderr(std::fs::File::create(&log).unwrap())
+            .spawn()
+            .unwrap(),
+    );
+    wait("both nodes lack the kernel, and one lacks memory", || {
+        std::fs::read_to_string(&log).unwrap().lines().position(|line| {
+            line.contains("Node n1: ")
+                && line.contains("Node n2: it has 32 MiB")
+                && line.matches(&kernel).count() >= 2
+        })
+    });
+}
+
 #[test]
 fn a_vm_without_ha_moves_only_for_maintenance_or_on_request() {
     if !can_run(
@@ -44,15 +123,7 @@ fn a_vm_without_ha_moves_only_for_maintenance_or_on_request() {
     assert_eq!(cluster.run(2, &["cluster", "show"]), "vm-timeout: 45 s\n");
     printed("PUT /v1/settings vm_timeout=45 from 127.0.0.1: done");
 
-    cluster.create_volume("web");
-    let spec = cluster.definition("web", "64M");
-    std::fs::write(
-        &spec,
-        format!("ha = false\n{}", std::fs::read_to_string(&spec).unwrap()),
-    )
-    .unwrap();
-    cluster.run(1, &["vm", "start", &spec, "--vmm", "qemu", "--on", "n1"]);
-    assert_eq!(cluster.guest_says("web"), "wrote");
+    start_without_ha(&cluster, "n1");
 
     let output = cluster
         .command(2, &["node", "maintenance", "n1", "--wait"])

@@ -163,6 +163,19 @@ fn a_waiting_vm_lists_what_the_node_lacks_and_starts_once_that_is_there() {
     node.wait("the VM is paused", |status| status["vms"][0]["state"] == "paused");
 }
 
+#[test]
+fn a_start_on_a_chosen_node_outlasts_a_slow_check() {
+    let node = Node::start();
+    assert_eq!(define(&node, "m 1").0, 204);
+    std::thread::scope(|scope| {
+        let blocked = node.vms.lock();
+        scope.spawn(|| node.done("POST", "/v1/vms/m/start", &json!({ "node": "n1" })));
+        // A single request to a node times out before this.
+        std::thread::sleep(Duration::from_secs(4));
+        drop(blocked);
+    });
+}
+
 /// The two other nodes close every connection, and never get a lease.
 #[test]
 fn a_silent_node_loses_a_vm_after_the_timeout_and_one_without_ha_on_request() {
@@ -232,6 +245,7 @@ fn changes_and_failed_disks_are_recorded_without_secrets() {
     let node = Node::start();
     let command = |body| node.done("POST", "/v1/nodes/n1/command", &body);
     command(json!({ "command": "status" }));
+    command(json!({ "command": "vm", "name": "secret", "act": { "do": "last-killed" } }));
     assert_eq!(define(&node, "m 1 secret").0, 404);
     assert_eq!(node.send("POST", "/v1/secret", &json!({})).0, 404);
     assert_eq!(node.ask("DELETE", "/v1/volumes/secret", "secret", None).0, 401);

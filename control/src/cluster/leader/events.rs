@@ -134,6 +134,12 @@ impl Recorded {
                 continue;
             };
             let to = name_of(state, node);
+            if vm.stranded && self.placed.get(&name).is_none_or(|before| !before.stranded) {
+                add(
+                    EventKind::Vm,
+                    format!("restarts when node {to} returns. Other nodes heal its volumes"),
+                );
+            }
             match before {
                 None => add(EventKind::Vm, format!("was placed on node {to}")),
                 Some((from, _)) if from != node => {

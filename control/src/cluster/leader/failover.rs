@@ -56,6 +56,9 @@ pub(crate) fn plan(state: &State, health: &BTreeMap<NodeId, NodeHealth>, facts: 
         let mut commands = take_volumes(state, node);
         let waited = facts.waited.get(&node).copied().unwrap_or(0);
         commands.extend(take_vms(state, node, waited, &mut placer));
+        if health(node) == NodeHealth::Out {
+            commands.extend(strand_vms(state, node));
+        }
         let batches = commands.chunks(COMMANDS_PER_ENTRY);
         actions.extend(batches.map(|batch| Action::Take(node, Command::Batch(batch.to_vec()))));
     }
@@ -127,6 +130,17 @@ fn take_vms(state: &State, node: NodeId, seconds: u64, placer: &mut VmPlacer<'_>
     vms_on(state, node).into_iter().filter_map(take).collect()
 }
 
+/// Strands the VMs that stay on a node that is out. The next round takes their volumes, which need an owner to heal.
+fn strand_vms(state: &State, node: NodeId) -> impl Iterator<Item = Command> {
+    vms_on(state, node)
+        .into_iter()
+        .filter(|(_, vm)| vm.failover_wait().is_none() && !vm.stranded && !vm.spec.volumes.is_empty())
+        .map(|(name, vm)| Command::StrandVm {
+            name: name.clone(),
+            epoch: vm.epoch,
+        })
+}
+
 /// Most volumes that a node can own. While the state has format 6, some nodes may run an older version, which supports
 /// fewer.
 fn owned_max(state: &State) -> usize {
@@ -147,7 +161,7 @@ fn assign_owners(state: &State, health: &impl Fn(NodeId) -> NodeHealth) -> Vec<C
         // A node that shuts down releases its volumes. They stay with a VM that is not taken from it at once.
         let stays = |vm: &&Vm| vm.failover_wait() != Some(0) || vm.node.map(health) == Some(NodeHealth::Up);
         let vm = state.vm_using(name).map(|vm| &*state.vms[vm]);
-        let user = vm.filter(stays).and_then(|vm| vm.node);
+        let user = vm.filter(stays).and_then(|_| state.node_using(name));
         let nearest = || {
             let local_replicas = replicas_by_node(state, volume);
             state

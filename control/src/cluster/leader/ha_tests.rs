@@ -9,7 +9,7 @@ use super::failover::{self, NodeHealth, VmFacts};
 use super::fit::{self, Survey};
 use crate::admin::Lacks;
 use crate::fixtures::{add_node, define_vm, event, nic};
-use crate::state::{Command, EventKind, FORMAT, NodeId, State, VmOptions};
+use crate::state::{Command, EventKind, FORMAT, NodeId, ROWS_VISITED, State, VmOptions};
 
 const FIRST: NodeId = NodeId(1);
 
@@ -110,6 +110,63 @@ fn only_a_vm_with_nics_waits_for_the_timeout_and_one_without_ha_for_the_operator
         None,
         "the permission is for one move"
     );
+}
+
+#[test]
+fn vms_that_stay_on_a_node_that_is_out_lose_their_volumes() {
+    // With two nodes, a VM with NICs stays too.
+    let mut state = cluster_with_vms(2);
+    assert_eq!(left_after(&mut state, 6), ["fenced", "pinned"]);
+    let mut recorded = Recorded::new(&state);
+    let out = [(FIRST, NodeHealth::Out), (NodeId(2), NodeHealth::Up)].into();
+    until_done(&mut state, |state| failover::tests::plan(state, &out));
+    assert_eq!(recorded.vms(&state, None).len(), 2);
+    assert_eq!(recorded.vms(&state, None), []);
+    // For a new leader, the node is only down at first.
+    settle_with(&mut state, 6, |_| Some(Lacks::default()));
+    for name in ["fenced", "pinned"] {
+        assert_eq!(state.vms[name].node, Some(FIRST));
+        assert_eq!(state.volumes[name].owner, Some(NodeId(2)));
+        assert_eq!(state.node_using(name), None, "the owner keeps the volume");
+    }
+
+    let (name, epoch) = (|| "pinned".to_owned(), 1);
+    let mut returned = state.clone();
+    returned
+        .apply(&Command::PlaceVm {
+            name: name(),
+            node: Some(FIRST),
+            epoch,
+        })
+        .unwrap();
+    assert!(
+        returned
+            .apply(&Command::StrandVm { name: name(), epoch })
+            .is_err()
+    );
+    assert_eq!(returned.node_using("pinned"), Some(FIRST));
+
+    state.apply(&Command::AbandonVm { name: name(), epoch }).unwrap();
+    settle_with(&mut state, 6, |_| Some(Lacks::default()));
+    assert_eq!(state.node_using("pinned"), Some(NodeId(2)));
+}
+
+#[test]
+fn the_volumes_of_a_lost_node_add_no_events_no_questions_and_no_idle_work() {
+    let costs = [0, 50].map(|volumes| {
+        let mut state = cluster_with_vms(3);
+        (0..volumes).for_each(|number| volume(&mut state, &format!("v{number}"), Some(1)));
+        let (mut recorded, down) = (Recorded::new(&state), health(&state, 20));
+        state.take_changed();
+        assert_eq!(left_after(&mut state, 20), ["pinned"]);
+        let changed = state.take_changed();
+        ROWS_VISITED.set(0);
+        let events = recorded.nodes(&state, &down).len() + recorded.vms(&state, Some(changed)).len();
+        assert!(fit::question(&state, |node| node != FIRST).vms.is_empty());
+        assert_eq!(failover::tests::plan(&state, &down), []);
+        (events, ROWS_VISITED.get())
+    });
+    assert_eq!(costs[0], costs[1]);
 }
 
 #[test]

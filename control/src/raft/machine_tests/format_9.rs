@@ -101,6 +101,10 @@ fn commands() -> Vec<Command> {
         },
         Command::SetVmTimeout { seconds: 0 },
         define_vm("other", &[], options(&["default"], true), 1),
+        Command::StrandVm {
+            name: "web".into(),
+            epoch: 1,
+        },
     ];
     (1..=3).map(add_node).chain(rest).collect()
 }
