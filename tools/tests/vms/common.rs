@@ -78,6 +78,11 @@ impl Drop for Cluster {
 impl Cluster {
     /// Starts nodes with so much memory for VMs, and waits until they are ready.
     pub(crate) fn start(nodes: usize, memory: &str) -> Self {
+        Self::start_with(nodes, memory, &[])
+    }
+
+    /// [`Cluster::start`] with more flags for each node.
+    pub(crate) fn start_with(nodes: usize, memory: &str, flags: &[&str]) -> Self {
         let mut cluster = Cluster {
             dir: tempfile::tempdir().unwrap(),
             nodes: Vec::new(),
@@ -115,6 +120,7 @@ impl Cluster {
                 "--dir", &home, "--name", &name, "--listen", listen, "--disk", &disk, "--memory", memory,
                 "--faults",
             ]);
+            arguments.extend(flags);
             let child = cluster.spawn(node, &arguments);
             cluster.nodes.push(Some(child));
         }

@@ -256,6 +256,13 @@ impl VmController {
             if running.contains_key(name) {
                 continue;
             }
+            if vm.stranded && vm.spec.run && !vm.leaves {
+                // Its old process has ended. With a new placement here, its volumes return to this node.
+                if self.vms.get(name).is_none_or(|vm| vm.work.is_none()) {
+                    self.place(context, name, Some(context.me), vm.epoch);
+                }
+                continue;
+            }
             if time_to_end(state, context.me, name, Some(vm.epoch)).is_some() {
                 self.give_up_placement(context, name, vm.epoch);
                 continue;
@@ -407,7 +414,7 @@ impl VmController {
         vm.is_some_and(|vm| vm.work.is_none() && std::mem::take(&mut vm.should_move))
     }
 
-    /// Proposes a new placement for a VM that does not run here: on another node, or on none.
+    /// Proposes a new placement for a VM that does not run here: on any node, or on none.
     fn place(&mut self, context: &Context, name: &str, node: Option<NodeId>, epoch: u32) {
         let name = name.to_owned();
         self.vms.entry(name.clone()).or_default().work = Some(Work::default());
@@ -472,9 +479,9 @@ fn time_to_end(state: &State, me: NodeId, name: &str, placement: Option<u32>) ->
     let placed = state
         .vms
         .get(name)
-        .filter(|vm| vm.node == Some(me) && placement == Some(vm.epoch));
+        .filter(|vm| vm.node == Some(me) && placement == Some(vm.epoch) && !vm.stranded);
     match placed {
-        // A VM that was moved is killed at once. Its volumes have had another owner since, so its I/O can only fail.
+        // A moved or stranded VM is killed at once. Its volumes have had another owner, so its I/O can only fail.
         None => Some(Duration::ZERO),
         Some(vm) if !vm.spec.run => {
             let seconds = vm.seconds.map(|seconds| Duration::from_secs(seconds.into()));

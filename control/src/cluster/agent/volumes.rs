@@ -29,7 +29,7 @@ use crate::slots::Slots;
 use crate::state::{Applied, Changed, Command, Node, NodeId, Refused, State};
 use crate::status;
 
-/// How long a node that is being drained keeps a volume that it became the owner of during the draining. It gets such a
+/// How long a node that is drained or in maintenance keeps a volume that it has got meanwhile. It gets such a
 /// volume only if no other node can take it.
 const KEEP_WHILE_DRAINED: Duration = Duration::from_secs(60);
 
@@ -325,7 +325,7 @@ impl Volumes {
             return;
         };
         self.lingering.remove(&index);
-        let drained = |node: &Node| node.drain.then(|| Instant::now() + KEEP_WHILE_DRAINED);
+        let drained = |node: &Node| node.is_vacating().then(|| Instant::now() + KEEP_WHILE_DRAINED);
         let kept_until = view.state.nodes.get(&context.me).and_then(drained);
         let attachment = Attachment {
             name: name.to_owned(),
