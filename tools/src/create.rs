@@ -9,7 +9,7 @@ use clap::Args;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use sha_crypt::{PasswordHasher, ShaCrypt};
 use unibody_control::api::types::{ClusterStatus, NewVolume, VmDefinition};
-use unibody_control::cluster::vm_host::{VmHost, VmNeeds};
+use unibody_control::cluster::vm_host::VmHost;
 use unibody_control::state::{DEFAULT_NETWORK, DEFINITION_MAX, FORMAT_WITH_NETWORKS};
 use unibody_vmm_adapter::spec::{
     Accelerator, Boot, Memory, NAME_BYTES_MAX, NetworkSpec, Publish, VmSpec, VolumeSpec,
@@ -32,7 +32,7 @@ pub(crate) struct CreateArgs {
     /// The image of its disk: a file, an http or https URL, or - for the standard input.
     #[arg(long)]
     image: Option<String>,
-    /// The image's format [default: what its name says].
+    /// The image's format [default: from the file extension].
     #[arg(long, value_enum, requires = "image")]
     format: Option<Format>,
     /// The image of a CD-ROM, such as an installer: a file or a URL. Several can be given.
@@ -50,10 +50,10 @@ pub(crate) struct CreateArgs {
     /// Memory, for example 4G.
     #[arg(long, default_value = "2G")]
     memory: Memory,
-    /// Who has this key may log in: its public file; several can be given.
+    /// A file with a public ssh key for the login. Several can be given.
     #[arg(long, value_name = "FILE")]
     ssh_key: Vec<PathBuf>,
-    /// A password to log in with, which is asked for, or is the first line of a file.
+    /// Set a login password: the first line of FILE. Without FILE the command asks for it.
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
     password: Option<PathBuf>,
     /// The user who may log in, and become root.
@@ -62,7 +62,7 @@ pub(crate) struct CreateArgs {
     /// The guest's name [default: that of the VM].
     #[arg(long)]
     hostname: Option<String>,
-    /// More for cloud-init: a script, or a text that begins with #cloud-config.
+    /// User data for cloud-init: a script, or a file that begins with #cloud-config.
     #[arg(long, value_name = "FILE")]
     user_data: Option<PathBuf>,
     /// Boot by UEFI.
@@ -80,13 +80,13 @@ pub(crate) struct CreateArgs {
     /// auto, kvm, or tcg for QEMU's emulation.
     #[arg(long, default_value = "auto", value_parser = accelerator)]
     accelerator: Accelerator,
-    /// Connect it to this tap device, which is there on every node that may run it; several can be given.
+    /// Connect it to this tap device, which must exist on the node that runs it. Several can be given.
     #[arg(long)]
     tap: Vec<String>,
     /// cloud-hypervisor or qemu [default: the first of these that its node has and that can boot it].
     #[arg(long)]
     vmm: Option<VmmKind>,
-    /// Make it known, and start it later.
+    /// Create it without starting it.
     #[arg(long)]
     no_start: bool,
 }
@@ -106,9 +106,9 @@ impl CreateArgs {
         name + ending
     }
 
-    fn networks(&self, is_upgraded: bool) -> Result<Vec<NetworkSpec>> {
+    fn networks(&self) -> Result<Vec<NetworkSpec>> {
         let names = match &self.network[..] {
-            [] if self.tap.is_empty() && is_upgraded => vec![DEFAULT_NETWORK.to_owned()],
+            [] if self.tap.is_empty() => vec![DEFAULT_NETWORK.to_owned()],
             [only] if only == NO_NETWORK => Vec::new(),
             names if names.iter().any(|name| name == NO_NETWORK) => {
                 bail!("--network none contradicts the other --network: leave one of them out")
@@ -126,14 +126,18 @@ impl CreateArgs {
         Ok(networks.chain(taps).collect())
     }
 
-    /// The VM's specification. Until all nodes are upgraded, it has no default that the others would refuse.
-    fn spec(&self, is_upgraded: bool) -> Result<VmSpec> {
+    /// The VM's specification.
+    fn spec(&self) -> Result<VmSpec> {
+        let needs_qemu = !self.iso.is_empty() || self.accelerator == Accelerator::Tcg;
+        if needs_qemu && self.vmm == Some(VmmKind::CloudHypervisor) {
+            bail!("--iso and --accelerator tcg need QEMU: leave out --vmm cloud-hypervisor");
+        }
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let password = self.password.as_deref().map(password).transpose()?;
         let user_data = self.user_data.as_deref().map(read).transpose()?;
         let keys: Result<Vec<_>> = self.ssh_key.iter().map(|path| public_key(path)).collect();
         let cloud_init = CloudInit {
-            // Its length is limited like that of the VM's name, which may be as long as that.
+            // The id does not include the VM's name: together they could exceed the length limit.
             instance: format!("{:x}", now.as_nanos()),
             hostname: self.hostname.clone(),
             user: Some(self.user.clone()),
@@ -155,20 +159,20 @@ impl CreateArgs {
             vmm: self.vmm,
             serial_log: None,
             ha: !self.no_ha,
-            display: is_upgraded,
+            display: true,
             cdroms: (1..=self.iso.len())
                 .map(|number| self.volume_name(&format!(".iso{number}")))
                 .collect(),
             publish: self.publish.clone(),
             boot: Boot {
                 uefi: self.uefi,
-                variables: (self.uefi && is_upgraded).then(|| self.volume_name(".uefi")),
+                variables: self.uefi.then(|| self.volume_name(".uefi")),
                 ..Boot::default()
             },
             cloud_init: (self.image.is_some() || self.has_login() || self.hostname.is_some())
                 .then_some(cloud_init),
             volumes: vec![volume],
-            networks: self.networks(is_upgraded)?,
+            networks: self.networks()?,
         })
     }
 }
@@ -190,18 +194,10 @@ pub(crate) fn create(client: &Client, args: &CreateArgs, out: Out) -> Result<boo
         );
     }
     let status = client.status()?;
-    let spec = args.spec(status.format >= FORMAT_WITH_NETWORKS)?;
+    check_format(&status)?;
+    let spec = args.spec()?;
     let definition = spec.to_toml()?;
-    if check(&definition)?.needs_format_9 && status.format < FORMAT_WITH_NETWORKS {
-        bail!(
-            "--network, --publish, --no-ha and --iso need this version of the program on all nodes: upgrade them first"
-        );
-    }
-    if status.format < FORMAT_WITH_NETWORKS {
-        eprintln!(
-            "unibody: not all nodes are upgraded yet, so the VM gets no default network and no display"
-        );
-    }
+    check(&definition)?;
     check_cluster(&status, &spec)?;
     let volumes = open_volumes(args, &spec)?;
     let target = Target::Cluster(client.clone());
@@ -237,7 +233,7 @@ pub(crate) fn create(client: &Client, args: &CreateArgs, out: Out) -> Result<boo
         return Err(error);
     }
     output::warn_if_too_large(client);
-    // Who waits for its start may end that.
+    // Nothing is left to clean up, so Ctrl-C may end the wait for the start at once.
     image::heed_signals_no_more().with_context(|| format!("VM {} is made, but not started", args.name))?;
     Ok(!args.no_start)
 }
@@ -273,6 +269,16 @@ fn open_volumes(args: &CreateArgs, spec: &VmSpec) -> Result<Vec<(NewVolume, Opti
     Ok(volumes)
 }
 
+/// Refuses a cluster with nodes that could not read the VM's definition.
+fn check_format(status: &ClusterStatus) -> Result<()> {
+    if status.format < FORMAT_WITH_NETWORKS {
+        bail!(
+            "`vm create` needs this version of the program on all nodes: upgrade them first, see `unibody status`"
+        );
+    }
+    Ok(())
+}
+
 /// Refuses a VM that conflicts with what the cluster has.
 fn check_cluster(status: &ClusterStatus, spec: &VmSpec) -> Result<()> {
     if status.vms.iter().any(|vm| vm.name == spec.name) {
@@ -303,8 +309,8 @@ fn check_cluster(status: &ClusterStatus, spec: &VmSpec) -> Result<()> {
 }
 
 /// Refuses what the cluster would refuse: it sees the definition only after the import, which may take hours.
-fn check(definition: &str) -> Result<VmNeeds> {
-    let (needs, kept) = Host::new(RuntimeRoot::from_env())
+fn check(definition: &str) -> Result<()> {
+    let (_, kept) = Host::new(RuntimeRoot::from_env())
         .check(definition)
         .map_err(anyhow::Error::msg)?;
     if kept.len() > DEFINITION_MAX {
@@ -313,14 +319,14 @@ fn check(definition: &str) -> Result<VmNeeds> {
             DEFINITION_MAX >> 10
         );
     }
-    Ok(needs)
+    Ok(())
 }
 
 fn read(path: &Path) -> Result<String> {
     unibody_control::text::read(path).with_context(|| format!("{} can not be read", path.display()))
 }
 
-/// The public half of a key; it lies beside the private one.
+/// Reads a public key. If `path` is a private key, reads `path.pub` instead.
 fn public_key(path: &Path) -> Result<String> {
     let mut text = read(path)?;
     if text.starts_with("-----BEGIN") {
@@ -346,7 +352,7 @@ fn password(path: &Path) -> Result<String> {
     Ok(hash.as_str().to_owned())
 }
 
-/// Asks at a terminal, which does not show what is typed; a pipe is read as it is.
+/// Reads a line from the standard input. On a terminal it shows the prompt and turns echo off.
 fn ask(prompt: &str) -> Result<String> {
     let input = std::io::stdin();
     let mut text = String::new();
@@ -354,7 +360,7 @@ fn ask(prompt: &str) -> Result<String> {
         input.lock().read_line(&mut text)?;
         return Ok(text);
     }
-    // Whoever interrupts this wants to see again what is typed.
+    // Signals are caught so that echo is turned on again after Ctrl-C.
     image::heed_signals()?;
     let shown = tcgetattr(&input)?;
     let mut hidden = shown.clone();
@@ -374,7 +380,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_private_key_stands_for_the_public_one_beside_it() {
+    fn the_path_of_a_private_key_selects_its_pub_file() {
         let dir = tempfile::tempdir().unwrap();
         let (private, public) = (dir.path().join("id"), dir.path().join("id.pub"));
         std::fs::write(&private, "-----BEGIN OPENSSH PRIVATE KEY-----\nsecret\n").unwrap();
@@ -385,25 +391,19 @@ mod tests {
         }
     }
 
-    fn spec(line: &str, is_upgraded: bool) -> Result<VmSpec> {
+    fn spec(line: &str) -> Result<VmSpec> {
         #[derive(clap::Parser)]
         struct Command {
             #[command(flatten)]
             args: CreateArgs,
         }
         let words = ["create"].into_iter().chain(line.split(' '));
-        <Command as clap::Parser>::try_parse_from(words)?
-            .args
-            .spec(is_upgraded)
+        <Command as clap::Parser>::try_parse_from(words)?.args.spec()
     }
 
     #[test]
     fn an_installer_gets_cdroms_a_display_and_no_seed() {
-        let spec = spec(
-            "win1 --iso server2022.iso --iso virtio-win.iso --disk 60G --uefi",
-            true,
-        )
-        .unwrap();
+        let spec = spec("win1 --iso server2022.iso --iso virtio-win.iso --disk 60G --uefi").unwrap();
         let volumes: Vec<_> = spec.volume_names().collect();
         assert_eq!(volumes, ["win1", "win1.iso1", "win1.iso2", "win1.uefi"]);
         assert!(spec.display && spec.ha && spec.cloud_init.is_none());
@@ -412,10 +412,7 @@ mod tests {
     #[test]
     fn the_default_network_is_used_unless_another_connection_is_named() {
         let links = |flags: &str| {
-            let nics = spec(&format!("a --disk 1G{flags}"), true)
-                .ok()?
-                .networks
-                .into_iter();
+            let nics = spec(&format!("a --disk 1G{flags}")).ok()?.networks.into_iter();
             Some(
                 nics.map(|nic| nic.network.unwrap_or(nic.tap))
                     .collect::<Vec<_>>()
@@ -430,19 +427,28 @@ mod tests {
     }
 
     #[test]
-    fn only_new_flags_need_upgraded_nodes() {
-        let needs_upgrade = |line| {
-            let text = spec(line, false).unwrap().to_toml().unwrap();
-            check(&text).unwrap().needs_format_9
+    fn all_nodes_have_to_be_upgraded() {
+        let status = |format| ClusterStatus {
+            format,
+            ..ClusterStatus::default()
         };
-        assert!(!needs_upgrade("a --image a.raw --uefi") && !needs_upgrade("a --image a.raw --tap t"));
-        assert!(needs_upgrade("a --image a.raw --no-ha") && needs_upgrade("a --image a.raw --network lan"));
+        assert!(check_format(&status(6)).is_err());
+        check_format(&status(FORMAT_WITH_NETWORKS)).unwrap();
     }
 
     #[test]
-    fn what_the_cluster_would_refuse_is_refused_before_the_import() {
+    fn flags_that_need_qemu_are_refused_for_cloud_hypervisor() {
+        let line = "a --disk 1G --vmm cloud-hypervisor";
+        spec(line).unwrap();
+        for flag in ["--iso a.iso", "--accelerator tcg"] {
+            assert!(spec(&format!("{line} {flag}")).is_err(), "{flag}");
+        }
+    }
+
+    #[test]
+    fn an_oversized_definition_is_refused_before_the_import() {
         let name = "n".repeat(NAME_BYTES_MAX);
-        let mut spec = spec(&format!("{name} --image a.raw --uefi --iso a.iso"), true).unwrap();
+        let mut spec = spec(&format!("{name} --image a.raw --uefi --iso a.iso")).unwrap();
         check(&spec.to_toml().unwrap()).unwrap();
         let cloud_init = spec.cloud_init.as_mut().unwrap();
         cloud_init.ssh_keys = vec![format!("ssh-rsa {}", "A".repeat(1100)); 64];

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use unibody_control::cluster::vm_host::{
     NicLink, NicNeed, VmAct, VmChange, VmConsole, VmHost, VmNeeds, VmNic, not_served,
 };
-use unibody_control::text;
+use unibody_control::text::{self, chain};
 use unibody_vmm_adapter::spec::NetworkSpec;
 use unibody_vmm_adapter::{
     Phase, RuntimeRoot, Timeout, VmSpec, Vmm, VmmError, VmmKind, VolumeSpec, choose, find,
@@ -49,12 +49,6 @@ pub(crate) struct Host {
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn chain(error: &dyn std::error::Error) -> String {
-    let sources = std::iter::successors(Some(error), |error| error.source());
-    let texts: Vec<_> = sources.map(ToString::to_string).collect();
-    texts.join(": ")
 }
 
 impl Host {
@@ -127,6 +121,9 @@ impl Definition {
             mac: nic.mac.as_deref().map(str::to_ascii_lowercase),
         };
         let has_mtu = spec.networks.iter().any(|nic| nic.mtu.is_some());
+        // Nodes with format 6 have no cloud-init, and boot only a kernel or a firmware that the definition names.
+        let has_new_boot =
+            spec.cloud_init.is_some() || spec.boot.kernel.is_none() && spec.boot.firmware.is_none();
         let needs = VmNeeds {
             name: spec.name.clone(),
             memory: spec.memory.0,
@@ -134,7 +131,11 @@ impl Definition {
             nics: spec.networks.iter().map(nic).collect(),
             publish: spec.publish.iter().map(|port| (port.node, port.guest)).collect(),
             ha: spec.ha,
-            needs_format_9: spec.cluster_key().is_some() || !spec.ha || spec.display || has_mtu,
+            needs_format_9: spec.cluster_key().is_some()
+                || !spec.ha
+                || spec.display
+                || has_mtu
+                || has_new_boot,
         };
         let text = serde_json::to_string(self).map_err(|error| error.to_string())?;
         Ok((needs, text))
@@ -218,17 +219,21 @@ impl VmHost for Host {
             None => choose(&self.root, &spec)
                 .ok_or("neither Cloud Hypervisor nor QEMU can be used on this node: see `unibody vm vmms`")?,
         };
-        let started = self.services.start(&spec, socket, || Ok(adapter.start(&spec)?));
-        let started = started.map_err(|error| chain(&*error))?;
-        self.set_paused(&spec.name, false);
-        service::move_to_scope(&spec.name, started.process.pid);
-        let notices: Vec<_> = notice.into_iter().chain(started.notices).collect();
-        // The VM runs, and the log has the notices too.
-        std::fs::write(self.notices_file(&spec.name), notices.join("\n")).ok();
-        for notice in notices {
-            tracing::warn!(vm = spec.name, "VM {}: {notice}", spec.name);
-        }
-        Ok(())
+        let start = || {
+            let started = adapter.start(&spec)?;
+            self.set_paused(&spec.name, false);
+            service::move_to_scope(&spec.name, started.process.pid);
+            let notices: Vec<_> = notice.into_iter().chain(started.notices).collect();
+            // The VM runs, and the log has the notices too.
+            std::fs::write(self.notices_file(&spec.name), notices.join("\n")).ok();
+            for notice in notices {
+                tracing::warn!(vm = spec.name, "VM {}: {notice}", spec.name);
+            }
+            Ok(())
+        };
+        self.services
+            .start(&spec, socket, start)
+            .map_err(|error| chain(&*error))
     }
 
     fn stop(&self, name: &str, patience: Duration, off: &AtomicBool) -> Result<(), String> {
@@ -277,7 +282,12 @@ impl VmHost for Host {
         let patience = Timeout::cancellable(act.guest_timeout(), off);
         let done = match act {
             VmAct::Status => {
+                // Until the start has ended it may still fail, and the notices are those of the last one.
+                let is_starting = self.services.is_starting(name);
                 let mut process = process(&*vmm, name).map_err(|error| chain(&error))?;
+                if is_starting {
+                    process["status"]["phase"] = serde_json::json!(Phase::Starting);
+                }
                 let volumes = self.spec(name)?.volumes.into_iter().map(|volume| volume.name);
                 process["volumes"] = volumes.collect();
                 let notices = std::fs::read_to_string(self.notices_file(name)).unwrap_or_default();
@@ -617,7 +627,9 @@ mod tests {
         );
         assert_eq!((definition.as_str(), needs.needs_format_9), (released, false));
         let newer = ["display = true", "ha = false", "cdroms = ['c']"].map(|key| format!("{key}{text}"));
-        for text in newer.into_iter().chain([text + "mtu = 1400"]) {
+        let boots = ["", "uefi = true"].map(|key| text.replace("kernel = \"/boot/vmlinuz\"", key));
+        let tables = ["mtu = 1400", "[cloud_init]\ninstance = 'i'"].map(|end| format!("{text}{end}"));
+        for text in newer.into_iter().chain(boots).chain(tables) {
             assert!(host().check(&text).unwrap().0.needs_format_9, "{text}");
         }
     }

@@ -1,7 +1,7 @@
-//! What a cloud image learns when it boots first: who may log in, and its name. cloud-init reads it from a small disk ("NoCloud").
+//! The seed disk from which cloud-init reads a guest's login, host name and network settings (data source "NoCloud").
 //!
-//! The disk is made anew at each start, beside the VM's other files, so it is there wherever the VM runs. cloud-init acts again only
-//! when [`CloudInit::instance`] has changed: a VM that moves keeps its keys.
+//! Each start writes the disk to the VM's runtime directory, so it needs no volume. cloud-init repeats its first-boot setup only
+//! when [`CloudInit::instance`] has changed, so a VM that moves keeps its ssh host keys.
 
 use std::io::{Cursor, Write};
 
@@ -10,25 +10,25 @@ use serde_json::json;
 
 use crate::spec::{NetworkSpec, SpecError, check_name, invalid};
 
-/// Longest text of the user's own, bytes.
+/// Maximum size of the user data, in bytes.
 const USER_DATA_MAX: usize = 32 << 10;
-/// Most keys.
+/// Maximum number of ssh keys.
 const KEYS_MAX: usize = 64;
-/// The image's default user is called that if nothing else is said.
+/// Default name of the guest's login user.
 pub const USER: &str = "vm";
-/// Bytes of the disk: enough for the texts and what the file system needs.
+/// Size of the seed disk in bytes, with room for the file system's metadata.
 const DISK: usize = 1 << 20;
 
-/// What cloud-init is told.
+/// The settings for cloud-init.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CloudInit {
-    /// Names the installation. Another one makes the guest go through its first boot again.
+    /// The instance id. When it changes, cloud-init repeats its first-boot setup.
     pub instance: String,
-    /// The guest's host name; else that of the VM.
+    /// The guest's host name. The default is the VM's name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hostname: Option<String>,
-    /// Name of the user who may log in and become root; else [`USER`].
+    /// Name of the user who may log in and become root. The default is [`USER`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
     /// Public keys for ssh, as in `authorized_keys`.
@@ -37,7 +37,7 @@ pub struct CloudInit {
     /// The user's password, hashed as in `/etc/shadow`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password: Option<String>,
-    /// More for cloud-init: whatever it takes as user data.
+    /// Additional user data, such as a script or a `#cloud-config` document.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user_data: Option<String>,
 }
@@ -55,7 +55,7 @@ impl CloudInit {
             let problem = format!("{} are too many; at most {KEYS_MAX}", self.ssh_keys.len());
             return Err(invalid("cloud_init.ssh_keys", problem));
         }
-        // A private key begins with dashes, and has lines.
+        // A private key begins with dashes and has several lines.
         let is_key = |key: &String| key.contains(' ') && !key.contains('\n') && !key.starts_with('-');
         if !self.ssh_keys.iter().all(is_key) {
             let problem = "each is one line, as in a file whose name ends in .pub";
@@ -74,16 +74,19 @@ impl CloudInit {
         }
     }
 
-    /// The image of the disk.
+    /// Builds the image of the seed disk.
     ///
     /// # Errors
-    /// The texts do not fit.
+    /// The files do not fit on the disk.
     pub(crate) fn disk(&self, vm: &str, nics: &[NetworkSpec]) -> std::io::Result<Vec<u8>> {
         let mut disk = Cursor::new(vec![0; DISK]);
         let options = fatfs::FormatVolumeOptions::new().volume_label(*b"CIDATA     ");
         fatfs::format_volume(&mut disk, options)?;
         let files = fatfs::FileSystem::new(&mut disk, fatfs::FsOptions::new())?;
-        let texts = [("meta-data", self.meta_data(vm)), ("user-data", self.texts())];
+        let texts = [
+            ("meta-data", self.meta_data(vm)),
+            ("user-data", self.user_data_file()),
+        ];
         let network = network_config(nics).map(|text| ("network-config", text));
         for (name, text) in texts.into_iter().chain(network) {
             files.root_dir().create_file(name)?.write_all(text.as_bytes())?;
@@ -94,11 +97,11 @@ impl CloudInit {
 
     fn meta_data(&self, vm: &str) -> String {
         let name = self.hostname.as_deref().unwrap_or(vm);
-        // JSON is YAML, in which whatever a user typed stays a text.
+        // JSON is valid YAML, and its quoting keeps user input from being read as YAML syntax.
         json!({ "instance-id": self.instance, "local-hostname": name }).to_string()
     }
 
-    fn texts(&self) -> String {
+    fn user_data_file(&self) -> String {
         let mut config = json!({
             "user": { "name": self.user.as_deref().unwrap_or(USER) },
             "ssh_authorized_keys": self.ssh_keys,
@@ -111,7 +114,7 @@ impl CloudInit {
         let Some(theirs) = &self.user_data else {
             return ours;
         };
-        // cloud-init sees what a part is by its first line.
+        // cloud-init detects the type of a text/plain part from its first line.
         let end = boundary(&ours, theirs);
         let part = |kind: &str, text: &str| {
             let text = quoted(text);
@@ -150,7 +153,7 @@ fn network_config(nics: &[NetworkSpec]) -> Option<String> {
     Some(json!({ "version": 2, "ethernets": ethernets }).to_string())
 }
 
-/// A text as "quoted-printable". Of a part that is not encoded, Python damages whatever is not ASCII.
+/// Encodes a text as quoted-printable. cloud-init's MIME parser corrupts non-ASCII characters that are not encoded.
 fn quoted(text: &str) -> String {
     let mut quoted = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -162,7 +165,7 @@ fn quoted(text: &str) -> String {
     quoted
 }
 
-/// A line that is in none of the texts.
+/// A MIME boundary that occurs in neither text.
 fn boundary(ours: &str, theirs: &str) -> String {
     let names = (0..).map(|number| format!("part-{number}"));
     let is_free = |name: &String| !ours.contains(name.as_str()) && !theirs.contains(name.as_str());
@@ -200,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn the_disk_has_what_cloud_init_looks_for() {
+    fn the_seed_disk_has_meta_data_and_user_data() {
         let disk = cloud_init().disk("web1", &[]).unwrap();
         let meta: serde_json::Value = serde_json::from_str(&read(&disk, "meta-data")).unwrap();
         assert_eq!(meta, json!({ "instance-id": "i-1", "local-hostname": "web1" }));
@@ -233,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_user_adds_comes_as_it_is() {
+    fn additional_user_data_is_a_separate_mime_part() {
         let theirs = "#!/bin/sh\necho part-0 é=1 > /x\n";
         let more = CloudInit {
             user_data: Some(theirs.into()),

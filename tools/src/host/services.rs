@@ -98,6 +98,11 @@ impl Services {
         Ok(started)
     }
 
+    /// Whether [`Services::start`] is in progress for a VM.
+    pub(super) fn is_starting(&self, name: &str) -> bool {
+        self.vms().get(name).is_some_and(|threads| threads.is_starting)
+    }
+
     /// Fetches the UEFI variables and writes the plan.
     fn prepare(&self, spec: &VmSpec, socket: impl Fn(&String) -> Result<PathBuf>) -> Result<()> {
         let name = &spec.name;

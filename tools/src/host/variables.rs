@@ -117,6 +117,8 @@ fn copy(job: &Job, content: &[u8], mut write: impl FnMut(usize, &[u8]) -> Result
     let records = content.chunks(SLOT_BYTES).filter_map(Record::decode);
     let newest = match records.max_by_key(|record| record.sequence) {
         Some(newest) => newest,
+        // The start wrote a record, so this is another volume that has got the same name.
+        None if matches!(job.step, Step::Save) => return Ok(()),
         None if content.iter().all(|byte| *byte == 0) => {
             // This record is one block, so it is written completely or not at all.
             let first = Record {
@@ -246,6 +248,13 @@ mod tests {
         fs::write(&here, "of the replaced process").unwrap();
         step(&here, 2, Step::Save);
         assert_eq!(step(&here, 4, Step::Restore { file_run: Some(2) }), "unsaved");
+    }
+
+    #[test]
+    fn a_save_does_not_write_to_a_new_volume_of_the_same_name() {
+        let mut volume = vec![0; VOLUME_BYTES];
+        apply(&mut volume, Path::new("/nonexistent"), 1, Step::Save, !0).unwrap();
+        assert!(volume.iter().all(|byte| *byte == 0));
     }
 
     #[test]

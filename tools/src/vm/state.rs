@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use unibody_control::api::types::{VmDetail, VmSummary};
 use unibody_control::cluster::LocalRequest;
 use unibody_control::cluster::vm_host::VmAct;
-use unibody_vmm_adapter::VmmKind;
+use unibody_vmm_adapter::{Phase, VmmKind};
 
 use super::{START, path};
 use crate::output::Out;
@@ -43,13 +43,18 @@ pub(super) fn until(client: &Client, name: &str, state: &str, timeout: Duration)
     }
 }
 
-/// Waits until a VM has a process. Meanwhile it prints each new reason for the wait.
+/// Whether a VM has a process whose start has succeeded.
+fn has_started(detail: &VmDetail) -> bool {
+    !detail.process.is_null() && detail.process["status"]["phase"] != json!(Phase::Starting)
+}
+
+/// Waits until a VM has started. Meanwhile it prints each new reason for the wait.
 pub(super) fn until_started(client: &Client, name: &str) -> Result<VmDetail> {
     let (end, mut told) = (Instant::now() + START, None);
     loop {
         let detail: VmDetail = client.get(&path(name))?;
         let vm = &detail.summary;
-        if matches!(vm.state.as_str(), "running" | "paused") && !detail.process.is_null() {
+        if matches!(vm.state.as_str(), "running" | "paused") && has_started(&detail) {
             return Ok(detail);
         }
         if Instant::now() >= end {
@@ -185,7 +190,7 @@ pub(super) fn until_under(client: &Client, path: &str, to: VmmKind) -> Result<Vm
     let end = Instant::now() + START;
     loop {
         let detail: VmDetail = client.get(path)?;
-        if detail.summary.node.is_none() || detail.process["vmm"] == json!(to) {
+        if detail.summary.node.is_none() || detail.process["vmm"] == json!(to) && has_started(&detail) {
             return Ok(detail);
         }
         if Instant::now() >= end {

@@ -128,6 +128,28 @@ fn reboot_and_stop_say_whether_they_killed() {
 }
 
 #[test]
+fn the_serial_log_survives_swaps_in_both_directions() {
+    let test = "the_serial_log_survives_swaps_in_both_directions";
+    if !VmmKind::ALL.into_iter().all(|vmm| can_run(test, vmm)) {
+        return;
+    }
+    let (cluster, _) = one_node();
+    let log_has = |verified: usize| {
+        wait("the log has the result of every boot", || {
+            let log = std::fs::read(cluster.str("web.serial")).unwrap();
+            let log = String::from_utf8_lossy(&log);
+            (log.contains("OK wrote") && log.matches("OK verified").count() >= verified).then_some(())
+        });
+    };
+    cluster.run(1, &["vm", "start", "web"]);
+    log_has(0);
+    for (vmm, verified) in [("cloud-hypervisor", 1), ("qemu", 2)] {
+        cluster.run(1, &["vm", "swap", "web", "--to", vmm, "--timeout", "0"]);
+        log_has(verified);
+    }
+}
+
+#[test]
 fn a_volume_is_read_only_while_its_vm_asks_for_that() {
     const VIRTIO_BLK_F_RO: u64 = 1 << 5;
     if !can_run("a_volume_is_read_only_while_its_vm_asks_for_that", VmmKind::Qemu) {

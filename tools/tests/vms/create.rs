@@ -3,7 +3,7 @@
 use unibody_tests::guest::boot_disk;
 use unibody_vmm_adapter::VmmKind;
 
-use super::common::{Cluster, can_run, vm, wait};
+use super::common::{Cluster, can_run, vm};
 
 fn create<'a>(image: &'a str, more: &[&'a str]) -> Vec<&'a str> {
     let all = [
@@ -117,11 +117,13 @@ fn cloud_hypervisor_without_its_firmware_is_passed_over() {
         .push(("UNIBODY_CLOUD_HYPERVISOR", "/bin/echo"));
     cluster.kill(1);
     cluster.restart(1);
-    cluster.run(1, &empty("a --network none"));
-    wait("the status names the missing file", || {
-        let text = cluster.run(1, &["vm", "status", "a"]);
-        (text.contains("under qemu") && text.contains("CLOUDHV.fd")).then_some(())
-    });
+    let notices = cluster.json(1, &empty("a --network none"))["notices"].to_string();
+    assert!(notices.contains("CLOUDHV.fd"), "{notices}");
+    let text = cluster.run(1, &["vm", "status", "a"]);
+    assert!(
+        text.contains("under qemu") && text.contains("CLOUDHV.fd"),
+        "{text}"
+    );
     let process = cluster.vmm(1, "a");
     let refused = cluster.fails(
         1,
