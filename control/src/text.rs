@@ -101,7 +101,7 @@ fn array_for_object(given: &Value, expected: Option<&Value>) -> Option<String> {
 }
 
 /// An error with all its causes, on one line.
-pub(crate) fn chain(error: &dyn std::error::Error) -> String {
+pub fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {

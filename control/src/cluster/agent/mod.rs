@@ -336,6 +336,10 @@ impl Agent {
             Input::VmWorkDone(name, outcome) => self.vms.work_done(&name, outcome),
             Input::VmsListed(running) => self.vms.listed(running),
             Input::Request(LocalRequest::Vm { name, act }, reply) => {
+                if matches!(act, vm_host::VmAct::AddVolume(_)) {
+                    // The request may arrive before the notice that the definition makes the volume read-only.
+                    self.reconcile(Cause::Volumes);
+                }
                 self.vms
                     .act(&self.context, &self.volumes, &name, UserRequest { act, reply });
             }
