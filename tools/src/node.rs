@@ -289,6 +289,11 @@ pub(crate) fn host_name() -> String {
 impl SetupArgs {
     fn make(self, token: Option<&JoinToken>) -> Result<PathBuf> {
         let for_service = self.setup_only && Path::new(PACKAGED_UNIT).exists();
+        if for_service && self.dir.is_none() && !rustix::process::geteuid().is_root() {
+            bail!(
+                "only root can set up a node in {SYSTEM_DIR}: use sudo, or name another directory with --dir"
+            );
+        }
         let default = if for_service { SYSTEM_DIR } else { NODE_DIR };
         let dir = self.dir.unwrap_or_else(|| default.into());
         let disks = self.disks.iter().map(|text| absolute(text));

@@ -123,6 +123,9 @@ fn ask_disks() -> Result<Vec<Disk>> {
             &["--paths", "--output", "NAME,SIZE,MODEL,FSTYPE,MOUNTPOINT"]
         )
     );
+    eprintln!(
+        "A disk with a file system or partitions is refused. Erase it first with `unibody disk format --force`, and answer `keep`."
+    );
     let mut disks: Vec<Disk> = Vec::new();
     loop {
         let path = ask("A disk for volumes, or nothing to go on", "", |answer| {

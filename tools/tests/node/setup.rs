@@ -82,7 +82,7 @@ fn the_wizard_changes_nothing_without_consent_and_never_erases_a_file_system() {
     assert!(made.unwrap().success());
     let before = fs::read(&disk).unwrap();
     let (_, asked) = setup(&place, &format!("{answers}\nyes\n"));
-    assert!(asked.contains("--force"), "{asked}");
+    assert!(asked.contains("was not formatted"), "{asked}");
     assert!(fs::read(&disk).unwrap() == before && !place.path("node").exists());
 }
 
