@@ -1,0 +1,50 @@
+//! Follows `docs/first-vm.md` with a real Debian under emulation: as the guest of a cluster, and as a machine with the package.
+
+#[path = "../../xtask/src/deb.rs"]
+mod deb;
+mod first_vm;
+// These tests use only a part of it.
+#[allow(dead_code)]
+#[path = "../cluster/net.rs"]
+mod net;
+mod package;
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use unibody_tests::guest::debian::Debian;
+
+const PROGRAM: &str = env!("CARGO_BIN_EXE_unibody");
+/// Time for each step. The slowest is a boot, which takes a minute on an idle machine.
+const TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The image. If this machine can not build it, prints that `test` is skipped and returns `None`.
+fn debian(test: &str) -> Option<Debian> {
+    if let Err(error) = Debian::check_machine() {
+        eprintln!("SKIPPED {test}: {error:#}");
+        return None;
+    }
+    Some(Debian::get(Path::new(env!("CARGO_TARGET_TMPDIR"))).unwrap())
+}
+
+/// The command of the guide that begins with these words, without its comment.
+fn documented(beginning: &str) -> String {
+    let guide = include_str!("../../../docs/first-vm.md").replace("\\\n", "");
+    let mut commands = guide.lines().filter_map(|line| line.strip_prefix("    "));
+    let command = commands.find(|command| command.starts_with(beginning));
+    let command = command.unwrap_or_else(|| panic!("the guide has no command `{beginning}`"));
+    command.split('#').next().unwrap().trim().to_owned()
+}
+
+/// Repeats `attempt` until it succeeds. After a timeout, panics with its last error.
+#[track_caller]
+fn retry<T>(mut attempt: impl FnMut() -> anyhow::Result<T>) -> T {
+    let end = Instant::now() + TIMEOUT;
+    loop {
+        match attempt() {
+            Ok(value) => return value,
+            Err(error) => assert!(Instant::now() < end, "not within {TIMEOUT:?}: {error:#}"),
+        }
+        std::thread::sleep(Duration::from_secs(1));
+    }
+}

@@ -1,0 +1,223 @@
+//! The life of the package on a Debian machine with systemd. Its VMs are the tiny guest, under emulation within emulation.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use unibody_tests::guest::{LinuxGuest, pvh};
+
+use crate::deb::Package;
+use crate::{PROGRAM, TIMEOUT, debian, documented, retry};
+
+/// Prints the process ids of the node, and of the VMMs.
+const NODE: &str = "systemctl show --value --property MainPID unibody";
+const VMMS: &str = "pgrep qemu-system";
+
+/// The machine's own network configuration: `eth1` with the node's address, and a file that would claim every other device.
+const NETWORK: [(&str, &str); 3] = [
+    (
+        "10-eth1.netdev",
+        "[NetDev]\nName=eth1\nKind=veth\n[Peer]\nName=wire\n",
+    ),
+    (
+        "10-eth1.network",
+        "[Match]\nName=eth1\n[Network]\nAddress=10.0.0.1/24\nConfigureWithoutCarrier=yes\n",
+    ),
+    (
+        "90-all.network",
+        "[Match]\nName=!lo probe\n[Network]\nLinkLocalAddressing=no\n",
+    ),
+];
+
+struct Machine(LinuxGuest);
+
+impl Machine {
+    #[track_caller]
+    fn run(&mut self, line: &str) -> String {
+        let line = format!("cd /root; DISK=/dev/vdc; set -e; {line}");
+        match self.0.must(&line, TIMEOUT) {
+            Ok(output) => output.trim().to_owned(),
+            Err(error) => panic!("{error:#}\n{}", self.0.must("journalctl -n 60", TIMEOUT).unwrap()),
+        }
+    }
+
+    /// Waits until the last line of a VM's serial log has this word.
+    #[track_caller]
+    fn wait_for(&mut self, vm: &str, word: &str) {
+        let line = format!(
+            "timeout 30 sh -c 'until tail -n 1 /root/{vm}.log | grep {word}; do sleep 2; done' || ! journalctl -n 40"
+        );
+        retry(|| self.0.must(&line, TIMEOUT));
+    }
+}
+
+/// Writes a tar archive with two revisions of the package, the definitions of two VMs, and the network configuration.
+fn archive(dir: &Path) -> PathBuf {
+    let (files, archive) = (dir.join("files"), dir.join("files.tar"));
+    for (revision, out) in [(1, files.clone()), (2, files.join("next"))] {
+        let package = Package {
+            source: Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/..")),
+            program: Path::new(PROGRAM),
+            revision,
+            compression: "none",
+        };
+        package.build(&out).unwrap();
+    }
+    pvh::build(&files).unwrap();
+    // After the power button `saves` needs its volume once more. `deaf` ignores the button.
+    for (name, mode, network) in [("saves", "save", "lan"), ("deaf", "hold", "default")] {
+        let text = format!(
+            "name = '{name}'\nmemory = '64M'\naccelerator = 'tcg'\nserial_log = '/root/{name}.log'\n\
+             [boot]\nkernel = '/root/pvh'\ncmdline = '{mode} x'\n[[volumes]]\nname = '{name}'\n[[networks]]\nnetwork = '{network}'\n"
+        );
+        fs::write(files.join(format!("{name}.toml")), text).unwrap();
+    }
+    for (name, text) in NETWORK {
+        fs::write(files.join(name), text).unwrap();
+    }
+    let packed = Command::new("tar")
+        .arg("-cf")
+        .arg(&archive)
+        .arg(".")
+        .current_dir(files)
+        .status();
+    assert!(packed.unwrap().success());
+    archive
+}
+
+fn install(machine: &mut Machine) {
+    machine.run("tar -xmf /dev/vdb; install -m 644 *.net* /etc/systemd/network; networkctl reload");
+    assert!(machine.run(&documented("apt install")).contains("unibody setup"));
+    machine.run("zgrep ssh /usr/share/man/man1/unibody-vm-create.1.gz");
+    machine.run("bash -ec '. /usr/share/bash-completion/completions/unibody; complete -p unibody'");
+    machine.run("echo UNIBODY_SHUTDOWN_TIMEOUT=40 >>/etc/unibody/environment");
+    retry(|| machine.0.must("ip address show eth1 | grep 10.0.0.1", TIMEOUT));
+    for command in [
+        "unibody disk format",
+        "unibody node init",
+        "systemctl enable",
+        "unibody status",
+    ] {
+        machine.run(&documented(command));
+    }
+    machine.run("unibody node token");
+}
+
+fn start_vms(machine: &mut Machine) {
+    retry(|| {
+        machine.0.must(
+            "unibody disk list | grep online && unibody network list | grep default",
+            TIMEOUT,
+        )
+    });
+    machine.run(&documented("unibody network create"));
+    for vm in ["saves", "deaf"] {
+        machine.run(&format!(
+            "unibody volume create {vm} --size 16M --mirror 1; unibody vm start {vm}.toml"
+        ));
+        machine.wait_for(vm, "wrote");
+        let scope = format!("grep . /sys/fs/cgroup/machine.slice/unibody-vm-{vm}-*.scope/cgroup.procs");
+        retry(|| machine.0.must(&scope, TIMEOUT));
+    }
+}
+
+/// The tiny guest has no network driver, so a namespace on the bridge of its tap sends in its place. The other end of `eth1`
+/// answers only in VLAN 10.
+fn check_vlan(machine: &mut Machine) {
+    let bridge = machine.run("basename $(readlink /sys/class/net/ubv*/master)");
+    machine.run(&format!("ls -d /sys/class/net/{bridge}/brif/ubt*"));
+    for (space, device, address) in [
+        (
+            "far",
+            "link wire name port netns far type vlan id 10",
+            "192.0.2.1/24",
+        ),
+        (
+            "near",
+            &format!("probe up master {bridge} type veth peer name port netns near"),
+            "192.0.2.2/24",
+        ),
+    ] {
+        machine.run(&format!(
+            "ip netns add {space}; ip link add {device}; ip -n {space} address add {address} dev port; ip -n {space} link set port up"
+        ));
+    }
+    retry(|| machine.0.must("ip netns exec near ping -c 1 192.0.2.1", TIMEOUT));
+    let devices = machine.run("networkctl list --no-legend 'ub*'");
+    assert!(
+        devices.contains("unmanaged") && !devices.contains("configur"),
+        "{devices}"
+    );
+}
+
+fn upgrade_and_restart(machine: &mut Machine) {
+    let (node, vmms) = (machine.run(NODE), machine.run(VMMS));
+    assert_eq!(vmms.lines().count(), 2);
+    machine.run("dpkg -i next/*.deb; dpkg-query -W unibody | grep -- '-2$'");
+    assert_eq!(machine.run(NODE), node, "an upgrade must restart nothing");
+    machine.run("systemctl stop unibody; systemctl start unibody");
+    assert_ne!(machine.run(NODE), node);
+    retry(|| {
+        machine
+            .0
+            .must("unibody vm list | grep -c running | grep 2", TIMEOUT)
+    });
+    assert_eq!(
+        machine.run(VMMS),
+        vmms,
+        "a stop of the service must leave VMs alone"
+    );
+}
+
+/// `deaf` keeps the node waiting long after `saves` has ended. If the node started `saves` again, its log would end otherwise.
+fn reboot(mut machine: Machine) {
+    machine.run(
+        "cd /run/systemd/system; mkdir unibody.service.d; \
+         printf '[Service]\\nExecStopPost=mv /root/saves.log /root/before.log\\n' >unibody.service.d/log.conf; systemctl daemon-reload",
+    );
+    machine.0.end("systemctl reboot", TIMEOUT).unwrap();
+}
+
+fn check_reboot(machine: &mut Machine) {
+    let log = machine.run("cat before.log");
+    let journal = machine.run("journalctl --boot -1 -n 60 -u 'unibody*'");
+    assert!(
+        log.ends_with("OK stopped") && !log.contains("verified"),
+        "{log}\n{journal}"
+    );
+    machine.wait_for("saves", "verified");
+    machine.run("unibody vm kill deaf");
+}
+
+fn purge_and_install_again(machine: &mut Machine) {
+    machine.run("nft list tables | grep fence; dpkg --purge unibody; test ! -e /usr/bin/unibody; test ! -e /etc/unibody");
+    machine.run("tail -n 1 saves.log | grep stopped; ! pgrep 'qemu-system|unibody|dnsmasq'");
+    machine.run("! nft list tables | grep fence");
+    machine.run("dpkg -i next/*.deb; systemctl start unibody");
+    machine.wait_for("saves", "verified");
+}
+
+#[test]
+fn the_package_is_installed_upgraded_rebooted_and_purged() {
+    let Some(debian) = debian("the_package_is_installed_upgraded_rebooted_and_purged") else {
+        return;
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let (files, disk) = (archive(dir.path()), dir.path().join("disk"));
+    File::create(&disk).unwrap().set_len(512 << 20).unwrap();
+    let boot = || Machine(debian.boot(dir.path(), &[&files, &disk]).unwrap());
+    let mut machine = boot();
+    install(&mut machine);
+    start_vms(&mut machine);
+    check_vlan(&mut machine);
+    upgrade_and_restart(&mut machine);
+    reboot(machine);
+    let mut machine = boot();
+    check_reboot(&mut machine);
+    purge_and_install_again(&mut machine);
+
+    // With its default answers the wizard finds the address, and enables the service.
+    machine.run("unibody vm kill saves; systemctl stop unibody; rm -r /var/lib/unibody");
+    machine.run("printf '\\n\\n\\n\\n\\nyes\\n' | unibody setup; systemctl is-enabled unibody");
+    machine.run("unibody node list | grep 10.0.0.1:7400");
+}
