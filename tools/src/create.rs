@@ -347,7 +347,9 @@ fn password(path: &Path) -> Result<String> {
     if first.is_empty() {
         bail!("the password is empty");
     }
-    let hash = ShaCrypt::default().hash_password(first.as_bytes());
+    // 12 bytes become 16 characters. crypt(3) cuts a longer salt, and then no password matches the hash.
+    let salt = &sha_crypt::password_hash::generate_salt()[..12];
+    let hash = ShaCrypt::default().hash_password_with_salt(first.as_bytes(), salt);
     let hash = hash.map_err(|error| anyhow::anyhow!("the password can not be hashed: {error}"))?;
     Ok(hash.as_str().to_owned())
 }
