@@ -94,6 +94,11 @@ pub(super) fn nat(owner: &Owner, links: &Links, key: Key, nat: &Nat) -> Vec<Stri
     );
     let name = key.bridge();
     let link = links.get(&name);
+    // udev may give a new device a MAC after the node has set one.
+    let mac = key.gateway_mac().to_string();
+    if link.is_some_and(|link| link.mac != mac) {
+        commands.push(format!("link set dev {name} address {mac}"));
+    }
     if !link.is_some_and(|link| link.has_gateway_of(nat.subnet)) {
         for (address, prefix) in link.into_iter().flat_map(Link::addresses) {
             commands.push(format!("address delete {address}/{prefix} dev {name}"));
@@ -196,12 +201,15 @@ pub(super) struct Bridge {
 /// Makes a tap and joins it to a bridge.
 pub(super) fn tap(owner: &Owner, links: &Links, name: &str, bridge: &Bridge) -> Vec<String> {
     let mut commands = Vec::new();
+    let mac = tap_mac(name).to_string();
     match links.get(name) {
-        Some(link) if is_port(link, &bridge.name) && link.mtu == bridge.mtu => return commands,
+        Some(link) if is_port(link, &bridge.name) && link.mtu == bridge.mtu && link.mac == mac => {
+            return commands;
+        }
         Some(_) => {}
         None => commands.push(format!("tuntap add dev {name} mode tap")),
     }
-    let (alias, mac, group) = (owner.tap_alias(), tap_mac(name), bridge.key.group());
+    let (alias, group) = (owner.tap_alias(), bridge.key.group());
     commands.push(format!(
         "link set dev {name} alias {alias} address {mac} mtu {} group {group} master {} up",
         bridge.mtu, bridge.name

@@ -81,14 +81,14 @@ impl Server {
         Server { dir, key }
     }
 
-    /// Makes sure that the server runs and knows these guests.
-    pub(super) fn reconcile(&self, nat: &Nat, guests: &[Guest]) -> Result<(), String> {
+    /// Makes sure that the server runs and knows these guests. With `reload` it also reads files that have not changed.
+    pub(super) fn reconcile(&self, nat: &Nat, guests: &[Guest], reload: bool) -> Result<(), String> {
         let files = [
             ("conf", configuration(&self.dir, self.key, nat)),
             ("addresses", addresses(guests)),
             ("names", names(guests)),
         ];
-        let mut is_changed = false;
+        let mut is_changed = reload;
         for (name, text) in files {
             let path = self.dir.join(name);
             let before = fs::read_to_string(&path).ok();

@@ -22,6 +22,8 @@ pub(super) struct Link {
     /// The device on which this one is stacked.
     #[serde(rename = "link")]
     pub(super) parent: Option<String>,
+    #[serde(rename = "address")]
+    pub(super) mac: String,
     pub(super) link_type: String,
     pub(super) mtu: u32,
     flags: Vec<String>,

@@ -50,6 +50,8 @@ pub(super) struct Provider {
     rules: Option<(String, String)>,
     /// The guests that `dnsmasq` knows. `None` if the state has changed since.
     guests: Option<Vec<Guest>>,
+    /// `dnsmasq` may not have read its files: an earlier process can have ended between writing them and the signal.
+    needs_reload: bool,
     probe: Probe,
     /// Problems from the last round that do not keep a VM from starting.
     pub(super) warnings: Vec<String>,
@@ -62,6 +64,7 @@ impl Provider {
             key,
             rules: None,
             guests: None,
+            needs_reload: true,
             probe: Probe::default(),
             warnings: Vec::new(),
         }
@@ -122,7 +125,8 @@ impl Provider {
         self.tunnel(round, nat, &ends)?;
         if self.guests.is_none() || !server.is_running() {
             let guests = plan::guests(round.state, &self.name);
-            server.reconcile(nat, &guests)?;
+            server.reconcile(nat, &guests, self.needs_reload)?;
+            self.needs_reload = false;
             self.guests = Some(guests);
         }
         let uplink = ends.local.and_then(|local| round.links.with_address(local));

@@ -1,7 +1,7 @@
 //! Tests of the decisions and texts. `tools/tests/cluster/` has the tests with a kernel.
 
 use std::net::IpAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
@@ -11,7 +11,7 @@ use super::machine::{Links, Route};
 use super::plan::{Guest, Key, Nat, Owner};
 use super::records::{Record, RecordDir, Records};
 use super::rules::Surroundings;
-use super::tunnel::{Ends, guest_mtu};
+use super::tunnel::{Ends, Resolver, guest_mtu};
 use super::{devices, dnsmasq, rules};
 use crate::fixtures::add_node;
 use crate::state::{Command, FORMAT, Mac, NodeId, State, VmSpec};
@@ -235,6 +235,14 @@ fn a_tap_is_renewed_only_for_its_placement_and_never_without_a_timeout() {
         place(&mut state, node);
         assert_eq!(rules(&state, 1500), cut, "the VM has a new placement");
     }
+}
+
+#[test]
+fn an_address_that_did_not_resolve_is_soon_tried_again() {
+    let (state, _) = older_cluster("tap0");
+    let failure = (Instant::now() - Duration::from_secs(6), Vec::new());
+    let mut resolver = Resolver([("10.0.0.1:1".into(), failure)].into());
+    assert_eq!(resolver.resolve(&state)[&ME], [ip("10.0.0.1")]);
 }
 
 #[test]

@@ -13,6 +13,8 @@ use crate::state::{NodeId, State};
 
 /// How long the addresses of a host name are kept.
 const RESOLVED_FOR: Duration = Duration::from_secs(60);
+/// The same for a name that has never resolved. Meanwhile its node has no tunnel, and the rules do not protect it.
+const UNRESOLVED_FOR: Duration = Duration::from_secs(5);
 /// Pause between two probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Checks in a row that find nothing from a machine, after which it is reported.
@@ -23,7 +25,7 @@ pub(super) type Addresses = BTreeMap<NodeId, Vec<IpAddr>>;
 
 /// Resolves the addresses of nodes. A name that can not be resolved keeps its last addresses.
 #[derive(Default)]
-pub(super) struct Resolver(BTreeMap<String, (Instant, Vec<IpAddr>)>);
+pub(super) struct Resolver(pub(super) BTreeMap<String, (Instant, Vec<IpAddr>)>);
 
 impl Resolver {
     pub(super) fn resolve(&mut self, state: &State) -> Addresses {
@@ -32,7 +34,8 @@ impl Resolver {
         for (id, node) in &state.nodes {
             for address in &node.addresses {
                 let entry = match before.remove(address) {
-                    Some(known) if known.0.elapsed() < RESOLVED_FOR => known,
+                    Some(known) if known.0.elapsed() < UNRESOLVED_FOR => known,
+                    Some(known) if known.0.elapsed() < RESOLVED_FOR && !known.1.is_empty() => known,
                     known => {
                         let found = resolve(address).or(known.map(|(_, found)| found));
                         (Instant::now(), found.unwrap_or_default())

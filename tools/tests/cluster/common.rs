@@ -128,6 +128,18 @@ impl Cluster {
         String::from_utf8_lossy(&output.stderr).into_owned()
     }
 
+    /// Starts a VM on a node. A slow node may not say in time whether it can run the VM, and is then asked again.
+    pub(crate) fn start_vm(&self, node: usize, name: &str) -> Result<(), String> {
+        let (on, home, mut outcome) = (format!("n{node}"), self.home(node), Ok(()));
+        wait_until("the node says whether it can run the VM", || {
+            let output = self.output(node, &["vm", "start", name, "--on", &on, "--node-dir", &home]);
+            let error = String::from_utf8_lossy(&output.stderr);
+            outcome = output.status.success().then_some(()).ok_or(error.to_string());
+            outcome.is_ok() || !error.contains("has not answered whether")
+        });
+        outcome
+    }
+
     /// Removes a disk of a dead node, as soon as the cluster knows that the node is dead.
     pub(crate) fn remove_disk(&self, disk: &str) {
         let home = self.home(1);

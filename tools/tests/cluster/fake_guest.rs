@@ -87,6 +87,16 @@ pub(crate) fn entry(cluster: &Cluster, node: usize, list: &str, name: &str) -> V
         .unwrap_or_default()
 }
 
+/// Sets a VM timeout that no restart of a node reaches, even on a slow machine, and returns it.
+pub(crate) fn slow_failover(cluster: &Cluster) -> Duration {
+    const SECONDS: u64 = 600;
+    wait_until("the cluster has networks", || {
+        !entry(cluster, 1, "networks", "default").is_null()
+    });
+    cluster.run(1, &["cluster", "set", "--vm-timeout", &SECONDS.to_string()]);
+    Duration::from_secs(SECONDS)
+}
+
 /// Defines a VM that halts. `keys` are further lines of its definition.
 pub(crate) fn define(cluster: &Cluster, name: &str, keys: &str) {
     const HALT: u8 = 0xf4;
@@ -126,7 +136,7 @@ impl FakeGuest {
     /// Starts a VM on a node. Its guest has this address in a /24, or else asks DHCP.
     pub(crate) fn start(cluster: &Cluster, node: usize, name: &str, address: Option<&str>) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        cluster.run(node, &["vm", "start", name, "--on", &format!("n{node}")]);
+        cluster.start_vm(node, name).unwrap();
         let nic = entry(cluster, node, "vms", name)["nics"][0].clone();
         let (host, tap) = (cluster.space(node), tap(cluster, node, name).unwrap());
         let (cable, mac) = (
@@ -181,16 +191,19 @@ impl FakeGuest {
         udp(&self.space, &self.address, port)
     }
 
-    /// Waits until the gateway's DNS server has the address of another guest under this name.
-    pub(crate) fn resolves(&self, name: &str, other: &FakeGuest) {
+    /// Whether the gateway's DNS server has the address of another guest under this name.
+    pub(crate) fn finds(&self, name: &str, other: &FakeGuest) -> bool {
         let ask = format!(
             "ip netns exec {} busybox nslookup -type=a {name}. {}",
             self.space, self.offer[1]
         );
         let line = format!("Address: {}\n", other.address);
-        wait_until(&format!("{name} resolves"), || {
-            run(&ask).is_ok_and(|answer| answer.contains(&line))
-        });
+        run(&ask).is_ok_and(|answer| answer.contains(&line))
+    }
+
+    /// Waits until this guest finds the other.
+    pub(crate) fn resolves(&self, name: &str, other: &FakeGuest) {
+        wait_until(&format!("{name} resolves"), || self.finds(name, other));
     }
 }
 

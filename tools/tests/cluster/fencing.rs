@@ -1,12 +1,14 @@
 //! The kernel cuts a VM off before another node starts it, and at no other time. `UNIBODY_DRILL_SECONDS` makes the
-//! last test longer.
+//! last test longer, and runs it with the default VM timeout.
 
 use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
 use crate::common::{Cluster, wait_until};
-use crate::fake_guest::{FakeGuest, LONG, define, entry, machines, must, passes, send, tap, udp};
-use crate::net::address;
+use crate::fake_guest::{
+    FakeGuest, LONG, define, entry, machines, must, passes, send, slow_failover, tap, udp,
+};
+use crate::net::{address, run};
 
 /// The machine without a node.
 const OUTSIDE: usize = 4;
@@ -144,6 +146,19 @@ fn leader(cluster: &Cluster) -> Option<usize> {
     leader["name"].as_str()?.strip_prefix('n')?.parse().ok()
 }
 
+/// The time until the kernel cuts off the only VM of a node, in whole seconds.
+fn time_left(cluster: &Cluster, node: usize) -> Duration {
+    let listing = run(&format!(
+        "ip netns exec {} nft --json list ruleset bridge",
+        cluster.space(node)
+    ));
+    // A listing can fail while the node changes the rules.
+    let listing: serde_json::Value = serde_json::from_str(&listing.unwrap_or_default()).unwrap_or_default();
+    let mut entries = listing["nftables"].as_array().into_iter().flatten();
+    let seconds = entries.find_map(|entry| entry["set"]["elem"][0]["elem"]["expires"].as_u64());
+    Duration::from_secs(seconds.unwrap_or(0))
+}
+
 /// Kills the leader for the time of an election, or ends a node cleanly. Then starts it again, and waits for its lease.
 fn disturb(cluster: &mut Cluster, round: usize) {
     let mut node = round % 3 + 1;
@@ -173,17 +188,17 @@ fn the_loss_of_the_leader_and_restarts_cut_nobody_off() {
         return;
     };
     let mut cluster = Cluster::start(net, 3, 0);
+    let seconds = std::env::var("UNIBODY_DRILL_SECONDS")
+        .ok()
+        .and_then(|text| text.parse().ok());
+    let timeout = seconds.is_none().then(|| slow_failover(&cluster));
     let paths = [1, 2, 3].map(|node| {
         define(&cluster, &format!("vm{node}"), IN_DEFAULT);
         Path::through_nat(&cluster, node, &format!("vm{node}"))
     });
     let processes = |cluster: &Cluster| [1, 2, 3].map(|node| cluster.vmm(node, &format!("vm{node}")));
     let before = processes(&cluster);
-    let seconds = std::env::var("UNIBODY_DRILL_SECONDS")
-        .ok()
-        .and_then(|text| text.parse().ok());
-    // By default the test outlasts one VM timeout, so that it fails without renewals.
-    let over = Instant::now() + Duration::from_secs(seconds.unwrap_or(22));
+    let over = Instant::now() + Duration::from_secs(seconds.unwrap_or(0));
     let (mut rounds, mut checks) = (0, 0);
     std::thread::scope(|scope| {
         let faults = scope.spawn(|| {
@@ -201,6 +216,15 @@ fn the_loss_of_the_leader_and_restarts_cut_nobody_off() {
             std::thread::sleep(Duration::from_millis(50));
         }
     });
+    if let Some(timeout) = timeout {
+        let since = Instant::now();
+        for node in 1..=3 {
+            // Only a lease from after `since` can make this true.
+            wait_until("the node renews the timeout", || {
+                since.elapsed() + time_left(&cluster, node) > timeout + Duration::from_secs(1)
+            });
+        }
+    }
     assert_eq!(processes(&cluster), before, "no VM was restarted");
     let events = cluster.run(1, &["events"]);
     assert!(!events.contains("is cut off"), "{events}");

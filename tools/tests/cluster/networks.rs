@@ -2,9 +2,12 @@
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::MetadataExt;
 
 use crate::common::{Cluster, wait_until};
-use crate::fake_guest::{FakeGuest, LONG, SHORT, define, entry, inside, machines, must, passes, send, udp};
+use crate::fake_guest::{
+    FakeGuest, LONG, SHORT, define, entry, inside, machines, must, passes, send, slow_failover, tap, udp,
+};
 use crate::net::{address, run};
 
 /// The machine without a node.
@@ -130,11 +133,12 @@ fn a_nat_network_spans_nodes_is_guarded_and_repaired_and_leaves_nothing_behind()
     }
     must(&third, "ip address add 192.168.77.9/28 dev eth0");
     must(&first, "ip link add name ubr000000 type bridge");
+    slow_failover(&cluster);
     create(&cluster, "lab --subnet 192.168.99.0/24");
     cluster.run(1, &["network", "edit", "lab", "--subnet", "192.168.77.0/24"]);
     define(&cluster, "web", IN_LAB);
     define(&cluster, "db", &format!("{IN_LAB}\npublish = ['5432:80']"));
-    let error = cluster.fails(1, &["vm", "start", "web", "--on", "n3"]);
+    let error = cluster.start_vm(3, "web").unwrap_err();
     assert!(error.contains("overlaps 192.168.77.0/28 on eth0"), "{error}");
 
     must(&first, "nft add rule inet cut in udp dport 7400 drop");
@@ -152,7 +156,9 @@ fn a_nat_network_spans_nodes_is_guarded_and_repaired_and_leaves_nothing_behind()
     wait_until("each node translates for its guest", || {
         is_translated(&web, 1) && is_translated(&db, 2)
     });
-    assert!(has_notice(&cluster, 1, "no default route"));
+    wait_until("the missing route is reported", || {
+        has_notice(&cluster, 1, "no default route")
+    });
     wait_until("the blocked tunnel is reported", || {
         has_notice(&cluster, 1, "receives nothing from 10.77.0.2")
     });
@@ -170,10 +176,20 @@ fn a_nat_network_spans_nodes_is_guarded_and_repaired_and_leaves_nothing_behind()
     check_guards(&cluster, &web, &db);
     assert!(is_clean(&third), "a node without VMs changes nothing");
 
+    let id = entry(&cluster, 1, "networks", "lab")["id"].as_u64().unwrap();
     let servers = dnsmasq(&first);
     cluster.kill(1);
     web.resolves("db", &db);
+    // The node may have been killed after it wrote a file, and before it told the server.
+    let namespace = std::fs::metadata(format!("/run/netns/{first}")).unwrap().ino();
+    let file = format!("/run/unibody-net/{namespace}-ubr{id:06x}/names");
+    let names = std::fs::read(&file).unwrap();
+    std::fs::write(&file, "").unwrap();
+    must(&first, &format!("kill -HUP {}", servers[0]));
+    wait_until("the server has no names", || !web.finds("db", &db));
+    std::fs::write(&file, names).unwrap();
     cluster.restart(1);
+    web.resolves("db", &db);
     wait_until("the node has run a round", || {
         has_notice(&cluster, 1, "no default route")
     });
@@ -191,7 +207,13 @@ fn a_nat_network_spans_nodes_is_guarded_and_repaired_and_leaves_nothing_behind()
             .run(1, &["events"])
             .contains("rules of network lab were missing")
     });
-    let id = entry(&cluster, 1, "networks", "lab")["id"].as_u64().unwrap();
+    must(
+        &first,
+        &format!("ip link set dev ubr{id:06x} address 02:00:00:00:00:01"),
+    );
+    wait_until("the gateway's MAC is back", || {
+        must(&first, &format!("ip link show dev ubr{id:06x}")).contains("02:75:62:")
+    });
     must(&first, &format!("ip link delete dev ubr{id:06x}"));
     wait_until("the bridge is back", || passes(&web.udp(0), &db.udp(0)));
     web.resolves("db", &db);
@@ -284,6 +306,15 @@ fn a_bridged_network_uses_a_free_interface_or_the_operators_bridge() {
         must(&host, "ip link show dev br0").contains("f0:00:00:00:00:01"),
         "the bridge keeps its MAC"
     );
+    // udev may do this to a new tap.
+    let port = tap(&cluster, 1, "b").unwrap();
+    must(
+        &host,
+        &format!("ip link set dev {port} address 02:00:00:00:00:01"),
+    );
+    wait_until("the bridge has its MAC again", || {
+        must(&host, "ip link show dev br0").contains("f0:00:00:00:00:01")
+    });
     assert!(
         !must(&host, "ip -oneline address").contains("ubr"),
         "the node has no address on its own bridge"
