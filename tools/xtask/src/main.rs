@@ -116,7 +116,27 @@ fn test(amount: Amount) -> Result<()> {
             .args(["doc", "--workspace", "--no-deps", "--quiet"])
             .env("RUSTDOCFLAGS", "--deny warnings"))
     })?;
-    step("tests", || tests(amount))
+    step("tests", || tests(amount))?;
+    match amount {
+        Amount::Quick => Ok(()),
+        Amount::Normal | Amount::Soak => step("benchmark of volumes, small", small_benchmark),
+    }
+}
+
+/// Shows that the benchmark still works. It uses the program that the tests have built, so its figures mean nothing.
+fn small_benchmark() -> Result<()> {
+    let program = std::env::current_exe()?.with_file_name("unibody");
+    run(Command::new("cargo")
+        .args([
+            "test",
+            "--workspace",
+            "--all-features",
+            "--bench",
+            "volumes",
+            "--",
+            "--quick",
+        ])
+        .env("UNIBODY", program))
 }
 
 /// Runs one step and says how long it took.
