@@ -190,7 +190,8 @@ fn check_reboot(machine: &mut Machine) {
 }
 
 fn purge_and_install_again(machine: &mut Machine) {
-    machine.run("nft list tables | grep fence; dpkg --purge unibody; test ! -e /usr/bin/unibody; test ! -e /etc/unibody");
+    // A cluster of one node has no fence, so the test adds its table.
+    machine.run("nft add table bridge unibody_fence_0; dpkg --purge unibody; test ! -e /usr/bin/unibody; test ! -e /etc/unibody");
     machine.run("tail -n 1 saves.log | grep stopped; ! pgrep 'qemu-system|unibody|dnsmasq'");
     machine.run("! nft list tables | grep fence");
     machine.run("dpkg -i next/*.deb; systemctl start unibody");
