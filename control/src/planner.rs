@@ -180,7 +180,7 @@ impl<'a> PlacementTable<'a> {
     }
 }
 
-/// The default stripe width of a new volume: the number of usable disks, but at most [`WIDTH_DEFAULT_MAX`].
+/// The default stripe width of a new volume: the number of usable disks, but at most `WIDTH_DEFAULT_MAX`.
 pub fn default_width(state: &State) -> u32 {
     (state
         .disks

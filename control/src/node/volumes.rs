@@ -9,7 +9,7 @@ use unibody_dataplane::store::layout::chunk_capacity;
 use super::*;
 use crate::state::Volume;
 
-/// The number that identifies a volume's contents to front ends.
+/// A random id of a volume's contents. It changes when acknowledged writes may have been lost.
 enum Instance {
     /// The number in the control state.
     Recorded(u128),
@@ -132,12 +132,12 @@ impl Node {
         }
     }
 
-    /// The number that identifies a volume's contents to front ends. A guest that continues after a restart of this
-    /// process is served only if the number is the same. If the contents are lost with the process, each process has a
-    /// new number. The number also changes, permanently, if all in-sync replicas of a chunk lost power, because
-    /// acknowledged writes may be lost.
+    /// The id of a volume's contents. A guest that reconnects after a restart of this process is served only if the id is
+    /// the same. If a chunk has no in-sync replica on a persistent disk, each start gets a new id. The id also changes,
+    /// permanently, if all in-sync replicas of a chunk lost power, because acknowledged writes may be lost.
     fn instance(&self, record: &Volume) -> Instance {
-        // The power cycle of a disk that keeps data. A disk that is not in service yet counts as not having lost power.
+        // A disk's power cycle, unless it is a memory or null disk.
+        // A disk that is not in service yet counts as not having lost power.
         let power = |uuid: Disk| match self.disks.iter().find(|disk| disk.uuid == Some(uuid.0)) {
             Some(disk) => disk.keeps_data().then(|| disk.up.map(|up| up.power)),
             None => {
@@ -190,7 +190,7 @@ impl Node {
                 let grown = spec.size.filter(|&size| size < record.size);
                 if let Some(size) = grown {
                     self.notices.push(format!(
-                        "volume {} has {} MiB, more than the {} MiB in its option, because it was enlarged",
+                        "volume {} has {} MiB; the smaller `size=` of {} MiB is ignored",
                         spec.name,
                         record.size >> 20,
                         size >> 20
@@ -319,7 +319,7 @@ impl Node {
             let most = chunk_capacity(record.bytes);
             if count > 0 && entries.get(&uuid).is_some_and(|&entries| entries > most) {
                 return Err(NodeError::Wrong(format!(
-                    "that is more than these disks can ever hold: {} can have chunks for {} GiB of volumes, however empty they are. \
+                    "that is more than these disks can ever hold: the chunk table of {} covers {} GiB of volumes, written or not. \
                      Add disks, or make the volume smaller",
                     disk.name,
                     (most * CHUNK) >> 30

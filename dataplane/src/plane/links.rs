@@ -58,8 +58,8 @@ impl Plane {
         Ok(())
     }
 
-    /// Passes an accepted and authenticated [`Purpose::Data`] connection to a reactor. For this purpose the listener
-    /// has no handshake parameters and sends 32 zeros.
+    /// Passes an accepted and authenticated [`Purpose::Data`] connection to a reactor. On data connections the
+    /// listener's handshake parameters are 32 zero bytes.
     ///
     /// # Errors
     /// The socket can not be configured: its connection has ended already.

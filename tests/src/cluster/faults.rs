@@ -93,7 +93,8 @@ impl Cluster {
         self.open_drive(drive)
     }
 
-    /// Ends the store of a disk, and its I/O in flight. With `power` the disk loses its power, and gets this new power cycle.
+    /// Drops a disk's store and its I/O in flight, as in a crash. `Some(id)` also simulates a power loss; `id` is the next
+    /// power cycle.
     fn drop_store(&mut self, drive: usize, power: Option<PowerId>) {
         let entry = &mut self.drives[drive];
         match power {
@@ -272,7 +273,7 @@ impl Cluster {
             })
     }
 
-    /// Destroys a disk, declares it lost, and adds an empty one.
+    /// Destroys a disk, marks it out, and adds an empty one.
     fn destroy(&mut self, drive: usize) -> Checked {
         if self.drives[drive].gone
             || self.drives[drive].store.is_none()
@@ -373,7 +374,8 @@ impl Cluster {
         } else {
             node
         };
-        // In runs with damaged data all faults hit the disk with the damage, so that the other copies stay available.
+        // In runs with rot, faults of a node and temporary losses of a disk hit the rotting disk, so that the other replicas
+        // stay available.
         let (node, lost) = match self.victim {
             Some(victim) => (self.drives[victim].node, victim),
             None => (node, drive),

@@ -167,7 +167,7 @@ pub(crate) struct Report {
     pub(crate) errors: u64,
     pub(crate) verified: u64,
     pub(crate) server: Option<Usage>,
-    /// That of the load generator.
+    /// CPU usage of the load generator.
     pub(crate) own: Option<Usage>,
     /// Number of polls for completions, and of those that found none. If nearly all polls find some, the load generator
     /// is the bottleneck.

@@ -79,7 +79,7 @@ fn an_owner_that_was_stopped_past_its_lease_answers_nothing() {
     load.answers(1000);
     let zombie = cluster.lock().unwrap().owner().unwrap();
     cluster.lock().unwrap().stop(zombie);
-    wait_until("the volume is another's", || {
+    wait_until("another node owns the volume", || {
         let owner = cluster.lock().unwrap().owner();
         owner.is_some_and(|owner| owner != zombie)
     });
@@ -122,7 +122,7 @@ fn partitions_lose_no_data() {
         cluster.net.cut(owner, other);
         cluster.net.cut(other, owner);
     }
-    wait_until("the volume is another's", || {
+    wait_until("another node owns the volume", || {
         let now = cluster.lock().unwrap().owner();
         now.is_some_and(|now| now != owner)
     });
@@ -225,7 +225,7 @@ fn a_node_is_replaced_by_one_with_empty_disks() {
     end(cluster);
 }
 
-/// The first node has created the cluster, and must not create another one.
+/// n1 ran `node init`. After it has lost its state, it must not found a new cluster.
 #[test]
 fn a_node_without_its_state_joins_under_another_name_and_keeps_its_disk() {
     let Some(cluster) = begin(

@@ -45,7 +45,7 @@ impl Worker {
     }
 }
 
-/// Starts a guest that uses the volume `v` of a place.
+/// Starts a guest on the socket `v.sock` in the test's directory.
 fn work(place: &Place, vmm: VmmKind) -> Worker {
     std::fs::write(place.path("guest"), guest::KERNEL).unwrap();
     let worker = Worker {
@@ -161,8 +161,8 @@ fn a_vm_with_more_queues_than_its_volume_is_refused() {
 }
 
 #[test]
-fn a_vm_keeps_running_without_its_command_and_its_data_plane() {
-    let name = "a_vm_keeps_running_without_its_command_and_its_data_plane";
+fn a_vm_keeps_running_after_vm_start_exits_and_the_node_is_killed() {
+    let name = "a_vm_keeps_running_after_vm_start_exits_and_the_node_is_killed";
     if !can_run(name, VmmKind::Qemu) {
         return;
     }
@@ -226,7 +226,7 @@ fn a_vm_keeps_running_without_its_command_and_its_data_plane() {
     vm(&["resume", "hold"]);
     assert_eq!(json(&["status", "hold"])["status"]["phase"], "running");
 
-    // The other VMM gets the present specification, with the volume that the file does not have.
+    // `vm swap` keeps a volume that was added at run time and is not in vm.toml.
     let more = place.str("more.sock");
     node.run(&[
         "volume", "create", "more", "--size", "64M", "--mirror", "1", "--socket", &more,

@@ -76,7 +76,7 @@ impl Drop for Cluster {
 }
 
 impl Cluster {
-    /// Starts nodes with so much memory for VMs, and waits until they are ready.
+    /// Starts nodes that each offer `memory` to VMs, and waits until they are ready.
     pub(crate) fn start(nodes: usize, memory: &str) -> Self {
         Self::start_with(nodes, memory, &[])
     }
@@ -124,7 +124,7 @@ impl Cluster {
             let child = cluster.spawn(node, &arguments);
             cluster.nodes.push(Some(child));
         }
-        cluster.wait(1, "all nodes are there, and an odd number has a vote", |status| {
+        cluster.wait(1, "disks, voters and the format are ready", |status| {
             let count = |kind: &str, is: &dyn Fn(&Value) -> bool| {
                 status[kind]
                     .as_array()
@@ -245,7 +245,7 @@ impl Cluster {
         command.spawn().unwrap()
     }
 
-    /// Looks at a VM's console by way of a node until it shows a text, then ends that as a person does.
+    /// Opens a VM's console through a node, waits for a text, and exits with Ctrl-].
     pub(crate) fn console_shows(&self, node: usize, name: &str, text: &str) {
         self.console_dialog(node, name, &[(text, "")]);
     }
@@ -346,7 +346,7 @@ impl Cluster {
         }
     }
 
-    /// Whether the guest has reported anything since.
+    /// Whether the guest has reported no result since the last `guest_says`.
     pub(crate) fn guest_is_silent(&self, name: &str) -> bool {
         guest::verdict(&self.path(&format!("{name}.serial"))).is_none()
     }

@@ -417,7 +417,7 @@ impl Volumes {
         }
         tracing::warn!(
             volume = attachment.name,
-            "volume {}: its disks lost power, so writes that were not flushed may be lost",
+            "volume {}: its disks were rebooted or lost power; after a crash, unflushed writes may be lost",
             attachment.name
         );
         attachment.stage = Stage::ReplacingInstance;

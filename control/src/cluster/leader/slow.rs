@@ -210,7 +210,7 @@ mod tests {
         assert!(is_fine(&[slow, HEALTHY]), "there is only one other disk");
         assert!(
             is_fine(&[(100_000, 1), HEALTHY, HEALTHY]),
-            "the disk has too few I/Os"
+            "the disk is busy for less than a third of the window"
         );
         assert!(
             is_fine(&[slow, (0, 0), (0, 0), (0, 0)]),

@@ -44,8 +44,8 @@ impl Shard {
         if aligned {
             for seg in self.lending.pool.segs(&lent) {
                 let (now, rest) = crcs.split_at_mut(seg.len as usize / BLOCK);
-                // SAFETY: the pieces are lent to this operation alone, whole blocks; the queue keeps the guest's memory
-                // mapped until the request is completed, and it is as long as the request says.
+                // SAFETY: only this operation uses the segments, and each holds whole blocks. The guest's buffer covers
+                // the request's length, and the queue keeps it mapped until completion.
                 unsafe { checksum::copy_in(guest, seg.ptr, now) };
                 guest = guest.advance(seg.len as usize);
                 crcs = rest;
@@ -55,11 +55,11 @@ impl Shard {
             let (mut skip, mut left) = (pad(at), len as usize);
             for seg in self.lending.pool.segs(&lent) {
                 let take = left.min(seg.len as usize - skip);
-                // SAFETY: as above; `skip + take` stays inside the piece. The untouched edge bytes are old bytes of the
+                // SAFETY: as above; `skip + take` stays inside the segment. The untouched edge bytes are old bytes of the
                 // pool, overwritten by `merge` before anybody else sees them.
                 unsafe { checksum::gather(guest, take, seg.ptr.wrapping_add(skip)) };
                 let (now, rest) = crcs.split_at_mut(seg.len as usize / BLOCK);
-                // SAFETY: the whole piece is ours and initialised memory.
+                // SAFETY: the segment is fully initialised, and only this operation uses it.
                 unsafe { checksum::sums(Payload::new(std::slice::from_ref(seg)), now) };
                 guest = guest.advance(take);
                 crcs = rest;
@@ -129,7 +129,7 @@ impl Shard {
             return self.wait_for_buffers(id);
         };
         for seg in self.lending.pool.segs(&lent) {
-            // SAFETY: the piece is lent to this operation alone.
+            // SAFETY: the segment is lent to this operation alone.
             unsafe { seg.ptr.write_bytes(0, seg.len as usize) };
         }
         let data = self.lending.pool.payload(&lent);
