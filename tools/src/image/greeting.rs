@@ -4,6 +4,8 @@
 
 use std::io::{self, Read, Write};
 
+use super::reply::ALLOCATION_CONTEXT;
+
 /// Requests begin and end at multiples of this.
 pub(super) const BLOCK: u64 = 512;
 /// What a client best keeps to.
@@ -19,6 +21,15 @@ pub(super) struct Offer {
     pub(super) name: String,
     pub(super) size: u64,
     pub(super) writable: bool,
+    /// Whether block status is offered. It costs a read, so it only slows down a client that reads everything anyway.
+    pub(super) block_status: bool,
+}
+
+/// The extensions that a client has chosen.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Negotiated {
+    pub(super) structured: bool,
+    pub(super) block_status: bool,
 }
 
 impl Offer {
@@ -65,13 +76,14 @@ number!(u16);
 number!(u32);
 number!(u64);
 
-/// Agrees with a client. False: it only wanted to know something.
-pub(super) fn greet(client: &mut (impl Read + Write), offer: &Offer) -> io::Result<bool> {
+/// Negotiates with a client. Returns `None` if the client ends without choosing the export.
+pub(super) fn greet(client: &mut (impl Read + Write), offer: &Offer) -> io::Result<Option<Negotiated>> {
     const NO_PADDING: u32 = 2;
     client.write_all(b"NBDMAGIC")?;
     client.write_all(&OPTION.to_be_bytes())?;
     client.write_all(&[0, 3])?;
     let bare = u32(client)? & NO_PADDING != 0;
+    let mut negotiated = Negotiated::default();
     loop {
         if u64(client)? != OPTION {
             return Err(broken("an option without its magic number"));
@@ -91,11 +103,11 @@ pub(super) fn greet(client: &mut (impl Read + Write), offer: &Offer) -> io::Resu
                 client.write_all(&offer.size.to_be_bytes())?;
                 client.write_all(&offer.flags().to_be_bytes())?;
                 client.write_all(if bare { &[] } else { &[0; 124] })?;
-                return Ok(true);
+                return Ok(Some(negotiated));
             }
             option::ABORT => {
                 answer(client, option, reply::ACK, &[])?;
-                return Ok(false);
+                return Ok(None);
             }
             option::LIST if data.is_empty() => {
                 let name = offer.name.as_bytes();
@@ -121,13 +133,54 @@ pub(super) fn greet(client: &mut (impl Read + Write), offer: &Offer) -> io::Resu
                     }
                     answer(client, option, reply::ACK, &[])?;
                     if option == option::GO {
-                        return Ok(true);
+                        return Ok(Some(negotiated));
                     }
                 }
             },
+            option::STRUCTURED_REPLY if data.is_empty() => {
+                negotiated.structured = true;
+                answer(client, option, reply::ACK, &[])?;
+            }
+            option::LIST_META_CONTEXT | option::SET_META_CONTEXT if negotiated.structured => {
+                let matched = answer_contexts(client, offer, option, &data)?;
+                if option == option::SET_META_CONTEXT {
+                    negotiated.block_status = matched;
+                }
+            }
             _ => answer(client, option, reply::UNSUPPORTED, &[])?,
         }
     }
+}
+
+/// Answers a request to list or to select metadata contexts. Returns whether the answer has `base:allocation`.
+fn answer_contexts(client: &mut impl Write, offer: &Offer, option: u32, mut data: &[u8]) -> io::Result<bool> {
+    const NAME: &[u8] = b"base:allocation";
+    let mut parse = || {
+        let name = string(&mut data)?;
+        let queries: Option<Vec<_>> = (0..u32(&mut data).ok()?).map(|_| string(&mut data)).collect();
+        Some((name, queries?))
+    };
+    let (end, matched) = match parse() {
+        None => (reply::INVALID, false),
+        Some((name, _)) if !offer.is_called(name) => (reply::UNKNOWN, false),
+        Some((_, queries)) => {
+            let wants_all = queries.is_empty() || queries.contains(&&b"base:"[..]);
+            let is_asked = queries.contains(&NAME) || option == option::LIST_META_CONTEXT && wants_all;
+            (reply::ACK, offer.block_status && is_asked)
+        }
+    };
+    if matched {
+        let context = [&ALLOCATION_CONTEXT.to_be_bytes(), NAME].concat();
+        answer(client, option, reply::META_CONTEXT, &context)?;
+    }
+    answer(client, option, end, &[])?;
+    Ok(matched)
+}
+
+/// Takes a string and its preceding length from `data`.
+fn string<'a>(data: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let len = u32(data).ok()?;
+    data.split_off(..len as usize)
 }
 
 mod option {
@@ -136,12 +189,16 @@ mod option {
     pub(super) const LIST: u32 = 3;
     pub(super) const INFO: u32 = 6;
     pub(super) const GO: u32 = 7;
+    pub(super) const STRUCTURED_REPLY: u32 = 8;
+    pub(super) const LIST_META_CONTEXT: u32 = 9;
+    pub(super) const SET_META_CONTEXT: u32 = 10;
 }
 
 mod reply {
     pub(super) const ACK: u32 = 1;
     pub(super) const SERVER: u32 = 2;
     pub(super) const INFO: u32 = 3;
+    pub(super) const META_CONTEXT: u32 = 4;
     pub(super) const UNSUPPORTED: u32 = 1 << 31 | 1;
     pub(super) const INVALID: u32 = 1 << 31 | 3;
     pub(super) const UNKNOWN: u32 = 1 << 31 | 6;
@@ -159,10 +216,9 @@ fn answer(client: &mut impl Write, option: u32, reply: u32, data: &[u8]) -> io::
 
 /// Which export a client asks about, and whether for its block sizes, too.
 fn asked(mut data: &[u8]) -> Option<(&[u8], bool)> {
-    let len = u32(&mut data).ok()?;
-    let (name, mut rest) = data.split_at_checked(len as usize)?;
-    let count = u16(&mut rest).ok()?;
-    let (kinds, []) = rest.as_chunks::<2>() else {
+    let name = string(&mut data)?;
+    let count = u16(&mut data).ok()?;
+    let (kinds, []) = data.as_chunks::<2>() else {
         return None;
     };
     let sizes = kinds.contains(&info::BLOCK_SIZE.to_be_bytes());
@@ -197,11 +253,12 @@ mod tests {
         [&OPTION.to_be_bytes()[..], head.as_flattened(), data].concat()
     }
 
-    fn greeted(sent: &[u8]) -> (io::Result<bool>, Vec<u8>) {
+    fn greeted(sent: &[u8]) -> (io::Result<Option<Negotiated>>, Vec<u8>) {
         let offer = Offer {
             name: "web1".into(),
             size: 1 << 30,
             writable: false,
+            block_status: true,
         };
         let mut wire = Wire(sent, Vec::new());
         let outcome = greet(&mut wire, &offer);
@@ -217,24 +274,36 @@ mod tests {
     fn a_client_gets_the_volume_by_its_name_or_without_and_no_other() {
         let with = |options: &[Vec<u8>]| greeted(&[&[0, 0, 0, 3][..], &options.concat()].concat());
         for name in ["", "web1"] {
-            let (outcome, said) = with(&[option(8, &[]), go(name)]);
-            assert!(outcome.unwrap());
+            let (outcome, said) = with(&[option(5, &[]), go(name)]);
+            assert_eq!(outcome.unwrap(), Some(Negotiated::default()));
             let has = |part: &[u8]| said.windows(part.len()).any(|found| found == part);
-            assert!(has(&reply::UNSUPPORTED.to_be_bytes()), "structured replies");
+            assert!(has(&reply::UNSUPPORTED.to_be_bytes()), "TLS");
             // The size, and that it has flags, is read-only, and takes flushes.
             assert!(has(&[0, 0, 0, 0, 0x40, 0, 0, 0, 0, 7]), "{said:x?}");
         }
         let (outcome, said) = with(&[go("web2"), option(option::ABORT, &[])]);
-        assert!(!outcome.unwrap());
+        assert_eq!(outcome.unwrap(), None);
         let unknown = reply::UNKNOWN.to_be_bytes();
         assert!(said.windows(4).any(|found| found == unknown));
         assert!(with(&[option(option::EXPORT_NAME, b"web2")]).0.is_err());
-        assert!(with(&[option(option::EXPORT_NAME, b"web1")]).0.unwrap());
+        assert!(with(&[option(option::EXPORT_NAME, b"web1")]).0.unwrap().is_some());
     }
 
     #[test]
     fn no_bytes_of_a_client_are_too_much() {
-        let mut whole = [&[0, 0, 0, 0][..], &option(option::LIST, &[]), &go("web1")].concat();
+        let select = option(
+            option::SET_META_CONTEXT,
+            b"\0\0\0\0\0\0\0\x01\0\0\0\x0fbase:allocation",
+        );
+        let mut whole = [
+            &[0, 0, 0, 0][..],
+            &option(option::LIST, &[]),
+            &option(option::STRUCTURED_REPLY, &[]),
+            &select,
+            &go("web1"),
+        ]
+        .concat();
+        assert!(greeted(&whole).0.unwrap().unwrap().block_status);
         for cut in 0..whole.len() {
             assert!(greeted(&whole[..cut]).0.is_err(), "cut at {cut}");
         }

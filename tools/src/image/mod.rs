@@ -8,6 +8,7 @@ mod greeting;
 mod input;
 mod nbd;
 mod ova;
+mod reply;
 mod stop;
 
 use std::fs::{File, Permissions};
@@ -165,6 +166,7 @@ fn convert(socket: &Path, writable: bool, args: &[&str], bar: &mut Bar) -> Resul
         name: String::new(),
         size: volume.capacity(),
         writable,
+        block_status: false,
     };
     let mut command = qemu_img();
     command.args(["convert", "-p", "-W"]).args(args);
@@ -324,6 +326,7 @@ fn serve_nbd(socket: &Path, path: &Path, args: &ExportArgs, out: Out) -> Result<
         name: args.name.clone(),
         size: volume.capacity(),
         writable: args.writable,
+        block_status: true,
     };
     let listener = UnixListener::bind(path).with_context(|| format!("{} can not be made", path.display()))?;
     let _gone = Gone(path);
@@ -354,6 +357,7 @@ pub(crate) fn serve_read_only(client: &UnixStream, socket: &Path) -> Result<()> 
         name: String::new(),
         size: volume.capacity(),
         writable: false,
+        block_status: false,
     };
     nbd::serve(client, &mut volume, &offer)
 }

@@ -1,15 +1,17 @@
-//! A volume for programs that speak NBD, such as `qemu-img` and `nbdcopy`: a server on a local socket, before the volume's own.
+//! An NBD server on a local socket, for programs such as `qemu-img` and `nbdcopy`. It forwards their requests to the
+//! volume's vhost-user socket.
 //!
-//! It serves one connection after the other. Requests of a connection are under way side by side, and answered as they complete.
-//! One that is too long for that is carried out alone.
+//! It serves one connection at a time. Requests run concurrently, and are answered as they complete. A request that is
+//! longer than a slot runs alone.
 //!
-//! Absent: structured replies and block status, since a vhost-user device does not tell what is allocated.
+//! vhost-user does not report which blocks are allocated. So block status is found by reading, one slot at a time.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use super::greeting::{self, Offer};
+use super::greeting::{self, Negotiated, Offer};
+use super::reply::Reply;
 use super::stop;
 use crate::bench::client::{Client, TIMEOUT};
 
@@ -25,8 +27,9 @@ const SPINS: u32 = 200;
 const NAP: Duration = Duration::from_micros(50);
 
 const REQUEST: u32 = 0x2560_9513;
-const REPLY: u32 = 0x6744_6698;
 const FUA: u16 = 1;
+/// Flag of a request for block status: the client wants one range only.
+const REQ_ONE: u16 = 8;
 
 const EPERM: u32 = 1;
 const EIO: u32 = 5;
@@ -88,6 +91,7 @@ enum Kind {
     Flush,
     Trim,
     Zero,
+    BlockStatus,
     Unknown,
 }
 
@@ -120,6 +124,7 @@ impl Request {
             3 => Kind::Flush,
             4 => Kind::Trim,
             6 => Kind::Zero,
+            7 => Kind::BlockStatus,
             _ => Kind::Unknown,
         };
         Ok(Some(Request {
@@ -131,13 +136,19 @@ impl Request {
         }))
     }
 
-    /// What is wrong with it; zero if nothing is.
-    fn check(&self, offer: &Offer) -> u32 {
+    /// Whether a flush has to follow before the reply.
+    fn needs_flush(&self) -> bool {
+        self.flags & FUA != 0 && !matches!(self.kind, Kind::Read | Kind::BlockStatus)
+    }
+
+    /// The NBD error for an invalid request, or zero.
+    fn check(&self, offer: &Offer, negotiated: Negotiated) -> u32 {
         let changes = matches!(self.kind, Kind::Write | Kind::Trim | Kind::Zero);
         let (len, end) = (u64::from(self.len), self.at.checked_add(u64::from(self.len)));
         match self.kind {
             Kind::Flush => 0,
             Kind::Unknown => EINVAL,
+            Kind::BlockStatus if !negotiated.block_status => EINVAL,
             Kind::Read | Kind::Write if len > DATA_MAX => EINVAL,
             _ if changes && !offer.writable => EPERM,
             _ if end.is_none_or(|end| end > offer.size) && changes => ENOSPC,
@@ -146,14 +157,6 @@ impl Request {
             _ => 0,
         }
     }
-}
-
-fn reply(stream: &mut Peer<'_>, cookie: u64, error: u32) -> io::Result<()> {
-    let mut raw = [0; 16];
-    raw[..4].copy_from_slice(&REPLY.to_be_bytes());
-    raw[4..8].copy_from_slice(&error.to_be_bytes());
-    raw[8..].copy_from_slice(&cookie.to_be_bytes());
-    stream.write_all(&raw)
 }
 
 /// Whether an error of [`serve`] is one of the connection. After any other the volume must not be used again: it may still carry out
@@ -165,13 +168,14 @@ pub(super) fn is_of_client(error: &anyhow::Error) -> bool {
 /// Serves one connection until the client ends it, or somebody the program.
 pub(super) fn serve(stream: &UnixStream, volume: &mut Client, offer: &Offer) -> anyhow::Result<()> {
     let mut stream = Peer::new(stream)?;
-    if !greeting::greet(&mut stream, offer)? {
+    let Some(negotiated) = greeting::greet(&mut stream, offer)? else {
         return Ok(());
-    }
+    };
     let mut session = Session {
         stream,
         volume,
         offer,
+        negotiated,
         slots: [None; SLOTS],
     };
     let outcome = session.run();
@@ -186,6 +190,7 @@ struct Session<'a> {
     stream: Peer<'a>,
     volume: &'a mut Client,
     offer: &'a Offer,
+    negotiated: Negotiated,
     /// What is under way; the numbers are the tags.
     slots: [Option<Request>; SLOTS],
 }
@@ -222,19 +227,20 @@ impl Session<'_> {
 
     fn begin(&mut self, slot: usize, request: Request) -> anyhow::Result<()> {
         let (memory, len) = (slot * SLOT, request.len as usize);
-        let error = request.check(self.offer);
+        let error = request.check(self.offer, self.negotiated);
         if error != 0 {
             if request.kind == Kind::Write {
                 let data = Read::by_ref(&mut self.stream);
                 io::copy(&mut data.take(u64::from(request.len)), &mut io::sink())?;
             }
-            return Ok(reply(&mut self.stream, request.cookie, error)?);
+            return Ok(self.reply(slot, request, error)?);
         }
         let range = u64::from(request.len);
         match request.kind {
             Kind::Read | Kind::Write if len > SLOT => return self.alone(request),
             Kind::Trim | Kind::Zero if range > self.volume.range_max() => return self.alone(request),
             Kind::Read => self.volume.read(request.at, memory, len, slot),
+            Kind::BlockStatus => self.volume.read(request.at, memory, len.min(SLOT), slot),
             Kind::Write => {
                 self.stream.read_exact(self.volume.memory(memory, len))?;
                 self.volume.write(request.at, memory, len, slot);
@@ -278,15 +284,28 @@ impl Session<'_> {
                 }
             }
         }
-        if succeeded && request.flags & FUA != 0 && request.kind != Kind::Read {
+        if succeeded && request.needs_flush() {
             self.volume.flush(0);
             succeeded = self.succeeds()?;
         }
-        reply(&mut self.stream, request.cookie, if succeeded { 0 } else { EIO })?;
-        if succeeded && request.kind == Kind::Read {
-            self.stream.write_all(self.volume.memory(0, len))?;
+        Ok(self.reply(0, request, if succeeded { 0 } else { EIO })?)
+    }
+
+    /// Answers a request. Data that was read for it begins at `slot`.
+    fn reply(&mut self, slot: usize, request: Request, error: u32) -> io::Result<()> {
+        let reply = Reply {
+            cookie: request.cookie,
+            structured: self.negotiated.structured,
+        };
+        let (to, memory, len) = (&mut self.stream, slot * SLOT, request.len as usize);
+        match (request.kind, error) {
+            (Kind::Read, 0) => reply.data(to, request.at, self.volume.memory(memory, len)),
+            (Kind::BlockStatus, 0) => {
+                let data = self.volume.memory(memory, len.min(SLOT));
+                reply.block_status(to, data, request.flags & REQ_ONE != 0)
+            }
+            _ => reply.status(to, error),
         }
-        Ok(())
     }
 
     /// Waits for the only request that is under way. Fails if the volume does not answer.
@@ -307,7 +326,7 @@ impl Session<'_> {
         })?;
         for (slot, request, result) in done.into_iter().flatten() {
             let failed = result < 0;
-            if !failed && request.kind != Kind::Read && request.flags & FUA != 0 {
+            if !failed && request.needs_flush() {
                 // It is durable once a flush has followed, which takes its place.
                 self.volume.flush(slot);
                 self.slots[slot] = Some(Request {
@@ -317,11 +336,7 @@ impl Session<'_> {
                 });
                 continue;
             }
-            reply(&mut self.stream, request.cookie, if failed { EIO } else { 0 })?;
-            if !failed && request.kind == Kind::Read {
-                let data = self.volume.memory(slot * SLOT, request.len as usize);
-                self.stream.write_all(data)?;
-            }
+            self.reply(slot, request, if failed { EIO } else { 0 })?;
         }
         Ok(count)
     }

@@ -366,6 +366,16 @@ fn nbd_clients_can_use_a_volume() {
         (export["export-size"].as_u64(), export["is_read_only"].as_bool()),
         (Some(SIZE + 4096), Some(true))
     );
+    // The copy and the comparison below skip what is reported as zeros, so they fail if data is reported so.
+    let map: Vec<serde_json::Value> =
+        serde_json::from_str(&tool("nbdinfo", &["--map", "--json", uri])).unwrap();
+    assert!(
+        [0, 3]
+            .iter()
+            .all(|status| map.iter().any(|range| range["type"] == *status)),
+        "{map:?}"
+    );
+    tool("qemu-img", &["compare", "-f", "raw", "-F", "raw", uri, &raw]);
     let copy = place.str("copy.raw");
     tool("nbdcopy", &[uri, &copy]);
     tool("qemu-img", &["compare", "-f", "raw", "-F", "raw", &copy, &raw]);
