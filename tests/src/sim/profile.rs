@@ -115,7 +115,7 @@ pub struct Profile {
 }
 
 impl Profile {
-    /// The profile of a seed. Every fourth seed has closely spaced faults ([`Profile::storm`]), and every sixteenth older
+    /// The profile of a seed. Every fourth seed has closely spaced faults (`Profile::storm`), and every sixteenth older
     /// copies of disks.
     pub fn draw(seed: u64) -> Self {
         let profile = Profile::draw_any(seed);
