@@ -1,4 +1,4 @@
-//! Raw disks onto volumes and off them. What is zeros is neither written nor takes room.
+//! Copies raw images to and from volumes. Zeros are skipped, so they take no space in a volume or file.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -12,23 +12,23 @@ use super::input::fill;
 use super::{stop, zeros};
 use crate::bench::client::Client;
 
-/// Bytes that are moved at once, and how many such pieces are under way.
+/// The length of one transfer in bytes, and the number of transfers in flight.
 const PIECE: usize = 1 << 20;
 const PIECES: usize = 16;
-/// Zeros are looked for in units of this: a volume takes room in them.
+/// The granularity of zero detection. It equals an extent, the unit of allocation of a volume.
 const UNIT: usize = 64 << 10;
-/// A request ends at a multiple of this.
+/// Request lengths are multiples of the sector size.
 const SECTOR: usize = 512;
 
-/// Connects to a volume's socket for one of these.
+/// Connects to a volume's socket for an import or export.
 pub(super) fn connect(socket: &std::path::Path) -> Result<Client> {
     // At worst every other unit of a piece is data.
     Client::connect(socket, PIECES * PIECE / UNIT / 2, PIECES * PIECE)
 }
 
-/// Where the next data of a source is that can tell; else `at`.
+/// A reader of a raw image that may be able to skip holes.
 pub(super) trait Source: Read {
-    /// Skips a hole. `None`: there is nothing more but zeros.
+    /// Skips a hole at `at`, if the source can detect it. Returns the new offset, or `None` if only zeros remain.
     fn data_from(&mut self, at: u64) -> Result<Option<u64>>;
 }
 
@@ -46,13 +46,13 @@ impl Source for File {
                 Ok(Some(rustix::fs::seek(&*self, SeekFrom::Start(begin.max(at)))?))
             }
             Err(Errno::NXIO) => Ok(None),
-            // Some file systems do not tell.
+            // Some file systems do not report holes.
             Err(_) => Ok(Some(rustix::fs::seek(&*self, SeekFrom::Start(at))?)),
         }
     }
 }
 
-/// Writes a raw disk onto a new volume, which is all zeros. Answers how much of it was data.
+/// Writes a raw image to a new volume, which is all zeros. Returns the number of bytes written.
 pub(super) fn import(
     volume: &mut Client,
     from: &mut impl Source,
@@ -115,7 +115,7 @@ fn complete(volume: &mut Client, left: &mut [usize; PIECES]) -> Result<()> {
     Ok(())
 }
 
-/// Reads a whole volume and hands it on in order.
+/// Reads a whole volume and passes its data to `take` in order.
 pub(super) fn export(volume: &mut Client, mut take: impl FnMut(u64, &[u8]) -> Result<()>) -> Result<()> {
     let size = volume.capacity();
     let mut left = [0; PIECES];
@@ -139,7 +139,7 @@ pub(super) fn export(volume: &mut Client, mut take: impl FnMut(u64, &[u8]) -> Re
     Ok(())
 }
 
-/// A raw file that has holes where the volume has zeros.
+/// Exports a volume to a raw file that has holes where the volume has zeros.
 pub(super) fn to_file(volume: &mut Client, file: &File, mut progress: impl FnMut(u64)) -> Result<()> {
     export(volume, |at, piece| {
         for (number, unit) in piece.chunks(UNIT).enumerate().filter(|(_, unit)| !zeros(unit)) {
@@ -152,7 +152,7 @@ pub(super) fn to_file(volume: &mut Client, file: &File, mut progress: impl FnMut
     Ok(file.sync_all()?)
 }
 
-/// All of it, to a pipe.
+/// Exports a volume to a pipe, including its zeros.
 pub(super) fn to_pipe(volume: &mut Client, pipe: &mut impl Write) -> Result<()> {
     export(volume, |_, piece| Ok(pipe.write_all(piece)?))?;
     Ok(pipe.flush()?)

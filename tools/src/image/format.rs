@@ -1,8 +1,8 @@
-//! Formats of disk images: which one a file has, whether it can be trusted to be read, and how `qemu-img` is told.
+//! Chooses the format of a disk image, checks that the image is safe to read, and describes it to `qemu-img`.
 //!
-//! An image may come from a stranger. Its format is what its name or the operator says, and what it contains only serves to refuse a
-//! mistake: a guest can write the beginning of another format onto its raw disk. An image that names other files is refused, since
-//! reading it would read them.
+//! Images are untrusted. The file name or the operator determines the format. The content is used only to refuse a
+//! mismatch, because a guest can write the header of another format to its raw disk. An image that refers to other
+//! files is refused, because `qemu-img` would read them too.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail};
 use clap::ValueEnum;
 use serde_json::{Value, json};
 
-/// How the bytes of an image are laid out.
+/// The format of a disk image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
     /// As on the disk; an ISO image, too.
@@ -29,7 +29,7 @@ pub(crate) enum Format {
     Ova,
 }
 
-/// Of formats that begin with a mark, that.
+/// The magic bytes at the start of an image, for the formats that have them.
 const MARKS: [(&[u8], Format); 5] = [
     (b"QFI\xfb", Format::Qcow2),
     (b"KDMV", Format::Vmdk),
@@ -37,11 +37,11 @@ const MARKS: [(&[u8], Format); 5] = [
     (b"vhdxfile", Format::Vhdx),
     (b"conectix", Format::Vhd),
 ];
-/// Where QEMU looks for the text of a VMDK, and how far.
+/// The byte range in which QEMU looks for the descriptor of a VMDK.
 const VMDK_TEXT: std::ops::Range<usize> = 512..512 + 20 * 512;
 
 impl Format {
-    /// What `qemu-img` calls it.
+    /// The name of the format in `qemu-img`.
     pub(super) fn driver(self) -> &'static str {
         match self {
             Format::Raw => "raw",
@@ -52,7 +52,7 @@ impl Format {
         }
     }
 
-    /// What the end of a name says.
+    /// The format that the extension of a file name indicates.
     pub(super) fn of_name(name: &str) -> Option<Self> {
         let (_, end) = name.rsplit_once('.')?;
         Some(match end.to_ascii_lowercase().as_str() {
@@ -67,7 +67,7 @@ impl Format {
     }
 }
 
-/// The format of what is called `name` and begins with `head`.
+/// Chooses the format of an image with the file name `name` and the first bytes `head`.
 pub(super) fn choose(asked: Option<Format>, name: &str, head: &[u8]) -> Result<Format> {
     let mark = MARKS.iter().find(|(mark, _)| head.starts_with(mark));
     let found = mark.map(|(_, format)| *format);
@@ -104,7 +104,7 @@ pub(super) struct Place {
     pub(super) size: u64,
 }
 
-/// Refuses an image that is not what it is said to be, or that would have other files read. Answers where in the file it is.
+/// Refuses an image that does not match `format` or refers to other files. Returns its position in the file.
 pub(super) fn check(file: &File, format: Format, name: &str) -> Result<Place> {
     let whole = Place {
         offset: 0,
@@ -156,7 +156,7 @@ pub(super) fn check(file: &File, format: Format, name: &str) -> Result<Place> {
             let mut foot = [0; 512];
             let at = place.size.checked_sub(512).with_context(wrong)?;
             read_at(file, &mut foot, at)?;
-            // The type at byte 60: fixed, or growing; 4 holds only what changed since another image.
+            // Byte 60 starts the disk type. Unlike fixed and dynamic images, type 4 (differencing) needs a parent.
             if !foot.starts_with(b"conectix") || foot[60..64] == [0, 0, 0, 4] {
                 bail!("{name} is not a whole VHD image");
             }
@@ -166,7 +166,7 @@ pub(super) fn check(file: &File, format: Format, name: &str) -> Result<Place> {
     Ok(place)
 }
 
-/// Reads as much as there is.
+/// Reads at `at` until `to` is full or the file ends. Returns the number of bytes read.
 pub(super) fn read_at(file: &File, to: &mut [u8], at: u64) -> std::io::Result<usize> {
     let mut got = 0;
     while got < to.len() {
@@ -180,7 +180,7 @@ pub(super) fn read_at(file: &File, to: &mut [u8], at: u64) -> std::io::Result<us
     Ok(got)
 }
 
-/// An image in a file as `qemu-img` is told of it: nothing of the path has a meaning, and nothing else is opened.
+/// Builds the source argument for `qemu-img`, so that it takes the path literally and opens no other file.
 pub(super) fn source(path: &Path, format: Format, place: &Place) -> Result<String> {
     let path = crate::given::whole_path(path)?;
     let mut file = json!({ "driver": "file", "filename": path });
@@ -196,13 +196,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_says_the_format_and_its_content_never_does() {
+    fn the_format_is_chosen_by_name_and_never_by_content() {
         let choose =
             |asked, name: &str, head: &[u8]| choose(asked, name, head).map_err(|error| error.to_string());
         assert_eq!(choose(None, "a.QCOW2", b"QFI\xfb"), Ok(Format::Qcow2));
         assert_eq!(choose(None, "debian.iso", b""), Ok(Format::Raw));
         assert_eq!(choose(Some(Format::Raw), "a.img", b"QFI\xfb"), Ok(Format::Raw));
-        // As Ubuntu's are.
+        // Ubuntu publishes qcow2 images with the extension `.img`.
         let error = choose(None, "noble.img", b"QFI\xfb").unwrap_err();
         assert!(
             error.contains("--format qcow2") && error.contains("--format raw"),

@@ -1,22 +1,22 @@
-//! How a connection of NBD begins: client and server agree on what is served and how ("fixed newstyle").
+//! The NBD handshake ("fixed newstyle"), in which client and server negotiate the export and the extensions.
 //!
-//! Numbers are big-endian. What is not known here is refused as the protocol says, and the client goes on without it.
+//! Numbers are big-endian. An unknown option is answered as unsupported, and the client may continue without it.
 
 use std::io::{self, Read, Write};
 
 use super::reply::ALLOCATION_CONTEXT;
 
-/// Requests begin and end at multiples of this.
+/// The minimum block size: offsets and lengths of requests must be multiples of it.
 pub(super) const BLOCK: u64 = 512;
-/// What a client best keeps to.
+/// The preferred block size that the server announces.
 const PREFERRED: u32 = 64 << 10;
-/// Most bytes of an option: a name has up to 4,096.
+/// Maximum length of an option, in bytes. An export name can have up to 4,096.
 const OPTION_MAX: u32 = 16 << 10;
 
 const OPTION: u64 = 0x4948_4156_454f_5054;
 const ANSWER: u64 = 0x0003_e889_0455_65a9;
 
-/// What is served.
+/// The export that the server offers.
 pub(super) struct Offer {
     pub(super) name: String,
     pub(super) size: u64,
@@ -33,12 +33,12 @@ pub(super) struct Negotiated {
 }
 
 impl Offer {
-    /// Without a name, the only one is meant.
+    /// Whether `name` selects this export. The empty name selects it as the default.
     fn is_called(&self, name: &[u8]) -> bool {
         name.is_empty() || name == self.name.as_bytes()
     }
 
-    /// What the server can do, as flags.
+    /// The transmission flags of the export.
     fn flags(&self) -> u16 {
         const HAS_FLAGS: u16 = 1;
         const READ_ONLY: u16 = 2;
@@ -96,7 +96,7 @@ pub(super) fn greet(client: &mut (impl Read + Write), offer: &Offer) -> io::Resu
         client.read_exact(&mut data)?;
         match option {
             option::EXPORT_NAME => {
-                // This one has no answer but the export, or the end.
+                // This option has no error reply, so the server can only disconnect.
                 if !offer.is_called(&data) {
                     return Err(broken("a name that is not served here"));
                 }
@@ -214,7 +214,7 @@ fn answer(client: &mut impl Write, option: u32, reply: u32, data: &[u8]) -> io::
     client.write_all(&[&ANSWER.to_be_bytes()[..], head.as_flattened(), data].concat())
 }
 
-/// Which export a client asks about, and whether for its block sizes, too.
+/// Parses `NBD_OPT_INFO` or `NBD_OPT_GO`. Returns the export name, and whether the client asks for block sizes.
 fn asked(mut data: &[u8]) -> Option<(&[u8], bool)> {
     let name = string(&mut data)?;
     let count = u16(&mut data).ok()?;
@@ -229,7 +229,7 @@ fn asked(mut data: &[u8]) -> Option<(&[u8], bool)> {
 mod tests {
     use super::*;
 
-    /// What a client sends, and what it was answered.
+    /// A mock connection: the bytes from the client, and the replies of the server.
     struct Wire<'a>(&'a [u8], Vec<u8>);
 
     impl Read for Wire<'_> {
@@ -271,14 +271,14 @@ mod tests {
     }
 
     #[test]
-    fn a_client_gets_the_volume_by_its_name_or_without_and_no_other() {
+    fn only_the_volume_name_or_the_empty_name_selects_the_export() {
         let with = |options: &[Vec<u8>]| greeted(&[&[0, 0, 0, 3][..], &options.concat()].concat());
         for name in ["", "web1"] {
             let (outcome, said) = with(&[option(5, &[]), go(name)]);
             assert_eq!(outcome.unwrap(), Some(Negotiated::default()));
             let has = |part: &[u8]| said.windows(part.len()).any(|found| found == part);
             assert!(has(&reply::UNSUPPORTED.to_be_bytes()), "TLS");
-            // The size, and that it has flags, is read-only, and takes flushes.
+            // The reply has the size and the flags `HAS_FLAGS`, `READ_ONLY` and `FLUSH`.
             assert!(has(&[0, 0, 0, 0, 0x40, 0, 0, 0, 0, 7]), "{said:x?}");
         }
         let (outcome, said) = with(&[go("web2"), option(option::ABORT, &[])]);
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn no_bytes_of_a_client_are_too_much() {
+    fn a_truncated_or_corrupt_handshake_neither_panics_nor_hangs() {
         let select = option(
             option::SET_META_CONTEXT,
             b"\0\0\0\0\0\0\0\x01\0\0\0\x0fbase:allocation",
@@ -311,7 +311,7 @@ mod tests {
             let kept = whole[at];
             for wrong in [0, 1, 0x7f, 0x80, 0xff] {
                 whole[at] = wrong;
-                // It ends, whatever it says.
+                // Any result is acceptable, as long as the handshake returns.
                 greeted(&whole).0.ok();
             }
             whole[at] = kept;

@@ -1,5 +1,5 @@
-//! Where an image comes from: a file, the standard input or a URL, compressed or not. Programs that every distribution has unpack and
-//! fetch: `gzip`, `xz`, `zstd`, `curl`.
+//! Opens an image from a file, the standard input or a URL. `curl` downloads it, and `gzip`, `xz`, `zstd` or `bzip2`
+//! decompresses it if needed.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -16,7 +16,7 @@ use super::{stop, zeros};
 
 /// Bytes that are read at once.
 const PIECE: usize = 1 << 20;
-/// Endings of compressed files, and what unpacks them.
+/// Extensions of compressed files, and the programs that decompress them.
 const PACKED: [(&str, &str); 4] = [
     (".gz", "gzip"),
     (".xz", "xz"),
@@ -26,32 +26,32 @@ const PACKED: [(&str, &str); 4] = [
 
 /// An image that is ready to be read.
 pub(super) enum Image {
-    /// A file in one of the formats, and how `qemu-img` finds it.
+    /// An image file, with its format and the position of the image in it.
     File {
         path: PathBuf,
         format: Format,
         place: Place,
-        /// It goes with this.
+        /// The temporary file, if any. It is deleted when the image is dropped.
         _spool: Option<NamedTempFile>,
     },
     /// A raw disk that goes straight to its volume.
     Stream(Stream),
 }
 
-/// What comes from a pipe.
+/// An image that is read from a pipe.
 pub(super) struct Stream {
-    /// What was read already, to see what it is.
+    /// The bytes that were already read to check the format.
     head: io::Cursor<Vec<u8>>,
     pipe: File,
     children: Children,
 }
 
-/// The programs before a pipe. They end with it.
+/// The child processes that feed a pipe. They are killed when this value is dropped.
 #[derive(Default)]
 struct Children(Vec<(&'static str, Child)>);
 
 impl Children {
-    /// Has a program read `input`. Answers what it writes.
+    /// Starts a program that reads `input`. Returns its standard output.
     fn run(&mut self, program: &'static str, args: &[&str], input: Stdio) -> Result<OwnedFd> {
         let mut command = Command::new(program);
         command.args(args).stdin(input).stdout(Stdio::piped());
@@ -66,7 +66,7 @@ impl Children {
 impl Drop for Children {
     fn drop(&mut self) {
         for (_, child) in &mut self.0 {
-            // It may have ended.
+            // The child may have exited already.
             child.kill().ok();
             child.wait().ok();
         }
@@ -74,7 +74,7 @@ impl Drop for Children {
 }
 
 impl Stream {
-    /// To be called after the last byte: whether it was the last one.
+    /// Checks that all child processes succeeded, so the image is complete. Call this after reading the last byte.
     pub(super) fn end(&mut self) -> Result<()> {
         for (program, mut child) in self.children.0.drain(..) {
             let status = child.wait()?;
@@ -90,7 +90,7 @@ impl Read for Stream {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
         match self.head.read(to)? {
             0 if !to.is_empty() => {
-                // Who fills the pipe may never go on.
+                // The writer may stall, so check for a stop signal while waiting.
                 while !stop::is_readable(&self.pipe, stop::NOTICED)? {
                     stop::check().map_err(io::Error::other)?;
                 }
@@ -101,8 +101,8 @@ impl Read for Stream {
     }
 }
 
-/// Opens `from`. Of what is no file by itself the size is known only at its end: it is kept in a temporary file first, unless it is a
-/// raw disk and `size` says how large its volume is to be.
+/// Opens `from`. The size of a stream is known only at its end, so a stream is first copied to a temporary file, unless
+/// it is a raw image and `size` gives the size of the volume.
 pub(super) fn open(from: &str, asked: Option<Format>, size: Option<u64>) -> Result<Image> {
     let is_url = from.starts_with("http://") || from.starts_with("https://");
     let name = match is_url {
@@ -172,7 +172,7 @@ fn file(path: &Path, asked: Option<Format>) -> Result<Image> {
     })
 }
 
-/// Keeps a stream in a file. What is zeros takes no room there.
+/// Copies a stream to a sparse temporary file.
 fn spool(mut stream: Stream, format: Format, name: &str) -> Result<Image> {
     let full = || "there is no room for the image: TMPDIR names a directory with more, or --size spares it for a raw disk";
     let spool = NamedTempFile::new().with_context(full)?;
@@ -203,7 +203,7 @@ fn spool(mut stream: Stream, format: Format, name: &str) -> Result<Image> {
     })
 }
 
-/// Reads as much as there is room for, or left.
+/// Reads until `to` is full or the input ends. Returns the number of bytes read.
 pub(super) fn fill(from: &mut impl Read, to: &mut [u8]) -> io::Result<usize> {
     let mut got = 0;
     while got < to.len() {

@@ -1,6 +1,7 @@
-//! Disk images onto volumes and off them.
+//! Imports disk images to volumes, and exports volumes as images.
 //!
-//! `qemu-img` knows the formats. It is given the volume by a small server of NBD, [`nbd`]; a raw disk needs neither.
+//! `qemu-img` converts the formats, and accesses the volume through a small NBD server, [`nbd`]. Raw images are copied
+//! directly.
 
 mod copy;
 mod format;
@@ -33,26 +34,27 @@ use crate::output::{self, Out};
 use crate::progress::Bar;
 use crate::target::{Target, segment};
 
-/// A volume as `qemu-img` finds it: behind its standard input.
+/// The options with which `qemu-img` opens the volume: an NBD connection on its standard input.
 const VOLUME: &str = "driver=raw,file.driver=nbd,file.server.type=fd,file.server.str=0";
 
 fn zeros(bytes: &[u8]) -> bool {
     const ZEROS: [u8; 4096] = [0; 4096];
-    // Comparing memory is the fastest way to look at it.
+    // A slice comparison uses `memcmp`, which is faster than testing each byte.
     bytes.chunks(ZEROS.len()).all(|part| part == &ZEROS[..part.len()])
 }
 
-/// An image that was looked at, and is to become a volume.
+/// A validated image that is ready to be imported.
 pub(crate) struct Import {
     image: Image,
     /// Size of the disk in the image.
     own: u64,
-    /// Of the volume.
+    /// Size of the volume.
     pub(crate) size: u64,
 }
 
 impl Import {
-    /// Looks at the image before anything is made for it. `size`: of the volume, if it is to be larger.
+    /// Opens and validates the image before its volume is created. `size` requests a larger volume than the image
+    /// needs.
     pub(crate) fn open(from: &str, format: Option<Format>, size: Option<u64>) -> Result<Self> {
         stop::heed()?;
         let image = input::open(from, format, size)?;
@@ -67,7 +69,7 @@ impl Import {
                 path, format, place, ..
             } => {
                 let source = format::source(path, *format, place)?;
-                // What an incomplete download lacks would be taken for zeros.
+                // Without this check, the missing part of an incomplete download would read as zeros.
                 if inspect(&["check", &source])?.status.code() == Some(DAMAGED) {
                     bail!("{from} is damaged or incomplete: fetch it again");
                 }
@@ -98,7 +100,7 @@ impl Import {
         Ok(Import { image, own, size })
     }
 
-    /// Writes it onto a new volume, which is served on `socket`.
+    /// Writes the image to a new volume, which is served on `socket`.
     pub(crate) fn write(self, socket: &Path, out: Out) -> Result<()> {
         let (begun, size, own) = (Instant::now(), self.size, self.own);
         let mut bar = Bar::new("import", out);
@@ -145,7 +147,7 @@ impl Import {
 
 const NO_QEMU_IMG: &str = "this format needs qemu-img: on Debian, `apt install qemu-utils`";
 
-/// How `qemu-img check` ends if an image is damaged. Some formats can not be checked.
+/// The exit code of `qemu-img check` for a damaged image. Some formats cannot be checked.
 const DAMAGED: i32 = 2;
 
 fn inspect(args: &[&str]) -> Result<Output> {
@@ -158,7 +160,7 @@ fn qemu_img() -> Command {
     command
 }
 
-/// Has `qemu-img` convert from or to a volume.
+/// Runs `qemu-img convert` with a volume as its source or target.
 fn convert(socket: &Path, writable: bool, args: &[&str], bar: &mut Bar) -> Result<()> {
     let (ours, theirs) = UnixStream::pair()?;
     let mut volume = nbd::connect(socket)?;
@@ -173,7 +175,7 @@ fn convert(socket: &Path, writable: bool, args: &[&str], bar: &mut Bar) -> Resul
     command.stdin(std::os::fd::OwnedFd::from(theirs));
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().context(NO_QEMU_IMG)?;
-    // Its end is the end of the connection.
+    // Close our copy of the child's socket, so that the connection ends when the child exits.
     drop(command);
     let mut said = child.stdout.take().context("its output is piped")?;
     std::thread::scope(|scope| {
@@ -205,7 +207,7 @@ fn convert(socket: &Path, writable: bool, args: &[&str], bar: &mut Bar) -> Resul
     })
 }
 
-/// Of `    (12.34/100%)`, hundredths of a percent.
+/// Parses progress output such as `    (12.34/100%)` into hundredths of a percent.
 fn percent(said: &[u8]) -> Option<u64> {
     let said = std::str::from_utf8(said).ok()?;
     let (_, number) = said.rsplit_once('(')?;
@@ -213,7 +215,8 @@ fn percent(said: &[u8]) -> Option<u64> {
     Some((number.parse::<f64>().ok()? * 100.0) as u64)
 }
 
-/// The socket of a volume on this machine. In a cluster the volume comes here for it, unless something else uses it.
+/// Returns the socket of a volume on this machine. In a cluster, the volume is first attached to this node, unless it
+/// is in use elsewhere.
 pub(crate) fn socket(target: &Target, name: &str) -> Result<PathBuf> {
     let socket = match target {
         Target::Alone(control) => {
@@ -273,7 +276,7 @@ pub(crate) fn export(args: &ExportArgs, out: Out) -> Result<()> {
     if format == Format::Ova {
         bail!("an OVA describes a whole VM: choose another format, for example vmdk");
     }
-    // Nothing is left of what goes to a pipe, and who reads that may never go on.
+    // An export to a pipe needs no cleanup, and its reader may stall. So signals keep their default action.
     if args.to.as_deref() != Some("-") {
         stop::heed()?;
     }
@@ -298,7 +301,7 @@ pub(crate) fn export(args: &ExportArgs, out: Out) -> Result<()> {
             to.display()
         );
     }
-    // What has its name is whole.
+    // Write a temporary file and rename it, so that the target file is never incomplete.
     let dir = to.parent().context("a file has to be named")?;
     let part = tempfile::Builder::new().prefix(".unibody-").tempfile_in(dir);
     let part = part.with_context(|| format!("nothing can be written into {}", dir.display()))?;
@@ -311,7 +314,7 @@ pub(crate) fn export(args: &ExportArgs, out: Out) -> Result<()> {
         let path = part.path().to_str().context("the path is UTF-8")?;
         let from = ["--image-opts", "-O", format.driver(), VOLUME, path];
         convert(&socket, false, &from, &mut bar)?;
-        // `qemu-img` leaves that to others.
+        // `qemu-img` does not flush its output.
         part.as_file().sync_all()?;
     }
     bar.end();
@@ -341,7 +344,7 @@ fn serve_nbd(socket: &Path, path: &Path, args: &ExportArgs, out: Out) -> Result<
         if stop::is_readable(&listener, stop::NOTICED)? {
             let (client, _) = listener.accept()?;
             match nbd::serve(&client, &mut volume, &offer) {
-                // The next one may do better.
+                // After an error of one client, the server accepts the next.
                 Err(error) if nbd::is_of_client(&error) => eprintln!("unibody: {error:#}"),
                 served => served?,
             }
@@ -362,7 +365,7 @@ pub(crate) fn serve_read_only(client: &UnixStream, socket: &Path) -> Result<()> 
     nbd::serve(client, &mut volume, &offer)
 }
 
-/// Removes a socket at the end.
+/// Removes a socket file when dropped.
 struct Gone<'a>(&'a Path);
 
 impl Drop for Gone<'_> {

@@ -15,15 +15,15 @@ use super::reply::Reply;
 use super::stop;
 use crate::bench::client::{Client, TIMEOUT};
 
-/// Requests under way at once.
+/// Maximum number of requests in flight.
 const SLOTS: usize = 16;
-/// Bytes of a request that has others beside it: what `qemu-img convert` sends.
+/// Maximum length of a read or write that runs concurrently with others. `qemu-img convert` uses this length.
 const SLOT: usize = 2 << 20;
-/// Most bytes that a request moves: as much as NBD's clients expect where nothing else is agreed.
+/// Maximum length of a read or write. NBD clients assume this limit unless another one is negotiated.
 pub(super) const DATA_MAX: u64 = (SLOTS * SLOT) as u64;
-/// Turns without an answer before the thread sleeps.
+/// Number of polls without a completion before the thread sleeps.
 const SPINS: u32 = 200;
-/// For how long.
+/// How long the thread sleeps between later polls.
 const NAP: Duration = Duration::from_micros(50);
 
 const REQUEST: u32 = 0x2560_9513;
@@ -36,13 +36,13 @@ const EIO: u32 = 5;
 const EINVAL: u32 = 22;
 const ENOSPC: u32 = 28;
 
-/// Connects to a volume's own socket, for [`serve`].
+/// Connects to a volume's vhost-user socket, for [`serve`].
 pub(super) fn connect(socket: &std::path::Path) -> anyhow::Result<Client> {
     Client::connect(socket, SLOTS, SLOTS * SLOT)
 }
 
-/// A connection to a client. One that falls silent in the middle of a message, or takes no answer, does not keep the program from
-/// its end.
+/// A connection to a client. A stop signal ends the program even if the client stalls within a message or does not read
+/// its replies.
 struct Peer<'a>(&'a UnixStream);
 
 impl<'a> Peer<'a> {
@@ -53,7 +53,7 @@ impl<'a> Peer<'a> {
     }
 }
 
-/// Repeats what the client did not let happen in time, until somebody wants an end.
+/// Retries a read or write after a timeout or an interruption, until a stop signal arrives.
 fn patiently(mut act: impl FnMut() -> io::Result<usize>) -> io::Result<usize> {
     use io::ErrorKind::{Interrupted, WouldBlock};
     loop {
@@ -105,7 +105,7 @@ struct Request {
 }
 
 impl Request {
-    /// Reads the next one. `None`: the client has hung up.
+    /// Reads the next request. Returns `None` if the client has disconnected.
     fn receive(stream: &mut Peer<'_>) -> io::Result<Option<Self>> {
         let mut raw = [0; 28];
         match stream.read(&mut raw)? {
@@ -159,13 +159,13 @@ impl Request {
     }
 }
 
-/// Whether an error of [`serve`] is one of the connection. After any other the volume must not be used again: it may still carry out
-/// requests that nobody waits for.
+/// Whether an error of [`serve`] comes from the client's connection. After any other error the volume must not be used
+/// again, because abandoned requests may still be in flight.
 pub(super) fn is_of_client(error: &anyhow::Error) -> bool {
     error.is::<io::Error>()
 }
 
-/// Serves one connection until the client ends it, or somebody the program.
+/// Serves one connection until the client disconnects or a stop signal arrives.
 pub(super) fn serve(stream: &UnixStream, volume: &mut Client, offer: &Offer) -> anyhow::Result<()> {
     let mut stream = Peer::new(stream)?;
     let Some(negotiated) = greeting::greet(&mut stream, offer)? else {
@@ -180,7 +180,7 @@ pub(super) fn serve(stream: &UnixStream, volume: &mut Client, offer: &Offer) -> 
     };
     let outcome = session.run();
     if outcome.as_ref().err().is_none_or(is_of_client) {
-        // The memory of requests that are under way must not be used again before they have ended.
+        // The buffers of requests in flight must not be reused before those requests complete.
         session.drain()?;
     }
     outcome
@@ -191,7 +191,7 @@ struct Session<'a> {
     volume: &'a mut Client,
     offer: &'a Offer,
     negotiated: Negotiated,
-    /// What is under way; the numbers are the tags.
+    /// The requests in flight. The index of a slot is the tag of its request.
     slots: [Option<Request>; SLOTS],
 }
 
@@ -253,7 +253,7 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Carries out a request that is too long to have others beside it, and answers it.
+    /// Runs and answers a request that is too long to run concurrently with others.
     fn alone(&mut self, request: Request) -> anyhow::Result<()> {
         let mut end = Instant::now() + TIMEOUT;
         while self.slots.iter().any(Option::is_some) {
@@ -308,26 +308,26 @@ impl Session<'_> {
         }
     }
 
-    /// Waits for the only request that is under way. Fails if the volume does not answer.
+    /// Waits for the only request in flight, and returns whether it succeeded. Fails if the volume does not answer.
     fn succeeds(&mut self) -> anyhow::Result<bool> {
         let mut result = 0;
         self.volume.wait(|_, ended| result = ended)?;
         Ok(result >= 0)
     }
 
-    /// Answers what has completed.
+    /// Answers the completed requests. Returns the number of completions.
     fn complete(&mut self) -> anyhow::Result<usize> {
         let mut done = [None; SLOTS];
         let (mut count, slots) = (0, &mut self.slots);
         self.volume.poll(|slot, result| {
-            // It is over, also if one before it can not be answered.
+            // Free the slot now, because the reply to an earlier request may fail.
             done[count] = slots[slot].take().map(|request| (slot, request, result));
             count += 1;
         })?;
         for (slot, request, result) in done.into_iter().flatten() {
             let failed = result < 0;
             if !failed && request.needs_flush() {
-                // It is durable once a flush has followed, which takes its place.
+                // A FUA request is durable only after a flush, which reuses its slot.
                 self.volume.flush(slot);
                 self.slots[slot] = Some(Request {
                     kind: Kind::Flush,
@@ -341,7 +341,7 @@ impl Session<'_> {
         Ok(count)
     }
 
-    /// Waits until nothing is under way. Nobody is answered any more.
+    /// Waits for all requests in flight, without sending replies.
     fn drain(&mut self) -> anyhow::Result<()> {
         let mut left = self.slots.iter_mut().filter_map(Option::take).count();
         while left > 0 {

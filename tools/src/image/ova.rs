@@ -1,4 +1,4 @@
-//! The disk in an OVA: that is a tar archive with a description and VMDK images, which are read where they are.
+//! Finds the disk in an OVA, a tar archive with a description and VMDK images. The image is read without extracting it.
 
 use std::fs::File;
 
@@ -6,12 +6,12 @@ use anyhow::{Context, Result, bail};
 
 use super::format::{Place, read_at};
 
-/// A tar archive consists of such blocks: a header, then the content, padded.
+/// The block size of tar. Each file has a header block, followed by its content padded to whole blocks.
 const BLOCK: u64 = 512;
-/// Most files in an archive: appliances have a handful.
+/// Maximum number of files in an archive. Appliances have only a few.
 const FILES_MAX: usize = 1000;
 
-/// The only VMDK in an archive.
+/// Finds the only VMDK in an archive.
 pub(super) fn disk(file: &File, name: &str) -> Result<Place> {
     let mut disks = Vec::new();
     let mut at = 0;

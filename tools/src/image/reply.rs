@@ -46,7 +46,7 @@ impl Reply {
         to.write_all(data)
     }
 
-    /// Sends the ranges of `data` that are zeros and that are not, or only the first range.
+    /// Sends the zero and non-zero ranges of `data`, or only the first range.
     pub(super) fn block_status(&self, to: &mut impl Write, data: &[u8], only_first: bool) -> io::Result<()> {
         let extents: Vec<_> = data
             .chunks(EXTENT)

@@ -1,4 +1,4 @@
-//! Ends a long copy when somebody wants that, in good order: nothing half-made stays behind.
+//! Lets a signal cancel a long copy without leaving a partial volume or file.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -10,14 +10,14 @@ use anyhow::{Result, bail};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
-/// How long a wait lasts before it is looked whether somebody wants an end.
+/// The interval at which a waiting thread checks for a stop signal.
 pub(super) const NOTICED: Duration = Duration::from_millis(200);
 
 static ASKED: OnceLock<Arc<AtomicBool>> = OnceLock::new();
 /// Whether the copy is over, so that signals end the process again.
 static OVER: OnceLock<Arc<AtomicBool>> = OnceLock::new();
 
-/// From now on signals do not end the process: [`check`] does.
+/// Installs handlers for the stop signals. A signal then makes [`check`] fail instead of ending the process.
 pub(crate) fn heed() -> Result<()> {
     let (asked, over) = (ASKED.get_or_init(Arc::default), OVER.get_or_init(Arc::default));
     let signals = [SIGINT, SIGTERM, SIGHUP];
@@ -28,7 +28,7 @@ pub(crate) fn heed() -> Result<()> {
     Ok(())
 }
 
-/// Whether the process was started to ignore a signal: `nohup` does that, and a script that goes on beside it.
+/// Whether the process ignores a signal, as it does under `nohup` or as a background job of a script.
 fn is_ignored(signal: i32) -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -36,7 +36,7 @@ fn is_ignored(signal: i32) -> bool {
     ignored.is_some_and(|bits| (bits >> (signal - 1)) & 1 == 1)
 }
 
-/// From now on signals end the process as usual: nothing half-made is left to care for. Fails if one came before.
+/// Lets signals end the process again, once no cleanup is needed. Fails if a stop signal has already arrived.
 pub(crate) fn no_more() -> Result<()> {
     OVER.get_or_init(Arc::default).store(true, Ordering::Relaxed);
     check()
@@ -46,7 +46,7 @@ pub(super) fn asked() -> bool {
     ASKED.get().is_some_and(|asked| asked.load(Ordering::Relaxed))
 }
 
-/// Fails once somebody wants an end.
+/// Fails if a stop signal has arrived.
 pub(super) fn check() -> Result<()> {
     if asked() {
         bail!("interrupted");
@@ -54,7 +54,7 @@ pub(super) fn check() -> Result<()> {
     Ok(())
 }
 
-/// Waits until something is to be read. Fails if somebody wants an end before.
+/// Waits until `from` is readable. Fails if a stop signal arrives first.
 pub(crate) fn await_input(from: &impl AsFd) -> Result<()> {
     while !is_readable(from, NOTICED)? {
         check()?;
@@ -62,7 +62,7 @@ pub(crate) fn await_input(from: &impl AsFd) -> Result<()> {
     Ok(())
 }
 
-/// Whether something is to be read, or was within that time.
+/// Whether `from` is readable, or becomes readable within `wait`.
 pub(super) fn is_readable(from: &impl AsFd, wait: Duration) -> io::Result<bool> {
     let mut fds = [PollFd::new(from, PollFlags::IN)];
     let wait = Timespec::try_from(wait).map_err(io::Error::other)?;
@@ -78,8 +78,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signal_that_is_ignored_is_known() {
-        // Programs in Rust begin so.
+    fn an_ignored_signal_is_detected() {
+        // The Rust runtime ignores SIGPIPE at startup.
         assert!(is_ignored(signal_hook::consts::SIGPIPE));
         assert!(!is_ignored(signal_hook::consts::SIGCHLD));
     }

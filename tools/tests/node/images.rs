@@ -81,7 +81,7 @@ fn images_of_all_formats_can_be_imported_and_exported() {
         ("vhd", "vpc"),
     ] {
         let image = place.str(&format!("a.{format}"));
-        // A VHD has its own idea of a disk's size, unless it is forced.
+        // Without `force_size`, `qemu-img` rounds the size of a VHD to a disk geometry.
         let options: &[&str] = if format == "vhd" {
             &["-o", "force_size=on"]
         } else {
@@ -111,21 +111,21 @@ fn images_of_all_formats_can_be_imported_and_exported() {
     assert_eq!(node.terminate(), Some(0));
 }
 
-/// Packs a VMDK of this place into an OVA.
+/// Packs a VMDK from the test directory into an OVA.
 fn ova(place: &Place, vmdk: &str) -> String {
     let ova = place.str("a.ova");
     tool("tar", &["-cf", &ova, "-C", &place.str(""), vmdk]);
     ova
 }
 
-/// This measures the peak resident memory of the command and of each program that it runs. A limit on the address space would
-/// count the unused stacks of `qemu-img`, whose number depends on the load.
+/// This test measures the peak resident memory of the command and of each program that it runs. A limit on the address
+/// space would count the unused stacks of `qemu-img`, whose number depends on the load.
 #[test]
 fn full_images_of_all_formats_need_less_memory_than_a_tenth_of_their_size() {
     const BYTES: u64 = 640 << 20;
     let place = Place::new();
     let node = Node::start(&["--disk", "mem:2G", "--state", &place.str("state")]);
-    // On a disk, so many writes would hold up the tests that run beside this one.
+    // On a disk, so many writes would slow down concurrent tests.
     let files = match rustix::fs::statvfs("/dev/shm") {
         Ok(memory) if memory.f_bavail * memory.f_frsize > 4 * BYTES => tempfile::tempdir_in("/dev/shm"),
         _ => tempfile::tempdir(),
@@ -366,7 +366,7 @@ fn nbd_clients_can_use_a_volume() {
         (export["export-size"].as_u64(), export["is_read_only"].as_bool()),
         (Some(SIZE + 4096), Some(true))
     );
-    // The copy and the comparison below skip what is reported as zeros, so they fail if data is reported so.
+    // The copy and the comparison below skip ranges reported as zeros, so they fail if such a range has data.
     let map: Vec<serde_json::Value> =
         serde_json::from_str(&tool("nbdinfo", &["--map", "--json", uri])).unwrap();
     assert!(
@@ -384,7 +384,7 @@ fn nbd_clients_can_use_a_volume() {
         .output()
         .unwrap();
     assert!(!refused.status.success());
-    // A client that says nothing more does not keep it from its end.
+    // A stalled client must not prevent the server from exiting.
     let mut silent = UnixStream::connect(&socket).unwrap();
     silent.read_exact(&mut [0; 18]).unwrap();
     assert_eq!(server.terminate(), Some(0));
@@ -392,7 +392,7 @@ fn nbd_clients_can_use_a_volume() {
     assert!(!place.path("nbd.sock").exists());
 
     let (server, _) = serve(&["--writable"]);
-    // A write that is longer than usual, a durable one, zeroing and a discard.
+    // The commands are a write longer than a slot, a FUA write, a zeroing and a discard.
     let commands = [
         "write -P 5 0 30M",
         "write -f -P 6 512 1k",
