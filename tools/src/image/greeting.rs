@@ -170,7 +170,12 @@ fn answer_contexts(client: &mut impl Write, offer: &Offer, option: u32, mut data
         }
     };
     if matched {
-        let context = [&ALLOCATION_CONTEXT.to_be_bytes(), NAME].concat();
+        let id = if option == option::SET_META_CONTEXT {
+            ALLOCATION_CONTEXT
+        } else {
+            0
+        };
+        let context = [&id.to_be_bytes(), NAME].concat();
         answer(client, option, reply::META_CONTEXT, &context)?;
     }
     answer(client, option, end, &[])?;

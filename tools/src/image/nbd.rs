@@ -206,7 +206,7 @@ impl Session<'_> {
             {
                 match Request::receive(&mut self.stream)? {
                     None => return Ok(()),
-                    Some(request) if request.kind == Kind::Disconnect => return Ok(()),
+                    Some(request) if request.kind == Kind::Disconnect => return self.complete_all(),
                     Some(request) => self.begin(free, request)?,
                 }
                 (spins, moved) = (0, Instant::now());
@@ -253,8 +253,8 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Runs and answers a request that is too long to run concurrently with others.
-    fn alone(&mut self, request: Request) -> anyhow::Result<()> {
+    /// Waits for all requests in flight, and answers them.
+    fn complete_all(&mut self) -> anyhow::Result<()> {
         let mut end = Instant::now() + TIMEOUT;
         while self.slots.iter().any(Option::is_some) {
             if self.complete()? > 0 {
@@ -262,6 +262,12 @@ impl Session<'_> {
             }
             self.volume.in_time(end)?;
         }
+        Ok(())
+    }
+
+    /// Runs and answers a request that is too long to run concurrently with others.
+    fn alone(&mut self, request: Request) -> anyhow::Result<()> {
+        self.complete_all()?;
         let (at, len) = (request.at, request.len as usize);
         let mut succeeded = true;
         match request.kind {

@@ -392,6 +392,22 @@ fn nbd_clients_can_use_a_volume() {
     assert!(!place.path("nbd.sock").exists());
 
     let (server, _) = serve(&["--writable"]);
+    // A durable write is answered although the request to disconnect follows it at once.
+    let request = |flags: u8, kind: u8, len: u32| {
+        [
+            &[0x25, 0x60, 0x95, 0x13, 0, flags, 0, kind][..],
+            &[0; 16],
+            &len.to_be_bytes(),
+        ]
+        .concat()
+    };
+    let greeting = b"\0\0\0\x03IHAVEOPT\0\0\0\x01\0\0\0\0".to_vec();
+    let (mut client, mut answers) = (UnixStream::connect(&socket).unwrap(), Vec::new());
+    client
+        .write_all(&[greeting, request(1, 1, 512), vec![5; 512], request(0, 2, 0)].concat())
+        .unwrap();
+    client.read_to_end(&mut answers).unwrap();
+    assert_eq!(answers[28..], [&[0x67, 0x44, 0x66, 0x98][..], &[0; 12]].concat());
     // The commands are a write longer than a slot, a FUA write, a zeroing and a discard.
     let commands = [
         "write -P 5 0 30M",
