@@ -175,14 +175,14 @@ impl Disks {
             return Some(format!(
                 "the node's directory was restored from a backup that is older than a volume on disk {name}. That disk may \
                  have the newest data of other volumes too, so no volume is served. Stop the node, and restore a backup \
-                 that was made after the last volume was created. If there is none, `unibody disk remove {disk}` \
+                 that was made after the last volume was created. If there is none, `unibody disk remove {disk} --lost` \
                  continues without the disk, and without all data that only it has"
             ));
         }
         let missing = missing.first()?;
         if up.is_empty() && !state.volumes.is_empty() {
             return Some(
-                "no disk of this node is in service: volumes wait until a disk returns or is added".into(),
+                "no disk of this node is in service: volumes wait until a disk returns or is added, and no node can join".into(),
             );
         }
         let mut volumes = state.volumes.values();
@@ -190,7 +190,8 @@ impl Disks {
         is_needed.then(|| {
             format!(
                 "the node's directory was restored from a backup, and disk {missing}, which is not in service, may have newer data: volumes wait \
-                 for it. If it is gone for good, remove it with `unibody disk remove {missing}`"
+                 for it. If it is gone for good, remove it with `unibody disk remove {missing}`, with `--lost` if it has \
+                 the only copy of some data"
             )
         })
     }
