@@ -254,13 +254,13 @@ pub(crate) struct ExportArgs {
     /// The format [default: what the name says, else raw].
     #[arg(long, value_enum)]
     format: Option<Format>,
-    /// Replace a file that is there.
+    /// Overwrite an existing file.
     #[arg(long)]
     force: bool,
     /// Serve the volume on this socket for programs that speak NBD, until the command is interrupted.
     #[arg(long, value_name = "SOCKET", conflicts_with_all = ["to", "format", "force"])]
     nbd: Option<PathBuf>,
-    /// They may change it.
+    /// Let NBD clients write to the volume.
     #[arg(long, requires = "nbd")]
     writable: bool,
     #[command(flatten)]
