@@ -34,7 +34,7 @@ struct Machine(LinuxGuest);
 impl Machine {
     #[track_caller]
     fn run(&mut self, line: &str) -> String {
-        let line = format!("cd /root; DISK=/dev/vdc; set -e; {line}");
+        let line = format!("cd /srv; DISK=/dev/vdc; set -e; {line}");
         match self.0.must(&line, TIMEOUT) {
             Ok(output) => output.trim().to_owned(),
             Err(error) => panic!("{error:#}\n{}", self.0.must("journalctl -n 60", TIMEOUT).unwrap()),
@@ -45,7 +45,7 @@ impl Machine {
     #[track_caller]
     fn wait_for(&mut self, vm: &str, word: &str) {
         let line = format!(
-            "timeout 30 sh -c 'until tail -n 1 /root/{vm}.log | grep {word}; do sleep 2; done' || ! journalctl -n 40"
+            "timeout 30 sh -c 'until tail -n 1 /srv/{vm}.log | grep {word}; do sleep 2; done' || ! journalctl -n 40"
         );
         retry(|| self.0.must(&line, TIMEOUT));
     }
@@ -67,8 +67,8 @@ fn archive(dir: &Path) -> PathBuf {
     // After the power button `saves` needs its volume once more. `deaf` ignores the button.
     for (name, mode, network) in [("saves", "save", "lan"), ("deaf", "hold", "default")] {
         let text = format!(
-            "name = '{name}'\nmemory = '64M'\naccelerator = 'tcg'\nserial_log = '/root/{name}.log'\n\
-             [boot]\nkernel = '/root/pvh'\ncmdline = '{mode} x'\n[[volumes]]\nname = '{name}'\n[[networks]]\nnetwork = '{network}'\n"
+            "name = '{name}'\nmemory = '64M'\naccelerator = 'tcg'\nserial_log = '/srv/{name}.log'\n\
+             [boot]\nkernel = '/srv/pvh'\ncmdline = '{mode} x'\n[[volumes]]\nname = '{name}'\n[[networks]]\nnetwork = '{network}'\n"
         );
         fs::write(files.join(format!("{name}.toml")), text).unwrap();
     }
@@ -173,7 +173,7 @@ fn upgrade_and_restart(machine: &mut Machine) {
 fn reboot(mut machine: Machine) {
     machine.run(
         "cd /run/systemd/system; mkdir unibody.service.d; \
-         printf '[Service]\\nExecStopPost=mv /root/saves.log /root/before.log\\n' >unibody.service.d/log.conf; systemctl daemon-reload",
+         printf '[Service]\\nExecStopPost=mv /srv/saves.log /srv/before.log\\n' >unibody.service.d/log.conf; systemctl daemon-reload",
     );
     machine.0.end("systemctl reboot", TIMEOUT).unwrap();
 }
