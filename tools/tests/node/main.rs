@@ -204,7 +204,7 @@ fn errors_say_what_to_do() {
     );
     says(
         fails(&["bench", &place.str("nobody.sock")]),
-        "is a node serving it?",
+        "check whether a node serves the volume there",
     );
 }
 
