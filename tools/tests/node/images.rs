@@ -366,7 +366,7 @@ fn nbd_clients_can_use_a_volume() {
         (export["export-size"].as_u64(), export["is_read_only"].as_bool()),
         (Some(SIZE + 4096), Some(true))
     );
-    // The copy and the comparison below skip ranges reported as zeros, so they fail if such a range has data.
+    // `nbdcopy` skips ranges that are reported as zeros, so its copy differs if they have data.
     let map: Vec<serde_json::Value> =
         serde_json::from_str(&tool("nbdinfo", &["--map", "--json", uri])).unwrap();
     assert!(
