@@ -6,7 +6,7 @@ use crate::planted::{self, Bug};
 use crate::replica::Request;
 
 use super::chunk::slots;
-use super::plan::{Plan, Source, Terms, VIEWS_MAX, View, plan};
+use super::plan::{Plan, Source, Terms, VIEWS_MAX, View, agree, plan};
 use super::requests::Step;
 use super::task::Stage;
 use super::{Effect, Mirror};
@@ -19,6 +19,9 @@ impl Mirror {
         let c = self.tasks[t].chunk;
         let rebooted = self.chunks[c as usize].rebooted;
         let task = &mut self.tasks[t];
+        if task.given_up == 0 && agree(task.digests.iter().flatten().map(|digest| &**digest)) {
+            return self.finish_region(t, out);
+        }
         let mut views_at = [0u8; VIEWS_MAX];
         let mut n = 0;
         for slot in slots(task.members) {

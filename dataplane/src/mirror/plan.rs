@@ -10,7 +10,7 @@
 //! forget the record of an empty extent at any time.
 
 use crate::checksum::crc32c;
-use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask};
+use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION};
 use crate::planted::{self, Bug};
 use crate::replica::{ExtentDigest, ExtentImage};
 
@@ -93,6 +93,13 @@ fn good(digest: &ExtentDigest, b: usize) -> bool {
 
 fn found(digest: &ExtentDigest, b: usize) -> Option<u32> {
     (digest.bad >> b & 1 != 0 && digest.unreadable >> b & 1 == 0).then_some(digest.found[b])
+}
+
+/// Whether the replicas have equal records and no bad block in any extent, so that no plan would change them.
+pub(super) fn agree<'a>(mut replicas: impl Iterator<Item = &'a [ExtentDigest; EXTENTS_PER_REGION]>) -> bool {
+    let Some(first) = replicas.next() else { return false };
+    let is_equal = |(a, b): (&ExtentDigest, &ExtentDigest)| b.bad == 0 && same(&a.image, &b.image);
+    first.iter().all(|extent| extent.bad == 0) && replicas.all(|other| first.iter().zip(other).all(is_equal))
 }
 
 /// Plans an extent. Returns none if there is no in-sync replica.

@@ -279,7 +279,7 @@ fn replay(io: &mut dyn BlockIo, loaded: &mut Loaded, findings: &mut Findings) ->
     let mut highest = stopped;
     let mut rotten = nonsense;
     let mut at = 0;
-    let mut stride = vec![0; STRIDE];
+    let mut stride = stride_for(ring);
     while at < ring {
         let count = (ring - at).min((STRIDE / BLOCK) as u64);
         let bytes = &mut stride[..count as usize * BLOCK];
@@ -320,6 +320,11 @@ fn replay(io: &mut dyn BlockIo, loaded: &mut Loaded, findings: &mut Findings) ->
     Ok(())
 }
 
+/// A buffer for reading so many blocks, a stride at a time.
+fn stride_for(blocks: u64) -> Vec<u8> {
+    vec![0; blocks.min((STRIDE / BLOCK) as u64) as usize * BLOCK]
+}
+
 /// Reads a page of records. An unreadable page is filled with invalid bytes, so that all its records count as damaged.
 fn read_records(io: &mut dyn BlockIo, offset: u64, page: &mut [u8]) -> Result<(), IoError> {
     match io.read(offset, page) {
@@ -342,7 +347,7 @@ impl Loaded {
     ) -> Result<(), IoError> {
         let pages = self.layout.record_pages;
         let mut page = 0;
-        let mut stride = vec![0; STRIDE];
+        let mut stride = stride_for(pages);
         while page < pages {
             let count = (pages - page).min((STRIDE / BLOCK) as u64) as usize;
             let first = page as u32 * RECORDS_PER_PAGE as u32;

@@ -50,17 +50,17 @@ impl Cluster {
     /// Reconciles a node with the committed state.
     pub(super) fn reconcile(&mut self, node: usize) -> Checked {
         let now_ms = self.sites[node].clock(self.now) / 1000;
-        let Some(volume) = self.sites[node].state.volumes.get(NAME).cloned() else {
+        let Some((volume, config)) = self.sites[node].volume.clone() else {
             return Ok(());
         };
         self.open_accepted(node)?;
         let me = self.sites[node].id;
         for drive in 0..self.drives.len() {
             let entry = &self.drives[drive];
-            let known = self.sites[node].state.disks.get(&Disk(entry.uuid));
+            let known = || self.sites[node].state.disks.get(&Disk(entry.uuid));
             // A late report of an earlier boot may have replaced the current one. Then report the current one again.
             let wrong =
-                entry.node == node && entry.store.is_some() && known.is_some_and(|d| d.boot != entry.boot.0);
+                entry.node == node && entry.store.is_some() && known().is_some_and(|d| d.boot != entry.boot.0);
             let asked = |proposal: &super::consensus::PendingProposal| {
                 proposal.purpose == Purpose::Boot(drive) && proposal.life == self.sites[node].life
             };
@@ -71,7 +71,7 @@ impl Cluster {
         }
         if let Some(id) = self.sites[node].owner {
             if self.is_of(&volume, &self.owners[&id]) {
-                self.renewed(id, volume.to_config())?;
+                self.renewed(id, config.clone())?;
             }
             let Some(owner) = self.owners.get(&id) else {
                 return Ok(());
@@ -88,7 +88,6 @@ impl Cluster {
                 return self.end_owner(id, true);
             }
             if volume.generation == generation {
-                let config = volume.to_config();
                 let owner = self.owners.get_mut(&id).expect("the entry was found above");
                 if std::mem::replace(&mut owner.size, config.size) != config.size {
                     self.count("owner noticed a new size");
@@ -318,7 +317,7 @@ impl Cluster {
     fn may_read_from_one(&self, id: u64) -> bool {
         let owner = &self.owners[&id];
         let site = &self.sites[owner.node];
-        let volume = site.state.volumes.get(NAME);
+        let volume = site.volume.as_ref().map(|(volume, _)| volume);
         let mine = volume.is_some_and(|v| v.generation < owner.generation || self.is_of(v, owner));
         mine && self.leased(owner.node) || planted::on(Bug::LeaseIgnored)
     }
@@ -518,10 +517,8 @@ impl Cluster {
             drive.is_none_or(|d| self.drives[d].span.0 != slot.power)
         };
         let in_sync = |slot: &&Replica| slot.state == ReplicaState::InSync;
-        volume
-            .chunks
-            .iter()
-            .any(|slots| slots.iter().filter(in_sync).all(lost))
+        let mut lists = volume.chunks.lists();
+        lists.any(|(slots, _)| slots.iter().filter(in_sync).all(lost))
     }
 
     /// Takes a disk from an owner because it has not answered for too long. Later answers are ignored.

@@ -80,6 +80,8 @@ pub(super) struct Consensus {
     grants: BTreeMap<usize, u64>,
     barred: BTreeSet<usize>,
     pub(super) proposals: BTreeMap<u64, PendingProposal>,
+    /// The index of the log and the observed state for which the leader's last plan was empty. Plans depend on nothing else.
+    idle: Option<(usize, ObservedState)>,
     /// There is no quorum before this time.
     pub(super) stalled_until: u64,
     /// Whether a chunk has lost power (all its in-sync replicas) while the current owner had the volume.
@@ -317,6 +319,12 @@ impl Cluster {
             let _ = site.state.apply(&self.raft.log[site.applied]);
             site.applied += 1;
         }
+        if site.applied > before {
+            let volume = site.state.volumes.get(NAME);
+            let known = site.volume.take();
+            let known = known.filter(|(known, _)| volume.is_some_and(|volume| Arc::ptr_eq(known, volume)));
+            site.volume = known.or_else(|| volume.map(|volume| (Arc::clone(volume), volume.to_config())));
+        }
         let caught_up = site.applied > before && site.applied == self.raft.log.len();
         if caught_up && site.state != self.raft.state {
             return Err(format!(
@@ -440,8 +448,7 @@ impl Cluster {
     }
 
     fn lead(&mut self, leader: usize, clock: u64) {
-        let state = &self.sites[leader].state;
-        let Some(volume) = state.volumes.get(NAME) else {
+        let Some((volume, _)) = &self.sites[leader].volume else {
             return;
         };
         let (generation, owner) = (volume.generation, volume.owner);
@@ -487,7 +494,10 @@ impl Cluster {
         let told = |drive: &&Drive| self.can_talk(leader, drive.node);
         let older = self.drives.iter().filter(told).filter_map(|drive| drive.older);
         observed.older = older.collect();
-        let state = &self.sites[leader].state;
+        let (state, applied) = (&self.sites[leader].state, self.sites[leader].applied);
+        if matches!(&self.raft.idle, Some(idle) if idle.0 == applied && idle.1 == observed) {
+            return;
+        }
         let mut commands = plan_evacuation(state, &observed);
         // Disks are not forgotten here: the simulator still looks up their records.
         commands.retain(|command| !matches!(command, Command::ForgetDisk { .. }));
@@ -507,6 +517,7 @@ impl Cluster {
                 });
             }
         }
+        self.raft.idle = commands.is_empty().then_some((applied, observed));
         for command in commands {
             match command {
                 Command::Move { .. } => self.count("replicas moved"),

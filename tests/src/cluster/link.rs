@@ -11,12 +11,13 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use unibody_dataplane::ids::BLOCK;
-use unibody_dataplane::memory::{Arena, Payload};
+use unibody_dataplane::memory::Payload;
 use unibody_dataplane::mirror::RequestId;
 use unibody_dataplane::planted::{self, Bug};
 use unibody_dataplane::replica::{Header, Reply, Request, Status};
 
 use super::world::{Cluster, Event, Job};
+use crate::sim::buffer::Buffer;
 use crate::sim::disk::{gather, scatter};
 use crate::sim::trace::brief;
 use crate::sim::world::{Checked, note};
@@ -31,13 +32,13 @@ pub(super) enum Message {
         turn: u64,
         header: Header,
         request: Request,
-        memory: Option<Arena>,
+        memory: Option<Buffer>,
     },
     Answer {
         place: u32,
         order: u64,
         reply: Reply,
-        memory: Option<Arena>,
+        memory: Option<Buffer>,
     },
     /// The connection is open. Identifies the peer's process, and lists its disks with their boots.
     Welcome { life: u64, drives: Vec<(usize, u64)> },
@@ -221,7 +222,7 @@ impl Cluster {
                 (pending.order, pending.turn, pending.header, pending.request);
             let (data, pages, mask) = request_data(&request);
             let memory = data.map(|data| {
-                let mut memory = Arena::new(pages).expect("memory for a message should be allocated");
+                let mut memory = Buffer::new(pages);
                 for block in (0..pages).filter(|block| mask >> block & 1 != 0) {
                     let bytes = gather(data.advance(block * BLOCK), BLOCK);
                     memory.bytes_mut(block, 1).copy_from_slice(&bytes);
@@ -387,7 +388,7 @@ impl Cluster {
             return Ok(());
         }
         let request = match &memory {
-            Some(memory) => with_memory(request, memory.payload(0)),
+            Some(memory) => with_memory(request, memory.payload()),
             None => request,
         };
         let job = Job::Remote {
@@ -411,7 +412,7 @@ impl Cluster {
         (place, order): (u32, u64),
         drive: usize,
         request: Request,
-        memory: Option<Arena>,
+        memory: Option<Buffer>,
         reply: Reply,
     ) -> Checked {
         let link = self.link(from, to);
@@ -458,7 +459,7 @@ impl Cluster {
         to: usize,
         (place, order): (u32, u64),
         reply: Reply,
-        memory: Option<Arena>,
+        memory: Option<Buffer>,
     ) -> Checked {
         let link = self.link(from, to);
         let pending = link

@@ -44,7 +44,7 @@ pub fn run(profile: Profile, trace: bool) -> Run {
     Run {
         verdict,
         stats: cluster.stats.clone(),
-        trace: cluster.hash(),
+        trace: cluster.hash,
     }
 }
 

@@ -6,10 +6,11 @@
 
 use unibody_dataplane::checksum::crc32c;
 use unibody_dataplane::ids::{BLOCK, CHUNK};
-use unibody_dataplane::memory::{Arena, Payload};
+use unibody_dataplane::memory::Payload;
 use unibody_dataplane::mirror::{OpError, OpId, OpKind};
 
 use super::world::{Cluster, Event};
+use crate::sim::buffer::Buffer;
 use crate::sim::disk::{SECTOR, gather};
 use crate::sim::work::{SECTORS, stamp, writer_of};
 use crate::sim::world::{Checked, note};
@@ -21,7 +22,7 @@ pub(super) struct Op {
     end: u64,
     begun: u64,
     id: u64,
-    memory: Arena,
+    memory: Buffer,
     crcs: Vec<u32>,
     answered: bool,
 }
@@ -70,7 +71,7 @@ impl Cluster {
         let (id, begun) = (self.ids << 8 | 0xa5, self.clock);
         let blocks = (end.div_ceil(SECTORS) - first / SECTORS) as usize;
         let data = matches!(kind, OpKind::Read | OpKind::Write);
-        let memory = Arena::new(if data { blocks } else { 1 }).map_err(|e| e.to_string())?;
+        let memory = Buffer::new(if data { blocks } else { 1 });
         let op = Op {
             kind,
             first,
@@ -118,7 +119,7 @@ impl Cluster {
             }
             OpKind::Zero { .. } | OpKind::Flush => {}
         }
-        let (data, crcs) = (op.memory.payload(0), op.crcs.clone());
+        let (data, crcs) = (op.memory.payload(), op.crcs.clone());
         let (offset, len) = (first * SECTOR as u64, (end - first) * SECTOR as u64);
         self.mirror(owner, |mirror, out| {
             mirror.submit(OpId(slot), kind, offset, len, data, &crcs, out)
@@ -163,7 +164,7 @@ impl Cluster {
         }
     }
 
-    /// After the data plane has died and its guest has not: removes the answered operations writer_of memory was not
+    /// After the data plane has died and its guest has not: removes the answered operations whose memory was not
     /// released. That memory stays unchanged.
     pub(super) fn remove_answered(&mut self, node: usize) {
         for (slot, op) in std::mem::take(&mut self.sites[node].ops) {

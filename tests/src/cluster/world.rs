@@ -3,14 +3,14 @@
 //! An event carries the number of the boot, process or connection that it belongs to, and is dropped if that has ended.
 //! Events of a paused process wait until it resumes.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use unibody_control::planner;
-use unibody_control::state::{Applied, Command, FORMAT, NodeId, OlderDisk, Refused, State};
+use unibody_control::state::{Applied, Command, FORMAT, NodeId, OlderDisk, Refused, State, Volume};
+use unibody_dataplane::config::VolumeConfig;
 use unibody_dataplane::ids::{BootId, DiskUuid, PowerId};
-use unibody_dataplane::memory::{Arena, Payload};
+use unibody_dataplane::memory::Payload;
 use unibody_dataplane::mirror::{Mirror, RequestId};
 use unibody_dataplane::replica::{Header, Reply, Request};
 use unibody_dataplane::store::{Position, Store};
@@ -21,9 +21,12 @@ use super::link::Link;
 use super::profile::Profile;
 use super::work::Op;
 use crate::checker::Checker;
+use crate::sim::buffer::Buffer;
 use crate::sim::disk::{Image, VirtualDisk};
 use crate::sim::profile::Damage;
+use crate::sim::events::Events;
 use crate::sim::random::Random;
+use crate::sim::trace::mix;
 use crate::sim::work::Guest;
 use crate::sim::world::{Checked, Stats};
 
@@ -138,7 +141,7 @@ pub(super) enum Job {
         place: u32,
         order: u64,
         request: Request,
-        memory: Option<Arena>,
+        memory: Option<Buffer>,
     },
     Oracle,
 }
@@ -198,6 +201,8 @@ pub(super) struct Site {
     /// The control state on this node, and the number of commands that it has applied.
     pub(super) state: State,
     pub(super) applied: usize,
+    /// The volume in that state, and its configuration.
+    pub(super) volume: Option<(Arc<Volume>, VolumeConfig)>,
     /// Whether it is cut off from the consensus.
     pub(super) isolated: bool,
     /// The end of its lease, by its own clock.
@@ -233,11 +238,9 @@ pub(super) struct Cluster {
     pub(super) now: u64,
     /// The time that the checker uses. It increases with every event that the checker has to order.
     pub(super) clock: u64,
-    serial: u64,
-    heap: BinaryHeap<Reverse<(u64, u64, usize)>>,
-    events: Vec<Option<Event>>,
-    spare: Vec<usize>,
-    hasher: blake3::Hasher,
+    events: Events<Event>,
+    /// The hash of all events so far.
+    pub(super) hash: u64,
     pub(super) trace: bool,
     pub(super) sites: Vec<Site>,
     pub(super) drives: Vec<Drive>,
@@ -282,11 +285,8 @@ impl Cluster {
             profile,
             now: 0,
             clock: 1,
-            serial: 0,
-            heap: BinaryHeap::new(),
-            events: Vec::new(),
-            spare: Vec::new(),
-            hasher: blake3::Hasher::new(),
+            events: Events::new(),
+            hash: 1,
             trace,
             sites: Vec::new(),
             drives: Vec::new(),
@@ -360,6 +360,7 @@ impl Cluster {
             power: PowerId(self.random.name()),
             state: State::default(),
             applied: 0,
+            volume: None,
             isolated: false,
             lease_until: 0,
             renew_at: 0,
@@ -417,11 +418,6 @@ impl Cluster {
         });
     }
 
-    /// The hash of all events so far.
-    pub(super) fn hash(&self) -> [u8; 32] {
-        *self.hasher.finalize().as_bytes()
-    }
-
     /// Counts a fault or rare event.
     pub(super) fn count(&mut self, event: &'static str) {
         *self.stats.seen.entry(event).or_default() += 1;
@@ -433,9 +429,7 @@ impl Cluster {
 
     /// Adds an event to the hash of the run.
     pub(super) fn mark(&mut self, words: &[u64]) {
-        for word in words {
-            self.hasher.update(&word.to_le_bytes());
-        }
+        self.hash = mix(self.hash, words);
     }
 
     /// A new number, unique in the run.
@@ -445,13 +439,7 @@ impl Cluster {
     }
 
     pub(super) fn at(&mut self, time: u64, event: Event) {
-        self.serial += 1;
-        let place = self.spare.pop().unwrap_or_else(|| {
-            self.events.push(None);
-            self.events.len() - 1
-        });
-        self.events[place] = Some(event);
-        self.heap.push(Reverse((time, self.serial, place)));
+        self.events.add(time, event);
     }
 
     pub(super) fn after(&mut self, delay: u64, event: Event) {
@@ -473,9 +461,7 @@ impl Cluster {
 
     /// Handles the next event.
     pub(super) fn step(&mut self) -> Checked {
-        let Reverse((time, _, place)) = self.heap.pop().ok_or("no event is left")?;
-        let event = self.events[place].take().expect("an event should happen once");
-        self.spare.push(place);
+        let (time, event) = self.events.pop().ok_or("no event is left")?;
         self.now = time;
         self.stats.events += 1;
         self.stats.virtual_ms = time / 1000;

@@ -43,11 +43,10 @@ impl Blocks {
         })
     }
 
-    /// Whether these blocks lie in groups that were never changed.
-    pub(super) fn are_untouched(&self, blocks: Range<usize>) -> bool {
-        self.groups[blocks.start / GROUP..blocks.end.div_ceil(GROUP)]
-            .iter()
-            .all(Vec::is_empty)
+    /// Whether all of these blocks read as zeros.
+    pub(super) fn are_zero(&self, mut blocks: Range<usize>) -> bool {
+        let groups = &self.groups[blocks.start / GROUP..blocks.end.div_ceil(GROUP)];
+        groups.iter().all(Vec::is_empty) || blocks.all(|block| self[block].is_none())
     }
 
     /// The numbers of the blocks that are not zero, in order.

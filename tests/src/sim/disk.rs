@@ -12,6 +12,7 @@
 //!
 //! The disk has no notion of time: the simulator draws when an I/O completes, and calls [`VirtualDisk::complete`].
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -27,6 +28,8 @@ use super::random::Random;
 
 /// Bytes that a device writes atomically.
 pub const SECTOR: usize = 512;
+
+static ZEROS: [u8; BLOCK] = [0; BLOCK];
 
 /// A fault of one I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,18 +111,16 @@ pub(crate) fn scatter(data: Payload, bytes: &[u8]) {
 }
 
 fn content(bytes: &[u8]) -> Content {
-    if bytes == [0; BLOCK] {
+    if bytes == ZEROS {
         return None;
     }
-    Some(Rc::new(
-        bytes.try_into().expect("the slice should be a whole block"),
-    ))
+    let block = Rc::<[u8]>::from(bytes).try_into();
+    Some(block.expect("the slice should be a whole block"))
 }
 
 fn torn(old: &Content, new: &Content, random: &mut Random) -> Content {
-    let zero = [0; BLOCK];
-    let mut bytes = old.as_ref().map_or(zero, |b| **b);
-    let new = new.as_ref().map_or(zero, |b| **b);
+    let mut bytes = *old.as_deref().unwrap_or(&ZEROS);
+    let new = new.as_deref().unwrap_or(&ZEROS);
     let mask = random.draw();
     for s in 0..BLOCK / SECTOR {
         if mask >> s & 1 == 1 {
@@ -262,7 +263,8 @@ impl VirtualDisk {
     fn changes(flying: &Flying) -> Vec<(u64, Content)> {
         match flying.io {
             Io::Write { offset, len, data } => {
-                let bytes = flying.early.clone().unwrap_or_else(|| gather(data, len as usize));
+                let bytes = flying.early.as_deref();
+                let bytes = bytes.map_or_else(|| Cow::Owned(gather(data, len as usize)), Cow::Borrowed);
                 let first = offset / BLOCK as u64;
                 bytes
                     .chunks(BLOCK)
@@ -335,20 +337,23 @@ impl VirtualDisk {
                 }
             }
             Io::Read { offset, len, .. } | Io::Verify { offset, len } => {
-                let mut bytes = vec![0; len as usize];
-                if let Err(error) = self.fill(offset, &mut bytes) {
+                let first = offset / BLOCK as u64;
+                let blocks = (first..first + u64::from(len) / BLOCK as u64).map(|block| self.block(block));
+                if let Some(error) = blocks.clone().find_map(Result::err) {
                     completion.result = Err(error);
                     return completion;
                 }
                 let sums = match flying.io {
                     Io::Read { data, crcs, .. } => {
-                        scatter(data, &bytes);
+                        for (i, block) in blocks.clone().flatten().enumerate() {
+                            scatter(data.advance(i * BLOCK), block);
+                        }
                         crcs
                     }
                     _ => true,
                 };
                 if sums {
-                    for (crc, block) in completion.crcs.iter_mut().zip(bytes.chunks(BLOCK)) {
+                    for (crc, block) in completion.crcs.iter_mut().zip(blocks.flatten()) {
                         *crc = crc32c(block);
                     }
                 }
@@ -359,20 +364,11 @@ impl VirtualDisk {
         completion
     }
 
-    fn fill(&self, offset: u64, buf: &mut [u8]) -> Result<(), IoError> {
-        let first = offset / BLOCK as u64;
-        for (i, bytes) in buf.chunks_mut(BLOCK).enumerate() {
-            let block = first + i as u64;
-            if self.unreadable.contains(&block) {
-                return Err(IoError::Media);
-            }
-            match self.now.get(block as usize) {
-                Some(Some(data)) => bytes.copy_from_slice(&data[..]),
-                Some(None) => bytes.fill(0),
-                None => return Err(IoError::Media),
-            }
-        }
-        Ok(())
+    /// What a read of a block returns.
+    fn block(&self, block: u64) -> Result<&[u8; BLOCK], IoError> {
+        let content = self.now.get(block as usize);
+        let content = content.filter(|_| !self.unreadable.contains(&block));
+        Ok(content.ok_or(IoError::Media)?.as_deref().unwrap_or(&ZEROS))
     }
 
     /// The process that used the disk was killed. Any subset of its I/O in flight takes effect. The memory of the writes must
@@ -504,7 +500,10 @@ impl BlockIo for VirtualDisk {
 
     fn read(&mut self, offset: u64, buf: &mut [u8]) -> Result<(), IoError> {
         self.call()?;
-        self.fill(offset, buf)
+        for (bytes, block) in buf.chunks_mut(BLOCK).zip(offset / BLOCK as u64..) {
+            bytes.copy_from_slice(self.block(block)?);
+        }
+        Ok(())
     }
 
     fn write(&mut self, offset: u64, buf: &[u8]) -> Result<(), IoError> {
@@ -528,7 +527,8 @@ impl BlockIo for VirtualDisk {
 
     fn known_zero(&mut self, offset: u64, len: u64) -> bool {
         let blocks = offset as usize / BLOCK..((offset + len) as usize).div_ceil(BLOCK);
-        self.now.are_untouched(blocks)
+        let mut unreadable = self.unreadable.range(blocks.start as u64..blocks.end as u64);
+        unreadable.next().is_none() && self.now.are_zero(blocks)
     }
 
     fn flush(&mut self) -> Result<(), IoError> {

@@ -13,14 +13,16 @@
 //! The modules:
 //!
 //! * `random`: random numbers. `profile`: the parameters that a seed draws.
-//! * `world`: events, messages, the control state. `disk`, `blocks`: virtual disks. `work`: guests.
+//! * `world`, `events`: events, messages, the control state. `disk`, `blocks`: virtual disks. `work`, `buffer`: guests.
 //! * `process`: disks, process and power fail and return. `older`: disks that are replaced by older copies of themselves.
 //! * `oracle`: the checks at the end. `script`: short scripts with a crash at every device write.
 //!
 //! Threads, clocks, sockets, io_uring and virtqueues are not simulated. Other tests use the real ones.
 
 mod blocks;
+pub(crate) mod buffer;
 pub mod disk;
+pub(crate) mod events;
 mod older;
 pub(crate) mod oracle;
 mod process;
@@ -42,7 +44,7 @@ pub struct Run {
     /// Statistics.
     pub stats: Stats,
     /// Hash of the trace.
-    pub trace: [u8; 32],
+    pub trace: u64,
 }
 
 /// Runs a profile. If `trace` is true, prints the profile and every event.
@@ -55,7 +57,7 @@ pub fn run(profile: Profile, trace: bool) -> Run {
     Run {
         verdict,
         stats: world.stats.clone(),
-        trace: world.hash(),
+        trace: world.hash,
     }
 }
 
@@ -74,7 +76,7 @@ pub fn guarded(run: impl FnOnce() -> Run + std::panic::UnwindSafe) -> Run {
         Run {
             verdict: Err(format!("panicked: {}", text.unwrap_or_default())),
             stats: Stats::default(),
-            trace: [0; 32],
+            trace: 0,
         }
     })
 }

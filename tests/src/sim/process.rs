@@ -442,6 +442,10 @@ impl World {
     /// Moves replicas away from disks that are out or full.
     pub(super) fn agent(&mut self) -> Checked {
         self.rebuild_older()?;
+        let state = &self.control;
+        if state.disks_without_space().is_empty() && !self.nodes.iter().any(|node| node.gone) {
+            return Ok(());
+        }
         for node in 0..self.nodes.len() {
             let uuid = self.nodes[node].uuid;
             let volume = &self.control.volumes[NAME];
@@ -480,7 +484,8 @@ impl World {
         let is_lost = |slot: &Slot| {
             slot.state == SlotState::InSync && self.node(slot.disk).is_none_or(|n| self.nodes[n].gone)
         };
-        if self.config().chunks.iter().flatten().any(is_lost) {
+        let is_any_gone = self.nodes.iter().any(|node| node.gone);
+        if is_any_gone && self.config().chunks.lists().flat_map(|(slots, _)| slots).any(is_lost) {
             (p.power, p.disk_loss, p.flush_error) = (0, 0, 0);
         }
         let mut happens = |rate: u64| rate != 0 && self.random.below(rate) < 10;

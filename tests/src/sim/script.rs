@@ -85,7 +85,7 @@ pub fn play(script: &[Step], seed: u64, crash: Option<Crash>, trace: bool) -> (R
         Run {
             verdict,
             stats: world.stats.clone(),
-            trace: world.hash(),
+            trace: world.hash,
         }
     }));
     (run, points)

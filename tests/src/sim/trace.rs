@@ -3,6 +3,12 @@
 use unibody_dataplane::disk::Io;
 use unibody_dataplane::replica::{Reply, Request};
 
+/// Adds the numbers of an event to the hash of a run. Each step is a bijection, so one changed number changes the hash.
+pub(crate) fn mix(hash: u64, words: &[u64]) -> u64 {
+    let step = |hash: u64, word: &u64| (hash ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
+    words.iter().fold(hash, step)
+}
+
 /// Formats an answer for a trace.
 pub(crate) fn brief(reply: &Reply) -> String {
     match reply {

@@ -10,9 +10,10 @@ use std::collections::BTreeMap;
 use unibody_dataplane::checksum::crc32c;
 use unibody_dataplane::config::SlotState;
 use unibody_dataplane::ids::BLOCK;
-use unibody_dataplane::memory::{Arena, Payload};
+use unibody_dataplane::memory::Payload;
 use unibody_dataplane::mirror::{OpError, OpId, OpKind};
 
+use super::buffer::Buffer;
 use super::disk::SECTOR;
 use super::profile::{Damage, Profile};
 use super::random::Random;
@@ -30,7 +31,7 @@ pub(super) struct Op {
     end: u64,
     begun: u64,
     id: u64,
-    memory: Arena,
+    memory: Buffer,
     crcs: Vec<u32>,
     answered: bool,
     /// The owner and configuration under which it was submitted, if each of its chunks had only one replica left then.
@@ -40,7 +41,7 @@ pub(super) struct Op {
 /// The guest's operations in flight, and the number that are left.
 pub(crate) struct Guest {
     pub(super) ops: BTreeMap<u32, Op>,
-    buried: Vec<Arena>,
+    buried: Vec<Buffer>,
     pub(super) left: u64,
     pub(super) life: u64,
     ids: u64,
@@ -131,7 +132,7 @@ fn word(bytes: &[u8], at: usize) -> u64 {
 /// The id of the write that a sector's content comes from.
 pub(crate) fn writer_of(bytes: &[u8], sector: u64) -> Result<u64, String> {
     let id = word(bytes, 0);
-    if bytes == [0; SECTOR] {
+    if id == 0 && bytes == [0; SECTOR] {
         return Ok(0);
     }
     let mut expected = [0; SECTOR];
@@ -182,7 +183,7 @@ impl World {
         let (id, begun) = (self.guest.ids << 8 | 0xa5, self.clock);
         let blocks = (end.div_ceil(SECTORS) - first / SECTORS) as usize;
         let data = matches!(kind, OpKind::Read | OpKind::Write);
-        let memory = Arena::new(if data { blocks } else { 1 }).map_err(|e| e.to_string())?;
+        let memory = Buffer::new(if data { blocks } else { 1 });
         match kind {
             OpKind::Write => (first..end).for_each(|s| self.checker.begin(s, id, begun)),
             OpKind::Zero { .. } => (first..end).for_each(|s| self.checker.begin(s, 0, begun)),
@@ -234,7 +235,7 @@ impl World {
             }
             OpKind::Zero { .. } | OpKind::Flush => {}
         }
-        let (data, crcs) = (op.memory.payload(0), op.crcs.clone());
+        let (data, crcs) = (op.memory.payload(), op.crcs.clone());
         let (offset, len) = (first * SECTOR as u64, (end - first) * SECTOR as u64);
         self.mirror(|mirror, out| mirror.submit(OpId(slot), kind, offset, len, data, &crcs, out))
     }

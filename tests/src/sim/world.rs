@@ -3,8 +3,7 @@
 //! An event carries the number of the process or connection that it belongs to, and is dropped if that has ended. Messages
 //! between the mirror and one disk stay in order, in each direction. All others may overtake each other.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet};
 
 use unibody_control::planner;
 use unibody_control::state::{Applied, Command, FORMAT, NodeId, State};
@@ -18,9 +17,10 @@ use unibody_dataplane::store::{self, Position, Store, Tag};
 
 use super::disk::{Image, Mishap, VirtualDisk};
 use super::profile::{Damage, Profile};
+use super::events::Events;
 use super::random::Random;
 use super::script::Crash;
-use super::trace::{brief, brief_io, brief_request, digest};
+use super::trace::{brief, brief_io, brief_request, digest, mix};
 use super::work::Guest;
 use crate::checker::Checker;
 
@@ -177,11 +177,9 @@ pub struct World {
     pub(super) now: u64,
     /// The time that the checker uses. It increases with every event that the checker has to order.
     pub(super) clock: u64,
-    serial: u64,
-    heap: BinaryHeap<Reverse<(u64, u64, usize)>>,
-    events: Vec<Option<Event>>,
-    spare: Vec<usize>,
-    hasher: blake3::Hasher,
+    events: Events<Event>,
+    /// The hash of all events so far.
+    pub(super) hash: u64,
     pub(super) trace: bool,
     pub(super) control: State,
     pub(super) nodes: Vec<Node>,
@@ -258,11 +256,8 @@ impl World {
             profile,
             now: 0,
             clock: 1,
-            serial: 0,
-            heap: BinaryHeap::new(),
-            events: Vec::new(),
-            spare: Vec::new(),
-            hasher: blake3::Hasher::new(),
+            events: Events::new(),
+            hash: 1,
             trace,
             control,
             nodes,
@@ -322,11 +317,6 @@ impl World {
         }
     }
 
-    /// The hash of all events so far.
-    pub fn hash(&self) -> [u8; 32] {
-        *self.hasher.finalize().as_bytes()
-    }
-
     pub(super) fn count(&mut self, event: &'static str) {
         *self.stats.seen.entry(event).or_default() += 1;
     }
@@ -336,19 +326,11 @@ impl World {
     }
 
     pub(super) fn mark(&mut self, words: &[u64]) {
-        for word in words {
-            self.hasher.update(&word.to_le_bytes());
-        }
+        self.hash = mix(self.hash, words);
     }
 
     pub(super) fn at(&mut self, time: u64, event: Event) {
-        self.serial += 1;
-        let place = self.spare.pop().unwrap_or_else(|| {
-            self.events.push(None);
-            self.events.len() - 1
-        });
-        self.events[place] = Some(event);
-        self.heap.push(Reverse((time, self.serial, place)));
+        self.events.add(time, event);
     }
 
     pub(super) fn after(&mut self, delay: u64, event: Event) {
@@ -366,9 +348,7 @@ impl World {
 
     /// Handles the next event.
     pub(super) fn step(&mut self) -> Checked {
-        let Reverse((time, _, place)) = self.heap.pop().ok_or("no event is left")?;
-        let event = self.events[place].take().expect("an event should happen once");
-        self.spare.push(place);
+        let (time, event) = self.events.pop().ok_or("no event is left")?;
         self.now = time;
         self.stats.events += 1;
         self.handle(event)
