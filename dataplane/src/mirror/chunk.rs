@@ -259,6 +259,13 @@ impl Chunk {
         self.in_sync & !self.lost
     }
 
+    /// Whether an in-sync replica whose disk was lost is waited for instead of dropped. That is so while all trusted
+    /// replicas are suspect: it may have records that they lost.
+    pub(super) fn awaits(&self, slot: &Slot) -> bool {
+        let is_suspect = |i: u8| self.slots[usize::from(i)].suspect;
+        slot.lost == ReplicaFault::Disk && self.unsettled != 0 && slots(self.readable()).all(is_suspect)
+    }
+
     /// Slots of rebuilding replicas that are equal in the region.
     pub(super) fn equal(&self, region: u8) -> u8 {
         slots_where(self.active & !self.lost, |slot| {

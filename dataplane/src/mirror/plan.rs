@@ -97,7 +97,9 @@ fn found(digest: &ExtentDigest, b: usize) -> Option<u32> {
 
 /// Whether the replicas have equal records and no bad block in any extent, so that no plan would change them.
 pub(super) fn agree<'a>(mut replicas: impl Iterator<Item = &'a [ExtentDigest; EXTENTS_PER_REGION]>) -> bool {
-    let Some(first) = replicas.next() else { return false };
+    let Some(first) = replicas.next() else {
+        return false;
+    };
     let is_equal = |(a, b): (&ExtentDigest, &ExtentDigest)| b.bad == 0 && same(&a.image, &b.image);
     first.iter().all(|extent| extent.bad == 0) && replicas.all(|other| first.iter().zip(other).all(is_equal))
 }

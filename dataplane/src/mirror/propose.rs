@@ -7,7 +7,7 @@ use crate::config::{Change, Outcome, Proposal, SlotState};
 use crate::ids::BootId;
 use crate::planted::{self, Bug};
 
-use super::chunk::{ChangeKind, ReplicaFault, slots};
+use super::chunk::{ChangeKind, ReplicaFault};
 use super::set::ChunkSet;
 use super::{Effect, Mirror, Phase};
 
@@ -109,11 +109,7 @@ impl Mirror {
         let no_space = slot.lost.elsewhere();
         match slot.state {
             SlotState::InSync if slot.lost != ReplicaFault::No => {
-                // Keep this replica while all trusted ones are suspect: it may have records that they lost.
-                let whole = |slot: u8| !chunk.slots[usize::from(slot)].suspect;
-                let needed =
-                    slot.lost == ReplicaFault::Disk && chunk.unsettled != 0 && !slots(trusted).any(whole);
-                (trusted != 0 && !needed).then_some(ChangeKind::Stale { no_space })
+                (trusted != 0 && !chunk.awaits(slot)).then_some(ChangeKind::Stale { no_space })
             }
             SlotState::Rebuilding if slot.lost != ReplicaFault::No => Some(ChangeKind::Stale { no_space }),
             SlotState::InSync if disk.sealed && slot.recorded != disk.boot => {

@@ -7,6 +7,8 @@
 //! * No replica of the chunk kept its boot, but this one's disk is in the same power cycle. If no disk is, all replicas
 //!   are trusted together once all have answered. Either way, the regions in doubt are compared before the chunk is
 //!   used.
+//! * All trusted replicas are suspect, so this one was waited for. When it returns, all are evaluated together again, by
+//!   the rule above.
 //!
 //! At attach every replica begins lost, with the boot that the configuration recorded, so the same rules
 //! apply.
@@ -15,7 +17,7 @@ use crate::config::{Change, SLOTS_MAX, SlotState};
 use crate::ids::{BootId, REGIONS_PER_CHUNK};
 use crate::planted::{self, Bug};
 
-use super::chunk::ReplicaFault;
+use super::chunk::{ReplicaFault, slots};
 use super::piece::Stage;
 use super::{Effect, Mirror, Phase};
 
@@ -23,6 +25,9 @@ impl Mirror {
     /// Decides which lost replicas are trusted again.
     pub(super) fn accept(&mut self, c: u32, out: &mut Vec<Effect>) {
         let fresh = self.is_fresh(c);
+        if self.has_awaited_returned(c) {
+            self.lose_slots(c, self.chunks[c as usize].readable(), ReplicaFault::Disk);
+        }
         let chunk = &mut self.chunks[c as usize];
         let trusted = chunk.in_sync & !chunk.lost;
         let (mut back, mut kept, mut silent, mut clean) = (0u8, 0u8, 0u8, 0u8);
@@ -102,6 +107,18 @@ impl Mirror {
         }
     }
 
+    /// Whether a replica that was waited for has returned in another boot. It can neither rejoin the trusted replicas nor
+    /// be dropped.
+    fn has_awaited_returned(&self, c: u32) -> bool {
+        let chunk = &self.chunks[c as usize];
+        let has_returned = |i: u8| {
+            let slot = &chunk.slots[usize::from(i)];
+            let disk = &self.disks[usize::from(slot.disk)];
+            disk.sealed && slot.boot != disk.boot && chunk.awaits(slot)
+        };
+        chunk.readable() != 0 && slots(chunk.in_sync).any(has_returned)
+    }
+
     /// Whether the attach's wait for missing replicas has timed out.
     pub(super) fn has_waited_for_replicas(&self) -> bool {
         self.now.saturating_sub(self.started) >= self.limits.attach_wait_ms
@@ -132,9 +149,7 @@ impl Mirror {
             if chosen >> i & 1 == 0 {
                 // The replica must become stale. If the control state drops the chosen ones instead, it is evaluated
                 // again.
-                if slot.boot == disk.boot {
-                    slot.lost = ReplicaFault::Doubted;
-                }
+                slot.lost = ReplicaFault::Doubted;
                 continue;
             }
             // Report lost content like a power loss: a guest that outlived the previous owner relies on its

@@ -414,6 +414,43 @@ fn a_rebuilt_replica_is_no_longer_suspect() {
     assert_eq!(scene.config.chunks[0][0].state, SlotState::Stale);
 }
 
+/// Both replicas have lost records, and one disk is away while they are compared. It returns in another boot.
+#[test]
+fn a_replica_that_was_waited_for_ends_the_wait_when_it_returns() {
+    // What the second disk has lost when it returns: records, its power. Then which replicas stay in sync.
+    for (is_suspect, power_losses, in_sync) in [
+        (true, 0, [true, true]),
+        (false, 0, [false, true]),
+        (true, 1, [true, false]),
+    ] {
+        let arena = Arena::new(1).unwrap();
+        let mut scene = Scene::settled(&arena);
+        scene.suspect = vec![(VolumeDisk(0), 0), (VolumeDisk(1), 0)];
+        scene.digests_lost = vec![VolumeDisk(1)];
+        scene.openings = [1, 1, 0];
+        scene.config.generation.0 += 1;
+        scene.mirror = Mirror::new(scene.config.clone(), Limits::default());
+        scene.disk_comes(1);
+        scene.disk_comes(2);
+        scene.mirror.attach(&mut scene.out);
+        scene.play();
+        scene.disk_goes(2);
+        scene.submit(1, OpKind::Write, &arena);
+        scene.pass(0, 5_000);
+        let states = |scene: &Scene| [0, 1].map(|i| scene.config.chunks[0][i].state == SlotState::InSync);
+        assert_eq!(states(&scene), [true, true], "the second replica is waited for");
+        scene.done.clear();
+        scene.digests_lost.clear();
+        scene.suspect.truncate(1 + usize::from(is_suspect));
+        scene.openings[1] += 1;
+        scene.power_losses[1] = power_losses;
+        scene.disk_comes(2);
+        scene.pass(5_100, 8_000);
+        assert_eq!(scene.done, [(OpId(1), Ok(()), true)], "{in_sync:?}");
+        assert_eq!(states(&scene), in_sync);
+    }
+}
+
 /// All blocks of a given-up region are restored, the last one by a copy.
 #[test]
 fn the_given_up_mark_is_removed_only_after_a_flush() {
