@@ -4,6 +4,7 @@
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use unibody_dataplane::store::Position;
 use unibody_tests::seeds::{Simulator, for_each_seed, number};
 use unibody_tests::sim::script::{self, Crash};
 use unibody_tests::sim::{self, Profile};
@@ -47,6 +48,18 @@ const REGRESSIONS: &[(u64, &str)] = &[
     (
         1265,
         "a bug of the checker: after a power loss it treated operations in flight of a new guest as ended",
+    ),
+    (
+        4714,
+        "a replica was waited for because the other one was suspect, returned in another boot, and was neither trusted nor dropped",
+    ),
+    (
+        7580,
+        "a bug of the oracle: it did not close a disk that was opened late",
+    ),
+    (
+        19278,
+        "a bug of the oracle: it did not expect a disk to be full after most of its slots were quarantined",
     ),
 ];
 
@@ -152,6 +165,21 @@ fn a_replica_with_blocks_that_keep_going_bad_is_moved_and_reads_still_work() {
     });
     println!("{weak:?} weak blocks, replicas moved in {moved:?} runs");
     assert!(moved.into_inner() >= 20, "too few runs moved a replica");
+}
+
+#[test]
+fn an_older_copy_that_passes_for_its_disk_serves_no_old_data_beside_the_newer_replica() {
+    let run =
+        |seed, record_ms| sim::guarded(move || sim::run(Profile::recent_copies(seed, record_ms), false));
+    for_each_seed(0..100, |seed| {
+        let verdict = run(seed, Position::RECORD_INTERVAL_MS).verdict;
+        assert_eq!(verdict, Ok(()), "seed {seed}");
+    });
+    let reads_old_data = |seed| {
+        let verdict = run(seed, 60_000).verdict;
+        verdict.is_err_and(|why| why.contains("it was overwritten before"))
+    };
+    assert!((0..100).any(reads_old_data), "a longer interval should do harm");
 }
 
 /// Number of seeds of the exhaustive mode. Each runs every script with a crash at every crash point.

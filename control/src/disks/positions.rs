@@ -2,7 +2,7 @@
 //! cycle. An older copy of a disk is detected because its position is lower.
 //!
 //! The control state records the position of a disk when it is opened. Later positions are saved in `positions.json` in
-//! the node's directory, once a minute and after an orderly shutdown. A saved position is a lower bound: without the
+//! the node's directory, every two seconds while they change and after an orderly shutdown. A saved position is a lower bound: without the
 //! file an older copy may go undetected, but nothing else is lost.
 //!
 //! If volumes get owners while some disks are absent, the file also records which owners those disks can know. If such
@@ -29,7 +29,7 @@ use crate::{durable, envelope};
 const FILE: &str = "positions.json";
 const MAGIC: &str = "unibody positions";
 /// How often positions are saved.
-const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+const SAVE_INTERVAL: Duration = Duration::from_millis(Position::RECORD_INTERVAL_MS);
 
 /// What the node knows about a disk before it opens it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -92,7 +92,10 @@ impl Saved {
 pub(crate) struct Positions {
     saved: Saved,
     file: Option<PathBuf>,
-    writing: Option<JoinHandle<()>>,
+    /// The thread that writes the file. It returns whether that worked.
+    writing: Option<JoinHandle<bool>>,
+    /// The file lacks a position, and no thread is writing it.
+    is_behind: bool,
     next_save: Option<Instant>,
     /// The last attempt to record positions in the control state failed.
     pub(crate) refused: bool,
@@ -143,18 +146,31 @@ impl Positions {
             .filter(|disk| disk.keeps_data())
             .filter_map(position)
             .collect();
-        // Write on another thread, so that the agent does not wait for a system disk that hangs.
-        if self.writing.as_ref().is_none_or(JoinHandle::is_finished)
-            && let Some((file, bytes)) = self.update(found)
+        self.save_in_background(found);
+    }
+
+    /// Writes on another thread, so that the agent does not wait for a system disk that hangs. A write that has failed is
+    /// repeated by the next call.
+    fn save_in_background(&mut self, found: Vec<(DiskUuid, Position)>) {
+        self.update(found);
+        if let Some(ended) = self.writing.take_if(|writing| writing.is_finished()) {
+            self.is_behind |= !ended.join().unwrap_or(false);
+        }
+        if self.is_behind
+            && self.writing.is_none()
+            && let Some(file) = self.file.clone()
         {
+            let bytes = envelope::seal(MAGIC, FORMAT_OLDEST, &self.saved);
             let writing = std::thread::Builder::new().name("positions".into());
-            self.writing = writing.spawn(move || write(&file, &bytes).unwrap_or(())).ok();
+            self.writing = writing.spawn(move || write(&file, &bytes).is_ok()).ok();
+            self.is_behind = self.writing.is_none();
         }
     }
 
     /// Saves the positions of disks that were closed.
     pub(crate) fn save_closed(&mut self, found: Vec<(DiskUuid, Position)>) {
-        if self.update(found).is_some() {
+        self.update(found);
+        if self.is_behind || self.writing.is_some() {
             self.save();
         }
     }
@@ -252,25 +268,24 @@ impl Positions {
         if let Some(writing) = self.writing.take() {
             writing.join().ok();
         }
-        if let Some(file) = &self.file
-            && let Err(error) = write(file, &envelope::seal(MAGIC, FORMAT_OLDEST, &self.saved))
-        {
+        let Some(file) = &self.file else { return };
+        let written = write(file, &envelope::seal(MAGIC, FORMAT_OLDEST, &self.saved));
+        self.is_behind = written.is_err();
+        if let Err(error) = written {
             tracing::warn!(
                 "the positions of the disks cannot be saved: {error}. After a crash an older copy of a disk may go undetected"
             );
         }
     }
 
-    /// Adopts higher positions. Returns the file and its new contents, if anything has changed.
-    fn update(&mut self, found: Vec<(DiskUuid, Position)>) -> Option<(PathBuf, Vec<u8>)> {
-        let before = self.saved.clone();
+    /// Adopts higher positions.
+    fn update(&mut self, found: Vec<(DiskUuid, Position)>) {
         for (disk, position) in found {
             let position = (position.checkpoint, position.journal);
             let saved = self.saved.disks.entry(Disk(disk)).or_default();
+            self.is_behind |= position > *saved;
             *saved = position.max(*saved);
         }
-        let file = self.file.clone().filter(|_| self.saved != before)?;
-        Some((file, envelope::seal(MAGIC, FORMAT_OLDEST, &self.saved)))
     }
 }
 
@@ -331,6 +346,30 @@ mod tests {
         assert_eq!(known(dir.path(), &state), at(12));
         let nowhere = dir.path().join("no/such/directory");
         Positions::open(&nowhere).save_closed(vec![(disk, at(13))]);
+    }
+
+    #[test]
+    fn a_position_that_could_not_be_saved_is_saved_later() {
+        let dir = tempfile::tempdir().unwrap();
+        let (late, disk) = (dir.path().join("late"), DiskUuid(7));
+        let mut positions = Positions::open(&late);
+        let mut save = || {
+            positions.save_in_background(vec![(disk, at(9))]);
+            while positions
+                .writing
+                .as_ref()
+                .is_some_and(|thread| !thread.is_finished())
+            {
+                std::thread::yield_now();
+            }
+        };
+        save();
+        fs::create_dir(&late).unwrap();
+        save();
+        assert_eq!(
+            Positions::open(&late).known(&state_with([disk]))[&disk].recorded,
+            at(9)
+        );
     }
 
     #[test]

@@ -7,6 +7,7 @@
 //! disk below the recorded position is damaged: it is opened, and its chunks are suspect.
 
 use super::Store;
+use super::background::CLEAN_AFTER_MS;
 use super::load::Loaded;
 
 /// A point in a disk's history.
@@ -18,7 +19,15 @@ pub struct Position {
     pub journal: u64,
 }
 
+// Half of the time is left for the flush of a write, and for writing the record.
+const _: () = assert!(2 * Position::RECORD_INTERVAL_MS < CLEAN_AFTER_MS);
+
 impl Position {
+    /// How often the position of a disk in service has to be recorded. A copy that was made since the last record passes
+    /// for the disk. But the regions in which it differs are then still dirty on the other replicas, so they are compared
+    /// before they are read.
+    pub const RECORD_INTERVAL_MS: u64 = 2_000;
+
     /// A disk that is used although it is below its recorded position jumps this far above that position. All other
     /// copies then count as older, even the newest one, whose position may not have been recorded.
     const LEAP: u64 = 1 << 32;

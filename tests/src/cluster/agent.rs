@@ -59,8 +59,9 @@ impl Cluster {
             let entry = &self.drives[drive];
             let known = || self.sites[node].state.disks.get(&Disk(entry.uuid));
             // A late report of an earlier boot may have replaced the current one. Then report the current one again.
-            let wrong =
-                entry.node == node && entry.store.is_some() && known().is_some_and(|d| d.boot != entry.boot.0);
+            let wrong = entry.node == node
+                && entry.store.is_some()
+                && known().is_some_and(|d| d.boot != entry.boot.0);
             let asked = |proposal: &super::consensus::PendingProposal| {
                 proposal.purpose == Purpose::Boot(drive) && proposal.life == self.sites[node].life
             };

@@ -92,12 +92,12 @@ impl Cluster {
                 self.drives[drive].replaced = false;
                 continue;
             }
-            let record = self.sites[node].state.disks.get(&uuid);
             let is_due = |older: OlderDisk, record: &DiskRecord| {
                 let has_heard = record.boot != older.boot || record.position > older.recorded;
                 has_heard || record.older == Some(older.found)
             };
-            if let (Some(older), Some(record)) = (entry.older, record)
+            if let Some(older) = entry.older
+                && let Some(record) = self.sites[node].state.disks.get(&uuid)
                 && is_due(older, record)
             {
                 self.open_drive(drive)?;

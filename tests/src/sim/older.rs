@@ -8,13 +8,14 @@ use unibody_dataplane::store::{Position, Store};
 
 use super::world::{Checked, NAME, Node, World, note};
 
-/// An image is taken once in this many calls.
+/// An image is taken once in this many calls, or ten times as many if the copies should have any age.
 const IMAGES: u64 = 30;
 
 impl World {
-    /// Takes an image of a disk, once in [`IMAGES`] calls. The disk need not be in service.
+    /// Sometimes takes an image of a disk. The disk need not be in service.
     pub(super) fn take_image(&mut self, node: usize) {
-        if self.random.one_in(IMAGES) && !self.nodes[node].gone && !self.nodes[node].replaced {
+        let calls = IMAGES * if self.profile.record_ms == 0 { 1 } else { 10 };
+        if self.random.one_in(calls) && !self.nodes[node].gone && !self.nodes[node].replaced {
             let entry = &mut self.nodes[node];
             entry.image = Some((entry.disk.image(), entry.position));
         }
@@ -32,7 +33,8 @@ impl World {
         }
         // The header of one more checkpoint may have been in flight, so an image that is one checkpoint behind may be current.
         let position = self.nodes[node].position;
-        let is_older = |(_, image): &mut (_, Position)| image.checkpoint + 1 < position.checkpoint;
+        let any_age = self.profile.record_ms != 0;
+        let is_older = |(_, image): &mut (_, Position)| any_age || image.checkpoint + 1 < position.checkpoint;
         let Some((image, _)) = self.nodes[node].image.take_if(is_older) else {
             return;
         };
@@ -60,6 +62,18 @@ impl World {
         let config = self.config();
         let mut chunks = config.chunks.iter();
         chunks.all(|slots| !slots.iter().any(counts) || slots.iter().any(keeps))
+    }
+
+    /// Records the positions of the disks in service, if the profile delays that and it is due.
+    pub(super) fn record_if_due(&mut self) {
+        if self.profile.record_ms == 0 || self.now < self.record_at {
+            return;
+        }
+        self.record_at = self.now + self.profile.record_ms * 1_000;
+        for node in &mut self.nodes {
+            let position = node.store.as_ref().map(Store::position);
+            node.position = node.position.max(position.unwrap_or_default());
+        }
     }
 
     /// Records a disk's position in the control state. Sometimes this is skipped, as if the process had ended before.

@@ -1,5 +1,7 @@
 //! Runs a seed from beginning to end. After the faults have ended, checks that the node heals and that all data is correct.
 
+use std::collections::BTreeSet;
+
 use unibody_dataplane::config::SlotState;
 use unibody_dataplane::ids::{ChunkKey, EXTENTS_PER_REGION, REGIONS_PER_CHUNK, Version};
 use unibody_dataplane::mirror::{OpKind, Phase};
@@ -79,9 +81,9 @@ impl World {
         Ok(())
     }
 
-    /// Whether disks are too small for full redundancy.
-    fn is_too_small(&self) -> bool {
-        self.profile.disk_bytes < 8 << 20
+    /// Whether a disk may be too small for the guest's data: from the start, or since its slots were quarantined.
+    pub(super) fn is_too_small(&self) -> bool {
+        self.profile.disk_bytes < 8 << 20 || self.worn_out
     }
 
     pub(super) fn healed(&self) -> bool {
@@ -303,10 +305,14 @@ impl World {
                 return Err("the volume does not detach".into());
             }
         }
-        for node in 0..self.nodes.len() {
-            self.store(node, |store, out| store.close(out))?;
-        }
+        let mut closed = BTreeSet::new();
         while self.nodes.iter().any(|node| node.store.is_some() && !node.failed) {
+            // A disk that has no replica may still be away, and be opened only now.
+            for node in 0..self.nodes.len() {
+                if closed.insert((node, self.nodes[node].boot)) {
+                    self.store(node, |store, out| store.close(out))?;
+                }
+            }
             self.step()?;
             if self.now > until + 60_000_000 {
                 return Err("a disk does not close".into());

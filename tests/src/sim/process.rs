@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use unibody_control::planner::Placer;
 use unibody_control::state::{Applied, Command, Disk, NodeId};
 use unibody_dataplane::config::{Change, Slot, SlotState, VolumeConfig};
-use unibody_dataplane::ids::{DiskUuid, PowerId};
+use unibody_dataplane::ids::{DiskUuid, EXTENT, PowerId};
 use unibody_dataplane::mirror::{Limits, Mirror, Phase};
 use unibody_dataplane::store::{OpenError, OpenOptions, Store, layout::Layout};
 
@@ -116,6 +116,10 @@ impl World {
             Ok((store, report)) => {
                 let remembered = store.power() != entry.power;
                 entry.position = entry.position.max(store.position());
+                let stats = store.stats();
+                let usable = stats.capacity_bytes / EXTENT as u64 - stats.quarantined_slots;
+                // The guest also writes the last extent of the volume.
+                self.worn_out |= usable <= self.profile.spread;
                 entry.store = Some(store);
                 (entry.up, entry.cut, entry.failed, entry.batched) = (true, false, false, false);
                 (entry.tags, entry.reads) = Default::default();
@@ -485,7 +489,14 @@ impl World {
             slot.state == SlotState::InSync && self.node(slot.disk).is_none_or(|n| self.nodes[n].gone)
         };
         let is_any_gone = self.nodes.iter().any(|node| node.gone);
-        if is_any_gone && self.config().chunks.lists().flat_map(|(slots, _)| slots).any(is_lost) {
+        if is_any_gone
+            && self
+                .config()
+                .chunks
+                .lists()
+                .flat_map(|(slots, _)| slots)
+                .any(is_lost)
+        {
             (p.power, p.disk_loss, p.flush_error) = (0, 0, 0);
         }
         let mut happens = |rate: u64| rate != 0 && self.random.below(rate) < 10;

@@ -58,6 +58,9 @@ pub struct Profile {
     pub absent: u64,
     /// At one in this many starts of the data plane, a disk has been replaced by an older copy of itself.
     pub older: u64,
+    /// Time between two records of the disks' positions, milliseconds. Zero: each position is recorded at once, and only
+    /// copies below it replace a disk.
+    pub record_ms: u64,
     /// Number of guest operations in the phase with faults.
     pub ops: u64,
     /// Most guest operations in flight.
@@ -222,6 +225,7 @@ impl Profile {
             source_lost: 0,
             absent: 0,
             older: 0,
+            record_ms: 0,
             ops: r.range(100, 500),
             depth: r.pick(&[1, 4, 8, 16]),
             think: r.pick(&[10, 1000, 20_000]),
@@ -390,6 +394,32 @@ impl Profile {
             open_crash,
             absent: 2,
             older: 2,
+            ..Profile::calm(seed)
+        }
+    }
+
+    /// Disks are replaced by older copies of any age, while their positions are recorded only every `record_ms`. So some
+    /// copies pass for the disk. The other replicas are there, and regions that are not in doubt are compared only after
+    /// the run has ended. The guest zeroes nothing: an extent that was freed has no record, so a copy that passes can
+    /// bring it back.
+    pub fn recent_copies(seed: u64, record_ms: u64) -> Self {
+        Profile {
+            disks: 2,
+            disk_bytes: 16 << 20,
+            mirror: 2,
+            width: 3,
+            unit: 1 << 20,
+            ops: 60,
+            depth: 1,
+            think: 20_000,
+            pause: 10,
+            spread: 80,
+            mix: (50, 5, 0),
+            kill: 8_000,
+            older: 1,
+            record_ms,
+            scrub_ms: 0,
+            compare_ms: 6 * 3_600_000,
             ..Profile::calm(seed)
         }
     }

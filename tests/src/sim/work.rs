@@ -315,6 +315,7 @@ impl World {
         let durable = result.is_ok()
             && ended.last_replicas.is_some()
             && self.on_last_replicas(ended) == ended.last_replicas;
+        let is_too_small = self.is_too_small();
         let op = self.guest.ops.get_mut(&slot).ok_or("an answer to no operation")?;
         if std::mem::replace(&mut op.answered, true) {
             return Err(format!("operation {slot} was answered twice"));
@@ -325,7 +326,7 @@ impl World {
             let p = &self.profile;
             let excused = match error {
                 OpError::Io => matches!(p.damage, Damage::Beyond | Damage::Records) || p.has_io_errors(),
-                OpError::NoSpace => p.disk_bytes < 8 << 20 || p.device_full != 0,
+                OpError::NoSpace => is_too_small || p.device_full != 0,
                 OpError::TimedOut => p.io_timeout_ms != 0,
                 // A driver would submit the read again.
                 OpError::Late => kind == OpKind::Read,

@@ -16,8 +16,8 @@ use unibody_dataplane::replica::{Header, Reply, Request, Span};
 use unibody_dataplane::store::{self, Position, Store, Tag};
 
 use super::disk::{Image, Mishap, VirtualDisk};
-use super::profile::{Damage, Profile};
 use super::events::Events;
+use super::profile::{Damage, Profile};
 use super::random::Random;
 use super::script::Crash;
 use super::trace::{brief, brief_io, brief_request, digest, mix};
@@ -159,7 +159,7 @@ pub(super) struct Node {
     pub(super) last_out: u64,
     pub(super) batched: bool,
     pub(super) failed: bool,
-    /// The latest position that the disk has surely reached.
+    /// The latest position that was recorded for the disk.
     pub(super) position: Position,
     /// An image of the disk, and its position at that time.
     pub(super) image: Option<(Image, Position)>,
@@ -192,6 +192,10 @@ pub struct World {
     pub(super) faulty: bool,
     /// Whether some disk may have lost completed writes.
     pub(super) power_was_lost: bool,
+    /// Whether so many slots of a disk were quarantined that the rest cannot hold the guest's data.
+    pub(super) worn_out: bool,
+    /// When the positions of the disks are recorded next, if the profile delays that.
+    pub(super) record_at: u64,
     pub(super) attached: bool,
     pub(super) failed: bool,
     /// The step of a clean restart: 1 detaching, 2 closing, 0 no restart.
@@ -268,6 +272,8 @@ impl World {
             checker: Checker::default(),
             faulty: true,
             power_was_lost: false,
+            worn_out: false,
+            record_at: 0,
             attached: false,
             failed: false,
             restarting: 0,
@@ -466,6 +472,7 @@ impl World {
         for node in 0..self.nodes.len() {
             self.store(node, |store, out| store.tick(now_ms, out))?;
         }
+        self.record_if_due();
         if self.rests.is_some_and(|until| now_ms < until) {
             self.count("tick skipped");
         } else {
@@ -493,7 +500,9 @@ impl World {
         f(store, &mut out);
         let position = store.position();
         let entry = &mut self.nodes[node];
-        entry.position = entry.position.max(position);
+        if self.profile.record_ms == 0 {
+            entry.position = entry.position.max(position);
+        }
         let boot = entry.boot;
         for effect in out {
             match effect {
