@@ -14,6 +14,9 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 /// Most completions that one poll returns: those of the deepest queue.
 pub(crate) const TAKE: usize = 128;
 
+/// The feature by which a virtio block device says that it is read-only.
+const F_READ_ONLY: u64 = 1 << 5;
+
 /// One queue of a connection to a volume, and its own part of the shared memory.
 pub(crate) struct Client {
     // Fields are dropped in this order: the queue before its connection, which the last of its queues drops.
@@ -26,6 +29,7 @@ pub(crate) struct Client {
     path: PathBuf,
     capacity: u64,
     range_max: u64,
+    read_only: bool,
 }
 
 // SAFETY: the raw pointers inside point to memory that is mapped for the whole process, and one thread at a time uses a
@@ -50,12 +54,14 @@ impl Client {
             )
         };
         // libblkio would wait forever for a socket that serves another client.
-        if let Err(error @ BackendError::InUse(_)) = offered_features(socket) {
-            return Err(error.into());
-        }
+        let read_only = match offered_features(socket) {
+            Err(error @ BackendError::InUse(_)) => return Err(error.into()),
+            offered => offered.is_ok_and(|features| features & F_READ_ONLY != 0),
+        };
         let text = socket.to_str().context("a socket's path must be UTF-8")?;
         let mut blkio = Blkio::new("virtio-blk-vhost-user").with_context(wrong)?;
         blkio.set_str("path", text).with_context(wrong)?;
+        blkio.set_bool("read-only", read_only).with_context(wrong)?;
         blkio.connect().with_context(wrong)?;
         let capacity = blkio.get_u64("capacity").with_context(wrong)?;
         let offered = blkio.get_i32("max-queues").with_context(wrong)?;
@@ -90,6 +96,7 @@ impl Client {
                 path: path.clone(),
                 capacity,
                 range_max,
+                read_only,
             })
             .collect())
     }
@@ -102,6 +109,11 @@ impl Client {
     /// Size of the volume, bytes.
     pub(crate) fn capacity(&self) -> u64 {
         self.capacity
+    }
+
+    /// Whether the volume refuses writes.
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.read_only
     }
 
     /// Most bytes that one request can discard or zero.

@@ -196,6 +196,13 @@ fn jobs(args: &BenchArgs) -> Result<Vec<Job<'_>>> {
         clients.extend(queues.into_iter().enumerate());
     }
     for (number, (queue, client)) in clients.into_iter().enumerate() {
+        let only_reads = args.verify_only || matches!(args.rw, Pattern::Read | Pattern::Randread);
+        if client.is_read_only() && (args.fill || !only_reads) {
+            bail!(
+                "{} is read-only: use --rw read or --rw randread",
+                client.path().display()
+            );
+        }
         let size = args.size.unwrap_or(client.capacity().saturating_sub(args.offset));
         let slots = size / args.bs;
         if slots == 0 || args.offset.saturating_add(size) > client.capacity() {
