@@ -12,6 +12,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::counters::Counters;
+
 /// Longest line that either side accepts, in bytes.
 pub const LINE_MAX: u64 = 64 << 20;
 /// Size of the read buffer, in bytes. A socket's own buffer is about as large, so one read gets all of it.
@@ -187,7 +189,8 @@ pub struct DiskStatus {
     pub in_doubt_regions: u64,
     /// Further counters by name.
     #[serde(default)]
-    pub counters: std::collections::BTreeMap<String, u64>,
+    #[schema(value_type = std::collections::BTreeMap<String, u64>)]
+    pub counters: Counters,
 }
 
 /// The positions of an older copy and of the disk that it has replaced: the numbers of the newest checkpoint and
@@ -244,7 +247,8 @@ pub struct VolumeStatus {
     pub heal_seconds: Option<u64>,
     /// Further counters by name.
     #[serde(default)]
-    pub counters: std::collections::BTreeMap<String, u64>,
+    #[schema(value_type = std::collections::BTreeMap<String, u64>)]
+    pub counters: Counters,
 }
 
 /// The status of a reactor.
@@ -253,7 +257,8 @@ pub struct ReactorStatus {
     /// The CPU core on which it runs.
     pub core: usize,
     /// Counters by name.
-    pub counters: std::collections::BTreeMap<String, u64>,
+    #[schema(value_type = std::collections::BTreeMap<String, u64>)]
+    pub counters: Counters,
 }
 
 /// The status of a node.

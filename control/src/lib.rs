@@ -13,6 +13,7 @@ pub mod address;
 pub mod admin;
 pub mod api;
 pub mod cluster;
+pub mod counters;
 mod disks;
 mod durable;
 mod envelope;

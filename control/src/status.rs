@@ -8,6 +8,7 @@ use unibody_dataplane::mirror::{MirrorStatus, Phase};
 use unibody_dataplane::plane::{ShardStatus, VolumeIndex};
 
 use crate::admin::{DiskStatus, OlderStatus, ReactorStatus, VolumeStatus};
+use crate::counters::Counters;
 use crate::disks::{NodeDisk, Phase as DiskPhase, file_path};
 use crate::state::{Disk, State, Volume};
 
@@ -55,22 +56,21 @@ pub(crate) fn disk_status(disk: &NodeDisk, state: &State, shards: &[ShardStatus]
         status.suspect = stats.suspect_chunks > 0;
         status.dirty_regions = stats.dirty_regions;
         status.in_doubt_regions = stats.in_doubt_regions;
-        status.counters = stats
-            .counters()
-            .into_iter()
-            .map(|(name, value)| (name.to_owned(), value))
-            .collect();
-        status.counters.insert("device_ios".into(), work.ios);
-        status.counters.insert("device_busy_us".into(), work.busy_us);
+        status.counters.extend(stats.counters());
+        status
+            .counters
+            .extend([("device_ios", work.ios), ("device_busy_us", work.busy_us)]);
     }
     let devices = shards.iter().flat_map(|shard| &shard.devices);
     if let Some((_, device)) = devices.into_iter().find(|(index, _)| *index == disk.index) {
         (status.direct, status.iopoll) = (device.direct, device.iopoll);
     }
-    status.counters.insert("failures".into(), disk.failures);
-    if let Some(faults) = &disk.faults {
-        status.counters.insert("faults_injected".into(), faults.faults());
-    }
+    status.counters.extend([("failures", disk.failures)]);
+    status.counters.extend(
+        disk.faults
+            .as_ref()
+            .map(|faults| ("faults_injected", faults.faults())),
+    );
     status
 }
 
@@ -126,19 +126,11 @@ pub(crate) fn volume_status(
         let shared = export.shared();
         // Zeros are left out, because the status of thousands of idle volumes is long enough.
         let traffic = shared.traffic.list().into_iter().filter(|(_, value)| *value > 0);
+        status.counters.extend(traffic);
+        status.counters.extend(shared.counters.list());
         status
             .counters
-            .extend(traffic.map(|(name, value)| (name.to_owned(), value)));
-        status.counters.extend(
-            shared
-                .counters
-                .list()
-                .into_iter()
-                .map(|(name, value)| (name.to_owned(), value)),
-        );
-        status
-            .counters
-            .insert("connected".into(), u64::from(export.connected()));
+            .extend([("connected", u64::from(export.connected()))]);
     }
     status
 }
@@ -158,7 +150,7 @@ fn state(mirror: &MirrorStatus, is_full: bool) -> &'static str {
     }
 }
 
-fn counters(mirror: &MirrorStatus) -> BTreeMap<String, u64> {
+fn counters(mirror: &MirrorStatus) -> Counters {
     [
         ("operations", u64::from(mirror.ops)),
         ("bytes_synced", mirror.bytes_synced),
@@ -176,7 +168,6 @@ fn counters(mirror: &MirrorStatus) -> BTreeMap<String, u64> {
         ("answers_odd", mirror.answers_odd),
     ]
     .into_iter()
-    .map(|(name, value)| (name.to_owned(), value))
     .collect()
 }
 
@@ -198,9 +189,6 @@ pub(crate) fn reactor_status(shard: &ShardStatus) -> ReactorStatus {
     ];
     ReactorStatus {
         core: r.core,
-        counters: counters
-            .into_iter()
-            .map(|(name, value)| (name.to_owned(), value))
-            .collect(),
+        counters: counters.into_iter().collect(),
     }
 }

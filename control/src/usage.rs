@@ -55,9 +55,12 @@ impl NodeUsage {
     pub fn new(volumes: Vec<VolumeStatus>, vms: BTreeMap<String, VmUsage>) -> Self {
         static START: LazyLock<Instant> = LazyLock::new(Instant::now);
         let wanted = traffic_counters();
-        let traffic = |mut volume: VolumeStatus| {
-            volume.counters.retain(|name, _| wanted.contains(&name.as_str()));
-            (volume.name, volume.counters)
+        let traffic = |volume: VolumeStatus| {
+            let counters = volume.counters.iter().filter(|(name, _)| wanted.contains(name));
+            (
+                volume.name,
+                counters.map(|(name, value)| (name.to_owned(), value)).collect(),
+            )
         };
         NodeUsage {
             clock_us: START.elapsed().as_micros() as u64,

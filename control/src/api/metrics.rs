@@ -11,6 +11,7 @@ use super::failure::{Failure, unavailable};
 use super::metric_names::{Kind, METRICS, Unit, WITHOUT_ALIAS, standard};
 use super::{Api, room, usage};
 use crate::admin::NodeStatus;
+use crate::counters::Counters;
 use crate::raft;
 use crate::usage::{VmUsage, traffic_counters};
 
@@ -71,9 +72,9 @@ impl Subject<'_> {
             .push((labels, value));
     }
 
-    fn add_all(&mut self, counters: &BTreeMap<String, u64>) {
-        for (name, value) in counters {
-            self.add(name, *value);
+    fn add_all(&mut self, counters: &Counters) {
+        for (name, value) in counters.iter() {
+            self.add(name, value);
         }
     }
 }
@@ -126,7 +127,7 @@ pub(super) fn text(
         subject.add_all(&volume.counters);
         // Prometheus misses the first increase of a counter that it has not seen at zero.
         for name in traffic_counters() {
-            if !volume.counters.contains_key(name) {
+            if volume.counters.get(name).is_none() {
                 subject.add(name, 0);
             }
         }

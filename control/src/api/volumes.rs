@@ -149,7 +149,7 @@ pub(super) async fn check_unused(api: &Api, state: &Control, name: &str) -> Resu
              another one gets the volume within seconds"
         ))
     })?;
-    let connected = status.and_then(|status| status.counters.get("connected").copied());
+    let connected = status.and_then(|status| status.counters.get("connected"));
     if connected.is_some_and(|connected| connected != 0) {
         let node = name_of(state, owner);
         let why = format!("volume {name} is in use on node {node}: stop the VM first");

@@ -103,7 +103,7 @@ fn a_linux_guest_survives_a_failed_disk_and_a_killed_data_plane() -> Result<()> 
     node.heal()?;
     let volume = node.status()?.volumes.remove(0);
     ensure!(
-        volume.counters["blocks_lost"] == 0 && volume.counters["errors_io"] == 0,
+        ["blocks_lost", "errors_io"].map(|name| volume.counters.get(name)) == [Some(0); 2],
         "{volume:?}"
     );
     node.finish()?;

@@ -120,9 +120,16 @@ fn every_released_name_is_served_beside_the_standard_one() {
     status.volumes[0].regions_to_heal = 3;
     let disk = &mut status.disks[0];
     disk.name = "a \"quoted\" \\ name\n".into();
-    disk.counters.insert("faults_injected".into(), 1);
-    disk.counters.insert("device_busy_us".into(), 1_250_000);
-    disk.counters.insert("journal_size".into(), 2);
+    let mut counters: std::collections::BTreeMap<_, _> = disk.counters.iter().collect();
+    counters.extend([
+        ("faults_injected", 1),
+        ("device_busy_us", 1_250_000),
+        ("journal_size", 2),
+    ]);
+    disk.counters = counters
+        .into_iter()
+        .map(|(name, value)| (name.to_owned(), value))
+        .collect();
     disk.health = Some(crate::health::DiskHealth {
         celsius: Some(61),
         wear_percent: Some(3),

@@ -65,7 +65,7 @@ impl Speeds {
             let Some(found) = disks.find(|found| found.uuid == uuid) else {
                 continue;
             };
-            let counter = |name| found.counters.get(name).copied();
+            let counter = |name| found.counters.get(name);
             let (Some(busy), Some(ios)) = (counter("device_busy_us"), counter("device_ios")) else {
                 continue;
             };
@@ -162,7 +162,9 @@ mod tests {
                 }
                 let disk_status = |(n, (busy, ios)): (&u128, &(u64, u64))| DiskStatus {
                     uuid: disk(*n).to_string(),
-                    counters: [("device_busy_us".into(), *busy), ("device_ios".into(), *ios)].into(),
+                    counters: [("device_busy_us", *busy), ("device_ios", *ios)]
+                        .into_iter()
+                        .collect(),
                     ..DiskStatus::default()
                 };
                 let node = NodeStatus {
