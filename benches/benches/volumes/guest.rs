@@ -1,10 +1,10 @@
-//! A vhost-user-blk client that reads and writes single blocks. It sleeps while it waits, so it takes no core from the
+//! A vhost-user-blk client that reads and writes blocks and extents. It sleeps while it waits, so it takes no core from the
 //! nodes.
 
 use std::mem::MaybeUninit;
 
 use blkio::{Blkio, Blkioq, MemoryRegion, ReqFlags};
-use unibody_dataplane::ids::BLOCK;
+use unibody_dataplane::ids::{BLOCK, EXTENT};
 
 use crate::node::TIMEOUT;
 
@@ -24,7 +24,7 @@ impl Guest {
             device.set_str("path", socket)?;
             device.connect()?;
             let queue = device.start()?.queues.remove(0);
-            let memory = device.alloc_mem_region(BLOCK)?;
+            let memory = device.alloc_mem_region(EXTENT)?;
             device.map_mem_region(&memory)?;
             Ok(Guest {
                 queue,
@@ -37,10 +37,19 @@ impl Guest {
 
     /// Writes a block at each of these offsets.
     pub(crate) fn write(&mut self, offsets: impl IntoIterator<Item = u64>) {
+        self.write_each(offsets, BLOCK);
+    }
+
+    /// Writes the first `bytes` of the volume. Whole extents keep the disk's file from being fragmented.
+    pub(crate) fn fill(&mut self, bytes: u64) {
+        self.write_each((0..bytes).step_by(EXTENT), EXTENT);
+    }
+
+    fn write_each(&mut self, offsets: impl IntoIterator<Item = u64>, len: usize) {
         let mut in_flight = 0;
         for offset in offsets {
             self.queue
-                .write(offset, self.memory.addr as *const u8, BLOCK, 0, ReqFlags::empty());
+                .write(offset, self.memory.addr as *const u8, len, 0, ReqFlags::empty());
             in_flight += 1;
             if in_flight == DEPTH {
                 self.complete(std::mem::take(&mut in_flight));

@@ -20,7 +20,7 @@ struct Case {
     disks: usize,
     disk: u64,
     volume: u64,
-    /// Each extent of so many bytes of the volume is written, and so has a record.
+    /// So many bytes of the volume are written, so each of their extents has a record.
     written: u64,
 }
 
@@ -58,7 +58,7 @@ fn measure_case(bench: &Bench, case: &Case) {
         serve.extend(["--disk", disk]);
     }
     let mut node = bench.start(&serve);
-    Guest::connect(&socket).write((0..=case.written).step_by(EXTENT));
+    Guest::connect(&socket).fill(case.written.max(EXTENT as u64));
     for (how, end) in [
         ("an orderly end", Node::stop as fn(&mut Node)),
         ("a crash", Node::kill),
