@@ -107,16 +107,21 @@ impl Mirror {
         }
     }
 
-    /// Whether a replica that was waited for has returned in another boot. It can neither rejoin the trusted replicas nor
-    /// be dropped.
+    /// Whether a replica that was waited for has returned in another boot, so that it can neither rejoin the trusted
+    /// replicas nor be dropped. One that may have lost data counts only once the disks of all others are there, too.
     fn has_awaited_returned(&self, c: u32) -> bool {
         let chunk = &self.chunks[c as usize];
-        let has_returned = |i: u8| {
+        let with_disk = |i: u8| {
             let slot = &chunk.slots[usize::from(i)];
-            let disk = &self.disks[usize::from(slot.disk)];
-            disk.sealed && slot.boot != disk.boot && chunk.awaits(slot)
+            (slot, &self.disks[usize::from(slot.disk)])
         };
-        chunk.readable() != 0 && slots(chunk.in_sync).any(has_returned)
+        let in_sync = || slots(chunk.in_sync).map(with_disk);
+        chunk.readable() != 0
+            && in_sync().any(|(slot, disk)| {
+                let has_all = !slot.suspect && slot.power == disk.power;
+                let has_returned = disk.sealed && slot.boot != disk.boot && chunk.awaits(slot);
+                has_returned && (has_all || in_sync().all(|(_, disk)| disk.sealed))
+            })
     }
 
     /// Whether the attach's wait for missing replicas has timed out.

@@ -83,7 +83,7 @@ impl World {
 
     /// Whether a disk may be too small for the guest's data: from the start, or since its slots were quarantined.
     pub(super) fn is_too_small(&self) -> bool {
-        self.profile.disk_bytes < 8 << 20 || self.worn_out
+        self.profile.disk_bytes < 8 << 20 || self.nodes.iter().any(|node| node.worn_out && !node.gone)
     }
 
     pub(super) fn healed(&self) -> bool {

@@ -117,9 +117,9 @@ impl World {
                 let remembered = store.power() != entry.power;
                 entry.position = entry.position.max(store.position());
                 let stats = store.stats();
-                let usable = stats.capacity_bytes / EXTENT as u64 - stats.quarantined_slots;
+                let usable = stats.capacity_bytes / EXTENT as u64 - stats.quarantined_slots.min(entry.rotten);
                 // The guest also writes the last extent of the volume.
-                self.worn_out |= usable <= self.profile.spread;
+                entry.worn_out = usable <= self.profile.spread;
                 entry.store = Some(store);
                 (entry.up, entry.cut, entry.failed, entry.batched) = (true, false, false, false);
                 (entry.tags, entry.reads) = Default::default();
@@ -581,6 +581,7 @@ impl World {
             return;
         }
         note!(self, "rot {node} {block:x}");
+        self.nodes[node].rotten += u64::from(!data.contains(&block));
         let fault = self.nodes[node]
             .disk
             .decay(block, data.contains(&block), &mut self.random);

@@ -153,6 +153,10 @@ pub(super) struct Node {
     pub(super) stuck: bool,
     /// Whether it was replaced by an empty disk.
     pub(super) gone: bool,
+    /// Number of its records that were damaged.
+    pub(super) rotten: u64,
+    /// Whether so many of its slots were quarantined for that, that the rest cannot hold the guest's data.
+    pub(super) worn_out: bool,
     pub(super) tags: BTreeMap<u64, (u64, RequestId)>,
     pub(super) reads: BTreeMap<u64, Span>,
     pub(super) last_in: u64,
@@ -192,8 +196,6 @@ pub struct World {
     pub(super) faulty: bool,
     /// Whether some disk may have lost completed writes.
     pub(super) power_was_lost: bool,
-    /// Whether so many slots of a disk were quarantined that the rest cannot hold the guest's data.
-    pub(super) worn_out: bool,
     /// When the positions of the disks are recorded next, if the profile delays that.
     pub(super) record_at: u64,
     pub(super) attached: bool,
@@ -272,7 +274,6 @@ impl World {
             checker: Checker::default(),
             faulty: true,
             power_was_lost: false,
-            worn_out: false,
             record_at: 0,
             attached: false,
             failed: false,
@@ -310,6 +311,8 @@ impl World {
             cut: false,
             stuck: false,
             gone: false,
+            rotten: 0,
+            worn_out: false,
             tags: BTreeMap::new(),
             reads: BTreeMap::new(),
             last_in: 0,

@@ -417,11 +417,13 @@ fn a_rebuilt_replica_is_no_longer_suspect() {
 /// Both replicas have lost records, and one disk is away while they are compared. It returns in another boot.
 #[test]
 fn a_replica_that_was_waited_for_ends_the_wait_when_it_returns() {
-    // What the second disk has lost when it returns: records, its power. Then which replicas stay in sync.
+    // What the second disk has lost when it returns: records, its power. Then which replicas stay in sync. If the first
+    // has lost records and the second unflushed writes, the guest must not go on.
     for (is_suspect, power_losses, in_sync) in [
         (true, 0, [true, true]),
         (false, 0, [false, true]),
         (true, 1, [true, false]),
+        (false, 1, [true, true]),
     ] {
         let arena = Arena::new(1).unwrap();
         let mut scene = Scene::settled(&arena);
@@ -446,7 +448,12 @@ fn a_replica_that_was_waited_for_ends_the_wait_when_it_returns() {
         scene.power_losses[1] = power_losses;
         scene.disk_comes(2);
         scene.pass(5_100, 8_000);
-        assert_eq!(scene.done, [(OpId(1), Ok(()), true)], "{in_sync:?}");
+        let result = if is_suspect || power_losses == 0 {
+            Ok(())
+        } else {
+            Err(OpError::Gone)
+        };
+        assert_eq!(scene.done, [(OpId(1), result, true)], "{in_sync:?}");
         assert_eq!(states(&scene), in_sync);
     }
 }
