@@ -92,8 +92,10 @@ impl Saved {
 pub(crate) struct Positions {
     saved: Saved,
     file: Option<PathBuf>,
-    /// The thread that writes the file. It returns whether that worked.
-    writing: Option<JoinHandle<bool>>,
+    /// The thread that writes the file.
+    writing: Option<JoinHandle<io::Result<()>>>,
+    /// The last write has failed, and that was logged.
+    has_failed: bool,
     /// The file lacks a position, and no thread is writing it.
     is_behind: bool,
     next_save: Option<Instant>,
@@ -154,7 +156,7 @@ impl Positions {
     fn save_in_background(&mut self, found: Vec<(DiskUuid, Position)>) {
         self.update(found);
         if let Some(ended) = self.writing.take_if(|writing| writing.is_finished()) {
-            self.is_behind |= !ended.join().unwrap_or(false);
+            self.note(ended.join().unwrap_or(Ok(())));
         }
         if self.is_behind
             && self.writing.is_none()
@@ -162,7 +164,7 @@ impl Positions {
         {
             let bytes = envelope::seal(MAGIC, FORMAT_OLDEST, &self.saved);
             let writing = std::thread::Builder::new().name("positions".into());
-            self.writing = writing.spawn(move || write(&file, &bytes).is_ok()).ok();
+            self.writing = writing.spawn(move || write(&file, &bytes)).ok();
             self.is_behind = self.writing.is_none();
         }
     }
@@ -270,8 +272,15 @@ impl Positions {
         }
         let Some(file) = &self.file else { return };
         let written = write(file, &envelope::seal(MAGIC, FORMAT_OLDEST, &self.saved));
-        self.is_behind = written.is_err();
-        if let Err(error) = written {
+        self.is_behind = false;
+        self.note(written);
+    }
+
+    /// Handles the result of a write. Of failures in a row only the first is logged.
+    fn note(&mut self, written: io::Result<()>) {
+        self.is_behind |= written.is_err();
+        let had_failed = std::mem::replace(&mut self.has_failed, written.is_err());
+        if let (Err(error), false) = (written, had_failed) {
             tracing::warn!(
                 "the positions of the disks cannot be saved: {error}. After a crash an older copy of a disk may go undetected"
             );
