@@ -43,9 +43,6 @@ pub enum NodeError {
     /// A thread cannot be started.
     #[error("a thread cannot be started")]
     Thread(#[source] std::io::Error),
-    /// A disk has volumes that are newer than the control state.
-    #[error("{0}")]
-    Outdated(String),
     /// A disk has data that is newer than the control state, but volumes have been used without that disk since.
     #[error("{0}")]
     Ahead(String),

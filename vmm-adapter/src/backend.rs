@@ -25,7 +25,8 @@ const PROTOCOL_MQ: u64 = 1;
 const VERSION: u32 = 1;
 const REPLY: u32 = 1 << 2;
 /// virtio-blk feature bit: the device is read-only.
-const VIRTIO_BLK_F_RO: u64 = 1 << 5;
+/// The feature by which a virtio block device says that it is read-only.
+pub const VIRTIO_BLK_F_RO: u64 = 1 << 5;
 
 /// Why a socket can not be used as a volume.
 #[derive(Debug, thiserror::Error)]

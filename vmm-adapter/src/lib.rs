@@ -34,7 +34,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 pub use accel::Accel;
-pub use backend::{BackendError, offered_features};
+pub use backend::{BackendError, VIRTIO_BLK_F_RO, offered_features};
 pub use cloud_hypervisor::CloudHypervisor;
 pub use error::VmmError;
 pub use first_boot::{CloudInit, USER};

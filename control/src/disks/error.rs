@@ -85,6 +85,11 @@ impl DiskError {
         }
     }
 
+    /// Whether another process has the disk. That may be one that has died: the kernel releases its files some time later.
+    pub(crate) fn is_in_use(&self) -> bool {
+        matches!(self, DiskError::Open(FileError::InUse(_)))
+    }
+
     /// The disk, if it may have lost completed writes. It must not be used again before that is recorded.
     pub(crate) fn may_have_lost_writes(&self) -> Option<DiskUuid> {
         match self {

@@ -1,6 +1,6 @@
 //! Finds out what the disks hold of volumes that a control state restored from a backup lacks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use unibody_dataplane::ids::{Generation, LayerId, VolumeId};
 use unibody_dataplane::replica::ChunkRef;
@@ -67,13 +67,9 @@ fn last_owner(disks: &[&NodeDisk], volume: &Volume) -> Option<u32> {
 fn found(disks: &[&NodeDisk], volume: &Volume, last: u32) -> Vec<Found> {
     let found = disks.iter().filter_map(|disk| {
         let replicas = disk.contents.replicas_of(volume).iter();
-        Some(Found {
-            disk: Disk(disk.uuid?),
-            sealed: disk.contents.last(volume).is_some_and(|(seal, _)| seal == last),
-            replicas: replicas
-                .map(|(chunk, in_sync)| (chunk.key.chunk, chunk.incarnation, *in_sync))
-                .collect(),
-        })
+        let replicas = replicas.map(|(chunk, in_sync)| (chunk.key.chunk, chunk.incarnation, *in_sync));
+        let sealed = disk.contents.last(volume).is_some_and(|(seal, _)| seal == last);
+        Some(Found::new(Disk(disk.uuid?), sealed, replicas))
     });
     found.collect()
 }
@@ -121,4 +117,44 @@ impl Updates {
             self.owners.push((volume.id, generation));
         }
     }
+}
+
+/// Whether these disks show that the state was restored: they know a later owner of one of its volumes, or have replicas of
+/// a volume whose number it has not assigned.
+pub(crate) fn is_restored(state: &State, disks: &[&NodeDisk]) -> bool {
+    let mut last = disks.iter().filter_map(|disk| disk.contents.replicas.last());
+    last.any(|(chunk, _)| !state.has_assigned(chunk.key.volume))
+        || state
+            .volumes
+            .values()
+            .any(|volume| later_owner(disks, volume).is_some())
+}
+
+/// The command that skips the numbers which these disks know and the state has not assigned, if there are any.
+pub(crate) fn skip_numbers(state: &State, disks: &[&NodeDisk]) -> Option<Command> {
+    let sealed = disks
+        .iter()
+        .filter_map(|disk| disk.contents.seals.keys().next_back().copied());
+    let held = disks
+        .iter()
+        .filter_map(|disk| Some(disk.contents.replicas.last()?.0.key.volume));
+    let last = sealed
+        .chain(held)
+        .max()
+        .filter(|last| !state.has_assigned(*last))?;
+    let next = last.0.saturating_add(1);
+    Some(Command::SkipVolumes { next })
+}
+
+/// The notice for the operator, if these disks have replicas of volumes that were created after the backup.
+pub(crate) fn later_volumes(state: &State, disks: &[&NodeDisk]) -> Option<String> {
+    let held = disks.iter().flat_map(|disk| disk.contents.configs.keys());
+    let later: BTreeSet<_> = held.filter(|(volume, _)| state.is_later(*volume)).collect();
+    (!later.is_empty()).then(|| {
+        format!(
+            "the disks hold {} volumes that are newer than the backup from which the control state was restored. They are \
+             kept unchanged, and served again if a newer backup is restored. To free their space, replace the disks",
+            later.len()
+        )
+    })
 }

@@ -31,7 +31,7 @@ fn standing_of(volume: &Volume, (chunk, in_sync): (ChunkRef, bool)) -> (ChunkRef
 }
 
 /// The standing of each replica on a disk, in the order of `contents`. A replica that the state does not place there is
-/// not in sync.
+/// not in sync. Those of later volumes are left out.
 pub(crate) fn all(state: &State, disk: DiskUuid, contents: &DiskContents) -> Vec<(ChunkRef, u32)> {
     if contents.replicas.is_empty() {
         return Vec::new();
@@ -43,17 +43,27 @@ pub(crate) fn all(state: &State, disk: DiskUuid, contents: &DiskContents) -> Vec
         let replica = volume.replica(chunk.key.chunk, Disk(disk))?;
         (replica.0 == chunk).then(|| standing_of(volume, replica).1)
     };
-    let replicas = contents.replicas.iter();
-    replicas
+    not_later(state, contents)
         .map(|&(chunk, _)| (chunk, in_sync(chunk).unwrap_or(0)))
         .collect()
+}
+
+/// The replicas on a disk and their recorded standings, except those of volumes that are newer than the state.
+fn not_later<'a>(
+    state: &State,
+    contents: &'a DiskContents,
+) -> impl Iterator<Item = &'a (ChunkRef, Option<u32>)> {
+    let replicas = contents.replicas.iter();
+    replicas.filter(|(chunk, _)| !state.is_later(chunk.key.volume))
 }
 
 /// The standings that the disk lacks; at most starts there are none. A standing with only a later configuration number
 /// is left out, unless the disk has recorded a later one than the state's: then the next start would take the state for
 /// a restored one.
 pub(crate) fn missing(state: &State, disk: DiskUuid, contents: &DiskContents) -> Vec<(ChunkRef, u32)> {
-    let current = all(state, disk, contents).into_iter().zip(&contents.replicas);
+    let current = all(state, disk, contents)
+        .into_iter()
+        .zip(not_later(state, contents));
     let is_missing = |current: u32, recorded: Option<u32>| {
         recorded.is_none_or(|recorded| recorded > current || recorded == 0 && current > 0)
     };

@@ -122,6 +122,8 @@ pub struct Node {
     /// The state directory was restored from a backup: at the start, disks had recorded later owners than the control
     /// state.
     is_restored: bool,
+    /// The notice about volumes that are newer than the restored state, if the disks had any at the start.
+    later_volumes: Option<String>,
     positions: positions::Positions,
     plane: Arc<Plane>,
     sessions: Arc<Sessions>,
@@ -189,6 +191,7 @@ impl Node {
             seeker: seek::Seeker::default(),
             is_current: false,
             is_restored: false,
+            later_volumes: None,
             positions,
             sessions: Arc::new(Sessions(Arc::clone(&plane))),
             plane,
@@ -213,6 +216,15 @@ impl Node {
         node.drop_garbage();
         node.move_replicas();
         for spec in node.options.volumes.clone() {
+            if node.later_volumes.is_some() && !node.control.state().volumes.contains_key(&spec.name) {
+                // Its guest would find an empty disk.
+                node.notices.push(format!(
+                    "volume {} is not created, since it may be one of the newer ones. If it should begin empty, use `unibody \
+                     volume create`",
+                    spec.name
+                ));
+                continue;
+            }
             node.serve_or_retry(&spec)?;
         }
         node.serve_saved();

@@ -9,23 +9,26 @@
 //! Until then it has no owner and its record stays as restored, so the next start waits too. Without that wait, newer
 //! replicas would look like garbage.
 //!
+//! Volumes that were created after the backup are left as they are (`state::later_volumes`).
+//!
 //! If no disk in service knows a later owner, a restored state cannot be distinguished from a current one. If a disk
 //! with data that the others lack comes into service later, it is refused ([`Node::is_ahead`]).
 
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::disks::restored::{DiskContents, Updates, has_all, later_owner};
+use crate::disks::belongs_to_state;
+use crate::disks::restored::{DiskContents, Updates, has_all, is_restored, later_volumes, skip_numbers};
 use crate::disks::standing::{self, ReplicaStates, replica_states};
 use crate::state::Volume;
 
 impl Node {
     /// Updates the state to what the disks have recorded. Call this before any volume gets its owner.
     pub(super) fn adopt_disk_records(&mut self) {
-        let (volumes, disks) = (&self.control.state().volumes, self.disks_in_service());
-        self.is_restored = volumes
-            .values()
-            .any(|volume| later_owner(&disks, volume).is_some());
+        let (state, disks) = (self.control.state(), self.disks_in_service());
+        (self.is_restored, self.later_volumes) = (is_restored(state, &disks), later_volumes(state, &disks));
+        self.notices.extend(self.later_volumes.clone());
+        let volumes = &self.control.state().volumes;
         let all: Vec<String> = volumes.keys().filter(|_| self.is_restored).cloned().collect();
         // A change that cannot be written now is retried when the volume is attached.
         if self.adopt_records_of(&all).is_empty() {
@@ -73,9 +76,8 @@ impl Node {
         failed
     }
 
-    /// Fails while a disk that may have newer data than all others is not in service. No volume is created meanwhile
-    /// either: it could get the number of a volume on that disk.
-    pub(super) fn check_awaited_disk(&self) -> Result<(), NodeError> {
+    /// Fails while a disk that may have newer data than all others is not in service.
+    fn check_awaited_disk(&self) -> Result<(), NodeError> {
         let is_behind = self.is_restored && !self.is_current;
         let awaited = is_behind.then(|| self.awaited()).flatten();
         awaited.map_or(Ok(()), |disk| {
@@ -102,9 +104,27 @@ impl Node {
             .or_else(|| Some(awaited.to_string()))
     }
 
+    /// Skips the numbers of volumes that only the disks know, once all of them are in service. No volume may be created
+    /// before this has succeeded.
+    pub(super) fn skip_known_numbers(&mut self) -> Result<(), NodeError> {
+        self.check_awaited_disk()?;
+        if let Some(skip) = skip_numbers(self.control.state(), &self.disks_in_service()) {
+            self.control.execute(&skip)?;
+        }
+        Ok(())
+    }
+
+    /// Whether the replicas on a disk belong to this state, or to a later version of it to which the state can still be
+    /// updated.
+    pub(super) fn may_use(&self, opened: &Opened) -> bool {
+        let state = self.control.state();
+        belongs_to_state(state, opened.uuid, &opened.chunks)
+            || !self.is_current && state.disks.contains_key(&Disk(opened.uuid))
+    }
+
     /// Finishes the update of the state, once all disks are in service. Call this when all volumes have their owners.
     pub(super) fn finish_adopting(&mut self) {
-        if !self.is_current && self.check_awaited_disk().is_ok() {
+        if !self.is_current && self.skip_known_numbers().is_ok() {
             for disk in &mut self.disks {
                 standing::tell_all(&self.plane, self.control.state(), disk);
             }

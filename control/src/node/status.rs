@@ -23,6 +23,7 @@ impl Node {
                 .collect(),
             volumes,
             reactors: shards.iter().map(reactor_status).collect(),
+            notices: self.later_volumes.iter().cloned().collect(),
             ..NodeStatus::default()
         }
     }

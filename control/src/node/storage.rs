@@ -11,11 +11,28 @@ use unibody_dataplane::store::layout::chunk_capacity;
 
 use super::volumes::volume_config;
 use super::*;
-use crate::disks::belongs_to_state;
 use crate::disks::positions::KnownDisks;
 use crate::planner::Placer;
 use crate::planner::balance::DiskUsage;
 use crate::state::Volume;
+
+/// How long a start waits for a disk of this node that is locked.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Calls `open` until the disk is no longer locked. Each call waits for a second. The kernel may keep the files of a dead
+/// process for much longer, if it is busy.
+fn when_released(name: &str, open: impl Fn() -> Result<Opened, DiskError>) -> Result<Opened, DiskError> {
+    let end = Instant::now() + LOCK_TIMEOUT;
+    let is_locked = |opened: &Result<_, _>| opened.as_ref().is_err_and(DiskError::is_in_use);
+    let mut opened = open();
+    if is_locked(&opened) {
+        tracing::warn!("disk {name} is in use, perhaps for an earlier process of this node: waiting for it");
+    }
+    while is_locked(&opened) && Instant::now() < end {
+        opened = open();
+    }
+    opened
+}
 
 impl Node {
     /// Opens the disks that flags name and those that commands added. The node starts without a disk that may have
@@ -58,8 +75,6 @@ impl Node {
             let is_late = disk.absent && self.identity(disk).is_some();
             let ends_start = match error {
                 NodeError::Disk(_) => is_named && !may_have_died && !is_late,
-                // The state is an older copy, with which the node would serve old data.
-                NodeError::Outdated(_) => true,
                 NodeError::Ahead(_) => false,
                 // The disk could be opened, so the error is not a failure of the disk.
                 _ => is_named,
@@ -88,7 +103,17 @@ impl Node {
             let threads: Vec<_> = disks
                 .iter()
                 .map(|index| &self.disks[usize::from(index.0)])
-                .map(|disk| scope.spawn(move || disks::open(&disk.name, &disk.spec, cache, faults, known)))
+                .map(|disk| {
+                    let open = move || disks::open(&disk.name, &disk.spec, cache, faults, known);
+                    let is_own = self.identity(disk).is_some();
+                    scope.spawn(move || {
+                        if is_own {
+                            when_released(&disk.name, open)
+                        } else {
+                            open()
+                        }
+                    })
+                })
                 .collect();
             threads
                 .into_iter()
@@ -96,9 +121,8 @@ impl Node {
                 .collect()
         });
         // Save their paths together, because two disks may have swapped theirs.
-        let known = |opened: &Opened| belongs_to_state(self.control.state(), opened.uuid, &opened.chunks);
         let found = disks.iter().zip(&opened).filter_map(|(&index, opened)| {
-            let opened = opened.as_ref().ok().filter(|opened| known(opened))?;
+            let opened = opened.as_ref().ok().filter(|opened| self.may_use(opened))?;
             Some((index, opened.uuid))
         });
         if let Err(error) = self.save_disk_paths(&found.collect::<Vec<_>>()) {
@@ -200,7 +224,7 @@ impl Node {
                 other_copy.name
             )));
         }
-        if !belongs_to_state(self.control.state(), up.uuid, &opened.chunks) {
+        if !self.may_use(&opened) {
             let name = &self.disks[usize::from(index.0)].name;
             let why = format!(
                 "{name} holds replicas of volumes that are not in this node's state; they were not changed. Is --state \
@@ -210,9 +234,9 @@ impl Node {
             // nothing follows about the state's age.
             let is_known = self.control.state().disks.contains_key(&Disk(up.uuid));
             return Err(if is_known {
-                NodeError::Outdated(format!(
+                NodeError::Ahead(format!(
                     "{why} The disk was used with a later version of this state, and may have the newest data of other \
-                     volumes too: do not format it. Restore a backup that was made after the last volume was created"
+                     volumes too: do not format it. Restart the node with all its disks"
                 ))
             } else {
                 NodeError::Wrong(format!(

@@ -252,8 +252,8 @@ impl Node {
     }
 
     pub(super) fn create(&mut self, spec: &VolumeSpec) -> Result<(), NodeError> {
-        // Check these before anything is written.
-        self.check_awaited_disk()?;
+        self.skip_known_numbers()?;
+        // Check this before the volume is recorded.
         self.volume_number()?;
         let size = spec.size.ok_or_else(|| {
             NodeError::Wrong(format!(

@@ -1,5 +1,6 @@
 //! Tests repeated requests, and the stored formats of log and snapshot.
 
+mod format_10;
 mod format_9;
 
 use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Membership};
@@ -374,6 +375,7 @@ fn commands_of_format_7() -> Vec<Command> {
                 disk: Disk(a),
                 sealed: true,
                 replicas: vec![(0, 0, Some(3))],
+                groups: Vec::new(),
             }],
         },
         Command::DiskLeave { disk: a },
@@ -451,7 +453,7 @@ fn newer_damaged_and_foreign_documents_are_refused_with_the_reason() {
     let text = String::from_utf8(snapshot.clone()).unwrap();
     let with_format = |format: u32| text.replacen("\"format\":6", &format!("\"format\":{format}"), 1);
     let refused = |format| Machine::decode(with_format(format).as_bytes()).err();
-    assert_eq!(refused(10), Some(Unreadable::Newer(10)));
+    assert_eq!(refused(11), Some(Unreadable::Newer(11)));
     assert_eq!(refused(5), Some(Unreadable::Older(5)));
     let entry = encode_entry(&entries(all_commands())[5]);
     assert!(

@@ -43,7 +43,7 @@ mod membership;
 mod names;
 mod net;
 mod options;
-mod proposals;
+pub(crate) mod proposals;
 mod recorder;
 mod restored;
 mod store;

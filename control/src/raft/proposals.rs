@@ -20,7 +20,7 @@ use super::view::View;
 use crate::state::{Applied, Command, NodeId, Refused};
 
 /// Longest command, in bytes of JSON.
-const COMMAND_MAX: usize = 16 << 20;
+pub(crate) const COMMAND_MAX: usize = 16 << 20;
 
 /// The refusal while the disks may have newer records than the state; see [`super::Cluster::set_catching_up`].
 pub(super) const CATCHING_UP: &str = "the disks of this node may have newer records than its control state, as after a restore from a backup: until that is \

@@ -282,6 +282,12 @@ pub enum Command {
         /// What the disks in service hold of the volume.
         found: Vec<Found>,
     },
+    /// Skips the numbers of the volumes that were created after the backup from which the state was restored. Since
+    /// format 10.
+    SkipVolumes {
+        /// One more than the highest number that any disk knows. Deleted volumes count, since disks refuse their numbers.
+        next: u32,
+    },
     /// Detaches a volume at the request of its owner, which has stopped all I/O and flushed.
     Release {
         /// Name.
@@ -539,6 +545,8 @@ impl Command {
     /// The oldest format that has this command. Programs that support only older formats cannot read it.
     pub fn format(&self) -> u32 {
         match self {
+            Command::SkipVolumes { .. } => 10,
+            Command::Raise { found, .. } if found.iter().any(|found| !found.groups.is_empty()) => 10,
             Command::UseFormat { .. }
             | Command::DescribeNode { .. }
             | Command::DiskStay { .. }

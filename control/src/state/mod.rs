@@ -7,7 +7,7 @@
 //! * `command` has the commands, `refused` the reasons for refusing them, `ids` the JSON form of identities.
 //! * Each rule is listed in the module that enforces it: `volumes`, `owners`, `replicas`, `moves`, `nodes`, `disks`,
 //!   `vms`, `nics`, `networks`, `ha` (when a VM may be taken from its node), `events`, `older` (a disk was replaced by
-//!   an older copy) and `restored` (the state itself was restored from a backup).
+//!   an older copy), `restored` and `later_volumes` (the state itself was restored from a backup).
 //! * `rows` and `shared` implement the tables, `counts` the sums over their rows, `changed` the lists of changed rows.
 //!
 //! Not used here: clocks, randomness, hash maps, I/O. The planner chooses disks, and the leader decides which nodes are
@@ -21,6 +21,7 @@ mod disks;
 mod events;
 mod ha;
 mod ids;
+mod later_volumes;
 mod moves;
 mod networks;
 mod nics;
@@ -74,7 +75,7 @@ pub use volumes::{MIRROR_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX};
 /// A state follows the rules of its own format, [`State::format`]. [`Command::UseFormat`] raises that once every node
 /// of the cluster supports the newer one. Until then nothing is written that needs the newer format, so that nodes of
 /// both versions can follow one log.
-pub const FORMAT: u32 = 9;
+pub const FORMAT: u32 = 10;
 
 /// The first format with networks, NICs, `ha`, maintenance and events.
 pub const FORMAT_WITH_NETWORKS: u32 = 9;
@@ -91,6 +92,9 @@ pub struct State {
     pub format: u32,
     next_volume: u32,
     next_layer: u32,
+    /// The ranges of numbers below `next_volume` that only a later version of this state has assigned.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    skipped: Vec<(u32, u32)>,
     /// The nodes of the cluster. Empty for a node by itself.
     pub nodes: Rows<Node>,
     /// Disks by identity.
@@ -119,6 +123,7 @@ impl Default for State {
             format: FORMAT_OLDEST,
             next_volume: 1,
             next_layer: 1,
+            skipped: Vec::new(),
             nodes: Rows::default(),
             disks: Rows::default(),
             volumes: Rows::default(),
@@ -244,6 +249,7 @@ impl State {
                 generation,
                 found,
             } => self.raise(name, *generation, found),
+            Command::SkipVolumes { next } => self.skip_volumes(*next),
             Command::Release {
                 name,
                 node,

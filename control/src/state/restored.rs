@@ -33,6 +33,39 @@ pub struct Found {
     /// For each replica: its chunk, its incarnation, and the last configuration in which it was in sync. The latter is
     /// zero for a replica that was not in sync when its owner last reported, and `None` on disks of earlier releases.
     pub replicas: Vec<(u32, u32, Option<u32>)>,
+    /// The same for further replicas, in a sixth of the space: incarnation, configuration, and the chunks that have
+    /// both, each as its distance from the one before. Since format 10.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub groups: Vec<(u32, Option<u32>, Vec<u32>)>,
+}
+
+impl Found {
+    /// `replicas` are as in [`Found::replicas`], in the order of their chunks.
+    pub fn new(disk: Disk, sealed: bool, replicas: impl Iterator<Item = (u32, u32, Option<u32>)>) -> Self {
+        let mut groups: BTreeMap<_, (u32, Vec<u32>)> = BTreeMap::new();
+        for (chunk, incarnation, in_sync) in replicas {
+            let (last, distances) = groups.entry((incarnation, in_sync)).or_default();
+            distances.push(chunk - std::mem::replace(last, chunk));
+        }
+        let group = |((incarnation, in_sync), (_, distances))| (incarnation, in_sync, distances);
+        Found {
+            disk,
+            sealed,
+            replicas: Vec::new(),
+            groups: groups.into_iter().map(group).collect(),
+        }
+    }
+
+    /// All replicas, as in [`Found::replicas`].
+    fn all(&self) -> impl Iterator<Item = (u32, u32, Option<u32>)> {
+        let grouped = self.groups.iter().flat_map(|(incarnation, in_sync, distances)| {
+            distances.iter().scan(0u32, |chunk, distance| {
+                *chunk = chunk.checked_add(*distance)?;
+                Some((*chunk, *incarnation, *in_sync))
+            })
+        });
+        self.replicas.iter().copied().chain(grouped)
+    }
 }
 
 /// A replica that was found on a disk.
@@ -63,7 +96,7 @@ fn by_chunk(state: &State, found: &[Found]) -> BTreeMap<u32, Vec<FoundReplica>> 
         .iter()
         .filter(|on_disk| state.disks.contains_key(&on_disk.disk))
     {
-        for &(chunk, incarnation, in_sync) in &on_disk.replicas {
+        for (chunk, incarnation, in_sync) in on_disk.all() {
             by_chunk.entry(chunk).or_default().push(FoundReplica {
                 disk: on_disk.disk,
                 incarnation,
@@ -299,10 +332,9 @@ mod tests {
     /// whose replica is read without a comparison.
     fn after(there: &[OnDisk]) -> [Vec<u128>; 3] {
         let mut state = backup();
-        let found = |&(disk, sealed, replica): &OnDisk| Found {
-            disk: Disk(DiskUuid(disk)),
-            sealed,
-            replicas: replica.map(|in_sync| (0, 6, in_sync)).into_iter().collect(),
+        let found = |&(disk, sealed, replica): &OnDisk| {
+            let replicas = replica.map(|in_sync| (0, 6, in_sync));
+            Found::new(Disk(DiskUuid(disk)), sealed, replicas.into_iter())
         };
         let found: Vec<_> = there.iter().map(found).collect();
         let (name, generation) = ("v", 9);
@@ -365,13 +397,11 @@ mod tests {
         let mut state = backup();
         state.volume_mut("v").unwrap().generation = 9;
         let config = state.volume("v").unwrap().config;
-        let found = |disk, sealed, in_sync| Found {
-            disk: Disk(DiskUuid(disk)),
-            sealed,
-            replicas: vec![(0, 1, Some(in_sync))],
+        let found = |disk, sealed, in_sync| {
+            Found::new(Disk(DiskUuid(disk)), sealed, [(0, 1, Some(in_sync))].into_iter())
         };
         let third = Found {
-            replicas: Vec::new(),
+            groups: Vec::new(),
             ..found(3, true, 0)
         };
         let nothing_new = [found(1, true, config), found(2, true, config), third.clone()];
@@ -397,10 +427,12 @@ mod tests {
         let mut state = backup();
         let gone = DiskUuid(4);
         state.apply(&add_disk(gone, NodeId::LOCAL, "4")).unwrap();
-        let found = |disk, chunks: &[u32]| Found {
-            disk: Disk(DiskUuid(disk)),
-            sealed: true,
-            replicas: chunks.iter().map(|&chunk| (chunk, 3, Some(4))).collect(),
+        let found = |disk, chunks: &[u32]| {
+            Found::new(
+                Disk(DiskUuid(disk)),
+                true,
+                chunks.iter().map(|&chunk| (chunk, 3, Some(4))),
+            )
         };
         let there = [found(1, &[0]), found(2, &[0, 2]), found(3, &[2])];
         let mut without = state.clone();
@@ -430,10 +462,8 @@ mod tests {
         let mut state = backup();
         state.volume_mut("v").unwrap().generation = 9;
         let config = state.volume("v").unwrap().config;
-        let found = |disk, replicas: &[(u32, u32, Option<u32>)]| Found {
-            disk: Disk(DiskUuid(disk)),
-            sealed: true,
-            replicas: replicas.to_vec(),
+        let found = |disk, replicas: &[(u32, u32, Option<u32>)]| {
+            Found::new(Disk(DiskUuid(disk)), true, replicas.iter().copied())
         };
         let (first, added) = ((0, config, Some(config)), (1, config + 1, None));
         let there = [found(1, &[first]), found(2, &[first, added]), found(3, &[added])];
@@ -446,13 +476,29 @@ mod tests {
     }
 
     #[test]
+    fn the_update_of_a_volume_of_64_tib_fits_into_a_command() {
+        let on = |disk: u32| {
+            let chunks = (0..1 << 20).filter(move |chunk| (chunk + disk) % 12 < 2);
+            chunks.map(|chunk| (chunk, 1 + chunk % 3, Some(1_000 + chunk / 4_096)))
+        };
+        let found = |disk: u32| Found::new(Disk(DiskUuid(disk.into())), true, on(disk));
+        let mut read: Vec<_> = found(0).all().collect();
+        read.sort_unstable();
+        assert!(read.into_iter().eq(on(0)));
+        let bytes = 12 * serde_json::to_vec(&found(0)).unwrap().len();
+        assert!(bytes < crate::raft::proposals::COMMAND_MAX / 2, "{bytes}");
+    }
+
+    #[test]
     fn a_volume_does_not_wait_for_disks_without_newer_data() {
         let state = backup();
         let volume = state.volume("v").unwrap();
-        let found = |disk, in_sync: Option<u32>| Found {
-            disk: Disk(DiskUuid(disk)),
-            sealed: true,
-            replicas: in_sync.map(|in_sync| (0, 1, Some(in_sync))).into_iter().collect(),
+        let found = |disk, in_sync: Option<u32>| {
+            Found::new(
+                Disk(DiskUuid(disk)),
+                true,
+                in_sync.map(|in_sync| (0, 1, Some(in_sync))).into_iter(),
+            )
         };
         let has_all = |found: &[Found]| state.has_all(volume, found);
         assert!(has_all(&[found(1, Some(7)), found(2, Some(7))]));

@@ -38,6 +38,7 @@ impl State {
             .collect();
         for chunk in found {
             let generation = match volumes.get(&chunk.key.volume.0) {
+                None if self.is_later(chunk.key.volume) => continue,
                 None => Generation::LAST,
                 Some(volume) if volume.holds(disk, &chunk) => continue,
                 // Volumes do not shrink, and replicas are created only after the configuration that has them. So here,

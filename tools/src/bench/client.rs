@@ -7,15 +7,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use blkio::{Blkio, Blkioq, Completion, MemoryRegion, ReqFlags};
-use unibody_vmm_adapter::{BackendError, offered_features};
+use unibody_vmm_adapter::{BackendError, VIRTIO_BLK_F_RO, offered_features};
 
 /// Time for a request. The data plane answers every request earlier, if only with an error.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 /// Most completions that one poll returns: those of the deepest queue.
 pub(crate) const TAKE: usize = 128;
-
-/// The feature by which a virtio block device says that it is read-only.
-const F_READ_ONLY: u64 = 1 << 5;
 
 /// One queue of a connection to a volume, and its own part of the shared memory.
 pub(crate) struct Client {
@@ -56,7 +53,7 @@ impl Client {
         // libblkio would wait forever for a socket that serves another client.
         let read_only = match offered_features(socket) {
             Err(error @ BackendError::InUse(_)) => return Err(error.into()),
-            offered => offered.is_ok_and(|features| features & F_READ_ONLY != 0),
+            offered => offered.is_ok_and(|features| features & VIRTIO_BLK_F_RO != 0),
         };
         let text = socket.to_str().context("a socket's path must be UTF-8")?;
         let mut blkio = Blkio::new("virtio-blk-vhost-user").with_context(wrong)?;

@@ -90,6 +90,7 @@ fn node_status(text: &mut Text, status: &NodeStatus) {
     volumes_of_node(text, &status.volumes);
     text.line("");
     disks_of_node(text, &status.disks);
+    text.notes(status.notices.iter().cloned());
     if let Some(line) = healing(status.volumes.iter()) {
         text.line(format_args!("\n{line}"));
     }

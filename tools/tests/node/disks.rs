@@ -486,10 +486,66 @@ fn a_node_refuses_disks_that_its_state_does_not_know() {
     assert_eq!(node.terminate(), Some(0));
 }
 
+#[test]
+fn a_read_only_volume_can_be_measured_and_exported() {
+    let place = Place::new();
+    let (socket, image) = (place.str("v.sock"), place.str("v.raw"));
+    let (disk, state) = (place.disk("a.img", "256M"), place.str("state"));
+    let node = Node::start(&["--disk", &disk, "--state", &state]);
+    let create = [
+        "volume",
+        "create",
+        "v",
+        "--size",
+        "4M",
+        "--mirror",
+        "1",
+        "--read-only",
+        "--socket",
+        &socket,
+    ];
+    node.run(&create);
+    runs(&[
+        "bench",
+        &socket,
+        "--rw",
+        "read",
+        "--runtime",
+        "0.1",
+        "--ramp",
+        "0",
+    ]);
+    let said = fails(&["bench", &socket, "--fill"]);
+    assert!(said.contains("is read-only: use"), "{said}");
+    node.run(&["volume", "export", "v", &image]);
+    assert_eq!(std::fs::read(&image).unwrap(), vec![0; 4 << 20]);
+    assert_eq!(node.terminate(), Some(0));
+}
+
+/// After a crash the kernel may keep the files of the dead process for a while.
+#[test]
+fn a_node_waits_for_its_own_disk_while_that_is_locked() {
+    let place = Place::new();
+    let (disk, state) = (place.disk("a.img", "256M"), place.str("state"));
+    let volume = place.volume("v", "size=64M,mirror=1");
+    let flags = ["--disk", &disk, "--state", &state, "--volume", &volume];
+    assert_eq!(Node::start(&flags).terminate(), Some(0));
+    let file = std::fs::File::open(&disk).unwrap();
+    file.lock().unwrap();
+    // This is longer than one attempt to open a disk takes.
+    std::thread::spawn(move || {
+        std::thread::sleep(std::time::Duration::from_secs(3));
+        drop(file);
+    });
+    let node = Node::start(&flags);
+    node.wait_until_healthy();
+    assert_eq!(node.terminate(), Some(0));
+}
+
 /// An older copy of the state knows the disks. If the node left out the disk that is newer than the state, it would
 /// serve old data from the other one.
 #[test]
-fn a_node_refuses_to_start_with_an_outdated_state() {
+fn a_node_with_an_outdated_state_serves_the_newest_data_and_keeps_later_volumes() {
     for added in [false, true] {
         let place = Place::new();
         let (a, b) = (place.disk("a.img", "256M"), place.disk("b.img", "256M"));
@@ -525,14 +581,10 @@ fn a_node_refuses_to_start_with_an_outdated_state() {
         bench(&w, "--fill", "1");
         assert_eq!(node.terminate(), Some(0));
 
-        // No socket can be created at this path, so a node that tried to serve the volume would end with another error.
-        let volume = format!("v,socket={a}");
-        let refused = [disks, &["--state", &copy, "--volume", &volume]].concat();
-        let said = fails(&[&["serve"], &refused[..]].concat());
-        assert!(
-            said.contains("that are not in this node's state"),
-            "added: {added}: {said}"
-        );
+        let node = Node::start(&[disks, &["--state", &copy]].concat());
+        bench(&v, "--verify-only", "2");
+        node.wait_until_healthy();
+        assert_eq!(node.terminate(), Some(0));
 
         let node = start();
         bench(&v, "--verify-only", "2");

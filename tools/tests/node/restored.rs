@@ -242,3 +242,55 @@ fn chunks_added_since_the_backup_are_kept() {
     node.wait_until_healthy();
     assert_eq!(node.terminate(), Some(0));
 }
+
+/// One volume was created after the backup, and another one was created and deleted.
+#[test]
+fn volumes_created_since_the_backup_are_kept_and_their_numbers_are_not_used_again() {
+    let scene = backed_up(&[0, 1]);
+    let socket = scene.place.str("w.sock");
+    let bench = |what| {
+        runs(&[
+            "bench", &socket, what, "--seed", "7", "--bs", "64K", "--size", "8M",
+        ])
+    };
+    let node = scene.start(&[0, 1]);
+    node.run(&["volume", "create", "w", "--size", "128M", "--socket", &socket]);
+    bench("--fill");
+    node.run(&["volume", "create", "gone", "--size", "64M"]);
+    node.wait_until_healthy();
+    node.run(&["volume", "delete", "gone"]);
+    scene.fill("2");
+    assert_eq!(node.terminate(), Some(0));
+    copy(&scene, "state", "newer");
+    copy(&scene, "backup", "state");
+
+    // The missing disk may know further numbers.
+    let node = scene.start(&[0]);
+    let said = node.fails(&["volume", "create", "x", "--size", "64M"]);
+    assert!(said.contains("restored from a backup"), "{said}");
+    assert_eq!(node.terminate(), Some(0));
+
+    let flag = scene.place.volume("w", "size=128M");
+    for name in ["x", "y"] {
+        let node = scene.start_with(&[0, 1], &["--volume", &flag]);
+        scene.verify("2");
+        node.run(&["volume", "create", name, "--size", "64M"]);
+        node.wait_until_healthy();
+        let status = node.status();
+        let mut volumes = status["volumes"].as_array().unwrap().iter();
+        assert!(
+            volumes.all(|volume| volume["name"] != "w"),
+            "an empty volume has its name"
+        );
+        assert!(
+            status["notices"][0].as_str().unwrap().contains("hold 1 volumes"),
+            "{status:#}"
+        );
+        assert_eq!(node.terminate(), Some(0));
+    }
+
+    copy(&scene, "newer", "state");
+    let node = scene.start(&[0, 1]);
+    bench("--verify-only");
+    assert_eq!(node.terminate(), Some(0));
+}

@@ -300,15 +300,20 @@ fn a_restored_node_without_any_disk_waits() {
 }
 
 #[test]
-fn a_backup_that_is_older_than_a_volume_serves_no_old_data() {
+fn a_volume_that_is_newer_than_the_backup_is_kept_and_its_number_is_skipped() {
     let dir = tempfile::tempdir().unwrap();
-    let backup = backup_before_a_failed(dir.path(), |cluster| {
-        create(cluster, "w", vec![uuid(cluster, "b")])
-    });
+    let dir = dir.path();
+    let backup = backup_before_a_failed(dir, |cluster| create(cluster, "w", vec![uuid(cluster, "b")]));
+    hide(dir, "a");
     run_copy(&backup, "restored", |cluster, handle| {
-        blocked(handle, "older than a volume on disk");
-        refused(handle, "do not format it");
-        remove(cluster, "b");
-        served(cluster, handle, "degraded");
+        blocked(handle, "may have newer data");
+        put_back(dir, "a");
+        healthy(cluster, handle);
+        wait_for_status(handle, "the notice", |status| {
+            let mut notices = status.notices.iter();
+            notices.any(|notice| notice.contains("hold 1 volumes that are newer"))
+        });
+        create(cluster, "x", vec![uuid(cluster, "b")]);
+        assert_eq!(cluster.view().state.volumes["x"].id, 3);
     });
 }

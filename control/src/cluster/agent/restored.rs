@@ -8,7 +8,6 @@
 //! This is not done in a cluster of several nodes, because a single node can not tell which of them has the newest
 //! state. There, a node that has lost a part of its state does not take part in Raft (`raft::restored`).
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -20,9 +19,9 @@ use super::context::Context;
 use super::disks::Disks;
 use super::input::Input;
 use super::reach::Notices;
-use crate::disks::restored::{Updates, has_all, later_owner};
+use crate::disks::restored::{Updates, has_all, is_restored, later_volumes, skip_numbers};
 use crate::disks::{NodeDisk, Opened, Phase, belongs_to_state, standing};
-use crate::state::{Disk, State};
+use crate::state::{Command, Disk, FORMAT, State};
 
 /// Pause before updates that did not take effect are proposed again.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
@@ -38,8 +37,8 @@ pub(super) struct CatchingUp {
     since: Option<Instant>,
     /// A disk has shown that the state is an older one.
     is_restored: bool,
-    /// The disks of this cluster that have volumes which the state never created, and their names.
-    with_later_volumes: BTreeMap<Disk, String>,
+    /// Since when disks are being opened while none is in service.
+    opening_since: Option<Instant>,
     /// Receives the reasons for refused updates. It is disconnected when all outcomes are known.
     refusals: Option<mpsc::Receiver<String>>,
     /// The reason for a refusal among the last updates.
@@ -56,7 +55,8 @@ pub(super) struct CatchingUp {
 enum Step {
     /// Volumes wait. Holds the notice, if the operator has to act.
     Wait(Option<String>),
-    Propose(Updates),
+    /// The updates of volumes, and the command that skips the numbers of later ones.
+    Propose(Updates, Option<Box<Command>>),
     End,
 }
 
@@ -107,7 +107,7 @@ impl Disks {
         match self.next_step(state, Instant::now()) {
             Step::Wait(None) => {}
             Step::Wait(notice) => notices.set(TOPIC, notice),
-            Step::Propose(updates) => self.propose_updates(context, updates),
+            Step::Propose(updates, skip) => self.propose_updates(context, updates, skip),
             Step::End => self.end_catching_up(context, state, notices),
         }
         !self.catching_up.over
@@ -124,31 +124,33 @@ impl Disks {
             // The cluster is new, and other nodes may join at once.
             return Step::End;
         }
-        let is_behind = {
-            let up = self.up();
-            state
-                .volumes
-                .values()
-                .any(|volume| later_owner(&up, volume).is_some())
-        };
+        let is_behind = is_restored(state, &self.up());
         self.catching_up.is_restored |= is_behind;
-        if self.catching_up.is_undecided(now) || self.waits_for_disks(now) {
+        if self.catching_up.is_undecided(now) {
             return Step::Wait(None);
+        }
+        if self.waits_for_disks(now) {
+            return Step::Wait(self.slow_opening(now));
         }
         if let Some(why) = self.needed_disk(state) {
             return Step::Wait(Some(why));
         }
-        if !is_behind {
+        let skip = skip_numbers(state, &self.up());
+        if !is_behind && skip.is_none() {
             return Step::End;
         }
         if self.catching_up.retry_at.is_some_and(|at| now < at) {
             return Step::Wait(self.catching_up.refusal.clone());
         }
+        if state.format < FORMAT {
+            // The leader, which is this node, is about to raise it. The updates need that.
+            return Step::Wait(None);
+        }
         let (up, mut updates) = (self.up(), Updates::default());
         for (name, volume) in state.volumes.iter() {
             updates.add(&up, name, volume);
         }
-        Step::Propose(updates)
+        Step::Propose(updates, skip.map(Box::new))
     }
 
     /// Whether volumes wait for disks that are on their way into service.
@@ -161,25 +163,28 @@ impl Disks {
                 && self.catching_up.waits_for_opening(is_any_up, now)
     }
 
+    /// The notice for the operator, if volumes have waited long for the first disk.
+    fn slow_opening(&mut self, now: Instant) -> Option<String> {
+        let opening = self
+            .entries
+            .iter()
+            .find(|entry| entry.disk.phase == Phase::Opening)?;
+        let since = *self.catching_up.opening_since.get_or_insert(now);
+        (now.duration_since(since) >= OPENING_TIMEOUT && self.up().is_empty()).then(|| {
+            format!(
+                "volumes wait for disk {}, which is still being opened. A large disk takes minutes; if it hangs, the kernel's \
+                 log says more",
+                opening.disk.name
+            )
+        })
+    }
+
     /// The notice for the operator, if volumes need a disk that is not in service.
     fn needed_disk(&self, state: &State) -> Option<String> {
         let up = self.up();
         let is_up = |disk: &Disk| up.iter().any(|found| found.uuid == Some(disk.0));
-        let missing = state
-            .disks
-            .iter()
-            .filter(|(disk, record)| !record.out && !is_up(disk));
-        let missing: BTreeSet<Disk> = missing.map(|(disk, _)| *disk).collect();
-        let mut later = self.catching_up.with_later_volumes.iter();
-        if let Some((disk, name)) = later.find(|(disk, _)| missing.contains(disk)) {
-            return Some(format!(
-                "the node's directory was restored from a backup that is older than a volume on disk {name}. That disk may \
-                 have the newest data of other volumes too, so no volume is served. Stop the node, and restore a backup \
-                 that was made after the last volume was created. If there is none, `unibody disk remove {disk} --lost` \
-                 continues without the disk, and without all data that only it has"
-            ));
-        }
-        let missing = missing.first()?;
+        let mut counted = state.disks.iter().filter(|(_, record)| !record.out);
+        let (missing, _) = counted.find(|(disk, _)| !is_up(disk))?;
         if up.is_empty() && !state.volumes.is_empty() {
             return Some(
                 "no disk of this node is in service: volumes wait until a disk returns or is added, and no node can join".into(),
@@ -196,17 +201,20 @@ impl Disks {
         })
     }
 
-    fn propose_updates(&mut self, context: &Context, updates: Updates) {
+    fn propose_updates(&mut self, context: &Context, updates: Updates, skip: Option<Box<Command>>) {
         self.positions.record_adopted(&updates.owners);
+        self.catching_up.updated = self.catching_up.updated.max(updates.names.len());
+        let subjects = updates.names.iter().map(|name| format!("volume {name}"));
+        let mut commands: Vec<_> = subjects.zip(updates.commands).collect();
+        commands.extend(skip.map(|skip| ("the list of volumes".into(), *skip)));
         let (sender, refusals) = mpsc::channel();
         (self.catching_up.refusals, self.catching_up.refusal) = (Some(refusals), None);
-        self.catching_up.updated = self.catching_up.updated.max(updates.names.len());
-        for (name, command) in updates.names.into_iter().zip(updates.commands) {
+        for (subject, command) in commands {
             let sender = sender.clone();
             context.propose(command, move |outcome| {
                 if let Err(refused) = outcome {
                     let why = format!(
-                        "the node's directory was restored from a backup, and volume {name} cannot be updated from the \
+                        "the node's directory was restored from a backup, and {subject} cannot be updated from the \
                          disks: {refused}. No volume is served, and no data was changed. Stop the node, and put back the \
                          newest copy of its directory"
                     );
@@ -224,6 +232,7 @@ impl Disks {
         let present: Vec<Disk> = self.in_service().iter().map(|up| Disk(up.uuid)).collect();
         self.positions.record_absent(state, &present);
         self.catching_up.over = true;
+        notices.set("later volumes", later_volumes(state, &self.up()));
         for entry in &mut self.entries {
             standing::tell_all(&context.plane, state, &mut entry.disk);
         }
@@ -235,7 +244,8 @@ impl Disks {
     }
 
     /// Whether the replicas on a disk belong to this cluster. A disk that was in service here may still have replicas
-    /// that the state no longer has, because the cluster may forget a disk before all of them are deleted.
+    /// that the state no longer has, because the cluster may forget a disk before all of them are deleted. Until the
+    /// state has caught up, a disk may also have volumes that were created after the backup.
     pub(super) fn is_ours(
         &self,
         state: &State,
@@ -243,14 +253,18 @@ impl Disks {
         disk: DiskUuid,
         found: &[ChunkRef],
     ) -> bool {
+        let may_be_later =
+            !self.catching_up.over && state.nodes.len() == 1 && state.disks.contains_key(&Disk(disk));
         let entry = &self.entries[usize::from(index.0)];
         let was_known = entry.was_in_service && entry.disk.uuid == Some(disk);
         let mut volumes = found.iter().map(|chunk| chunk.key.volume);
-        belongs_to_state(state, disk, found) || was_known && volumes.all(|volume| state.has_assigned(volume))
+        may_be_later
+            || belongs_to_state(state, disk, found)
+            || was_known && volumes.all(|volume| state.has_assigned(volume))
     }
 
     /// The reason for refusing an opened disk, if it has data that the state does not know and cannot adopt.
-    pub(super) fn refusal(&mut self, state: &State, index: DiskIndex, opened: &Opened) -> Option<String> {
+    pub(super) fn refusal(&self, state: &State, index: DiskIndex, opened: &Opened) -> Option<String> {
         let disk = Disk(opened.uuid);
         if self.is_ours(state, index, opened.uuid, &opened.chunks) {
             // Among several nodes, the state of this one may lag behind a disk that was moved here.
@@ -266,11 +280,8 @@ impl Disks {
             ));
         }
         let advice = if state.disks.contains_key(&disk) {
-            let name = self.entry(index).disk.name.clone();
-            self.catching_up.with_later_volumes.insert(disk, name);
             "The disk was used with a later version of the control state, and may have the newest data of other volumes \
-             too: do not format it. If the node's directory was restored, restore a backup that was made after the last \
-             volume was created"
+             too: do not format it. If the node's directory was restored, restart the node with all its disks"
         } else {
             "The disk may belong to another cluster, or may have been removed from this one. If the node's directory was \
              restored from a backup, the disk may have the newest data: restore a backup that was made after the disk \
@@ -284,11 +295,12 @@ impl Disks {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use unibody_dataplane::ids::{Generation, VolumeId};
 
     use super::*;
     use crate::fixtures::state_with;
-    use crate::state::{Command, FORMAT};
 
     #[test]
     fn volumes_wait_until_a_refused_update_has_taken_effect() {
@@ -304,18 +316,32 @@ mod tests {
             .seals
             .insert(VolumeId(state.volumes["v"].id), Generation(5));
         let now = Instant::now();
-        assert!(matches!(disks.next_step(&state, now), Step::Propose(_)));
+        assert!(matches!(disks.next_step(&state, now), Step::Propose(..)));
         let (sender, refusals) = mpsc::channel();
         disks.catching_up.refusals = Some(refusals);
         assert!(matches!(disks.next_step(&state, now), Step::Wait(None)));
         sender.send("too long".into()).unwrap();
         drop(sender);
         assert!(matches!(disks.next_step(&state, now), Step::Wait(Some(why)) if why == "too long"));
-        let Step::Propose(updates) = disks.next_step(&state, now + RETRY_PAUSE) else {
+        let Step::Propose(updates, None) = disks.next_step(&state, now + RETRY_PAUSE) else {
             panic!("the update is not proposed again");
         };
         state.apply(&updates.commands[0]).unwrap();
         assert!(matches!(disks.next_step(&state, now), Step::End));
+    }
+
+    #[test]
+    fn the_operator_is_told_that_volumes_wait_for_a_disk_that_does_not_open() {
+        let mut disks = Disks::new(0, false);
+        let index = disks.add("mem:64M".parse().unwrap()).unwrap();
+        disks.entry(index).disk.phase = Phase::Opening;
+        let (state, now) = (state_with([DiskUuid(1)]), Instant::now());
+        assert!(matches!(disks.next_step(&state, now), Step::Wait(None)));
+        let step = disks.next_step(&state, now + OPENING_TIMEOUT);
+        assert!(
+            matches!(&step, Step::Wait(Some(why)) if why.contains("still being opened")),
+            "{step:?}"
+        );
     }
 
     #[test]
