@@ -61,6 +61,10 @@ const REGRESSIONS: &[(u64, &str)] = &[
         19278,
         "a bug of the oracle: it did not expect a disk to be full after most of its slots were quarantined",
     ),
+    (
+        29501,
+        "a bug of the oracle: it expected an unflushed write to survive a power loss although a second replica was being promoted",
+    ),
 ];
 
 /// Faults and rare events that the default run must reach.

@@ -241,17 +241,14 @@ impl World {
     }
 
     /// If the owner knows only one in-sync replica for each chunk of a write, returns the owner and its configuration. Chunks
-    /// that have just one replica by design do not count.
+    /// that have just one replica by design do not count. Nor do those with a rebuilding one: it may be promoted without
+    /// another flush, and then both may lose power.
     fn on_last_replicas(&self, op: &Op) -> Option<(u64, u32)> {
         let config = self.mirror.as_ref().filter(|_| self.attached)?.config();
         let one = |sector: u64| {
             let slots = &config.chunks[config.geometry.locate(sector * SECTOR as u64).0 as usize];
-            slots.len() > 1
-                && slots
-                    .iter()
-                    .filter(|slot| slot.state == SlotState::InSync)
-                    .count()
-                    == 1
+            let count = |state| slots.iter().filter(|slot| slot.state == state).count();
+            slots.len() > 1 && count(SlotState::InSync) == 1 && count(SlotState::Rebuilding) == 0
         };
         let all = op.kind == OpKind::Write && (op.first..op.end).all(one);
         all.then_some((self.owner, config.config))
