@@ -565,7 +565,11 @@ mod tests {
     fn newer_and_older_formats_are_refused_with_the_reason() {
         let text = String::from_utf8(encode(&State::default())).unwrap();
         let with_format = |format: u32| text.replacen("\"format\":6", &format!("\"format\":{format}"), 1);
-        assert_eq!(decode(with_format(10).as_bytes()), Err(Unreadable::Newer(10)));
+        let newer = FORMAT + 1;
+        assert_eq!(
+            decode(with_format(newer).as_bytes()),
+            Err(Unreadable::Newer(newer))
+        );
         assert_eq!(decode(with_format(5).as_bytes()), Err(Unreadable::Older(5)));
     }
 

@@ -453,7 +453,8 @@ fn newer_damaged_and_foreign_documents_are_refused_with_the_reason() {
     let text = String::from_utf8(snapshot.clone()).unwrap();
     let with_format = |format: u32| text.replacen("\"format\":6", &format!("\"format\":{format}"), 1);
     let refused = |format| Machine::decode(with_format(format).as_bytes()).err();
-    assert_eq!(refused(11), Some(Unreadable::Newer(11)));
+    let newer = crate::state::FORMAT + 1;
+    assert_eq!(refused(newer), Some(Unreadable::Newer(newer)));
     assert_eq!(refused(5), Some(Unreadable::Older(5)));
     let entry = encode_entry(&entries(all_commands())[5]);
     assert!(
