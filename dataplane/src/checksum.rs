@@ -1,12 +1,16 @@
 //! Checksums of blocks (CRC-32C, iSCSI polynomial) and the copies that are made together with them.
 //!
-//! A block is copied by a plain vector loop of this module, and its checksum taken over the private copy right after,
-//! while that is in the first-level cache: one pass over memory. `memcpy` of the C library is avoided on purpose: it
-//! falls to a twentieth of its speed when source and target differ by a few bytes modulo 4096.
+//! A block is copied and summed in one pass (`checksum_fold.rs`). On processors where that is slower, it is copied by a plain
+//! vector loop, and the private side is summed right after, while it is in the first-level cache. `memcpy` of the C library
+//! is avoided on purpose: it falls to a twentieth of its speed when source and target differ by a few bytes modulo 4096.
 //!
 //! A guest may change its memory at any time. Guest memory is therefore never accessed through a Rust reference, only
-//! through [`copy`], whose accesses are opaque to the compiler. Checksums are computed over the private copy, never
-//! over guest memory, so they always match the stored bytes.
+//! through accesses that are opaque to the compiler. Each of its bytes is read once, so checksums always match the stored
+//! bytes.
+
+#[cfg(target_arch = "x86_64")]
+#[path = "checksum_fold.rs"]
+mod fold;
 
 use crate::ids::BLOCK;
 use crate::memory::Payload;
@@ -168,29 +172,23 @@ unsafe fn copy_bytes(from: *const u8, to: *mut u8, len: usize) {
     }
 }
 
-/// Copies one block into private memory and returns the checksum of the copy. For writes: `from` may be guest memory.
+/// Copies one block and returns its checksum. `private` is `from` or `to`. `goes_on`: the next block follows at `from`.
 ///
 /// # Safety
-/// As [`copy`] for 4096 bytes; nobody else changes `to`.
+/// As [`copy`] for 4096 bytes; nobody else changes `private`.
 #[inline]
-pub unsafe fn copy_block_in(from: *const u8, to: *mut u8) -> u32 {
-    // SAFETY: the caller's obligations; after the copy `to` is initialised, private and unchanging.
-    unsafe {
-        copy(from, to, BLOCK);
-        crc32c(std::slice::from_raw_parts(to, BLOCK))
+unsafe fn copy_block(from: *const u8, to: *mut u8, private: *const u8, goes_on: bool) -> u32 {
+    #[cfg(target_arch = "x86_64")]
+    if let Some(kernel) = *fold::KERNEL {
+        // SAFETY: the caller vouches for the ranges, and the kernel was chosen for this processor.
+        return unsafe { kernel(from, to, goes_on) };
     }
-}
-
-/// Copies one block out of private memory and returns its checksum. For reads: `to` may be guest memory.
-///
-/// # Safety
-/// As [`copy`] for 4096 bytes; nobody changes `from`.
-#[inline]
-pub unsafe fn copy_block_out(from: *const u8, to: *mut u8) -> u32 {
-    // SAFETY: the caller's obligations; `from` is private and unchanging.
+    #[cfg(not(target_arch = "x86_64"))]
+    let _ = goes_on;
+    // SAFETY: the caller's obligations; after the copy `private` is initialised and unchanging.
     unsafe {
         copy(from, to, BLOCK);
-        crc32c(std::slice::from_raw_parts(from, BLOCK))
+        crc32c(std::slice::from_raw_parts(private, BLOCK))
     }
 }
 
@@ -282,16 +280,18 @@ pub unsafe fn scatter(from: *const u8, to: Payload, len: usize) {
 /// As [`gather`]; nobody else changes `to`.
 #[inline]
 pub unsafe fn copy_in(from: Payload, to: *mut u8, crcs: &mut [u32]) {
+    let blocks = crcs.len();
     for (i, crc) in crcs.iter_mut().enumerate() {
         let (source, target) = (from.advance(i * BLOCK), to.wrapping_add(i * BLOCK));
         // SAFETY: the caller's obligations, block by block.
-        unsafe {
-            match source.contiguous(BLOCK) {
-                Some(piece) => copy(piece.as_ptr(), target, BLOCK),
-                None => gather(source, BLOCK, target),
+        *crc = unsafe {
+            if let Some(piece) = source.contiguous(BLOCK) {
+                copy_block(piece.as_ptr(), target, target, i + 1 < blocks)
+            } else {
+                gather(source, BLOCK, target);
+                crc32c(std::slice::from_raw_parts(target, BLOCK))
             }
-            *crc = crc32c(std::slice::from_raw_parts(target, BLOCK));
-        }
+        };
     }
 }
 
@@ -301,16 +301,18 @@ pub unsafe fn copy_in(from: Payload, to: *mut u8, crcs: &mut [u32]) {
 /// As [`scatter`]; nobody changes `from`.
 #[inline]
 pub unsafe fn copy_out(from: *const u8, to: Payload, crcs: &mut [u32]) {
+    let blocks = crcs.len();
     for (i, crc) in crcs.iter_mut().enumerate() {
         let (source, target) = (from.wrapping_add(i * BLOCK), to.advance(i * BLOCK));
         // SAFETY: the caller's obligations, block by block.
-        unsafe {
-            match target.contiguous(BLOCK) {
-                Some(piece) => copy(source, piece.as_ptr(), BLOCK),
-                None => scatter(source, target, BLOCK),
+        *crc = unsafe {
+            if let Some(piece) = target.contiguous(BLOCK) {
+                copy_block(source, piece.as_ptr(), source, i + 1 < blocks)
+            } else {
+                scatter(source, target, BLOCK);
+                crc32c(std::slice::from_raw_parts(source, BLOCK))
             }
-            *crc = crc32c(std::slice::from_raw_parts(source, BLOCK));
-        }
+        };
     }
 }
 

@@ -53,7 +53,46 @@ fn known_vectors() {
     assert_eq!(bitwise(b"123456789"), 0xe306_9283);
 }
 
+#[test]
+fn the_checksum_is_that_of_the_copy_while_the_source_changes() {
+    use std::sync::atomic::{AtomicBool, AtomicU8, Ordering::Relaxed};
+    let (guest, done) = ([const { AtomicU8::new(0) }; BLOCK], AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for round in (0..=u8::MAX).cycle().take_while(|_| !done.load(Relaxed)) {
+                guest
+                    .iter()
+                    .step_by(61)
+                    .for_each(|byte| byte.store(round, Relaxed));
+            }
+        });
+        let mut private = [0u8; BLOCK];
+        let wrong = (0..50_000).any(|_| {
+            let to = private.as_mut_ptr();
+            // SAFETY: two separate blocks, and only the source is changed by the other thread.
+            let crc = unsafe { copy_block(guest.as_ptr().cast(), to, to, false) };
+            crc != crc32c(&private)
+        });
+        done.store(true, Relaxed);
+        assert!(!wrong);
+    });
+}
+
 proptest! {
+    #[cfg(target_arch = "x86_64")]
+    #[test]
+    fn each_kernel_copies_a_block_and_sums_it(seed: u64, from in 0usize..70, to in 0usize..70, goes_on: bool) {
+        let source = noise(seed, from + BLOCK);
+        for kernel in fold::runnable() {
+            let mut target = vec![0xa5; to + BLOCK + 70];
+            // SAFETY: both vectors are long enough and nobody else uses them.
+            let crc = unsafe { kernel(source.as_ptr().add(from), target.as_mut_ptr().add(to), goes_on) };
+            prop_assert_eq!(crc, bitwise(&source[from..]));
+            prop_assert_eq!(&target[to..to + BLOCK], &source[from..]);
+            prop_assert!(target[..to].iter().chain(&target[to + BLOCK..]).all(|&byte| byte == 0xa5));
+        }
+    }
+
     #[test]
     fn checksum_matches_the_bitwise_definition(seed: u64, skew in 0usize..64, len in 0usize..5000) {
         let bytes = noise(seed, skew + len);

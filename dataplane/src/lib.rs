@@ -14,6 +14,7 @@ pub mod ids;
 pub mod memory;
 mod messages;
 pub mod mirror;
+pub mod pace;
 pub mod placement;
 pub mod plane;
 pub mod planted;

@@ -5,6 +5,7 @@
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::mpsc;
+use std::time::Duration;
 
 use crate::boot_time::BootTime;
 use crate::config::{Outcome, Proposal, VolumeConfig};
@@ -54,6 +55,7 @@ pub(crate) enum Command {
     Reconfigured(VolumeIndex, VolumeConfig),
     Renewed(VolumeIndex, VolumeConfig),
     Disowned(VolumeIndex, VolumeConfig),
+    Rehearse(VolumeIndex, Rehearsal),
     /// To every reactor: until when the node has its lease.
     Lease(BootTime),
     /// Finish the operations in flight, flush, and remove the volume.
@@ -69,6 +71,19 @@ pub(crate) enum Command {
     Status(mpsc::Sender<ShardStatus>),
     StatusWithoutVolumes(mpsc::Sender<ShardStatus>),
     Stop,
+}
+
+/// What a drill does to one volume. The default is nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Rehearsal {
+    /// The disks that the volume is cut off from.
+    pub cut: Vec<DiskUuid>,
+    /// They stop answering, instead of failing.
+    pub is_silent: bool,
+    /// The cuts end after this time, unless they are renewed.
+    pub lasts: Duration,
+    /// See [`Mirror::hash_replicas`](crate::mirror::Mirror::hash_replicas).
+    pub hash_pass: Option<u32>,
 }
 
 /// The back end that serves a disk's requests on its reactor.

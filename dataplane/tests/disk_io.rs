@@ -1,4 +1,4 @@
-//! Tests every kind of disk against a simple model: random I/O, many at a time, with memory in pieces of all shapes.
+//! Tests every kind of disk against a simple model (`support/model.rs`), and at its limits.
 
 mod support;
 
@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use io_uring::{opcode, squeue, types};
-use support::{Dice, Rig, crc32c};
+use support::model::{DISK, random_run};
+use support::{Dice, Rig};
 use unibody_dataplane::disk::file::{DiskFile, FileBlocks, OpenError};
 use unibody_dataplane::disk::memory_disk::MemoryDisk;
 use unibody_dataplane::disk::open::OpenDisk;
@@ -17,10 +18,8 @@ use unibody_dataplane::disk::spec::Backend;
 use unibody_dataplane::disk::uring::{ALLOCATES_MAX, BOUNCES, UringDisk};
 use unibody_dataplane::disk::{BlockIo, Busy, Completion, Disk, DiskKind, Io, IoError, QUEUE_MAX, Token};
 use unibody_dataplane::ids::{BLOCK, EXTENT};
-use unibody_dataplane::memory::{Arena, Payload, Seg};
+use unibody_dataplane::memory::Arena;
 use unibody_dataplane::reactor::{Ring, Tag};
-
-const DISK: u64 = 8 << 20;
 
 fn on_disk() -> tempfile::TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
@@ -37,151 +36,6 @@ fn on_tmpfs() -> Option<tempfile::TempDir> {
 fn uring(dir: &Path, iopoll: bool) -> Box<dyn Disk> {
     let file = DiskFile::create(&dir.join("disk"), DISK).unwrap();
     Box::new(UringDisk::new(file, iopoll).unwrap())
-}
-
-/// One I/O of the random run, with its memory and the expected data.
-struct Slot {
-    io: Option<Io>,
-    segs: Vec<Seg>,
-    blocks: std::ops::Range<u64>,
-    expect: Vec<u8>,
-}
-
-/// Divides the memory at `base` into pieces: a single one, aligned ones, or many of odd sizes.
-fn shape(dice: &mut Dice, base: *mut u8, len: usize) -> Vec<Seg> {
-    let step = match dice.below(4) {
-        0 => len,
-        1 => BLOCK,
-        2 => 512 * (1 + dice.below(9) as usize),
-        _ => 1 + dice.below(3000) as usize,
-    };
-    let shift = match dice.below(3) {
-        0 => 1 + dice.below(600) as usize,
-        _ => 0,
-    };
-    (0..len)
-        .step_by(step)
-        .map(|at| Seg {
-            ptr: base.wrapping_add(shift + at),
-            len: step.min(len - at) as u32,
-        })
-        .collect()
-}
-
-/// Runs random reads, writes, zeroing, verifies and flushes, up to 64 at a time. If one of them changes a block, no other
-/// uses that block at the same time, as the store guarantees. All data and checksums must be those of the model.
-fn random_run(rig: &mut Rig, seed: u64, rounds: usize) {
-    const SLOTS: usize = 64;
-    const ROOM: usize = EXTENT + BLOCK;
-    let mut dice = Dice(seed);
-    let mut model = vec![0u8; DISK as usize];
-    let arena = Arena::new(SLOTS * ROOM / BLOCK).unwrap();
-    let (base, bytes) = arena.span();
-    if dice.below(2) == 0 {
-        // SAFETY: the arena outlives its registration, which ends below.
-        unsafe { rig.ring.register_memory(base, bytes) };
-    }
-    let mut slots: Vec<Slot> = (0..SLOTS)
-        .map(|_| Slot {
-            io: None,
-            segs: Vec::new(),
-            blocks: 0..0,
-            expect: Vec::new(),
-        })
-        .collect();
-    let mut ended = 0;
-    let mut begun = 0;
-    while ended < rounds {
-        for i in 0..SLOTS {
-            if slots[i].io.is_some() || begun == rounds || dice.below(3) == 0 {
-                continue;
-            }
-            let count = 1 + dice.below(16);
-            let first = dice.below(DISK / BLOCK as u64 - count + 1);
-            let kind = dice.below(10);
-            let changes = (4..9).contains(&kind);
-            let blocks = if kind == 9 { 0..0 } else { first..first + count };
-            let clash = slots.iter().any(|s| match s.io {
-                Some(io) => {
-                    let other = matches!(io, Io::Write { .. } | Io::WriteZeroes { .. });
-                    (changes || other) && s.blocks.start < blocks.end && blocks.start < s.blocks.end
-                }
-                None => false,
-            });
-            if clash {
-                continue;
-            }
-            let (offset, len) = (first * BLOCK as u64, count as u32 * BLOCK as u32);
-            let memory = base.wrapping_add(i * ROOM);
-            slots[i].segs = shape(&mut dice, memory, len as usize);
-            slots[i].blocks = blocks;
-            let data = Payload::new(&slots[i].segs);
-            let range = offset as usize..(offset + u64::from(len)) as usize;
-            let io = match kind {
-                0..=2 => Io::Read {
-                    offset,
-                    len,
-                    data,
-                    crcs: dice.below(4) > 0,
-                },
-                3 => Io::Verify { offset, len },
-                4..=7 => {
-                    dice.fill(&mut model[range.clone()]);
-                    let mut at = range.start;
-                    for seg in &slots[i].segs {
-                        let piece = &model[at..at + seg.len as usize];
-                        // SAFETY: the slot's part of the arena is idle.
-                        unsafe { seg.ptr.copy_from_nonoverlapping(piece.as_ptr(), piece.len()) };
-                        at += seg.len as usize;
-                    }
-                    Io::Write { offset, len, data }
-                }
-                8 => {
-                    model[range.clone()].fill(0);
-                    Io::WriteZeroes { offset, len }
-                }
-                _ => Io::Flush,
-            };
-            slots[i].expect = model[range].to_vec();
-            slots[i].io = Some(io);
-            begun += 1;
-            rig.submit(i as u64, io);
-        }
-        rig.turn();
-        if rig.done.is_empty() && begun == rounds {
-            rig.drain();
-        }
-        for completion in std::mem::take(&mut rig.done) {
-            let slot = &mut slots[completion.token.0 as usize];
-            let io = slot.io.take().expect("an I/O should complete only once");
-            assert_eq!(completion.result, Ok(()), "{io:?}");
-            let sums: Vec<u32> = slot.expect.chunks(BLOCK).map(crc32c).collect();
-            match io {
-                Io::Read { crcs, .. } => {
-                    // SAFETY: the read has ended; nobody else uses the slot's memory.
-                    let read: Vec<u8> = slot
-                        .segs
-                        .iter()
-                        .flat_map(|s| unsafe { std::slice::from_raw_parts(s.ptr, s.len as usize) })
-                        .copied()
-                        .collect();
-                    assert!(read == slot.expect, "{io:?} has returned wrong data");
-                    if crcs {
-                        assert_eq!(&completion.crcs[..sums.len()], sums);
-                    }
-                }
-                Io::Verify { .. } => assert_eq!(&completion.crcs[..sums.len()], sums),
-                _ => {}
-            }
-            ended += 1;
-        }
-    }
-    assert_eq!(rig.disk.in_flight(), 0);
-    assert!(
-        rig.read(0, DISK as usize) == model,
-        "at the end, the disk differs from the model"
-    );
-    assert!(rig.ring.unregister_memory(base));
 }
 
 #[test]

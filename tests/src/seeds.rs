@@ -161,15 +161,16 @@ impl Simulator {
         });
     }
 
-    /// Checks that the simulator finds each planted bug of `within` in that number of seeds, beginning with seed zero.
+    /// Checks that the simulator finds each planted bug of `within` in that number of seeds. The last number is the seed
+    /// that is tried first. A change of the code may outdate it, which only costs time.
     ///
-    /// `UNIBODY_BUG_SEEDS=300` tries up to 300 seeds for each bug of `all` instead, and prints how many each needs.
+    /// `UNIBODY_BUG_SEEDS=300` tries up to 300 seeds for each bug of `all` instead, and prints the first that finds each.
     /// `UNIBODY_BUGS=FlushEarly,SkipSeal` restricts this to some bugs.
     ///
     /// # Panics
     /// If a bug is not found, unless `UNIBODY_BUG_SEEDS` is set.
     #[cfg(feature = "planted")]
-    pub fn finds(&self, within: &[(Bug, u64)], all: &[&[Bug]]) {
+    pub fn finds(&self, within: &[(Bug, u64, u64)], all: &[&[Bug]]) {
         let further = number("UNIBODY_BUG_SEEDS");
         let only = std::env::var("UNIBODY_BUGS").ok();
         let wanted = |bug: &Bug| {
@@ -177,22 +178,25 @@ impl Simulator {
             only.as_ref()
                 .is_none_or(|only| only.split(',').any(|one| one == name))
         };
-        let work: Vec<(Bug, u64)> = match further {
+        let work: Vec<(Bug, u64, u64)> = match further {
             Some(seeds) => {
                 let all = all.iter().copied().flatten().copied();
-                all.filter(wanted).map(|bug| (bug, seeds)).collect()
+                all.filter(wanted).map(|bug| (bug, seeds, 0)).collect()
             }
             None => within.to_vec(),
         };
-        let find = |&(bug, seeds): &(Bug, u64)| {
+        let find = |&(bug, seeds, first): &(Bug, u64, u64)| {
             // This plants the bug for the current thread only.
             planted::set(Some(bug));
-            let found = (0..seeds).find_map(|seed| Some((seed, (self.run)(seed, false).verdict.err()?)));
+            let mut order = (first..seeds)
+                .take(1)
+                .chain((0..seeds).filter(|&seed| seed != first));
+            let found = order.find_map(|seed| Some((seed, (self.run)(seed, false).verdict.err()?)));
             planted::set(None);
             match &found {
                 Some((seed, error)) => {
                     let error: String = error.chars().take(110).collect();
-                    println!("{bug:?}: {} seeds: {error}", seed + 1);
+                    println!("{bug:?}: seed {seed}: {error}");
                 }
                 None => println!("{bug:?}: not found within {seeds}"),
             }

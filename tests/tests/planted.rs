@@ -7,31 +7,31 @@ use unibody_dataplane::planted::{self, Bug};
 use unibody_tests::seeds::{Simulator, number};
 use unibody_tests::sim::{self, script};
 
-/// The planted bugs, and the number of seeds, beginning with zero, within which each must be found.
-const FOUND: &[(Bug, u64)] = &[
-    (Bug::AckAtFirst, 500),
-    (Bug::SkipSeal, 300),
-    (Bug::WritesIgnoreConflicts, 60),
-    (Bug::ChunkForgotten, 60),
-    (Bug::RebuildForgetsTrims, 150),
-    (Bug::RebuildWithoutLock, 60),
-    (Bug::PromoteWithoutCompare, 60),
-    (Bug::ReadFromStale, 300),
-    (Bug::AnswerBadBlock, 60),
-    (Bug::OldBootIsSame, 60),
-    (Bug::SkipDirtyMark, 60),
-    (Bug::FreeJournalEarly, 60),
-    (Bug::FlushEarly, 60),
-    (Bug::EdgesWithoutLock, 60),
-    (Bug::PendingPromotionForgotten, 250),
-    (Bug::SoleCopyUnflushed, 120),
-    (Bug::SkipReadRepair, 120),
-    (Bug::UnknownIsHole, 500),
-    (Bug::SkipReconcile, 200),
-    (Bug::AckBeforeCommit, 300),
-    (Bug::ForgetFailedFlush, 500),
-    (Bug::OldCopyOpened, 800),
-    (Bug::OlderStaysInSync, 500),
+/// The planted bugs, the number of seeds, beginning with zero, within which each must be found, and the seed to try first.
+const FOUND: &[(Bug, u64, u64)] = &[
+    (Bug::AckAtFirst, 500, 0),
+    (Bug::SkipSeal, 300, 0),
+    (Bug::WritesIgnoreConflicts, 60, 0),
+    (Bug::ChunkForgotten, 60, 0),
+    (Bug::RebuildForgetsTrims, 150, 0),
+    (Bug::RebuildWithoutLock, 60, 0),
+    (Bug::PromoteWithoutCompare, 60, 0),
+    (Bug::ReadFromStale, 300, 0),
+    (Bug::AnswerBadBlock, 60, 0),
+    (Bug::OldBootIsSame, 60, 0),
+    (Bug::SkipDirtyMark, 60, 0),
+    (Bug::FreeJournalEarly, 60, 0),
+    (Bug::FlushEarly, 60, 0),
+    (Bug::EdgesWithoutLock, 60, 0),
+    (Bug::PendingPromotionForgotten, 250, 0),
+    (Bug::SoleCopyUnflushed, 120, 0),
+    (Bug::SkipReadRepair, 120, 0),
+    (Bug::UnknownIsHole, 500, 0),
+    (Bug::SkipReconcile, 200, 0),
+    (Bug::AckBeforeCommit, 300, 0),
+    (Bug::ForgetFailedFlush, 500, 0),
+    (Bug::OldCopyOpened, 800, 0),
+    (Bug::OlderStaysInSync, 500, 0),
 ];
 
 /// Bugs that the exhaustive mode must find within its first [`DRAWS`] seeds.

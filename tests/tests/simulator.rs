@@ -75,6 +75,7 @@ const PROBES: &[&str] = &[
     "blocks lost",
     "bytes resynced",
     "checkpoints",
+    "replicas hashed",
     "checksum mismatches",
     "chunks marked clean",
     "clean openings",

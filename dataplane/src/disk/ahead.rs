@@ -21,6 +21,8 @@ struct Piece {
     offset: u64,
     len: usize,
     memory: Arena,
+    /// It was read, and is all zeros. The reading thread checks that, since it has the piece in its cache.
+    is_zero: bool,
 }
 
 /// The read-ahead thread and its buffers.
@@ -33,6 +35,8 @@ pub(super) struct Ahead {
     spare: Vec<Arena>,
     /// Offset and length of the pending reads, in order.
     asked: VecDeque<(u64, usize)>,
+    /// The answer to the first of them, if it was received already.
+    first: Option<(Piece, io::Result<()>)>,
 }
 
 impl std::fmt::Debug for Piece {
@@ -55,6 +59,7 @@ impl Ahead {
             for mut piece in asked {
                 let bytes = piece.memory.bytes_mut(0, piece.len / BLOCK);
                 let read = file.read_exact_at(bytes, piece.offset);
+                piece.is_zero = read.is_ok() && bytes.chunks_exact(BLOCK).all(|block| block == [0; BLOCK]);
                 if answer.send((piece, read)).is_err() {
                     break;
                 }
@@ -66,6 +71,7 @@ impl Ahead {
             thread: Some(thread),
             spare,
             asked: VecDeque::new(),
+            first: None,
         })
     }
 
@@ -77,15 +83,39 @@ impl Ahead {
         {
             self.asked.push_back((offset, len));
             // If the thread has ended, the buffer is dropped, and read-ahead stops.
-            ask.send(Piece { offset, len, memory }).ok();
+            ask.send(Piece {
+                offset,
+                len,
+                memory,
+                is_zero: false,
+            })
+            .ok();
         }
+    }
+
+    fn next(&mut self) -> Option<(Piece, io::Result<()>)> {
+        self.first.take().or_else(|| self.answers.recv().ok())
+    }
+
+    /// Discards the next piece if it is this range and all zeros. Returns whether it was.
+    pub(super) fn skip_zeros(&mut self, offset: u64, len: usize) -> bool {
+        if self.asked.front() != Some(&(offset, len)) {
+            return false;
+        }
+        self.first = self.next();
+        let Some((piece, _)) = self.first.take_if(|(piece, _)| piece.is_zero) else {
+            return false;
+        };
+        self.asked.pop_front();
+        self.spare.push(piece.memory);
+        true
     }
 
     /// Fills `buf` and returns true if the range was read ahead successfully. Discards the pieces that were queued
     /// before it.
     pub(super) fn take(&mut self, offset: u64, buf: &mut [u8]) -> bool {
         while let Some(asked) = self.asked.pop_front() {
-            let Ok((mut piece, read)) = self.answers.recv() else {
+            let Some((mut piece, read)) = self.next() else {
                 return false;
             };
             let wanted = asked == (offset, buf.len());
@@ -114,6 +144,21 @@ impl Drop for Ahead {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_pieces_that_were_read_as_zeros_are_skipped() {
+        let (file, len) = (tempfile::tempfile().unwrap(), 2 * BLOCK);
+        file.write_all_at(&[1], 2 * len as u64 - 1).unwrap();
+        let mut ahead = Ahead::new(&file, 2).unwrap();
+        assert!(!ahead.skip_zeros(0, len), "it was not read");
+        ahead.begin(0, len);
+        ahead.begin(len as u64, len);
+        assert!(ahead.skip_zeros(0, len) && !ahead.skip_zeros(len as u64, len));
+        let mut buf = vec![9; len];
+        assert!(ahead.take(len as u64, &mut buf) && buf[len - 2..] == [0, 1]);
+        ahead.begin(2 * len as u64, len);
+        assert!(!ahead.skip_zeros(2 * len as u64, len), "the read has failed");
+    }
 
     #[test]
     fn take_returns_only_the_requested_piece() {

@@ -683,9 +683,14 @@ impl Disk for FaultyDisk {
         self.in_flight
     }
 
+    fn tick(&mut self, ring: &mut Ring, _: &mut Vec<Completion>) {
+        // The next poll passes them on.
+        self.inner.tick(ring, &mut self.answers);
+    }
+
     /// Delayed I/Os need polling. Stuck ones do not: a sleeping reactor notices `clear` at its next tick.
     fn must_poll(&self) -> bool {
         let delayed = |&index: &u32| matches!(self.entries[index as usize].stage, Stage::Held(Some(_)));
-        self.inner.must_poll() || self.held.iter().any(delayed)
+        self.inner.must_poll() || !self.answers.is_empty() || self.held.iter().any(delayed)
     }
 }

@@ -48,6 +48,9 @@ pub enum OpenError {
         /// Its logical block size.
         sector: u64,
     },
+    /// The driver of an `spdk:` disk refuses it.
+    #[error("{0}: {1}")]
+    Driver(PathBuf, super::driver::Refusal),
     /// Another system error.
     #[error("{path}: {doing} failed")]
     System {
@@ -415,6 +418,12 @@ impl BlockIo for FileBlocks {
         if let Some(ahead) = &mut self.ahead {
             ahead.begin(offset, len);
         }
+    }
+
+    fn skip_zeros(&mut self, offset: u64, len: usize) -> bool {
+        self.ahead
+            .as_mut()
+            .is_some_and(|ahead| ahead.skip_zeros(offset, len))
     }
 
     fn write(&mut self, offset: u64, buf: &[u8]) -> Result<(), IoError> {

@@ -7,7 +7,7 @@
 //! All offsets and lengths are multiples of [`BLOCK`].
 //!
 //! A reactor drives a [`Disk`]. Synchronous back ends complete inside `submit`; io_uring back ends share the reactor's
-//! ring. The back ends are [`uring`], [`memory_disk`] and [`null`]; [`faulty`] wraps any of them.
+//! ring. The back ends are [`uring`], [`memory_disk`], [`null`] and those of a [`driver`]; [`faulty`] wraps any of them.
 
 use std::io;
 use std::path::PathBuf;
@@ -18,6 +18,7 @@ use crate::reactor::Ring;
 use crate::replica::Crcs;
 
 mod ahead;
+pub mod driver;
 pub mod faulty;
 mod faulty_cache;
 pub mod file;
@@ -166,6 +167,8 @@ pub enum DiskKind {
     File,
     /// A block device.
     BlockDevice,
+    /// A device that SPDK drives.
+    Spdk,
     /// This process's memory.
     Memory,
     /// Discards all data.
@@ -239,6 +242,9 @@ pub trait Disk: Send {
     /// completed.
     fn poll(&mut self, ring: &mut Ring, done: &mut Vec<Completion>) -> bool;
 
+    /// Does periodic work. Call this at each of the reactor's ticks, even while no I/O is in flight.
+    fn tick(&mut self, _ring: &mut Ring, _done: &mut Vec<Completion>) {}
+
     /// The number of I/Os in flight: accepted, but not completed.
     fn in_flight(&self) -> usize;
 
@@ -270,6 +276,10 @@ pub trait BlockIo {
     }
     /// Hints that the range will be read next, in one call. The disk may start reading it.
     fn read_ahead(&mut self, _offset: u64, _len: usize) {}
+    /// Whether the range was read ahead and is all zeros. If so, it counts as read.
+    fn skip_zeros(&mut self, _offset: u64, _len: usize) -> bool {
+        false
+    }
     /// Waits a tenth of a second before a retry. Returns at once if time is simulated.
     fn pause(&mut self) {}
 }

@@ -4,6 +4,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use super::driver::{self, Device};
 use super::file::{DiskFile, FileBlocks, OpenError};
 use super::memory_disk::MemoryDisk;
 use super::null::NullDisk;
@@ -16,6 +17,8 @@ use super::{BlockIo, Disk, DiskInfo};
 pub enum OpenDisk {
     /// A file or block device.
     File(FileBlocks),
+    /// A device of the driver.
+    Driven(Box<dyn Device>),
     /// Memory, fresh and all zeros.
     Memory(MemoryDisk),
     /// A disk that discards all writes.
@@ -36,6 +39,7 @@ impl OpenDisk {
             }
         };
         match backend {
+            Backend::Path(path) if let Some(opened) = driver::open(path) => opened.map(OpenDisk::Driven),
             Backend::Path(path) => FileBlocks::new(DiskFile::open(path)?)
                 .map(OpenDisk::File)
                 .map_err(system(
@@ -53,6 +57,7 @@ impl OpenDisk {
     pub fn info(&self) -> &DiskInfo {
         match self {
             OpenDisk::File(file) => file.disk().info(),
+            OpenDisk::Driven(device) => device.describe(),
             OpenDisk::Memory(memory) => Disk::info(memory),
             OpenDisk::Null(null) => null.info(),
         }
@@ -62,6 +67,7 @@ impl OpenDisk {
     pub fn blocks(&mut self) -> Option<&mut dyn BlockIo> {
         match self {
             OpenDisk::File(file) => Some(file),
+            OpenDisk::Driven(device) => Some(&mut **device),
             OpenDisk::Memory(memory) => Some(memory),
             OpenDisk::Null(_) => None,
         }
@@ -74,6 +80,7 @@ impl OpenDisk {
     pub fn into_disk(self, iopoll: bool) -> io::Result<Box<dyn Disk>> {
         Ok(match self {
             OpenDisk::File(file) => Box::new(UringDisk::new(file.into_disk(), iopoll)?),
+            OpenDisk::Driven(device) => device.into_disk(),
             OpenDisk::Memory(memory) => Box::new(memory),
             OpenDisk::Null(null) => Box::new(null),
         })

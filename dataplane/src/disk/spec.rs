@@ -17,7 +17,7 @@ pub enum Backend {
     Memory(u64),
     /// No storage. The disk only reports this size in bytes.
     Null(u64),
-    /// A file or block device.
+    /// A file or block device, or a device of the [`driver`](super::driver).
     Path(PathBuf),
 }
 

@@ -41,7 +41,7 @@ pub use inflight::Resumed;
 pub use queue::{Completion, Queue};
 pub use request::{Kind, RANGES_MAX, Range, Request};
 pub use server::{Export, ServeError, listen};
-pub use sigbus::MAPPINGS_MAX;
+pub use sigbus::{MAPPINGS_MAX, catch_sigbus};
 pub use slots::SEGS_MAX;
 pub use traffic::Traffic;
 

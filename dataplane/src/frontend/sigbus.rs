@@ -3,7 +3,8 @@
 //! Touching a page that is gone raises SIGBUS, which would end the process and with it every other device. The handler
 //! installed here looks the address up in a lock-free table of shared mappings; if it is one of them, all of that
 //! mapping is covered with private zero pages, so that it can not fault again, and is marked poisoned: its device fails
-//! from then on, and no other is affected. Any other SIGBUS goes to the handler that was installed before.
+//! from then on, and no other is affected. Any other SIGBUS goes to the handler that was installed before, such as
+//! SPDK's for a device that was pulled, and this one stays installed.
 //!
 //! Invariants: the handler only loads and stores atomics and calls mmap and sigaction (plain system calls here); a
 //! slot's range is registered before its memory is first touched and removed before it is unmapped.
@@ -41,6 +42,10 @@ static POISONINGS: AtomicU32 = AtomicU32::new(0);
 /// The previous SIGBUS action. It is leaked, because the handler may run at any time.
 static PREVIOUS: AtomicPtr<libc::sigaction> = AtomicPtr::new(std::ptr::null_mut());
 
+/// The number of other faults. SPDK's handler returns even if it has mended nothing, so that the fault repeats.
+static OTHER_FAULTS: AtomicU32 = AtomicU32::new(0);
+const OTHER_FAULTS_MAX: u32 = 4096;
+
 /// How many mappings were ever poisoned. Changes rarely; a queue compares it at each poll.
 #[inline]
 pub(crate) fn poisonings() -> u32 {
@@ -57,7 +62,7 @@ impl Guard {
     /// # Errors
     /// When the handler can not be installed or the table is full.
     pub(crate) fn new(start: usize, len: usize, page: usize) -> io::Result<Self> {
-        install()?;
+        catch_sigbus()?;
         // Start after the last allocated slot. With many mappings, the first slots are mostly in use.
         let first = SLOTS_NEXT.load(Ordering::Relaxed);
         for i in (first..MAPPINGS_MAX).chain(0..first) {
@@ -94,7 +99,10 @@ impl Guard {
     }
 }
 
-fn install() -> io::Result<()> {
+type Handler = extern "C" fn(libc::c_int, *mut libc::siginfo_t, *mut libc::c_void);
+
+/// Installs the handler that guards mappings of guest memory, unless that was done.
+pub fn catch_sigbus() -> io::Result<()> {
     static DONE: OnceLock<Option<i32>> = OnceLock::new();
     let failed = *DONE.get_or_init(|| {
         // SAFETY: an all-zero sigaction is a valid value of that C structure.
@@ -105,7 +113,7 @@ fn install() -> io::Result<()> {
             return io::Error::last_os_error().raw_os_error();
         }
         PREVIOUS.store(Box::into_raw(Box::new(old)), Ordering::Release);
-        let handler: extern "C" fn(libc::c_int, *mut libc::siginfo_t, *mut libc::c_void) = on_sigbus;
+        let handler: Handler = on_sigbus;
         new.sa_sigaction = handler as usize;
         new.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK;
         // SAFETY: `new` is fully set up and the handler is async-signal-safe (module rule).
@@ -117,22 +125,23 @@ fn install() -> io::Result<()> {
     failed.map_or(Ok(()), |errno| Err(io::Error::from_raw_os_error(errno)))
 }
 
-extern "C" fn on_sigbus(_signal: libc::c_int, info: *mut libc::siginfo_t, _context: *mut libc::c_void) {
+extern "C" fn on_sigbus(signal: libc::c_int, info: *mut libc::siginfo_t, context: *mut libc::c_void) {
     // SAFETY: errno is thread-local and always there; the interrupted code must find it unchanged.
     let errno = unsafe { *libc::__errno_location() };
     // SAFETY: the kernel passes a valid siginfo to an SA_SIGINFO handler; SIGBUS fills in the address.
     let address = unsafe { (*info).si_addr() } as usize;
     if !cover(address) {
-        // The address is in no registered mapping. Restore the previous action, which runs when the instruction faults
-        // again.
         // SAFETY: PREVIOUS was set before the handler was installed and is never freed.
-        unsafe {
-            libc::sigaction(
-                libc::SIGBUS,
-                PREVIOUS.load(Ordering::Acquire),
-                std::ptr::null_mut(),
-            )
-        };
+        let previous = unsafe { &*PREVIOUS.load(Ordering::Acquire) };
+        let is_handler = previous.sa_flags & libc::SA_SIGINFO != 0
+            && ![libc::SIG_DFL, libc::SIG_IGN].contains(&previous.sa_sigaction);
+        if is_handler && OTHER_FAULTS.fetch_add(1, Ordering::Relaxed) < OTHER_FAULTS_MAX {
+            // SAFETY: with SA_SIGINFO the action is a function of this type, and it gets what the kernel has passed.
+            unsafe { std::mem::transmute::<usize, Handler>(previous.sa_sigaction)(signal, info, context) };
+        } else {
+            // SAFETY: this sets the default action, which ends the process when the instruction faults again.
+            unsafe { libc::signal(libc::SIGBUS, libc::SIG_DFL) };
+        }
     }
     // SAFETY: as above.
     unsafe { *libc::__errno_location() = errno };
@@ -175,4 +184,71 @@ unsafe fn patch(from: usize, len: usize) -> bool {
         )
     };
     patched != libc::MAP_FAILED
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsRawFd;
+    use std::os::unix::process::ExitStatusExt;
+
+    use super::*;
+
+    /// Like SPDK's handler, it mends one address and returns for all.
+    extern "C" fn other_handler(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut libc::c_void) {
+        // SAFETY: the siginfo is the kernel's, and the page is the test's own.
+        unsafe {
+            let address = (*info).si_addr() as usize;
+            if address == MENDED.load(Ordering::Relaxed) {
+                patch(address, 4096);
+            }
+        }
+    }
+
+    static MENDED: AtomicUsize = AtomicUsize::new(0);
+
+    #[test]
+    fn the_guard_outlives_a_fault_that_an_earlier_handler_mends_and_any_other_fault_ends_the_process() {
+        const CHILD: &str = "UNIBODY_TEST_SIGBUS";
+        if std::env::var_os(CHILD).is_none() {
+            let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+            let output = child
+                .args(["the_guard_outlives", "--nocapture"])
+                .env(CHILD, "1")
+                .output()
+                .unwrap();
+            assert!(
+                String::from_utf8_lossy(&output.stderr).contains("guarded"),
+                "{output:?}"
+            );
+            return assert_eq!(output.status.signal(), Some(libc::SIGBUS));
+        }
+        let empty = tempfile::tempfile().unwrap();
+        // SAFETY: this process runs only this test. The pages are its own mappings of an empty file.
+        unsafe {
+            libc::prctl(libc::PR_SET_DUMPABLE, 0);
+            libc::alarm(60);
+            let mut action: libc::sigaction = std::mem::zeroed();
+            (action.sa_sigaction, action.sa_flags) = (other_handler as Handler as usize, libc::SA_SIGINFO);
+            libc::sigaction(libc::SIGBUS, &action, std::ptr::null_mut());
+            let map = |()| {
+                libc::mmap(
+                    std::ptr::null_mut(),
+                    4096,
+                    libc::PROT_READ,
+                    libc::MAP_SHARED,
+                    empty.as_raw_fd(),
+                    0,
+                )
+            };
+            let [device, guest, other] = [(); 3].map(map).map(<*mut _>::cast::<u8>);
+            MENDED.store(device as usize, Ordering::Relaxed);
+            let guard = Guard::new(guest as usize, 4096, 4096).unwrap();
+            assert_eq!(
+                (device.read_volatile(), guest.read_volatile(), guard.poisoned()),
+                (0, 0, true)
+            );
+            eprintln!("guarded");
+            other.read_volatile();
+        }
+    }
 }

@@ -44,8 +44,8 @@ impl Traffic {
     }
 
     /// Names and present values. The times are sums over all requests. They come from a clock that the reactor reads
-    /// between turns, so only their mean over many requests is meaningful, and a request that ends in the turn in
-    /// which it began adds nothing.
+    /// between turns, so only their mean over many requests is meaningful. A request counts from the turn before the
+    /// one that found it, up to the turn that answers it.
     pub fn list(&self) -> [(&'static str, u64); 8] {
         [
             ("reads", &self.reads.requests),

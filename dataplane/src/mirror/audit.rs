@@ -56,7 +56,7 @@ impl Mirror {
             }
             let compared = !self.may_compare(c) || self.compares.chunks.contains(c);
             assert!(
-                compared && (!self.has_work(c) || self.sync_queue.chunks.contains(c)),
+                compared && (!self.has_work(c) || self.sync_queue.contains(c)),
                 "chunk {c} needs a resync but is not queued: {chunk:?}"
             );
             assert!(
@@ -74,6 +74,11 @@ impl Mirror {
             }
         }
         assert_eq!(tally, self.tally);
+        let paced = self
+            .tasks
+            .iter()
+            .filter(|task| task.works() && task.work.is_paced());
+        assert_eq!(paced.count(), usize::from(self.sync_queue.paced));
         #[cfg(test)]
         self.chunks.looks.set(looks);
     }

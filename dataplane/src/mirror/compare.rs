@@ -1,7 +1,6 @@
 //! Once all digests of a region have arrived, plans the content of each extent (`plan`) and starts the changes.
 
-use crate::ids::{BLOCKS_PER_EXTENT, EXTENTS_PER_REGION};
-use crate::memory::Arena;
+use crate::ids::EXTENTS_PER_REGION;
 use crate::planted::{self, Bug};
 use crate::replica::Request;
 
@@ -67,7 +66,7 @@ impl Mirror {
             }
             task.plans.push(planned);
         }
-        if self.give_up_rotten(t) || self.may_be_readable(t) {
+        if self.give_up_rotten(t) || self.may_be_readable(t, terms.adopt) {
             return self.give_up(t);
         }
         let task = &mut self.tasks[t];
@@ -98,10 +97,7 @@ impl Mirror {
             }
             return self.finish_region(t, out);
         }
-        if task.memory.is_none() {
-            task.memory = Arena::new(EXTENTS_PER_REGION * BLOCKS_PER_EXTENT).ok();
-        }
-        if task.passes >= PASSES_MAX || task.memory.is_none() {
+        if task.passes >= PASSES_MAX || !task.take_memory() {
             task.failed = true;
             self.pause(c);
             return self.give_up(t);

@@ -68,7 +68,7 @@ impl Mirror {
         }
     }
 
-    fn page(&self, t: usize, e: usize, b: usize) -> crate::memory::Payload {
+    pub(super) fn page(&self, t: usize, e: usize, b: usize) -> crate::memory::Payload {
         let memory = self.tasks[t].memory.as_ref().expect("a task has memory");
         memory.payload(e * BLOCKS_PER_EXTENT + b)
     }
@@ -115,7 +115,9 @@ impl Mirror {
             );
             self.tasks[t].installed |= in_sync && !repairs;
             self.tasks[t].last_repair |= in_sync && repairs;
-            self.counts.bytes_synced += u64::from(write.count_ones()) * BLOCK as u64;
+            let bytes = u64::from(write.count_ones()) * BLOCK as u64;
+            self.counts.bytes_synced += bytes;
+            self.spend(t, bytes);
             self.counts.repaired += u64::from(in_sync) * u64::from(write.count_ones());
             let request = Request::Install {
                 chunk: self.chunk_ref(c, slot),

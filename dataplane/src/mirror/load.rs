@@ -108,7 +108,7 @@ impl Mirror {
         } else {
             self.compares.chunks.insert(c);
         }
-        self.sync_queue.chunks.remove(c);
+        self.sync_queue.remove(c);
         self.chunks.unload(c);
     }
 

@@ -25,10 +25,10 @@
 //! * Disks: `disks`, `send`, `flush`, `replicas`.
 //! * Chunks: `attach`, `load`, `attend` (checked by `audit`), `trust`, `create`. `propose` and `follow`: the
 //!   control state. `renew`: the next generation.
-//! * Resync: `regions`, `sync`, `compare`, `copy`, `repair`, and `scrub` for the background.
+//! * Resync: `regions`, `sync`, `compare`, `copy`, `repair`, and `scrub` and `hash` for the background.
 //! * `status`, and `rest`: when no tick is needed.
 //!
-//! Bounds: `Limits::ops` operations, [`WINDOW`] pieces for each, a request per piece and replica, `Limits::sync` resync
+//! Bounds: `Limits::ops` operations, [`WINDOW`] pieces for each, a request per piece and replica, `Limits::sync` or allowed resync
 //! tasks with 1 MiB of private memory each, and `Limits::edges` unaligned pieces. Tasks and edge buffers that are only
 //! kept for requests stuck at abandoned disks do not count towards these limits. Tables grow up to their bound and
 //! never shrink.
@@ -56,6 +56,7 @@ mod finish;
 mod flush;
 mod flushes;
 mod follow;
+mod hash;
 mod late;
 mod limits;
 mod load;
@@ -113,7 +114,9 @@ use sync_queue::SyncQueue;
 use tally::{Counts, Tally};
 use task::{Task, Unreadable};
 use timeouts::Timeouts;
-pub use types::{Effect, MirrorStatus, OpError, OpId, OpKind, Phase, RequestId, VolumeDisk};
+pub use types::{
+    Allowance, Backlog, Effect, HashPass, MirrorStatus, OpError, OpId, OpKind, Phase, RequestId, VolumeDisk,
+};
 use versions::Versions;
 use write_order::WriteOrder;
 
@@ -149,6 +152,7 @@ pub struct Mirror {
     unreadable: BTreeMap<(u32, u8), Unreadable>,
     compares: Compares,
     scrub: Scrub,
+    hashing: Option<hash::Hashing>,
     // Control.
     proposed: Option<Proposal>,
     retry_at: u64,
@@ -194,10 +198,11 @@ impl Mirror {
             flushes: Flushes::default(),
             edges: EdgeMemory::default(),
             tasks: Vec::new(),
-            sync_queue: SyncQueue::default(),
+            sync_queue: SyncQueue::new(limits.sync),
             unreadable: BTreeMap::new(),
             compares: Compares::new(limits.compare_ms != 0),
             scrub: Scrub::default(),
+            hashing: None,
             proposed: None,
             retry_at: 0,
             power_lost: false,
@@ -223,6 +228,12 @@ impl Mirror {
     /// and no more replies will arrive.
     pub fn is_quiet(&self) -> bool {
         self.ops.live() == 0 && self.requests.is_empty()
+    }
+
+    /// The number of requests to a disk that were given to the driver and are not answered.
+    pub fn outstanding(&self, disk: DiskUuid) -> u32 {
+        let mut disks = self.disks.iter();
+        disks.find(|known| known.uuid == disk).map_or(0, |disk| disk.out)
     }
 
     /// The uuid of a disk. The table of disks only grows; [`Mirror::disks`] lists it.

@@ -1,10 +1,19 @@
-//! Selects the next region to resync: first regions that operations wait for, then regions that differ or need a repair
-//! or copy, then background comparisons (`scrub`). Chunks are served round-robin, and so are the regions of a chunk.
+//! Selects the next region to resync, in this order:
+//!
+//! 1. Regions that operations wait for.
+//! 2. Regions that may differ or need a repair. Chunks are served round-robin, and so are the regions of a chunk.
+//! 3. Rebuilds, as far as the driver allows: first chunks with one replica in sync. A few chunks are finished before others
+//!    begin, since a chunk is safe only when all of it is copied.
+//! 4. The hash pass (`hash`), within the same allowance.
+//! 5. Background comparisons (`scrub`).
 
 use crate::ids::REGIONS_PER_CHUNK;
 
-use super::task::PAUSE_MS;
-use super::{Mirror, Phase};
+use super::task::{PAUSE_MS, Work};
+use super::{Allowance, Backlog, Effect, Mirror, Phase};
+
+/// Most regions of one chunk that are rebuilt at a time. Further tasks take other chunks, which are mostly on other disks.
+const CHUNK_TASKS: u32 = 4;
 
 impl Mirror {
     /// Wakes the pieces that wait in a region, or prioritizes its resync if it needs one first.
@@ -79,6 +88,41 @@ impl Mirror {
             || !self.sync_queue.wanted.is_empty()
             || !self.sync_queue.chunks.is_empty()
             || self.compares.may_begin()
+            || self.backlog().is_some() && self.sync_queue.is_allowed()
+    }
+
+    /// The most urgent work that waits for an allowance.
+    #[inline]
+    pub fn backlog(&self) -> Option<Backlog> {
+        let hashes = || self.hashing.as_ref()?.next().map(|_| Backlog::Hashing);
+        self.sync_queue
+            .backlog()
+            .or_else(hashes)
+            .filter(|_| self.is_active())
+    }
+
+    /// Replaces the allowance. Until the first call, [`Limits::sync`](super::Limits::sync) regions are allowed at a time, at
+    /// any rate. Bytes count against it until [`Mirror::take_spent`].
+    pub fn allow(&mut self, allowance: Allowance, out: &mut Vec<Effect>) {
+        if std::mem::replace(&mut self.sync_queue.allowance, allowance) != Allowance::default() {
+            self.sync_queue.tasks_due = true;
+        }
+        self.pump(out);
+    }
+
+    /// The bytes that were moved under an allowance since the last call.
+    pub fn take_spent(&mut self) -> u64 {
+        let spent = std::mem::take(&mut self.sync_queue.spent);
+        let bytes = &mut self.sync_queue.allowance.bytes;
+        *bytes = bytes.saturating_sub(spent);
+        spent
+    }
+
+    /// Counts bytes that a task moves against the allowance.
+    pub(super) fn spend(&mut self, t: usize, bytes: u64) {
+        if self.tasks[t].work.is_paced() {
+            self.sync_queue.spent += bytes;
+        }
     }
 
     /// Whether the chunk has a region whose background comparison can start now.
@@ -95,8 +139,8 @@ impl Mirror {
         chunk.ready && chunk.in_sync != 0 && required & chunk.lost == 0 && chunk.pause_until <= self.now
     }
 
-    /// Picks the next region to resync, as (chunk, region, whether to verify its data).
-    pub(super) fn pick(&mut self) -> Option<(u32, u8, bool)> {
+    /// Picks the next region to resync, as (chunk, region, why).
+    pub(super) fn pick(&mut self) -> Option<(u32, u8, Work)> {
         for _ in 0..self.sync_queue.wanted.len() {
             let (c, region) = self
                 .sync_queue
@@ -108,7 +152,7 @@ impl Mirror {
             };
             let wanted = chunk.unsettled & !chunk.locked & 1 << region != 0;
             if wanted && self.may_sync(c) {
-                return Some((c, region, chunk.check >> region & 1 != 0));
+                return Some((c, region, Work::Resync));
             } else if wanted {
                 // Keep the region queued, because a waiting piece requests it only once.
                 self.sync_queue.wanted.push_back((c, region));
@@ -123,11 +167,19 @@ impl Mirror {
                 self.sync_queue.chunks.remove(c);
                 continue;
             }
-            self.sync_queue.chunks.go_to(c + 1);
             let chunk = &self.chunks[c as usize];
-            let urgent = chunk.unsettled & !chunk.locked;
-            let rest = chunk.regions() & !chunk.locked;
-            return Some(self.take_turn(c, if urgent != 0 { urgent } else { rest }));
+            let urgent = [chunk.unsettled, chunk.check].map(|regions| regions & !chunk.locked);
+            let Some(regions) = urgent.into_iter().find(|&regions| regions != 0) else {
+                self.sync_queue.defer(c, chunk.sole().is_some());
+                continue;
+            };
+            self.sync_queue.chunks.go_to(c + 1);
+            return Some((c, self.take_turn(c, regions), Work::Resync));
+        }
+        if self.sync_queue.is_allowed()
+            && let Some(picked) = self.pick_rebuild().or_else(|| self.pick_to_hash())
+        {
+            return Some(picked);
         }
         while self.compares.may_begin()
             && let Some(c) = self.compares.chunks.next()
@@ -140,19 +192,42 @@ impl Mirror {
             self.compares.chunks.go_to(c);
             self.compares.begin();
             let chunk = &self.chunks[c as usize];
-            return Some(self.take_turn(c, chunk.compare & !chunk.locked));
+            return Some((c, self.take_turn(c, chunk.compare & !chunk.locked), Work::Resync));
+        }
+        None
+    }
+
+    fn pick_rebuild(&mut self) -> Option<(u32, u8, Work)> {
+        for rank in 0..self.sync_queue.rebuilds.len() {
+            let mut from = 0;
+            while let Some(c) = self.sync_queue.rebuilds[rank].next(from) {
+                from = c + 1;
+                if !self.has_work(c) {
+                    // The chunk is queued again when it changes.
+                    self.sync_queue.rebuilds[rank].remove(c);
+                    continue;
+                }
+                let chunk = &self.chunks[c as usize];
+                if chunk.locked.count_ones() < CHUNK_TASKS {
+                    return Some((
+                        c,
+                        self.take_turn(c, chunk.regions() & !chunk.locked),
+                        Work::Rebuild,
+                    ));
+                }
+            }
         }
         None
     }
 
     /// Picks one of `regions` round-robin. Regions are marked continually, so always picking the lowest would starve
     /// the highest.
-    fn take_turn(&mut self, c: u32, regions: u64) -> (u32, u8, bool) {
+    fn take_turn(&mut self, c: u32, regions: u64) -> u8 {
         let chunk = &mut self.chunks[c as usize];
         let turn = u32::from(chunk.turn);
         let ahead = regions.rotate_right(turn).trailing_zeros();
         let region = ((turn + ahead) % REGIONS_PER_CHUNK as u32) as u8;
         chunk.turn = region + 1;
-        (c, region, chunk.check >> region & 1 != 0)
+        region
     }
 }

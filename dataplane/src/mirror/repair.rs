@@ -28,8 +28,9 @@ fn gives(plan: &Plan, slot: u8, in_sync: u8) -> bool {
 }
 
 impl Mirror {
-    /// Whether the plan would record a block as lost that may become readable again. If so, postpones the resync.
-    pub(super) fn may_be_readable(&mut self, t: usize) -> bool {
+    /// Whether the plan would give up a block that may become readable again. If so, postpones the resync. With `adopt` that
+    /// includes a block that it leaves as it is: it may be torn, and can be adopted only before the region is settled.
+    pub(super) fn may_be_readable(&mut self, t: usize, adopt: bool) -> bool {
         let task = &mut self.tasks[t];
         let unreadable = |e: usize| {
             let digests = slots(task.in_sync).filter_map(|slot| task.digests[usize::from(slot)].as_ref());
@@ -37,7 +38,13 @@ impl Mirror {
                 blocks | digest[e].unreadable & digest[e].image.valid
             })
         };
-        if (0..EXTENTS_PER_REGION).all(|e| task.plans[e].lost & unreadable(e) == 0) {
+        let given_up = |plan: &Plan| {
+            let left = (0..)
+                .zip(plan.source)
+                .filter(|&(_, source)| adopt && source == Source::None);
+            left.fold(plan.lost, |blocks, (b, _)| blocks | plan.image.valid & 1 << b)
+        };
+        if (0..EXTENTS_PER_REGION).all(|e| given_up(&task.plans[e]) & unreadable(e) == 0) {
             return false;
         }
         let first = Unreadable {

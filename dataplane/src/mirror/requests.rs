@@ -60,6 +60,11 @@ pub(super) enum Step {
         first: u8,
         count: u8,
     },
+    /// A read for the hash pass.
+    Hash {
+        slot: u8,
+        extent: u8,
+    },
     Install {
         slot: u8,
     },
@@ -80,6 +85,7 @@ impl Step {
         match self {
             Step::Digest { slot }
             | Step::Read { slot, .. }
+            | Step::Hash { slot, .. }
             | Step::Install { slot }
             | Step::Flush { slot, .. }
             | Step::Settle { slot }

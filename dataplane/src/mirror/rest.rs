@@ -25,6 +25,7 @@ impl Mirror {
             && self.agenda.unprepared.is_empty()
             && self.proposed.is_none()
             && !self.sync_idle_work()
+            && self.backlog().is_none()
             && !self.tasks.iter().any(Task::works);
         if !self.flushes.is_idle() || !idle {
             return None;

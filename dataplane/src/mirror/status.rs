@@ -23,6 +23,8 @@ impl Mirror {
             unavailable: tally.unavailable as u32,
             unready: tally.unready as u32,
             degraded: tally.degraded > 0,
+            exposed: tally.exposed as u32,
+            hashes: self.hashing.as_ref().map(|hashing| hashing.pass),
             regions_unsettled: self.unsettled,
             regions_to_rebuild: tally.unequal,
             bytes_synced: self.counts.bytes_synced,

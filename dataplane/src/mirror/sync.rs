@@ -22,8 +22,11 @@ use crate::replica::{Reply, Request, Status};
 
 use super::chunk::slots;
 use super::requests::{Pending, Purpose, Step};
-use super::task::{Stage, Task};
+use super::task::{Stage, Task, Work};
 use super::{Effect, Mirror};
+
+/// What the digests of a region cost of an allowance, so that empty regions are paced too.
+const DIGEST_BYTES: u64 = 8 << 10;
 
 impl Mirror {
     pub(super) fn start_tasks(&mut self, out: &mut Vec<Effect>) {
@@ -39,34 +42,45 @@ impl Mirror {
             return;
         }
         let busy = self.tasks.iter().filter(|task| task.works()).count();
-        for _ in busy..usize::from(self.limits.sync) {
-            let Some((c, region, verify)) = self.pick() else {
-                // Free the memory of idle tasks: a node has many volumes, and few of them copy at any time.
-                for task in self.tasks.iter_mut().filter(|task| task.stage == Stage::Idle) {
-                    task.memory = None;
-                }
-                return;
+        for _ in busy..usize::from(self.limits.sync.max(self.sync_queue.allowance.tasks)) {
+            let Some((c, region, work)) = self.pick() else {
+                return self.free_task_memory();
             };
             let idle = self.tasks.iter().position(|task| task.stage == Stage::Idle);
             let t = idle.unwrap_or(self.tasks.len());
             if idle.is_none() {
                 self.tasks.push(Task::default());
             }
-            self.begin(t, c, region, verify, out);
+            self.begin(t, c, region, work, out);
         }
     }
 
-    fn begin(&mut self, t: usize, c: u32, region: u8, verify: bool, out: &mut Vec<Effect>) {
+    /// Frees the memory of idle tasks, except of those that the allowance will soon let work again. A node has many
+    /// volumes, and few of them copy at any time.
+    fn free_task_memory(&mut self) {
+        let kept = self.backlog().map_or(0, |_| self.sync_queue.allowance.tasks);
+        for task in self.tasks.iter_mut().skip(kept.into()) {
+            if task.stage == Stage::Idle {
+                task.memory = None;
+            }
+        }
+    }
+
+    fn begin(&mut self, t: usize, c: u32, region: u8, work: Work, out: &mut Vec<Effect>) {
+        let verify = self.chunks[c as usize].check >> region & 1 != 0;
+        self.sync_queue.paced += u16::from(work.is_paced());
         let task = &mut self.tasks[t];
         *task = Task {
             memory: task.memory.take(),
             stage: Stage::Draining,
+            work,
             chunk: c,
             region,
             verify,
             plans: std::mem::take(&mut task.plans),
             ..Task::default()
         };
+        self.spend(t, DIGEST_BYTES);
         let unlocked =
             planted::on(Bug::RebuildWithoutLock) && self.chunks[c as usize].unsettled >> region & 1 == 0;
         if !unlocked {
@@ -144,7 +158,10 @@ impl Mirror {
             return;
         }
         match (step, reply) {
-            (Step::Read { .. }, Some(Reply::Read { .. })) if self.tasks[t].failed => {}
+            (Step::Read { .. } | Step::Hash { .. }, Some(Reply::Read { .. })) if self.tasks[t].failed => {}
+            (Step::Hash { slot, extent }, Some(Reply::Read { holes, bad, lost, .. })) => {
+                self.hash_extent(t, slot, extent.into(), holes | bad, bad & !lost);
+            }
             (
                 Step::Digest { slot },
                 Some(Reply::Digest {
@@ -206,7 +223,9 @@ impl Mirror {
     fn next_stage(&mut self, t: usize, out: &mut Vec<Effect>) {
         match self.tasks[t].stage {
             Stage::Idle | Stage::Draining | Stage::Ending => {}
+            Stage::Digesting if self.tasks[t].work == Work::Hash => self.begin_hashing(t, out),
             Stage::Digesting => self.plan_region(t, out),
+            Stage::Hashing => self.hash_next_member(t, out),
             Stage::GivingUp => self.begin_digests(t, out),
             Stage::Copying => {
                 if self.tasks[t].surprised {
@@ -286,7 +305,9 @@ impl Mirror {
         self.unlock(t);
     }
 
-    fn unlock(&mut self, t: usize) {
+    /// Unlocks the region of a task that has stopped working.
+    pub(super) fn unlock(&mut self, t: usize) {
+        self.sync_queue.paced -= u16::from(self.tasks[t].work.is_paced());
         let (c, region) = (self.tasks[t].chunk, self.tasks[t].region);
         self.chunks[c as usize].locked &= !(1 << region);
         self.tasks[t].digests = Default::default();
@@ -311,6 +332,7 @@ impl Mirror {
         } else {
             Stage::Idle
         };
+        self.hash_again(t);
         self.unlock(t);
     }
 

@@ -1,15 +1,80 @@
-//! Regions that wait for a resync; see `regions` for their order.
+//! Regions that wait for a resync, and how much of that work may begin; see `regions` for their order.
 
 use std::collections::VecDeque;
 
-use super::set::Turns;
+use super::set::{ChunkSet, Turns};
+use super::types::{Allowance, Backlog};
+use crate::ids::{EXTENT, EXTENTS_PER_REGION};
 
-#[derive(Debug, Default)]
+/// Bytes of a region: the most that one task copies in one pass.
+const REGION: u64 = (EXTENT * EXTENTS_PER_REGION) as u64;
+
+#[derive(Debug)]
 pub(super) struct SyncQueue {
     /// Regions that operations wait for, each once, in order.
     pub(super) wanted: VecDeque<(u32, u8)>,
     /// Chunks with regions to resync.
     pub(super) chunks: Turns,
+    /// Chunks that only have regions to rebuild: first those with one replica in sync, then the others.
+    pub(super) rebuilds: [ChunkSet; 2],
     /// A waiting task may be able to continue, or a new one to start.
     pub(super) tasks_due: bool,
+    pub(super) allowance: Allowance,
+    /// Bytes that paced tasks have moved since the driver last asked.
+    pub(super) spent: u64,
+    /// Number of paced tasks that are working.
+    pub(super) paced: u16,
+}
+
+impl SyncQueue {
+    /// A queue that lets so many paced tasks work, at any rate.
+    pub(super) fn new(tasks: u16) -> Self {
+        SyncQueue {
+            wanted: VecDeque::new(),
+            chunks: Turns::default(),
+            rebuilds: Default::default(),
+            tasks_due: false,
+            allowance: Allowance {
+                tasks,
+                bytes: u64::MAX,
+            },
+            spent: 0,
+            paced: 0,
+        }
+    }
+
+    /// Whether another paced task may begin. Those that work are expected to move a whole region.
+    #[inline]
+    pub(super) fn is_allowed(&self) -> bool {
+        self.paced < self.allowance.tasks
+            && self.spent + u64::from(self.paced) * REGION < self.allowance.bytes
+    }
+
+    /// The most urgent rebuild that waits.
+    #[inline]
+    pub(super) fn backlog(&self) -> Option<Backlog> {
+        match self.rebuilds.each_ref().map(ChunkSet::is_empty) {
+            [false, _] => Some(Backlog::OneCopy),
+            [_, false] => Some(Backlog::Rebuild),
+            _ => None,
+        }
+    }
+
+    /// Leaves the chunk to the paced tasks.
+    pub(super) fn defer(&mut self, c: u32, has_one_copy: bool) {
+        self.remove(c);
+        self.rebuilds[usize::from(!has_one_copy)].insert(c);
+    }
+
+    pub(super) fn remove(&mut self, c: u32) {
+        self.chunks.remove(c);
+        for rebuilds in &mut self.rebuilds {
+            rebuilds.remove(c);
+        }
+    }
+
+    #[cfg(debug_assertions)]
+    pub(super) fn contains(&self, c: u32) -> bool {
+        self.chunks.contains(c) || self.rebuilds.iter().any(|rebuilds| rebuilds.contains(c))
+    }
 }

@@ -29,6 +29,8 @@ pub(super) struct Tally<T> {
     pub(super) unready: T,
     /// Chunks with fewer in-sync replicas than slots.
     pub(super) degraded: T,
+    /// Of these, chunks with one.
+    pub(super) exposed: T,
     /// Regions of rebuilding replicas that are not equal.
     pub(super) unequal: T,
 }
@@ -43,6 +45,7 @@ impl Tally<u64> {
         change(&mut self.unavailable, old.unavailable, new.unavailable);
         change(&mut self.unready, old.unready, new.unready);
         change(&mut self.degraded, old.degraded, new.degraded);
+        change(&mut self.exposed, old.exposed, new.exposed);
         change(&mut self.unequal, old.unequal, new.unequal);
     }
 }
@@ -54,5 +57,6 @@ impl Tally<u16> {
         let waits = self.unready > 0 && (served || self.lost > 0);
         self.unavailable = u16::from(self.in_sync == 0 || waits);
         self.degraded = u16::from(self.in_sync < copies);
+        self.exposed = u16::from(self.in_sync == 1 && copies > 1);
     }
 }

@@ -1,6 +1,6 @@
 //! The state of a task that makes the replicas of one region equal (`sync`).
 
-use crate::ids::{BlockMask, EXTENTS_PER_REGION};
+use crate::ids::{BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION};
 use crate::memory::Arena;
 use crate::replica::ExtentDigest;
 
@@ -17,6 +17,7 @@ pub(super) enum Stage {
     Idle,
     Draining,
     Digesting,
+    Hashing,
     GivingUp,
     Copying,
     Flushing,
@@ -25,9 +26,29 @@ pub(super) enum Stage {
     Ending,
 }
 
+/// Why a task was started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Work {
+    /// To settle, verify or compare its region.
+    #[default]
+    Resync,
+    /// To copy it to a rebuilding replica.
+    Rebuild,
+    /// To hash it. The task changes nothing.
+    Hash,
+}
+
+impl Work {
+    /// Whether it needs an [`Allowance`](super::Allowance).
+    pub(super) fn is_paced(self) -> bool {
+        self != Work::Resync
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Task {
     pub(super) stage: Stage,
+    pub(super) work: Work,
     pub(super) chunk: u32,
     pub(super) region: u8,
     pub(super) verify: bool,
@@ -57,6 +78,9 @@ pub(super) struct Task {
     pub(super) memory: Option<Arena>,
     pub(super) plans: Vec<Plan>,
     pub(super) reads_left: [u8; EXTENTS_PER_REGION],
+    /// Members that are not hashed yet, and the hash of each.
+    pub(super) unhashed: u8,
+    pub(super) hashes: [[u8; 32]; VIEWS_MAX],
 }
 
 impl Task {
@@ -68,6 +92,14 @@ impl Task {
     /// Fails the task if `on` is true for its chunk. The region is resynced again.
     pub(super) fn fail_on(&mut self, on: impl Fn(u32) -> bool) {
         self.failed |= self.works() && on(self.chunk);
+    }
+
+    /// Takes memory for a region, unless the task has it. Returns false if there is none.
+    pub(super) fn take_memory(&mut self) -> bool {
+        if self.memory.is_none() {
+            self.memory = Arena::new(EXTENTS_PER_REGION * BLOCKS_PER_EXTENT).ok();
+        }
+        self.memory.is_some()
     }
 
     pub(super) fn waiting(&self) -> bool {

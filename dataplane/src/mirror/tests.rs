@@ -1,6 +1,7 @@
 //! Step-by-step tests of scenarios that the simulators reach too rarely.
 
 mod attach;
+mod background;
 mod late;
 mod looks;
 mod loss;

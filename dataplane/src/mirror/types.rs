@@ -125,6 +125,44 @@ pub enum Effect {
     Detached,
 }
 
+/// How much background work a mirror may do: rebuilds, and the hashing of replicas. Regions that operations wait for, and
+/// repairs, are not limited.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Allowance {
+    /// Most regions at a time.
+    pub tasks: u16,
+    /// No further region begins once so many bytes were moved.
+    pub bytes: u64,
+}
+
+/// Background work that waits for an [`Allowance`], the most urgent first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Backlog {
+    /// The rebuild of a chunk that has one replica in sync.
+    OneCopy,
+    /// Another rebuild.
+    Rebuild,
+    /// The hashing of replicas.
+    Hashing,
+}
+
+/// The result so far of a pass that hashes every block of every replica, see [`Mirror::hash_replicas`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HashPass {
+    /// The number that the driver gave the pass.
+    pub number: u32,
+    /// Regions that are not hashed yet.
+    pub regions_left: u64,
+    /// Bytes hashed, of all replicas.
+    pub bytes: u64,
+    /// Regions whose replicas differed, or had a bad block.
+    pub regions_differing: u64,
+    /// The first of them that was found: chunk and region.
+    pub first_differing: Option<(u32, u8)>,
+    /// The hash of the content: the XOR of the BLAKE3 hashes of all extents with data, each keyed by its place.
+    pub hash: [u8; 32],
+}
+
 /// The lifecycle phase of a mirror.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
@@ -164,6 +202,10 @@ pub struct MirrorStatus {
     pub unready: u32,
     /// Some chunk has fewer in-sync replicas than slots.
     pub degraded: bool,
+    /// Chunks that should have more replicas, but have only one that is in sync and reachable.
+    pub exposed: u32,
+    /// The last pass that hashes the replicas.
+    pub hashes: Option<HashPass>,
     /// Regions to be compared before their first I/O.
     pub regions_unsettled: u64,
     /// Regions of rebuilding replicas still to copy.

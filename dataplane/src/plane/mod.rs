@@ -13,12 +13,13 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 pub use crate::ids::{DISKS_MAX, DiskIndex, VOLUMES_MAX, VolumeIndex};
-pub use crate::messages::{DiskService, DiskUp, Event, QueueKey};
+pub use crate::messages::{DiskService, DiskUp, Event, QueueKey, Rehearsal};
 pub use crate::status::{DeviceWork, LinkStatus, ReactorStats, ShardStatus};
 pub use links::reactor_params;
 pub use volumes::Removed;
 
 use crate::messages::{Command, Message};
+use crate::pace::Pressure;
 use crate::reactor::abort::AbortOnPanic;
 use crate::reactor::contention::{ContentionMonitor, CoreContention, own_waiting};
 use crate::reactor::mailbox::{Sender, Waker, mailbox};
@@ -45,6 +46,7 @@ fn post(mailbox: &Sender<Message>, command: Command) {
 /// The handle to a node's reactors. Dropping it stops them.
 pub struct Plane {
     ports: Vec<Port>,
+    pressure: Arc<Pressure>,
     _monitor: ContentionMonitor,
 }
 
@@ -65,6 +67,7 @@ impl Plane {
             .unzip();
         let (mut ports, mut monitored) = (Vec::new(), Vec::new());
         let activity = Arc::new(DiskActivity::default());
+        let pressure = Arc::new(Pressure::default());
         for (number, (receiver, &core)) in receivers.into_iter().zip(cores).enumerate() {
             let (peers, waker, events) = (senders.clone(), Arc::clone(&wakers[number]), events.clone());
             let contention = Arc::new(CoreContention::default());
@@ -73,6 +76,7 @@ impl Plane {
                 core,
                 contention: Arc::clone(&contention),
                 activity: Arc::clone(&activity),
+                pressure: Arc::clone(&pressure),
             };
             let (started, outcome) = mpsc::channel();
             let thread = spawn_pinned(&format!("reactor{number}"), core, move || {
@@ -102,9 +106,15 @@ impl Plane {
         let monitor = ContentionMonitor::start(monitored)?;
         let plane = Plane {
             ports,
+            pressure,
             _monitor: monitor,
         };
         Ok((plane, receiver))
+    }
+
+    /// How much copying slows the guests down. Nodes of a cluster exchange this.
+    pub fn pressure(&self) -> &Arc<Pressure> {
+        &self.pressure
     }
 
     fn send(&self, shard: usize, command: Command) {
@@ -154,6 +164,7 @@ impl Plane {
             core: 0,
             contention: Arc::default(),
             activity: Arc::default(),
+            pressure: Arc::default(),
         };
         let shard = Shard::new(setup, waker, inbox, vec![mailbox.clone()], mpsc::channel().0);
         let ports = vec![Port {
@@ -161,7 +172,14 @@ impl Plane {
             thread: None,
         }];
         let _monitor = ContentionMonitor::start(Vec::new()).unwrap();
-        (Plane { ports, _monitor }, shard.unwrap())
+        (
+            Plane {
+                ports,
+                pressure: Arc::default(),
+                _monitor,
+            },
+            shard.unwrap(),
+        )
     }
 }
 

@@ -24,6 +24,11 @@ impl Plane {
         self.send(self.owner(index.0), Command::AddVolume(index, config, disks));
     }
 
+    /// Replaces what a drill does to a volume.
+    pub fn rehearse(&self, index: VolumeIndex, rehearsal: super::Rehearsal) {
+        self.send(self.owner(index.0), Command::Rehearse(index, rehearsal));
+    }
+
     /// Answers a proposal.
     pub fn decided(&self, index: VolumeIndex, outcome: Outcome) {
         self.send(self.owner(index.0), Command::Decided(index, outcome));

@@ -1,4 +1,4 @@
-//! A reactor's cached time. The system clock is read at most once per turn, and not at all on most turns.
+//! A reactor's cached time. The system clock is read at the end of each turn with work, and of a few others.
 
 use std::time::{Duration, Instant};
 
@@ -14,6 +14,8 @@ pub(super) struct Clock {
     started: Instant,
     now: u64,
     now_us: u64,
+    /// When the present turn and the one before began, microseconds.
+    turns_us: [u64; 2],
     next_tick: u64,
     next_connect: u64,
     /// When [`Clock::sample`] was last called, microseconds.
@@ -26,6 +28,7 @@ impl Clock {
             started: Instant::now(),
             now: 0,
             now_us: 0,
+            turns_us: [0; 2],
             next_tick: 0,
             next_connect: 0,
             sampled_us: 0,
@@ -44,9 +47,21 @@ impl Clock {
         self.now_us
     }
 
+    #[inline]
+    pub(super) fn begin_turn(&mut self) {
+        self.turns_us = [self.now_us, self.turns_us[0]];
+    }
+
+    /// Since when a request that is found in this turn may have waited in its queue, microseconds.
+    #[inline]
+    pub(super) fn polled_us(&self) -> u64 {
+        self.turns_us[1]
+    }
+
     /// Reads the clock.
     pub(super) fn read(&mut self) {
-        self.now_us = self.started.elapsed().as_micros() as u64;
+        let passed = self.started.elapsed();
+        self.now_us = passed.as_secs() * 1_000_000 + u64::from(passed.subsec_micros());
         self.now = self.now_us / 1000;
     }
 

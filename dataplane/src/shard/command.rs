@@ -41,6 +41,7 @@ impl Shard {
                 self.connect(index);
             }
             Command::Disowned(index, config) => self.disown(index, config),
+            Command::Rehearse(index, rehearsal) => self.rehearse(index, &rehearsal),
             Command::Lease(until) => self.set_lease(until),
             Command::RemoveVolume(index, reply) => self.remove_volume(index, reply),
             Command::StartQueue(key, volume, queue) => {

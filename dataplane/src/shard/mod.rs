@@ -7,7 +7,8 @@
 //! * `queues`, `ops`: a guest's request from descriptor to completion
 //! * `volumes`, `schedule`, `lease`: this reactor's volumes, which of them get ticks, and whether they have the lease
 //! * `local_disks`, `disk_activity`: this reactor's disks, and which disks of the node are active
-//! * `directory`: which disks a volume can reach
+//! * `directory`, `cuts`: which disks a volume can reach
+//! * `pacing`: how much the volumes may copy
 //! * `route`: requests from owners to replicas, replies back, on this reactor and across; `address`: where a reply goes
 //! * `links`: the connections to and from other nodes
 //! * `mailboxes`, `command`: messages to and from other threads, and commands of the control threads
@@ -17,6 +18,7 @@
 mod address;
 mod clock;
 mod command;
+mod cuts;
 mod directory;
 mod disk_activity;
 mod lease;
@@ -24,6 +26,7 @@ mod links;
 mod local_disks;
 mod mailboxes;
 mod ops;
+mod pacing;
 mod queues;
 mod route;
 mod schedule;
@@ -39,6 +42,7 @@ use std::time::{Duration, Instant};
 
 use crate::ids::DiskIndex;
 use crate::messages::{Event, Message};
+use crate::pace::Pressure;
 use crate::reactor::contention::CoreContention;
 use crate::reactor::mailbox::{Receiver, Sender, Waker};
 use crate::reactor::{self, Idle, IdlePolicy, Prospect, Ring};
@@ -54,6 +58,7 @@ use links::Links;
 use local_disks::LocalDisks;
 use mailboxes::Mailboxes;
 use ops::{Lending, Ops};
+use pacing::Pacing;
 use queues::Queues;
 use schedule::Schedule;
 use volumes::Volumes;
@@ -65,7 +70,7 @@ const RING_ENTRIES: u32 = 1024;
 const OPS_MAX: usize = 4096;
 /// Messages taken in a turn, so that a flood of them does not starve the queues.
 const MESSAGES_MAX: usize = 256;
-/// Longest sleep while requests are in flight at a disk or peer.
+/// Longest sleep while requests are in flight at a disk or peer, or a volume waits to copy.
 const SLEEP: Duration = Duration::from_millis(50);
 /// Longest sleep otherwise.
 const SLEEP_IDLE: Duration = Duration::from_millis(500);
@@ -94,6 +99,7 @@ pub(crate) struct Shard {
 
     contention: Arc<CoreContention>,
     activity: Arc<DiskActivity>,
+    pacing: Pacing,
     clock: Clock,
     /// The wake flag is not watched, so the reactor must not sleep.
     deaf: bool,
@@ -118,6 +124,7 @@ pub(crate) struct ReactorSetup {
     pub(crate) contention: Arc<CoreContention>,
     /// Shared by all reactors of a node.
     pub(crate) activity: Arc<DiskActivity>,
+    pub(crate) pressure: Arc<Pressure>,
 }
 
 impl Shard {
@@ -127,6 +134,7 @@ impl Shard {
             core,
             contention,
             activity,
+            pressure,
         }: ReactorSetup,
         waker: Arc<Waker>,
         inbox: Receiver<Message>,
@@ -154,6 +162,7 @@ impl Shard {
             work,
             contention,
             activity,
+            pacing: Pacing::new(pressure),
             clock: Clock::new(),
             deaf: false,
             stopping: false,
@@ -210,6 +219,7 @@ impl Shard {
                 .watch(self.mailboxes.waker().fd(), queues::wake_tag())
                 .is_err();
         }
+        self.clock.begin_turn();
         let mut worked = self.take_messages();
         worked |= self.take_ring_events();
         worked |= self.poll_queues();
@@ -218,23 +228,29 @@ impl Shard {
         if worked {
             self.carry();
         }
-        // The clock is read at most once per turn and skipped on most turns, so a tick may be some microseconds late.
-        let look = self.idle_turns.is_multiple_of(IDLE_BLIND);
-        if !worked && look || self.stats.turns.is_multiple_of(64) {
-            self.clock.read();
-            if self.clock.is_tick_due() {
-                self.tick();
-            }
-        }
         if worked || self.queues.any_dirty() {
             self.publish_queues();
         }
+        self.send_all();
+        // The clock is read last, so that no request waits for that.
+        if worked || self.idle_turns.is_multiple_of(IDLE_BLIND) {
+            self.clock.read();
+            if self.clock.is_tick_due() {
+                self.tick();
+                self.send_all();
+            }
+        }
+        worked
+    }
+
+    /// Passes on what is queued for other reactors, other nodes and the kernel.
+    #[inline]
+    fn send_all(&mut self) {
         self.mailboxes.flush(&mut self.ring);
         self.poll_links();
         if let Err(error) = self.ring.submit() {
             ring_failed(&error);
         }
-        worked
     }
 
     fn take_messages(&mut self) -> bool {
@@ -300,6 +316,8 @@ impl Shard {
                 let out = &mut self.work.store_effects;
                 served.store.tick(self.clock.now(), out);
                 served.drop_some(out);
+                served.disk.tick(&mut self.ring, &mut self.work.done);
+                self.work.take_done(disk);
                 self.apply_store(disk);
                 self.touch(disk);
             }
@@ -307,6 +325,7 @@ impl Shard {
         self.check_lease();
         self.sample_disk_activity();
         self.tick_volumes();
+        self.pace();
         if self.clock.take_connect() {
             self.connect_incomplete();
         }
@@ -360,8 +379,10 @@ impl Shard {
         }
         self.stats.sleeps += 1;
         self.clock.read();
-        self.wait(if self.has_in_flight() { SLEEP } else { SLEEP_IDLE });
+        let is_busy = self.has_in_flight() || self.pacing.is_awaited();
+        self.wait(if is_busy { SLEEP } else { SLEEP_IDLE });
         self.sample_disks();
+        self.clock.begin_turn();
         self.mailboxes.waker().disarm();
     }
 

@@ -64,7 +64,7 @@ struct Op {
     failed: bool,
     /// When the window was first given to the mirror, or had to wait for buffers.
     since: Option<u64>,
-    /// When the request was taken from its queue, microseconds.
+    /// Since when the request may have been in its queue, microseconds.
     begun_us: u64,
 }
 
@@ -145,7 +145,7 @@ impl Shard {
         op.request = request;
         op.guest = request.data;
         op.range = 0;
-        op.begun_us = self.clock.now_us();
+        op.begun_us = self.clock.polled_us();
         (op.flushing, op.failed, op.since) = (false, false, None);
         (op.at, op.len) = (request.sector * crate::frontend::SECTOR, 0);
         op.left = match request.kind {
@@ -321,6 +321,7 @@ impl Shard {
         };
         let took_us = self.clock.now_us() - op.begun_us;
         self.queues.complete(op.queue, &op.request, completion, took_us);
+        self.count_latency(op.volume, op.request.kind, took_us);
     }
 
     fn free(&mut self, id: u32) {

@@ -89,9 +89,13 @@ impl Shard {
 
     /// Applies the effects of the volume's mirror, in order.
     pub(super) fn apply_mirror(&mut self, index: VolumeIndex) {
+        if self.work.mirror_effects.is_empty() {
+            return;
+        }
         let mut effects = std::mem::take(&mut self.work.mirror_effects);
-        for effect in effects.drain(..) {
-            match effect {
+        // Effects are large, so they are not moved.
+        for effect in &effects {
+            match *effect {
                 mirror::Effect::Send {
                     disk,
                     id,
@@ -111,9 +115,9 @@ impl Shard {
                     assert_eq!(missing, 0, "a read's memory is as long as the read");
                 }
                 mirror::Effect::Merge { op, head, tail } => self.work.merges.push((op, head, tail)),
-                mirror::Effect::Propose(proposal) => {
+                mirror::Effect::Propose(ref proposal) => {
                     let volume = self.volumes.get(index).expect("a volume with effects exists").id;
-                    self.tell(Event::Proposal(index, volume, proposal));
+                    self.tell(Event::Proposal(index, volume, proposal.clone()));
                 }
                 mirror::Effect::Attached { power_lost } => self.tell(Event::Attached {
                     volume: index,
@@ -127,6 +131,7 @@ impl Shard {
                 mirror::Effect::Detached => {}
             }
         }
+        effects.clear();
         self.work.mirror_effects = effects;
         while let Some((name, head, tail)) = self.work.merges.pop() {
             let Some(volume) = self.volumes.get_mut(index) else {
@@ -160,7 +165,11 @@ impl Shard {
     /// Handles a disk timeout. A local disk is taken out of service, and its volumes are notified when its last I/O has
     /// ended. For a remote disk, only this volume abandons its requests, until the disk answers again.
     fn abandon(&mut self, index: VolumeIndex, disk: mirror::VolumeDisk) {
-        let volume = self.volumes.get(index).expect("a volume with effects exists");
+        let volume = self.volumes.get_mut(index).expect("a volume with effects exists");
+        let uuid = volume.mirror.disk(disk);
+        if volume.cuts.abandoned(uuid, volume.mirror.outstanding(uuid)) {
+            return;
+        }
         match volume.routes.get(usize::from(disk.0)).copied().flatten() {
             Some(Route::Near(disk, _)) => self.tell(Event::Silent(disk)),
             Some(Route::Far { link, disk, .. }) => self.abandon_far(index, link, disk),
@@ -207,8 +216,9 @@ impl Shard {
             },
         }
         .pack();
-        let volume = self.volumes.get(index).expect("the sending volume exists");
+        let volume = self.volumes.get_mut(index).expect("the sending volume exists");
         match volume.routes.get(usize::from(disk.0)).copied().flatten() {
+            Some(_) if !volume.cuts.is_empty() && volume.cuts.drops(volume.mirror.disk(disk)) => {}
             Some(Route::Near(disk, boot)) => self.route(tag, (disk, boot), header, request),
             Some(Route::Far { link, disk, stay }) => {
                 if !self.send_far(tag, index, (link, disk, stay), *header, *request) {
@@ -270,9 +280,12 @@ impl Shard {
 
     /// Applies the effects of a store, in order.
     pub(super) fn apply_store(&mut self, disk: DiskIndex) {
+        if self.work.store_effects.is_empty() {
+            return;
+        }
         let mut effects = std::mem::take(&mut self.work.store_effects);
-        for effect in effects.drain(..) {
-            match effect {
+        for effect in &mut effects {
+            match *effect {
                 store::Effect::Io { token, io } => {
                     let Some(served) = self.local_disks.store_mut(disk) else {
                         continue;
@@ -292,7 +305,9 @@ impl Shard {
                 store::Effect::Reply {
                     tag: Address::NOBODY, ..
                 } => {}
-                store::Effect::Reply { tag, reply } => self.reply(tag.0, reply),
+                store::Effect::Reply { tag, ref mut reply } => {
+                    self.reply(tag.0, std::mem::replace(reply, Reply::Done))
+                }
                 store::Effect::Forgot => self.tell(Event::Distrusted(disk)),
                 store::Effect::Failed(reason) => {
                     if let Some(served) = self.local_disks.store_mut(disk) {
@@ -306,6 +321,7 @@ impl Shard {
                 }
             }
         }
+        effects.clear();
         self.work.store_effects = effects;
     }
 

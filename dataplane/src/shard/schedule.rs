@@ -93,6 +93,7 @@ impl Shard {
         while let Some(&index) = self.schedule.awake.get(position) {
             self.stats.ticks += 1;
             self.tell_disk_activity(index);
+            self.watch_cuts(index);
             let ends = self.queues.is_stopping(index);
             self.with_mirror(index, |mirror, out| {
                 mirror.shorten_timeouts(ends);
@@ -106,8 +107,9 @@ impl Shard {
             if let Some(at) = volume.awake.due.take() {
                 self.schedule.due.remove(&(at, index));
             }
-            // A request that waits for buffers is in flight, but has not reached the mirror yet.
-            let rests = (volume.names.in_flight() == 0).then(|| volume.mirror.rests_until());
+            // A request that waits for buffers is in flight, but has not reached the mirror yet. A cut ends at a tick.
+            let is_idle = volume.names.in_flight() == 0 && volume.cuts.is_empty();
+            let rests = is_idle.then(|| volume.mirror.rests_until());
             match rests.flatten().filter(|&until| until > now) {
                 Some(until) => {
                     volume.awake = Awake {

@@ -1,5 +1,9 @@
 //! Tests that run a reactor turn by turn, without a thread. A mailbox stands in for a second reactor.
 
+#[cfg(target_arch = "x86_64")]
+mod cost;
+mod served;
+
 use std::os::fd::AsFd;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
@@ -43,6 +47,7 @@ impl Scene {
             core: 0,
             contention: Arc::default(),
             activity: Arc::default(),
+            pressure: Arc::default(),
         };
         let [waker, _] = wakers;
         let peers = vec![to_itself, to_other];

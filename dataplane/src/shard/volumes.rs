@@ -5,9 +5,11 @@ use std::collections::BTreeSet;
 use crate::config::VolumeConfig;
 use crate::ids::{VOLUMES_MAX, VolumeId, VolumeIndex};
 use crate::messages::{DiskUp, Removal};
-use crate::mirror::{Limits, Mirror, MirrorStatus, Phase};
+use crate::mirror::{Allowance, Limits, Mirror, MirrorStatus, Phase};
+use crate::pace::Baseline;
 
 use super::Shard;
+use super::cuts::Cuts;
 use super::directory::Route;
 use super::ops::Names;
 use super::schedule::Awake;
@@ -29,6 +31,9 @@ pub(super) struct Volume {
     pub(super) names: Names,
     /// For each disk of the mirror's table, the route to it.
     pub(super) routes: Vec<Option<Route>>,
+    pub(super) cuts: Cuts,
+    /// The usual latency of reads and of writes.
+    pub(super) baselines: [Baseline; 2],
     /// All of the volume's disks complete I/O synchronously, so reads may go directly to guest memory.
     pub(super) inline: bool,
     /// All of the volume's disks are null disks, so writes need not be copied.
@@ -96,6 +101,8 @@ impl Shard {
             mirror: Mirror::new(config, limits),
             names: Names::new(VOLUME_OPS),
             routes: Vec::new(),
+            cuts: Cuts::default(),
+            baselines: Default::default(),
             inline: false,
             null: false,
             large: 0,
@@ -106,7 +113,10 @@ impl Shard {
         }));
         self.volumes.present.insert(index);
         let now = self.clock.now();
-        self.with_mirror(index, |mirror, out| mirror.tick(now, out));
+        self.with_mirror(index, |mirror, out| {
+            mirror.allow(Allowance::default(), out);
+            mirror.tick(now, out);
+        });
         self.connect(index);
         self.with_mirror(index, |mirror, out| mirror.attach(out));
     }

@@ -57,8 +57,10 @@ impl Work {
     /// Moves the entries of `done` to `completions`, attributed to `disk`.
     #[inline]
     pub(super) fn take_done(&mut self, disk: DiskIndex) {
-        self.completions
-            .extend(self.done.drain(..).map(|done| (disk, done)));
+        for &done in &self.done {
+            self.completions.push_back((disk, done));
+        }
+        self.done.clear();
     }
 
     /// Whether [`Shard::carry`](super::Shard::carry) has nothing left to do.

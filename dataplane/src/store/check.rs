@@ -113,7 +113,7 @@ fn walk(
     let mut found = vec![0u32; loaded.chunks.len()];
     let slots = loaded.layout.superblock.slots;
     let mut data = vec![0; EXTENT];
-    loaded.scan(io, false, |io, first, page, _| {
+    loaded.scan(io, super::load::Pages::All, |io, first, page, _| {
         let mut free = Vec::with_capacity(RECORDS_PER_PAGE);
         for (slot, bytes) in loaded.layout.slots_of(first).zip(page.chunks_exact(RECORD)) {
             let record = match Record::decode(&loaded.seed, slot, bytes) {

@@ -150,6 +150,11 @@ impl BlockHeader {
         Some((header, hash))
     }
 
+    /// The sequence in a block that is not verified.
+    pub(super) fn claimed_sequence(b: &[u8]) -> u64 {
+        get_u64(b, 24)
+    }
+
     /// Calls `visit` for each entry of a verified block. Returns false if the entries are malformed.
     pub fn entries<'a>(&self, b: &'a [u8], mut visit: impl FnMut(Entry<'a>)) -> bool {
         let mut rest = &b[JOURNAL_HEADER..self.used as usize];

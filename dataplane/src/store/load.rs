@@ -297,8 +297,12 @@ fn replay(io: &mut dyn BlockIo, loaded: &mut Loaded, findings: &mut Findings) ->
             }
             Err(e) => return Err(e.into()),
         }
+        read_ahead(io, loaded.layout.journal, at + count, ring);
         for one in bytes.chunks_exact(BLOCK) {
-            if let Some((head, _)) = BlockHeader::open(&loaded.seed, one) {
+            // Earlier blocks say nothing about the end of the chain, so they are not worth their hash.
+            if BlockHeader::claimed_sequence(one) >= stopped
+                && let Some((head, _)) = BlockHeader::open(&loaded.seed, one)
+            {
                 let next = (head.sequence, head.boot, head.previous) == (stopped, header.boot, hash);
                 if next && !nonsense {
                     // This block continues the chain, but was unreadable a moment ago: the fault is transient.
@@ -325,6 +329,25 @@ fn stride_for(blocks: u64) -> Vec<u8> {
     vec![0; blocks.min((STRIDE / BLOCK) as u64) as usize * BLOCK]
 }
 
+/// Keeps the disk busy with the two strides from block `next` on, of an area of `blocks` that begins at byte `area`.
+fn read_ahead(io: &mut dyn BlockIo, area: u64, next: u64, blocks: u64) {
+    let stride = (STRIDE / BLOCK) as u64;
+    for first in [next, next + stride].into_iter().filter(|&first| first < blocks) {
+        let len = (blocks - first).min(stride) as usize * BLOCK;
+        io.read_ahead(area + first * BLOCK as u64, len);
+    }
+}
+
+/// The record pages that [`Loaded::scan`] visits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Pages {
+    All,
+    /// Pages with only free slots may be left out.
+    Used,
+    /// Pages that the journal does not change may be left out.
+    Changed,
+}
+
 /// Reads a page of records. An unreadable page is filled with invalid bytes, so that all its records count as damaged.
 fn read_records(io: &mut dyn BlockIo, offset: u64, page: &mut [u8]) -> Result<(), IoError> {
     match io.read(offset, page) {
@@ -337,12 +360,11 @@ fn read_records(io: &mut dyn BlockIo, offset: u64, page: &mut [u8]) -> Result<()
 }
 
 impl Loaded {
-    /// Calls `visit(io, first slot, page bytes, changed)` for each record page in order, with the journal applied. If
-    /// `changes` is set, visits only the strides that the journal touches.
+    /// Calls `visit(io, first slot, page bytes, changed)` for record pages in order, with the journal applied.
     pub(super) fn scan(
         &self,
         io: &mut dyn BlockIo,
-        changes: bool,
+        wanted: Pages,
         mut visit: impl FnMut(&mut dyn BlockIo, u32, &[u8], bool) -> Result<(), IoError>,
     ) -> Result<(), IoError> {
         let pages = self.layout.record_pages;
@@ -352,12 +374,18 @@ impl Loaded {
             let count = (pages - page).min((STRIDE / BLOCK) as u64) as usize;
             let first = page as u32 * RECORDS_PER_PAGE as u32;
             let slots = first..first + (count * RECORDS_PER_PAGE) as u32;
-            if changes && self.overlay.range(slots).next().is_none() {
+            let is_changed = self.overlay.range(slots).next().is_some();
+            if wanted == Pages::Changed && !is_changed {
                 page += count as u64;
                 continue;
             }
             let bytes = &mut stride[..count * BLOCK];
             let offset = self.layout.page_at(page as u32);
+            if wanted == Pages::Used && !is_changed && io.skip_zeros(offset, bytes.len()) {
+                page += count as u64;
+                read_ahead(io, self.layout.page_at(0), page, pages);
+                continue;
+            }
             match io.read(offset, bytes) {
                 Ok(()) => {}
                 Err(IoError::Media) => {
@@ -367,12 +395,8 @@ impl Loaded {
                 }
                 Err(e) => return Err(e),
             }
-            // Read two strides ahead to keep the disk busy.
-            for next in [1, 2].map(|n| page + n * count as u64) {
-                let left = pages.saturating_sub(next).min((STRIDE / BLOCK) as u64) as usize;
-                if !changes && left > 0 {
-                    io.read_ahead(self.layout.page_at(next as u32), left * BLOCK);
-                }
+            if wanted != Pages::Changed {
+                read_ahead(io, self.layout.page_at(0), page + count as u64, pages);
             }
             for (n, one) in bytes.chunks_exact_mut(BLOCK).enumerate() {
                 let first = (page as u32 + n as u32) * RECORDS_PER_PAGE as u32;

@@ -9,7 +9,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use super::OpenError;
 use super::codec::{ChunkState, RECORD, RECORDS_PER_PAGE, Record};
 use super::findings::{Finding, Findings};
-use super::load::Loaded;
+use super::load::{Loaded, Pages};
 use super::slots::Slots;
 use super::tables::{ABSENT, Chunk, EMPTY, Tables};
 use crate::disk::{BlockIo, IoError};
@@ -49,7 +49,7 @@ pub(super) fn scan(
     let s = &mut scanned;
     // Cache the last lookup: adjacent slots mostly belong to the same chunk.
     let mut last = None;
-    loaded.scan(io, false, |io, first, page, changed| {
+    loaded.scan(io, Pages::Used, |io, first, page, changed| {
         if changed {
             s.changed_pages.push((first, blake3::hash(page)));
         }
@@ -133,7 +133,7 @@ impl Scanned {
     /// Writes the pages that the journal changes. Fails if a page reads differently than during the scan.
     pub(super) fn write_changed_pages(&self, io: &mut dyn BlockIo, loaded: &Loaded) -> Result<(), OpenError> {
         let mut pages = self.changed_pages.iter();
-        loaded.scan(io, true, |io, first, page, changed| {
+        loaded.scan(io, Pages::Changed, |io, first, page, changed| {
             if !changed {
                 return Ok(());
             }

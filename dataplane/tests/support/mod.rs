@@ -1,6 +1,8 @@
 //! A minimal reactor for tests of disks: one ring and one disk.
 #![allow(dead_code, unreachable_pub, reason = "each test binary uses its part")]
 
+pub mod model;
+
 use std::time::Duration;
 
 use unibody_dataplane::disk::{Completion, Disk, Io, Token};

@@ -426,7 +426,15 @@ impl Cluster {
                 } else {
                     0
                 };
-                self.after(delay, Event::Abandon { owner: id, drive });
+                let turn = self.drives[drive].turn;
+                self.after(
+                    delay,
+                    Event::Abandon {
+                        owner: id,
+                        drive,
+                        turn,
+                    },
+                );
             }
             mirror::Effect::Fenced => {
                 self.count("fenced");
@@ -523,12 +531,14 @@ impl Cluster {
     }
 
     /// Takes a disk from an owner because it has not answered for too long. Later answers are ignored.
-    pub(super) fn abandon(&mut self, id: u64, drive: usize) -> Checked {
+    pub(super) fn abandon(&mut self, id: u64, drive: usize, turn: u64) -> Checked {
         let Some(owner) = self.owners.get(&id).filter(|owner| owner.up.contains(&drive)) else {
             return Ok(());
         };
         let (node, target) = (owner.node, self.drives[drive].node);
         match target == node {
+            // The disk has failed by itself meanwhile, and was opened again.
+            true if self.drives[drive].turn != turn => Ok(()),
             true => self.lose_drive(drive, false),
             false => self.abandon_remote(id, node, target, drive),
         }

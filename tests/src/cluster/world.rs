@@ -76,7 +76,7 @@ pub(super) enum Event {
     /// The owner's side notices that the connection has ended.
     Ended { from: usize, to: usize, session: u64 },
     /// An owner gives up a disk that has not answered for too long.
-    Abandon { owner: u64, drive: usize },
+    Abandon { owner: u64, drive: usize, turn: u64 },
     /// A proposal reaches the leader. Its sender may have ended long ago.
     Proposed {
         token: u64,
@@ -547,7 +547,7 @@ impl Cluster {
                 self.ended(from, to, session);
                 Ok(())
             }
-            Event::Abandon { owner, drive } => self.abandon(owner, drive),
+            Event::Abandon { owner, drive, turn } => self.abandon(owner, drive, turn),
             Event::Proposed { token, from, command } => {
                 self.proposed(token, from, command);
                 Ok(())

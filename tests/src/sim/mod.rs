@@ -19,6 +19,7 @@
 //!
 //! Threads, clocks, sockets, io_uring and virtqueues are not simulated. Other tests use the real ones.
 
+mod background;
 mod blocks;
 pub(crate) mod buffer;
 pub mod disk;

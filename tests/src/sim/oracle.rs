@@ -75,6 +75,7 @@ impl World {
         self.read_everything()?;
         self.check_repairs()?;
         self.compare()?;
+        self.check_hashes()?;
         self.gather();
         self.close_and_check()?;
         self.stats.device_ios = self.nodes.iter().map(|node| node.disk.done).sum();

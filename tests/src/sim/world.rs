@@ -476,6 +476,7 @@ impl World {
             self.store(node, |store, out| store.tick(now_ms, out))?;
         }
         self.record_if_due();
+        self.pace()?;
         if self.rests.is_some_and(|until| now_ms < until) {
             self.count("tick skipped");
         } else {

@@ -393,8 +393,7 @@ fn no_region_is_starved() {
     for _ in 0..REGIONS_PER_CHUNK {
         scene.chunk(0).check = !0;
         scene.mirror.queue_work(0);
-        let (_, region, verify) = scene.mirror.pick().unwrap();
-        assert!(verify);
+        let (_, region, _) = scene.mirror.pick().unwrap();
         had |= 1u64 << region;
     }
     assert_eq!(had, !0);

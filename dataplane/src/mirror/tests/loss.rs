@@ -323,6 +323,25 @@ fn damage_in_one_chunk_loses_no_block_of_another() {
     }
 }
 
+/// The only copy of a torn block can not be read while its region is compared after a power loss.
+#[test]
+fn a_torn_block_is_adopted_once_it_can_be_read() {
+    let arena = Arena::new(1).unwrap();
+    let mut scene = Scene::of(Limits::default(), &[&[1]]);
+    scene.submit(0, OpKind::Write, &arena);
+    scene.pass(0, 2_000);
+    scene.first[0].crcs[0] = 7;
+    (scene.torn, scene.dirty, scene.bad[0]) = (true, 1, 1);
+    scene.power_losses[0] += 1;
+    scene.mirror = Mirror::new(scene.config.clone(), Limits::default());
+    scene.disk_comes(1);
+    scene.mirror.attach(&mut scene.out);
+    scene.pass(0, 3_000);
+    scene.bad[0] = 0;
+    scene.pass(3_100, 5_000);
+    assert_eq!(scene.mirror.status().blocks_adopted, 1);
+}
+
 /// A disk has lost records of one chunk. Its replica of another chunk is unaffected.
 #[test]
 fn damage_in_one_chunk_drops_no_replica_of_another() {

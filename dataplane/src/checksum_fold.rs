@@ -1,0 +1,132 @@
+//! Copies a block and computes its CRC-32C in one pass, by carry-less multiplication (x86-64).
+//!
+//! Each vector is loaded once, stored, and folded into one of the accumulators, which together hold 128 bytes. Folding
+//! multiplies them by x^1024 modulo the polynomial, so they keep the remainder of everything before the next 128 bytes. At
+//! the end the `crc32` instruction reduces them. The multiplications run while the processor waits for memory.
+//!
+//! The load is in `asm!`, because the compiler may repeat a plain one, and a guest may change its memory in between. So the
+//! checksum is always that of the stored bytes.
+
+use std::arch::asm;
+use std::arch::x86_64::*;
+use std::sync::LazyLock;
+
+use crate::ids::BLOCK;
+
+/// Bytes in all accumulators.
+const STRIDE: usize = 128;
+/// How far ahead the source is prefetched, bytes.
+const AHEAD: usize = 1024;
+
+/// x^n modulo the polynomial, with reflected bits.
+const fn power(n: usize) -> i64 {
+    let (mut remainder, mut i) = (1u32 << 31, 0);
+    while i < n {
+        remainder = (remainder >> 1) ^ ((remainder & 1) * 0x82f6_3b78);
+        i += 1;
+    }
+    remainder as i64
+}
+
+/// The factors of the first and the second 8 of each 16 bytes. A product of reflected numbers is 33 bits further ahead.
+const FACTORS: (i64, i64) = (power(8 * STRIDE + 64 - 33), power(8 * STRIDE - 33));
+
+/// Copies a block and returns its checksum. The last argument: whether the source goes on behind the block.
+pub(super) type Kernel = unsafe fn(*const u8, *mut u8, bool) -> u32;
+
+/// Defines a kernel for a type of vector.
+macro_rules! kernel {
+    ($name:ident, $features:literal, $vector:ty, $class:ident, $multiply:ident, $xor:ident, $widen:expr) => {
+        /// # Safety
+        /// As [`super::copy`] for one block, and the processor has the features.
+        #[target_feature(enable = $features)]
+        unsafe fn $name(from: *const u8, to: *mut u8, goes_on: bool) -> u32 {
+            const WIDTH: usize = size_of::<$vector>();
+            let moved = |at: usize| {
+                let vector: $vector;
+                // SAFETY: `at` is a multiple of the width below `BLOCK`, so both accesses are in the caller's ranges.
+                unsafe {
+                    asm!(
+                        "vmovdqu {vector}, [{from}]",
+                        "vmovdqu [{to}], {vector}",
+                        from = in(reg) from.wrapping_add(at),
+                        to = in(reg) to.wrapping_add(at),
+                        vector = out($class) vector,
+                        options(nostack, preserves_flags),
+                    );
+                }
+                vector
+            };
+            let factors: $vector = $widen(_mm_set_epi64x(FACTORS.1, FACTORS.0), true);
+            let mut sums = [$widen(_mm_cvtsi32_si128(!0), false); STRIDE / WIDTH];
+            for (i, sum) in sums.iter_mut().enumerate() {
+                // The checksum begins with all bits set, which is the same as inverting the first four bytes.
+                *sum = if i == 0 { $xor(*sum, moved(0)) } else { moved(i * WIDTH) };
+            }
+            let last = if goes_on { BLOCK + AHEAD } else { BLOCK - STRIDE };
+            for at in (STRIDE..BLOCK).step_by(STRIDE) {
+                let ahead = from.wrapping_add((at + AHEAD).min(last));
+                _mm_prefetch::<_MM_HINT_T0>(ahead.cast());
+                _mm_prefetch::<_MM_HINT_T0>(ahead.wrapping_add(64).cast());
+                for (i, sum) in sums.iter_mut().enumerate() {
+                    let folded = $xor($multiply::<0x00>(*sum, factors), $multiply::<0x11>(*sum, factors));
+                    *sum = $xor(folded, moved(at + i * WIDTH));
+                }
+            }
+            // SAFETY: both types are `STRIDE` bytes, and every value is valid for both.
+            let words: [u64; STRIDE / 8] = unsafe { std::mem::transmute(sums) };
+            let mut crc = 0;
+            for word in words {
+                crc = _mm_crc32_u64(crc, word);
+            }
+            !(crc as u32)
+        }
+    };
+}
+
+kernel!(
+    narrow,
+    "avx,pclmulqdq,sse4.2",
+    __m128i,
+    xmm_reg,
+    _mm_clmulepi64_si128,
+    _mm_xor_si128,
+    |lane, _| lane
+);
+kernel!(
+    wide,
+    "avx2,vpclmulqdq,sse4.2",
+    __m256i,
+    ymm_reg,
+    _mm256_clmulepi64_epi128,
+    _mm256_xor_si256,
+    |lane, both| _mm256_set_m128i(if both { lane } else { _mm_setzero_si128() }, lane)
+);
+
+/// The kernels that this processor can run, the wider one first.
+pub(super) fn runnable() -> impl Iterator<Item = Kernel> {
+    let has = is_x86_feature_detected!("avx2") && is_x86_feature_detected!("pclmulqdq");
+    let kernels: [(bool, Kernel); 2] = [
+        (has && is_x86_feature_detected!("vpclmulqdq"), wide),
+        (has, narrow),
+    ];
+    kernels
+        .into_iter()
+        .filter_map(|(runs, kernel)| runs.then_some(kernel))
+}
+
+/// The kernel for this processor. `None` if a copy followed by a checksum is faster: processors without 256-bit
+/// multiplication have a fast 128-bit one only if they have AVX-512.
+///
+/// A kernel that gives a wrong checksum for a known block is not used. Stored checksums must be the same on every processor,
+/// and no test machine runs all kernels.
+pub(super) static KERNEL: LazyLock<Option<Kernel>> = LazyLock::new(|| {
+    let is_fast = is_x86_feature_detected!("vpclmulqdq") || is_x86_feature_detected!("avx512f");
+    let source: [u8; BLOCK] = std::array::from_fn(|at| (at * at / 7 + at) as u8);
+    runnable().next().filter(|kernel| {
+        let mut target = [0; BLOCK];
+        // SAFETY: two separate blocks of this function, and `runnable` has checked the features.
+        let crc = unsafe { kernel(source.as_ptr(), target.as_mut_ptr(), false) };
+        is_fast && target == source && crc == super::crc32c(&source)
+    })
+});

@@ -1,0 +1,181 @@
+//! The hash pass: reads every block of every replica, and compares their BLAKE3 hashes. Drills use it as proof that the
+//! replicas are equal. Unlike the scrub, it does not rely on the stores' checksums.
+//!
+//! A task locks one region, so guests can go on. It gets the digests, then reads the extents with data from one replica
+//! after the other. It changes nothing: a difference is counted, and left to a verifying resync.
+//!
+//! A region waits until all replicas of its chunk are in sync and it needs no resync. So the pass proves that each region
+//! was equal on all replicas at some moment. That is one state of the whole volume only if no guest writes meanwhile.
+
+use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, REGIONS_PER_CHUNK};
+use crate::replica::{Request, Span};
+
+use super::chunk::slots;
+use super::plan::agree;
+use super::requests::Step;
+use super::task::{Stage, Work};
+use super::{Effect, HashPass, Mirror};
+
+/// The progress of a pass.
+#[derive(Debug)]
+pub(super) struct Hashing {
+    pub(super) pass: HashPass,
+    /// The regions of the volume that no task has taken yet.
+    untouched: std::ops::Range<u64>,
+    /// Regions whose task has failed.
+    again: Vec<u64>,
+}
+
+impl Hashing {
+    /// The region that is to be hashed next.
+    pub(super) fn next(&self) -> Option<u64> {
+        self.again.last().copied().or(self.untouched.clone().next())
+    }
+}
+
+fn xor(sum: &mut [u8; 32], hash: &[u8; 32]) {
+    sum.iter_mut().zip(hash).for_each(|(sum, byte)| *sum ^= byte);
+}
+
+impl Mirror {
+    /// Begins the pass with this number, unless it has begun. Any other pass ends. Its result is in the status.
+    pub fn hash_replicas(&mut self, number: Option<u32>, out: &mut Vec<Effect>) {
+        if self.hashing.as_ref().map(|hashing| hashing.pass.number) == number {
+            return;
+        }
+        for task in &mut self.tasks {
+            if task.work == Work::Hash {
+                task.fail_on(|_| true);
+                // It stays paced, but its region is not queued for the new pass.
+                task.work = Work::Rebuild;
+            }
+        }
+        let regions = self.chunks.len() as u64 * REGIONS_PER_CHUNK as u64;
+        self.hashing = number.map(|number| Hashing {
+            pass: HashPass {
+                number,
+                regions_left: regions,
+                ..HashPass::default()
+            },
+            untouched: 0..regions,
+            again: Vec::new(),
+        });
+        self.agenda.changed = true;
+        self.pump(out);
+    }
+
+    pub(super) fn pick_to_hash(&mut self) -> Option<(u32, u8, Work)> {
+        let next = self.hashing.as_ref()?.next()?;
+        let (c, region) = (
+            (next / REGIONS_PER_CHUNK as u64) as u32,
+            (next % REGIONS_PER_CHUNK as u64) as u8,
+        );
+        self.load(c);
+        let chunk = &self.chunks[c as usize];
+        let is_whole = chunk.in_sync.count_ones() == u32::from(chunk.copies);
+        if !is_whole || (chunk.regions() | chunk.locked) >> region & 1 != 0 || !self.may_sync(c) {
+            return None;
+        }
+        let hashing = self.hashing.as_mut()?;
+        hashing.again.pop().or_else(|| hashing.untouched.next());
+        Some((c, region, Work::Hash))
+    }
+
+    /// Queues the region of a task that has failed, if that was to hash it.
+    pub(super) fn hash_again(&mut self, t: usize) {
+        let task = &self.tasks[t];
+        if let (Work::Hash, Some(hashing)) = (task.work, &mut self.hashing) {
+            let region = u64::from(task.chunk) * REGIONS_PER_CHUNK as u64 + u64::from(task.region);
+            hashing.again.push(region);
+        }
+    }
+
+    /// Continues a task that has all digests.
+    pub(super) fn begin_hashing(&mut self, t: usize, out: &mut Vec<Effect>) {
+        let task = &mut self.tasks[t];
+        (task.stage, task.unhashed, task.hashes) = (Stage::Hashing, task.members, Default::default());
+        self.hash_next_member(t, out);
+    }
+
+    /// Reads the region from the next member that has data in it, or ends the task.
+    pub(super) fn hash_next_member(&mut self, t: usize, out: &mut Vec<Effect>) {
+        let (c, region) = (self.tasks[t].chunk, self.tasks[t].region);
+        for slot in slots(self.tasks[t].unhashed) {
+            self.tasks[t].unhashed &= !(1 << slot);
+            for e in 0..EXTENTS_PER_REGION {
+                let task = &mut self.tasks[t];
+                let digest = task.digests[usize::from(slot)].as_ref();
+                if digest.is_none_or(|digest| digest[e].image.valid == 0) {
+                    continue;
+                }
+                if !task.take_memory() {
+                    task.failed = true;
+                    self.pause(c);
+                    return self.give_up(t);
+                }
+                let span = Span {
+                    chunk: self.chunk_ref(c, slot),
+                    extent: u16::from(region) * EXTENTS_PER_REGION as u16 + e as u16,
+                    first: 0,
+                    count: BLOCKS_PER_EXTENT as u8,
+                };
+                let (data, extent) = (self.page(t, e, 0), e as u8);
+                let request = Request::Read {
+                    span,
+                    raw: false,
+                    data,
+                };
+                self.send_step(t, Step::Hash { slot, extent }, slot, request, out);
+            }
+            if self.tasks[t].waiting() {
+                return;
+            }
+        }
+        self.end_hashing(t);
+    }
+
+    /// Hashes an extent that was read. `empty`: the blocks without data; `bad`: those of them that should have data.
+    pub(super) fn hash_extent(&mut self, t: usize, slot: u8, e: usize, empty: BlockMask, bad: BlockMask) {
+        let task = &mut self.tasks[t];
+        let memory = task.memory.as_mut().expect("a task that reads has memory");
+        let bytes = memory.bytes_mut(e * BLOCKS_PER_EXTENT, BLOCKS_PER_EXTENT);
+        for (b, block) in bytes.chunks_exact_mut(BLOCK).enumerate() {
+            if empty >> b & 1 != 0 {
+                block.fill(0);
+            }
+        }
+        let mut key = [0; 32];
+        key[..4].copy_from_slice(&task.chunk.to_le_bytes());
+        (key[4], key[5]) = (task.region, e as u8);
+        xor(
+            &mut task.hashes[usize::from(slot)],
+            blake3::keyed_hash(&key, bytes).as_bytes(),
+        );
+        task.surprised |= bad != 0;
+        let bytes = u64::from((!empty).count_ones()) * BLOCK as u64;
+        self.spend(t, bytes);
+        if let Some(hashing) = &mut self.hashing {
+            hashing.pass.bytes += bytes;
+        }
+    }
+
+    fn end_hashing(&mut self, t: usize) {
+        let task = &mut self.tasks[t];
+        let (c, region) = (task.chunk, task.region);
+        let first = task.hashes[task.members.trailing_zeros() as usize];
+        let differs = task.surprised
+            || slots(task.members).any(|slot| task.hashes[usize::from(slot)] != first)
+            || !agree(task.digests.iter().flatten().map(|digest| &**digest));
+        task.stage = Stage::Idle;
+        if let Some(Hashing { pass, .. }) = &mut self.hashing {
+            pass.regions_left -= 1;
+            xor(&mut pass.hash, &first);
+            if differs {
+                pass.regions_differing += 1;
+                pass.first_differing.get_or_insert((c, region));
+            }
+        }
+        self.chunks[c as usize].check |= u64::from(differs) << region;
+        self.unlock(t);
+    }
+}

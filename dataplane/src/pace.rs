@@ -1,0 +1,263 @@
+//! Paces rebuilds by the latency of guests (sans-I/O).
+//!
+//! Each volume learns the p99 of its requests while nothing is copied: its [`Baseline`]. While anything is copied, its
+//! requests are counted, and those that take much longer than that. The counts of all volumes on all nodes are pooled
+//! ([`Pressure`]), because volumes are striped over all disks and so share them. Each reactor's [`Pacer`] lowers its rate
+//! while more than one request in a hundred is slow, and raises it otherwise. Without guests there is no limit.
+//!
+//! No capacity of a disk or link is assumed. A floor keeps guests from stopping a rebuild.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::mirror::Allowance;
+
+/// A request is slow if it takes this many times the baseline, plus [`SLACK_US`]. That leaves room below 1.5.
+const SLOW: f32 = 1.3;
+/// Differences that no guest notices, microseconds.
+const SLACK_US: f32 = 20.0;
+/// Requests from which a baseline is learned in large steps. They are not counted.
+const FIRST_REQUESTS: u32 = 2048;
+
+/// The rate that guests cannot lower, the first rate, and the highest one beside guests, bytes per second.
+pub const FLOOR: u64 = 32 << 20;
+const FIRST_RATE: u64 = 64 << 20;
+const CEILING: u64 = 4 << 30;
+/// Regions at a time without guests. Beside guests it is one, and another for each [`TASK_RATE`].
+pub const TASKS_MAX: u16 = 16;
+const TASK_RATE: u64 = 128 << 20;
+/// Further ones while the rate is not used up, as when the round trips of a region are slow.
+const EXTRA_TASKS: u64 = 3;
+/// Guests count as active, and copying as going on, for this long after the last sign of it, milliseconds.
+const HOLD_MS: u64 = 1_000;
+/// The first counts of other nodes arrive within this time. Until then there may be guests.
+const FIRST_COUNTS_MS: u64 = 600;
+/// The rate is changed after the first time if enough requests were counted, else after the second.
+const STEP_MS: (u64, u64) = (250, 2_000);
+const ENOUGH_REQUESTS: u64 = 200;
+/// Beside guests, copying rests for the first seconds of each minute, so that baselines follow changes of the load. The
+/// minute is that of the wall clock, which is about the same on all nodes.
+const REST_S: u64 = 3;
+
+/// An estimate of the 99th percentile of latencies. It goes up by a step for each longer request, and down by a 99th of that
+/// for each other one.
+#[derive(Clone, Copy, Debug)]
+pub struct Baseline {
+    us: f32,
+    requests: u32,
+}
+
+impl Default for Baseline {
+    fn default() -> Self {
+        Baseline {
+            us: 1_000.0,
+            requests: 0,
+        }
+    }
+}
+
+impl Baseline {
+    /// Takes the latency of a request, and returns whether it was slow. It is learned from unless anything `is_copied`.
+    #[inline]
+    pub fn is_slow(&mut self, us: u64, is_copied: bool) -> bool {
+        let (us, is_new) = (us as f32, self.requests < FIRST_REQUESTS);
+        if is_copied && !is_new {
+            return us > self.us * SLOW + SLACK_US;
+        }
+        self.requests += u32::from(is_new);
+        let step = if is_new { 1.0 / 4.0 } else { 1.0 / 32.0 };
+        self.us = (self.us * (1.0 + if us > self.us { step } else { -step / 99.0 })).max(1.0);
+        false
+    }
+}
+
+/// Numbers of guest requests.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Counts {
+    /// All reads and writes.
+    pub requests: u64,
+    /// Those that were slow.
+    pub slow: u64,
+}
+
+impl Counts {
+    /// What was counted since `earlier`. Nothing, if the counting has begun anew.
+    pub fn since(self, earlier: Counts) -> Counts {
+        Counts {
+            requests: self.requests.saturating_sub(earlier.requests),
+            slow: self.slow.saturating_sub(earlier.slow),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct SharedCounts([AtomicU64; 2]);
+
+impl SharedCounts {
+    fn add(&self, counts: Counts) {
+        self.0[0].fetch_add(counts.requests, Ordering::Relaxed);
+        self.0[1].fetch_add(counts.slow, Ordering::Relaxed);
+    }
+
+    fn get(&self) -> Counts {
+        let [requests, slow] = self.0.each_ref().map(|count| count.load(Ordering::Relaxed));
+        Counts { requests, slow }
+    }
+}
+
+/// The counts of a node's reactors, and of other nodes. All are hints that only grow, so no memory order is needed.
+#[derive(Debug, Default)]
+pub struct Pressure {
+    here: SharedCounts,
+    pooled: SharedCounts,
+    /// These grow while a reactor of this node copies, and while any reactor of the cluster does.
+    copies_here: AtomicU64,
+    copies: AtomicU64,
+}
+
+impl Pressure {
+    /// A number that grows while this node copies. Meanwhile the caller should pass on what other nodes
+    /// [report](Pressure::report), several times a second.
+    pub fn copies_here(&self) -> u64 {
+        self.copies_here.load(Ordering::Relaxed)
+    }
+
+    /// The counts of this node's guests, for another node that is copying.
+    pub fn report(&self) -> Counts {
+        self.copies.fetch_add(1, Ordering::Relaxed);
+        self.here.get()
+    }
+
+    /// Adds counts of another node.
+    pub fn add_remote(&self, counts: Counts) {
+        self.pooled.add(counts);
+    }
+}
+
+/// What has happened on a reactor since its last tick.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Tick {
+    /// The reactor's time, milliseconds.
+    pub now: u64,
+    /// The second of the wall clock's minute.
+    pub second: u64,
+    /// The requests of its guests.
+    pub counts: Counts,
+    /// Bytes that it has copied.
+    pub spent: u64,
+    /// Whether it has more to copy.
+    pub has_backlog: bool,
+}
+
+/// The rate at which one reactor copies.
+#[derive(Debug, Default)]
+pub struct Pacer {
+    /// Bytes per second beside guests. Zero while there is nothing to copy.
+    rate: u64,
+    /// The rate has never been too high, so it doubles.
+    is_starting: bool,
+    /// Bytes that may be copied now. A region is not divided, so this may be a debt.
+    balance: i64,
+    ticked: u64,
+    /// The time and the pooled counts at the last change of the rate, and the bytes copied since.
+    step: (u64, Counts, u64),
+    /// The last values seen of the pooled requests and of the signs of copying, each with the time until which it counts.
+    guests: (u64, u64),
+    copies: (u64, u64),
+    backlog_until: u64,
+}
+
+impl Pacer {
+    /// Whether anything was being copied in the cluster at the last tick.
+    #[inline]
+    pub fn is_copied(&self) -> bool {
+        self.ticked < self.copies.1
+    }
+
+    /// Returns what the reactor may copy until its next tick.
+    pub fn tick(&mut self, pressure: &Pressure, tick: Tick) -> Allowance {
+        let Tick { now, spent, .. } = tick;
+        let passed = now - std::mem::replace(&mut self.ticked, now);
+        if tick.counts.requests > 0 {
+            pressure.here.add(tick.counts);
+            pressure.pooled.add(tick.counts);
+        }
+        let pooled = pressure.pooled.get();
+        let hold = |seen: &mut (u64, u64), value| {
+            if seen.0 != value {
+                *seen = (value, now + HOLD_MS);
+            }
+        };
+        hold(&mut self.guests, pooled.requests);
+        hold(&mut self.copies, pressure.copies.load(Ordering::Relaxed));
+        if !tick.has_backlog {
+            // A rebuild has short gaps, as when it waits for a commit.
+            self.rate *= u64::from(now < self.backlog_until);
+            return Allowance::default();
+        }
+        self.backlog_until = now + HOLD_MS;
+        let is_first = self.rate == 0;
+        if is_first {
+            (self.rate, self.is_starting, self.balance, self.step) = (FIRST_RATE, true, 0, (now, pooled, 0));
+        }
+        // A rate that guests have never lowered needs no new baseline.
+        if tick.second < REST_S && now < self.guests.1 && !self.is_starting {
+            // Other nodes report nothing meanwhile.
+            (self.guests.1, self.step) = (now + HOLD_MS, (now, pooled, 0));
+            return Allowance::default();
+        }
+        pressure.copies_here.fetch_add(1, Ordering::Relaxed);
+        let copies = pressure.copies.fetch_add(1, Ordering::Relaxed) + 1;
+        hold(&mut self.copies, copies);
+        if is_first {
+            self.guests.1 = self.guests.1.max(now + FIRST_COUNTS_MS);
+        }
+        if now >= self.guests.1 {
+            (self.balance, self.step) = (0, (now, pooled, 0));
+            return Allowance {
+                tasks: TASKS_MAX,
+                bytes: u64::MAX,
+            };
+        }
+        self.step.2 += spent;
+        self.change_rate(now, pooled);
+        // Neither savings nor debts last long: the first would be a burst, the second a pause.
+        let (earned, rate) = ((self.rate * passed.min(100) / 1_000) as i64, self.rate as i64);
+        self.balance = (self.balance - spent as i64 + earned).clamp(-rate / 2, rate / 10);
+        let extra = if self.balance == rate / 10 { EXTRA_TASKS } else { 0 };
+        Allowance {
+            tasks: (1 + extra + self.rate / TASK_RATE).min(TASKS_MAX.into()) as u16,
+            bytes: self.balance.max(0) as u64,
+        }
+    }
+
+    fn change_rate(&mut self, now: u64, pooled: Counts) {
+        let (since, earlier, spent) = self.step;
+        let (Counts { requests, slow }, ms) = (pooled.since(earlier), now - since);
+        if ms < STEP_MS.0 || requests < ENOUGH_REQUESTS && ms < STEP_MS.1 {
+            return;
+        }
+        self.step = (now, pooled, 0);
+        // A count that chance explains changes nothing. Otherwise chance alone would keep the rate at the floor.
+        let allowed = requests / 100;
+        if slow > allowed + allowed.max(1).isqrt() {
+            let reached = self.rate.min(spent * 1_000 / ms);
+            self.rate = if slow > 10 * allowed.max(1) {
+                reached / 4
+            } else {
+                reached * 7 / 10
+            };
+            self.is_starting = false;
+        } else if slow <= allowed {
+            self.rate += if self.is_starting {
+                self.rate
+            } else {
+                self.rate / 16
+            };
+        }
+        self.rate = self.rate.clamp(FLOOR, CEILING);
+    }
+}
+
+#[cfg(test)]
+#[path = "pace_tests.rs"]
+mod tests;

@@ -1,0 +1,98 @@
+//! Counts the instructions and system calls of a request, from the guest's queue to a memory disk and back. The processor traps
+//! after each instruction, so the count does not depend on other work or on the machine's speed.
+//!
+//! Vector and checksum instructions and those of the C library are not counted: their number depends on the processor. The counts
+//! are those of the test build, with its assertions.
+
+use std::cell::Cell;
+
+use super::served::{BATCH, Served};
+
+/// For each kind of request its instructions: `copies write bytes instructions`.
+const COUNTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/shard/tests/cost.txt");
+/// Loops around vector instructions differ between processors, and compilers differ.
+const TOLERANCE: f64 = 0.15;
+
+thread_local! {
+    /// Instructions and system calls.
+    static SEEN: Cell<(u64, u64)> = const { Cell::new((0, 0)) };
+}
+
+unsafe extern "C" {
+    /// The linker's marks around the code of the program itself.
+    static __executable_start: u8;
+    static etext: u8;
+}
+
+extern "C" fn on_trap(_: libc::c_int, _: *mut libc::siginfo_t, context: *mut libc::c_void) {
+    // SAFETY: the kernel passes the interrupted context. It points to an instruction, and further code follows that.
+    let (next, bytes) = unsafe {
+        let next =
+            (*context.cast::<libc::ucontext_t>()).uc_mcontext.gregs[libc::REG_RIP as usize] as *const u8;
+        (next, next.cast::<[u8; 4]>().read())
+    };
+    let is_ours = (&raw const __executable_start..&raw const etext).contains(&next);
+    let is_vector = matches!(
+        bytes,
+        [0xc4 | 0xc5 | 0x62, ..] | [0xf2, _, 0x0f, 0x38] | [0xf3, 0xa4, ..]
+    );
+    let (instructions, calls) = SEEN.get();
+    SEEN.set((
+        instructions + u64::from(is_ours && !is_vector),
+        calls + u64::from(bytes[..2] == [0x0f, 0x05]),
+    ));
+}
+
+fn count(work: impl FnOnce()) -> (u64, u64) {
+    SEEN.set((0, 0));
+    // SAFETY: the handler only touches a cell of the trapping thread. The trap flag is set and cleared around the work.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        let handler: extern "C" fn(_, _, _) = on_trap;
+        (action.sa_sigaction, action.sa_flags) = (handler as usize, libc::SA_SIGINFO);
+        libc::sigaction(libc::SIGTRAP, &action, std::ptr::null_mut());
+        std::arch::asm!("pushfq", "or qword ptr [rsp], 0x100", "popfq");
+        work();
+        std::arch::asm!("pushfq", "and qword ptr [rsp], -0x101", "popfq");
+    }
+    SEEN.get()
+}
+
+#[test]
+fn a_request_takes_its_usual_instructions_and_no_system_call() {
+    let (mut found, mut is_usual) = (String::new(), true);
+    for line in std::fs::read_to_string(COUNTS).unwrap().lines() {
+        let numbers: Vec<u64> = line.split(' ').map(|number| number.parse().unwrap()).collect();
+        let [copies, write, len, usual] = numbers[..] else {
+            panic!("{line}")
+        };
+        let mut served = Served::new(copies as u16);
+        // Extents are allocated, regions marked and tables grown before the count.
+        for write in [true, true, write == 1] {
+            served.offer(write, len as usize);
+            served.until(Served::is_answered);
+        }
+        let mut batch = || {
+            served.offer(write == 1, len as usize);
+            let shard = &mut served.scene.shard;
+            // This is a turn without the clock, so that no tick falls into it.
+            let counted = count(|| {
+                shard.poll_queues();
+                shard.carry();
+                shard.publish_queues();
+                shard.send_all();
+            });
+            assert!(served.is_answered());
+            counted
+        };
+        let (instructions, calls) = batch().min(batch());
+        let each = instructions / u64::from(BATCH);
+        assert_eq!(calls, 0, "{line}");
+        is_usual &= (each as f64 / usual as f64 - 1.0).abs() <= TOLERANCE;
+        found += &format!("{copies} {write} {len} {each}\n");
+    }
+    assert!(
+        is_usual && !found.is_empty(),
+        "if these counts are intended, put them into {COUNTS}:\n{found}"
+    );
+}

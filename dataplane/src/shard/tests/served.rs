@@ -1,0 +1,168 @@
+//! A volume on memory disks with a guest, on a reactor that a test runs turn by turn.
+
+use super::*;
+use crate::config::Change;
+
+pub(super) const VOLUME: VolumeIndex = VolumeIndex(0);
+/// Requests that the guest sends at once.
+pub(super) const BATCH: u16 = 4;
+
+pub(super) struct Served {
+    pub(super) scene: Scene,
+    pub(super) config: VolumeConfig,
+    guest: Guest,
+    sent: u16,
+}
+
+impl Served {
+    /// The volume has a replica on each disk.
+    pub(super) fn new(disks: u16) -> Self {
+        let mut scene = Scene::new();
+        // The scene's reactor has the disks with even numbers.
+        let ups: Vec<_> = (0..disks)
+            .map(|n| DiskUp {
+                null: false,
+                ..up(2 * n, 1)
+            })
+            .collect();
+        for up in &ups {
+            let (store, device) = store(up);
+            scene.add_disk(*up, DiskService::Store(store, Box::new(device)));
+        }
+        let slots: Vec<_> = ups.iter().map(|up| slot(up, SlotState::InSync)).collect();
+        let config = VolumeConfig {
+            chunks: [slots].into_iter().collect(),
+            ..config(&ups[0])
+        };
+        scene
+            .shard
+            .command(Command::AddVolume(VOLUME, config.clone(), ups));
+        let guest = Guest::new(16, false).unwrap();
+        let queue = Box::new(guest.queue(0, false, None));
+        scene.shard.command(Command::StartQueue(
+            QueueKey { device: 0, index: 0 },
+            VOLUME,
+            queue,
+        ));
+        let mut served = Served {
+            scene,
+            config,
+            guest,
+            sent: 0,
+        };
+        served.offer(true, BLOCK);
+        served.until(Served::is_answered);
+        served
+    }
+
+    /// Puts a batch of requests into the queue, each for another extent.
+    pub(super) fn offer(&mut self, write: bool, len: usize) {
+        for n in 0..BATCH {
+            simple(
+                &self.guest,
+                3 * n,
+                write.into(),
+                u64::from(n) * EXTENT as u64 / 512,
+                len as u32,
+            );
+            self.guest.offer(self.sent.wrapping_add(n), 3 * n);
+        }
+        self.sent += BATCH;
+        self.guest.set_avail_idx(self.sent);
+    }
+
+    /// Whether all requests were answered, and none with an error.
+    pub(super) fn is_answered(&self) -> bool {
+        let shard = &self.scene.shard;
+        assert_eq!(shard.stats.errors, 0);
+        shard.stats.requests == u64::from(self.sent) && shard.ops.active() == 0
+    }
+
+    /// Runs turns and commits proposals until a condition holds.
+    pub(super) fn until(&mut self, holds: impl Fn(&Self) -> bool) {
+        let begun = Instant::now();
+        while !holds(self) {
+            assert!(
+                begun.elapsed() < Duration::from_secs(60),
+                "the condition timed out"
+            );
+            self.scene.shard.turn();
+            if let Ok(Event::Proposal(_, _, proposal)) = self.scene.events.try_recv() {
+                let (Change::MarkStale { disk, .. }
+                | Change::StartRebuild { disk, .. }
+                | Change::MarkInSync { disk, .. }) = &proposal.change;
+                for slot in self
+                    .config
+                    .chunks
+                    .edit(0)
+                    .iter_mut()
+                    .filter(|slot| slot.disk == *disk)
+                {
+                    match proposal.change {
+                        Change::MarkStale { .. } => slot.state = SlotState::Stale,
+                        Change::StartRebuild { .. } => slot.state = SlotState::Rebuilding,
+                        Change::MarkInSync { boot, power, .. } => {
+                            (slot.state, slot.boot, slot.power) = (SlotState::InSync, boot, power)
+                        }
+                    }
+                }
+                self.config.config += 1;
+                self.scene
+                    .shard
+                    .command(Command::Decided(VOLUME, Outcome::Committed(self.config.clone())));
+            }
+        }
+    }
+}
+
+#[test]
+fn a_cut_keeps_writes_from_its_disk_until_it_is_lifted_or_runs_out() {
+    for (is_silent, is_lifted) in [(false, true), (true, true), (true, false)] {
+        let mut served = Served::new(2);
+        let writes = |served: &Served| {
+            served
+                .scene
+                .shard
+                .local_disks
+                .store(DiskIndex(2))
+                .unwrap()
+                .store
+                .stats()
+                .writes
+        };
+        let state = |served: &Served| served.config.chunks[0][1].state;
+        let cut = |seconds| {
+            let (cut, lasts) = (vec![up(2, 1).uuid], Duration::from_secs(seconds));
+            Command::Rehearse(
+                VOLUME,
+                crate::messages::Rehearsal {
+                    cut,
+                    is_silent,
+                    lasts,
+                    hash_pass: None,
+                },
+            )
+        };
+        let before = writes(&served);
+        served.scene.shard.command(cut(3_600));
+        served.offer(true, 2 * BLOCK);
+        served.until(Served::is_answered);
+        assert_eq!((writes(&served), state(&served)), (before, SlotState::Stale));
+        served.scene.shard.command(if is_lifted {
+            Command::Rehearse(VOLUME, Default::default())
+        } else {
+            cut(1)
+        });
+        served.until(|served| state(served) == SlotState::InSync);
+        let copied = served
+            .scene
+            .shard
+            .volumes
+            .get(VOLUME)
+            .unwrap()
+            .mirror
+            .status()
+            .bytes_synced;
+        assert!(copied >= u64::from(BATCH) * BLOCK as u64, "{copied}");
+    }
+}
