@@ -203,6 +203,23 @@ pub struct OlderStatus {
     pub recorded: (u64, u64),
 }
 
+/// A pass in which the owner of a volume hashes every block of every replica.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct HashStatus {
+    /// The number of the pass.
+    pub pass: u32,
+    /// Regions of 1 MiB that are not hashed yet.
+    pub regions_left: u64,
+    /// Bytes hashed, of all replicas.
+    pub bytes: u64,
+    /// Regions whose replicas differed, or had a bad block. They are repaired afterwards.
+    pub regions_differing: u64,
+    /// The first of them that was found.
+    pub first_differing: Option<String>,
+    /// The BLAKE3 hashes of all extents, combined.
+    pub hash: String,
+}
+
 /// The status of a volume.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeStatus {
@@ -245,6 +262,12 @@ pub struct VolumeStatus {
     /// Seconds until these regions are healed, at the pace of the last 30 s. Absent if nothing was healed in that time.
     #[serde(default)]
     pub heal_seconds: Option<u64>,
+    /// Chunks that should have more copies, but have one that is in sync and can be reached. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub chunks_with_one_copy: Option<u64>,
+    /// The hashing of all replicas, during a drill.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hashes: Option<Box<HashStatus>>,
     /// Further counters by name.
     #[serde(default)]
     #[schema(value_type = std::collections::BTreeMap<String, u64>)]

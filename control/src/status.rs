@@ -24,6 +24,7 @@ pub(crate) fn disk_status(disk: &NodeDisk, state: &State, shards: &[ShardStatus]
     let kind = match disk.kind {
         DiskKind::File => "file",
         DiskKind::BlockDevice => "block",
+        DiskKind::Spdk => "spdk",
         DiskKind::Memory => "memory",
         DiskKind::Null => "null",
     };
@@ -122,6 +123,19 @@ pub(crate) fn volume_status(
     status.regions_to_heal = remaining_regions(mirror);
     status.state = state(mirror, record.is_full()).into();
     status.counters = counters(mirror);
+    status.chunks_with_one_copy = (mirror.exposed > 0).then_some(mirror.exposed.into());
+    status.hashes = mirror.hashes.map(|pass| {
+        Box::new(crate::admin::HashStatus {
+            pass: pass.number,
+            regions_left: pass.regions_left,
+            bytes: pass.bytes,
+            regions_differing: pass.regions_differing,
+            first_differing: pass
+                .first_differing
+                .map(|(chunk, region)| format!("region {region} of chunk {chunk}")),
+            hash: blake3::Hash::from_bytes(pass.hash).to_string(),
+        })
+    });
     if let Some(export) = export {
         let shared = export.shared();
         // Zeros are left out, because the status of thousands of idle volumes is long enough.

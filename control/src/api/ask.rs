@@ -36,6 +36,7 @@ fn timeout(request: &LocalRequest) -> Duration {
     match request {
         LocalRequest::Status
         | LocalRequest::Disks
+        | LocalRequest::Pressure
         | LocalRequest::Lacks { .. }
         | LocalRequest::Volume { .. }
         | LocalRequest::Vm {

@@ -15,8 +15,8 @@ use utoipa::openapi::{ContentBuilder, Ref, RefOr, ResponseBuilder};
 use utoipa::{Number, OpenApi};
 
 use super::{
-    disks, events, metrics, networks, nodes, relay, settings, status, types, usage, vm_process, vms, volumes,
-    watch,
+    disks, drills, events, metrics, networks, nodes, relay, settings, status, types, usage, vm_process, vms,
+    volumes, watch,
 };
 use crate::cluster::vm_host::SECONDS_MAX;
 use crate::state::{MIRROR_MAX, MTUS, NAME_BYTES_MAX, VLANS, VM_TIMEOUTS, VOLUME_BYTES_MAX};
@@ -35,6 +35,7 @@ use crate::state::{MIRROR_MAX, MTUS, NAME_BYTES_MAX, VLANS, VM_TIMEOUTS, VOLUME_
         vm_process::reboot_vm,
         vm_process::add_volume, vm_process::remove_volume,
         relay::console, relay::vnc, relay::port, usage::usage,
+        drills::begin_drill, drills::drill, drills::renew_drill, drills::end_drill, drills::drill_placement, drills::drill_probe,
     ),
     components(schemas(types::Problem, types::Changes)),
     modifiers(&Tags, &Token, &Limits, &Nulls, &Variants, &Failures),

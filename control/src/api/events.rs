@@ -38,7 +38,15 @@ const RECORDED_KEYS: [&str; 14] = [
     "vm_timeout",
 ];
 /// Commands to nodes that change nothing.
-const READING_COMMANDS: [&str; 6] = ["status", "disks", "volume", "vmms", "lacks", "check-interface"];
+const READING_COMMANDS: [&str; 7] = [
+    "pressure",
+    "status",
+    "disks",
+    "volume",
+    "vmms",
+    "lacks",
+    "check-interface",
+];
 /// Actions on VMs that change nothing.
 const READING_ACTS: [&str; 3] = ["status", "last-killed", "check-vmm"];
 
@@ -117,6 +125,13 @@ pub(super) async fn record_request(State(api): State<Api>, request: Request, nex
     }
     let (head, body) = request.into_parts();
     let bytes = axum::body::to_bytes(body, BODY_MAX).await.unwrap_or_default();
+    if head.uri.path().starts_with("/v1/drills/")
+        && head.uri.path().ends_with("/renew")
+        && bytes.len() <= "{}".len()
+    {
+        // A renewal that changes nothing comes every few seconds.
+        return next.run(Request::from_parts(head, bytes.into())).await;
+    }
     let peer = head.extensions.get::<ConnectInfo<SocketAddr>>();
     let mut pending = arguments(head.uri.path(), &bytes).map(|arguments| Pending {
         api,

@@ -11,7 +11,8 @@
 //!   and node numbers into messages for users
 //! * handlers: `status` and `watch` (the state and its changes), `volumes` (with `room`, the space for them), `disks`,
 //!   `vms` (which VMs are to run), `vm_process` (changes to running VMs), `usage`, `nodes`, `metrics` (with
-//!   `metric_names`), `networks`, `settings`, `events`; `placement`: what nodes lack for VMs
+//!   `metric_names`), `networks`, `settings`, `events`, `drills` (with `drill_types`)
+//! * `placement`: what nodes lack for VMs; `pressure`: how much copying slows their guests down
 //! * `relay`: streams to VMs, with `console` and `publish` (published ports)
 //! * `tls`: certificates; `client`, `stream`: connections to a node
 //!
@@ -25,6 +26,8 @@ mod connections;
 mod console;
 mod disks;
 mod document;
+pub mod drill_types;
+mod drills;
 mod events;
 mod extract;
 mod failure;
@@ -34,6 +37,7 @@ mod names;
 mod networks;
 mod nodes;
 mod placement;
+mod pressure;
 mod propose;
 mod publish;
 mod relay;
@@ -81,6 +85,7 @@ struct Inner {
     token: String,
     me: NodeId,
     relay: Arc<relay::Relay>,
+    pressure: Arc<unibody_dataplane::pace::Pressure>,
 }
 
 /// The API of one node.
@@ -118,6 +123,8 @@ pub fn fuzz_body(bytes: &[u8]) {
     body::<types::VolumeOff>(bytes);
     body::<types::VmStop>(bytes);
     body::<crate::cluster::vm_host::VmVolume>(bytes);
+    body::<drill_types::NewDrill>(bytes);
+    body::<drill_types::Renewal>(bytes);
     body::<LocalRequest>(bytes);
 }
 
@@ -132,6 +139,7 @@ pub fn serve(agent: &mut Agent, host: Arc<dyn VmHost>) {
     let tls = tls::server(&token, tls::hosts(agent.config()));
     let api = Api(Arc::new(Inner {
         agent: agent.handle(),
+        pressure: agent.pressure(),
         relay: relay::Relay::new(me, cluster.views(), Arc::clone(&host), &token),
         me,
         token,
@@ -144,6 +152,7 @@ pub fn serve(agent: &mut Agent, host: Arc<dyn VmHost>) {
     agent
         .runtime()
         .spawn(placement::survey_for_leader(api.clone(), agent.reports()));
+    agent.runtime().spawn(pressure::run(api.clone()));
     agent.runtime().spawn(console::keep(api.clone()));
     let address = publish::address(&agent.config().listen);
     agent
@@ -214,6 +223,15 @@ fn router(api: Api) -> Router {
             "/v1/settings",
             get(settings::settings).put(settings::set_settings),
         )
+        .route(
+            "/v1/drills/{name}",
+            get(drills::drill)
+                .put(drills::begin_drill)
+                .delete(drills::end_drill),
+        )
+        .route("/v1/drills/{name}/renew", post(drills::renew_drill))
+        .route("/v1/drills/{name}/placement", get(drills::drill_placement))
+        .route("/v1/drills/{name}/probe", get(drills::drill_probe))
         .route("/v1/events", get(events::events))
         .route("/v1/openapi.json", get(document::openapi))
         .route("/v1/usage", get(usage::usage))

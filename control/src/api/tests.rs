@@ -414,6 +414,7 @@ fn a_request_is_not_forwarded_in_a_circle_if_an_address_is_wrong() {
 /// Creates the value that the handlers of a node get.
 fn api(node: &Node) -> Api {
     Api(Arc::new(Inner {
+        pressure: Default::default(),
         agent: node.handle.clone(),
         cluster: Arc::clone(&node.cluster),
         host: node.vms.clone(),

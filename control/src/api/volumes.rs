@@ -159,7 +159,7 @@ pub(super) async fn check_unused(api: &Api, state: &Control, name: &str) -> Resu
 }
 
 /// Asks the owner of a volume for its status. `None` if the owner has not attached the volume yet.
-async fn status_at(
+pub(super) async fn status_at(
     api: &Api,
     state: &Control,
     owner: NodeId,

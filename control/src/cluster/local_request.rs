@@ -70,6 +70,8 @@ pub enum LocalRequest {
     },
     /// List the VMMs that the node has.
     Vmms,
+    /// The number of its guests' requests, and of those that were slow while replicas were copied. Nodes that copy ask this.
+    Pressure,
     /// Report for each of these VMs what the node lacks to run it (`missing`), and why it has failed to start there
     /// (`failed`).
     Lacks {

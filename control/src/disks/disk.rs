@@ -139,7 +139,7 @@ impl NodeDisk {
 
     /// Whether the disk keeps its data when the process ends.
     pub(crate) fn keeps_data(&self) -> bool {
-        matches!(self.kind, DiskKind::File | DiskKind::BlockDevice)
+        matches!(self.kind, DiskKind::File | DiskKind::BlockDevice | DiskKind::Spdk)
     }
 
     /// The failure domain from the disk's specification. `known` is the disk's record, if it has one. If another
@@ -257,6 +257,17 @@ pub(crate) fn file_path(spec: &DiskSpec) -> Option<&PathBuf> {
     match &spec.backend {
         Backend::Path(path) => Some(path),
         _ => None,
+    }
+}
+
+/// The form of a disk's path that is right for a node in any directory.
+///
+/// # Errors
+/// If the working directory is not known.
+pub fn absolute_path(path: &Path) -> std::io::Result<PathBuf> {
+    match unibody_dataplane::disk::driver::device_name(path) {
+        Some(_) => Ok(path.to_path_buf()),
+        None => std::path::absolute(path),
     }
 }
 

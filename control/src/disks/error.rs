@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use unibody_dataplane::disk::driver::Refusal;
 use unibody_dataplane::disk::file::OpenError as FileError;
 use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::store::{FormatError, OpenError as StoreError, Position};
@@ -75,7 +76,7 @@ impl DiskError {
     /// Whether no Unibody disk was found at the path. It may appear later, or be at another path.
     pub(crate) fn is_absent(&self) -> bool {
         match self {
-            DiskError::Open(FileError::NotFound(_)) => true,
+            DiskError::Open(FileError::NotFound(_) | FileError::Driver(_, Refusal::Absent(_))) => true,
             // The kernel knows the device's name, but the device has not appeared yet, or has gone.
             DiskError::Open(FileError::System { source, .. }) => {
                 source.kind() == io::ErrorKind::NotFound || source.raw_os_error().is_some_and(is_no_device)

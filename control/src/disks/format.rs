@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use unibody_dataplane::disk::driver::device_name;
 use unibody_dataplane::disk::file::{DiskFile, OpenError as FileError};
 use unibody_dataplane::disk::glance::growth;
 use unibody_dataplane::disk::open::OpenDisk;
@@ -43,6 +44,8 @@ pub fn format_with_progress(
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<DiskUuid, DiskError> {
     let size_change = match size {
+        // The size of a device is checked when it is open.
+        Some(_) if device_name(path).is_some() => None,
         Some(size) => Some(SizeChange::apply(path, size, force)?),
         None => None,
     };
@@ -53,7 +56,7 @@ pub fn format_with_progress(
         force,
         already_zero: false,
     };
-    let formatted = format(path, &options, progress);
+    let formatted = format(path, size, &options, progress);
     if let (Err(_), Some(size_change)) = (&formatted, size_change) {
         size_change.undo(path);
     }
@@ -74,15 +77,33 @@ pub fn space_warning(path: &Path) -> Option<String> {
     })
 }
 
-fn format(path: &Path, options: &FormatOptions, progress: &mut dyn FnMut(u64, u64)) -> Result<(), DiskError> {
+fn format(
+    path: &Path,
+    size: Option<u64>,
+    options: &FormatOptions,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<(), DiskError> {
     let name = path.display().to_string();
     let mut disk = OpenDisk::open(&Backend::Path(path.to_path_buf()))?;
     let disk = disk.blocks().ok_or_else(|| DiskError::NotAFile(name.clone()))?;
+    let is_file = device_name(path).is_none();
+    if let Some(asked) = size.filter(|&asked| !is_file && asked != disk.size()) {
+        return Err(DiskError::Size {
+            name,
+            has: disk.size(),
+            asked,
+        });
+    }
     // An old Unibody disk is not searched for known contents, because a guest's data may look like a file system.
     if !options.force && Store::identify(disk).is_err() {
-        // Use another descriptor: the disk's own reads only whole blocks, and the file may end within one.
-        let file = File::open(path).map_err(system("opening", path))?;
-        refuse_known(&file, file_size(&file).map_err(system("examining", path))?, path)?;
+        let found = if is_file {
+            // Use another descriptor: the disk's own reads only whole blocks, and the file may end within one.
+            let file = File::open(path).map_err(system("opening", path))?;
+            signatures::find(&file, file_size(&file).map_err(system("examining", path))?)
+        } else {
+            signatures::find_on(disk)
+        };
+        refuse_known(found, path)?;
     }
     let mut disk = WithProgress {
         disk,
@@ -139,7 +160,7 @@ impl SizeChange {
             Err(TryLockError::Error(source)) => return Err(system("locking")(source)),
         }
         if !force {
-            refuse_known(&file, from, path)?;
+            refuse_known(signatures::find(&file, from), path)?;
             if let Some(at) = first_byte_at_ends(&file, from).map_err(system("reading"))? {
                 let source = FormatError::Foreign(at);
                 return Err(DiskError::Format { name: name(), source });
@@ -182,8 +203,8 @@ fn file_size(mut file: &File) -> io::Result<u64> {
 }
 
 /// Refuses a file or device with known contents.
-fn refuse_known(file: &File, size: u64, path: &Path) -> Result<(), DiskError> {
-    match signatures::find(file, size).map_err(system("reading", path))? {
+fn refuse_known(found: io::Result<Option<signatures::Found>>, path: &Path) -> Result<(), DiskError> {
+    match found.map_err(system("reading", path))? {
         Some(found) => Err(DiskError::Holds {
             name: path.display().to_string(),
             what: found.what,

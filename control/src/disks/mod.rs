@@ -26,6 +26,7 @@ mod signatures;
 pub(crate) mod standing;
 
 pub(crate) use close::close;
+pub use disk::absolute_path;
 pub(crate) use disk::{NodeDisk, Phase, answer_when_released, file_path, other_copy, same_path};
 pub use error::DiskError;
 pub(crate) use error::OlderCopy;
@@ -33,4 +34,4 @@ pub(crate) use faults::inject;
 pub use format::{format_disk, format_with_progress, space_warning};
 pub use open::check_disk;
 pub(crate) use open::{Opened, open, power};
-pub(crate) use owned::{belongs_to_state, last_copies};
+pub(crate) use owned::{last_copies, may_use};

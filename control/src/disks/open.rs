@@ -135,7 +135,8 @@ pub(crate) fn open(
     // The power cycle is written to the disk if a flush fails during recovery, so the salt must be known before.
     let uuid = Store::identify(blocks).map_err(|source| unusable(None, source))?;
     let known = known.get(&uuid).copied().unwrap_or_default();
-    let power = if memory {
+    // VFIO may switch a device off when its process ends.
+    let power = if memory || info.kind == DiskKind::Spdk && info.volatile_cache {
         PowerId(random())
     } else {
         self::power(known.salt)

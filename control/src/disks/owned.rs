@@ -11,11 +11,17 @@ use crate::state::{Disk, State, parts};
 /// Whether the replicas on a disk belong to this control state: the state has a record of the disk, and has assigned
 /// the numbers of all volumes on it. If a node used the disk with an empty, foreign or older state, it would take
 /// everything on it for garbage.
-pub(crate) fn belongs_to_state(state: &State, disk: DiskUuid, found: &[ChunkRef]) -> bool {
+fn belongs_to_state(state: &State, disk: DiskUuid, found: &[ChunkRef]) -> bool {
     let known = state.disks.contains_key(&Disk(disk));
     found
         .iter()
         .all(|chunk| known && state.has_assigned(chunk.key.volume))
+}
+
+/// Whether a node may use a disk. While its state `may_be_older` than the disks, as after a restore from a backup, a known
+/// disk may also have volumes that were created later.
+pub(crate) fn may_use(state: &State, disk: DiskUuid, found: &[ChunkRef], may_be_older: bool) -> bool {
+    belongs_to_state(state, disk, found) || may_be_older && state.disks.contains_key(&Disk(disk))
 }
 
 /// The reason for refusing to take a disk out of service, if `alone` lists chunks for which it has the only readable

@@ -9,6 +9,9 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
+use unibody_dataplane::disk::BlockIo;
+use unibody_dataplane::ids::BLOCK;
+
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 const SECTOR: u64 = 512;
@@ -182,12 +185,30 @@ const UFS: [u32; 6] = [
 
 /// The first known contents that are found on a device of this size.
 pub(super) fn find(file: &File, size: u64) -> io::Result<Option<Found>> {
-    let matches_at = |at: u64, mark: &[u8]| -> io::Result<bool> {
+    find_with(|bytes, at| file.read_exact_at(bytes, at), size)
+}
+
+/// [`find`] for a disk that is not a file.
+pub(super) fn find_on(disk: &mut dyn BlockIo) -> io::Result<Option<Found>> {
+    let size = disk.size();
+    let read = |bytes: &mut [u8], at: u64| {
+        let skip = at as usize % BLOCK;
+        let mut blocks = vec![0; (skip + bytes.len()).next_multiple_of(BLOCK)];
+        disk.read(at - skip as u64, &mut blocks)
+            .map_err(io::Error::other)?;
+        bytes.copy_from_slice(&blocks[skip..][..bytes.len()]);
+        Ok(())
+    };
+    find_with(read, size)
+}
+
+fn find_with(mut read: impl FnMut(&mut [u8], u64) -> io::Result<()>, size: u64) -> io::Result<Option<Found>> {
+    let mut matches_at = |at: u64, mark: &[u8]| -> io::Result<bool> {
         if at + mark.len() as u64 > size {
             return Ok(false);
         }
         let mut bytes = vec![0; mark.len()];
-        file.read_exact_at(&mut bytes, at)?;
+        read(&mut bytes, at)?;
         Ok(bytes == mark)
     };
     for (what, mark, places) in SIGNATURES {

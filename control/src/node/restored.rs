@@ -17,7 +17,6 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::disks::belongs_to_state;
 use crate::disks::restored::{DiskContents, Updates, has_all, is_restored, later_volumes, skip_numbers};
 use crate::disks::standing::{self, ReplicaStates, replica_states};
 use crate::state::Volume;
@@ -117,9 +116,12 @@ impl Node {
     /// Whether the replicas on a disk belong to this state, or to a later version of it to which the state can still be
     /// updated.
     pub(super) fn may_use(&self, opened: &Opened) -> bool {
-        let state = self.control.state();
-        belongs_to_state(state, opened.uuid, &opened.chunks)
-            || !self.is_current && state.disks.contains_key(&Disk(opened.uuid))
+        disks::may_use(
+            self.control.state(),
+            opened.uuid,
+            &opened.chunks,
+            !self.is_current,
+        )
     }
 
     /// Finishes the update of the state, once all disks are in service. Call this when all volumes have their owners.

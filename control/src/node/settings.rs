@@ -354,7 +354,7 @@ impl Node {
 
 fn absolute(path: &Path) -> String {
     // If the working directory is not known, the path stays relative.
-    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
+    let path = crate::disks::absolute_path(path).unwrap_or_else(|_| path.to_path_buf());
     path.display().to_string()
 }
 

@@ -1,6 +1,7 @@
 //! Tests repeated requests, and the stored formats of log and snapshot.
 
 mod format_10;
+mod format_11;
 mod format_9;
 
 use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Membership};

@@ -537,6 +537,8 @@ pub enum Command {
     },
     /// Appends events, and forgets the oldest ones. Since format 9.
     RecordEvents(Vec<Event>),
+    /// Changes the record of a drill. Since format 11.
+    Drill(super::DrillCommand),
     /// Several commands in one log entry. Each gets its own answer, and a refusal does not stop the others.
     Batch(Vec<Command>),
 }
@@ -545,6 +547,7 @@ impl Command {
     /// The oldest format that has this command. Programs that support only older formats cannot read it.
     pub fn format(&self) -> u32 {
         match self {
+            Command::Drill(_) => super::FORMAT_WITH_DRILLS,
             Command::SkipVolumes { .. } => 10,
             Command::Raise { found, .. } if found.iter().any(|found| !found.groups.is_empty()) => 10,
             Command::UseFormat { .. }
@@ -618,6 +621,7 @@ impl Command {
                 | Command::DescribeVm { .. }
                 | Command::DefineVm(_)
                 | Command::CreateNetwork { .. }
+                | Command::Drill(super::DrillCommand::Begin { .. })
         )
     }
 

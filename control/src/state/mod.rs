@@ -6,8 +6,8 @@
 //!
 //! * `command` has the commands, `refused` the reasons for refusing them, `ids` the JSON form of identities.
 //! * Each rule is listed in the module that enforces it: `volumes`, `owners`, `replicas`, `moves`, `nodes`, `disks`,
-//!   `vms`, `nics`, `networks`, `ha` (when a VM may be taken from its node), `events`, `older` (a disk was replaced by
-//!   an older copy), `restored` and `later_volumes` (the state itself was restored from a backup).
+//!   `vms`, `nics`, `networks`, `ha` (when a VM may be taken from its node), `events`, `drill`, `older` (a disk was
+//!   replaced by an older copy), `restored` and `later_volumes` (the state itself was restored from a backup).
 //! * `rows` and `shared` implement the tables, `counts` the sums over their rows, `changed` the lists of changed rows.
 //!
 //! Not used here: clocks, randomness, hash maps, I/O. The planner chooses disks, and the leader decides which nodes are
@@ -18,6 +18,7 @@ mod changed;
 mod command;
 mod counts;
 mod disks;
+mod drill;
 mod events;
 mod ha;
 mod ids;
@@ -50,6 +51,9 @@ pub use command::{BATCH_MAX, Command, DefineVm, Replaces, VmSpec};
 pub use counts::{Load, Placed, VmCounts, VolumeCounts};
 pub(crate) use disks::parts;
 pub use disks::{DISKS_MAX, DiskRecord};
+#[cfg(test)]
+pub(crate) use drill::tests as drill_tests;
+pub use drill::{Cut, DRILL_VOLUMES_MAX, Drill, DrillCommand, DrillStep, FORMAT_WITH_DRILLS};
 pub use events::{EVENT_BYTES_MAX, EVENTS_KEPT, Event, EventKind};
 pub use ha::{Fence, HA_NODES_MIN, VM_TIMEOUT, VM_TIMEOUTS};
 pub(crate) use ids::hex_u128;
@@ -75,7 +79,7 @@ pub use volumes::{MIRROR_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX};
 /// A state follows the rules of its own format, [`State::format`]. [`Command::UseFormat`] raises that once every node
 /// of the cluster supports the newer one. Until then nothing is written that needs the newer format, so that nodes of
 /// both versions can follow one log.
-pub const FORMAT: u32 = 10;
+pub const FORMAT: u32 = 11;
 
 /// The first format with networks, NICs, `ha`, maintenance and events.
 pub const FORMAT_WITH_NETWORKS: u32 = 9;
@@ -109,6 +113,9 @@ pub struct State {
     /// The latest events by number.
     #[serde(default, skip_serializing_if = "Rows::is_empty")]
     pub events: Rows<Event>,
+    /// The last drill.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drill: Option<Drill>,
     /// The VM timeout in seconds, if an operator has set one.
     #[serde(default, skip_serializing_if = "is_default")]
     vm_timeout: Option<u32>,
@@ -130,6 +137,7 @@ impl Default for State {
             vms: Rows::default(),
             networks: Rows::default(),
             events: Rows::default(),
+            drill: None,
             vm_timeout: None,
             timeouts_version: 0,
         }
@@ -324,6 +332,7 @@ impl State {
             Command::SetInterfaces { name, interfaces } => self.set_interfaces(name, interfaces),
             Command::DeleteNetwork { name } => self.delete_network(name),
             Command::RecordEvents(events) => self.record_events(events),
+            Command::Drill(command) => self.apply_drill(command),
             Command::Batch(commands) => self.batch(commands),
         }
     }

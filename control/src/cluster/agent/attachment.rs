@@ -3,22 +3,24 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use unibody_dataplane::frontend::{DeviceConfig, Export};
 use unibody_dataplane::ids::VolumeId;
 use unibody_dataplane::mirror::MirrorStatus;
-use unibody_dataplane::plane::VolumeIndex;
+use unibody_dataplane::plane::{Rehearsal, VolumeIndex};
 
 use super::context::Context;
 use crate::admin::VolumeStatus;
 use crate::exports::{self, Sessions};
-use crate::state::{NodeId, State, Volume};
+use crate::state::{Cut, Drill, NodeId, State, Volume};
 use crate::status::volume_status;
 use crate::text::chain;
 
 /// Queues offered to a guest.
 const QUEUES: u16 = 4;
+/// The cuts of a drill end by themselves after this time without a renewal, as when there is no leader to end them.
+const CUT_LASTS: Duration = Duration::from_secs(60);
 
 /// What this node proposes after a volume was detached from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,6 +89,8 @@ pub(super) struct Attachment {
     pub(super) owner_ended: bool,
     pub(super) export: Option<Export>,
     pub(super) access: Access,
+    /// The renewal of the drill that the data plane was last told of, if the volume takes part in one.
+    pub(super) drill: Option<(u32, u64)>,
     /// Whether a failure to serve the volume was logged already.
     pub(super) failure_logged: bool,
 }
@@ -123,6 +127,27 @@ impl Attachment {
         }
         self.access.is_outdated = self.access.is_read_only != wanted;
         !self.access.is_outdated || self.export.as_ref().is_none_or(Export::connected) || running().is_some()
+    }
+
+    /// Tells the data plane what the running drill does to the volume, each time that is renewed, and when it has ended.
+    pub(super) fn follow_drill(&mut self, context: &Context, state: &State, record: &Volume) {
+        let drill = state.running_drill().filter(|drill| drill.includes(record));
+        let renewal = drill.map(|drill| (drill.volume, drill.renewals));
+        if std::mem::replace(&mut self.drill, renewal) == renewal {
+            return;
+        }
+        let rehearsal = drill.map_or_else(Rehearsal::default, |Drill { step, .. }| Rehearsal {
+            cut: step
+                .disks
+                .iter()
+                .filter(|_| step.cut != Cut::None)
+                .map(|disk| disk.0)
+                .collect(),
+            is_silent: step.cut == Cut::Silence,
+            lasts: CUT_LASTS,
+            hash_pass: step.hash_pass,
+        });
+        context.plane.rehearse(self.index, rehearsal);
     }
 
     /// Starts to serve the volume. Returns false if that is not possible now.

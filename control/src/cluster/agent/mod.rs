@@ -247,6 +247,11 @@ impl Agent {
         Arc::clone(&self.reports)
     }
 
+    /// How much copying slows the guests down.
+    pub(crate) fn pressure(&self) -> Arc<unibody_dataplane::pace::Pressure> {
+        Arc::clone(self.context.plane.pressure())
+    }
+
     /// The node's configuration.
     pub fn config(&self) -> &NodeConfig {
         &self.config

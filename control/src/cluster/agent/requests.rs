@@ -29,6 +29,8 @@ impl Agent {
                         .status_of(&self.context.state_dir, &self.view.state, &shards, &volume);
                 serde_json::to_value(status).map_err(|error| error.to_string())
             }
+            LocalRequest::Pressure => serde_json::to_value(self.context.plane.pressure().report())
+                .map_err(|error| error.to_string()),
             LocalRequest::DiskAdd { spec } => self.add_disk(&spec).map(null).map_err(message),
             LocalRequest::DiskReturn { disk } => self
                 .disks
@@ -59,6 +61,7 @@ impl Agent {
         let spec: DiskSpec = text.parse()?;
         if let Backend::Path(path) = &spec.backend
             && !path.is_absolute()
+            && unibody_dataplane::disk::driver::device_name(path).is_none()
         {
             return Err(NodeError::Wrong(format!(
                 "{} is a relative path, and the node's working directory may differ from yours: give the whole path",

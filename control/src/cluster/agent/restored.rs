@@ -20,7 +20,7 @@ use super::disks::Disks;
 use super::input::Input;
 use super::reach::Notices;
 use crate::disks::restored::{Updates, has_all, is_restored, later_volumes, skip_numbers};
-use crate::disks::{NodeDisk, Opened, Phase, belongs_to_state, standing};
+use crate::disks::{NodeDisk, Opened, Phase, may_use, standing};
 use crate::state::{Command, Disk, FORMAT, State};
 
 /// Pause before updates that did not take effect are proposed again.
@@ -253,13 +253,11 @@ impl Disks {
         disk: DiskUuid,
         found: &[ChunkRef],
     ) -> bool {
-        let may_be_later =
-            !self.catching_up.over && state.nodes.len() == 1 && state.disks.contains_key(&Disk(disk));
+        let may_be_older = !self.catching_up.over && state.nodes.len() == 1;
         let entry = &self.entries[usize::from(index.0)];
         let was_known = entry.was_in_service && entry.disk.uuid == Some(disk);
         let mut volumes = found.iter().map(|chunk| chunk.key.volume);
-        may_be_later
-            || belongs_to_state(state, disk, found)
+        may_use(state, disk, found, may_be_older)
             || was_known && volumes.all(|volume| state.has_assigned(volume))
     }
 

@@ -26,7 +26,7 @@ use crate::error::NodeError;
 use crate::exports::Sessions;
 use crate::random::random;
 use crate::slots::Slots;
-use crate::state::{Applied, Changed, Command, Node, NodeId, Refused, State};
+use crate::state::{Applied, Changed, Command, Drill, Node, NodeId, Refused, State};
 use crate::status;
 
 /// How long a node that is drained or in maintenance keeps a volume that it has got meanwhile. It gets such a
@@ -55,6 +55,8 @@ pub(crate) struct Volumes {
     /// How far the regular comparison of all volumes has come: the last compared name of the attached volumes, and that
     /// of the volumes in the state.
     last_compared: (String, String),
+    /// The record of the last drill, as it was last seen.
+    drill: Option<Drill>,
 }
 
 /// Number of ticks in which every volume is compared with the state once, even without a change.
@@ -73,6 +75,7 @@ impl Volumes {
             is_catching_up: false,
             is_full: false,
             last_compared: Default::default(),
+            drill: None,
         }
     }
 
@@ -152,6 +155,23 @@ impl Volumes {
                 all |= changes.nodes.contains(&me) || drained && !changes.vms.is_empty();
             }
             None => all = true,
+        }
+        if self.drill != state.drill {
+            let drills = [
+                std::mem::replace(&mut self.drill, state.drill.clone()),
+                state.drill.clone(),
+            ];
+            let is_in = |id: u32| {
+                drills
+                    .iter()
+                    .flatten()
+                    .any(|drill| drill.volume == id || drill.others.contains(&id))
+            };
+            let included = self
+                .attachments
+                .iter()
+                .filter(|attachment| is_in(attachment.id.0));
+            names.extend(included.map(|attachment| attachment.name.clone()));
         }
         if tick {
             names.append(&mut self.polled);
@@ -251,6 +271,7 @@ impl Volumes {
             attachment.config = record.config;
             context.plane.reconfigured(attachment.index, record.to_config());
         }
+        attachment.follow_drill(context, state, record);
         if attachment.stage != Stage::Attached {
             return false;
         }
@@ -343,6 +364,7 @@ impl Volumes {
             owner_ended: false,
             export: None,
             access: Access::default(),
+            drill: None,
             failure_logged: false,
         };
         self.attachments.insert(index, name.to_owned(), attachment);

@@ -5,12 +5,13 @@
 //! * `evacuate`: moves replicas off disks that are removed, drained or lost; `older`: has older copies of disks rebuilt
 //! * `balancing`: moves replicas so that all disks are equally full; `slow`: finds disks that are much slower than the
 //!   others
-//! * `reports`: the nodes' reports about their disks
+//! * `reports`: the nodes' reports about their disks; `drill`: watches a drill, and cleans up after it
 //! * `fit`: whether a VM fits on a node; `events`: what the leader records for `unibody events`
 //!
 //! This is a thread of its own, so that a proposal that waits for a majority does not block the agent of the node.
 
 pub(super) mod balancing;
+mod drill;
 pub(super) mod evacuate;
 mod events;
 pub(super) mod failover;
@@ -105,6 +106,7 @@ struct Memory {
     /// The events of this term so far.
     recorded: Option<Recorded>,
     follower: Follower,
+    drill: drill::Watch,
 }
 
 impl Memory {
@@ -118,7 +120,7 @@ impl Memory {
         out_after: Duration,
     ) -> ObservedState {
         self.missing_since.retain(|disk, _| report.missing.contains(disk));
-        for disk in report.missing {
+        for &disk in &report.missing {
             self.missing_since.entry(disk).or_insert(now);
         }
         let health = |disk: &Disk| nodes.get(&state.disks.get(disk)?.node);
@@ -133,6 +135,7 @@ impl Memory {
                 .filter(|disk| health(disk) == Some(&NodeHealth::Up))
                 .collect(),
             lost: state.disks.keys().filter(lost).copied().collect(),
+            missing: report.missing,
             usage: report.usage,
             slow: report.slow,
             older: report.older,
@@ -169,7 +172,9 @@ impl Memory {
             return Vec::new();
         }
         let commands = evacuate::plan(&view.state, &observed);
+        // Balancing would disturb what a drill measures.
         if !commands.is_empty()
+            || view.state.running_drill().is_some()
             || self
                 .balance_checked
                 .is_some_and(|at| now.duration_since(at) < BALANCE_INTERVAL)
@@ -247,15 +252,16 @@ fn run_round(
     }
     // Disks are planned only in rounds without failover, so that failover does not wait for that. Without a recent
     // report, nothing is concluded about the disks.
-    match report {
-        Some(report) => {
-            let observed = memory.observe(state, health, report, now, out_after);
-            if count == 0 {
-                commands = memory.plan_disks(view, observed, now);
-                count = commands.len();
-            }
-        }
-        None => memory.missing_since.clear(),
+    if report.is_none() {
+        memory.missing_since.clear();
+    }
+    let observed = report.map(|report| memory.observe(state, health, report, now, out_after));
+    let for_drill = memory.drill.plan(state, observed.as_ref(), now);
+    count += for_drill.len();
+    commands.extend(for_drill);
+    if let Some(observed) = observed.filter(|_| count == 0) {
+        commands = memory.plan_disks(view, observed, now);
+        count = commands.len();
     }
     // A batch can not contain another one.
     let is_single = |command: &Command| !matches!(command, Command::Batch(_));

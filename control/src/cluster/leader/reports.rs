@@ -28,6 +28,8 @@ pub struct ObservedState {
     pub nodes: BTreeMap<NodeId, NodeHealth>,
     /// Disks that are in service on nodes that answer.
     pub online: BTreeSet<Disk>,
+    /// Disks that are out of service according to their own node.
+    pub missing: BTreeSet<Disk>,
     /// Disks that have been out of service for so long that their data is placed elsewhere.
     pub lost: BTreeSet<Disk>,
     /// How full the disks are.

@@ -1,0 +1,71 @@
+//! The JSON of the requests and answers for drills.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::admin::VolumeStatus;
+use crate::state::Cut;
+
+/// A new drill.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewDrill {
+    /// The size of its volume, bytes.
+    pub size: u64,
+    /// The number of copies of its volume.
+    pub mirror: u32,
+    /// The identities of the disks that it will fail. The drill is refused now if that would be.
+    pub disks: Vec<String>,
+    /// The volumes of users that take part.
+    pub volumes: Vec<String>,
+    /// They may be left with one copy.
+    pub accept_one_copy: bool,
+}
+
+/// What a drill does.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Step {
+    /// The identities of the disks that fail. If any other disk or node fails meanwhile, the drill ends.
+    pub disks: Vec<String>,
+    /// How the drill's volumes are cut off from them.
+    pub cut: Cut,
+    /// The replicas of the drill's own volume on them are rebuilt elsewhere.
+    pub rebuild: bool,
+    /// A new number makes the owners hash all replicas.
+    #[serde(default)]
+    pub hash_pass: Option<u32>,
+}
+
+/// The renewal of a drill.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Renewal {
+    /// What it does from now on, if that changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub step: Option<Step>,
+}
+
+/// The state of a drill.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct DrillStatus {
+    /// Why it has ended, if it has.
+    pub ended: Option<String>,
+    /// Its volume and its VM are deleted.
+    pub is_cleaned_up: bool,
+    /// Its own volume, and those of users that take part.
+    pub volumes: Vec<DrillVolume>,
+}
+
+/// A volume in a drill.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct DrillVolume {
+    /// Its name.
+    pub name: String,
+    /// The node that serves it.
+    pub owner: Option<String>,
+    /// The control state has all its copies as in sync.
+    pub is_full: bool,
+    /// What its owner says, if that answers.
+    pub status: Option<VolumeStatus>,
+}

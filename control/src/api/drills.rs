@@ -1,0 +1,200 @@
+//! Begins, steers and ends drills, for `unibody drill`.
+
+use std::collections::BTreeSet;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::header;
+use axum::response::IntoResponse;
+use futures_util::future::join_all;
+use unibody_dataplane::geometry::Geometry;
+
+use super::drill_types::{DrillStatus, DrillVolume, NewDrill, Renewal};
+use super::extract::{JsonBody, Path};
+use super::failure::{Failure, bad_request, conflict};
+use super::names::name_of;
+use super::{Api, Done, room, volumes};
+use crate::planner;
+use crate::state::{
+    Command, Disk, Drill, DrillCommand, DrillStep, FORMAT_WITH_DRILLS, MIRROR_MAX, Refused, State as Control,
+    Volume,
+};
+
+/// The largest volume of a drill. Its program keeps four bytes for each block.
+const BYTES_MAX: u64 = 256 << 30;
+const STRIPE_UNIT: u64 = 256 << 10;
+/// Bytes of the answer by which a link is measured.
+const PROBE_BYTES: usize = 16 << 20;
+
+fn find<'a>(state: &'a Control, name: &str) -> Result<&'a Drill, Failure> {
+    let drill = state.drill.as_ref().filter(|drill| drill.name == name);
+    drill.ok_or_else(|| conflict(format!("there is no drill {name}")))
+}
+
+fn find_disks(state: &Control, names: &[String]) -> Result<BTreeSet<Disk>, Failure> {
+    let find = |name: &String| {
+        let found = state.disks.keys().find(|disk| disk.to_string() == *name);
+        found
+            .copied()
+            .ok_or_else(|| bad_request(format!("no disk has the identity {name}")))
+    };
+    names.iter().map(find).collect()
+}
+
+/// Begins a drill, with a volume of its own that has its name. It has to be renewed every few seconds.
+#[utoipa::path(put, path = "/v1/drills/{name}", params(("name" = String, Path)), request_body = NewDrill, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+pub(super) async fn begin_drill(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    JsonBody(new): JsonBody<NewDrill>,
+) -> Done {
+    let (view, _) = api.view().await;
+    let state = &*view.state;
+    if state.format < FORMAT_WITH_DRILLS {
+        return Err(conflict(
+            "some nodes run an older version of the program, which has no drills: upgrade and start all nodes first",
+        ));
+    }
+    if !(1..=BYTES_MAX).contains(&new.size) || !(2..=MIRROR_MAX).contains(&new.mirror) {
+        let most = BYTES_MAX >> 30;
+        return Err(bad_request(format!(
+            "a drill's volume has up to {most} GiB, and 2 to {MIRROR_MAX} copies"
+        )));
+    }
+    let number = |name: &String| {
+        state
+            .volumes
+            .get(name)
+            .map(|volume| volume.id)
+            .ok_or_else(|| Refused::NoVolume(name.clone()))
+    };
+    let others: BTreeSet<u32> = new.volumes.iter().map(number).collect::<Result<_, _>>()?;
+    let least =
+        |volume: &Volume| usize::from(others.contains(&volume.id)) * if new.accept_one_copy { 1 } else { 2 };
+    let disks = find_disks(state, &new.disks)?;
+    let mut reasons = state.drill_refusals(&disks, least);
+    for name in &new.volumes {
+        let mut slots = state.volumes[name].chunks.iter().flat_map(|slots| slots.iter());
+        if !slots.any(|slot| disks.contains(&slot.disk)) {
+            reasons.push(format!(
+                "volume {name} has no replica on what fails: leave it out, or choose another --victim"
+            ));
+        }
+    }
+    if !reasons.is_empty() {
+        return Err(conflict(reasons.join("; ")));
+    }
+    let stripe_width = planner::default_width(state);
+    let geometry =
+        Geometry::new(STRIPE_UNIT, stripe_width).map_err(|error| bad_request(error.to_string()))?;
+    let create = Command::CreateVolume {
+        name,
+        size: new.size,
+        mirror: new.mirror,
+        stripe_unit: STRIPE_UNIT,
+        stripe_width,
+        read_only: false,
+        instance: crate::raft::random(),
+        chunks: room::plan(&api, &view.state, geometry.chunks(new.size), new.mirror, None).await?,
+    };
+    let begin = DrillCommand::Begin {
+        create: Box::new(create),
+        others,
+        accepts_one_copy: new.accept_one_copy,
+    };
+    api.propose_no_content(Command::Drill(begin)).await
+}
+
+/// Renews a drill, and changes what it does. The leader ends a drill that is not renewed for 30 s.
+#[utoipa::path(post, path = "/v1/drills/{name}/renew", params(("name" = String, Path)), request_body = Renewal, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+pub(super) async fn renew_drill(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    JsonBody(renewal): JsonBody<Renewal>,
+) -> Done {
+    let view = api.0.cluster.view();
+    let step = match renewal.step {
+        None => None,
+        Some(step) => Some(DrillStep {
+            disks: find_disks(&view.state, &step.disks)?,
+            cut: step.cut,
+            rebuild: step.rebuild,
+            hash_pass: step.hash_pass,
+        }),
+    };
+    propose(&api, DrillCommand::Renew { name, step }).await
+}
+
+/// Ends a drill. Its faults end, and its volume and its VM are deleted.
+#[utoipa::path(delete, path = "/v1/drills/{name}", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+pub(super) async fn end_drill(State(api): State<Api>, Path(name): Path<String>) -> Done {
+    let why = "it was ended on request".into();
+    propose(&api, DrillCommand::End { name, why }).await
+}
+
+/// Proposes a command for a drill, unless nodes of an older version would find it in their log.
+async fn propose(api: &Api, command: DrillCommand) -> Done {
+    if api.0.cluster.view().state.format < FORMAT_WITH_DRILLS {
+        return Err(conflict("there is no drill"));
+    }
+    api.propose_no_content(Command::Drill(command)).await
+}
+
+/// The state of a drill and of its volumes, as this node knows it.
+#[utoipa::path(get, path = "/v1/drills/{name}", params(("name" = String, Path)), responses((status = 200, body = DrillStatus), (status = "4XX", body = super::types::Problem)))]
+pub(super) async fn drill(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> Result<Json<DrillStatus>, Failure> {
+    let view = api.0.cluster.view();
+    let (api, state) = (&api, &*view.state);
+    let drill = find(state, &name)?;
+    let included = state.volumes.iter().filter(|(_, volume)| drill.includes(volume));
+    let asked = included.map(async |(name, volume)| {
+        let status = match volume.owner {
+            Some(owner) => volumes::status_at(api, state, owner, name).await.ok().flatten(),
+            None => None,
+        };
+        DrillVolume {
+            name: name.clone(),
+            owner: volume.owner.map(|owner| name_of(state, owner)),
+            is_full: volume.is_full(),
+            status,
+        }
+    });
+    let asked: Vec<_> = asked.collect();
+    Ok(Json(DrillStatus {
+        ended: drill.ended.clone(),
+        is_cleaned_up: drill.is_cleaned_up,
+        volumes: join_all(asked).await,
+    }))
+}
+
+/// The disks of each chunk of a drill's own volume.
+#[utoipa::path(get, path = "/v1/drills/{name}/placement", params(("name" = String, Path)), responses((status = 200, body = Vec<Vec<String>>), (status = "4XX", body = super::types::Problem)))]
+pub(super) async fn drill_placement(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> Result<Json<Vec<Vec<String>>>, Failure> {
+    let (view, _) = api.view().await;
+    find(&view.state, &name)?;
+    let volume = view.state.drill_volume().ok_or(Refused::NoVolume(name))?;
+    let chunks = volume
+        .chunks
+        .iter()
+        .map(|slots| slots.iter().map(|slot| slot.disk.to_string()).collect());
+    Ok(Json(chunks.collect()))
+}
+
+/// 16 MiB of zeros, by which a drill measures the link to this node.
+#[utoipa::path(get, path = "/v1/drills/{name}/probe", params(("name" = String, Path)), responses((status = 200, content_type = "application/octet-stream"), (status = "4XX", body = super::types::Problem)))]
+pub(super) async fn drill_probe(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> Result<impl IntoResponse, Failure> {
+    find(&api.0.cluster.view().state, &name)?;
+    Ok((
+        [(header::CONTENT_TYPE, "application/octet-stream")],
+        vec![0u8; PROBE_BYTES],
+    ))
+}
