@@ -5,7 +5,9 @@
 
 mod devices;
 mod servers;
+mod spdk;
 
+use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -15,6 +17,7 @@ use clap::Parser;
 use serde_json::{Value, json};
 
 use servers::{Contender, Place};
+use spdk::Bdev;
 
 /// Compares Unibody with other servers, and prints a table.
 #[derive(Parser)]
@@ -54,8 +57,9 @@ pub(crate) enum Measure {
 }
 
 /// One row of the table.
+#[derive(Clone)]
 struct Row {
-    name: &'static str,
+    name: Cow<'static, str>,
     rw: &'static str,
     bs: &'static str,
     depth: &'static str,
@@ -74,7 +78,7 @@ const fn row(
     target: f64,
 ) -> Row {
     Row {
-        name,
+        name: Cow::Borrowed(name),
         rw: load.0,
         bs: load.1,
         depth: load.2,
@@ -85,7 +89,7 @@ const fn row(
     }
 }
 
-use Contender::{Fio, Qsd, QsdNull, Unibody, UnibodyFile};
+use Contender::{Fio, Qsd, QsdNull, Spdk, Unibody, UnibodyFile, UnibodySpdk};
 use Measure::{Bandwidth, Iops, Latency};
 
 const NULL: (Contender, Contender) = (Unibody(&["null:1G"]), QsdNull);
@@ -195,6 +199,43 @@ const ROWS: &[Row] = &[
     ),
 ];
 
+/// The rows that need SPDK.
+fn spdk_rows() -> Vec<Row> {
+    let (null, memory, mirror) = (
+        (NULL.0, Spdk(Bdev::Null)),
+        (MEM.0, Spdk(Bdev::Memory)),
+        (MIRROR.0, Spdk(Bdev::Mirror)),
+    );
+    let (both, small): (&[_], &[_]) = (&["randread", "randwrite"], &["1", "32", "128"]);
+    let kinds = [
+        ("SPDK: null", null, both, "4K", small),
+        ("SPDK: mem", memory, both, "4K", small),
+        ("SPDK: mem x 2 copies", mirror, &["randwrite"], "4K", small),
+        ("SPDK: mem", memory, &["read", "write"], "128K", &["32"]),
+        (
+            "SPDK as a back end: O_DIRECT file",
+            (UnibodySpdk, DISK.0),
+            both,
+            "4K",
+            &["32"],
+        ),
+    ];
+    let mut rows = Vec::new();
+    for (what, contenders, patterns, bs, depths) in kinds {
+        for (rw, depth) in patterns
+            .iter()
+            .flat_map(|rw| depths.iter().map(move |depth| (rw, depth)))
+        {
+            let name = format!("{what}, {rw} {bs}, depth {depth}").into();
+            rows.push(Row {
+                name,
+                ..row("", (rw, bs, depth), Iops, contenders, 1.0)
+            });
+        }
+    }
+    rows
+}
+
 impl Measure {
     fn unit(self) -> &'static str {
         match self {
@@ -280,7 +321,7 @@ fn run_once(args: &Args, row: &Row, contender: &Contender) -> Result<f64> {
         &seconds,
     ];
     let report = match contender {
-        UnibodyFile(Place::Disk) => load_at_low_priority(args, &sockets, &flags)?,
+        UnibodyFile(Place::Disk) | UnibodySpdk => load_at_low_priority(args, &sockets, &flags)?,
         _ => load(args, &sockets, &flags)?,
     };
     row.measure.read_from(&report, row.rw)
@@ -332,7 +373,8 @@ fn main() -> Result<()> {
     );
     let mut results = Vec::new();
     print!("{}\n\n{table}", machine());
-    for row in ROWS.iter().filter(|row| wanted(row.name)) {
+    let with_spdk = spdk::program().map_or_else(Vec::new, |_| spdk_rows());
+    for row in ROWS.iter().chain(&with_spdk).filter(|row| wanted(&row.name)) {
         let (mut ours, mut peer) = (Vec::new(), Vec::new());
         for _ in 0..args.runs.max(1) {
             ours.push(run_once(&args, row, &row.ours).with_context(|| format!("{}: ours", row.name))?);

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
 use crate::Args;
+use crate::spdk::{self, Bdev};
 
 /// Where a disk file is.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -26,6 +27,10 @@ pub(crate) enum Contender {
     Unibody(&'static [&'static str]),
     /// `unibody serve` with one formatted disk file.
     UnibodyFile(Place),
+    /// The same on the disk, through SPDK's uring bdev. The program has to be built with SPDK.
+    UnibodySpdk,
+    /// SPDK's own target.
+    Spdk(Bdev),
     /// qemu-storage-daemon without a disk.
     QsdNull,
     /// qemu-storage-daemon with a tmpfs file and io_uring.
@@ -38,6 +43,8 @@ impl Contender {
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Contender::Unibody(_) | Contender::UnibodyFile(_) => "unibody",
+            Contender::UnibodySpdk => "unibody on a bdev",
+            Contender::Spdk(_) => "SPDK",
             Contender::QsdNull => "qemu-storage-daemon null-co",
             Contender::Qsd => "qemu-storage-daemon tmpfs",
             Contender::Fio(_) => "fio io_uring",
@@ -56,6 +63,22 @@ pub(crate) struct Server {
 }
 
 impl Server {
+    /// Waits until a server that was started has made its socket.
+    pub(crate) fn at(child: Child, socket: PathBuf, files: Vec<PathBuf>) -> Result<Self> {
+        let (server, end) = (
+            Server { child, socket, files },
+            Instant::now() + Duration::from_secs(30),
+        );
+        while !server.socket.exists() {
+            ensure!(
+                Instant::now() < end,
+                "the server did not create its socket within 30 s"
+            );
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        Ok(server)
+    }
+
     pub(crate) fn socket(&self) -> &Path {
         &self.socket
     }
@@ -126,7 +149,13 @@ pub(crate) fn start(args: &Args, contender: &Contender) -> Result<Server> {
             flags.extend(["--volume".into(), volume(disks.len())]);
             unibody(args, &flags, socket, Vec::new())
         }
-        Contender::UnibodyFile(place) => {
+        Contender::Spdk(bdev) => spdk::start(bdev, &socket.with_extension("spdk")),
+        Contender::UnibodyFile(_) | Contender::UnibodySpdk => {
+            let place = if let Contender::UnibodyFile(place) = *contender {
+                place
+            } else {
+                Place::Disk
+            };
             let (disk, state) = (file(args, place, "disk"), file(args, Place::Tmpfs, "state"));
             // The peer's file is filled, too. Formatting then frees the space. Filling the range allocates it again before the
             // measurement. Only the first pass through the journal allocates space during the measurement.
@@ -141,15 +170,27 @@ pub(crate) fn start(args: &Args, contender: &Contender) -> Result<Server> {
                 "{}",
                 String::from_utf8_lossy(&format.stderr)
             );
-            let flags: Vec<String> = vec![
-                "--disk".into(),
-                disk.display().to_string(),
+            let mut flags: Vec<String> = vec![
                 "--state".into(),
                 state.display().to_string(),
                 "--volume".into(),
                 volume(1),
             ];
-            unibody(args, &flags, socket, vec![disk, state])
+            let config = file(args, Place::Tmpfs, "spdk.json");
+            if *contender == Contender::UnibodySpdk {
+                let params = serde_json::json!({ "name": "b", "filename": disk, "block_size": 4096 });
+                std::fs::write(
+                    &config,
+                    spdk::config(&[spdk::call("bdev_uring_create", params)], &[]),
+                )?;
+                flags.extend([
+                    "--disk=spdk:bdev=b".into(),
+                    format!("--spdk-config={}", config.display()),
+                ]);
+            } else {
+                flags.push(format!("--disk={}", disk.display()));
+            }
+            unibody(args, &flags, socket, vec![disk, state, config])
         }
         Contender::QsdNull | Contender::Qsd => qsd(args, *contender == Contender::QsdNull, socket),
         Contender::Fio(_) => bail!("fio runs without a server"),
@@ -191,16 +232,7 @@ fn qsd(args: &Args, null: bool, socket: PathBuf) -> Result<Server> {
     let child = command
         .spawn()
         .context("qemu-storage-daemon does not start: install qemu-system-x86")?;
-    let server = Server { child, socket, files };
-    let end = Instant::now() + Duration::from_secs(10);
-    while !server.socket.exists() {
-        ensure!(
-            Instant::now() < end,
-            "qemu-storage-daemon did not create its socket within 10 s"
-        );
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    Ok(server)
+    Server::at(child, socket, files)
 }
 
 fn fill_file(path: &Path) -> Result<()> {

@@ -33,6 +33,14 @@ pub(crate) fn whole_path(path: &Path) -> Result<PathBuf> {
     }
 }
 
+/// [`whole_path`] for a disk, which may be a device of SPDK.
+pub(crate) fn whole_disk_path(path: &Path) -> Result<PathBuf> {
+    match unibody_dataplane::disk::driver::device_name(path) {
+        Some(_) => Ok(path.to_path_buf()),
+        None => whole_path(path),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::ffi::OsStr;

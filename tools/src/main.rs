@@ -19,12 +19,14 @@ mod create;
 mod demo;
 mod disk;
 mod drain;
+mod drill;
 mod events;
 mod finding;
 mod given;
 mod host;
 mod hosting;
 mod image;
+mod load;
 mod log;
 mod manual;
 mod network;
@@ -35,6 +37,7 @@ mod remote;
 mod serve;
 mod service;
 mod setup;
+mod spdk;
 mod target;
 mod top;
 mod vm;
@@ -48,11 +51,13 @@ use output::Out;
 
 /// Hyperconverged storage and VM hosting for a handful of commodity servers.
 #[derive(Parser)]
-#[command(name = "unibody", version, about, max_term_width = 100)]
+#[command(name = "unibody", version = spdk::version(), about, max_term_width = 100)]
 struct Cli {
     /// Print JSON, errors too.
     #[arg(long, global = true)]
     json: bool,
+    #[command(flatten)]
+    spdk: spdk::SpdkArgs,
     #[command(subcommand)]
     command: Command,
 }
@@ -87,6 +92,8 @@ enum Command {
     Vm(vm::VmArgs),
     /// Put load on volumes and measure, or write and verify their contents.
     Bench(bench::BenchArgs),
+    /// Rehearse a failure under a verified load, and certify that nothing was lost.
+    Drill(drill::DrillArgs),
     /// Show all of it on this machine: disks, a volume, load, a failure, healing, verification.
     Demo(demo::DemoArgs),
     /// Write man pages, and completions for bash, zsh and fish.
@@ -125,11 +132,12 @@ fn usage(error: &clap::Error) -> ExitCode {
 }
 
 fn main() -> ExitCode {
-    let Cli { json, command } = match Cli::try_parse() {
+    let Cli { json, spdk, command } = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => return usage(&error),
     };
     log::start(&command.log());
+    spdk.install();
     let out = Out { json };
     let result = match command {
         Command::Serve(args) => serve::run(args, out).map(|()| ExitCode::SUCCESS),
@@ -143,6 +151,7 @@ fn main() -> ExitCode {
         Command::Network(args) => network::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Vm(args) => vm::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Bench(args) => bench::run(args, out).map(|()| ExitCode::SUCCESS),
+        Command::Drill(args) => drill::run(&args, out),
         Command::Setup(args) => setup::run(&args, out).map(|()| ExitCode::SUCCESS),
         Command::Manual(args) => manual::run(&args, &Cli::command(), out).map(|()| ExitCode::SUCCESS),
         Command::Demo(_) if json => Err(anyhow::anyhow!("the demo is for people: it has no JSON")),

@@ -20,7 +20,7 @@ use unibody_dataplane::disk::spec::{Backend, DiskSpec};
 use unibody_vmm_adapter::RuntimeRoot;
 
 use crate::drain::wait_empty;
-use crate::given::{SECONDS_MAX, whole_path};
+use crate::given::{SECONDS_MAX, whole_disk_path, whole_path};
 use crate::host::Host;
 use crate::hosting;
 use crate::log::LogArgs;
@@ -267,7 +267,7 @@ fn check_directory(dir: &Path) -> Result<()> {
 pub(crate) fn absolute(text: &str) -> Result<String> {
     let mut spec: DiskSpec = text.parse().with_context(|| format!("--disk {text}"))?;
     if let Backend::Path(path) = &mut spec.backend {
-        *path = whole_path(path)?;
+        *path = whole_disk_path(path)?;
     }
     Ok(spec.to_string())
 }

@@ -178,6 +178,27 @@ impl Client {
         })
     }
 
+    /// The API of another node of the same cluster.
+    pub(crate) fn at(&self, address: &str) -> Self {
+        Client::new(address, &self.token)
+    }
+
+    /// Gets an answer without keeping it. Returns its length.
+    pub(crate) fn drain(&self, path: &str) -> Result<u64> {
+        let answer = self
+            .agent
+            .get(self.url(path))
+            .header("authorization", self.bearer())
+            .call();
+        match answer {
+            Ok(answer) if answer.status().is_success() => Ok(std::io::copy(
+                &mut answer.into_body().into_reader(),
+                &mut std::io::sink(),
+            )?),
+            failed => self.answer(failed),
+        }
+    }
+
     /// Makes this program talk to the same node when `command` starts it. It finds the token where this process did.
     pub(crate) fn hand_to(&self, command: &mut Command) {
         command

@@ -16,6 +16,8 @@ use std::path::Path;
 
 /// The kernel image. It is empty if gcc or ld was missing when this crate was built.
 pub const KERNEL: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/guest"));
+/// The number of blocks that the guest uses. They divide the volume into equal parts.
+pub const BLOCKS: u64 = 4;
 /// The beginning of the line with the guest's result.
 const VERDICT: &str = "UNIBODY-GUEST ";
 

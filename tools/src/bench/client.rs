@@ -64,7 +64,7 @@ impl Client {
         let offered = blkio.get_i32("max-queues").with_context(wrong)?;
         if i32::from(count) > offered {
             bail!(
-                "{} offers {offered} queues: use --queues {offered}, or serve the volume with queues={count}",
+                "{} offers {offered} queues: use --queues {offered} (or jobs with less depth in all), or serve the volume with queues={count}",
                 path.display()
             );
         }

@@ -1,22 +1,30 @@
 //! `unibody bench`: a polled vhost-user-blk load generator.
+//!
+//! * `work`: the description of a load, from the flags or from a `job_file`; `measure` runs it, `report` prints the results
+//! * `client`: the connection to a volume; `stamp`: blocks that can be verified
 
 pub(crate) mod client;
-mod report;
+pub(crate) mod job_file;
+mod measure;
+pub(crate) mod report;
 pub(crate) mod stamp;
+pub(crate) mod work;
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, ValueEnum};
+use serde_json::{Value, json};
 
 use crate::output::{self, Out, parse_size};
 use crate::progress::Bar;
-use client::Client;
-use report::{Report, Side, Usage};
+use measure::{Plan, measure};
+use report::Report;
+use work::{Length, Pattern, REQUEST_MAX, Size, Work};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Pattern {
+enum Rw {
     /// Random reads.
     Randread,
     /// Random writes.
@@ -36,9 +44,14 @@ pub(crate) struct BenchArgs {
     /// The sockets of the volumes. One polling thread drives all of them.
     #[arg(required = true)]
     sockets: Vec<PathBuf>,
+    /// Run the jobs of a fio job file, instead of the load that flags describe.
+    #[arg(long, value_name = "FILE", conflicts_with_all = [
+        "rw", "rwmix", "bs", "iodepth", "queues", "rate", "runtime", "ramp", "offset", "size", "fill", "verify", "verify_only",
+    ])]
+    job: Option<PathBuf>,
     /// The kind of load.
     #[arg(long, value_enum, default_value = "randread")]
-    rw: Pattern,
+    rw: Rw,
     /// Share of reads in a mixed load, percent.
     #[arg(long, default_value_t = 70, value_parser = clap::value_parser!(u8).range(0..=100))]
     rwmix: u8,
@@ -51,8 +64,8 @@ pub(crate) struct BenchArgs {
     /// Number of virtqueues for each socket. The volume has to be served with at least as many.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
     queues: u16,
-    /// Limit for all requests together, requests per second.
-    #[arg(long)]
+    /// Limit for all requests together, requests per second. Latencies then count from when a request was due.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     rate: Option<u64>,
     /// Seconds to measure. Ignored with --fill and --verify-only.
     #[arg(long, default_value_t = 5.0, value_parser = seconds)]
@@ -105,61 +118,89 @@ fn seconds(text: &str) -> Result<f64, String> {
     fits.ok_or_else(|| "a number of seconds is needed, 0 to 1000000000".into())
 }
 
-/// Size of the largest request, bytes.
-const REQUEST_MAX: u64 = 1 << 30;
-/// The clock is read once in so many rounds without an answer.
-const ROUNDS_PER_CLOCK: u32 = 16;
-
-/// Chooses the addresses of requests.
-struct Addresses {
-    state: u64,
-    next: u64,
-    /// The queues of a volume share its range. Sequential requests of a queue use every `step`th slot.
-    step: u64,
-    slots: u64,
-}
-
-impl Addresses {
-    fn random(&mut self) -> u64 {
-        // xorshift64* is fast and spreads addresses well enough.
-        self.state ^= self.state >> 12;
-        self.state ^= self.state << 25;
-        self.state ^= self.state >> 27;
-        self.state.wrapping_mul(0x2545_f491_4f6c_dd1d)
+impl BenchArgs {
+    /// The load that the flags describe.
+    fn work(&self) -> Work {
+        let work = Work {
+            read_percent: self.rwmix.into(),
+            bs: self.bs,
+            depth: self.iodepth.into(),
+            rate: self.rate,
+            offset: Size::Bytes(self.offset),
+            size: self.size.map(Size::Bytes),
+            seed: self.seed,
+            ..Work::default()
+        };
+        if self.fill || self.verify_only {
+            let pattern = if self.fill { Pattern::Write } else { Pattern::Read };
+            return Work {
+                pattern,
+                is_verified: true,
+                ..work
+            };
+        }
+        Work {
+            pattern: match self.rw {
+                Rw::Randread | Rw::Read => Pattern::Read,
+                Rw::Randwrite | Rw::Write => Pattern::Write,
+                Rw::Randrw => Pattern::Mixed,
+                Rw::Trim => Pattern::Trim,
+            },
+            is_random: !matches!(self.rw, Rw::Read | Rw::Write),
+            length: Length::Time(Duration::from_secs_f64(self.runtime)),
+            ramp: Duration::from_secs_f64(self.ramp),
+            is_verified: self.verify,
+            ..work
+        }
     }
 
-    fn at(&mut self, sequential: bool) -> u64 {
-        if sequential {
-            let slot = self.next % self.slots;
-            self.next += self.step;
-            slot
-        } else {
-            ((u128::from(self.random()) * u128::from(self.slots)) >> 64) as u64
+    fn plan(&self, works: Vec<Work>) -> Plan<'_> {
+        Plan {
+            sockets: &self.sockets,
+            works,
+            queues: self.job.is_none().then_some(self.queues),
+            stamp: self.seed,
+            ends_with_flush: self.fill,
+            server_pid: self.server_pid,
         }
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Direction {
-    Read,
-    Write,
-    Trim,
+/// The result of a job, with what its JSON says about the job.
+struct Finished {
+    name: String,
+    group: usize,
+    options: Value,
+    report: Report,
 }
 
-struct Flight {
-    at: u64,
-    direction: Direction,
-    began: Instant,
-}
-
-struct Job<'a> {
-    args: &'a BenchArgs,
-    client: Client,
-    flights: Vec<Flight>,
-    idle: Vec<usize>,
-    addresses: Addresses,
-    offset: u64,
-    sequence: u64,
+/// Runs the groups of a job file in turn. Also returns the global options.
+fn run_file(args: &BenchArgs, path: &Path, out: Out) -> Result<(Vec<Finished>, Value)> {
+    let (file, mut finished) = (job_file::read(path)?, Vec::<Finished>::new());
+    for group in file.jobs.chunk_by(|one, next| one.group == next.group) {
+        let jobs: Vec<_> = group
+            .iter()
+            .flat_map(|job| std::iter::repeat_n(job, job.copies.into()))
+            .collect();
+        let plan = args.plan(jobs.iter().map(|job| job.work.clone()).collect());
+        let reports = measure(&plan, Bar::new(&group[0].name, out))
+            .with_context(|| format!("job {}", group[0].name))?;
+        for (job, report) in jobs.into_iter().zip(reports) {
+            match finished
+                .last_mut()
+                .filter(|last| last.group == job.group && job.is_merged)
+            {
+                Some(last) => last.report.merge(&report),
+                None => finished.push(Finished {
+                    name: job.name.clone(),
+                    group: job.group,
+                    options: json!(job.options),
+                    report,
+                }),
+            }
+        }
+    }
+    Ok((finished, json!(file.global)))
 }
 
 /// `unibody bench`. The JSON has the form of fio's.
@@ -168,328 +209,40 @@ pub(crate) fn run(args: BenchArgs, out: Out) -> Result<()> {
         unibody_dataplane::reactor::pin::pin_current(core)
             .with_context(|| format!("CPU core {core} can not be used"))?;
     }
-    let report = measure(&args, Bar::new("bench", out))?;
+    let (finished, global) = match &args.job {
+        Some(path) => run_file(&args, path, out)?,
+        None => {
+            let report = measure(&args.plan(vec![args.work()]), Bar::new("bench", out))?.remove(0);
+            (
+                vec![Finished {
+                    name: "bench".into(),
+                    group: 0,
+                    options: json!({}),
+                    report,
+                }],
+                json!({}),
+            )
+        }
+    };
     if out.json {
-        println!("{}", serde_json::to_string_pretty(&report.json("bench"))?);
+        let jobs: Vec<_> = finished
+            .iter()
+            .map(|job| job.report.json(&job.name, job.group, &job.options))
+            .collect();
+        let version = env!("CARGO_PKG_VERSION");
+        // Scripts tell from fio's version which keys there are.
+        let all = json!({ "fio version": format!("fio-3 (unibody {version})"), "unibody version": version, "global options": global, "jobs": jobs });
+        println!("{}", serde_json::to_string_pretty(&all)?);
     } else {
-        report.print();
-    }
-    if report.errors > 0 {
-        bail!("{} requests failed", report.errors);
-    }
-    Ok(())
-}
-
-fn jobs(args: &BenchArgs) -> Result<Vec<Job<'_>>> {
-    let stamped = args.verify || args.fill || args.verify_only;
-    let unit = if stamped { stamp::BLOCK as u64 } else { 512 };
-    if !args.bs.is_multiple_of(unit) || !args.offset.is_multiple_of(unit) {
-        bail!(
-            "--bs and --offset must be multiples of 512, and of 4096 with --fill, --verify and --verify-only"
-        );
-    }
-    let mut jobs = Vec::new();
-    let depth = usize::from(args.iodepth);
-    let mut clients = Vec::new();
-    for socket in &args.sockets {
-        let queues = Client::connect_queues(socket, args.queues, depth, depth * args.bs as usize)?;
-        clients.extend(queues.into_iter().enumerate());
-    }
-    for (number, (queue, client)) in clients.into_iter().enumerate() {
-        let only_reads = args.verify_only || matches!(args.rw, Pattern::Read | Pattern::Randread);
-        if client.is_read_only() && (args.fill || !only_reads) {
-            bail!(
-                "{} is read-only: use --rw read or --rw randread",
-                client.path().display()
-            );
-        }
-        let size = args.size.unwrap_or(client.capacity().saturating_sub(args.offset));
-        let slots = size / args.bs;
-        if slots == 0 || args.offset.saturating_add(size) > client.capacity() {
-            bail!(
-                "{} has {} bytes, and the requested range does not fit: change --offset and --size",
-                client.path().display(),
-                client.capacity()
-            );
-        }
-        let seed = args
-            .seed
-            .wrapping_add(number as u64)
-            .wrapping_mul(0x9e37_79b9_7f4a_7c15)
-            | 1;
-        jobs.push(Job {
-            args,
-            client,
-            flights: (0..depth)
-                .map(|_| Flight {
-                    at: 0,
-                    direction: Direction::Read,
-                    began: Instant::now(),
-                })
-                .collect(),
-            idle: (0..depth).rev().collect(),
-            addresses: Addresses {
-                state: seed,
-                next: queue as u64,
-                step: u64::from(args.queues),
-                slots,
-            },
-            offset: args.offset,
-            sequence: 0,
-        });
-    }
-    for job in &mut jobs {
-        let len = job.args.bs as usize;
-        for tag in 0..job.flights.len() {
-            // Different contents make sure that the measurement does not run on shared zero pages.
-            job.client
-                .memory(tag * len, len)
-                .iter_mut()
-                .enumerate()
-                .for_each(|(i, byte)| *byte = (i * 31 + tag) as u8);
-        }
-    }
-    Ok(jobs)
-}
-
-impl Job<'_> {
-    fn whole_range(&self) -> bool {
-        self.args.fill || self.args.verify_only
-    }
-
-    fn direction(&mut self) -> Direction {
-        if self.args.fill {
-            return Direction::Write;
-        }
-        if self.args.verify_only {
-            return Direction::Read;
-        }
-        match self.args.rw {
-            Pattern::Randread | Pattern::Read => Direction::Read,
-            Pattern::Randwrite | Pattern::Write => Direction::Write,
-            Pattern::Trim => Direction::Trim,
-            Pattern::Randrw if self.addresses.random() % 100 < u64::from(self.args.rwmix) => Direction::Read,
-            Pattern::Randrw => Direction::Write,
-        }
-    }
-
-    /// Queues one request, unless the range is done or too many requests are in flight.
-    fn start(&mut self, now: Instant) -> bool {
-        if self.whole_range() && self.addresses.next >= self.addresses.slots {
-            return false;
-        }
-        let Some(tag) = self.idle.pop() else { return false };
-        let len = self.args.bs as usize;
-        let direction = self.direction();
-        let sequential = self.whole_range() || matches!(self.args.rw, Pattern::Read | Pattern::Write);
-        let at = self.offset + self.addresses.at(sequential) * self.args.bs;
-        match direction {
-            Direction::Read => self.client.read(at, tag * len, len, tag),
-            Direction::Write => {
-                if self.args.verify || self.args.fill {
-                    self.sequence += 1;
-                    let (seed, sequence) = (self.args.seed, self.sequence);
-                    for (i, block) in self
-                        .client
-                        .memory(tag * len, len)
-                        .chunks_exact_mut(stamp::BLOCK)
-                        .enumerate()
-                    {
-                        stamp::fill(block, at + (i * stamp::BLOCK) as u64, sequence, seed);
-                    }
-                }
-                self.client.write(at, tag * len, len, tag);
+        for job in &finished {
+            if args.job.is_some() {
+                println!("{}:", job.name);
             }
-            Direction::Trim => self.client.discard(at, len as u64, tag),
-        }
-        self.flights[tag] = Flight {
-            at,
-            direction,
-            began: now,
-        };
-        true
-    }
-
-    /// Checks the data of a read. Returns the address of the first wrong block, and whether the block is all zeros.
-    fn wrong_block(&mut self, tag: usize) -> Option<(u64, bool)> {
-        let (len, at, seed) = (self.args.bs as usize, self.flights[tag].at, self.args.seed);
-        let memory = self.client.memory(tag * len, len);
-        memory
-            .chunks_exact(stamp::BLOCK)
-            .enumerate()
-            .map(|(i, block)| (at + (i * stamp::BLOCK) as u64, block))
-            .find(|(address, block)| stamp::check(block, *address, seed).is_none())
-            .map(|(address, block)| (address, block.iter().all(|&byte| byte == 0)))
-    }
-}
-
-/// Runs the load and measures it.
-fn measure(args: &BenchArgs, mut bar: Bar) -> Result<Report> {
-    let mut jobs = jobs(args)?;
-    let pid = args.server_pid.or_else(|| peer_pid(&args.sockets[0]).ok());
-    let whole = args.fill || args.verify_only;
-    let ramp = if whole {
-        Duration::ZERO
-    } else {
-        Duration::from_secs_f64(args.ramp)
-    };
-    let mut report = Report {
-        elapsed: Duration::ZERO,
-        read: Side::new(),
-        write: Side::new(),
-        trim: Side::new(),
-        errors: 0,
-        verified: 0,
-        server: None,
-        own: None,
-        polls: 0,
-        polls_empty: 0,
-    };
-    let start = Instant::now();
-    let end = start + ramp + Duration::from_secs_f64(args.runtime);
-    // That of the server and that of this process.
-    let usages = || [pid, Some(std::process::id())].map(|pid| pid.and_then(usage));
-    let mut measuring = (ramp == Duration::ZERO).then(|| (start, usages()));
-    let mut done = Vec::with_capacity(client::TAKE);
-    let mut issued = 0u64;
-    let mut last_answer = start;
-    let mut now = start;
-    let mut rounds_without = 0u32;
-    loop {
-        if measuring.is_none() && now >= start + ramp {
-            measuring = Some((now, usages()));
-        }
-        let over = !whole && now >= end;
-        let due = args.rate.map_or(u64::MAX, |rate| {
-            ((now - start).as_secs_f64() * rate as f64) as u64
-        });
-        let (mut active, mut answered) = (false, false);
-        for job in &mut jobs {
-            while !over && issued < due && job.start(now) {
-                issued += 1;
-            }
-            if job.idle.len() == job.flights.len() {
-                continue;
-            }
-            active = true;
-            done.clear();
-            job.client.poll(|tag, result| done.push((tag, result)))?;
-            let measured = measuring.is_some() && !over;
-            if measured {
-                report.polls += 1;
-                report.polls_empty += u64::from(done.is_empty());
-            }
-            if done.is_empty() {
-                continue;
-            }
-            // Requests that complete together get the same time.
-            now = Instant::now();
-            (answered, last_answer) = (true, now);
-            for &(tag, result) in &done {
-                if result < 0 {
-                    report.errors += 1;
-                } else if job.flights[tag].direction == Direction::Read && (args.verify || args.verify_only) {
-                    if let Some((address, is_zero)) = job.wrong_block(tag) {
-                        let path = job.client.path().display();
-                        if is_zero {
-                            bail!(
-                                "there are only zeros at byte {address} of {path}: write the range with --fill first. If you have \
-                                 done that, the data is lost"
-                            );
-                        }
-                        bail!("wrong data at byte {address} of {path}");
-                    }
-                    report.verified += args.bs / stamp::BLOCK as u64;
-                }
-                if result >= 0 && measured {
-                    let flight = &job.flights[tag];
-                    let side = match flight.direction {
-                        Direction::Read => &mut report.read,
-                        Direction::Write => &mut report.write,
-                        Direction::Trim => &mut report.trim,
-                    };
-                    side.bytes += args.bs;
-                    side.latency.record((now - flight.began).as_nanos() as u64);
-                }
-                job.idle.push(tag);
-            }
-        }
-        if !answered {
-            // Reading the clock takes longer than polling.
-            rounds_without += 1;
-            if args.rate.is_some() || rounds_without.is_multiple_of(ROUNDS_PER_CLOCK) {
-                now = Instant::now();
-            }
-        }
-        if bar.due(now) {
-            match whole {
-                true => bar.show(
-                    jobs.iter().map(|job| job.addresses.next).sum(),
-                    jobs.iter().map(|job| job.addresses.slots).sum(),
-                ),
-                false => bar.show((now - start).as_millis() as u64, (end - start).as_millis() as u64),
-            }
-        }
-        if active && now.duration_since(last_answer) > client::TIMEOUT {
-            bail!(
-                "no request was answered for {} s: check whether the node is running",
-                client::TIMEOUT.as_secs()
-            );
-        }
-        if !active && (over || whole && jobs.iter().all(|job| job.addresses.next >= job.addresses.slots)) {
-            break;
+            job.report.print();
         }
     }
-    bar.end();
-    if args.fill {
-        for job in &mut jobs {
-            job.client.flush(0);
-            job.client.finish(1)?;
-        }
+    match finished.iter().map(|job| job.report.errors).sum() {
+        0u64 => Ok(()),
+        errors => bail!("{errors} requests failed"),
     }
-    let (began, before) = measuring.unwrap_or((start, [None; 2]));
-    report.elapsed = if whole {
-        began.elapsed()
-    } else {
-        end.saturating_duration_since(began)
-    };
-    let after = usages();
-    let used = |of: usize| {
-        before[of].zip(after[of]).map(|(before, after)| Usage {
-            user: after.user - before.user,
-            system: after.system - before.system,
-            switches: after.switches.saturating_sub(before.switches),
-        })
-    };
-    (report.server, report.own) = (used(0), used(1));
-    Ok(report)
-}
-
-/// The process that listens on a socket.
-fn peer_pid(socket: &Path) -> Result<u32> {
-    let stream = std::os::unix::net::UnixStream::connect(socket)?;
-    let credentials = rustix::net::sockopt::socket_peercred(&stream)?;
-    Ok(credentials.pid.as_raw_nonzero().get() as u32)
-}
-
-/// CPU time and context switches of a process and all its threads.
-fn usage(pid: u32) -> Option<Usage> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-    // USER_HZ is 100 on all architectures.
-    let ticks = |index: usize| fields.get(index)?.parse::<f64>().ok().map(|t| t / 100.0);
-    let mut switches = 0;
-    for task in std::fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten() {
-        let status = std::fs::read_to_string(task.path().join("status")).unwrap_or_default();
-        switches += status
-            .lines()
-            .filter(|line| line.contains("ctxt_switches"))
-            .filter_map(|line| line.split_whitespace().last()?.parse::<u64>().ok())
-            .sum::<u64>();
-    }
-    Some(Usage {
-        user: ticks(11)?,
-        system: ticks(12)?,
-        switches,
-    })
 }

@@ -17,8 +17,8 @@ pub(crate) struct Histogram {
 
 const STEPS: u32 = 5;
 
-impl Histogram {
-    pub(crate) fn new() -> Self {
+impl Default for Histogram {
+    fn default() -> Self {
         Histogram {
             buckets: vec![0; 64 << STEPS],
             count: 0,
@@ -27,6 +27,19 @@ impl Histogram {
             min: u64::MAX,
             max: 0,
         }
+    }
+}
+
+impl Histogram {
+    pub(crate) fn merge(&mut self, other: &Histogram) {
+        self.buckets
+            .iter_mut()
+            .zip(&other.buckets)
+            .for_each(|(own, other)| *own += other);
+        self.count += other.count;
+        self.sum += other.sum;
+        self.squares += other.squares;
+        (self.min, self.max) = (self.min.min(other.min), self.max.max(other.max));
     }
 
     fn index(value: u64) -> usize {
@@ -90,27 +103,37 @@ impl Histogram {
     }
 }
 
-/// The results of reads, writes or discards.
+/// The results of reads, writes, discards or flushes.
+#[derive(Default)]
 pub(crate) struct Side {
     pub(crate) bytes: u64,
     pub(crate) latency: Histogram,
+    /// The IOPS of each sample, and the requests in all samples.
+    samples: Vec<f64>,
+    sampled: u64,
 }
 
 impl Side {
-    pub(crate) fn new() -> Self {
-        Side {
-            bytes: 0,
-            latency: Histogram::new(),
-        }
+    fn merge(&mut self, other: &Side) {
+        self.bytes += other.bytes;
+        self.latency.merge(&other.latency);
+        self.samples
+            .resize(self.samples.len().max(other.samples.len()), 0.0);
+        self.samples
+            .iter_mut()
+            .zip(&other.samples)
+            .for_each(|(own, other)| *own += other);
     }
 
     fn json(&self, seconds: f64) -> Value {
         let latency = &self.latency;
-        let percentiles: serde_json::Map<String, Value> =
-            [1.0, 5.0, 10.0, 50.0, 90.0, 95.0, 99.0, 99.9, 99.99]
-                .iter()
-                .map(|&percent| (format!("{percent:.6}"), json!(latency.percentile(percent))))
-                .collect();
+        let percentiles: serde_json::Map<String, Value> = [
+            1.0, 5.0, 10.0, 20.0, 30.0, 40.0, 50.0, 60.0, 70.0, 80.0, 90.0, 95.0, 99.0, 99.5, 99.9, 99.95,
+            99.99,
+        ]
+        .iter()
+        .map(|&percent| (format!("{percent:.6}"), json!(latency.percentile(percent))))
+        .collect();
         // Requests are submitted at once, so the completion latency is the whole latency.
         let latencies = json!({
             "min": if latency.count() == 0 { 0 } else { latency.min },
@@ -120,8 +143,14 @@ impl Side {
             "N": latency.count(),
             "percentile": percentiles,
         });
+        let samples = || self.samples.iter().copied();
         json!({
             "io_bytes": self.bytes,
+            "io_kbytes": self.bytes / 1024,
+            "iops_min": samples().reduce(f64::min).unwrap_or(0.0) as u64,
+            "iops_max": samples().reduce(f64::max).unwrap_or(0.0) as u64,
+            "iops_mean": samples().fold(0.0, |sum, iops| sum + iops) / self.samples.len().max(1) as f64,
+            "iops_samples": self.samples.len(),
             "total_ios": latency.count(),
             "runtime": (seconds * 1000.0) as u64,
             "iops": latency.count() as f64 / seconds,
@@ -158,12 +187,46 @@ pub(crate) struct Usage {
     pub(crate) switches: u64,
 }
 
+impl Usage {
+    /// Of a process and all its threads.
+    pub(crate) fn of(pid: u32) -> Option<Usage> {
+        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
+        // USER_HZ is 100 on all architectures.
+        let ticks = |index: usize| fields.get(index)?.parse::<f64>().ok().map(|t| t / 100.0);
+        let mut switches = 0;
+        for task in std::fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten() {
+            let status = std::fs::read_to_string(task.path().join("status")).unwrap_or_default();
+            switches += status
+                .lines()
+                .filter(|line| line.contains("ctxt_switches"))
+                .filter_map(|line| line.split_whitespace().last()?.parse::<u64>().ok())
+                .sum::<u64>();
+        }
+        Some(Usage {
+            user: ticks(11)?,
+            system: ticks(12)?,
+            switches,
+        })
+    }
+
+    pub(crate) fn since(self, before: Usage) -> Usage {
+        Usage {
+            user: self.user - before.user,
+            system: self.system - before.system,
+            switches: self.switches.saturating_sub(before.switches),
+        }
+    }
+}
+
 /// The results of a run.
+#[derive(Default)]
 pub(crate) struct Report {
     pub(crate) elapsed: Duration,
     pub(crate) read: Side,
     pub(crate) write: Side,
     pub(crate) trim: Side,
+    pub(crate) sync: Side,
     pub(crate) errors: u64,
     pub(crate) verified: u64,
     pub(crate) server: Option<Usage>,
@@ -176,34 +239,61 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    pub(crate) fn json(&self, name: &str) -> Value {
+    /// Adds a load that ran at the same time.
+    pub(crate) fn merge(&mut self, other: &Report) {
+        self.elapsed = self.elapsed.max(other.elapsed);
+        self.read.merge(&other.read);
+        self.write.merge(&other.write);
+        self.trim.merge(&other.trim);
+        self.sync.merge(&other.sync);
+        self.errors += other.errors;
+        self.verified += other.verified;
+    }
+
+    /// Notes the IOPS since the last sample, which was so long ago.
+    pub(crate) fn sample(&mut self, passed: Duration) {
+        for side in [&mut self.read, &mut self.write, &mut self.trim] {
+            let count = side.latency.count() - std::mem::replace(&mut side.sampled, side.latency.count());
+            side.samples.push(count as f64 / passed.as_secs_f64());
+        }
+    }
+
+    /// One of fio's `jobs`.
+    pub(crate) fn json(&self, name: &str, group: usize, options: &Value) -> Value {
         let seconds = self.elapsed.as_secs_f64();
         let server = self.server.map(|usage| {
             json!({ "usr_s": usage.user, "sys_s": usage.system, "cpu": (usage.user + usage.system) / seconds * 100.0, "ctx": usage.switches })
         });
         let own = self.own.unwrap_or_default();
+        let sync = self.sync.json(seconds);
         json!({
-            "unibody version": env!("CARGO_PKG_VERSION"),
-            "jobs": [{
-                "jobname": name,
-                "error": i32::from(self.errors > 0),
-                "total_err": self.errors,
-                "verified_blocks": self.verified,
-                "read": self.read.json(seconds),
-                "write": self.write.json(seconds),
-                "trim": self.trim.json(seconds),
-                "usr_cpu": own.user / seconds * 100.0,
-                "sys_cpu": own.system / seconds * 100.0,
-                "ctx": own.switches,
-                "server": server,
-                "polls": { "total": self.polls, "empty": self.polls_empty },
-            }],
+            "jobname": name,
+            "groupid": group,
+            "job options": options,
+            "elapsed": seconds.ceil() as u64,
+            "error": i32::from(self.errors > 0),
+            "total_err": self.errors,
+            "verified_blocks": self.verified,
+            "read": self.read.json(seconds),
+            "write": self.write.json(seconds),
+            "trim": self.trim.json(seconds),
+            "sync": { "total_ios": sync["total_ios"], "lat_ns": sync["lat_ns"] },
+            "usr_cpu": own.user / seconds * 100.0,
+            "sys_cpu": own.system / seconds * 100.0,
+            "ctx": own.switches,
+            "server": server,
+            "polls": { "total": self.polls, "empty": self.polls_empty },
         })
     }
 
     pub(crate) fn print(&self) {
         let seconds = self.elapsed.as_secs_f64();
-        let sides = [("read", &self.read), ("write", &self.write), ("trim", &self.trim)];
+        let sides = [
+            ("read", &self.read),
+            ("write", &self.write),
+            ("trim", &self.trim),
+            ("flush", &self.sync),
+        ];
         for line in sides
             .into_iter()
             .filter_map(|(name, side)| side.line(name, seconds))
@@ -255,7 +345,7 @@ mod tests {
 
     #[test]
     fn percentiles_are_within_a_bucket() {
-        let mut histogram = Histogram::new();
+        let mut histogram = Histogram::default();
         (1..=1000).for_each(|n| histogram.record(n * 1000));
         for percent in [50.0, 90.0, 99.0] {
             let exact = percent * 10.0 * 1000.0;

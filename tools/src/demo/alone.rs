@@ -8,9 +8,9 @@ use anyhow::{Context, Result};
 use unibody_control::admin::{self, NodeStatus, Request, call};
 use unibody_vmm_adapter::{RuntimeRoot, VmSpec, Vmm, VmmKind, guest};
 
-use super::load::Load;
 use super::process::{self, Process};
 use super::{Story, check_disk, guest_says, is_healed, wait};
+use crate::load::Load;
 
 const DISKS: usize = 4;
 const DISK_BYTES: u64 = 1 << 30;
@@ -144,7 +144,7 @@ pub(super) fn play(dir: &Path, core: usize, story: &Story) -> Result<()> {
     let mut vms = Vms::find(dir);
     say(vms.run("write")?);
 
-    let load = Load::start(&socket)?;
+    let load = Load::start(&socket, super::load())?;
     std::thread::sleep(Duration::from_secs(2));
     say(format!(
         "a client writes random blocks and checks them: {} requests so far",
@@ -197,7 +197,7 @@ pub(super) fn play(dir: &Path, core: usize, story: &Story) -> Result<()> {
     ));
     std::fs::rename(&spare, disk_path(dir, 2))?;
 
-    let written = load.finish()?;
+    let mut written = load.finish()?;
     let checked = written.verify(&socket)?;
     say(format!(
         "the client has seen no error; its longest request took {:.0} ms; {checked} blocks verified",

@@ -1,7 +1,6 @@
-//! A cluster of three nodes on this machine, each with its own port, directory and disk. A client uses one volume, a VM
-//! another. First a node is killed that only has copies, then the node of the VM. Both return.
+//! The demo of a cluster. A client uses one volume, a VM another.
+//! First a node is killed that only has copies, then the node of the VM. Both return.
 
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -9,108 +8,18 @@ use anyhow::{Context, Result, ensure};
 use unibody_control::api::types::{Attached, ClusterStatus, NewVolume, OnNode, VmDefinition, VmSummary};
 use unibody_vmm_adapter::{RuntimeRoot, VmmKind, find, guest};
 
-use super::load::Load;
-use super::process::{self, Process};
+use super::nodes::{Cluster, NODES, disk, home, name};
 use super::{Story, check_disk, guest_says, is_healed, wait};
-use crate::node::join_token;
-use crate::target::{Client, runtime};
+use crate::load::Load;
+use crate::target::runtime;
 
-const NODES: usize = 3;
-/// Size of a disk. The files are sparse, so they take only the space that is written.
-const DISK_BYTES: u64 = 2 << 30;
 /// The volume of the client, and that of the VM.
 const DATA: &str = "data";
 const ROOT: &str = "root";
 /// The VM.
 const VM: &str = "web1";
 
-/// The nodes. `None` for a killed one.
-struct Cluster {
-    dir: PathBuf,
-    nodes: Vec<Option<Process>>,
-    /// The API of the first node.
-    client: Client,
-}
-
-fn name(node: usize) -> String {
-    format!("n{}", node + 1)
-}
-
 impl Cluster {
-    /// Creates the cluster and waits until every node is a voter.
-    fn found(dir: &Path, cores: &[usize]) -> Result<Self> {
-        // The ports are reserved together, so that they differ. If another program takes one before the node does, the
-        // demo ends with an error.
-        let listeners: Vec<_> = (0..NODES)
-            .map(|_| TcpListener::bind("127.0.0.1:0"))
-            .collect::<Result<_, _>>()?;
-        let ports: Vec<_> = listeners
-            .iter()
-            .map(TcpListener::local_addr)
-            .collect::<Result<_, _>>()?;
-        drop(listeners);
-        let start = |node: usize, how: &[&str]| {
-            let text = |path: PathBuf| path.display().to_string();
-            let (name, listen, disk) = (name(node), ports[node].to_string(), text(disk(dir, node)));
-            let (home, core) = (text(home(dir, node)), cores[node % cores.len()].to_string());
-            let flags = [
-                "--dir", &home, "--name", &name, "--listen", &listen, "--disk", &disk,
-            ];
-            let more = ["--memory", "256M", "--cores", &core];
-            let all = [&["node"], how, &flags, &more].concat();
-            Process::start(all, &log(dir, node))
-        };
-        for node in 0..NODES {
-            process::own_vms(&runtime(&home(dir, node)));
-        }
-        let mut first = start(0, &["init"])?;
-        first.ready()?;
-        let token = join_token(&home(dir, 0))?.to_string();
-        let mut nodes = vec![first];
-        for node in 1..NODES {
-            nodes.push(start(node, &["join", &token])?);
-        }
-        nodes[1..].iter_mut().try_for_each(Process::ready)?;
-        let cluster = Cluster {
-            dir: dir.to_path_buf(),
-            nodes: nodes.into_iter().map(Some).collect(),
-            client: Client::of(&home(dir, 0))?,
-        };
-        wait("all nodes are voters", || {
-            let status = cluster.client.status()?;
-            let votes = |role: &str| matches!(role, "leader" | "voter");
-            let ready = status
-                .nodes
-                .iter()
-                .filter(|node| node.alive && votes(&node.role))
-                .count()
-                == NODES;
-            let disks = status
-                .disks
-                .iter()
-                .filter(|disk| disk.disk.state == "online")
-                .count()
-                == NODES;
-            Ok((ready && disks).then_some(()))
-        })?;
-        Ok(cluster)
-    }
-
-    fn kill(&mut self, node: usize) -> Result<()> {
-        self.nodes[node]
-            .take()
-            .context("the node was killed already")?
-            .kill()
-    }
-
-    fn restart(&mut self, node: usize) -> Result<()> {
-        let home = home(&self.dir, node).display().to_string();
-        let mut process = Process::start(["node", "run", "--dir", &home], &log(&self.dir, node))?;
-        process.ready()?;
-        self.nodes[node] = Some(process);
-        Ok(())
-    }
-
     /// Creates a volume with two copies and attaches it to a node. Returns its socket.
     fn volume(&self, name: &str, size: u64, node: usize) -> Result<PathBuf> {
         let new = NewVolume {
@@ -208,24 +117,6 @@ impl Cluster {
         })?;
         Ok(())
     }
-
-    fn stop(self) -> Result<()> {
-        let nodes: Vec<_> = self.nodes.into_iter().flatten().collect();
-        nodes.iter().try_for_each(Process::terminate)?;
-        nodes.into_iter().try_for_each(Process::ended)
-    }
-}
-
-fn home(dir: &Path, node: usize) -> PathBuf {
-    dir.join(name(node))
-}
-
-fn disk(dir: &Path, node: usize) -> PathBuf {
-    dir.join(format!("disk{}.img", node + 1))
-}
-
-fn log(dir: &Path, node: usize) -> PathBuf {
-    dir.join(format!("n{}.log", node + 1))
 }
 
 /// The state of a volume.
@@ -235,10 +126,7 @@ fn state_of(status: &ClusterStatus, name: &str) -> Result<String> {
 }
 
 pub(super) fn play(dir: &Path, cores: &[usize], story: &Story) -> Result<()> {
-    for node in 0..NODES {
-        unibody_control::node::format_disk(&disk(dir, node), Some(DISK_BYTES), None, true)?;
-    }
-    let mut cluster = Cluster::found(dir, cores)?;
+    let mut cluster = Cluster::found(dir, cores, &[])?;
     story.say(format_args!(
         "three nodes form a cluster, each with its own process, port, directory and disk of 2 GiB, in {}",
         dir.display()
@@ -258,7 +146,7 @@ pub(super) fn play(dir: &Path, cores: &[usize], story: &Story) -> Result<()> {
             false
         }
     };
-    let load = Load::start(&socket)?;
+    let load = Load::start(&socket, super::load())?;
     std::thread::sleep(Duration::from_secs(2));
     story.say(format_args!(
         "a client writes random blocks to `data` and checks them: {} requests so far",
@@ -325,7 +213,7 @@ pub(super) fn play(dir: &Path, cores: &[usize], story: &Story) -> Result<()> {
         story.say("n2 has ended the old process of the VM");
     }
 
-    let written = load.finish()?;
+    let mut written = load.finish()?;
     let checked = written.verify(&socket)?;
     story.say(format_args!(
         "the client has seen no error; its longest request took {:.0} ms; {checked} blocks verified",

@@ -5,12 +5,12 @@
 //!
 //! * `cluster`: three nodes. Nodes are killed under load, and a VM restarts on another node.
 //! * `alone`: a node by itself. Disks fail and are replaced under load.
-//! * `load`: the load for both, which remembers every acknowledged write.
+//! * `nodes`: the three nodes, which drills use too.
 //! * `process`: starts the processes, and ends all of them.
 
 mod alone;
 mod cluster;
-mod load;
+pub(crate) mod nodes;
 mod process;
 
 use std::path::{Path, PathBuf};
@@ -20,6 +20,8 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use unibody_control::admin::VolumeStatus;
 use unibody_vmm_adapter::guest;
+
+use crate::bench::work::{Pattern, Size, Work};
 
 /// Time for each step.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -39,14 +41,15 @@ pub(crate) struct DemoArgs {
     cores: Vec<usize>,
 }
 
-pub(crate) fn run(args: DemoArgs) -> Result<()> {
-    let all = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let cores = if args.cores.is_empty() {
-        (0..all).collect()
-    } else {
-        args.cores
-    };
-    let (dir, fresh) = match args.dir {
+/// All cores of the machine.
+pub(crate) fn all_cores() -> Vec<usize> {
+    (0..std::thread::available_parallelism().map_or(1, std::num::NonZero::get)).collect()
+}
+
+/// Creates the directory for disks and state. If none is given, a new one is removed at the end. All processes are ended then,
+/// or at a signal, which ends this one with the status `interrupted`.
+pub(crate) fn begin(dir: Option<&Path>, interrupted: i32) -> Result<(PathBuf, process::Tidy)> {
+    let (dir, fresh) = match dir {
         Some(dir) => (std::path::absolute(dir)?, false),
         None => {
             let name = format!("unibody-demo-{}", std::process::id());
@@ -55,7 +58,28 @@ pub(crate) fn run(args: DemoArgs) -> Result<()> {
     };
     std::fs::create_dir_all(&dir)
         .with_context(|| format!("the directory {} can not be created", dir.display()))?;
-    let _tidy = process::begin(fresh.then_some(&*dir))?;
+    let tidy = process::begin(fresh.then_some(&*dir), interrupted)?;
+    Ok((dir, tidy))
+}
+
+/// Random writes, and reads that are checked at once, on a part of the volume that can be verified in a moment.
+fn load() -> Work {
+    Work {
+        pattern: Pattern::Mixed,
+        is_random: true,
+        depth: 16,
+        size: Some(Size::Bytes(96 << 20)),
+        ..Work::default()
+    }
+}
+
+pub(crate) fn run(args: DemoArgs) -> Result<()> {
+    let cores = if args.cores.is_empty() {
+        all_cores()
+    } else {
+        args.cores
+    };
+    let (dir, _tidy) = begin(args.dir.as_deref(), 130)?;
     std::fs::write(dir.join("guest"), guest::KERNEL)?;
     let story = Story(Instant::now());
     match args.alone {
@@ -96,7 +120,7 @@ fn guest_says(serial: &Path) -> Result<String> {
 }
 
 /// Whether every replica is in sync and nothing is left to compare.
-fn is_healed(volume: &VolumeStatus) -> bool {
+pub(crate) fn is_healed(volume: &VolumeStatus) -> bool {
     volume.state == "healthy" && volume.regions_to_heal == 0 && volume.in_sync == volume.replicas
 }
 

@@ -32,7 +32,7 @@ fn things() -> MutexGuard<'static, Things> {
 }
 
 /// Ends and removes everything when dropped.
-pub(super) struct Tidy;
+pub(crate) struct Tidy;
 
 impl Drop for Tidy {
     fn drop(&mut self) {
@@ -40,15 +40,16 @@ impl Drop for Tidy {
     }
 }
 
-/// Makes sure that everything is removed at the end, with the directory `dir` if there is one.
-pub(super) fn begin(dir: Option<&Path>) -> Result<Tidy> {
+/// Makes sure that everything is removed at the end, with the directory `dir` if there is one. A signal ends this process with
+/// the status `interrupted`.
+pub(super) fn begin(dir: Option<&Path>, interrupted: i32) -> Result<Tidy> {
     things().dir = dir.map(Path::to_path_buf);
     let stop = unibody_control::node::stop_on_signals().context("signals can not be caught")?;
     std::thread::spawn(move || {
         if stop.recv().is_ok() {
             tidy(&mut things());
             eprintln!("unibody: interrupted; all processes of the demo were ended");
-            std::process::exit(130);
+            std::process::exit(interrupted);
         }
     });
     let say = std::panic::take_hook();
@@ -144,10 +145,18 @@ impl Process {
         Ok(())
     }
 
+    pub(super) fn freeze(&self, is_frozen: bool) -> Result<()> {
+        self.signal(if is_frozen { Signal::STOP } else { Signal::CONT })
+    }
+
     /// Asks the process to end.
     pub(super) fn terminate(&self) -> Result<()> {
+        self.signal(Signal::TERM)
+    }
+
+    fn signal(&self, signal: Signal) -> Result<()> {
         let pid = Pid::from_raw(self.pid as i32).context("the process id is not valid")?;
-        kill_process(pid, Signal::TERM).context("the node is gone")
+        kill_process(pid, signal).context("the node is gone")
     }
 
     /// Waits until the process has ended after [`Process::terminate`]. Fails if it does not end cleanly.

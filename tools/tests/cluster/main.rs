@@ -6,6 +6,7 @@
 #[path = "../../src/bench/client.rs"]
 mod client;
 mod common;
+mod drills;
 mod fake_guest;
 mod fencing;
 mod guest;

@@ -10,6 +10,7 @@ mod disks;
 mod edges;
 mod health;
 mod images;
+mod jobs;
 mod lost;
 mod older;
 mod places;
@@ -20,6 +21,8 @@ mod restored;
 mod service;
 mod setup;
 mod small;
+#[cfg(feature = "spdk")]
+mod spdk;
 #[path = "../../src/bench/stamp.rs"]
 mod stamp;
 mod vm;

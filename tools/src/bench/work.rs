@@ -1,0 +1,120 @@
+//! The description of a load, whether it comes from flags or from a job file.
+
+use std::time::Duration;
+
+/// Size of the largest request, bytes.
+pub(crate) const REQUEST_MAX: u64 = 1 << 30;
+/// Most requests in flight on a queue.
+pub(crate) const DEPTH_MAX: usize = super::client::TAKE;
+
+/// What the requests do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Pattern {
+    Read,
+    Write,
+    /// Reads and writes.
+    Mixed,
+    Trim,
+}
+
+/// A size or an offset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Size {
+    Bytes(u64),
+    /// Of the volume, rounded down to whole blocks.
+    Percent(u64),
+}
+
+impl Size {
+    pub(crate) fn bytes(self, volume: u64) -> u64 {
+        match self {
+            Size::Bytes(bytes) => bytes,
+            Size::Percent(percent) => volume * percent / 100 / 4096 * 4096,
+        }
+    }
+}
+
+/// When a load ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Length {
+    /// After this time, not counting the ramp.
+    Time(Duration),
+    /// When it has moved as many bytes as its range has, or after the time if that comes first.
+    Size(Option<Duration>),
+}
+
+/// A load. The defaults are those of fio.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Work {
+    pub(crate) pattern: Pattern,
+    pub(crate) is_random: bool,
+    /// The share of reads in a mixed load.
+    pub(crate) read_percent: u64,
+    pub(crate) bs: u64,
+    pub(crate) depth: usize,
+    /// Requests per second.
+    pub(crate) rate: Option<u64>,
+    pub(crate) length: Length,
+    pub(crate) ramp: Duration,
+    pub(crate) offset: Size,
+    /// `None`: up to the end.
+    pub(crate) size: Option<Size>,
+    /// A flush follows so many writes. Zero: never.
+    pub(crate) flush_every: u64,
+    /// Writes are stamped, and reads are checked.
+    pub(crate) is_verified: bool,
+    /// The seed of the addresses.
+    pub(crate) seed: u64,
+}
+
+impl Work {
+    /// The same requests until they are stopped.
+    pub(crate) fn endless(self) -> Self {
+        Work {
+            length: Length::Time(Duration::MAX),
+            ..self
+        }
+    }
+}
+
+impl Default for Work {
+    fn default() -> Self {
+        Work {
+            pattern: Pattern::Read,
+            is_random: false,
+            read_percent: 50,
+            bs: 4096,
+            depth: 1,
+            rate: None,
+            length: Length::Size(None),
+            ramp: Duration::ZERO,
+            offset: Size::Bytes(0),
+            size: None,
+            flush_every: 0,
+            is_verified: false,
+            seed: 1,
+        }
+    }
+}
+
+/// When the request with this number is due at a rate, from the start of the load. Latencies count from then, so that a pause
+/// shows in all the requests that it delays.
+pub(crate) fn due(number: u64, rate: u64) -> Duration {
+    Duration::from_secs_f64(number as f64 / rate as f64)
+}
+
+/// xorshift64* is fast, and spreads addresses well enough.
+pub(crate) struct Random(u64);
+
+impl Random {
+    pub(crate) fn new(seed: u64) -> Self {
+        Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
+    }
+
+    pub(crate) fn below(&mut self, end: u64) -> u64 {
+        self.0 ^= self.0 >> 12;
+        self.0 ^= self.0 << 25;
+        self.0 ^= self.0 >> 27;
+        ((u128::from(self.0.wrapping_mul(0x2545_f491_4f6c_dd1d)) * u128::from(end)) >> 64) as u64
+    }
+}

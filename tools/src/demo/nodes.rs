@@ -1,0 +1,132 @@
+//! A cluster of three nodes on this machine, each with its own process, port, directory and disk.
+
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+
+use super::process::{self, Process};
+use super::wait;
+use crate::node::join_token;
+use crate::target::{Client, runtime};
+
+pub(crate) const NODES: usize = 3;
+/// Size of a disk. The files are sparse, so they take only the space that is written.
+pub(crate) const DISK_BYTES: u64 = 2 << 30;
+
+/// The nodes. `None` for a killed one.
+pub(crate) struct Cluster {
+    pub(crate) dir: PathBuf,
+    nodes: Vec<Option<Process>>,
+    /// The API of the first node.
+    pub(crate) client: Client,
+}
+
+pub(crate) fn name(node: usize) -> String {
+    format!("n{}", node + 1)
+}
+
+impl Cluster {
+    /// Creates the cluster and waits until every node is a voter. `options` are further flags for the nodes.
+    pub(crate) fn found(dir: &Path, cores: &[usize], options: &[&str]) -> Result<Self> {
+        for node in 0..NODES {
+            unibody_control::node::format_disk(&disk(dir, node), Some(DISK_BYTES), None, true)?;
+        }
+        // The ports are reserved together, so that they differ. If another program takes one before the node does, the
+        // demo ends with an error.
+        let listeners: Vec<_> = (0..NODES)
+            .map(|_| TcpListener::bind("127.0.0.1:0"))
+            .collect::<Result<_, _>>()?;
+        let ports: Vec<_> = listeners
+            .iter()
+            .map(TcpListener::local_addr)
+            .collect::<Result<_, _>>()?;
+        drop(listeners);
+        let start = |node: usize, how: &[&str]| {
+            let text = |path: PathBuf| path.display().to_string();
+            let (name, listen, disk) = (name(node), ports[node].to_string(), text(disk(dir, node)));
+            let (home, core) = (text(home(dir, node)), cores[node % cores.len()].to_string());
+            let flags = [
+                "--dir", &home, "--name", &name, "--listen", &listen, "--disk", &disk,
+            ];
+            let more = ["--memory", "256M", "--cores", &core];
+            let all = [&["node"], how, &flags, &more, options].concat();
+            Process::start(all, &log(dir, node))
+        };
+        for node in 0..NODES {
+            process::own_vms(&runtime(&home(dir, node)));
+        }
+        let mut first = start(0, &["init"])?;
+        first.ready()?;
+        let token = join_token(&home(dir, 0))?.to_string();
+        let mut nodes = vec![first];
+        for node in 1..NODES {
+            nodes.push(start(node, &["join", &token])?);
+        }
+        nodes[1..].iter_mut().try_for_each(Process::ready)?;
+        let cluster = Cluster {
+            dir: dir.to_path_buf(),
+            nodes: nodes.into_iter().map(Some).collect(),
+            client: Client::of(&home(dir, 0))?,
+        };
+        wait("all nodes are voters", || {
+            let status = cluster.client.status()?;
+            let votes = |role: &str| matches!(role, "leader" | "voter");
+            let ready = status
+                .nodes
+                .iter()
+                .filter(|node| node.alive && votes(&node.role))
+                .count()
+                == NODES;
+            let disks = status
+                .disks
+                .iter()
+                .filter(|disk| disk.disk.state == "online")
+                .count()
+                == NODES;
+            Ok((ready && disks).then_some(()))
+        })?;
+        Ok(cluster)
+    }
+
+    pub(crate) fn kill(&mut self, node: usize) -> Result<()> {
+        self.nodes[node]
+            .take()
+            .context("the node was killed already")?
+            .kill()
+    }
+
+    /// Stops the process of a node, or lets it go on.
+    pub(crate) fn freeze(&self, node: usize, is_frozen: bool) -> Result<()> {
+        self.nodes[node]
+            .as_ref()
+            .context("the node was killed")?
+            .freeze(is_frozen)
+    }
+
+    pub(crate) fn restart(&mut self, node: usize) -> Result<()> {
+        let home = home(&self.dir, node).display().to_string();
+        let mut process = Process::start(["node", "run", "--dir", &home], &log(&self.dir, node))?;
+        process.ready()?;
+        self.nodes[node] = Some(process);
+        Ok(())
+    }
+
+    pub(crate) fn stop(self) -> Result<()> {
+        let nodes: Vec<_> = self.nodes.into_iter().flatten().collect();
+        nodes.iter().try_for_each(Process::terminate)?;
+        nodes.into_iter().try_for_each(Process::ended)
+    }
+}
+
+pub(crate) fn home(dir: &Path, node: usize) -> PathBuf {
+    dir.join(name(node))
+}
+
+pub(crate) fn disk(dir: &Path, node: usize) -> PathBuf {
+    dir.join(format!("disk{}.img", node + 1))
+}
+
+fn log(dir: &Path, node: usize) -> PathBuf {
+    dir.join(format!("n{}.log", node + 1))
+}

@@ -1,0 +1,83 @@
+//! The least time in which disks and links could carry a rebuild, from each source straight to its target. The real way through
+//! the owner is not in it, so a rebuild can not look better for taking that.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use unibody_dataplane::ids::CHUNK;
+
+/// The disks of each chunk.
+pub(super) type Placement = Vec<Vec<String>>;
+
+/// Bytes per second of disks and of the nodes' links. What is missing is no limit: a disk in memory is never busy.
+#[derive(Default)]
+pub(super) struct Rates {
+    pub(super) read: BTreeMap<String, f64>,
+    pub(super) write: BTreeMap<String, f64>,
+    pub(super) link: BTreeMap<String, f64>,
+    pub(super) node_of: BTreeMap<String, String>,
+}
+
+/// The part that takes longest.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub(super) struct Bound {
+    pub(super) seconds: f64,
+    pub(super) by: String,
+}
+
+/// `None` if no replica has moved, or no rate is known.
+pub(super) fn bound(before: &Placement, after: &Placement, rates: &Rates) -> Option<Bound> {
+    let mut seconds: BTreeMap<String, f64> = BTreeMap::new();
+    let mut add = |part: String, bytes: f64, rate: Option<&f64>| {
+        if let Some(rate) = rate {
+            *seconds.entry(part).or_default() += bytes / rate;
+        }
+    };
+    for (old, new) in before.iter().zip(after) {
+        let (sources, targets): (Vec<_>, Vec<_>) = new.iter().partition(|disk| old.contains(disk));
+        let share = CHUNK as f64 / sources.len() as f64;
+        for (source, target) in sources
+            .iter()
+            .flat_map(|&source| targets.iter().map(move |&target| (source, target)))
+        {
+            add(format!("disk {source}"), share, rates.read.get(source));
+            add(format!("disk {target}"), share, rates.write.get(target));
+            if let (Some(from), Some(to)) = (rates.node_of.get(source), rates.node_of.get(target))
+                && from != to
+            {
+                add(format!("the link from node {from}"), share, rates.link.get(from));
+                add(format!("the link to node {to}"), share, rates.link.get(to));
+            }
+        }
+    }
+    let longest = seconds.into_iter().max_by(|a, b| a.1.total_cmp(&b.1));
+    longest.map(|(by, seconds)| Bound { seconds, by })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_bound_is_the_busiest_disk_or_direction_of_a_link() {
+        let placement = |chunks: [&str; 3]| {
+            chunks
+                .map(|disks| disks.chars().map(String::from).collect())
+                .to_vec()
+        };
+        let (before, after) = (placement(["ax", "ax", "bx"]), placement(["ab", "ab", "ba"]));
+        let chunks_a_second =
+            |a: f64, b: f64| [("a".into(), a * CHUNK as f64), ("b".into(), b * CHUNK as f64)].into();
+        let mut rates = Rates {
+            read: chunks_a_second(2.0, 2.0),
+            write: chunks_a_second(1.0, 1.0),
+            link: chunks_a_second(8.0, 0.5),
+            ..Rates::default()
+        };
+        let longest = |rates: &Rates| bound(&before, &after, rates).map(|bound| (bound.seconds, bound.by));
+        assert_eq!(longest(&rates), Some((2.5, "disk b".into())));
+        rates.node_of = ["a", "b"].map(|disk| (disk.into(), disk.into())).into();
+        assert_eq!(longest(&rates), Some((4.0, "the link to node b".into())));
+        assert_eq!(bound(&before, &before, &rates), None);
+    }
+}

@@ -1,0 +1,306 @@
+//! Drills on a running cluster, and on one of their own. Times are only reported here, since they depend on the machine.
+
+use std::io::{BufRead, BufReader};
+use std::process::{Child, Command, Stdio};
+
+use serde_json::Value;
+
+use crate::common::{Cluster, wait_until};
+use crate::net::Net;
+
+const PROGRAM: &str = env!("CARGO_BIN_EXE_unibody");
+const SMALL: [&str; 4] = ["--size", "128M", "--seconds", "2"];
+
+/// A load that makes enough writes for a verdict on any machine that passes the other tests.
+fn load(dir: &std::path::Path) -> String {
+    let path = dir.join("load.fio");
+    std::fs::write(
+        &path,
+        "[load]\nrw=randrw\nrwmixread=20\niodepth=16\nrate_iops=1200\nfsync=64\n",
+    )
+    .unwrap();
+    path.to_str().unwrap().to_owned()
+}
+
+fn verdicts(certificate: &Value) -> Vec<String> {
+    let rows = certificate["rows"]
+        .as_array()
+        .unwrap_or_else(|| panic!("{certificate}"))
+        .iter();
+    let judged = rows.filter(|row| row["verdict"] != "reported");
+    judged
+        .map(|row| {
+            format!(
+                "{} {}",
+                row["name"].as_str().unwrap(),
+                row["verdict"].as_str().unwrap()
+            )
+        })
+        .collect()
+}
+
+fn assert_holds(certificate: &Value) {
+    assert_eq!(
+        verdicts(certificate),
+        ["acknowledged writes holds", "replicas holds", "redundancy holds"],
+        "{}",
+        certificate["interrupted"]
+    );
+    let curve = certificate["curve"].as_array().unwrap();
+    assert!(
+        certificate["exposure_byte_seconds"].as_f64() > Some(0.0)
+            && certificate["rebuild"]["bytes"].as_u64() > Some(0)
+    );
+    assert_eq!(curve[curve.len() - 1]["bytes_with_one_copy"], 0);
+}
+
+fn drill(cluster: &Cluster, arguments: &[&str]) -> Command {
+    let mut command = Command::new("ip");
+    command
+        .args(["netns", "exec", &cluster.space(1), PROGRAM, "drill"])
+        .args(arguments);
+    command
+        .args(SMALL)
+        .args(["--timing", "report", "--node-dir", &cluster.home(1)]);
+    command
+        .args(["--load", &load(cluster.home(1).as_ref())])
+        .stdin(Stdio::null());
+    command
+}
+
+/// Runs a drill. Returns its exit status and its JSON.
+fn certify(mut command: Command) -> (i32, Value) {
+    let output = command.arg("--json").stderr(Stdio::inherit()).output().unwrap();
+    (
+        output.status.code().unwrap(),
+        serde_json::from_slice(&output.stdout).unwrap(),
+    )
+}
+
+/// Starts a drill, and returns when it has told of a step.
+fn run_until(mut command: Command, step: &str) -> Child {
+    let mut child = command
+        .stderr(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let lines = BufReader::new(child.stderr.take().unwrap()).lines();
+    assert!(
+        lines
+            .map(Result::unwrap)
+            .inspect(|line| eprintln!("{line}"))
+            .any(|line| line.contains(step))
+    );
+    child
+}
+
+/// Three nodes, and a filled volume `v` on the first, with its socket.
+fn begin(test: &str) -> Option<(Cluster, String)> {
+    let cluster = Cluster::start(Net::new(test, 3)?, 3, 3);
+    cluster.run(1, &["volume", "create", "v", "--size", "192M", "--mirror", "2"]);
+    let socket = cluster.run(1, &["volume", "attach", "v", "--on", "n1"]);
+    stamps(&socket, "--fill", "1");
+    cluster.wait_until_healthy();
+    Some((cluster, socket))
+}
+
+fn stamps(socket: &str, mode: &str, seed: &str) {
+    let mut bench = Command::new(PROGRAM);
+    assert!(
+        bench
+            .args([
+                "bench", socket, mode, "--bs", "64K", "--size", "8M", "--seed", seed
+            ])
+            .output()
+            .unwrap()
+            .status
+            .success()
+    );
+}
+
+/// Waits until only `v` is left, with all its copies.
+fn wait_until_as_before(cluster: &Cluster) {
+    wait_until("the drill has left nothing", || {
+        cluster.status(1).is_some_and(|status| {
+            status["volumes"].as_array().unwrap().len() == 1 && status["vms"] == serde_json::json!([])
+        })
+    });
+    cluster.wait_until_healthy();
+}
+
+#[test]
+fn a_drill_touches_only_its_volumes_and_leaves_nothing_behind() {
+    let Some((cluster, socket)) = begin("drill") else {
+        return;
+    };
+    let replicas = || {
+        cluster.status(1).unwrap()["disks"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|disk| disk["replicas"].clone())
+            .collect::<Vec<_>>()
+    };
+    let placed = replicas();
+    for (arguments, why) in [
+        (&["node", "--volume", "v"][..], "--accept-one-copy"),
+        (&["node", "--victim", "n1"], "run it on another node"),
+        (&["node", "--mirror", "3"], "use --back"),
+        (&["power"], "add --demo"),
+    ] {
+        let (status, refusal) = certify(drill(&cluster, arguments));
+        assert!(
+            status == 2 && refusal["error"].as_str().unwrap().contains(why),
+            "{refusal}"
+        );
+    }
+    let (status, certificate) = certify(drill(&cluster, &["disk"]));
+    assert_holds(&certificate);
+    assert!(status == 0 && certificate["rebuild"]["bound"]["seconds"].as_f64() > Some(0.0));
+    let counters = cluster.volume().unwrap()["counters"].clone();
+    assert_eq!(counters["bytes_synced"], 0, "v took no part");
+
+    let (status, certificate) = certify(drill(
+        &cluster,
+        &["network", "--volume", "v", "--accept-one-copy", "--back", "1"],
+    ));
+    assert_holds(&certificate);
+    assert_eq!((status, certificate["hashes"].as_array().unwrap().len()), (0, 4));
+    wait_until_as_before(&cluster);
+    assert_eq!(replicas(), placed);
+    stamps(&socket, "--verify-only", "1");
+    cluster.end();
+}
+
+#[test]
+fn a_drill_whose_program_is_killed_or_that_meets_a_real_failure_is_ended_by_the_cluster() {
+    let Some((mut cluster, socket)) = begin("dying") else {
+        return;
+    };
+    let arguments = [
+        "node",
+        "--victim",
+        "n2",
+        "--volume",
+        "v",
+        "--accept-one-copy",
+        "--back",
+        "600",
+    ];
+    let mut killed = run_until(drill(&cluster, &arguments), "is noticed");
+    let (status, refusal) = certify(drill(&cluster, &["disk"]));
+    assert_eq!(status, 2, "{refusal}");
+    // These writes miss the victim, which gets them when the drill has ended.
+    stamps(&socket, "--fill", "2");
+    killed.kill().unwrap();
+    killed.wait().unwrap();
+    wait_until_as_before(&cluster);
+    assert!(cluster.volume().unwrap()["counters"]["bytes_synced"].as_u64() > Some(0));
+
+    let running = run_until(drill(&cluster, &arguments), "is noticed");
+    cluster.kill(3);
+    let output = running.wait_with_output().unwrap();
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(
+        output.status.code() == Some(3) && text.contains("interrupted: node n3 does not answer"),
+        "{text}"
+    );
+    cluster.restart(3);
+    wait_until_as_before(&cluster);
+    stamps(&socket, "--verify-only", "2");
+    cluster.end();
+}
+
+#[test]
+fn a_damaged_replica_fails_the_drill() {
+    use std::os::unix::fs::FileExt;
+    let Some((cluster, _)) = begin("damage") else {
+        return;
+    };
+    // The load would find and repair the block, so it is one of `v`, which nobody reads. Its stamp begins with its address.
+    let stamp = [4096u64, 1].map(u64::to_le_bytes).concat();
+    let damage = |node| {
+        let disk = std::fs::File::options()
+            .read(true)
+            .write(true)
+            .open(cluster.disk(node))
+            .unwrap();
+        let mut first = [0; 16];
+        let at = (0..256 << 20)
+            .step_by(4096)
+            .find(|&at| disk.read_exact_at(&mut first, at).is_ok() && first == *stamp)?;
+        disk.write_all_at(b"rot", at + 100)
+            .and_then(|()| disk.sync_all())
+            .ok()
+    };
+    (1..=3).find_map(damage).unwrap();
+    let (status, certificate) = certify(drill(&cluster, &["disk", "--volume", "v", "--accept-one-copy"]));
+    assert!(
+        status == 1 && verdicts(&certificate).contains(&"replicas fails".into()),
+        "{}",
+        certificate["rows"]
+    );
+    wait_until_as_before(&cluster);
+    cluster.end();
+}
+
+fn demo(arguments: &[&str]) -> (i32, Value) {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut command, page) = (Command::new(PROGRAM), dir.path().join("drill.html"));
+    command
+        .arg("drill")
+        .args(arguments)
+        .args(SMALL)
+        .args(["--demo", "--load", &load(dir.path())]);
+    command.arg("--html").arg(&page);
+    let result = certify(command);
+    assert_eq!(
+        std::fs::read_to_string(page).unwrap().matches("<svg").count(),
+        3,
+        "{}",
+        result.1
+    );
+    result
+}
+
+#[test]
+fn real_failures_are_certified_on_a_cluster_of_the_drills_own() {
+    for arguments in [
+        &["disk", "--idle"][..],
+        &["node"],
+        &["power", "--back", "1"],
+        &["network"],
+    ] {
+        let (status, certificate) = demo(arguments);
+        assert_holds(&certificate);
+        assert_eq!(status, 0);
+    }
+}
+
+#[test]
+fn the_guest_finds_its_data_after_each_swap() {
+    let is_there = |program| Command::new(program).arg("--version").output().is_ok();
+    let via = if is_there("cloud-hypervisor") {
+        "cloud-hypervisor"
+    } else {
+        "qemu"
+    };
+    if via == "qemu" {
+        eprintln!(
+            "SKIPPED: there is no Cloud Hypervisor, so the drill restarted QEMU instead of swapping it"
+        );
+    }
+    let (status, certificate) = demo(&["vmm", "--via", via]);
+    assert_eq!(
+        verdicts(&certificate),
+        [
+            "acknowledged writes holds",
+            "replicas holds",
+            "swap holds",
+            "swap holds"
+        ],
+        "{}",
+        certificate["interrupted"]
+    );
+    assert_eq!(status, 0);
+}
