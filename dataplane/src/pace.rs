@@ -37,6 +37,8 @@ const ENOUGH_REQUESTS: u64 = 200;
 /// Beside guests, copying rests for the first seconds of each minute, so that baselines follow changes of the load. The
 /// minute is that of the wall clock, which is about the same on all nodes.
 const REST_S: u64 = 3;
+/// After a rest, other nodes get this long to hear that copying resumes. Otherwise their baselines would learn from it.
+const ANNOUNCE_MS: u64 = 500;
 
 /// An estimate of the 99th percentile of latencies. It goes up by a step for each longer request, and down by a 99th of that
 /// for each other one.
@@ -164,6 +166,8 @@ pub struct Pacer {
     guests: (u64, u64),
     copies: (u64, u64),
     backlog_until: u64,
+    /// When copying resumes after a rest.
+    resumes: u64,
 }
 
 impl Pacer {
@@ -202,12 +206,16 @@ impl Pacer {
         // A rate that guests have never lowered needs no new baseline.
         if tick.second < REST_S && now < self.guests.1 && !self.is_starting {
             // Other nodes report nothing meanwhile.
-            (self.guests.1, self.step) = (now + HOLD_MS, (now, pooled, 0));
+            (self.guests.1, self.resumes) = (now + ANNOUNCE_MS + HOLD_MS, now + ANNOUNCE_MS);
             return Allowance::default();
         }
         pressure.copies_here.fetch_add(1, Ordering::Relaxed);
         let copies = pressure.copies.fetch_add(1, Ordering::Relaxed) + 1;
         hold(&mut self.copies, copies);
+        if now < self.resumes {
+            self.step = (now, pooled, 0);
+            return Allowance::default();
+        }
         if is_first {
             self.guests.1 = self.guests.1.max(now + FIRST_COUNTS_MS);
         }
