@@ -337,7 +337,7 @@ pub(crate) mod tests {
             }
             state.apply(&clean_up).unwrap();
             assert_eq!(state.volumes.contains_key("d"), is_replaced);
-            assert!(refusal(&mut state, &begin("v", true)).contains("exists"));
+            assert!(refusal(&mut state, &begin("v", true)).contains("a volume v already"));
             state.apply(&begin("e", true)).unwrap();
         }
     }
