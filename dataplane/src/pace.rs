@@ -22,7 +22,7 @@ const FIRST_REQUESTS: u32 = 2048;
 pub const FLOOR: u64 = 32 << 20;
 const FIRST_RATE: u64 = 64 << 20;
 const CEILING: u64 = 4 << 30;
-/// Regions at a time without guests. Beside guests it is one, and another for each [`TASK_RATE`].
+/// Regions at a time without guests. Beside guests it is one, and another for each `TASK_RATE`.
 pub const TASKS_MAX: u16 = 16;
 const TASK_RATE: u64 = 128 << 20;
 /// Further ones while the rate is not used up, as when the round trips of a region are slow.
