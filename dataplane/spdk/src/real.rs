@@ -168,8 +168,16 @@ impl Environment {
             let (mut file, mut json) = (File::open(&options.config).map_err(unread)?, Vec::new());
             file.read_to_end(&mut json).map_err(unread)?;
             // Nothing else keeps a second process from creating the same bdevs on the same devices.
-            file.try_lock()
-                .map_err(|_| format!("another process uses the bdevs of {path}: stop that first"))?;
+            // One that was just killed may still hold the lock.
+            let end = std::time::Instant::now() + CLOSING;
+            while file.try_lock().is_err() {
+                if std::time::Instant::now() > end {
+                    return Err(format!(
+                        "another process uses the bdevs of {path}: stop that first"
+                    ));
+                }
+                std::thread::sleep(CLOSING / 100);
+            }
             HAS_WORKED.get_or_init(|| {
                 std::mem::forget(file);
                 let (answer, result) = mpsc::channel();
