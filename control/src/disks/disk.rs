@@ -264,7 +264,7 @@ pub(crate) fn file_path(spec: &DiskSpec) -> Option<&PathBuf> {
 ///
 /// # Errors
 /// If the working directory is not known.
-pub fn absolute_path(path: &Path) -> std::io::Result<PathBuf> {
+pub(crate) fn absolute_path(path: &Path) -> std::io::Result<PathBuf> {
     match unibody_dataplane::disk::driver::device_name(path) {
         Some(_) => Ok(path.to_path_buf()),
         None => std::path::absolute(path),

@@ -26,7 +26,7 @@ mod signatures;
 pub(crate) mod standing;
 
 pub(crate) use close::close;
-pub use disk::absolute_path;
+pub(crate) use disk::absolute_path;
 pub(crate) use disk::{NodeDisk, Phase, answer_when_released, file_path, other_copy, same_path};
 pub use error::DiskError;
 pub(crate) use error::OlderCopy;

@@ -48,9 +48,7 @@ use crate::state::{Applied, Command, Disk, NodeId, Refused, Replica, ReplicaStat
 use crate::text::chain;
 use shut_down::SHUTDOWN_TIMEOUT;
 
-pub use crate::disks::{
-    DiskError, absolute_path, check_disk, format_disk, format_with_progress, space_warning,
-};
+pub use crate::disks::{DiskError, check_disk, format_disk, format_with_progress, space_warning};
 pub use crate::error::NodeError;
 
 /// Interval of the agent's periodic work.

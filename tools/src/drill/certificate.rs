@@ -431,7 +431,7 @@ impl Certificate {
             );
         } else {
             let limit = if plan.kind == Kind::Disk { 10.0 } else { 15.0 };
-            let is_short = Some(pause < limit);
+            let is_short = pause < limit;
             let exposure = format!(
                 "{:.1} GiB-seconds with one copy",
                 self.exposure_byte_seconds / f64::from(1 << 30)
@@ -444,7 +444,7 @@ impl Certificate {
                     "longest pause",
                     plan.judges_times,
                     (
-                        is_short.filter(|&is_short| !is_short || self.is_restored),
+                        (!is_short || self.is_restored).then_some(is_short),
                         format!("{pause:.2} s, of {limit} allowed"),
                     ),
                 ),

@@ -52,19 +52,24 @@ fn assert_within(ours: &Value, theirs: &Value, path: &str) {
     }
 }
 
+/// Runs the file `job.fio`, and returns the report.
+fn run_job(place: &Place, socket: &str) -> Value {
+    serde_json::from_str(&runs(&[
+        "bench",
+        socket,
+        "--job",
+        &place.str("job.fio"),
+        "--json",
+    ]))
+    .unwrap()
+}
+
 #[test]
 fn a_job_file_gives_the_jobs_and_amounts_that_fio_gives() {
     let place = Place::new();
     let (_node, socket) = node(&place, &[]);
     std::fs::write(place.path("job.fio"), FILE).unwrap();
-    let ours: Value = serde_json::from_str(&runs(&[
-        "bench",
-        &socket,
-        "--job",
-        &place.str("job.fio"),
-        "--json",
-    ]))
-    .unwrap();
+    let ours = run_job(&place, &socket);
     // fio would add a pass that reads back what it wrote.
     std::fs::write(
         place.path("plain.fio"),
@@ -138,14 +143,7 @@ fn at_a_fixed_rate_latency_counts_from_when_a_request_was_due() {
         "[a]\nrw=write\nsize=200k\nrate_iops=1000\n",
     )
     .unwrap();
-    let report: Value = serde_json::from_str(&runs(&[
-        "bench",
-        &socket,
-        "--job",
-        &place.str("job.fio"),
-        "--json",
-    ]))
-    .unwrap();
+    let report = run_job(&place, &socket);
     assert!(
         report["jobs"][0]["write"]["clat_ns"]["max"].as_u64() >= Some(950_000_000),
         "{report}"
