@@ -69,6 +69,7 @@ impl Package<'_> {
         let said = run(Command::new(&program).arg("--version"))?;
         let version = said
             .strip_prefix("unibody ")
+            .and_then(|rest| rest.split_whitespace().next())
             .context("the program is not unibody")?;
         // In Debian a tilde sorts a pre-release before its release.
         let version = format!("{}-{}", version.replace('-', "~"), self.revision);
