@@ -2,6 +2,7 @@
 
 use super::Mirror;
 use super::agenda::Agenda;
+use super::piece::Stage;
 use super::set::ChunkSet;
 use super::tally::Tally;
 
@@ -74,6 +75,13 @@ impl Mirror {
             }
         }
         assert_eq!(tally, self.tally);
+        for p in (0..self.pieces.len()).filter(|&p| self.flushes.pieces() > 0 && self.pieces.is_used(p)) {
+            let piece = &self.pieces[p];
+            assert!(
+                piece.stage != Stage::Flushing || self.disks[usize::from(piece.flush_disk)].flushing,
+                "a write waits for a flush that was not sent: {piece:?}"
+            );
+        }
         let paced = self
             .tasks
             .iter()

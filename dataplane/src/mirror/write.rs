@@ -143,6 +143,10 @@ impl Mirror {
             let want = self.flushes.seq();
             // The disk may already have flushed the write while the piece waited for a replica that is now dropped.
             if !self.disks[usize::from(disk)].is_flushed(want) {
+                if self.chunks[c as usize].readable() == 0 {
+                    // The replica was lost after it answered. It can not be flushed, so the write waits for its return.
+                    return self.unwritten(p);
+                }
                 let piece = &mut self.pieces[p];
                 (piece.stage, piece.want, piece.flush_disk) = (Stage::Flushing, want, disk);
                 self.flushes.add_piece(p);
