@@ -8,10 +8,9 @@
 //! was equal on all replicas at some moment. That is one state of the whole volume only if no guest writes meanwhile.
 
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, REGIONS_PER_CHUNK};
-use crate::replica::{Request, Span};
+use crate::replica::{ExtentDigest, Request, Span};
 
 use super::chunk::slots;
-use super::plan::agree;
 use super::requests::Step;
 use super::task::{Stage, Work};
 use super::{Effect, HashPass, Mirror};
@@ -35,6 +34,16 @@ impl Hashing {
 
 fn xor(sum: &mut [u8; 32], hash: &[u8; 32]) {
     sum.iter_mut().zip(hash).for_each(|(sum, byte)| *sum ^= byte);
+}
+
+/// Whether the replicas have the same lost blocks, and no bad one. The hashes take both for zeros. The rest of the
+/// records may differ: a trimmed block reads like one that was never written.
+fn lack_the_same<'a>(mut replicas: impl Iterator<Item = &'a [ExtentDigest; EXTENTS_PER_REGION]>) -> bool {
+    let mut first = None;
+    replicas.all(|extents| {
+        let lost = extents.each_ref().map(|extent| extent.image.lost);
+        extents.iter().all(|extent| extent.bad == 0) && *first.get_or_insert(lost) == lost
+    })
 }
 
 impl Mirror {
@@ -165,7 +174,7 @@ impl Mirror {
         let first = task.hashes[task.members.trailing_zeros() as usize];
         let differs = task.surprised
             || slots(task.members).any(|slot| task.hashes[usize::from(slot)] != first)
-            || !agree(task.digests.iter().flatten().map(|digest| &**digest));
+            || !lack_the_same(task.digests.iter().flatten().map(|digest| &**digest));
         task.stage = Stage::Idle;
         if let Some(Hashing { pass, .. }) = &mut self.hashing {
             pass.regions_left -= 1;
