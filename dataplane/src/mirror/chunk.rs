@@ -179,8 +179,6 @@ pub(super) struct Chunk {
     /// Regions to be verified, and regions to be compared in the background.
     pub(super) check: u64,
     pub(super) compare: u64,
-    /// The disk of every in-sync replica was reopened since it was last trusted, so raw device content may be adopted.
-    pub(super) rebooted: bool,
     /// Regions that were given up, among those that this owner has compared.
     pub(super) given_up: u64,
     /// Number of pieces that are in flight or have outstanding requests.

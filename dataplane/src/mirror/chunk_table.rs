@@ -1,7 +1,6 @@
 //! The loaded chunks by number. `load` explains which chunks are loaded.
 
 use super::chunk::Chunk;
-use super::set::ChunkSet;
 use super::slab::{NIL, Slab};
 
 /// The table of loaded chunks. Test builds count every access.
@@ -13,8 +12,6 @@ pub(super) struct Chunks {
     /// The chunk number at each index of `loaded`, and the index that `next_loaded` visits next.
     numbers: Vec<u32>,
     next: u32,
-    /// `Chunk::rebooted` of the chunks that are not loaded.
-    pub(super) rebooted: ChunkSet,
     #[cfg(test)]
     pub(super) looks: std::cell::Cell<u64>,
 }
@@ -50,14 +47,10 @@ impl Chunks {
         self.loaded[place] = chunk;
         self.numbers.resize(self.loaded.len() as usize, NIL);
         (self.numbers[place as usize], self.places[c as usize]) = (c, place);
-        self.rebooted.remove(c);
     }
 
     pub(super) fn unload(&mut self, c: u32) {
         let place = std::mem::replace(&mut self.places[c as usize], NIL);
-        if self.loaded[place].rebooted {
-            self.rebooted.insert(c);
-        }
         self.loaded.give(place);
     }
 

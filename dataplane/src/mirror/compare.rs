@@ -16,7 +16,6 @@ const PASSES_MAX: u8 = 5;
 impl Mirror {
     pub(super) fn plan_region(&mut self, t: usize, out: &mut Vec<Effect>) {
         let c = self.tasks[t].chunk;
-        let rebooted = self.chunks[c as usize].rebooted;
         let task = &mut self.tasks[t];
         if task.given_up == 0 && agree(task.digests.iter().flatten().map(|digest| &**digest)) {
             return self.finish_region(t, out);
@@ -28,9 +27,7 @@ impl Mirror {
             n += 1;
         }
         let terms = Terms {
-            adopt: rebooted
-                && task.suspect & task.in_sync == 0
-                && task.in_doubt & task.in_sync == task.in_sync,
+            adopt: task.suspect & task.in_sync == 0 && task.in_doubt & task.in_sync == task.in_sync,
             given_up: task.given_up != 0,
         };
         task.plans.clear();

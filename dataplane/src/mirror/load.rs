@@ -51,7 +51,6 @@ impl Mirror {
         let mut chunk = Chunk {
             ready: !unprepared,
             served: !unprepared,
-            rebooted: self.chunks.rebooted.contains(c),
             compare: if !unprepared && self.compares.chunks.contains(c) {
                 !0
             } else {

@@ -30,7 +30,7 @@ pub(super) struct View<'a> {
 /// Inputs of a plan other than the views.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Terms {
-    /// All replicas rebooted and have the region in doubt: content of a device may be adopted.
+    /// All in-sync replicas have the region in doubt: content of a device may be adopted.
     pub(super) adopt: bool,
     /// The region was given up: a block of zeros may be one that was lost.
     pub(super) given_up: bool,

@@ -134,7 +134,6 @@ impl Mirror {
         let served = self.chunks[c as usize].served;
         let fresh = self.is_fresh(c);
         let mut unflushed = false;
-        let mut rebooted = true;
         let mut same = true;
         for i in 0..SLOTS_MAX {
             let slot = &mut self.chunks[c as usize].slots[i];
@@ -160,7 +159,6 @@ impl Mirror {
             // Report lost content like a power loss: a guest that outlived the previous owner relies on its
             // acknowledged writes.
             self.power_lost |= slot.begins_lost;
-            rebooted &= slot.boot != disk.boot;
             same &= slot.boot == disk.boot;
             (slot.boot, slot.power, slot.lost) = (disk.boot, disk.power, ReplicaFault::No);
         }
@@ -173,7 +171,6 @@ impl Mirror {
         if served && same {
             return;
         }
-        chunk.rebooted = rebooted;
         chunk.ready = false;
         self.flushes.keep_stable();
         if !fresh {
