@@ -101,7 +101,8 @@ pub struct ExtentDigest {
     pub bad: BlockMask,
     /// Checksums of what the device really returned for the blocks in `bad`; `unreadable` ones have none.
     pub found: Crcs,
-    /// Blocks in `bad` that the device could not read at all, or of which nothing is known.
+    /// Blocks in `bad` that the device could not read at all, of which nothing is known, or that have rotted in a
+    /// region that is in doubt without a crash.
     pub unreadable: BlockMask,
 }
 

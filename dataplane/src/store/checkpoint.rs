@@ -389,8 +389,11 @@ impl Store {
             if chunk.newest <= stable || planted::on(Bug::CleanAboveStable) {
                 chunk.entry.dirty = 0;
                 chunk.marked = 0;
-                self.tables.recount(place as u32);
             }
+            // The next opening finds these regions as this one did.
+            chunk.entry.dirty |= chunk.untorn & chunk.entry.in_doubt;
+            chunk.entry.in_doubt &= !chunk.untorn;
+            self.tables.recount(place as u32);
         }
         // Free slots are durably zero then, too.
         self.windows.withdraw();

@@ -4,7 +4,7 @@
 //! A digest is not ordered with other operations: the owner locks the range if it needs a stable result.
 
 use super::ops::Step;
-use super::tables::{ABSENT, EMPTY};
+use super::tables::{ABSENT, Chunk, EMPTY};
 use super::{Effect, Failure, Kind, Store, token};
 use crate::disk::{Completion, Io};
 use crate::ids::{BLOCK, EXTENTS_PER_REGION, mask_runs};
@@ -135,8 +135,14 @@ impl Store {
             self.refuse(i, Status::NoChunk, out);
             return;
         }
-        let extents = self.ops[i].digest.take().expect("the digest should be allocated");
-        let entry = &self.tables.chunks[self.ops[i].place as usize].entry;
+        let mut extents = self.ops[i].digest.take().expect("the digest should be allocated");
+        let Chunk { entry, untorn, .. } = &self.tables.chunks[self.ops[i].place as usize];
+        if (untorn & entry.in_doubt) >> region & 1 == 1 {
+            // A bad block has rotted here. An owner would take it for a torn write, and adopt it.
+            for extent in extents.iter_mut() {
+                (extent.unreadable, extent.found) = (extent.bad, Default::default());
+            }
+        }
         let reply = Reply::Digest {
             in_doubt: self.ops[i].in_doubt,
             given_up: entry.given_up >> region & 1 == 1,

@@ -289,6 +289,9 @@ impl Store {
                 entry.extents = found;
                 (entry.suspect, entry.in_doubt) = (u64::MAX, u64::MAX);
             }
+            if loaded.header.clean && age == Age::Current {
+                chunk.untorn = entry.dirty & !entry.in_doubt;
+            }
             entry.in_doubt |= entry.dirty;
             entry.dirty = 0;
             if age == Age::Accepted {

@@ -34,6 +34,8 @@ pub(super) struct Chunk {
     counted: Totals,
     /// Regions whose dirty mark is durable: writes may go there.
     pub(super) marked: u64,
+    /// Regions that are in doubt only because they were dirty at an orderly close. No write to them was torn.
+    pub(super) untorn: u64,
     /// Extents marked [`EMPTY`].
     pub(super) empties: u32,
     /// The last dirty mark is written once the journal is complete up to this sequence.

@@ -252,3 +252,40 @@ fn either_damaged_superblock_is_repaired() {
         assert_eq!(found, []);
     }
 }
+
+#[test]
+fn only_a_crash_makes_a_bad_block_one_that_may_be_adopted() {
+    for (closes, crash) in [(1, false), (3, false), (1, true), (3, true)] {
+        let mut rig = holding(1);
+        // The write is above the stable version, so its region stays dirty.
+        let write = rig.stamped(0, span(chunk(0, 1), 0, 0, 1), 2);
+        assert_eq!(rig.ask(header(2, 1), write), Reply::Done);
+        rig.ask(header(2, 1), Request::Flush);
+        if crash {
+            rig = Rig::open(rig.crash(&mut Rng(1)), 3).0;
+        }
+        for boot in 0..closes {
+            rig.close();
+            rig = Rig::open(rig.disk, 4 + boot).0;
+        }
+        let at = rig.store.layout.block_at(0, 0) as usize;
+        rig.disk.live[at + 100] ^= 1;
+        rig.ask(header(3, 0), Request::Seal);
+        let digest = Request::Digest {
+            chunk: chunk(0, 1),
+            region: 0,
+            verify: false,
+        };
+        let Reply::Digest {
+            in_doubt, extents, ..
+        } = rig.ask(header(3, 0), digest)
+        else {
+            panic!("no digest");
+        };
+        assert_eq!(
+            (in_doubt, extents[0].bad, extents[0].unreadable),
+            (true, 1, u16::from(!crash)),
+            "{closes} closes, crash: {crash}"
+        );
+    }
+}
