@@ -66,6 +66,14 @@ const REGRESSIONS: &[(u64, &str)] = &[
         68118,
         "an owner gave up writes that only a replica had whose promotion it had not learned of yet",
     ),
+    (
+        56790,
+        "a torn block was recorded as lost, because a replica that had not crashed was dropped before the comparison",
+    ),
+    (
+        75781,
+        "a bug of the simulator: it destroyed a node while a flush of the only other replica was about to fail",
+    ),
 ];
 
 /// Faults and rare events that the default run must reach.

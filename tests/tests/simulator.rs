@@ -65,6 +65,18 @@ const REGRESSIONS: &[(u64, &str)] = &[
         29501,
         "a bug of the oracle: it expected an unflushed write to survive a power loss although a second replica was being promoted",
     ),
+    (
+        48175,
+        "a rotten block was adopted in a region that an orderly stop had left dirty",
+    ),
+    (
+        60253,
+        "the hash pass called replicas different because only one recorded that its holes were trimmed",
+    ),
+    (
+        61508,
+        "writes waited for ever for a flush of their only replica, which had been away when the flush was due",
+    ),
 ];
 
 /// Faults and rare events that the default run must reach.

@@ -246,7 +246,7 @@ impl Cluster {
     }
 
     /// Whether the cluster can do without the disks `lost`. Every chunk must have another in-sync replica that is online, and
-    /// all nodes must agree on that. No disk may be slow: it could be given up soon, which would be a second loss at the same
+    /// all nodes must agree on that. No disk may be slow or about to fail: it could be given up soon, which would be a second loss at the same
     /// time.
     pub(super) fn can_lose(&self, lost: &[usize]) -> bool {
         let settled = self.owners.values().all(|owner| {

@@ -35,7 +35,11 @@ impl Cluster {
         }
         self.left = 0;
         // Wait until the disks of a destroyed node have been declared lost.
+        let until = self.now + HEAL_MS * 1000;
         while self.loss_pending {
+            if self.now > until {
+                return Err(self.unhealed());
+            }
             self.step()?;
         }
         self.heal()?;

@@ -106,6 +106,9 @@ impl Cluster {
         };
         if let Some((name, _)) = mishap {
             self.count(name);
+            // The disk may be given up when this I/O ends.
+            let entry = &mut self.drives[drive];
+            entry.slow_until = entry.slow_until.max(self.now + delay);
         }
         let mishap = mishap.map(|(_, mishap)| mishap);
         let serial = self.drives[drive]

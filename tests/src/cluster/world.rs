@@ -164,7 +164,7 @@ pub(super) struct Drive {
     /// Its store has stopped after an error, or was closed.
     pub(super) failed: bool,
     pub(super) batched: bool,
-    /// An I/O takes until this time, unless the disk is given up before.
+    /// An I/O that is slow or fails takes until this time, unless the disk is given up before.
     pub(super) slow_until: u64,
     /// It completes no I/O until this time.
     pub(super) stuck_until: u64,
