@@ -99,7 +99,7 @@ pub struct ExtentDigest {
     /// Valid blocks that were read and did not match their checksum (only a verifying digest reads them), or whose
     /// state is unknown because the disk is suspect.
     pub bad: BlockMask,
-    /// Checksums of what the device really returned for the blocks in `bad`; `unreadable` ones have none.
+    /// Checksums of what the device really returned for the blocks in `bad`; zero if it returned nothing.
     pub found: Crcs,
     /// Blocks in `bad` that the device could not read at all, of which nothing is known, or that have rotted in a
     /// region that is in doubt without a crash.

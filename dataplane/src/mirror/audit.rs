@@ -75,13 +75,18 @@ impl Mirror {
             }
         }
         assert_eq!(tally, self.tally);
-        for p in (0..self.pieces.len()).filter(|&p| self.flushes.pieces() > 0 && self.pieces.is_used(p)) {
+        let mut flushing = 0;
+        for p in (0..self.pieces.len()).filter(|&p| self.pieces.is_used(p)) {
             let piece = &self.pieces[p];
-            assert!(
-                piece.stage != Stage::Flushing || self.disks[usize::from(piece.flush_disk)].flushing,
-                "a write waits for a flush that was not sent: {piece:?}"
-            );
+            if piece.stage == Stage::Flushing {
+                flushing += 1;
+                assert!(
+                    self.disks[usize::from(piece.flush_disk)].flushing,
+                    "a write waits for a flush that was not sent: {piece:?}"
+                );
+            }
         }
+        assert_eq!(flushing, self.flushes.pieces());
         let paced = self
             .tasks
             .iter()

@@ -188,3 +188,23 @@ impl Mirror {
         self.unlock(t);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lost_and_bad_blocks_make_replicas_differ_and_trimmed_ones_do_not() {
+        let plain = [ExtentDigest::default(); EXTENTS_PER_REGION];
+        let (mut trimmed, mut lost, mut bad) = (plain, plain, plain);
+        (trimmed[3].image.zero, lost[3].image.lost, bad[3].bad) = (1, 1, 1);
+        for (a, b, same) in [
+            (plain, trimmed, true),
+            (lost, lost, true),
+            (plain, lost, false),
+            (bad, bad, false),
+        ] {
+            assert_eq!(lack_the_same([&a, &b].into_iter()), same);
+        }
+    }
+}

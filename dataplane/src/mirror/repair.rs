@@ -35,7 +35,12 @@ impl Mirror {
         let unreadable = |e: usize| {
             let digests = slots(task.in_sync).filter_map(|slot| task.digests[usize::from(slot)].as_ref());
             digests.fold(0, |blocks, digest| {
-                blocks | digest[e].unreadable & digest[e].image.valid
+                // A block that the device did return has rotted, and will not get better.
+                let returned = (0..).zip(digest[e].found).filter(|&(_, crc)| crc != 0);
+                blocks
+                    | returned.fold(digest[e].unreadable & digest[e].image.valid, |left, (b, _)| {
+                        left & !(1 << b)
+                    })
             })
         };
         let given_up = |plan: &Plan| {

@@ -139,14 +139,14 @@ impl Mirror {
         if let Some(slot) = self.chunks[c as usize].sole()
             && !planted::on(Bug::SoleCopyUnflushed)
         {
+            if self.chunks[c as usize].readable() == 0 {
+                // The replica was lost after it answered, perhaps with the write. It gets the write again on its return.
+                return self.unwritten(p);
+            }
             let disk = self.chunks[c as usize].slots[usize::from(slot)].disk;
             let want = self.flushes.seq();
             // The disk may already have flushed the write while the piece waited for a replica that is now dropped.
             if !self.disks[usize::from(disk)].is_flushed(want) {
-                if self.chunks[c as usize].readable() == 0 {
-                    // The replica was lost after it answered. It can not be flushed, so the write waits for its return.
-                    return self.unwritten(p);
-                }
                 let piece = &mut self.pieces[p];
                 (piece.stage, piece.want, piece.flush_disk) = (Stage::Flushing, want, disk);
                 self.flushes.add_piece(p);

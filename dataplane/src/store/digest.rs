@@ -137,11 +137,11 @@ impl Store {
         }
         let mut extents = self.ops[i].digest.take().expect("the digest should be allocated");
         let Chunk { entry, untorn, .. } = &self.tables.chunks[self.ops[i].place as usize];
-        if (untorn & entry.in_doubt) >> region & 1 == 1 {
+        if self.ops[i].in_doubt && untorn >> region & 1 == 1 {
             // A bad block has rotted here. An owner would take it for a torn write, and adopt it.
-            for extent in extents.iter_mut() {
-                (extent.unreadable, extent.found) = (extent.bad, Default::default());
-            }
+            extents
+                .iter_mut()
+                .for_each(|extent| extent.unreadable = extent.bad);
         }
         let reply = Reply::Digest {
             in_doubt: self.ops[i].in_doubt,

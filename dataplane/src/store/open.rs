@@ -289,9 +289,8 @@ impl Store {
                 entry.extents = found;
                 (entry.suspect, entry.in_doubt) = (u64::MAX, u64::MAX);
             }
-            if loaded.header.clean && age == Age::Current {
-                chunk.untorn = entry.dirty & !entry.in_doubt;
-            }
+            let crashed = if loaded.header.clean { 0 } else { entry.dirty };
+            let may_be_torn = entry.in_doubt | crashed;
             entry.in_doubt |= entry.dirty;
             entry.dirty = 0;
             if age == Age::Accepted {
@@ -305,6 +304,7 @@ impl Store {
                 // The replica was in sync then, and may have missed many writes since.
                 entry.standing = Some(0);
             }
+            chunk.untorn = entry.in_doubt & !(may_be_torn | entry.suspect);
             dropping += usize::from(entry.state == ChunkState::Dropping);
             report.chunks += 1;
             report.in_doubt_regions += u64::from(entry.in_doubt.count_ones());

@@ -34,7 +34,8 @@ pub(super) struct Chunk {
     counted: Totals,
     /// Regions whose dirty mark is durable: writes may go there.
     pub(super) marked: u64,
-    /// Regions that are in doubt only because they were dirty at an orderly close. No write to them was torn.
+    /// Regions that the opening put in doubt although no write to them was torn: they were dirty at an orderly close, or
+    /// clean on an older copy that was accepted.
     pub(super) untorn: u64,
     /// Extents marked [`EMPTY`].
     pub(super) empties: u32,

@@ -201,3 +201,22 @@ fn a_replica_that_was_not_in_sync_in_an_accepted_copy_is_suspect() {
         assert_eq!(opened.unwrap().1.suspect, is_behind);
     }
 }
+
+#[test]
+fn rot_in_an_accepted_copy_is_not_offered_for_adoption() {
+    let mut images = images(2);
+    let (newest, (image, found)) = (images[1].1, &mut images[0]);
+    let layout = Layout::plan(0x1234_5678, 6 << 20, Some(64 << 10)).unwrap();
+    image[layout.block_at(0, 0) as usize + 100] ^= 1;
+    let (mut rig, _) = Rig::open_as(SimDisk::holding(image), &known(newest, Some(*found)));
+    rig.ask(header(3, 0), Request::Seal);
+    let digest = Request::Digest {
+        chunk: chunk(0, 1),
+        region: 0,
+        verify: false,
+    };
+    let Reply::Digest { suspect, extents, .. } = rig.ask(header(3, 0), digest) else {
+        panic!("no digest");
+    };
+    assert_eq!((suspect, extents[0].bad, extents[0].unreadable), (false, 1, 1));
+}
