@@ -4,6 +4,7 @@
 //! both are affected alike if the machine becomes slower or faster. `benches/README.md` says what each figure means.
 
 mod devices;
+mod driver;
 mod servers;
 mod spdk;
 
@@ -11,9 +12,11 @@ use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::Parser;
+use rustix::thread::{CpuSet, sched_setaffinity};
 use serde_json::{Value, json};
 
 use servers::{Contender, Place};
@@ -306,6 +309,9 @@ fn run_once(args: &Args, row: &Row, contender: &Contender) -> Result<f64> {
         return row.measure.read_from(&report, row.rw);
     }
     let server = servers::start(args, contender)?;
+    if let Spdk(_) = row.peer {
+        return drive(args, row, server.socket());
+    }
     let sockets = [server.socket().to_path_buf()];
     load(args, &sockets, &["--fill", "--bs", "128K", "--size", "512M"])?;
     let flags = [
@@ -325,6 +331,25 @@ fn run_once(args: &Args, row: &Row, contender: &Contender) -> Result<f64> {
         _ => load(args, &sockets, &flags)?,
     };
     row.measure.read_from(&report, row.rw)
+}
+
+/// Fills the range and measures IOPS with our own driver, on core 1.
+fn drive(args: &Args, row: &Row, socket: &Path) -> Result<f64> {
+    let load = driver::Load {
+        write: row.rw.ends_with("write"),
+        random: row.rw.starts_with("rand"),
+        bytes: row.bs.trim_end_matches('K').parse::<usize>()? << 10,
+        depth: row.depth.parse()?,
+    };
+    let measure = || {
+        let mut core = CpuSet::new();
+        core.set(1);
+        sched_setaffinity(None, &core)?;
+        let mut driver = driver::Driver::connect(socket)?;
+        driver.fill()?;
+        driver.run(load, u64::MAX, Duration::from_secs_f64(args.seconds))
+    };
+    std::thread::scope(|scope| scope.spawn(measure).join()).expect("the driver does not panic")
 }
 
 /// The median, and the text "median [min - max]". Sorts the values.

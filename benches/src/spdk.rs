@@ -55,22 +55,18 @@ pub(crate) fn start(bdev: Bdev, dir: &Path) -> Result<Server> {
         json!({ "ctrlr": "socket", "dev_name": "b" }),
     )];
     std::fs::write(dir.join("config.json"), config(&bdevs, &vhost))?;
-    let memory = std::fs::read_to_string("/proc/meminfo")?;
-    let free = memory
-        .lines()
-        .find_map(|line| line.strip_prefix("HugePages_Free:")?.trim().parse::<u64>().ok());
     let mut command = Command::new(program().context("SPDK_TARGET is not set")?);
     command.args([
         "-m",
         "1",
         "-s",
-        "1536",
+        "2560",
         "--no-pci",
         "--disable-cpumask-locks",
         "-c",
         "config.json",
     ]);
-    command.args(if free >= Some(768) {
+    command.args(if crate::driver::huge_pages() >= 1280 {
         ["--huge-unlink"]
     } else {
         ["--no-huge"]
