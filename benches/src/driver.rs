@@ -48,6 +48,8 @@ pub(crate) struct Driver {
     kick: EventFd,
     offered: u16,
     answered: u16,
+    /// The state of the generator of addresses (xorshift).
+    random: u64,
 }
 
 /// Memory in huge pages if there are some, as a VM's would be.
@@ -59,7 +61,11 @@ fn memory() -> Result<(File, MmapRegion)> {
         anyhow::Ok((file, region))
     };
     let free = huge_pages() >= (MEMORY >> 21) as u64;
-    map(if free { MemfdFlags::HUGETLB } else { MemfdFlags::empty() })
+    map(if free {
+        MemfdFlags::HUGETLB
+    } else {
+        MemfdFlags::empty()
+    })
 }
 
 /// The number of free huge pages.
@@ -113,6 +119,7 @@ impl Driver {
             kick,
             offered: 0,
             answered: 0,
+            random: 0x9e37_79b9_7f4a_7c15,
         })
     }
 
@@ -135,7 +142,7 @@ impl Driver {
         );
         let guest = self.memory.as_volatile_slice();
         let mut free: Vec<u16> = (0..load.depth).collect();
-        let (start, mut sent, mut random) = (Instant::now(), 0, 0x9e37_79b9_7f4a_7c15u64);
+        let (start, mut sent, mut random) = (Instant::now(), 0, self.random);
         let (mut heard, mut turns) = ((0, start), 0u32);
         while sent < most || free.len() < usize::from(load.depth) {
             let before = sent;
@@ -179,6 +186,7 @@ impl Driver {
                 }
             }
         }
+        self.random = random;
         Ok(sent as f64 / start.elapsed().as_secs_f64())
     }
 }

@@ -234,6 +234,16 @@ pub unsafe fn gather_streaming(from: Payload, len: usize, to: *mut u8) {
 /// As [`copy`].
 #[inline]
 unsafe fn stream(from: *const u8, to: *mut u8, len: usize) {
+    // Only the Xeons of the Skylake family have the one feature without the other. One of their cores streams more slowly
+    // than it fetches the target ahead.
+    #[cfg(target_arch = "x86_64")]
+    if len > BLOCK
+        && std::arch::is_x86_feature_detected!("avx512f")
+        && !std::arch::is_x86_feature_detected!("vpclmulqdq")
+    {
+        // SAFETY: the caller's obligations.
+        return unsafe { copy_fetching(from, to, len) };
+    }
     #[cfg(target_arch = "x86_64")]
     if len > 0
         && len.is_multiple_of(128)
@@ -245,6 +255,23 @@ unsafe fn stream(from: *const u8, to: *mut u8, len: usize) {
     }
     // SAFETY: the caller's obligations.
     unsafe { copy(from, to, len) }
+}
+
+/// Copies with plain stores, and fetches the target's cache lines ahead of them.
+///
+/// # Safety
+/// As [`copy`].
+#[cfg(target_arch = "x86_64")]
+unsafe fn copy_fetching(from: *const u8, to: *mut u8, len: usize) {
+    const STEP: usize = 512;
+    const AHEAD: usize = 1024;
+    for at in (0..len).step_by(STEP) {
+        for line in (at + AHEAD..len.min(at + AHEAD + STEP)).step_by(64) {
+            crate::memory::prefetch::<true>(to.wrapping_add(line));
+        }
+        // SAFETY: a part of the caller's ranges.
+        unsafe { copy(from.add(at), to.add(at), STEP.min(len - at)) };
+    }
 }
 
 /// Orders this thread's earlier [`gather_streaming`] stores before its later stores, as seen by all threads.

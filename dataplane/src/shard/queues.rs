@@ -17,6 +17,9 @@ use super::Shard;
 const QUEUE_SPIN_MS: u64 = 5;
 /// Most requests taken from one queue in a turn, so that none starves the others.
 const TAKE_MAX: usize = 64;
+/// The same for a volume that stores data: the writes whose records fill one journal block. Their buffers and states also
+/// stay in the processor's cache until they end.
+const STORED_TAKE_MAX: usize = crate::store::RECORDS_PER_JOURNAL_BLOCK;
 
 /// The tag of the reactor's own wake flag.
 pub(super) fn wake_tag() -> Tag {
@@ -337,11 +340,12 @@ impl Shard {
 
     /// How many requests of a volume can be taken now.
     fn room(&self, volume: VolumeIndex) -> usize {
-        let names = self
-            .volumes
-            .get(volume)
-            .map_or(usize::MAX, |volume| volume.names.room());
-        self.ops.room().min(names).min(TAKE_MAX)
+        let most = match self.volumes.get(volume) {
+            Some(volume) if !volume.null => volume.names.room().min(STORED_TAKE_MAX),
+            Some(volume) => volume.names.room().min(TAKE_MAX),
+            None => TAKE_MAX,
+        };
+        self.ops.room().min(most)
     }
 
     /// Whether the volume stores data. False for a serving volume with only null disks: its reads and writes complete

@@ -10,6 +10,8 @@ use crate::ids::BLOCK;
 pub const JOURNAL_HEADER: usize = 128;
 /// Bytes of the longest entry.
 pub const ENTRY_MAX: usize = ENTRY_HEADER + RECORD;
+/// Changes of records that fill a journal block.
+pub(crate) const RECORDS_PER_JOURNAL_BLOCK: usize = (BLOCK - JOURNAL_HEADER) / ENTRY_MAX;
 
 const ENTRY_HEADER: usize = 16;
 const JOURNAL_MAGIC: u64 = u64::from_le_bytes(*b"UniBodyJ");

@@ -83,6 +83,7 @@ use crate::memory::{Arena, prefetch};
 use crate::replica::{Header, Reply, Request, Status};
 
 pub use check::{CheckReport, Finding, Verdict, check};
+pub(crate) use entries::RECORDS_PER_JOURNAL_BLOCK;
 pub use format::{FormatError, FormatOptions};
 pub use open::{OpenError, OpenOptions, OpenReport};
 pub use position::Position;
