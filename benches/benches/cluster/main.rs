@@ -1,12 +1,13 @@
-//! Compares a three-node cluster on loopback with the minimum cost of the same network and disk work, and with Ceph if that is
-//! installed. Measures the latency of writes, and the requests per CPU-second of all daemons.
+//! Compares a three-node cluster on loopback with the minimum cost of the same network and disk work, and with Ceph and Vitastor if
+//! they are there. Measures the latency of writes, and the requests per CPU-second of all daemons.
 //!
-//! Both clusters keep two copies of all data, on files on tmpfs. `--quick` only shows that the benchmark works; its figures
+//! All clusters keep two copies of all data, on files on tmpfs. `--quick` only shows that the benchmark works; its figures
 //! are not meaningful. `benches/README.md` says what the figures mean.
 
 mod ceph;
 mod control;
 mod unibody;
+mod vitastor;
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -153,17 +154,52 @@ fn median_and_range(mut runs: Vec<f64>) -> (f64, String) {
     (median, text)
 }
 
+/// Another cluster, and our targets beside it: for IOPS, and for requests per CPU-second of writes and of reads at depth 32.
+struct Peer {
+    name: &'static str,
+    cluster: Box<dyn Contender>,
+    targets: [&'static str; 3],
+}
+
+/// Starts or finds the other clusters, and says which are missing.
+fn peers(dir: &Path) -> Vec<Peer> {
+    let mut peers = Vec::new();
+    let mut add = |name, cluster, targets| {
+        peers.push(Peer {
+            name,
+            cluster,
+            targets,
+        })
+    };
+    match ceph::Ceph::start(dir) {
+        Some(ceph) => add("Ceph", Box::new(ceph) as Box<dyn Contender>, ["", "30", "15"]),
+        None => println!(
+            "No comparison with Ceph: it needs ceph-mon, ceph-mgr, ceph-osd, and fio with the engine rbd\n"
+        ),
+    }
+    match vitastor::Vitastor::find() {
+        Some(vitastor) => add("Vitastor", Box::new(vitastor), ["2", "5", "5"]),
+        None => println!("No comparison with Vitastor: VITASTOR_CONF is not set\n"),
+    }
+    peers
+}
+
+/// Prints our figure beside that of a peer.
+fn print_row(work: &str, unit: &str, ours: Vec<f64>, peer: Option<(&str, Vec<f64>, &str)>) {
+    let (median, text) = median_and_range(ours);
+    let rest = peer.map_or("| |".into(), |(name, runs, target)| {
+        let (theirs, text) = median_and_range(runs);
+        format!("{text} ({name}) | {:.2} | {target}", median / theirs)
+    });
+    println!("| {work} | {unit} | {text} | {rest} |");
+}
+
 fn main() {
     let quick = std::env::args().any(|arg| arg == "--quick");
     let (runs, seconds, count) = if quick { (1, 1.0, 5_000) } else { (5, 4.0, 50_000) };
     let dir = tempfile::tempdir_in("/dev/shm").expect("/dev/shm should be writable");
     let mut ours = unibody::Nodes::start(dir.path());
-    let mut ceph = ceph::Ceph::start(dir.path());
-    if ceph.is_none() {
-        println!(
-            "Ceph is not installed, so there is no comparison with it (it needs ceph-mon, ceph-mgr, ceph-osd, and fio with the engine rbd)\n"
-        );
-    }
+    let mut peers = peers(dir.path());
     let (mut floor_one_core, mut floor_two_cores, mut latency) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..runs {
         let write = device_write(dir.path(), count);
@@ -189,42 +225,53 @@ fn main() {
             latency_us / floor_us
         );
     }
-    for (rw, depth, target) in [
-        ("randwrite", 1, ""),
-        ("randread", 1, ""),
-        ("randwrite", 32, "30"),
-        ("randread", 32, "15"),
+    for (rw, depth) in [
+        ("randwrite", 1),
+        ("randread", 1),
+        ("randwrite", 32),
+        ("randread", 32),
     ] {
         let work = Work { rw, depth, seconds };
-        let (mut our_runs, mut ceph_runs) = (Vec::new(), Vec::new());
+        let (mut our_runs, mut peer_runs) = (Vec::new(), vec![Vec::new(); peers.len()]);
         for _ in 0..runs {
             our_runs.push(ours.run(work));
-            ceph_runs.extend(ceph.as_mut().map(|ceph| ceph.run(work)));
+            for (peer, runs) in peers.iter_mut().zip(&mut peer_runs) {
+                runs.push(peer.cluster.run(work));
+            }
         }
-        let row = |unit: &str, field: fn(&Outcome) -> f64, target: &str| {
-            let (median, text) = median_and_range(our_runs.iter().map(field).collect());
-            let (peer, ratio) = match ceph_runs.is_empty() {
-                true => (String::new(), String::new()),
-                false => {
-                    let (ceph_median, text) = median_and_range(ceph_runs.iter().map(field).collect());
-                    (format!("{text} (Ceph)"), format!("{:.2}", median / ceph_median))
-                }
-            };
-            println!("| {rw}, depth {depth} | {unit} | {text} | {peer} | {ratio} | {target} |");
+        let rows = |unit: &str, field: fn(&Outcome) -> f64, target: Option<usize>| {
+            let (name, figures) = (format!("{rw}, depth {depth}"), |runs: &[Outcome]| {
+                runs.iter().map(field).collect()
+            });
+            if peers.is_empty() {
+                print_row(&name, unit, figures(&our_runs), None);
+            }
+            for (peer, runs) in peers.iter().zip(&peer_runs) {
+                let target = target.map_or("", |at| peer.targets[at]);
+                print_row(
+                    &name,
+                    unit,
+                    figures(&our_runs),
+                    Some((peer.name, figures(runs), target)),
+                );
+            }
         };
-        row("IOPS", |outcome| outcome.iops, "");
-        row(
+        rows("IOPS", |outcome| outcome.iops, Some(0));
+        let target = (depth == 32).then_some(1 + usize::from(rw == "randread"));
+        rows(
             "requests per CPU-second of all daemons",
             |outcome| outcome.per_cpu_second,
             target,
         );
     }
-    let resident = |daemons: Vec<u32>| resident_mib(&daemons);
-    let our_mib = resident(ours.daemons());
-    let ceph_mib = ceph.as_ref().map(|ceph| resident(ceph.daemons()));
-    let peer = ceph_mib.map_or(String::new(), |mib| format!("{mib:.0} (Ceph)"));
-    let ratio = ceph_mib.map_or(String::new(), |mib| format!("{:.2}", our_mib / mib));
-    println!("| resident memory of all daemons | MiB | {our_mib:.0} | {peer} | {ratio} | at most 0.25 |");
-    drop(ceph);
+    let (work, our_mib) = ("resident memory of all daemons", resident_mib(&ours.daemons()));
+    if peers.is_empty() {
+        print_row(work, "MiB", vec![our_mib], None);
+    }
+    for peer in peers {
+        let theirs = vec![resident_mib(&peer.cluster.daemons())];
+        let target = if peer.name == "Ceph" { "at most 0.25" } else { "" };
+        print_row(work, "MiB", vec![our_mib], Some((peer.name, theirs, target)));
+    }
     control::measure(&mut ours, runs);
 }

@@ -1,0 +1,82 @@
+//! A Vitastor cluster that is running on this machine already. `VITASTOR_CONF` is the path of its configuration. fio is the
+//! client, with the engine `libfio_vitastor.so`, or the one at `VITASTOR_ENGINE`.
+//!
+//! The cluster needs an image with the name [`IMAGE`], which is overwritten. Only the OSDs count as its daemons.
+
+use std::fs;
+use std::process::Command;
+
+use super::unibody::outcome;
+use super::{Contender, Outcome, SPAN, Work, cpu_seconds};
+
+const IMAGE: &str = "unibody-bench";
+
+pub(crate) struct Vitastor {
+    conf: String,
+    engine: String,
+}
+
+impl Vitastor {
+    /// Fills the image. `None` if no cluster is named.
+    pub(crate) fn find() -> Option<Self> {
+        let vitastor = Vitastor {
+            conf: std::env::var("VITASTOR_CONF").ok()?,
+            engine: std::env::var("VITASTOR_ENGINE").unwrap_or("libfio_vitastor.so".into()),
+        };
+        assert!(
+            !vitastor.daemons().is_empty(),
+            "VITASTOR_CONF is set, but no vitastor-osd runs on this machine"
+        );
+        vitastor.fio(&["--rw=write", "--bs=128k", "--iodepth=8", "--end_fsync=1"]);
+        Some(vitastor)
+    }
+
+    fn fio(&self, args: &[&str]) -> String {
+        let output = Command::new("fio")
+            .args([
+                "--name=v",
+                "--thread",
+                "--direct=1",
+                "--cpus_allowed=1",
+                "--output-format=json",
+            ])
+            .arg(format!("--ioengine={}", self.engine))
+            .arg(format!("--conf={}", self.conf))
+            .arg(format!("--image={IMAGE}"))
+            .arg(format!("--size={SPAN}"))
+            .args(args)
+            .output()
+            .expect("fio should be installed");
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            output.status.success(),
+            "fio on Vitastor's image {IMAGE}: {error}"
+        );
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    }
+}
+
+impl Contender for Vitastor {
+    fn run(&mut self, work: Work) -> Outcome {
+        let daemons = self.daemons();
+        let before = cpu_seconds(&daemons);
+        let text = self.fio(&[
+            &format!("--rw={}", work.rw),
+            "--bs=4k",
+            &format!("--iodepth={}", work.depth),
+            &format!("--runtime={}", work.seconds),
+            "--time_based",
+        ]);
+        outcome(&text, work, cpu_seconds(&daemons) - before)
+    }
+
+    fn daemons(&self) -> Vec<u32> {
+        let processes = fs::read_dir("/proc").expect("/proc should be mounted").flatten();
+        let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        // An OSD names its process `osd` and its number, so the program's file tells.
+        pids.filter(|pid| {
+            fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|exe| exe.ends_with("vitastor-osd"))
+        })
+        .collect()
+    }
+}
