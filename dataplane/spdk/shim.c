@@ -79,7 +79,7 @@ static void format_line(int level, const char *file, const int line, const char 
 /* Pins the calling thread to the core. All memory is taken now, and never more. */
 int ub_start(int mebibytes, bool has_huge_pages, const char *core_map, void (*log)(bool, const char *))
 {
-	static char context[] = "--legacy-mem --no-telemetry";
+	static char context[] = "--legacy-mem";
 	struct spdk_env_opts options = { .opts_size = sizeof(options) };
 
 	log_line = log;
