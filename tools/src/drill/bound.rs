@@ -16,6 +16,8 @@ pub(super) struct Rates {
     pub(super) write: BTreeMap<String, f64>,
     pub(super) link: BTreeMap<String, f64>,
     pub(super) node_of: BTreeMap<String, String>,
+    /// Seconds for which each disk was busy during the rebuild. It needs no longer, whatever its rates were before.
+    pub(super) busy: BTreeMap<String, f64>,
 }
 
 /// The part that takes longest.
@@ -50,6 +52,11 @@ pub(super) fn bound(before: &Placement, after: &Placement, rates: &Rates) -> Opt
             }
         }
     }
+    for (disk, &busy) in &rates.busy {
+        seconds
+            .entry(format!("disk {disk}"))
+            .and_modify(|seconds| *seconds = seconds.min(busy));
+    }
     let longest = seconds.into_iter().max_by(|a, b| a.1.total_cmp(&b.1));
     longest.map(|(by, seconds)| Bound { seconds, by })
 }
@@ -76,6 +83,8 @@ mod tests {
         };
         let longest = |rates: &Rates| bound(&before, &after, rates).map(|bound| (bound.seconds, bound.by));
         assert_eq!(longest(&rates), Some((2.5, "disk b".into())));
+        rates.busy = [("a".into(), 9.0), ("b".into(), 1.5)].into();
+        assert_eq!(longest(&rates), Some((2.0, "disk a".into())));
         rates.node_of = ["a", "b"].map(|disk| (disk.into(), disk.into())).into();
         assert_eq!(longest(&rates), Some((4.0, "the link to node b".into())));
         assert_eq!(bound(&before, &before, &rates), None);

@@ -25,21 +25,27 @@ const PROBE: Duration = Duration::from_secs(1);
 /// A load that is less far behind its rate has got over the pause of the failure.
 const CAUGHT_UP: Duration = Duration::from_millis(10);
 
-/// The rate of each disk that has moved its replicas of the volume between two moments, by the time for which it was busy.
-fn disk_rates(placement: &Placement, before: &ClusterStatus, after: &ClusterStatus) -> BTreeMap<String, f64> {
+/// Seconds for which each disk was busy between two moments. Disks that were never busy, as those in memory, are left out.
+fn busy(before: &ClusterStatus, after: &ClusterStatus) -> BTreeMap<String, f64> {
     let busy_us = |status: &ClusterStatus, uuid: &str| {
         let disk = status.disks.iter().find(|disk| disk.disk.uuid == uuid)?;
         disk.disk.counters.get("device_busy_us")
     };
-    let rate = |disk: &DiskSummary| {
+    let seconds = |disk: &DiskSummary| {
         let uuid = &disk.disk.uuid;
-        let bytes = placement.iter().flatten().filter(|other| *other == uuid).count() as u64 * CHUNK;
-        let us = busy_us(after, uuid)?
-            .checked_sub(busy_us(before, uuid)?)
-            .filter(|&us| us > 0 && bytes > 0)?;
-        Some((uuid.clone(), bytes as f64 / us as f64 * 1e6))
+        let us = busy_us(after, uuid)?.checked_sub(busy_us(before, uuid)?)?;
+        (us > 0).then(|| (uuid.clone(), us as f64 / 1e6))
     };
-    after.disks.iter().filter_map(rate).collect()
+    after.disks.iter().filter_map(seconds).collect()
+}
+
+/// The rate of each disk that has moved its replicas of the volume between two moments, by the time for which it was busy.
+fn disk_rates(placement: &Placement, before: &ClusterStatus, after: &ClusterStatus) -> BTreeMap<String, f64> {
+    let rate = |(uuid, seconds): (String, f64)| {
+        let bytes = placement.iter().flatten().filter(|other| **other == uuid).count() as u64 * CHUNK;
+        (bytes > 0).then(|| (uuid, bytes as f64 / seconds))
+    };
+    busy(before, after).into_iter().filter_map(rate).collect()
 }
 
 /// The rate from each other node to this one. This node gets the best of them.
@@ -91,6 +97,7 @@ fn prepare(session: &mut Session) -> Result<(Placement, Rates)> {
             .iter()
             .map(|disk| (disk.disk.uuid.clone(), disk.node.clone()))
             .collect(),
+        busy: BTreeMap::new(),
     };
     Ok((placement, rates))
 }
@@ -130,7 +137,7 @@ fn for_real(session: &Session, demo: &mut Cluster, is_failing: bool) -> Result<(
 }
 
 pub(super) fn run(session: &mut Session, mut demo: Option<&mut Cluster>) -> Result<()> {
-    let (placed, rates) = prepare(session)?;
+    let (placed, mut rates) = prepare(session)?;
     let (kind, disks, back) = (
         session.plan.kind,
         session.plan.new.disks.clone(),
@@ -203,14 +210,20 @@ pub(super) fn run(session: &mut Session, mut demo: Option<&mut Cluster>) -> Resu
     };
     if let Some(away) = back {
         session.pass(away.saturating_sub(Duration::from_secs_f64(session.now() - began)))?;
-        restore(session)?;
-    } else {
-        if session.plan.is_idle {
-            session.set_rate(0);
-            // Pacing counts guests as active for a second.
-            session.pass(Duration::from_millis(1_100))?;
-        }
-        session.set(step(cut, true))?;
+    } else if session.plan.is_idle {
+        session.set_rate(0);
+        // Pacing counts guests as active for a second.
+        session.pass(Duration::from_millis(1_100))?;
+    }
+    // Only the speed of an idle rebuild is judged. A status takes seconds while a node does not answer.
+    let resting = session
+        .plan
+        .is_idle
+        .then(|| session.client.status())
+        .transpose()?;
+    match back {
+        Some(_) => restore(session)?,
+        None => session.set(step(cut, true))?,
     }
     let is_whole = |session: &Session| {
         session
@@ -228,6 +241,9 @@ pub(super) fn run(session: &mut Session, mut demo: Option<&mut Cluster>) -> Resu
     session.wait("the return of redundancy", |session| Ok(is_whole(session)))?;
     let whole = session.mark("redundancy is whole");
     session.enter(None);
+    if let Some(resting) = resting {
+        rates.busy = busy(&resting, &session.client.status()?);
+    }
     session.set_rate(session.rate);
     let moved: Placement = session.client.get(&session.path("/placement"))?;
     session.certificate.rebuild = Some(Rebuild {

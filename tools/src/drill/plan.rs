@@ -152,7 +152,8 @@ pub(super) fn plan(args: &DrillArgs, work: Work, status: &ClusterStatus) -> Resu
         < size.saturating_mul(domains.len().min(args.mirror as usize) as u64)
     {
         reasons.push(format!(
-            "the disks would be more than {FULL} % full: use a smaller --size"
+            "the disks would be more than {FULL} % full: use a smaller --size, or wait until `unibody disk list` shows the \
+             space of deleted volumes as free"
         ));
     }
     ensure!(
