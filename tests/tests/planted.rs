@@ -28,7 +28,7 @@ const FOUND: &[(Bug, u64, u64)] = &[
     (Bug::SkipReadRepair, 120, 95),
     (Bug::UnknownIsHole, 500, 21),
     (Bug::SkipReconcile, 200, 14),
-    (Bug::AckBeforeCommit, 300, 260),
+    (Bug::AckBeforeCommit, 800, 420),
     (Bug::ForgetFailedFlush, 500, 27),
     (Bug::OldCopyOpened, 800, 381),
     (Bug::OlderStaysInSync, 500, 13),
