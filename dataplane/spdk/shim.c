@@ -223,6 +223,11 @@ static int finish(struct step *step)
 	return step->result;
 }
 
+static void examined(void *step)
+{
+	step_done(0, step);
+}
+
 /* Creates the bdevs of a configuration. Afterwards the same thread has to call ub_poll_bdevs regularly. */
 int ub_start_bdevs(void *json, size_t length)
 {
@@ -244,7 +249,12 @@ int ub_start_bdevs(void *json, size_t length)
 	}
 	spdk_rpc_set_state(SPDK_RPC_RUNTIME);
 	spdk_subsystem_load_config(json, length, step_done, &step, true);
-	return finish(&step);
+	if ((result = finish(&step)) != 0) {
+		return result;
+	}
+	/* SPDK's modules open each new bdev to look for their own formats. Until they are done it can not be claimed. */
+	result = spdk_bdev_wait_for_examine(examined, &step);
+	return result != 0 ? result : finish(&step);
 }
 
 void ub_poll_bdevs(void)
