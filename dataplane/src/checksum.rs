@@ -209,7 +209,7 @@ pub unsafe fn gather(from: Payload, len: usize, to: *mut u8) {
     assert_eq!(missing, 0, "payload shorter than its request");
 }
 
-/// Like [`gather`], but with non-temporal stores, for a target so large that it will not be read again soon. Unlike
+/// Like [`gather`], but mostly with non-temporal stores, for a target so large that it will not be read again soon. Unlike
 /// plain stores, they do not fetch each cache line of the target first. This thread sees the data at once, other
 /// threads only after [`stream_fence`].
 ///
@@ -228,7 +228,7 @@ pub unsafe fn gather_streaming(from: Payload, len: usize, to: *mut u8) {
     assert_eq!(missing, 0, "payload shorter than its request");
 }
 
-/// Copies with non-temporal stores if length, alignment and processor allow it.
+/// Copies with non-temporal stores if length and alignment allow it, and the processor gains from them.
 ///
 /// # Safety
 /// As [`copy`].

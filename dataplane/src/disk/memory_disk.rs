@@ -4,7 +4,7 @@
 //! zeros and use no memory, and zeroing a large range releases its memory. Huge pages are used if available: with small
 //! pages, address translation costs as much as the copy in a random access.
 //!
-//! Writes bypass the CPU caches, so they are ordered only for the writing thread. One thread uses the disk at a time;
+//! Writes may bypass the CPU caches, so they are ordered only for the writing thread. One thread uses the disk at a time;
 //! `detach` and flushes issue a fence that orders the writes for all threads.
 
 use std::io;

@@ -203,20 +203,49 @@ fn a_replica_that_was_not_in_sync_in_an_accepted_copy_is_suspect() {
 }
 
 #[test]
-fn rot_in_an_accepted_copy_is_not_offered_for_adoption() {
-    let mut images = images(2);
-    let (newest, (image, found)) = (images[1].1, &mut images[0]);
-    let layout = Layout::plan(0x1234_5678, 6 << 20, Some(64 << 10)).unwrap();
-    image[layout.block_at(0, 0) as usize + 100] ^= 1;
-    let (mut rig, _) = Rig::open_as(SimDisk::holding(image), &known(newest, Some(*found)));
-    rig.ask(header(3, 0), Request::Seal);
-    let digest = Request::Digest {
-        chunk: chunk(0, 1),
-        region: 0,
-        verify: false,
-    };
-    let Reply::Digest { suspect, extents, .. } = rig.ask(header(3, 0), digest) else {
-        panic!("no digest");
-    };
-    assert_eq!((suspect, extents[0].bad, extents[0].unreadable), (false, 1, 1));
+fn an_accepted_copy_offers_a_bad_block_for_adoption_only_if_a_crash_may_have_torn_it() {
+    for (stable, crash, closes) in [
+        (1, false, 0),
+        (1, false, 2),
+        (0, false, 0),
+        (0, true, 0),
+        (0, true, 2),
+    ] {
+        let (mut rig, _) = Rig::open(formatted(6 << 20, 64 << 10), 1);
+        rig.ask(header(1, 0), Request::Seal);
+        rig.ask(header(1, 0), Request::CreateChunk(chunk(0, 1)));
+        let write = rig.stamped(0, span(chunk(0, 1), 0, 0, 1), 1);
+        assert_eq!(rig.ask(header(1, 0), write), Reply::Done);
+        rig.ask(header(1, stable), Request::Flush);
+        if !crash {
+            rig.close();
+        }
+        let (mut image, found) = (rig.disk.live.clone(), rig.store.position());
+        image[rig.store.layout.block_at(0, 0) as usize + 100] ^= 1;
+        let newest = Rig::open(rig.disk, 2).0.store.position();
+        let (mut rig, _) = Rig::open_as(SimDisk::holding(&image), &known(newest, Some(found)));
+        for boot in 0..closes {
+            rig.close();
+            rig = Rig::open(rig.disk, 200 + boot).0;
+        }
+        rig.ask(header(3, 0), Request::Seal);
+        let digest = Request::Digest {
+            chunk: chunk(0, 1),
+            region: 0,
+            verify: false,
+        };
+        let Reply::Digest { suspect, extents, .. } = rig.ask(header(3, 0), digest) else {
+            panic!("no digest");
+        };
+        let extent = extents[0];
+        assert_eq!(
+            (suspect, extent.bad, extent.unreadable),
+            (false, 1, u16::from(!crash)),
+            "stable {stable}, crash: {crash}, {closes} closes"
+        );
+        assert_ne!(
+            extent.found[0], 0,
+            "the owner has to see that the device returned the block"
+        );
+    }
 }

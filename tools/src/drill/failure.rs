@@ -216,11 +216,13 @@ pub(super) fn run(session: &mut Session, mut demo: Option<&mut Cluster>) -> Resu
         session.pass(Duration::from_millis(1_100))?;
     }
     // Only the speed of an idle rebuild is judged. A status takes seconds while a node does not answer.
+    let asked = session.now();
     let resting = session
         .plan
         .is_idle
         .then(|| session.client.status())
         .transpose()?;
+    let asking_s = session.now() - asked;
     match back {
         Some(_) => restore(session)?,
         None => session.set(step(cut, true))?,
@@ -248,7 +250,7 @@ pub(super) fn run(session: &mut Session, mut demo: Option<&mut Cluster>) -> Resu
     let moved: Placement = session.client.get(&session.path("/placement"))?;
     session.certificate.rebuild = Some(Rebuild {
         noticed_s: noticed - began,
-        decided_s: copying - noticed,
+        decided_s: copying - noticed - asking_s,
         copied_s: whole - copying,
         bytes: copied(session).unwrap_or(0).saturating_sub(copied_before),
         bound: bound(&placed, &moved, &rates),
