@@ -264,8 +264,16 @@ fn connect(claim: &mut Claim) -> Result<(*mut c_void, Info), Refusal> {
     };
     let text = CString::new(text).expect("a name has no NUL");
     let _one_at_a_time = lock(&CONNECTING);
-    // SAFETY: the environment runs, and the bdevs if this is one. The pointers are to local values.
-    let mut problem = unsafe { open(text.as_ptr(), &raw mut device, &raw mut info) };
+    let end = std::time::Instant::now() + CLOSING;
+    let mut problem = loop {
+        // SAFETY: the environment runs, and the bdevs if this is one. The pointers are to local values.
+        let problem = unsafe { open(text.as_ptr(), &raw mut device, &raw mut info) };
+        // A module of SPDK that has examined a new bdev may close it only later.
+        if problem != 4 || std::time::Instant::now() > end {
+            break problem;
+        }
+        std::thread::sleep(CLOSING / 100);
+    };
     if problem == 0 && claim.1 == 0 {
         // SAFETY: the environment runs.
         claim.1 = unsafe { ub_allocate(DEPTH * BUFFER) }.expose_provenance();
