@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use super::unibody::outcome;
-use super::{Contender, Outcome, SPAN, Work, cpu_seconds};
+use super::{Contender, Outcome, SPAN, Work, run_fio};
 
 pub(crate) struct Ceph {
     dir: PathBuf,
@@ -65,13 +64,7 @@ impl Ceph {
         ceph.wait_for("pg stat", "33 active+clean");
         let size = format!("{}B", 2 * SPAN);
         ceph.run_program("rbd", &["create", "v", "--size", &size]);
-        let span = SPAN.to_string();
-        ceph.fio(&[
-            "--rw=write",
-            "--bs=128k",
-            "--iodepth=8",
-            &format!("--size={span}"),
-        ]);
+        ceph.fio(&["--rw=write", "--bs=128k", "--iodepth=8"]);
         Some(ceph)
     }
 
@@ -113,6 +106,7 @@ impl Ceph {
             "--pool=rbd",
             "--rbdname=v",
             "--output-format=json",
+            &format!("--size={SPAN}"),
         ];
         self.run_program("fio", &[&fixed, args].concat())
     }
@@ -125,17 +119,7 @@ fn uuid() -> String {
 
 impl Contender for Ceph {
     fn run(&mut self, work: Work) -> Outcome {
-        let daemons = self.daemons();
-        let before = cpu_seconds(&daemons);
-        let text = self.fio(&[
-            &format!("--rw={}", work.rw),
-            "--bs=4k",
-            &format!("--iodepth={}", work.depth),
-            &format!("--size={SPAN}"),
-            &format!("--runtime={}", work.seconds),
-            "--time_based",
-        ]);
-        outcome(&text, work, cpu_seconds(&daemons) - before)
+        run_fio(work, &self.daemons(), |args| self.fio(args))
     }
 
     fn daemons(&self) -> Vec<u32> {

@@ -71,6 +71,19 @@ pub(crate) fn cpu_seconds(processes: &[u32]) -> f64 {
     processes.iter().map(ticks).sum::<f64>() / 100.0
 }
 
+/// Runs a load on a peer. `fio` runs fio on the peer's volume with these further options, and returns its report.
+pub(crate) fn run_fio(work: Work, daemons: &[u32], fio: impl FnOnce(&[&str]) -> String) -> Outcome {
+    let before = cpu_seconds(daemons);
+    let text = fio(&[
+        &format!("--rw={}", work.rw),
+        "--bs=4k",
+        &format!("--iodepth={}", work.depth),
+        &format!("--runtime={}", work.seconds),
+        "--time_based",
+    ]);
+    unibody::outcome(&text, work, cpu_seconds(daemons) - before)
+}
+
 fn resident_mib(processes: &[u32]) -> f64 {
     let pages = |pid: &u32| -> f64 {
         let text = fs::read_to_string(format!("/proc/{pid}/statm")).expect("the daemon should be running");

@@ -6,8 +6,7 @@
 use std::fs;
 use std::process::Command;
 
-use super::unibody::outcome;
-use super::{Contender, Outcome, SPAN, Work, cpu_seconds};
+use super::{Contender, Outcome, SPAN, Work, run_fio};
 
 const IMAGE: &str = "unibody-bench";
 
@@ -58,16 +57,7 @@ impl Vitastor {
 
 impl Contender for Vitastor {
     fn run(&mut self, work: Work) -> Outcome {
-        let daemons = self.daemons();
-        let before = cpu_seconds(&daemons);
-        let text = self.fio(&[
-            &format!("--rw={}", work.rw),
-            "--bs=4k",
-            &format!("--iodepth={}", work.depth),
-            &format!("--runtime={}", work.seconds),
-            "--time_based",
-        ]);
-        outcome(&text, work, cpu_seconds(&daemons) - before)
+        run_fio(work, &self.daemons(), |args| self.fio(args))
     }
 
     fn daemons(&self) -> Vec<u32> {
