@@ -119,6 +119,7 @@ impl Owner {
                             given_up: false,
                             suspect: false,
                             extents: Box::default(),
+                            others: Default::default(),
                         },
                         _ => Reply::Done,
                     };
@@ -222,6 +223,7 @@ fn main() {
             generation: Generation(1),
             config: 1,
             chunks: lists.collect(),
+            history: Default::default(),
         };
         let mut config = Owner::run(config, disks, 1, "new");
         config.generation = Generation(2);

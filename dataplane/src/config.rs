@@ -3,7 +3,10 @@
 //! The owner follows the last committed configuration that it knows and never changes it itself. It proposes a change
 //! and waits for the commit. The control state decides; its rules are in the `control` crate.
 
+use std::sync::Arc;
+
 use crate::geometry::Geometry;
+use crate::history::{Epochs, History};
 use crate::ids::{BootId, DiskUuid, Generation, LayerId, PowerId, VolumeId};
 use crate::placement::Placement;
 
@@ -56,6 +59,23 @@ pub struct VolumeConfig {
     pub config: u32,
     /// The replicas of each chunk, at most [`SLOTS_MAX`].
     pub chunks: Placement<Slot>,
+    /// Its snapshots and branches.
+    pub history: Arc<History>,
+}
+
+/// A volume that a clone reads the blocks from that it never wrote. It is striped as the clone is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Base {
+    /// The volume.
+    pub id: VolumeId,
+    /// The layer of its chunks.
+    pub layer: LayerId,
+    /// What the clone sees of it.
+    pub epochs: Epochs,
+    /// The number of chunks that the volume had at that version.
+    pub shown: u32,
+    /// The replicas of each chunk.
+    pub chunks: Placement<Slot>,
 }
 
 /// A change the owner asks for. It is committed only if `generation` and `config` are still the present ones.
@@ -99,6 +119,11 @@ pub enum Change {
         boot: BootId,
         /// The disk's power cycle.
         power: PowerId,
+    },
+    /// No in-sync replica has a record that no view shows.
+    Swept {
+        /// The value of [`History::unswept`] when the sweep began.
+        number: u32,
     },
 }
 

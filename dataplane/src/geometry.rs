@@ -88,6 +88,13 @@ impl Geometry {
         (chunk as u32, (row_in_chunk << shift) + (offset & (self.unit - 1)))
     }
 
+    /// The inverse of [`Geometry::locate`].
+    pub fn address(&self, chunk: u32, offset: u64) -> u64 {
+        let (set, column) = (u64::from(chunk / self.width), u64::from(chunk % self.width));
+        let row = set * (CHUNK / self.unit) + offset / self.unit;
+        (row * u64::from(self.width) + column) * self.unit + offset % self.unit
+    }
+
     /// The first piece of the block-aligned range that begins at block `block` of the volume and has `blocks` blocks.
     #[inline]
     pub fn piece(&self, block: u64, blocks: u64) -> Piece {

@@ -10,6 +10,7 @@ pub mod config;
 pub mod disk;
 pub mod frontend;
 pub mod geometry;
+pub mod history;
 pub mod ids;
 pub mod memory;
 mod messages;

@@ -8,10 +8,10 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use crate::boot_time::BootTime;
-use crate::config::{Outcome, Proposal, VolumeConfig};
+use crate::config::{Base, Outcome, Proposal, VolumeConfig};
 use crate::disk::Disk;
 use crate::frontend::{Queue, Return};
-use crate::ids::{BootId, DiskIndex, DiskUuid, Generation, NodeId, PowerId, VolumeId, VolumeIndex};
+use crate::ids::{BootId, DiskIndex, DiskUuid, Generation, NodeId, PowerId, Version, VolumeId, VolumeIndex};
 use crate::replica::{ChunkRef, Header, Reply, Request};
 use crate::status::ShardStatus;
 use crate::store::{Position, Store};
@@ -54,6 +54,13 @@ pub(crate) enum Command {
     Decided(VolumeIndex, Outcome),
     Reconfigured(VolumeIndex, VolumeConfig),
     Renewed(VolumeIndex, VolumeConfig),
+    Bases(VolumeIndex, Vec<Base>),
+    Cut(VolumeIndex, CutOrder),
+    /// Open the door of a cut. Answered only if it had stayed closed.
+    OpenDoor(VolumeIndex, VolumeId, Version, mpsc::Sender<()>),
+    WithdrawCut(VolumeIndex, VolumeId, Version),
+    /// Look at the store of a disk, if it is in service. That must take little time.
+    Inspect(DiskIndex, Box<dyn FnOnce(&Store) + Send>),
     Disowned(VolumeIndex, VolumeConfig),
     Rehearse(VolumeIndex, Rehearsal),
     /// To every reactor: until when the node has its lease.
@@ -71,6 +78,15 @@ pub(crate) enum Command {
     Status(mpsc::Sender<ShardStatus>),
     StatusWithoutVolumes(mpsc::Sender<ShardStatus>),
     Stop,
+}
+
+/// A cut for a snapshot. If the volume cannot be cut, or ends, the senders are dropped.
+pub(crate) struct CutOrder {
+    /// The index may have been given to another volume since the order was made.
+    pub(crate) volume: VolumeId,
+    pub(crate) door: bool,
+    pub(crate) made: mpsc::Sender<Version>,
+    pub(crate) stable: mpsc::Sender<()>,
 }
 
 /// What a drill does to one volume. The default is nothing.

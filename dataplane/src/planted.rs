@@ -48,6 +48,36 @@ pub enum Bug {
     PendingPromotionForgotten,
     /// Mirror: a chunk that changes while the volume is served is not marked as due.
     ChunkForgotten,
+    /// Store: the first write of a block above older data is not marked.
+    FirstWriteUnmarked,
+    /// Store: a block is written again while it is marked as a first write.
+    RewriteKeepsMark,
+    /// Store: data and record of a merge are written in parallel.
+    MergeUnordered,
+    /// Store: writes of different epochs to one extent overlap.
+    EpochsOverlap,
+    /// Store: a record that was lost is taken for one that never existed.
+    MissingShowsOlder,
+    /// Store: a clone may read a region in doubt.
+    BaseReadInDoubt,
+    /// Mirror: a cut is reported before its writes are durable.
+    CutBeforeStable,
+    /// Mirror: writes after a cut stay in the old epoch until the snapshot is committed.
+    CutKeepsEpoch,
+    /// Mirror: a write is sent again in another epoch without a comparison.
+    ResendCrossesCut,
+    /// Mirror: a sweep merges across a cut that is not committed yet.
+    SweepIgnoresCut,
+    /// Mirror: a sweep merges records that different views show.
+    SweepAcrossViews,
+    /// Mirror: a merged record is removed before the merge is durable.
+    RemoveBeforeFlush,
+    /// Mirror: a rebuild copies only the newest epoch and epoch zero.
+    RebuildHeadOnly,
+    /// Mirror: zeros are not recorded above the data of a base.
+    ZeroIsAbsent,
+    /// Mirror: the head shows what a restore has left.
+    HeadShowsAbandoned,
     /// Store: a freed extent is reused before its freeing is durable.
     ReuseEarly,
     /// Store: a write is answered when its data is written, before its record.
@@ -122,6 +152,24 @@ impl Bug {
         Bug::PendingPromotionForgotten,
         Bug::ReadUnconfirmed,
         Bug::ChunkForgotten,
+    ];
+    /// The bugs in snapshots and clones.
+    pub const SNAPSHOTS: &'static [Bug] = &[
+        Bug::FirstWriteUnmarked,
+        Bug::RewriteKeepsMark,
+        Bug::MergeUnordered,
+        Bug::EpochsOverlap,
+        Bug::MissingShowsOlder,
+        Bug::BaseReadInDoubt,
+        Bug::CutBeforeStable,
+        Bug::CutKeepsEpoch,
+        Bug::ResendCrossesCut,
+        Bug::SweepIgnoresCut,
+        Bug::SweepAcrossViews,
+        Bug::RemoveBeforeFlush,
+        Bug::RebuildHeadOnly,
+        Bug::ZeroIsAbsent,
+        Bug::HeadShowsAbandoned,
     ];
     /// The bugs in the store.
     pub const STORE: &'static [Bug] = &[

@@ -13,11 +13,14 @@
 //! * A request for a chunk or incarnation that the disk does not hold gets `Status::NoChunk`, never zeros.
 //! * A region's dirty mark is cleared only when everything in the region is durable and no version written there is
 //!   above the `stable` of the latest header. A write that only this replica has is found by its dirty mark alone.
+//! * A change reaches one record of its extent, see [`history`](crate::history). A replica never merges or removes a
+//!   record of an epoch above zero by itself, so all in-sync replicas have the same records.
 //! * After a failed flush, journal write or data write, the replica answers all further requests with
 //!   `Status::DiskFailed`.
 
 use std::fmt;
 
+use crate::history::Epochs;
 use crate::ids::{
     BLOCKS_PER_EXTENT, BlockMask, BootId, ChunkKey, DiskUuid, EXTENTS_PER_REGION, Generation, PowerId,
     Version, VolumeId,
@@ -83,12 +86,20 @@ pub struct ExtentImage {
     pub version: Version,
     /// Blocks that hold data.
     pub valid: BlockMask,
-    /// Blocks that are known to be zero (trimmed or written with zeroes), as against never written in this layer.
+    /// Blocks that are known to be zero (trimmed or written with zeroes), as against absent: never written in this epoch.
     pub zero: BlockMask,
     /// Blocks of which no valid copy was left anywhere. Reading them fails until they are overwritten.
     pub lost: BlockMask,
     /// Checksums of the valid blocks; zero elsewhere.
     pub crcs: Crcs,
+}
+
+impl ExtentImage {
+    /// The blocks that are not absent.
+    #[inline]
+    pub fn known(&self) -> BlockMask {
+        self.valid | self.zero | self.lost
+    }
 }
 
 /// One extent in a region's digest.
@@ -104,6 +115,60 @@ pub struct ExtentDigest {
     /// Blocks in `bad` that the device could not read at all, of which nothing is known, or that have rotted in a
     /// region that is in doubt without a crash.
     pub unreadable: BlockMask,
+    /// Valid blocks that have had only one write in this record. If that write is torn, the block is absent.
+    pub first: BlockMask,
+}
+
+impl ExtentDigest {
+    /// Whether the replica knows that it had a record here, and has lost it. All its blocks are reported as lost.
+    pub fn is_missing(&self) -> bool {
+        self.image.version == Version::ZERO && self.image.lost != 0
+    }
+}
+
+/// The other epochs of a replica, as a digest reports them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Others {
+    /// The highest epoch below the digest's that has a record in the region. For epoch zero, the highest of all.
+    pub next: Version,
+    /// The regions of the chunk that have records above epoch zero.
+    pub regions: u64,
+}
+
+/// The records that a read takes its blocks from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum View {
+    /// All records.
+    All,
+    /// The record of one epoch.
+    Epoch(Version),
+    /// The records of these epochs.
+    Own(Epochs),
+    /// The same, for the owner of a clone. The replica need not be sealed. It refuses the read with
+    /// [`Status::NoChunk`] while the region is in doubt.
+    Base(Epochs),
+}
+
+impl View {
+    /// Whether the records of an epoch are read.
+    pub fn shows(&self, epoch: Version) -> bool {
+        match self {
+            View::All => true,
+            View::Epoch(only) => epoch == *only,
+            View::Own(epochs) | View::Base(epochs) => epochs.shows(epoch),
+        }
+    }
+}
+
+/// Whether a [`Request::Zero`] takes a slot if the extent has no record that may be changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cover {
+    /// Only if the replica has older data that must not show.
+    Data,
+    /// Always: a base may have data.
+    Base,
+    /// Not for older data: the request is a discard.
+    Nothing,
 }
 
 /// A request. The sender keeps the `Payload` memory until the reply arrives.
@@ -113,6 +178,8 @@ pub enum Request {
     Seal,
     /// Create an empty replica. Idempotent for the same incarnation; an older incarnation is dropped first.
     CreateChunk(ChunkRef),
+    /// The same, but a new replica begins with all regions in doubt, so that no clone reads it before it is rebuilt.
+    CreateInDoubt(ChunkRef),
     /// Delete a replica of this or an older incarnation and free its space. Idempotent.
     DropChunk(ChunkRef),
     /// Store blocks. `crcs[i]` is the checksum of block `i` of the extent; `data` begins with block `span.first`.
@@ -121,6 +188,8 @@ pub enum Request {
         span: Span,
         /// The write's version.
         version: Version,
+        /// The newest record from this epoch up to the version is changed. If there is none, one of this epoch is made.
+        epoch: Version,
         /// Checksums, indexed by block of the extent.
         crcs: Crcs,
         /// `span.count` blocks.
@@ -132,6 +201,10 @@ pub enum Request {
         span: Span,
         /// The operation's version.
         version: Version,
+        /// As for a write.
+        epoch: Version,
+        /// When a record is made.
+        cover: Cover,
     },
     /// Read blocks into `data`. Blocks that are holes or bad are left untouched there and named in the answer.
     Read {
@@ -139,6 +212,8 @@ pub enum Request {
         span: Span,
         /// Return the device's data even if its checksum is wrong. `Reply::Read::crcs` has the actual checksums.
         raw: bool,
+        /// The records to read.
+        view: View,
         /// Room for `span.count` blocks.
         data: Payload,
     },
@@ -156,6 +231,8 @@ pub enum Request {
         region: u8,
         /// Read all data, in doubt or not (scrub).
         verify: bool,
+        /// The epoch of the records.
+        epoch: Version,
     },
     /// Make an extent exactly `image`, whatever version it has (resync, repair, adoption). Blocks in `write` come with
     /// the request; other blocks valid in `image` are already there with the same checksum.
@@ -164,7 +241,13 @@ pub enum Request {
         chunk: ChunkRef,
         /// Index of the extent in its chunk.
         extent: u16,
-        /// The new record; version zero removes the extent.
+        /// The epoch of the record.
+        epoch: Version,
+        /// The replica is in sync: blocks that were absent get their data durably before the record has them.
+        ordered: bool,
+        /// Blocks that were bad in the replica's digest.
+        bad: BlockMask,
+        /// The new record; version zero removes it.
         image: ExtentImage,
         /// Blocks whose data is sent.
         write: BlockMask,
@@ -189,6 +272,20 @@ pub enum Request {
         /// Remove the mark instead, so that blocks without data read as zeros again.
         undo: bool,
     },
+}
+
+impl Request {
+    /// Whether the request comes from the owner of a clone, which has no generation in this volume.
+    #[inline]
+    pub fn is_for_base(&self) -> bool {
+        matches!(
+            self,
+            Request::Read {
+                view: View::Base(_),
+                ..
+            }
+        )
+    }
 }
 
 /// Why a request was not carried out.
@@ -241,6 +338,8 @@ pub enum Reply {
     Read {
         /// Blocks without data here: they read as zeros.
         holes: BlockMask,
+        /// The subset of `holes` that no record knows. Reported only for [`View::Own`] and [`View::Base`].
+        absent: BlockMask,
         /// Blocks without trustworthy data: checksum mismatch, media error, recorded lost, or unknown on a suspect
         /// disk.
         bad: BlockMask,
@@ -258,6 +357,8 @@ pub enum Reply {
         /// Records of the region may be missing or older than its data, and the region was not settled since. Its holes
         /// may have held data, so the replica is not used as a source while an undamaged in-sync replica exists.
         suspect: bool,
+        /// The other epochs.
+        others: Others,
         /// The extents of the region in order.
         extents: Box<[ExtentDigest; EXTENTS_PER_REGION]>,
     },

@@ -67,6 +67,7 @@ fn a_device_is_busy_while_an_io_is_in_flight() {
         generation: Generation(1),
         config: 1,
         chunks: [vec![slot]].into_iter().collect(),
+        history: Default::default(),
     };
     plane.add_volume(VolumeIndex(0), config, vec![up]);
     let begun = Instant::now();

@@ -167,6 +167,7 @@ fn a_damaged_write_ends_the_connection_and_a_damaged_read_has_a_bad_block() {
         span: span(0, 1),
         raw: false,
         data,
+        view: unibody_dataplane::replica::View::All,
     };
     world.client.ask(1 << 40, 0, (0, 1), HEADER, request);
     world.carry(1 << 20);
@@ -182,6 +183,7 @@ fn a_damaged_write_ends_the_connection_and_a_damaged_read_has_a_bad_block() {
         bad: 0,
         lost: 0,
         crcs,
+        absent: 0,
     };
     world.server.answered(job.slot, reply, &mut world.ready);
     let all = bytes(world.server.gather().unwrap());

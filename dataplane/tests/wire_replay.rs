@@ -114,6 +114,7 @@ impl Replica {
             chunk: chunk(0, 1),
             region: 0,
             verify: true,
+            epoch: Default::default(),
         });
         if let Reply::Digest { extents, .. } = &mut digest {
             for extent in extents.iter_mut() {
@@ -132,6 +133,7 @@ impl Replica {
                     },
                     raw: false,
                     data: self.memory.payload(0),
+                    view: unibody_dataplane::replica::View::All,
                 });
                 (reply, crc32c(self.memory.bytes(0, 16)))
             })
@@ -183,8 +185,14 @@ impl Want {
                 version,
                 crcs: filled(memory, stamp),
                 data: memory.payload(0),
+                epoch: Default::default(),
             },
-            What::Zero => Request::Zero { span, version },
+            What::Zero => Request::Zero {
+                span,
+                version,
+                cover: unibody_dataplane::replica::Cover::Data,
+                epoch: Default::default(),
+            },
             What::Install(stamp) => Request::Install {
                 chunk: chunk(0, 1),
                 extent: self.extent,
@@ -197,6 +205,9 @@ impl Want {
                 },
                 write: span.mask(),
                 data: memory.payload(0),
+                bad: 0,
+                epoch: Default::default(),
+                ordered: false,
             },
             What::Remove => Request::Install {
                 chunk: chunk(0, 1),
@@ -204,6 +215,9 @@ impl Want {
                 image: ExtentImage::default(),
                 write: 0,
                 data: memory.payload(0),
+                bad: 0,
+                epoch: Default::default(),
+                ordered: false,
             },
             What::Flush => Request::Flush,
             What::Seal => Request::Seal,

@@ -47,20 +47,31 @@ impl Mirror {
         }
         if let Purpose::Edge { edge, .. } = pending.purpose {
             return match reply {
-                Some(Reply::Read { holes, bad, .. }) => {
-                    self.edge_reply(p, edge, holes != 0, bad != 0, out);
+                Some(Reply::Read {
+                    holes, absent, bad, ..
+                }) => {
+                    self.edge_reply(p, edge, (holes != 0, absent != 0, bad != 0), out);
                 }
                 _ => {
                     // As for a read below: the replica is unreachable, but its block may be intact.
                     self.pieces[p].tried &= !bit;
-                    self.edge_reply(p, edge, false, true, out);
+                    self.edge_reply(p, edge, (false, false, true), out);
                 }
             };
         }
         match (self.pieces[p].kind, reply) {
-            (PieceKind::Read, Some(Reply::Read { holes, bad, lost, .. })) => {
+            (
+                PieceKind::Read,
+                Some(Reply::Read {
+                    holes,
+                    absent,
+                    bad,
+                    lost,
+                    ..
+                }),
+            ) => {
                 if present {
-                    return self.read_reply(p, (holes, bad, lost), out);
+                    return self.read_reply(p, (holes, absent, bad, lost), out);
                 }
                 self.recheck_piece(p, out);
             }

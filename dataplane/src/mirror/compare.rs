@@ -1,6 +1,6 @@
 //! Once all digests of a region have arrived, plans the content of each extent (`plan`) and starts the changes.
 
-use crate::ids::EXTENTS_PER_REGION;
+use crate::ids::{EXTENTS_PER_REGION, Version};
 use crate::planted::{self, Bug};
 use crate::replica::Request;
 
@@ -17,8 +17,12 @@ impl Mirror {
     pub(super) fn plan_region(&mut self, t: usize, out: &mut Vec<Effect>) {
         let c = self.tasks[t].chunk;
         let task = &mut self.tasks[t];
-        if task.given_up == 0 && agree(task.digests.iter().flatten().map(|digest| &**digest)) {
-            return self.finish_region(t, out);
+        let (epoch, history) = (task.epoch, &self.config.history);
+        let is_upper = epoch != Version::ZERO;
+        if (task.given_up == 0 || is_upper)
+            && agree(task.digests.iter().flatten().map(|digest| &**digest), is_upper)
+        {
+            return self.finish_epoch(t, out);
         }
         let mut views_at = [0u8; VIEWS_MAX];
         let mut n = 0;
@@ -26,8 +30,16 @@ impl Mirror {
             views_at[n] = slot;
             n += 1;
         }
+        // What a snapshot shows was durable before the snapshot existed, so it cannot be torn.
+        let is_frozen = history
+            .retained
+            .iter()
+            .any(|&view| history.epochs(view).shows(epoch));
         let terms = Terms {
-            adopt: task.suspect & task.in_sync == 0 && task.in_doubt & task.in_sync == task.in_sync,
+            is_upper,
+            adopt: !is_frozen
+                && task.suspect & task.in_sync == 0
+                && task.in_doubt & task.in_sync == task.in_sync,
             given_up: task.given_up != 0,
         };
         task.plans.clear();
@@ -88,11 +100,11 @@ impl Mirror {
             .iter()
             .all(|plan| plan.install.iter().all(Option::is_none))
         {
-            if task.given_up != 0 && !unknown {
+            if task.given_up != 0 && !unknown && !is_upper {
                 task.undo = true;
                 return self.flush_members(t, out);
             }
-            return self.finish_region(t, out);
+            return self.finish_epoch(t, out);
         }
         if task.passes >= PASSES_MAX || !task.take_memory() {
             task.failed = true;

@@ -1,7 +1,7 @@
 //! Copies an extent as planned (`plan`): the data is read into the memory of the task, checked against the
 //! digests, and installed.
 
-use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION};
+use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, Version};
 use crate::replica::{Request, Span};
 
 use super::plan::Source;
@@ -51,6 +51,7 @@ impl Mirror {
                     count,
                 },
                 raw,
+                view: self.tasks[t].view(),
                 data: self.page(t, e, b),
             };
             self.tasks[t].reads_left[e] += 1;
@@ -119,9 +120,15 @@ impl Mirror {
             self.counts.bytes_synced += bytes;
             self.spend(t, bytes);
             self.counts.repaired += u64::from(in_sync) * u64::from(write.count_ones());
+            let task = &self.tasks[t];
+            let is_upper = task.epoch != Version::ZERO;
+            let digest = task.digests[usize::from(slot)].as_ref().filter(|_| is_upper);
             let request = Request::Install {
                 chunk: self.chunk_ref(c, slot),
                 extent,
+                epoch: task.epoch,
+                ordered: is_upper && (in_sync || self.chunks[c as usize].equal(region) >> slot & 1 != 0),
+                bad: digest.map_or(0, |digest| digest[e].bad),
                 image: plan.image,
                 write,
                 data: self.page(t, e, 0),

@@ -22,7 +22,12 @@ impl Mirror {
         }
         self.chunks[c as usize].slots[i].creating = true;
         self.agenda.creating += 1;
-        let request = Request::CreateChunk(self.chunk_ref(c, i as u8));
+        // A clone may not know yet that this replica has lost its data.
+        let is_rebuilt = self.chunks[c as usize].slots[i].state == SlotState::Rebuilding;
+        let request = match is_rebuilt && self.config.history.has_clones {
+            true => Request::CreateInDoubt(self.chunk_ref(c, i as u8)),
+            false => Request::CreateChunk(self.chunk_ref(c, i as u8)),
+        };
         let purpose = Purpose::Create {
             chunk: c,
             slot: i as u8,

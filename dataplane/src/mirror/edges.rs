@@ -17,10 +17,14 @@ impl Mirror {
         let piece = &mut self.pieces[p];
         (piece.edge_pair, piece.edges_left, piece.stage, piece.tried) =
             (pair, piece.edges, Stage::EdgeRead, 0);
+        (piece.level, piece.absent) = (0, 0);
         self.send_edges(p, out);
     }
 
     pub(super) fn send_edges(&mut self, p: u32, out: &mut Vec<Effect>) {
+        if self.pieces[p].level > 0 {
+            return self.read_base(p, out);
+        }
         let (c, tried) = (self.pieces[p].chunk, self.pieces[p].tried);
         let Some(slot) = self.least_loaded(c, self.sources(p)) else {
             if self.chunks[c as usize].all_asked(tried) {
@@ -49,16 +53,20 @@ impl Mirror {
             let request = Request::Read {
                 span,
                 raw: false,
+                view: self.view,
                 data,
             };
             self.send_slot(c, slot, purpose, request, out);
         }
     }
 
-    pub(super) fn edge_reply(&mut self, p: u32, edge: u8, hole: bool, bad: bool, out: &mut Vec<Effect>) {
+    /// Handles the end of the read of `edges`, which were found to be a hole, absent, or bad.
+    pub(super) fn edge_reply(&mut self, p: u32, edges: u8, found: (bool, bool, bool), out: &mut Vec<Effect>) {
+        let (hole, absent, bad) = found;
         if !bad {
-            self.pieces[p].edges_left &= !edge;
-            if hole {
+            self.pieces[p].edges_left &= !edges;
+            self.pieces[p].absent |= if absent { edges.into() } else { 0 };
+            for edge in [HEAD, TAIL].into_iter().filter(|edge| hole && edges & edge != 0) {
                 self.edges.fill_with_zeros(self.pieces[p].edge_pair, edge);
             }
         }
@@ -69,7 +77,14 @@ impl Mirror {
             return self.recheck_piece(p, out);
         }
         if self.pieces[p].edges_left != 0 {
-            self.check_region(p);
+            if self.pieces[p].level == 0 {
+                self.check_region(p);
+            }
+            return self.send_edges(p, out);
+        }
+        let absent = std::mem::take(&mut self.pieces[p].absent) as u8;
+        if absent != 0 && self.descend(p) {
+            self.pieces[p].edges_left = absent;
             return self.send_edges(p, out);
         }
         self.pieces[p].stage = Stage::Merging;

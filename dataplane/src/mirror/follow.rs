@@ -28,6 +28,7 @@ impl Mirror {
         }
         self.config = config;
         self.add_chunks(there as usize);
+        self.follow_history();
         self.agenda.changed = true;
     }
 

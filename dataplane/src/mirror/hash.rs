@@ -7,7 +7,7 @@
 //! A region waits until all replicas of its chunk are in sync and it needs no resync. So the pass proves that each region
 //! was equal on all replicas at some moment. That is one state of the whole volume only if no guest writes meanwhile.
 
-use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, REGIONS_PER_CHUNK};
+use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, REGIONS_PER_CHUNK, Version};
 use crate::replica::{ExtentDigest, Request, Span};
 
 use super::chunk::slots;
@@ -37,11 +37,16 @@ fn xor(sum: &mut [u8; 32], hash: &[u8; 32]) {
 }
 
 /// Whether the replicas have the same lost blocks, and no bad one. The hashes take both for zeros. The rest of the
-/// records may differ: a trimmed block reads like one that was never written.
-fn lack_the_same<'a>(mut replicas: impl Iterator<Item = &'a [ExtentDigest; EXTENTS_PER_REGION]>) -> bool {
+/// records may differ: in epoch zero a trimmed block reads like one that was never written.
+fn lack_the_same<'a>(
+    mut replicas: impl Iterator<Item = &'a [ExtentDigest; EXTENTS_PER_REGION]>,
+    is_upper: bool,
+) -> bool {
     let mut first = None;
     replicas.all(|extents| {
-        let lost = extents.each_ref().map(|extent| extent.image.lost);
+        let lost = extents
+            .each_ref()
+            .map(|extent| (extent.image.lost, if is_upper { extent.image.zero } else { 0 }));
         extents.iter().all(|extent| extent.bad == 0) && *first.get_or_insert(lost) == lost
     })
 }
@@ -82,7 +87,12 @@ impl Mirror {
         self.load(c);
         let chunk = &self.chunks[c as usize];
         let is_whole = chunk.in_sync.count_ones() == u32::from(chunk.copies);
-        if !is_whole || (chunk.regions() | chunk.locked) >> region & 1 != 0 || !self.may_sync(c) {
+        // Replicas may differ in records that a sweep was about to remove.
+        if !is_whole
+            || self.sweeps.has_work()
+            || (chunk.regions() | chunk.locked) >> region & 1 != 0
+            || !self.may_sync(c)
+        {
             return None;
         }
         let hashing = self.hashing.as_mut()?;
@@ -102,7 +112,7 @@ impl Mirror {
     /// Continues a task that has all digests.
     pub(super) fn begin_hashing(&mut self, t: usize, out: &mut Vec<Effect>) {
         let task = &mut self.tasks[t];
-        (task.stage, task.unhashed, task.hashes) = (Stage::Hashing, task.members, Default::default());
+        (task.stage, task.unhashed) = (Stage::Hashing, task.members);
         self.hash_next_member(t, out);
     }
 
@@ -132,6 +142,7 @@ impl Mirror {
                 let request = Request::Read {
                     span,
                     raw: false,
+                    view: self.tasks[t].view(),
                     data,
                 };
                 self.send_step(t, Step::Hash { slot, extent }, slot, request, out);
@@ -140,7 +151,15 @@ impl Mirror {
                 return;
             }
         }
-        self.end_hashing(t);
+        let task = &mut self.tasks[t];
+        let is_upper = task.epoch != Version::ZERO;
+        task.differs |=
+            task.surprised || !lack_the_same(task.digests.iter().flatten().map(|digest| &**digest), is_upper);
+        if is_upper {
+            self.begin_epoch(t, out);
+        } else {
+            self.end_hashing(t);
+        }
     }
 
     /// Hashes an extent that was read. `empty`: the blocks without data; `bad`: those of them that should have data.
@@ -156,6 +175,7 @@ impl Mirror {
         let mut key = [0; 32];
         key[..4].copy_from_slice(&task.chunk.to_le_bytes());
         (key[4], key[5]) = (task.region, e as u8);
+        key[8..16].copy_from_slice(&task.epoch.0.to_le_bytes());
         xor(
             &mut task.hashes[usize::from(slot)],
             blake3::keyed_hash(&key, bytes).as_bytes(),
@@ -172,9 +192,7 @@ impl Mirror {
         let task = &mut self.tasks[t];
         let (c, region) = (task.chunk, task.region);
         let first = task.hashes[task.members.trailing_zeros() as usize];
-        let differs = task.surprised
-            || slots(task.members).any(|slot| task.hashes[usize::from(slot)] != first)
-            || !lack_the_same(task.digests.iter().flatten().map(|digest| &**digest));
+        let differs = task.differs || slots(task.members).any(|slot| task.hashes[usize::from(slot)] != first);
         task.stage = Stage::Idle;
         if let Some(Hashing { pass, .. }) = &mut self.hashing {
             pass.regions_left -= 1;
@@ -204,7 +222,11 @@ mod tests {
             (plain, lost, false),
             (bad, bad, false),
         ] {
-            assert_eq!(lack_the_same([&a, &b].into_iter()), same);
+            assert_eq!(lack_the_same([&a, &b].into_iter(), false), same);
         }
+        assert!(
+            !lack_the_same([&plain, &trimmed].into_iter(), true),
+            "a zero hides older data"
+        );
     }
 }

@@ -59,6 +59,12 @@ impl Mirror {
             if disk.sealed && (flushes || changes && disk.changed <= pending.at) {
                 self.abandon_disk(d, out);
             }
+            if let Purpose::Base { piece, .. } = pending.purpose
+                && self.pieces[piece].stage != Stage::Ended
+            {
+                self.ask_elsewhere(piece, out);
+                continue;
+            }
             let (c, slot) = match pending.purpose {
                 Purpose::Piece { piece, slot } | Purpose::Edge { piece, slot, .. }
                     if self.pieces[piece].stage != Stage::Ended =>

@@ -17,7 +17,7 @@
 //! * `chunk`, `chunk_table`: chunks and their replicas. `agenda`: chunks with pending work. `tally`: counts for the
 //!   status.
 //! * `task`, `sync_queue`, `schedule`: running, queued and background resyncs of regions. `plan`: the target content of
-//!   an extent in a resync. `timeouts`: the timeout of operations.
+//!   an extent in a resync. `timeouts`: the timeout of operations. `sweep_queue`: regions to sweep.
 //!
 //! All other files only add methods to `Mirror`, and no file imports them:
 //! * An operation: `submit`, `locks`, then `read`, or `edges` and `write`, then `answers` and `finish`. `late`: overdue
@@ -26,6 +26,8 @@
 //! * Chunks: `attach`, `load`, `attend` (checked by `audit`), `trust`, `create`. `propose` and `follow`: the
 //!   control state. `renew`: the next generation.
 //! * Resync: `regions`, `sync`, `compare`, `copy`, `repair`, and `scrub` and `hash` for the background.
+//! * Snapshots: `cut` takes one, `sweep` frees what deleted ones held, `room` makes writes wait for that, and `bases` reads
+//!   what a clone never wrote.
 //! * `status`, and `rest`: when no tick is needed.
 //!
 //! Bounds: `Limits::ops` operations, [`WINDOW`] pieces for each, a request per piece and replica, `Limits::sync` or allowed resync
@@ -42,12 +44,14 @@ mod attach;
 mod attend;
 #[cfg(debug_assertions)]
 mod audit;
+mod bases;
 mod chunk;
 mod chunk_table;
 mod compare;
 mod conflicts;
 mod copy;
 mod create;
+mod cut;
 mod disk;
 mod disks;
 mod edge_memory;
@@ -72,6 +76,7 @@ mod repair;
 mod replicas;
 mod requests;
 mod rest;
+mod room;
 mod schedule;
 mod scrub;
 mod send;
@@ -79,6 +84,8 @@ mod set;
 mod slab;
 mod status;
 mod submit;
+mod sweep;
+mod sweep_queue;
 mod sync;
 mod sync_queue;
 mod tally;
@@ -94,10 +101,10 @@ mod write_order;
 
 use std::collections::BTreeMap;
 
-use crate::config::{Outcome, Proposal, VolumeConfig};
+use crate::config::{Base, Outcome, Proposal, VolumeConfig};
 use crate::ids::{ChunkKey, DiskUuid, Version};
 use crate::placement::Placement;
-use crate::replica::{ChunkRef, Header, Reply};
+use crate::replica::{ChunkRef, Header, Reply, View};
 
 use agenda::Agenda;
 use chunk_table::Chunks;
@@ -110,6 +117,7 @@ use piece::{Op, Ops, Piece};
 use requests::{Pending, Requests};
 use schedule::{Compares, Scrub};
 use slab::Slab;
+use sweep_queue::SweepQueue;
 use sync_queue::SyncQueue;
 use tally::{Counts, Tally};
 use task::{Task, Unreadable};
@@ -153,6 +161,16 @@ pub struct Mirror {
     compares: Compares,
     scrub: Scrub,
     hashing: Option<hash::Hashing>,
+    // Snapshots.
+    cuts: cut::Cuts,
+    /// The epoch of new writes, and the records that reads see. Both follow from the history and the cuts.
+    epoch: Version,
+    view: View,
+    /// The bases of a clone, nearest first; empty until the driver supplies them.
+    bases: Vec<Base>,
+    sweeps: SweepQueue,
+    /// Regions in which writes wait for room.
+    crowded: Vec<(u32, u8)>,
     // Control.
     proposed: Option<Proposal>,
     retry_at: u64,
@@ -203,6 +221,12 @@ impl Mirror {
             compares: Compares::new(limits.compare_ms != 0),
             scrub: Scrub::default(),
             hashing: None,
+            cuts: cut::Cuts::default(),
+            epoch: Version::ZERO,
+            view: View::All,
+            bases: Vec::new(),
+            sweeps: SweepQueue::default(),
+            crowded: Vec::new(),
             proposed: None,
             retry_at: 0,
             power_lost: false,
@@ -299,6 +323,9 @@ impl Mirror {
         self.watch_flush(out);
         self.watch_ops(out);
         self.abandon_overtaken(out);
+        self.watch_door();
+        self.retry_bases(out);
+        self.retry_crowded();
         if self.now >= self.retry_at {
             self.retry_at = self.now + 1_000;
             self.retry();
@@ -358,6 +385,9 @@ impl Mirror {
             }
             self.attend(out);
             self.propose(out);
+            if self.cuts.is_awaited() {
+                self.advance_cuts(out);
+            }
             if self.versions.quiescing {
                 self.switch_generation(out);
             } else if !self.versions.held.is_empty() {

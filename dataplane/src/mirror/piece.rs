@@ -66,6 +66,14 @@ pub(super) struct Piece {
     pub(super) tried: u8,
     pub(super) bad: BlockMask,
     pub(super) lost: BlockMask,
+    /// The blocks, or for a write the edges, that were absent at this level.
+    pub(super) absent: BlockMask,
+    /// The base that is read, counted from one; zero for the volume's own replicas.
+    pub(super) level: u8,
+    /// The replicas of that base which have refused since the last tick.
+    pub(super) refused: u8,
+    /// The epoch that it was last sent with.
+    pub(super) epoch: Version,
     /// The piece has already triggered a resync of its region, because no in-sync replica could read its blocks.
     pub(super) compared: bool,
     /// Requeue the piece once it has no outstanding requests.
@@ -127,6 +135,10 @@ impl Default for Piece {
             tried: 0,
             bad: 0,
             lost: 0,
+            absent: 0,
+            level: 0,
+            refused: 0,
+            epoch: Version::ZERO,
             compared: false,
             again: false,
             version: Version::ZERO,

@@ -6,11 +6,12 @@
 //! caller allows adoption, any data that a device returned. A block without a source is recorded as lost, or left
 //! unchanged if no other replica depends on it.
 //!
-//! Two records without data and without lost blocks are equal whatever their versions, since a store may
-//! forget the record of an empty extent at any time.
+//! In epoch zero, two records without data and without lost blocks are equal whatever their versions, since a store may
+//! forget the record of an empty extent at any time. In later epochs a zero hides older data, and differs from an absent
+//! block.
 
 use crate::checksum::crc32c;
-use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION};
+use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, Version};
 use crate::planted::{self, Bug};
 use crate::replica::{ExtentDigest, ExtentImage};
 
@@ -30,6 +31,8 @@ pub(super) struct View<'a> {
 /// Inputs of a plan other than the views.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Terms {
+    /// The records are above epoch zero.
+    pub(super) is_upper: bool,
     /// All in-sync replicas have the region in doubt: content of a device may be adopted.
     pub(super) adopt: bool,
     /// The region was given up: a block of zeros may be one that was lost.
@@ -69,12 +72,12 @@ pub(super) struct Plan {
     pub(super) repairs: u8,
 }
 
-fn empty(image: &ExtentImage) -> bool {
-    image.valid == 0 && image.lost == 0
+fn empty(image: &ExtentImage, is_upper: bool) -> bool {
+    image.valid == 0 && image.lost == 0 && (!is_upper || image.version == Version::ZERO)
 }
 
-fn same(a: &ExtentImage, b: &ExtentImage) -> bool {
-    empty(a) && empty(b)
+fn same(a: &ExtentImage, b: &ExtentImage, is_upper: bool) -> bool {
+    empty(a, is_upper) && empty(b, is_upper)
         || a.version == b.version
             && a.valid == b.valid
             && a.zero == b.zero
@@ -96,12 +99,16 @@ fn found(digest: &ExtentDigest, b: usize) -> Option<u32> {
 }
 
 /// Whether the replicas have equal records and no bad block in any extent, so that no plan would change them.
-pub(super) fn agree<'a>(mut replicas: impl Iterator<Item = &'a [ExtentDigest; EXTENTS_PER_REGION]>) -> bool {
+pub(super) fn agree<'a>(
+    mut replicas: impl Iterator<Item = &'a [ExtentDigest; EXTENTS_PER_REGION]>,
+    is_upper: bool,
+) -> bool {
     let Some(first) = replicas.next() else {
         return false;
     };
-    let is_equal = |(a, b): (&ExtentDigest, &ExtentDigest)| b.bad == 0 && same(&a.image, &b.image);
-    first.iter().all(|extent| extent.bad == 0) && replicas.all(|other| first.iter().zip(other).all(is_equal))
+    let is_equal = |(a, b): (&ExtentDigest, &ExtentDigest)| b.bad == 0 && same(&a.image, &b.image, is_upper);
+    first.iter().all(|extent| extent.bad == 0 && !extent.is_missing())
+        && replicas.all(|other| first.iter().zip(other).all(is_equal))
 }
 
 /// Plans an extent. Returns none if there is no in-sync replica.
@@ -121,7 +128,8 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
     let mut order = [0u8; VIEWS_MAX];
     let mut n = 0;
     let mut in_sync = views.iter().filter(|view| view.in_sync);
-    let forgotten = in_sync.all(|view| unknown(view.digest) != 0);
+    let is_unsure = |view: &View<'_>| unknown(view.digest) != 0 || view.digest.is_missing();
+    let forgotten = in_sync.all(is_unsure);
     for (i, view) in views.iter().enumerate() {
         if view.in_sync || forgotten && view.whole {
             order[n] = i as u8;
@@ -131,13 +139,21 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
     let order = &mut order[..n];
     order.sort_by_key(|&i| {
         let view = &views[usize::from(i)];
-        let unsure = unknown(view.digest) != 0;
-        (unsure, view.suspect, !view.digest.image.version.0, i)
+        (
+            is_unsure(view),
+            view.suspect,
+            !view.digest.image.version.0,
+            !view.digest.is_missing(),
+            i,
+        )
     });
     let winner = usize::from(*order.first()?);
     let base = views[winner].digest;
     let mut plan = Plan {
         image: base.image,
+        // No replica has the record. A new one keeps older data from showing in its place.
+        changed: base.is_missing(),
+        lost: if base.is_missing() { base.image.lost } else { 0 },
         ..Plan::default()
     };
     for b in 0..BLOCKS_PER_EXTENT {
@@ -149,12 +165,13 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
         let wanted = (!unknown).then_some(base.image.crcs[b]);
         let (source, crc) = match choose(views, order, b, wanted, terms) {
             Some(Choice::Data(source, crc)) => (source, crc),
-            Some(Choice::Hole) => {
+            Some(Choice::Hole { is_zero }) => {
+                let before = plan.image;
                 plan.image.valid &= !bit;
-                plan.image.zero |= bit;
+                plan.image.zero = plan.image.zero & !bit | if is_zero || !terms.is_upper { bit } else { 0 };
                 plan.image.lost &= !bit;
                 plan.image.crcs[b] = 0;
-                plan.changed = true;
+                plan.changed |= !terms.is_upper || plan.image != before;
                 continue;
             }
             // The record may be older than the last one, though it says zero.
@@ -197,10 +214,12 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
         // An unknown hole alone needs no install, because settling the region resolves it. But a block that is known to
         // be zero elsewhere and unknown here needs one, because this replica's region may have been given up.
         let unsure = plan.image.zero & !there.zero & unknown(view.digest) | plan.unknown & there.zero != 0;
-        let forgotten = planted::on(Bug::RebuildForgetsTrims) && !view.in_sync && empty(&plan.image);
-        if (plan.changed || !same(there, &plan.image) || write != 0 || unsure) && !forgotten {
+        let forgotten =
+            planted::on(Bug::RebuildForgetsTrims) && !view.in_sync && empty(&plan.image, terms.is_upper);
+        if (plan.changed || !same(there, &plan.image, terms.is_upper) || write != 0 || unsure) && !forgotten {
             plan.install[i] = Some(write);
-            plan.repairs |= u8::from(!plan.changed && !unsure && same(there, &plan.image)) << i;
+            plan.repairs |=
+                u8::from(!plan.changed && !unsure && same(there, &plan.image, terms.is_upper)) << i;
         }
     }
     Some(plan)
@@ -210,8 +229,8 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
 enum Choice {
     /// Data from this source, with this checksum.
     Data(Source, u32),
-    /// A hole: the block never received an acknowledged write.
-    Hole,
+    /// A hole: the block is zero or absent, and no later write of it was made durable.
+    Hole { is_zero: bool },
 }
 
 /// Where block `b` comes from, and its checksum.
@@ -245,7 +264,9 @@ fn choose(views: &[View<'_>], order: &[u8], b: usize, wanted: Option<u32>, terms
         let bit: BlockMask = 1 << b;
         let image = &digest.image;
         if (image.valid | image.lost | digest.bad) & bit == 0 {
-            return Some(Choice::Hole);
+            return Some(Choice::Hole {
+                is_zero: image.zero & bit != 0,
+            });
         }
     }
     for (_, record) in in_sync().filter(|(_, digest)| digest.image.valid >> b & 1 != 0) {
@@ -257,10 +278,15 @@ fn choose(views: &[View<'_>], order: &[u8], b: usize, wanted: Option<u32>, terms
     }
     if terms.adopt && wanted.is_some() {
         let lost = terms.given_up.then(|| crc32c(&[0; BLOCK]));
-        for (i, digest) in in_sync() {
+        let is_first = |digest: &ExtentDigest| digest.first >> b & 1 != 0;
+        for (i, digest) in in_sync().filter(|(_, digest)| !is_first(digest)) {
             if let Some(crc) = found(digest, b).filter(|&crc| Some(crc) != lost) {
                 return Some(Choice::Data(Source::Raw(i), crc));
             }
+        }
+        // The sectors that a torn first write did not reach have zeros, and their old content is in an older record.
+        if in_sync().any(|(_, digest)| is_first(digest) && found(digest, b).is_some()) {
+            return Some(Choice::Hole { is_zero: false });
         }
     }
     None
@@ -269,7 +295,6 @@ fn choose(views: &[View<'_>], order: &[u8], b: usize, wanted: Option<u32>, terms
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::Version;
 
     fn digest(version: u64, blocks: &[(usize, u32)]) -> ExtentDigest {
         let mut digest = ExtentDigest::default();
@@ -358,6 +383,7 @@ mod tests {
                 Terms {
                     adopt: true,
                     given_up,
+                    is_upper: false,
                 },
             )
             .unwrap();

@@ -32,6 +32,9 @@ impl Mirror {
             _ => true,
         };
         if self.agenda.changes.is_empty() {
+            if let Some(number) = self.sweeps.complete().filter(|_| self.phase == Phase::Serving) {
+                self.submit_proposal(Change::Swept { number }, out);
+            }
             return;
         }
         let least = if self.goes_on_preparing() { CHANGE_MAX } else { 1 };
@@ -88,6 +91,10 @@ impl Mirror {
                 }
             }
         };
+        self.submit_proposal(change, out);
+    }
+
+    fn submit_proposal(&mut self, change: Change, out: &mut Vec<Effect>) {
         let proposal = Proposal {
             generation: self.config.generation,
             config: self.config.config,
@@ -172,14 +179,15 @@ impl Mirror {
         if config.generation > self.config.generation {
             return self.end(Phase::Fenced, out);
         }
+        if config.config >= self.config.config {
+            self.take_config(config, out);
+        }
         let (uuid, chunks) = match &proposal.change {
+            Change::Swept { .. } => return,
             Change::MarkStale { disk, chunks, .. }
             | Change::StartRebuild { disk, chunks }
             | Change::MarkInSync { disk, chunks, .. } => (*disk, chunks),
         };
-        if config.config >= self.config.config {
-            self.take_config(config, out);
-        }
         let disk = self.disks.place(uuid);
         for &c in chunks {
             if c as usize >= self.chunks.len() {
@@ -199,6 +207,7 @@ impl Mirror {
                 let happened = match &proposal.change {
                     Change::MarkStale { .. } => slot.state == SlotState::Stale,
                     Change::StartRebuild { .. } => slot.state != SlotState::Stale,
+                    Change::Swept { .. } => true,
                     Change::MarkInSync { boot, .. } => {
                         slot.state == SlotState::InSync && slot.recorded == *boot
                     }

@@ -18,6 +18,9 @@ impl Mirror {
         if self.pieces[p].out > 0 {
             return;
         }
+        if self.pieces[p].level > 0 {
+            return self.read_base(p, out);
+        }
         let (c, tried) = (self.pieces[p].chunk, self.pieces[p].tried);
         let mut candidates = self.sources(p);
         if planted::on(Bug::ReadFromStale) {
@@ -50,6 +53,7 @@ impl Mirror {
         let request = Request::Read {
             span,
             raw: planted::on(Bug::AnswerBadBlock),
+            view: self.view,
             data,
         };
         self.send_slot(c, slot, Purpose::Piece { piece: p, slot }, request, out);
@@ -107,14 +111,15 @@ impl Mirror {
     pub(super) fn read_reply(
         &mut self,
         p: u32,
-        masks: (BlockMask, BlockMask, BlockMask),
+        masks: (BlockMask, BlockMask, BlockMask, BlockMask),
         out: &mut Vec<Effect>,
     ) {
-        let (holes, bad, lost) = masks;
+        let (holes, absent, bad, lost) = masks;
         let asked = self.missing_run(p);
         let piece = &mut self.pieces[p];
         let bad = if planted::on(Bug::AnswerBadBlock) { 0 } else { bad };
-        let holes = holes & asked;
+        let holes = holes & asked & !absent;
+        piece.absent |= absent & asked;
         piece.bad &= !asked | bad & !lost;
         piece.lost |= asked & bad & lost;
         if piece.bad & asked == 0 {
@@ -125,6 +130,9 @@ impl Mirror {
         if holes != 0 {
             self.zero_runs(p, holes, out);
         }
+        if bad != 0 && self.pieces[p].level > 0 {
+            return self.send_read(p, out);
+        }
         if bad != 0 {
             if !planted::on(Bug::SkipReadRepair) {
                 self.check_region(p);
@@ -134,6 +142,14 @@ impl Mirror {
         }
         if lost != 0 {
             return self.finish(p, Some(OpError::Io), out);
+        }
+        if self.pieces[p].absent != 0 {
+            let absent = std::mem::take(&mut self.pieces[p].absent);
+            if self.descend(p) {
+                self.pieces[p].bad = absent;
+                return self.send_read(p, out);
+            }
+            self.zero_runs(p, absent, out);
         }
         if self.leased || planted::on(Bug::ReadUnconfirmed) {
             return self.finish(p, None, out);
@@ -214,7 +230,7 @@ impl Mirror {
     }
 
     /// The first run of blocks that a read still lacks.
-    fn missing_run(&self, p: u32) -> BlockMask {
+    pub(super) fn missing_run(&self, p: u32) -> BlockMask {
         let bad = self.pieces[p].bad;
         let first = bad.trailing_zeros();
         let count = (!(bad >> first)).trailing_zeros();

@@ -4,7 +4,7 @@
 //! 2. Regions that may differ or need a repair. Chunks are served round-robin, and so are the regions of a chunk.
 //! 3. Rebuilds, as far as the driver allows: first chunks with one replica in sync. A few chunks are finished before others
 //!    begin, since a chunk is safe only when all of it is copied.
-//! 4. The hash pass (`hash`), within the same allowance.
+//! 4. Sweeps (`sweep`), then the hash pass (`hash`), within the same allowance.
 //! 5. Background comparisons (`scrub`).
 
 use crate::ids::REGIONS_PER_CHUNK;
@@ -97,6 +97,7 @@ impl Mirror {
         let hashes = || self.hashing.as_ref()?.next().map(|_| Backlog::Hashing);
         self.sync_queue
             .backlog()
+            .or(self.sweeps.is_waiting().then_some(Backlog::Sweep))
             .or_else(hashes)
             .filter(|_| self.is_active())
     }
@@ -177,7 +178,10 @@ impl Mirror {
             return Some((c, self.take_turn(c, regions), Work::Resync));
         }
         if self.sync_queue.is_allowed()
-            && let Some(picked) = self.pick_rebuild().or_else(|| self.pick_to_hash())
+            && let Some(picked) = self
+                .pick_rebuild()
+                .or_else(|| self.pick_to_sweep())
+                .or_else(|| self.pick_to_hash())
         {
             return Some(picked);
         }

@@ -38,7 +38,8 @@ impl Mirror {
     #[inline]
     pub(super) fn must_wait(&self, disk: u16, purpose: Purpose) -> bool {
         let disk = &self.disks[usize::from(disk)];
-        (self.versions.quiescing || disk.resealing || disk.held > 0) && purpose != Purpose::Seal
+        (self.versions.quiescing || self.cuts.is_closed() || disk.resealing || disk.held > 0)
+            && purpose != Purpose::Seal
     }
 
     /// Holds a request back.
@@ -93,7 +94,7 @@ impl Mirror {
             for (id, request) in std::mem::take(&mut self.versions.held) {
                 let disk = self.requests.named(id).disk;
                 let state = &mut self.disks[usize::from(disk)];
-                if self.versions.quiescing || state.resealing {
+                if self.versions.quiescing || self.cuts.is_closed() || state.resealing {
                     kept.push_back((id, request));
                     continue;
                 }

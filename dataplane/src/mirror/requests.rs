@@ -33,6 +33,12 @@ pub(super) enum Purpose {
         slot: u8,
         edge: u8,
     },
+    /// A read of a base, from the replica with this index in its list. `edge` is zero unless it is for a write.
+    Base {
+        piece: u32,
+        slot: u8,
+        edge: u8,
+    },
     /// An abandoned edge read. It may still write to this pair of blocks.
     LateEdge {
         pair: u16,
@@ -181,7 +187,7 @@ impl Requests {
     pub(super) fn make_late(&mut self, piece: u32, pair: u16) {
         for i in 0..self.0.len() {
             if self.0.is_used(i)
-                && matches!(self.0[i].purpose, Purpose::Edge { piece: of, .. } if of == piece)
+                && matches!(self.0[i].purpose, Purpose::Edge { piece: of, .. } | Purpose::Base { piece: of, .. } if of == piece)
             {
                 self.0[i].purpose = Purpose::LateEdge { pair };
             }

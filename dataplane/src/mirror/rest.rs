@@ -20,6 +20,8 @@ impl Mirror {
             && self.versions.held.is_empty()
             && !self.conflicts.has_runnable()
             && !self.versions.quiescing
+            && !self.cuts.is_awaited()
+            && !self.cuts.is_closed()
             && !self.agenda.changed
             && self.agenda.due.is_empty()
             && self.agenda.unprepared.is_empty()

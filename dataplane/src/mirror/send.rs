@@ -1,7 +1,7 @@
 //! Sends requests to disks, and passes their answers on.
 
-use crate::ids::Version;
-use crate::replica::{Reply, Request, Status};
+use crate::ids::{Generation, Version};
+use crate::replica::{Reply, Request, Status, View};
 
 use super::requests::{Pending, Purpose};
 use super::{Effect, Mirror, Phase, RequestId, VolumeDisk};
@@ -40,14 +40,24 @@ impl Mirror {
         }
         state.out += 1;
         self.requests.named(id).at = self.now;
-        state.heard = match request {
-            Request::Seal => Version::ZERO,
-            _ => self.flushes.stable(),
-        };
+        let mut header = self.header();
+        let heard = &mut self.disks[usize::from(disk)].heard;
+        match &request {
+            Request::Seal => *heard = Version::ZERO,
+            Request::Read {
+                span,
+                view: View::Base(_),
+                ..
+            } => {
+                (header.volume, header.generation, header.stable) =
+                    (span.chunk.key.volume, Generation(0), Version::ZERO);
+            }
+            _ => *heard = header.stable,
+        }
         out.push(Effect::Send {
             disk: VolumeDisk(disk),
             id,
-            header: self.header(),
+            header,
             request,
         });
     }
@@ -157,6 +167,7 @@ impl Mirror {
                 self.created(chunk, slot, pending.incarnation, done, full);
             }
             Purpose::Piece { .. } | Purpose::Edge { .. } => self.piece_reply(pending, reply, out),
+            Purpose::Base { piece, slot, edge } => self.base_reply(piece, slot, edge, reply, out),
             Purpose::LateEdge { pair } => self.late_edge(pair, out),
             Purpose::Confirm { .. } => self.confirmed(pending, reply, out),
             Purpose::Task { task, step } => self.task_reply(task, step, pending, reply, out),

@@ -51,7 +51,7 @@ impl Mirror {
                     && crcs.len() as u64 >= end.div_ceil(block) - offset / block
             }
             OpKind::Zero { unmap } => unmap || aligned,
-            OpKind::Flush => true,
+            OpKind::Discard | OpKind::Flush => true,
         };
         if !valid || kind != OpKind::Flush && end > self.config.size {
             return done(id, Err(OpError::Invalid), out);
@@ -60,7 +60,7 @@ impl Mirror {
             return done(id, Err(OpError::Gone), out);
         }
         let (first, last) = match kind {
-            OpKind::Zero { .. } => (offset.div_ceil(block), end / block),
+            OpKind::Zero { .. } | OpKind::Discard => (offset.div_ceil(block), end / block),
             _ => (offset / block, end.div_ceil(block)),
         };
         if kind != OpKind::Flush && first >= last {
@@ -115,7 +115,7 @@ impl Mirror {
             let kind = match op.kind {
                 OpKind::Read => PieceKind::Read,
                 OpKind::Write => PieceKind::Write,
-                OpKind::Zero { .. } | OpKind::Flush => PieceKind::Zero,
+                OpKind::Zero { .. } | OpKind::Discard | OpKind::Flush => PieceKind::Zero,
             };
             let p = self.pieces.take();
             self.load(place.chunk);
@@ -164,6 +164,11 @@ impl Mirror {
         match piece.kind {
             PieceKind::Read => {
                 piece.stage = Stage::Sent;
+                if piece.level > 0 || piece.absent != 0 {
+                    // The piece was requeued, so its blocks may have been written meanwhile.
+                    (piece.level, piece.absent, piece.tried) = (0, 0, 0);
+                    piece.bad = block_mask(piece.first, piece.count);
+                }
                 self.send_read(p, out);
             }
             PieceKind::Write if piece.edges != 0 => self.read_edges(p, out),

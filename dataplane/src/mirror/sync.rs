@@ -4,6 +4,9 @@
 //! members, plans each extent (`compare`, `plan`), copies the missing blocks (`copy`), and repeats until the digests
 //! are equal. A region that was in doubt is then flushed and settled. Only then is it unlocked.
 //!
+//! That is done for each epoch that any member has, newest first: a merged record is then copied before the record that it
+//! replaces is removed.
+//!
 //! Members are all in-sync replicas, which must all be trusted, and all rebuilding ones. Later writes are
 //! required on all members, so a region stays equal. When the last region of a rebuilding replica is done and
 //! its disk was flushed, the replica is equal, flushed, and has had every write since.
@@ -17,6 +20,8 @@
 //! A block that no in-sync replica can read is recorded lost after a while, and a replica that does not keep
 //! its data is given up (`repair`).
 
+use crate::history::HEAD;
+use crate::ids::{Version, block_mask};
 use crate::planted::{self, Bug};
 use crate::replica::{Reply, Request, Status};
 
@@ -67,7 +72,10 @@ impl Mirror {
     }
 
     fn begin(&mut self, t: usize, c: u32, region: u8, work: Work, out: &mut Vec<Effect>) {
-        let verify = self.chunks[c as usize].check >> region & 1 != 0;
+        let verify = self.chunks[c as usize].check >> region & 1 != 0
+            || matches!(work, Work::Sweep(visit) if visit.verifies);
+        // Epoch zero is mostly the only one, and its digests name the highest, too.
+        let is_plain = self.epoch == Version::ZERO && self.config.history.is_plain();
         self.sync_queue.paced += u16::from(work.is_paced());
         let task = &mut self.tasks[t];
         *task = Task {
@@ -76,6 +84,8 @@ impl Mirror {
             work,
             chunk: c,
             region,
+            epoch: if is_plain { Version::ZERO } else { HEAD },
+            probing: true,
             verify,
             plans: std::mem::take(&mut task.plans),
             ..Task::default()
@@ -112,15 +122,21 @@ impl Mirror {
         task.stage = Stage::Digesting;
         task.passes += 1;
         task.verify |= rotten;
+        if !task.probing && (task.in_sync, task.members) != (in_sync, in_sync | active) && task.has_upper {
+            // A new member lacks the epochs that are done.
+            task.failed = true;
+            return self.give_up(t);
+        }
         (task.in_sync, task.members) = (in_sync, in_sync | active);
         (task.surprised, task.in_doubt, task.given_up, task.suspect) = (false, 0, 0, 0);
-        task.digests = Default::default();
-        let (members, verify) = (task.members, task.verify);
+        (task.digests, task.next_epoch) = Default::default();
+        let (members, verify, epoch) = (task.members, task.verify, task.epoch);
         for slot in slots(members) {
             let request = Request::Digest {
                 chunk: self.chunk_ref(c, slot),
                 region,
                 verify,
+                epoch,
             };
             self.send_step(t, Step::Digest { slot }, slot, request, out);
         }
@@ -168,6 +184,7 @@ impl Mirror {
                     in_doubt,
                     given_up,
                     suspect,
+                    others,
                     extents,
                 }),
             ) => {
@@ -175,7 +192,24 @@ impl Mirror {
                 task.in_doubt |= u8::from(in_doubt) << slot;
                 task.given_up |= u8::from(given_up) << slot;
                 task.suspect |= u8::from(suspect) << slot;
+                task.next_epoch = task.next_epoch.max(others.next);
+                task.layered |= others.regions;
                 task.digests[usize::from(slot)] = Some(extents);
+            }
+            (
+                Step::Read {
+                    extent, first, count, ..
+                },
+                Some(Reply::Read { holes, bad, crcs, .. }),
+            ) if self.tasks[t].stage == Stage::Merging => {
+                self.read_for_merge(
+                    t,
+                    extent.into(),
+                    block_mask(first, count),
+                    holes | bad,
+                    &crcs,
+                    out,
+                );
             }
             (
                 Step::Read {
@@ -221,11 +255,17 @@ impl Mirror {
     }
 
     fn next_stage(&mut self, t: usize, out: &mut Vec<Effect>) {
+        let task = &mut self.tasks[t];
+        if std::mem::take(&mut task.probing) && (task.epoch, task.next_epoch) != Default::default() {
+            task.has_upper = task.next_epoch != Version::ZERO;
+            return self.begin_epoch(t, out);
+        }
         match self.tasks[t].stage {
             Stage::Idle | Stage::Draining | Stage::Ending => {}
             Stage::Digesting if self.tasks[t].work == Work::Hash => self.begin_hashing(t, out),
             Stage::Digesting => self.plan_region(t, out),
             Stage::Hashing => self.hash_next_member(t, out),
+            Stage::Merging => self.next_epoch(t, out),
             Stage::GivingUp => self.begin_digests(t, out),
             Stage::Copying => {
                 if self.tasks[t].surprised {
@@ -238,6 +278,9 @@ impl Mirror {
             Stage::Flushing if self.tasks[t].undo => {
                 self.tasks[t].undo = false;
                 self.give_up_region(t, self.tasks[t].given_up, true, out);
+            }
+            Stage::Flushing if !self.tasks[t].removals.is_empty() && self.tasks[t].in_doubt == 0 => {
+                self.remove_records(t, out);
             }
             Stage::Flushing => {
                 let (c, region, in_doubt) = {
@@ -260,10 +303,41 @@ impl Mirror {
         }
     }
 
-    /// Completes a region whose digests are equal, after a flush if one is needed.
-    pub(super) fn finish_region(&mut self, t: usize, out: &mut Vec<Effect>) {
+    /// Continues a task whose present epoch is equal on all members.
+    pub(super) fn finish_epoch(&mut self, t: usize, out: &mut Vec<Effect>) {
+        if matches!(self.tasks[t].work, Work::Sweep(_)) && self.tasks[t].has_upper {
+            self.sweep_epoch(t, out);
+        } else {
+            self.next_epoch(t, out);
+        }
+    }
+
+    pub(super) fn next_epoch(&mut self, t: usize, out: &mut Vec<Effect>) {
+        if self.tasks[t].epoch == Version::ZERO {
+            return self.finish_region(t, out);
+        }
+        if planted::on(Bug::RebuildHeadOnly) && self.tasks[t].work == Work::Rebuild {
+            self.tasks[t].next_epoch = Version::ZERO;
+        }
+        self.spend(t, DIGEST_BYTES);
+        self.begin_epoch(t, out);
+    }
+
+    /// Goes on to the epoch that the last digests have named.
+    pub(super) fn begin_epoch(&mut self, t: usize, out: &mut Vec<Effect>) {
+        let task = &mut self.tasks[t];
+        (task.epoch, task.passes, task.lost) = (task.next_epoch, 0, Default::default());
+        self.begin_digests(t, out);
+    }
+
+    /// Completes a region whose epochs are all equal, after a flush if one is needed.
+    fn finish_region(&mut self, t: usize, out: &mut Vec<Effect>) {
+        self.sweep_zeros(t);
         let task = &self.tasks[t];
-        if task.in_doubt == 0 && !task.installed && !task.last_repair {
+        if !task.removals.is_empty() && planted::on(Bug::RemoveBeforeFlush) {
+            return self.remove_records(t, out);
+        }
+        if task.in_doubt == 0 && !task.installed && !task.last_repair && task.removals.is_empty() {
             return self.equal(t);
         }
         self.flush_members(t, out);
@@ -302,6 +376,7 @@ impl Mirror {
             }
         }
         self.tasks[t].stage = Stage::Idle;
+        self.end_visit(t, true);
         self.unlock(t);
     }
 
@@ -333,6 +408,7 @@ impl Mirror {
             Stage::Idle
         };
         self.hash_again(t);
+        self.end_visit(t, false);
         self.unlock(t);
     }
 

@@ -1,12 +1,13 @@
 //! The state of a task that makes the replicas of one region equal (`sync`).
 
-use crate::ids::{BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION};
+use crate::ids::{BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, Version};
 use crate::memory::Arena;
-use crate::replica::ExtentDigest;
+use crate::replica::{ExtentDigest, ExtentImage, View};
 
 use super::chunk::slots_where;
 use super::plan::{Plan, VIEWS_MAX};
 use super::requests::Step;
+use super::sweep_queue::Visit;
 
 /// Delay before a failed resync is retried.
 pub(super) const PAUSE_MS: u64 = 500;
@@ -20,6 +21,7 @@ pub(super) enum Stage {
     Hashing,
     GivingUp,
     Copying,
+    Merging,
     Flushing,
     Settling,
     /// Finished and unlocked, but with outstanding requests to lost disks.
@@ -34,6 +36,8 @@ pub(super) enum Work {
     Resync,
     /// To copy it to a rebuilding replica.
     Rebuild,
+    /// To free the records that are not needed any more.
+    Sweep(Visit),
     /// To hash it. The task changes nothing.
     Hash,
 }
@@ -51,6 +55,15 @@ pub(super) struct Task {
     pub(super) work: Work,
     pub(super) chunk: u32,
     pub(super) region: u8,
+    /// The epoch that is being made equal, and the next lower one that any member has.
+    pub(super) epoch: Version,
+    pub(super) next_epoch: Version,
+    /// The digests only find out which epoch is the highest.
+    pub(super) probing: bool,
+    /// The region has records above epoch zero.
+    pub(super) has_upper: bool,
+    /// The regions of the chunk in which a member has records above epoch zero.
+    pub(super) layered: u64,
     pub(super) verify: bool,
     pub(super) passes: u8,
     pub(super) members: u8,
@@ -78,12 +91,45 @@ pub(super) struct Task {
     pub(super) memory: Option<Arena>,
     pub(super) plans: Vec<Plan>,
     pub(super) reads_left: [u8; EXTENTS_PER_REGION],
+    /// For a sweep: the records of each extent that stay so far, newest first.
+    pub(super) kept: [Vec<Kept>; EXTENTS_PER_REGION],
+    /// For each extent whose last kept record is being merged: the index of the newer record, and the blocks to move.
+    pub(super) merges: [Option<(usize, BlockMask)>; EXTENTS_PER_REGION],
+    /// The records to remove at the end, by extent and epoch.
+    pub(super) removals: Vec<(u8, Version)>,
+    /// The region needs another visit, and that has to verify it.
+    pub(super) sweep_again: bool,
+    pub(super) verifies_next: bool,
+    /// The replicas of a region that is hashed have differed.
+    pub(super) differs: bool,
     /// Members that are not hashed yet, and the hash of each.
     pub(super) unhashed: u8,
     pub(super) hashes: [[u8; 32]; VIEWS_MAX],
 }
 
+/// A record that a sweep has seen.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Kept {
+    pub(super) epoch: Version,
+    pub(super) image: ExtentImage,
+}
+
 impl Task {
+    /// The index in its chunk of an extent of the region.
+    pub(super) fn extent(&self, e: usize) -> u16 {
+        u16::from(self.region) * EXTENTS_PER_REGION as u16 + e as u16
+    }
+
+    /// The view that shows the records of the present epoch. For a volume without snapshots it is the one that a node of
+    /// the first wire version knows.
+    pub(super) fn view(&self) -> View {
+        if self.has_upper {
+            View::Epoch(self.epoch)
+        } else {
+            View::All
+        }
+    }
+
     /// Whether the task is resyncing a region, as opposed to being free or waiting for abandoned requests.
     pub(super) fn works(&self) -> bool {
         !matches!(self.stage, Stage::Idle | Stage::Ending)
@@ -109,7 +155,7 @@ impl Task {
     /// Members that are known to lack something that the step needs.
     pub(super) fn lacking(&self, step: Step) -> u8 {
         let lacks = |other: u8| match step {
-            Step::Read { extent, .. } => {
+            Step::Read { extent, .. } if self.stage == Stage::Copying => {
                 self.plans[usize::from(extent)].install[usize::from(other)].is_some()
             }
             Step::Digest { .. } => self.digests[usize::from(other)]

@@ -33,6 +33,9 @@ pub enum OpKind {
         /// the driver writes zeros for the rest.
         unmap: bool,
     },
+    /// Give back the space of whole blocks. They read as zeros afterwards, unless a snapshot or a base holds their data:
+    /// then they may also keep their content.
+    Discard,
     /// Make everything acknowledged so far durable.
     Flush,
 }
@@ -117,6 +120,8 @@ pub enum Effect {
     /// The generation is running out of versions. Obtain the next one for this owner and call [`Mirror::renewed`].
     /// Repeated periodically until then.
     NewGeneration,
+    /// All writes up to a version of [`Mirror::cut`] are durable on all in-sync replicas. It may become a snapshot.
+    Cut(Version),
     /// Another owner has the volume. All operations have failed; no more I/O.
     Fenced,
     /// The last replicas of a chunk lost acknowledged writes. All I/O fails until the volume is attached again.
@@ -125,7 +130,7 @@ pub enum Effect {
     Detached,
 }
 
-/// How much background work a mirror may do: rebuilds, and the hashing of replicas. Regions that operations wait for, and
+/// How much background work a mirror may do: rebuilds, sweeps, and the hashing of replicas. Regions that operations wait for, and
 /// repairs, are not limited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Allowance {
@@ -142,6 +147,8 @@ pub enum Backlog {
     OneCopy,
     /// Another rebuild.
     Rebuild,
+    /// The freeing of records that no view shows.
+    Sweep,
     /// The hashing of replicas.
     Hashing,
 }

@@ -2,12 +2,12 @@
 
 use crate::ids::Version;
 use crate::planted::{self, Bug};
-use crate::replica::Request;
+use crate::replica::{Cover, Request};
 
 use super::chunk::ReplicaFault;
 use super::piece::{PieceKind, Stage};
 use super::requests::Purpose;
-use super::{Effect, Mirror, OpError};
+use super::{Effect, Mirror, OpError, OpKind};
 
 impl Mirror {
     pub(super) fn send_write(&mut self, p: u32, out: &mut Vec<Effect>) {
@@ -26,6 +26,7 @@ impl Mirror {
         }
         if self.pieces[p].version == Version::ZERO {
             self.pieces[p].version = self.next_version(out);
+            self.pieces[p].epoch = self.epoch;
             self.writes.add(&mut self.pieces, p);
         }
         let data = self.piece_data(p);
@@ -41,11 +42,19 @@ impl Mirror {
                 Request::Zero {
                     span,
                     version: piece.version,
+                    epoch: piece.epoch,
+                    cover: match self.ops[piece.op as usize].kind {
+                        _ if piece.epoch == Version::ZERO => Cover::Data,
+                        OpKind::Discard => Cover::Nothing,
+                        _ if self.config.history.has_base && !planted::on(Bug::ZeroIsAbsent) => Cover::Base,
+                        _ => Cover::Data,
+                    },
                 }
             } else {
                 Request::Write {
                     span,
                     version: piece.version,
+                    epoch: piece.epoch,
                     crcs: piece.crcs,
                     data,
                 }
@@ -83,7 +92,11 @@ impl Mirror {
         if piece.sent & counts & !lost != 0 {
             return;
         }
-        if piece.again {
+        // A write that is sent again in another epoch reaches another record, and only some replicas have it in the first.
+        let is_due = piece.need & !lost & !piece.no_space != 0;
+        let crosses =
+            piece.since != Version::ZERO && piece.epoch != self.epoch && !planted::on(Bug::ResendCrossesCut);
+        if piece.again || is_due && crosses {
             // The piece has outstanding requests only at lost disks, and is resent when its chunk is ready. Its region
             // needs a resync, because some replicas may have the write and the retry may fail.
             (piece.again, piece.need, piece.acked, piece.no_space) = (false, 0, 0, 0);
@@ -116,6 +129,9 @@ impl Mirror {
                     self.unclean(c, acked, region);
                     self.recheck_region(c, region);
                 }
+                if self.expects_room() {
+                    return self.wait_for_room(p);
+                }
                 return self.finish(p, Some(OpError::NoSpace), out);
             }
         }
@@ -135,6 +151,9 @@ impl Mirror {
             // This may have been the region's last lost block. Zeroed blocks occupy space until a comparison removes
             // the given-up mark.
             self.check_region(p);
+        }
+        if self.pieces[p].kind == PieceKind::Zero {
+            self.sweep_later(c, region);
         }
         if let Some(slot) = self.chunks[c as usize].sole()
             && !planted::on(Bug::SoleCopyUnflushed)

@@ -5,6 +5,7 @@
 
 mod disks;
 mod links;
+mod snapshots;
 mod volumes;
 
 use std::io;
@@ -16,6 +17,7 @@ pub use crate::ids::{DISKS_MAX, DiskIndex, VOLUMES_MAX, VolumeIndex};
 pub use crate::messages::{DiskService, DiskUp, Event, QueueKey, Rehearsal};
 pub use crate::status::{DeviceWork, LinkStatus, ReactorStats, ShardStatus};
 pub use links::reactor_params;
+pub use snapshots::{CutError, Cutter, Inspector};
 pub use volumes::Removed;
 
 use crate::messages::{Command, Message};

@@ -40,6 +40,18 @@ impl Shard {
                 self.with_mirror(index, |mirror, out| mirror.renewed(config, out));
                 self.connect(index);
             }
+            Command::Bases(index, bases) => {
+                self.with_mirror(index, |mirror, out| mirror.set_bases(bases, out));
+                self.connect(index);
+            }
+            Command::Cut(index, order) => self.cut(index, order),
+            Command::OpenDoor(index, id, version, reply) => self.open_door(index, id, version, &reply),
+            Command::WithdrawCut(index, id, version) => self.withdraw_cut(index, id, version),
+            Command::Inspect(disk, inspect) => {
+                if let Some(served) = self.local_disks.store(disk) {
+                    inspect(&served.store);
+                }
+            }
             Command::Disowned(index, config) => self.disown(index, config),
             Command::Rehearse(index, rehearsal) => self.rehearse(index, &rehearsal),
             Command::Lease(until) => self.set_lease(until),

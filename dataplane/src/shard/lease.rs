@@ -101,6 +101,7 @@ mod tests {
             generation: Generation(generation),
             config,
             chunks: [vec![slot]].into_iter().collect(),
+            history: Default::default(),
         }
     }
 

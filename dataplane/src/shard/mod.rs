@@ -30,6 +30,7 @@ mod pacing;
 mod queues;
 mod route;
 mod schedule;
+mod snapshots;
 #[cfg(test)]
 mod tests;
 mod volumes;

@@ -125,6 +125,7 @@ impl Shard {
                 }),
                 mirror::Effect::Abandon { disk } => self.abandon(index, disk),
                 mirror::Effect::NewGeneration => self.tell(Event::NewGeneration(index)),
+                mirror::Effect::Cut(version) => self.report_cut(index, version),
                 mirror::Effect::Fenced => self.tell(Event::Fenced(index)),
                 mirror::Effect::Failed => self.tell(Event::Failed(index)),
                 // `forget_volumes` sees the new phase at the next tick.
@@ -357,6 +358,7 @@ fn null_reply(up: &DiskUp, request: &Request) -> Reply {
         })),
         Request::Read { .. } => Reply::Read {
             holes: 0,
+            absent: 0,
             bad: 0,
             lost: 0,
             crcs: [0; BLOCKS_PER_EXTENT],
@@ -365,6 +367,7 @@ fn null_reply(up: &DiskUp, request: &Request) -> Reply {
             given_up: false,
             suspect: false,
             in_doubt: false,
+            others: Default::default(),
             extents: Box::new([ExtentDigest::default(); EXTENTS_PER_REGION]),
         },
         _ => Reply::Done,

@@ -234,6 +234,7 @@ fn config(disk: &DiskUp) -> VolumeConfig {
         generation: Generation(1),
         config: 1,
         chunks: [vec![slot(disk, SlotState::InSync)]].into_iter().collect(),
+        history: Default::default(),
     }
 }
 

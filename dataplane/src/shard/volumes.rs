@@ -1,9 +1,10 @@
 //! Adds and removes the volumes that this reactor serves.
 
 use std::collections::BTreeSet;
+use std::sync::mpsc;
 
 use crate::config::VolumeConfig;
-use crate::ids::{VOLUMES_MAX, VolumeId, VolumeIndex};
+use crate::ids::{VOLUMES_MAX, Version, VolumeId, VolumeIndex};
 use crate::messages::{DiskUp, Removal};
 use crate::mirror::{Allowance, Limits, Mirror, MirrorStatus, Phase};
 use crate::pace::Baseline;
@@ -32,6 +33,8 @@ pub(super) struct Volume {
     /// For each disk of the mirror's table, the route to it.
     pub(super) routes: Vec<Option<Route>>,
     pub(super) cuts: Cuts,
+    /// The cuts of snapshots that are not stable yet, and whom to tell.
+    pub(super) stable_cuts: Vec<(Version, mpsc::Sender<()>)>,
     /// The usual latency of reads and of writes.
     pub(super) baselines: [Baseline; 2],
     /// All of the volume's disks complete I/O synchronously, so reads may go directly to guest memory.
@@ -102,6 +105,7 @@ impl Shard {
             names: Names::new(VOLUME_OPS),
             routes: Vec::new(),
             cuts: Cuts::default(),
+            stable_cuts: Vec::new(),
             baselines: Default::default(),
             inline: false,
             null: false,

@@ -2,6 +2,7 @@
 
 use super::ops::{self, Step};
 use super::{Effect, Store, Tag, codec, refused};
+use crate::history::HEAD;
 use crate::ids::block_mask;
 use crate::replica::{Header, Request, Status};
 
@@ -75,17 +76,22 @@ impl Store {
                 Ok((ops::NIL, 0, 0, false))
             };
         }
-        let (Some(v), Some(s)) = (volume, sealed) else {
-            return Err(Status::StaleGeneration);
-        };
-        if s != header.generation.0 {
-            return Err(Status::StaleGeneration);
+        match volume {
+            Some(v) if sealed == Some(header.generation.0) => {
+                let volume = &mut self.tables.volumes[v as usize];
+                volume.stable = volume.stable.max(header.stable);
+            }
+            _ if request.is_for_base() => {}
+            _ => return Err(Status::StaleGeneration),
         }
-        let volume = &mut self.tables.volumes[v as usize];
-        volume.stable = volume.stable.max(header.stable);
         let (chunk, extent, mask, exclusive) = match request {
-            Request::Write { span, version, .. } | Request::Zero { span, version } => {
-                if version.0 == 0 {
+            Request::Write {
+                span, version, epoch, ..
+            }
+            | Request::Zero {
+                span, version, epoch, ..
+            } => {
+                if version.0 == 0 || epoch > version || *epoch == HEAD {
                     return Err(Status::Invalid);
                 }
                 let mask = span_mask(span.first, span.count)?;
@@ -99,13 +105,14 @@ impl Store {
             Request::Install {
                 chunk,
                 extent,
+                epoch,
                 image,
                 write,
                 ..
             } => {
                 let agree = codec::masks_agree(image.valid, image.zero, image.lost);
                 let empty = image.valid | image.zero | image.lost == 0;
-                if !agree || write & !image.valid != 0 || (image.version.0 == 0 && !empty) {
+                if !agree || write & !image.valid != 0 || (image.version.0 == 0 && !empty) || *epoch == HEAD {
                     return Err(Status::Invalid);
                 }
                 (*chunk, *extent, u16::MAX, true)
@@ -118,7 +125,7 @@ impl Store {
                 }
                 (*chunk, 0, 0, false)
             }
-            Request::CreateChunk(chunk) | Request::DropChunk(chunk) => {
+            Request::CreateChunk(chunk) | Request::CreateInDoubt(chunk) | Request::DropChunk(chunk) => {
                 let ours = chunk.key.volume == header.volume;
                 return if ours {
                     Ok((ops::NIL, 0, 0, false))

@@ -169,7 +169,11 @@ impl Store {
             let extent = chunk.free_cursor;
             let slot = chunk.slot(extent);
             let given_up = chunk.entry.given_up >> (usize::from(extent) / EXTENTS_PER_REGION) & 1 == 1;
-            if slot != ABSENT && (dropping || slot & EMPTY != 0 && !given_up) {
+            let is_wanted = match dropping {
+                true => slot != ABSENT || !chunk.uppers.of(extent).is_empty(),
+                false => slot != ABSENT && slot & EMPTY != 0 && !given_up,
+            };
+            if is_wanted {
                 let Some(i) = self.ops.take_free() else { break };
                 self.tables.chunks[place as usize].freeing += 1;
                 if self.ops.order(i, place, extent, u16::MAX, true) {

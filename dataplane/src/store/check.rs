@@ -110,6 +110,7 @@ fn walk(
     report.chunks = places.len() as u64;
     // The slot of each extent seen so far. There are far fewer chunks in use than slots, so a map per chunk is small.
     let mut seen: BTreeMap<usize, Vec<u32>> = BTreeMap::new();
+    let mut uppers = BTreeMap::new();
     let mut found = vec![0u32; loaded.chunks.len()];
     let slots = loaded.layout.superblock.slots;
     let mut data = vec![0; EXTENT];
@@ -140,8 +141,14 @@ fn walk(
                 findings.push(Finding::Record { slot, stray: true });
                 continue;
             };
-            let at =
-                &mut seen.entry(place).or_insert_with(|| vec![u32::MAX; 1024])[usize::from(record.extent)];
+            let at = match record.epoch.0 {
+                0 => {
+                    &mut seen.entry(place).or_insert_with(|| vec![u32::MAX; 1024])[usize::from(record.extent)]
+                }
+                epoch => uppers
+                    .entry((place as u32, record.extent, epoch))
+                    .or_insert(u32::MAX),
+            };
             if *at != u32::MAX {
                 findings.push(Finding::Twice { slots: [*at, slot] });
             }

@@ -8,7 +8,9 @@ use crate::replica::{ChunkRef, Header, Request, Status};
 
 impl Store {
     pub(super) fn begin_create(&mut self, i: u32, out: &mut Vec<Effect>) {
-        let Some(Request::CreateChunk(chunk)) = self.ops[i].request else {
+        let Some(request @ (Request::CreateChunk(chunk) | Request::CreateInDoubt(chunk))) =
+            self.ops[i].request
+        else {
             unreachable!()
         };
         let present = self.tables.chunk(chunk.key);
@@ -34,6 +36,9 @@ impl Store {
         }
         let place = self.tables.create(chunk).expect("room was found above");
         self.tables.chunks[place as usize].entry.standing = self.standings.of_new(&chunk);
+        if matches!(request, Request::CreateInDoubt(_)) {
+            self.tables.chunks[place as usize].entry.in_doubt = u64::MAX;
+        }
         let need = self.journal_chunk(place);
         self.wait_flush(i, need, Step::LastFlush);
     }

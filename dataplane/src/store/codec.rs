@@ -11,8 +11,10 @@ use crate::ids::{
 };
 use crate::replica::{ChunkRef, Crcs, ExtentImage};
 
-/// The format this program writes, and the newest it reads.
+/// The format of a new disk, and the version in checkpoints, journal blocks and marks.
 pub const FORMAT_VERSION: u32 = 1;
+/// The format of a disk that may have records above epoch zero, and the newest that this program reads.
+pub const FORMAT_EPOCHS: u32 = 2;
 /// Bytes of an extent record.
 pub const RECORD: usize = 128;
 /// Records of a page.
@@ -109,6 +111,8 @@ impl Seed {
 /// The superblock: the disk's identity and the layout of its areas. Offsets and sizes are in blocks of 4 KiB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Superblock {
+    /// The disk's format.
+    pub format: u32,
     /// Identifies the disk until it is reformatted.
     pub uuid: u128,
     /// Blocks of the disk that the format uses; the copy of the superblock is the last of them.
@@ -141,7 +145,7 @@ impl Superblock {
     pub fn encode(&self) -> [u8; BLOCK] {
         let mut b = [0; BLOCK];
         put(&mut b, 0, &SUPER_MAGIC.to_le_bytes());
-        put(&mut b, 8, &FORMAT_VERSION.to_le_bytes());
+        put(&mut b, 8, &self.format.to_le_bytes());
         put(&mut b, 16, &self.uuid.to_le_bytes());
         put(&mut b, 32, &self.blocks.to_le_bytes());
         put(&mut b, 40, &self.journal_blocks.to_le_bytes());
@@ -169,13 +173,14 @@ impl Superblock {
         }
         let version = get_u32(b, 8);
         let intact = blake3::hash(&b[..BLOCK - 32]).as_bytes()[..] == b[BLOCK - 32..BLOCK];
-        if intact && version > FORMAT_VERSION {
+        if intact && version > FORMAT_EPOCHS {
             return Err(SuperError::Newer(version));
         }
-        if !intact || version != FORMAT_VERSION {
+        if !intact || version < FORMAT_VERSION {
             return Err(SuperError::Damaged);
         }
         Ok(Superblock {
+            format: version,
             uuid: get_u128(b, 16),
             blocks: get_u64(b, 32),
             journal_blocks: get_u64(b, 40),
@@ -290,7 +295,7 @@ pub struct ChunkEntry {
     pub dirty: u64,
     /// Regions whose blocks must be verified before they are used.
     pub in_doubt: u64,
-    /// Extents that have a record.
+    /// Its records, of all epochs.
     pub extents: u32,
     /// Regions in doubt since damage was found: a missing block is unknown there, and not a hole.
     pub suspect: u64,
@@ -354,8 +359,7 @@ impl ChunkEntry {
             2 => ChunkState::Dropping,
             _ => return None,
         };
-        let extents = get_u32(b, 20);
-        (extents as usize <= EXTENTS_PER_CHUNK).then(|| ChunkEntry {
+        Some(ChunkEntry {
             state,
             chunk: ChunkRef {
                 key: ChunkKey {
@@ -365,7 +369,7 @@ impl ChunkEntry {
                 },
                 incarnation: get_u32(b, 16),
             },
-            extents,
+            extents: get_u32(b, 20),
             dirty: get_u64(b, 24),
             in_doubt: get_u64(b, 32),
             suspect: get_u64(b, 40),
@@ -438,6 +442,26 @@ pub struct ExtentRecord {
     pub extent: u16,
     /// Its contents.
     pub image: ExtentImage,
+    /// The epoch that it belongs to.
+    pub epoch: Version,
+    /// The epoch of the extent's next newer record; zero if there is none. It reveals the loss of that record.
+    pub above: Version,
+    /// Valid blocks that have had only one write in this record, see `first_writes.rs`.
+    pub first: BlockMask,
+}
+
+impl ExtentRecord {
+    /// A record that knows no block.
+    pub fn new(chunk: ChunkRef, extent: u16, epoch: Version) -> Self {
+        ExtentRecord {
+            chunk,
+            extent,
+            image: ExtentImage::default(),
+            epoch,
+            above: Version::ZERO,
+            first: 0,
+        }
+    }
 }
 
 /// The record's checksum or a field is wrong.
@@ -471,6 +495,9 @@ impl Record {
                 put(b, 24, &r.chunk.key.chunk.to_le_bytes());
                 put(b, 28, &r.chunk.incarnation.to_le_bytes());
                 put(b, 32, &r.extent.to_le_bytes());
+                put(b, 34, &r.first.to_le_bytes());
+                put(b, 40, &r.epoch.0.to_le_bytes());
+                put(b, 48, &r.above.0.to_le_bytes());
                 for (i, crc) in r.image.crcs.iter().enumerate() {
                     put(b, 60 + 4 * i, &crc.to_le_bytes());
                 }
@@ -527,6 +554,9 @@ impl Record {
                 incarnation: get_u32(b, 28),
             },
             extent,
+            epoch: Version(get_u64(b, 40)),
+            above: Version(get_u64(b, 48)),
+            first: get_u16(b, 34),
             image: ExtentImage {
                 version: Version(get_u64(b, 8)),
                 valid,

@@ -61,6 +61,8 @@ impl Store {
             self.probed(ok, out);
         } else if kind == Kind::Allocate as u8 {
             self.allocation_completed(index, count, completion.result, out);
+        } else if kind == Kind::Raise as u8 {
+            self.raise_completed(ok, out);
         } else if kind == Kind::Window as u8 {
             self.window_completed(ok, out);
         } else {

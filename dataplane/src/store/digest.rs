@@ -1,14 +1,17 @@
-//! Digests: the records of a region's extents and, if the request asks for it or the region is in doubt, which blocks
+//! Digests: the records of one epoch of a region's extents and, if the request asks for it or the region is in doubt, which blocks
 //! match them.
 //!
 //! A digest is not ordered with other operations: the owner locks the range if it needs a stable result.
 
+use super::codec::ExtentRecord;
 use super::ops::Step;
 use super::tables::{ABSENT, Chunk, EMPTY};
 use super::{Effect, Failure, Kind, Store, token};
 use crate::disk::{Completion, Io};
-use crate::ids::{BLOCK, EXTENTS_PER_REGION, mask_runs};
-use crate::replica::{ExtentDigest, Reply, Request, Status};
+use crate::history::HEAD;
+use crate::ids::{BLOCK, BlockMask, EXTENTS_PER_REGION, Version, mask_runs};
+use crate::planted::{self, Bug};
+use crate::replica::{ChunkRef, ExtentDigest, Others, Reply, Request, Status};
 
 impl Store {
     pub(super) fn go_on_digest(&mut self, i: u32, out: &mut Vec<Effect>) {
@@ -16,6 +19,7 @@ impl Store {
             chunk,
             region,
             verify,
+            epoch,
         }) = self.ops[i].request
         else {
             unreachable!()
@@ -34,28 +38,16 @@ impl Store {
         if self.ops[i].digest.is_none() {
             self.ops[i].digest = Some(Box::new([ExtentDigest::default(); EXTENTS_PER_REGION]));
             self.ops[i].in_doubt = self.in_doubt(place, first_extent);
+            self.ops[i].next_epoch = Version::ZERO;
             self.counters.digests += 1;
         }
         let verify = verify || self.ops[i].in_doubt;
         while usize::from(self.ops[i].cursor) < EXTENTS_PER_REGION {
             let n = self.ops[i].cursor;
             let extent = first_extent + u16::from(n);
-            let mut slot = self.tables.chunks[place as usize].slot(extent);
-            let mut digest = ExtentDigest::default();
-            if slot != ABSENT {
-                slot &= !EMPTY;
-                let Some(frame) = self.find_page(i, slot, out) else {
-                    return;
-                };
-                let Some(record) = self.extent_record(frame, slot, &chunk, extent) else {
-                    return self.fail(Failure::MetadataRead, out);
-                };
-                digest.image = record.image;
-            }
-            if self.unknown(place, extent) {
-                digest.bad = self.unknown_blocks(place, extent, &digest.image);
-                digest.unreadable = digest.bad;
-            }
+            let Some((digest, slot)) = self.digest_extent(i, &chunk, extent, epoch, out) else {
+                return;
+            };
             let valid = digest.image.valid;
             self.ops[i]
                 .digest
@@ -68,6 +60,67 @@ impl Store {
         }
         self.ops[i].step = Step::Under;
         self.end_digest(i, out);
+    }
+
+    /// The digest of one record before its data is verified, and its slot. `None` if the operation was parked or has ended.
+    fn digest_extent(
+        &mut self,
+        i: u32,
+        chunk: &ChunkRef,
+        extent: u16,
+        epoch: Version,
+        out: &mut Vec<Effect>,
+    ) -> Option<(ExtentDigest, u32)> {
+        let place = self.ops[i].place;
+        let state = &self.tables.chunks[place as usize];
+        let is_suspect = state.entry.suspect >> (usize::from(extent) / EXTENTS_PER_REGION) & 1 == 1;
+        let limit = if epoch == Version::ZERO { HEAD } else { epoch };
+        let below = state.uppers.below(extent, limit);
+        let (slot, beneath) = (state.slot_at(extent, epoch), state.slot_at(extent, below));
+        let mut digest = ExtentDigest::default();
+        // Each record's page is waited for once, so that two pages need not be cached at the same time.
+        if is_suspect && beneath != ABSENT && self.ops[i].rest == 0 {
+            let above = self
+                .load_record(i, beneath & !EMPTY, chunk, extent, below, out)?
+                .above;
+            let op = &mut self.ops[i];
+            op.next_epoch = op
+                .next_epoch
+                .max(if above < limit { above } else { Version::ZERO });
+            (op.rest, op.epoch) = (1, above);
+        }
+        if slot != ABSENT {
+            let record = self.load_record(i, slot & !EMPTY, chunk, extent, epoch, out)?;
+            (digest.image, digest.first) = (record.image, record.first);
+        } else if epoch != Version::ZERO && self.ops[i].epoch == epoch && !planted::on(Bug::MissingShowsOlder)
+        {
+            digest.image.lost = BlockMask::MAX;
+        }
+        // Giving up concerns the blocks that no record knows, which epoch zero stands for.
+        if is_suspect || epoch == Version::ZERO && self.unknown(place, extent) {
+            digest.bad = self.unknown_blocks(place, extent, &digest.image);
+            digest.unreadable = digest.bad;
+        }
+        let op = &mut self.ops[i];
+        (op.rest, op.epoch, op.next_epoch) = (0, Version::ZERO, op.next_epoch.max(below));
+        Some((digest, slot & !EMPTY))
+    }
+
+    fn load_record(
+        &mut self,
+        i: u32,
+        slot: u32,
+        chunk: &ChunkRef,
+        extent: u16,
+        epoch: Version,
+        out: &mut Vec<Effect>,
+    ) -> Option<ExtentRecord> {
+        let frame = self.find_page(i, slot, out)?;
+        let record = self.extent_record(frame, slot, chunk, extent, epoch);
+        if record.is_none() {
+            self.fail(Failure::MetadataRead, out);
+        }
+        record
     }
 
     fn verify(&mut self, i: u32, slot: u32, n: u8, first: u8, count: u8, out: &mut Vec<Effect>) {
@@ -91,7 +144,7 @@ impl Store {
         completion: &Completion,
         out: &mut Vec<Effect>,
     ) {
-        let Some(Request::Digest { region, .. }) = self.ops[i].request else {
+        let Some(Request::Digest { region, epoch, .. }) = self.ops[i].request else {
             unreachable!()
         };
         let digest = &mut self.ops[i].digest.as_mut().expect("the digest should exist")[usize::from(n)];
@@ -112,7 +165,7 @@ impl Store {
         } else {
             let extent = usize::from(region) * EXTENTS_PER_REGION + usize::from(n);
             let place = self.ops[i].place as usize;
-            let slot = self.tables.chunks[place].slot(extent as u16);
+            let slot = self.tables.chunks[place].slot_at(extent as u16, epoch);
             if slot == ABSENT {
                 self.ops[i].failed = Some(Status::NoChunk);
             } else {
@@ -136,7 +189,12 @@ impl Store {
             return;
         }
         let mut extents = self.ops[i].digest.take().expect("the digest should be allocated");
-        let Chunk { entry, untorn, .. } = &self.tables.chunks[self.ops[i].place as usize];
+        let Chunk {
+            entry,
+            untorn,
+            uppers,
+            ..
+        } = &self.tables.chunks[self.ops[i].place as usize];
         if self.ops[i].in_doubt && untorn >> region & 1 == 1 {
             // A bad block has rotted here. An owner would take it for a torn write, and adopt it.
             extents
@@ -147,6 +205,10 @@ impl Store {
             in_doubt: self.ops[i].in_doubt,
             given_up: entry.given_up >> region & 1 == 1,
             suspect: entry.suspect >> region & 1 == 1,
+            others: Others {
+                next: self.ops[i].next_epoch,
+                regions: uppers.regions(),
+            },
             extents,
         };
         self.end(i, reply, out);

@@ -26,6 +26,9 @@ pub(super) struct Flusher {
     /// The checkpoint waits until the journal reaches this sequence, and then for a flush.
     checkpoint: Option<u64>,
     checkpoint_covered: bool,
+    /// The rewrite of the superblock waits for the next flush, or for the one in flight.
+    raise: bool,
+    raise_covered: bool,
     /// Chunks that may be marked clean after the next flush, with the count of their writes.
     cleaning: Vec<(u32, u64)>,
     /// Chunks that may be marked clean after the flush in flight, with the same count.
@@ -42,6 +45,8 @@ impl Flusher {
             reach: 0,
             checkpoint: None,
             checkpoint_covered: false,
+            raise: false,
+            raise_covered: false,
             cleaning: Vec::with_capacity(CLEANING_MAX),
             cleaning_covered: Vec::with_capacity(CLEANING_MAX),
         }
@@ -65,6 +70,11 @@ impl Flusher {
     /// Calls [`Store::checkpoint_flushed`] after a flush that begins when the journal is complete up to `need`.
     pub(super) fn flush_for_checkpoint(&mut self, need: u64) {
         self.checkpoint = Some(need);
+    }
+
+    /// Calls [`Store::raise_completed`] after the next flush.
+    pub(super) fn flush_for_raise(&mut self) {
+        self.raise = true;
     }
 
     /// Queues an idle chunk with its write count. [`Flusher::next_cleaned`] returns it after the next flush. Returns
@@ -128,13 +138,17 @@ impl Store {
             .flusher
             .checkpoint
             .is_some_and(|need| need <= self.journal.complete());
-        let wanted = checkpoint || !self.flusher.ready.is_empty() || !self.flusher.cleaning.is_empty();
+        let wanted = checkpoint
+            || self.flusher.raise
+            || !self.flusher.ready.is_empty()
+            || !self.flusher.cleaning.is_empty();
         if self.flusher.in_flight || !wanted {
             return;
         }
         self.flusher.covered = self.flusher.ready;
         self.flusher.ready = List::EMPTY;
         self.flusher.checkpoint_covered = checkpoint;
+        self.flusher.raise_covered = std::mem::take(&mut self.flusher.raise);
         std::mem::swap(&mut self.flusher.cleaning, &mut self.flusher.cleaning_covered);
         self.flusher.in_flight = true;
         self.flusher.reach = self.journal.complete();
@@ -153,8 +167,8 @@ impl Store {
         self.flusher.covered = List::EMPTY;
         while let Some(i) = self.ops.pop(&mut covered) {
             match self.ops[i].step {
-                // The operation waited for a window announcement or for a dirty mark. In the second case it counts as a
-                // writer, so the chunk can not have been marked clean meanwhile.
+                // The operation waited for a window announcement, or for a dirty mark or something later. Then it counts
+                // as a writer, so the chunk can not have been marked clean meanwhile.
                 Step::Begin => {
                     if self.ops[i].writing {
                         let region = usize::from(self.ops[i].extent) / crate::ids::EXTENTS_PER_REGION;
@@ -175,6 +189,9 @@ impl Store {
             self.flusher.checkpoint_covered = false;
             self.flusher.checkpoint = None;
             self.checkpoint_flushed(out);
+        }
+        if std::mem::take(&mut self.flusher.raise_covered) {
+            self.raise_completed(true, out);
         }
         self.cleaning_flushed(out);
     }

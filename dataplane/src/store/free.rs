@@ -27,7 +27,16 @@ impl Store {
             // Until the drop is durable a loss of power could bring the replica back, with zeros in place of its data.
             return self.wait_flush(i, dropped, Step::Begin);
         }
-        let slot = self.tables.chunks[place as usize].slot(extent);
+        // A dropped chunk loses one record of each extent in each round.
+        let chunk = &self.tables.chunks[place as usize];
+        let newest = chunk
+            .uppers
+            .of(extent)
+            .last()
+            .filter(|_| state == ChunkState::Dropping);
+        let epoch = newest.map_or(Version::ZERO, |upper| upper.epoch);
+        let slot = chunk.slot_at(extent, epoch);
+        self.ops[i].epoch = epoch;
         let wanted = match state {
             ChunkState::Dropping => slot != ABSENT,
             ChunkState::Live => slot != ABSENT && slot & EMPTY != 0,
@@ -42,11 +51,11 @@ impl Store {
         };
         let stable = self.stable_of(place);
         let meant = self.tables.chunks[place as usize].entry.chunk;
-        let Some(record) = self.extent_record(frame, slot, &meant, extent) else {
+        let Some(record) = self.extent_record(frame, slot, &meant, extent, epoch) else {
             return self.fail(Failure::MetadataRead, out);
         };
         if self.windows.is_taken(slot) {
-            self.give_back(place, extent, slot);
+            self.give_back(i, slot);
             self.end_freeing(i, out);
         } else if state == ChunkState::Live && record.image.version > stable {
             self.end_freeing(i, out);

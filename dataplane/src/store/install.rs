@@ -4,7 +4,9 @@ use super::codec::Record;
 use super::ops::Step;
 use super::write::Found;
 use super::{Effect, Failure, Store};
-use crate::ids::{BLOCK, mask_runs};
+use crate::ids::{BLOCK, BlockMask, Version, mask_runs};
+use crate::memory::Payload;
+use crate::planted::{self, Bug};
 use crate::replica::{Request, Status};
 
 impl Store {
@@ -12,6 +14,9 @@ impl Store {
         let Some(Request::Install {
             chunk,
             extent,
+            epoch,
+            ordered,
+            bad,
             image,
             write,
             data,
@@ -19,17 +24,24 @@ impl Store {
         else {
             unreachable!()
         };
-        if self.ops[i].step == Step::FreeJournal {
+        let (remove, is_flushed) = (image.version.0 == 0, self.ops[i].step == Step::FreeJournal);
+        if remove && is_flushed {
             return self.journal_freeing(i, out);
         }
-        let remove = image.version.0 == 0;
+        self.ops[i].epoch = epoch;
         let Found::Here((slot, frame)) = self.prepare_change(i, &chunk, extent, !remove, out) else {
             return;
         };
-        let Some(mut record) = self.extent_record(frame, slot, &chunk, extent) else {
+        let Some(mut record) = self.extent_record(frame, slot, &chunk, extent, epoch) else {
             return self.fail(Failure::MetadataRead, out);
         };
         if remove {
+            let above = self.tables.chunks[self.ops[i].place as usize]
+                .uppers
+                .above(extent, epoch);
+            if epoch != Version::ZERO && !self.link(i, &chunk, above, out) {
+                return;
+            }
             self.ops[i].slot = slot;
             return self.begin_zeroing(i, out);
         }
@@ -45,6 +57,27 @@ impl Store {
             self.refuse(i, Status::Invalid, out);
             return;
         }
+        self.note_above(i, slot, &mut record);
+        if epoch != Version::ZERO && !self.may_rewrite(i, (slot, frame), &record, write | !image.valid, bad) {
+            return;
+        }
+        // A power loss must not leave a record that hides older data behind blocks that were never written.
+        let is_ordered = ordered && epoch != Version::ZERO && !planted::on(Bug::MergeUnordered);
+        let early = if is_ordered {
+            write & !record.image.valid
+        } else {
+            0
+        };
+        if early != 0 && !is_flushed {
+            if self.windows.is_taken(slot) {
+                // A slot without a record is taken for zeros if the chunk is dropped meanwhile.
+                record.image.version = Version(1);
+                self.change_record(i, frame, slot, Record::Extent(record));
+            }
+            self.ops[i].step = Step::Zeroing;
+            return self.write_blocks(i, slot, early, data, out);
+        }
+        record.first &= image.valid;
         record.image = image;
         for b in 0..16 {
             if image.valid >> b & 1 == 0 {
@@ -54,7 +87,16 @@ impl Store {
         self.counters.installs += 1;
         let need = self.change_record(i, frame, slot, Record::Extent(record));
         self.wait_journal(i, need);
-        mask_runs(write, |first, count| {
+        self.write_blocks(i, slot, write & !early, data, out);
+        // Blocks that are not valid may hold anything; they must be zero before they can be valid again.
+        mask_runs(!image.valid, |first, count| {
+            self.zero_data(i, slot, first, count, out)
+        });
+    }
+
+    /// Writes blocks from a buffer for a whole extent.
+    fn write_blocks(&mut self, i: u32, slot: u32, blocks: BlockMask, data: Payload, out: &mut Vec<Effect>) {
+        mask_runs(blocks, |first, count| {
             self.write_data(
                 i,
                 slot,
@@ -64,16 +106,12 @@ impl Store {
                 out,
             );
         });
-        // Blocks that are not valid may hold anything; they must be zero before they can be valid again.
-        mask_runs(!image.valid, |first, count| {
-            self.zero_data(i, slot, first, count, out)
-        });
     }
 
     /// Releases a slot that was taken for a refused change, unless another change waits to use it.
     fn undo_slot(&mut self, i: u32, frame: u32, slot: u32) {
         if self.record(frame, slot) == Record::Free {
-            self.give_back(self.ops[i].place, self.ops[i].extent, slot);
+            self.give_back(i, slot);
         }
     }
 }

@@ -67,6 +67,7 @@ impl Layout {
         loop {
             let chunks = chunk_capacity(slots * EXTENT as u64);
             let superblock = Superblock {
+                format: super::codec::FORMAT_VERSION,
                 uuid,
                 blocks,
                 journal_blocks,

@@ -155,7 +155,12 @@ pub(super) fn superblock(io: &mut dyn BlockIo, findings: &mut Findings) -> Resul
 pub(super) fn copy_is_intact(io: &mut dyn BlockIo, layout: &Layout) -> Result<bool, IoError> {
     let mut copy = vec![0; BLOCK];
     match io.read(layout.copy, &mut copy) {
-        Ok(()) => Ok(Superblock::decode(&copy) == Ok(layout.superblock)),
+        Ok(()) => {
+            // The copy is the first to get a new format.
+            let (superblock, format) = (layout.superblock, super::codec::FORMAT_EPOCHS);
+            let ahead = Superblock { format, ..superblock };
+            Ok(Superblock::decode(&copy).is_ok_and(|copy| copy == superblock || copy == ahead))
+        }
         Err(IoError::Media) => Ok(false),
         Err(e) => Err(e),
     }

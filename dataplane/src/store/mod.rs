@@ -27,7 +27,9 @@ pub mod codec;
 mod complete;
 mod digest;
 pub mod entries;
+mod epochs;
 mod findings;
+mod first_writes;
 mod flush;
 pub mod format;
 mod free;
@@ -35,12 +37,15 @@ pub mod fuzz;
 mod install;
 mod journal;
 pub mod layout;
+mod links;
 mod load;
 pub mod loss_mark;
 pub mod open;
 mod ops;
 mod position;
+mod raise;
 mod read;
+mod read_view;
 mod retry;
 mod scan;
 mod seal;
@@ -72,6 +77,7 @@ mod tests_standing;
 #[cfg(test)]
 mod tests_thin;
 mod thin;
+mod usage;
 mod window;
 mod write;
 
@@ -88,6 +94,7 @@ pub use format::{FormatError, FormatOptions};
 pub use open::{OpenError, OpenOptions, OpenReport};
 pub use position::Position;
 pub use stats::StoreStats;
+pub use usage::{EpochUsage, Portion};
 
 use background::Background;
 use cache::Cache;
@@ -98,6 +105,7 @@ use journal::Journal;
 use layout::Layout;
 use loss_mark::Marker;
 use ops::Ops;
+use raise::Raise;
 use standing::Standings;
 use stats::Counters;
 use tables::Tables;
@@ -170,7 +178,7 @@ pub struct Store {
     layout: Layout,
     boot: BootId,
     power: PowerId,
-    /// Memory for the store's own I/O: cache frames, then the buffers for journal, checkpoint and loss mark.
+    /// Memory for the store's own I/O: cache frames, then the buffers for journal, checkpoint, loss mark and superblock.
     arena: Arena,
 
     // Contents of the disk.
@@ -184,6 +192,9 @@ pub struct Store {
     journal: Journal,
     flusher: Flusher,
     checkpoint: Checkpoint,
+    raise: Raise,
+    /// Slots whose marks of first writes were cleared, each with the journal sequence that makes that durable.
+    unmarked: Vec<(u32, u64)>,
 
     // Request handling.
     ops: Ops,
@@ -216,6 +227,7 @@ enum Kind {
     LossMarkFlush,
     Probe,
     Allocate,
+    Raise,
 }
 
 #[inline]
@@ -255,6 +267,7 @@ impl Store {
             && !self.flusher.is_flushing()
             && !self.cache.is_loading()
             && !self.windows.is_zeroing()
+            && !self.raise.is_writing()
             && !self.thin.as_ref().is_some_and(Thin::is_allocating);
         if self.failed.is_some() {
             return quiet && !self.checkpoint.io_in_flight() && self.marker.is_idle();
@@ -320,7 +333,7 @@ impl Store {
             Some(Request::Settle { .. }) => self.begin_settle(i, out),
             Some(Request::GiveUp { .. }) => self.begin_give_up(i, out),
             Some(Request::Seal) => self.begin_seal(i, out),
-            Some(Request::CreateChunk(_)) => self.begin_create(i, out),
+            Some(Request::CreateChunk(_) | Request::CreateInDoubt(_)) => self.begin_create(i, out),
             Some(Request::DropChunk(_)) => self.begin_drop(i, out),
         }
     }
@@ -416,6 +429,7 @@ impl Store {
         self.journal.forget_waiting();
         self.flusher.forget_waiting();
         self.cache.forget_waiting();
+        self.forget_raise();
         self.thin.iter_mut().for_each(Thin::forget_waiting);
         // The device may use the memory of a request until its I/O has ended: such requests are answered then.
         let mut i = 0;

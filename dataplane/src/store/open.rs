@@ -357,7 +357,7 @@ impl Store {
             .min(loaded.layout.record_pages as usize)
             .max(FRAMES_MIN);
         let arena =
-            Arena::new(frames + journal::BUFFERS + checkpoint::PAGES + 1).map_err(|_| OpenError::Memory)?;
+            Arena::new(frames + journal::BUFFERS + checkpoint::PAGES + 2).map_err(|_| OpenError::Memory)?;
         let ring = loaded.layout.superblock.journal_blocks;
         let store = Store {
             cache: Cache::new(frames, loaded.layout.record_pages),
@@ -372,6 +372,8 @@ impl Store {
                 options.power,
                 frames + journal::BUFFERS + checkpoint::PAGES,
             ),
+            raise: super::Raise::new(frames + journal::BUFFERS + checkpoint::PAGES + 1),
+            unmarked: Vec::with_capacity(super::ops::OPS_MAX),
             arena,
             tables: scanned.tables.counted(),
             windows: Windows::new(scanned.slots, zeroed),

@@ -8,7 +8,8 @@
 //! here or in the journal, the cache, the flusher or the thin file.
 
 use super::codec::Record;
-use crate::ids::BlockMask;
+use crate::ids::{BlockMask, Version};
+use crate::planted::{self, Bug};
 use crate::replica::{Crcs, ExtentDigest, Header, Request, Status};
 
 /// Maximum number of operations in flight.
@@ -53,6 +54,8 @@ pub(super) struct Op {
     /// Index of its chunk, or of its volume for a seal.
     pub(super) place: u32,
     pub(super) extent: u16,
+    /// The epoch of the record that it works on. A read or settle: of the one that it looked at last.
+    pub(super) epoch: Version,
     pub(super) mask: BlockMask,
     pub(super) exclusive: bool,
     pub(super) bucketed: bool,
@@ -72,6 +75,10 @@ pub(super) struct Op {
     pub(super) holes: BlockMask,
     pub(super) bad: BlockMask,
     pub(super) lost: BlockMask,
+    /// A read: the blocks that no record has known so far. A change: the first writes that it has flushed.
+    pub(super) rest: BlockMask,
+    /// A digest: the next epoch, as far as it is known.
+    pub(super) next_epoch: Version,
     pub(super) expected: Crcs,
     pub(super) found: Crcs,
     pub(super) cursor: u8,
@@ -82,6 +89,26 @@ pub(super) struct Op {
     after: u32,
     link: u32,
     used: bool,
+}
+
+impl Op {
+    /// Whether both are writes of different epochs. They may not overlap even on different blocks: the record that the later
+    /// one changes depends on the record that the earlier one makes, and must be the same on all replicas.
+    fn crosses(&self, other: &Op) -> bool {
+        match (&self.request, &other.request) {
+            (Some(Request::Write { epoch: a, .. }), Some(Request::Write { epoch: b, .. })) => {
+                a != b && !planted::on(Bug::EpochsOverlap)
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether a seal of a later generation has to wait for it.
+    fn is_owners(&self) -> bool {
+        self.request
+            .as_ref()
+            .is_some_and(|request| !request.is_for_base())
+    }
 }
 
 /// A first-in first-out list of operations.
@@ -151,12 +178,13 @@ impl Ops {
             header: Header {
                 volume: crate::ids::VolumeId(0),
                 generation: crate::ids::Generation(0),
-                stable: crate::ids::Version::ZERO,
+                stable: Version::ZERO,
             },
             request: None,
             step: Step::Begin,
             place: NIL,
             extent: 0,
+            epoch: Version::ZERO,
             mask: 0,
             exclusive: false,
             bucketed: false,
@@ -170,6 +198,8 @@ impl Ops {
             holes: 0,
             bad: 0,
             lost: 0,
+            rest: 0,
+            next_epoch: Version::ZERO,
             expected: Crcs::default(),
             found: Crcs::default(),
             cursor: 0,
@@ -234,7 +264,7 @@ impl Ops {
         op.slot = NIL;
         op.holes = 0;
         op.bad = 0;
-        op.lost = 0;
+        (op.lost, op.rest, op.epoch) = (0, 0, Version::ZERO);
         op.found = Crcs::default();
         op.cursor = 0;
         op.in_doubt = false;
@@ -302,13 +332,27 @@ impl Ops {
         let mut at = op.before;
         while at != NIL {
             let other = &self[at];
-            let same = other.place == op.place && other.extent == op.extent && other.mask & op.mask != 0;
-            if same && (other.exclusive || op.exclusive) {
+            let same = other.place == op.place && other.extent == op.extent;
+            if same && (other.mask & op.mask != 0 && (other.exclusive || op.exclusive) || op.crosses(other)) {
                 return true;
             }
             at = other.before;
         }
         false
+    }
+
+    /// The blocks of an operation's extent that are being written.
+    pub(super) fn being_written(&self, i: u32) -> BlockMask {
+        let (op, mut blocks) = (&self[i], 0);
+        let mut at = self.buckets[bucket(op.place, op.extent)].head;
+        while at != NIL {
+            let other = &self[at];
+            if (other.place, other.extent) == (op.place, op.extent) && other.exclusive && other.ios > 0 {
+                blocks |= other.mask;
+            }
+            at = other.after;
+        }
+        blocks
     }
 
     /// Removes an operation from its bucket, and wakes the operations that this unblocks.
@@ -457,7 +501,7 @@ impl Ops {
         let header = self[i].header;
         let is_older = |op: &&Op| {
             op.used
-                && op.request.is_some()
+                && op.is_owners()
                 && op.header.volume == header.volume
                 && op.header.generation < header.generation
         };
@@ -477,7 +521,7 @@ impl Ops {
 
     fn count_down_seals(&mut self, ended: u32) {
         let header = self[ended].header;
-        if self[ended].request.is_none() {
+        if !self[ended].is_owners() {
             return;
         }
         for i in 0..OPS_MAX as u32 {

@@ -4,17 +4,21 @@ use super::ops::Step;
 use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Failure, Kind, Store, token};
 use crate::disk::{Completion, Io};
-use crate::ids::{BLOCK, mask_runs};
+use crate::history::HEAD;
+use crate::ids::{BLOCK, BlockMask, Version, mask_runs};
 use crate::planted::{self, Bug};
-use crate::replica::{ExtentImage, Reply, Request, Status};
+use crate::replica::{ExtentImage, Reply, Request, Status, View};
 
 impl Store {
     #[inline]
     pub(super) fn begin_read(&mut self, i: u32, out: &mut Vec<Effect>) {
-        let Some(Request::Read { span, data, .. }) = self.ops[i].request else {
+        let Some(Request::Read { span, ref view, .. }) = self.ops[i].request else {
             unreachable!()
         };
         let place = self.ops[i].place;
+        if !matches!(view, View::All) || self.tables.chunks[place as usize].uppers.is_used() {
+            return self.read_view(i, out);
+        }
         if !self.alive(place, &span.chunk) {
             self.refuse(i, Status::NoChunk, out);
             return;
@@ -26,7 +30,8 @@ impl Store {
             let Some(frame) = self.find_page(i, slot, out) else {
                 return;
             };
-            let Some(record) = self.extent_record(frame, slot, &span.chunk, span.extent) else {
+            let Some(record) = self.extent_record(frame, slot, &span.chunk, span.extent, Version::ZERO)
+            else {
                 return self.fail(Failure::MetadataRead, out);
             };
             image = record.image;
@@ -47,12 +52,19 @@ impl Store {
         op.holes = mask & !(valid | lost | unknown);
         op.bad = lost | unknown;
         op.lost = lost;
-        op.slot = slot & !EMPTY;
         if valid == 0 {
             self.end_read(i, out);
             return;
         }
-        let slot = op.slot;
+        self.read_blocks(i, slot & !EMPTY, valid, out);
+    }
+
+    /// Reads blocks of a slot into their places in the request's memory.
+    #[inline]
+    pub(super) fn read_blocks(&mut self, i: u32, slot: u32, valid: BlockMask, out: &mut Vec<Effect>) {
+        let Some(Request::Read { span, data, .. }) = self.ops[i].request else {
+            unreachable!()
+        };
         mask_runs(valid, |first, count| {
             self.ops[i].ios += 1;
             out.push(Effect::Io {
@@ -77,11 +89,9 @@ impl Store {
         completion: &Completion,
         out: &mut Vec<Effect>,
     ) {
-        let Some(Request::Read { span, data, .. }) = self.ops[i].request else {
-            unreachable!()
-        };
         if completion.result.is_ok() {
-            let trusting = planted::on(Bug::IgnoreInDoubt) && self.in_doubt(self.ops[i].place, span.extent);
+            let trusting =
+                planted::on(Bug::IgnoreInDoubt) && self.in_doubt(self.ops[i].place, self.ops[i].extent);
             let op = &mut self.ops[i];
             for k in 0..count {
                 let b = usize::from(first + k);
@@ -95,21 +105,17 @@ impl Store {
             self.counters.read_errors += 1;
             self.ops[i].bad |= 1 << first;
         } else {
-            let slot = self.ops[i].slot;
+            let Some(Request::Read { view, .. }) = self.ops[i].request else {
+                unreachable!()
+            };
+            let (_, slot) = self
+                .shown(i, &view, HEAD, 1 << first)
+                .expect("the blocks of a read are locked");
             for b in first..first + count {
-                self.ops[i].ios += 1;
-                out.push(Effect::Io {
-                    token: token(Kind::Data, 0, b, 1, i),
-                    io: Io::Read {
-                        offset: self.layout.block_at(slot, b),
-                        len: BLOCK as u32,
-                        data: data.advance(usize::from(b - span.first) * BLOCK),
-                        crcs: true,
-                    },
-                });
+                self.read_blocks(i, slot, 1 << b, out);
             }
         }
-        if self.ops[i].ios == 0 {
+        if self.ops[i].ios == 0 && self.ops[i].step == Step::Under {
             self.end_read(i, out);
         }
     }
@@ -119,6 +125,7 @@ impl Store {
         let op = &self.ops[i];
         let reply = Reply::Read {
             holes: op.holes,
+            absent: op.rest,
             bad: op.bad,
             lost: op.lost,
             crcs: op.found,

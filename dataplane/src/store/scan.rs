@@ -8,6 +8,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use super::OpenError;
 use super::codec::{ChunkState, RECORD, RECORDS_PER_PAGE, Record};
+use super::epochs::Upper;
 use super::findings::{Finding, Findings};
 use super::load::{Loaded, Pages};
 use super::slots::Slots;
@@ -78,15 +79,22 @@ pub(super) fn scan(
                 continue;
             };
             let chunk = &mut s.tables.chunks[place as usize];
+            if record.epoch != Version::ZERO {
+                let (epoch, extent, known) = (record.epoch, record.extent, record.image.known());
+                chunk.uppers.collect(Upper {
+                    epoch,
+                    slot,
+                    extent,
+                    known,
+                });
+                s.extents += 1;
+                continue;
+            }
             let present = chunk.slot(record.extent);
             if present != ABSENT {
                 let other = present & !EMPTY;
                 findings.push(Finding::Twice { slots: [other, slot] });
-                let version = match loaded.read_record(io, other)? {
-                    Ok(Record::Extent(r)) => r.image.version,
-                    _ => Version::ZERO,
-                };
-                if version >= record.image.version {
+                if version_at(io, loaded, other)? >= record.image.version {
                     s.strays.push(slot);
                     continue;
                 }
@@ -101,9 +109,31 @@ pub(super) fn scan(
         }
         Ok(())
     })?;
+    for chunk in &mut scanned.tables.chunks {
+        for twin in chunk.uppers.sort() {
+            let other = chunk.slot_at(twin.extent, twin.epoch);
+            findings.push(Finding::Twice {
+                slots: [other, twin.slot],
+            });
+            let is_newer = version_at(io, loaded, twin.slot)? > version_at(io, loaded, other)?;
+            if is_newer {
+                chunk.uppers.set(twin);
+            }
+            scanned.strays.push(if is_newer { other } else { twin.slot });
+            scanned.extents -= 1;
+        }
+    }
     scanned.strays.sort_unstable();
     scanned.quarantined += (scanned.rotten.len() + scanned.strays.len()) as u64;
     Ok(scanned)
+}
+
+/// The version of a slot's record; zero if it has none.
+fn version_at(io: &mut dyn BlockIo, loaded: &Loaded, slot: u32) -> Result<Version, IoError> {
+    Ok(match loaded.read_record(io, slot)? {
+        Ok(Record::Extent(record)) => record.image.version,
+        _ => Version::ZERO,
+    })
 }
 
 impl Scanned {
@@ -124,7 +154,7 @@ impl Scanned {
     pub(super) fn digest(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         for chunk in self.tables.in_use() {
-            chunk.map().hash(&mut hasher);
+            (chunk.map(), &chunk.uppers).hash(&mut hasher);
         }
         (&self.rotten, &self.strays, &self.changed_pages, self.quarantined).hash(&mut hasher);
         hasher.finish()

@@ -4,7 +4,7 @@ use super::entries::ENTRY_MAX;
 use super::ops::Step;
 use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Failure, Store};
-use crate::ids::{BlockMask, EXTENTS_PER_REGION, mask_runs};
+use crate::ids::{BlockMask, EXTENTS_PER_REGION, Version, mask_runs};
 use crate::replica::{ChunkRef, Reply, Request, Status};
 
 impl Store {
@@ -30,7 +30,7 @@ impl Store {
                 if !self.zero_holes(i, &chunk, extent, out) {
                     return;
                 }
-                self.settled_extent(i);
+                self.settled_record(i);
             }
             if self.ops[i].holes != 0 {
                 return self.wait_flush(i, 0, Step::ZeroFlush);
@@ -46,14 +46,15 @@ impl Store {
         self.journal_change(i, place);
     }
 
-    /// Locks one extent and zeroes its invalid blocks. Returns false if the operation was parked or has ended.
+    /// Locks one extent and zeroes the invalid blocks of one of its records. Returns false if the operation was parked or has ended.
     fn zero_holes(&mut self, i: u32, chunk: &ChunkRef, extent: u16, out: &mut Vec<Effect>) -> bool {
         let place = self.ops[i].place;
         if !self.ops[i].bucketed && !self.ops.order(i, place, extent, BlockMask::MAX, true) {
             self.ops[i].step = Step::Ordered;
             return false;
         }
-        let slot = self.tables.chunks[place as usize].slot(extent);
+        let epoch = self.ops[i].epoch;
+        let slot = self.tables.chunks[place as usize].slot_at(extent, epoch);
         if slot == ABSENT {
             return true;
         }
@@ -61,7 +62,7 @@ impl Store {
         let Some(frame) = self.find_page(i, slot, out) else {
             return false;
         };
-        let Some(record) = self.extent_record(frame, slot, chunk, extent) else {
+        let Some(record) = self.extent_record(frame, slot, chunk, extent, epoch) else {
             self.fail(Failure::MetadataRead, out);
             return false;
         };
@@ -75,15 +76,21 @@ impl Store {
         false
     }
 
-    /// Unlocks the current extent and advances to the next one.
-    fn settled_extent(&mut self, i: u32) {
-        self.ops.leave(i);
-        self.ops[i].cursor += 1;
+    /// Advances to the extent's next record, or unlocks the extent and advances to the next one.
+    fn settled_record(&mut self, i: u32) {
+        let op = &mut self.ops[i];
+        op.epoch = self.tables.chunks[op.place as usize]
+            .uppers
+            .above(op.extent, op.epoch);
+        if op.epoch == Version::ZERO {
+            op.cursor += 1;
+            self.ops.leave(i);
+        }
     }
 
     /// Resumes a settle after the holes of an extent were zeroed.
     pub(super) fn holes_zeroed(&mut self, i: u32) {
-        self.settled_extent(i);
+        self.settled_record(i);
         self.ops[i].step = Step::Begin;
         self.ops.wake(i);
     }

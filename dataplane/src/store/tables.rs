@@ -8,7 +8,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
 
 use super::codec::{ChunkEntry, ChunkState, VolumeEntry};
-use crate::ids::{ChunkKey, EXTENTS_PER_CHUNK, Generation, Version, VolumeId};
+use super::epochs::{Upper, Uppers};
+use crate::ids::{BlockMask, ChunkKey, EXTENTS_PER_CHUNK, Generation, Version, VolumeId};
 use crate::replica::ChunkRef;
 
 /// In a chunk's map: the extent has no slot.
@@ -24,8 +25,10 @@ pub(super) type Map = Box<[u32; EXTENTS_PER_CHUNK]>;
 pub(super) struct Chunk {
     /// The entry as it would be written to the disk.
     pub(super) entry: ChunkEntry,
-    /// The slot of each extent. Allocated with the first extent.
+    /// The slot of each extent's record of epoch zero. Allocated with the first.
     map: Option<Map>,
+    /// The records of later epochs.
+    pub(super) uppers: Uppers,
     /// Index in the volume's list of chunks.
     position: u32,
     /// The chunk is queued for background work.
@@ -78,15 +81,52 @@ impl Chunk {
         map[usize::from(extent)] = slot;
     }
 
-    /// All slots.
+    /// Like [`Chunk::slot`], for the record of any epoch. Only those of epoch zero are ever `EMPTY`.
+    #[inline]
+    pub(super) fn slot_at(&self, extent: u16, epoch: Version) -> u32 {
+        if epoch == Version::ZERO {
+            return self.slot(extent);
+        }
+        self.uppers.get(extent, epoch).map_or(ABSENT, |upper| upper.slot)
+    }
+
+    /// Like [`Chunk::set_slot`], for the record of any epoch, which knows these blocks.
+    #[inline]
+    pub(super) fn set_slot_at(&mut self, extent: u16, epoch: Version, slot: u32, known: BlockMask) {
+        if epoch == Version::ZERO {
+            self.set_slot(extent, slot);
+        } else if slot == ABSENT {
+            self.uppers.remove(extent, epoch);
+        } else {
+            self.uppers.set(Upper {
+                epoch,
+                slot,
+                extent,
+                known,
+            });
+        }
+    }
+
+    /// The epoch of the record that a write changes, see [`Request::Write`](crate::replica::Request::Write). The version
+    /// is a limit because a link may deliver a write again, after writes of a later epoch.
+    #[inline]
+    pub(super) fn target(&self, extent: u16, epoch: Version, version: Version) -> Version {
+        if !self.uppers.is_used() {
+            return epoch;
+        }
+        let newest = self.uppers.up_to(extent, version).last();
+        newest.map_or(epoch, |upper| upper.epoch.max(epoch))
+    }
+
+    /// All slots of epoch zero.
     pub(super) fn map(&self) -> Option<&Map> {
         self.map.as_ref()
     }
 
-    /// Counts the extents that have a slot. The chunk's entry holds the expected number.
+    /// Counts the records. The chunk's entry holds the expected number.
     pub(super) fn extents_found(&self) -> u32 {
         let slots = self.map.iter().flat_map(|map| map.iter());
-        slots.filter(|&&slot| slot != ABSENT).count() as u32
+        (slots.filter(|&&slot| slot != ABSENT).count() + self.uppers.len()) as u32
     }
 }
 

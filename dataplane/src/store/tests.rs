@@ -56,6 +56,7 @@ fn wrong_generation_incarnation_or_span_is_refused() {
         version,
         crcs,
         data,
+        epoch: Default::default(),
     };
     assert_eq!(rig.ask(header(3, 0), wide), refused(Status::Invalid));
 }
@@ -79,6 +80,8 @@ fn a_full_disk_refuses_and_changes_nothing() {
     let zero = Request::Zero {
         span: span(chunk(0, 1), 1, 0, 16),
         version: Version(full),
+        cover: crate::replica::Cover::Data,
+        epoch: Default::default(),
     };
     assert_eq!(rig.ask(header(1, 0), zero), Reply::Done);
     rig.tick(10);
@@ -153,6 +156,7 @@ fn corruption_is_reported_and_repaired_by_an_install() {
         chunk: chunk(0, 1),
         region: 0,
         verify: true,
+        epoch: Default::default(),
     };
     let Reply::Digest {
         in_doubt, extents, ..
@@ -179,6 +183,9 @@ fn corruption_is_reported_and_repaired_by_an_install() {
         image,
         write: 1 << 5,
         data,
+        bad: 0,
+        epoch: Default::default(),
+        ordered: false,
     };
     assert_eq!(rig.ask(header(1, 0), install), Reply::Done);
     assert_eq!(rig.read(1, s).1, 1 << 6);
@@ -189,6 +196,9 @@ fn corruption_is_reported_and_repaired_by_an_install() {
         image: gone,
         write: 0,
         data,
+        bad: 0,
+        epoch: Default::default(),
+        ordered: false,
     };
     let free = rig.store.stats().free_bytes;
     assert_eq!(rig.ask(header(1, 0), install), Reply::Done);
@@ -350,6 +360,7 @@ fn cost_of_a_cached_write_and_read() {
                 span: s,
                 raw: false,
                 data,
+                view: crate::replica::View::All,
             },
         ),
     ] {

@@ -32,7 +32,15 @@ fn in_use() -> Rig {
     let span = span(chunk(0, 1), 2, 0, 16);
     let version = Version(2);
     assert_eq!(
-        rig.ask(header(1, 0), Request::Zero { span, version }),
+        rig.ask(
+            header(1, 0),
+            Request::Zero {
+                span,
+                version,
+                cover: crate::replica::Cover::Data,
+                epoch: Default::default(),
+            }
+        ),
         Reply::Done
     );
     rig

@@ -133,6 +133,8 @@ impl World {
             Request::Zero {
                 span: s,
                 version: Version(self.version),
+                cover: crate::replica::Cover::Data,
+                epoch: Default::default(),
             }
         } else {
             rig.stamped(page, s, self.version)
@@ -207,6 +209,7 @@ impl World {
                         chunk: r,
                         region,
                         verify: false,
+                        epoch: Default::default(),
                     },
                 )
                 else {
@@ -279,6 +282,7 @@ impl World {
             chunk: r,
             region,
             verify: false,
+            epoch: Default::default(),
         };
         let Reply::Digest {
             in_doubt, extents, ..
@@ -493,6 +497,9 @@ fn a_lost_block_stays_lost_until_new_data_is_durable() {
             image,
             write: 0,
             data: rig.memory.payload(0),
+            bad: 0,
+            epoch: Default::default(),
+            ordered: false,
         };
         assert_eq!(rig.ask(header(1, 0), install), Reply::Done);
         rig.ask(header(1, 0), Request::Flush);
@@ -505,6 +512,7 @@ fn a_lost_block_stays_lost_until_new_data_is_durable() {
             chunk: chunk(0, 1),
             region: 0,
             verify: true,
+            epoch: Default::default(),
         };
         let Reply::Digest { extents, .. } = rig.ask(header(2, 0), digest) else {
             panic!()

@@ -522,6 +522,7 @@ impl Rig {
             version: Version(version),
             crcs,
             data: self.memory.payload(page),
+            epoch: Default::default(),
         }
     }
 
@@ -535,6 +536,7 @@ impl Rig {
                 span,
                 raw: true,
                 data,
+                view: crate::replica::View::All,
             },
         ) {
             Reply::Read { holes, bad, .. } => {

@@ -34,6 +34,9 @@ fn record() -> ExtentRecord {
             lost: 8,
             crcs,
         },
+        above: Default::default(),
+        epoch: Default::default(),
+        first: 0,
     }
 }
 
@@ -60,6 +63,7 @@ fn the_bytes_of_each_structure_are_frozen() {
         slots: 200,
         chunk_capacity: 64,
         volume_capacity: 65,
+        format: 1,
     };
     assert_eq!(Superblock::decode(&superblock.encode()), Ok(superblock));
     all.push(hash(&superblock.encode()));
@@ -326,6 +330,7 @@ fn missing_blocks_of_a_given_up_region_read_as_lost() {
             span: span(chunk(0, 1), extent, 0, 3),
             raw: false,
             data: rig.memory.payload(0),
+            view: crate::replica::View::All,
         };
         let Reply::Read { holes, bad, lost, .. } = rig.ask(header(generation, 0), read) else {
             panic!()
@@ -361,6 +366,8 @@ fn missing_blocks_of_a_given_up_region_read_as_lost() {
             let zero = Request::Zero {
                 span: span(chunk(0, 1), 0, 0, 1),
                 version: Version(8),
+                cover: crate::replica::Cover::Data,
+                epoch: Default::default(),
             };
             assert_eq!(rig.ask(header(boot, 0), zero), Reply::Done);
         }
@@ -390,6 +397,8 @@ fn zeros_written_after_settling_are_trusted_after_reopening() {
             let zero = Request::Zero {
                 span: span(chunk, 1, 0, 1),
                 version: Version(8),
+                cover: crate::replica::Cover::Data,
+                epoch: Default::default(),
             };
             assert_eq!(rig.ask(header(boot, 0), zero), Reply::Done);
         }
@@ -416,6 +425,8 @@ fn undoing_a_give_up_frees_zeroed_extents() {
     let zero = Request::Zero {
         span: span(chunk, 16, 0, 16),
         version: Version(8),
+        cover: crate::replica::Cover::Data,
+        epoch: Default::default(),
     };
     assert_eq!(rig.ask(header(2, 0), zero), Reply::Done);
     for (undo, taken) in [(false, 1), (true, 0)] {

@@ -105,7 +105,15 @@ fn one_tick_frees_all_trimmed_extents() {
         let span = span(chunk(0, 1), extent, 0, 16);
         let version = Version(2);
         assert_eq!(
-            rig.ask(header(1, 0), Request::Zero { span, version }),
+            rig.ask(
+                header(1, 0),
+                Request::Zero {
+                    span,
+                    version,
+                    cover: crate::replica::Cover::Data,
+                    epoch: Default::default(),
+                }
+            ),
             Reply::Done
         );
     }

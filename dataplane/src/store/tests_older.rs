@@ -233,6 +233,7 @@ fn an_accepted_copy_offers_a_bad_block_for_adoption_only_if_a_crash_may_have_tor
             chunk: chunk(0, 1),
             region: 0,
             verify: false,
+            epoch: Default::default(),
         };
         let Reply::Digest { suspect, extents, .. } = rig.ask(header(3, 0), digest) else {
             panic!("no digest");

@@ -39,6 +39,7 @@ fn read(rig: &mut Rig, extent: u16) -> Request {
         span,
         raw: false,
         data,
+        view: crate::replica::View::All,
     }
 }
 
@@ -48,6 +49,7 @@ fn a_zeroed_record_is_not_treated_as_a_hole() {
         chunk: chunk(0, 1),
         region: 0,
         verify: false,
+        epoch: Default::default(),
     };
     for what in 0..4 {
         let mut rig = holding(3);
@@ -275,6 +277,7 @@ fn only_a_crash_makes_a_bad_block_one_that_may_be_adopted() {
             chunk: chunk(0, 1),
             region: 0,
             verify: false,
+            epoch: Default::default(),
         };
         let Reply::Digest {
             in_doubt, extents, ..

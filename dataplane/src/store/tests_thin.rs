@@ -98,6 +98,8 @@ fn a_discard_works_on_a_full_file_system_and_frees_space() {
     let discard = Request::Zero {
         span: span(chunk(0, 1), 0, 0, 16),
         version: Version(2),
+        cover: crate::replica::Cover::Data,
+        epoch: Default::default(),
     };
     assert_eq!(rig.ask(header(1, 0), discard), Reply::Done);
     // The discarded extent was deallocated, so writing it allocates again.
@@ -121,10 +123,14 @@ fn no_device_write_fails_for_lack_of_space() {
                 0 => Request::Zero {
                     span: span(chunk(0, 1), extent, 0, 16),
                     version: Version(step + 1),
+                    cover: crate::replica::Cover::Data,
+                    epoch: Default::default(),
                 },
                 1 => Request::Zero {
                     span: span(chunk(0, 1), extent, first, count),
                     version: Version(step + 1),
+                    cover: crate::replica::Cover::Data,
+                    epoch: Default::default(),
                 },
                 _ => rig.stamped(
                     (step as usize % 200) * 16,

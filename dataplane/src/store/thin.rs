@@ -200,7 +200,7 @@ impl Store {
     /// record yet, the slot is released.
     fn refuse_space(&mut self, slot: u32, mut waiters: List, out: &mut Vec<Effect>) {
         if let Some(i) = waiters.first().filter(|_| self.windows.is_taken(slot)) {
-            self.give_back(self.ops[i].place, self.ops[i].extent, slot);
+            self.give_back(i, slot);
         }
         while let Some(i) = self.ops.pop(&mut waiters) {
             self.refuse(i, Status::NoSpace, out);
@@ -213,7 +213,7 @@ impl Store {
             return;
         }
         let op = &self.ops[i];
-        let slot = self.tables.chunks[op.place as usize].slot(op.extent);
+        let slot = self.tables.chunks[op.place as usize].slot_at(op.extent, op.epoch);
         if let Some(thin) = self.thin.as_mut().filter(|_| slot != ABSENT) {
             thin.undo(slot & !EMPTY);
         }

@@ -188,8 +188,9 @@ impl Store {
 
     /// Releases a slot that was taken but never written. Wakes operations that may be waiting for its window to be
     /// replaced.
-    pub(super) fn give_back(&mut self, place: u32, extent: u16, slot: u32) {
-        self.tables.chunks[place as usize].set_slot(extent, ABSENT);
+    pub(super) fn give_back(&mut self, i: u32, slot: u32) {
+        let op = &self.ops[i];
+        self.tables.chunks[op.place as usize].set_slot_at(op.extent, op.epoch, ABSENT, 0);
         self.windows.recorded(slot);
         self.windows.free_slot(slot);
         self.ops.journal_moved();

@@ -15,7 +15,7 @@ use super::{Effect, Failure, Kind, Store, cache, token};
 use crate::disk::Io;
 use crate::ids::{BLOCK, BlockMask, EXTENTS_PER_REGION, Version};
 use crate::planted::{self, Bug};
-use crate::replica::{ChunkRef, ExtentImage, Request, Status};
+use crate::replica::{ChunkRef, Cover, ExtentImage, Request, Status};
 
 /// The outcome of a step that may have to wait.
 pub(super) enum Found<T> {
@@ -31,19 +31,33 @@ impl Store {
         let Some(Request::Write {
             span,
             version,
+            epoch,
             crcs,
             data,
         }) = self.ops[i].request
         else {
             unreachable!()
         };
+        let epoch = self.tables.chunks[self.ops[i].place as usize].target(span.extent, epoch, version);
+        self.ops[i].epoch = epoch;
         let Found::Here((slot, frame)) = self.prepare_change(i, &span.chunk, span.extent, true, out) else {
             return;
         };
         let mask = span.mask();
-        let Some(mut record) = self.extent_record(frame, slot, &span.chunk, span.extent) else {
+        let Some(mut record) = self.extent_record(frame, slot, &span.chunk, span.extent, epoch) else {
             return self.fail(Failure::MetadataRead, out);
         };
+        if epoch != Version::ZERO {
+            if !self.may_rewrite(i, (slot, frame), &record, mask, 0) {
+                return;
+            }
+            self.note_above(i, slot, &mut record);
+            record.first |= if planted::on(Bug::FirstWriteUnmarked) {
+                0
+            } else {
+                mask & !record.image.known()
+            };
+        }
         if record.image.lost & mask != 0 && self.ops[i].step != Step::FreeJournal {
             // A lost block has unknown bytes in its place. If a loss of power kept only the new record, they would be
             // taken for the data. So the data is made durable before the record changes.
@@ -65,20 +79,41 @@ impl Store {
 
     #[inline]
     pub(super) fn begin_zero(&mut self, i: u32, out: &mut Vec<Effect>) {
-        let Some(Request::Zero { span, version }) = self.ops[i].request else {
+        let Some(Request::Zero {
+            span,
+            version,
+            epoch,
+            cover,
+        }) = self.ops[i].request
+        else {
             unreachable!()
         };
-        // An absent extent is zero already, unless its contents are unknown.
         let place = self.ops[i].place;
+        let chunk = &self.tables.chunks[place as usize];
+        let epoch = chunk.target(span.extent, epoch, version);
+        // An absent extent is zero already, unless its contents are unknown or something lies beneath.
         let unknown = self.unknown(place, span.extent);
-        let Found::Here((slot, frame)) = self.prepare_change(i, &span.chunk, span.extent, unknown, out)
-        else {
+        let has_data = || chunk.slot(span.extent) & EMPTY == 0 || !chunk.uppers.of(span.extent).is_empty();
+        let create = match cover {
+            _ if epoch == Version::ZERO => unknown,
+            Cover::Data => unknown || has_data(),
+            Cover::Base => true,
+            Cover::Nothing => false,
+        };
+        self.ops[i].epoch = epoch;
+        let Found::Here((slot, frame)) = self.prepare_change(i, &span.chunk, span.extent, create, out) else {
             return;
         };
         let mask = span.mask();
-        let Some(mut record) = self.extent_record(frame, slot, &span.chunk, span.extent) else {
+        let Some(mut record) = self.extent_record(frame, slot, &span.chunk, span.extent, epoch) else {
             return self.fail(Failure::MetadataRead, out);
         };
+        if epoch != Version::ZERO {
+            if !self.may_rewrite(i, (slot, frame), &record, mask, 0) {
+                return;
+            }
+            self.note_above(i, slot, &mut record);
+        }
         let image = &mut record.image;
         image.version = image.version.max(version);
         image.valid &= !mask;
@@ -91,8 +126,16 @@ impl Store {
         self.zero_data(i, slot, span.first, span.count, out);
     }
 
-    /// Establishes the preconditions of a change. An absent extent gets a slot if `create` is set; otherwise the
-    /// operation completes at once.
+    /// Links a new record to the next newer one.
+    pub(super) fn note_above(&self, i: u32, slot: u32, record: &mut ExtentRecord) {
+        if self.windows.is_taken(slot) {
+            let uppers = &self.tables.chunks[self.ops[i].place as usize].uppers;
+            record.above = uppers.above(record.extent, record.epoch);
+        }
+    }
+
+    /// Establishes the preconditions of a change of the record of the operation's epoch. If there is none, it gets a slot
+    /// if `create` is set; otherwise the operation completes at once.
     #[inline]
     pub(super) fn prepare_change(
         &mut self,
@@ -107,10 +150,14 @@ impl Store {
             self.refuse(i, Status::NoChunk, out);
             return Found::Later;
         }
-        let mut slot = self.tables.chunks[place as usize].slot(extent);
+        let epoch = self.ops[i].epoch;
+        let mut slot = self.tables.chunks[place as usize].slot_at(extent, epoch);
         if slot == ABSENT {
             if !create {
                 self.end(i, crate::replica::Reply::Done, out);
+                return Found::Later;
+            }
+            if epoch != Version::ZERO && !self.has_epochs(i, out) {
                 return Found::Later;
             }
             slot = match self.take_slot(out) {
@@ -128,7 +175,7 @@ impl Store {
                     return Found::Later;
                 }
             };
-            self.tables.chunks[place as usize].set_slot(extent, slot);
+            self.tables.chunks[place as usize].set_slot_at(extent, epoch, slot, 0);
         }
         slot &= !EMPTY;
         let (version, data) = match self.ops[i].request {
@@ -151,6 +198,9 @@ impl Store {
         let region = 1u64 << (usize::from(extent) / EXTENTS_PER_REGION);
         if state.marked & region == 0 && !planted::on(Bug::SkipDirtyMark) {
             self.mark_region(i, place, region, out);
+            return Found::Later;
+        }
+        if epoch != Version::ZERO && self.windows.is_taken(slot) && !self.link(i, chunk, epoch, out) {
             return Found::Later;
         }
         let Some(frame) = self.find_page(i, slot, out) else {
@@ -229,16 +279,18 @@ impl Store {
         slot: u32,
         chunk: &ChunkRef,
         extent: u16,
+        epoch: Version,
     ) -> Option<ExtentRecord> {
         match self.record(frame, slot) {
             // Only a newly taken slot has no record. Otherwise the device returned zeros instead of the page.
-            Record::Free => self.windows.is_taken(slot).then(|| ExtentRecord {
-                chunk: *chunk,
-                extent,
-                image: ExtentImage::default(),
-            }),
+            Record::Free => self
+                .windows
+                .is_taken(slot)
+                .then(|| ExtentRecord::new(*chunk, extent, epoch)),
             // Another extent's record means that the device lost a write of this page, or returned an old page.
-            Record::Extent(record) => (record.chunk == *chunk && record.extent == extent).then_some(record),
+            Record::Extent(record) => {
+                (record.chunk == *chunk && record.extent == extent && record.epoch == epoch).then_some(record)
+            }
             Record::Quarantined => None,
         }
     }
@@ -257,19 +309,21 @@ impl Store {
         self.arena.bytes_mut(frame as usize, 1)[at..at + RECORD].copy_from_slice(&bytes);
         self.cache.mark_dirty(frame);
         let chunk = &mut self.tables.chunks[place as usize];
-        let was_empty = chunk.slot(extent) & EMPTY != 0;
-        let empty = match record {
-            Record::Extent(r) => r.image.valid | r.image.lost == 0,
-            Record::Free | Record::Quarantined => false,
+        let (epoch, known, empty) = match record {
+            Record::Extent(r) => (r.epoch, r.image.known(), r.image.valid | r.image.lost == 0),
+            Record::Free | Record::Quarantined => (self.ops[i].epoch, 0, false),
         };
+        // Above epoch zero, zeros hide older data, so their record stays.
+        let was_empty = epoch == Version::ZERO && chunk.slot(extent) & EMPTY != 0;
+        let empty = epoch == Version::ZERO && empty;
         chunk.entry.extents += u32::from(was_free);
         chunk.empties += u32::from(empty);
         chunk.empties -= u32::from(was_empty);
         if record == Record::Free {
             chunk.entry.extents -= 1;
-            chunk.set_slot(extent, ABSENT);
+            chunk.set_slot_at(extent, epoch, ABSENT, 0);
         } else {
-            chunk.set_slot(extent, if empty { slot | EMPTY } else { slot });
+            chunk.set_slot_at(extent, epoch, if empty { slot | EMPTY } else { slot }, known);
         }
         let extents = chunk.entry.extents;
         if empty {

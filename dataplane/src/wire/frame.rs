@@ -25,7 +25,7 @@ use super::handshake::SessionKey;
 /// Bytes of a header.
 pub const HEAD: usize = 64;
 /// Maximum length of `meta` in bytes, except in digest and seal replies.
-pub const META_MAX: usize = 80;
+pub const META_MAX: usize = IMAGE + INSTALL_EPOCH;
 /// Maximum number of replicas in a seal reply: as many as the largest disk can hold.
 pub const SEALED_MAX: usize = 1 << 23;
 /// Longest frame without its header, bytes.
@@ -42,6 +42,13 @@ pub(super) const NOTICE: usize = 48;
 /// Bytes of an image, with the mask of blocks that come with it.
 pub(super) const IMAGE: usize = 80;
 
+/// The flag of a request or digest whose `meta` goes on with the fields for snapshots. A volume that never had a snapshot
+/// needs none of them, so its frames are those of the first version.
+pub(super) const EPOCHS: u16 = 8;
+/// Bytes of these fields: in an install, in a read, and in a digest.
+pub(super) const INSTALL_EPOCH: usize = 10;
+pub(super) const READ_EPOCHS: usize = 8 + 12 * crate::history::GAPS_MAX;
+pub(super) const DIGEST_EPOCHS: usize = 16 + 2 * EXTENTS_PER_REGION;
 const CRC_AT: usize = HEAD - 4;
 
 /// The kind of a frame.
@@ -305,7 +312,18 @@ impl Head {
             let fits = count >= 1 && usize::from(first) + usize::from(count) <= BLOCKS_PER_EXTENT;
             fits.then_some(usize::from(count)).ok_or(FrameError::Value)
         };
-        let layout = |meta, data| Layout { meta, data };
+        let more = match self.kind {
+            _ if self.flags & EPOCHS == 0 => 0,
+            Kind::Write | Kind::Zero | Kind::Digest => 8,
+            Kind::Read => READ_EPOCHS,
+            Kind::Install => INSTALL_EPOCH,
+            Kind::DigestReply => DIGEST_EPOCHS,
+            _ => 0,
+        };
+        let layout = |meta, data| Layout {
+            meta: meta + more,
+            data,
+        };
         let layout = match self.kind {
             Kind::Write => layout(8 + 4 * spanned()?, block_mask(0, count)),
             Kind::Zero => {

@@ -167,6 +167,7 @@ fn serve(data: &[u8]) -> LinkCounts {
                     bad: 0,
                     lost: 0,
                     crcs: Default::default(),
+                    absent: 0,
                 },
                 _ => Reply::Done,
             };
@@ -222,12 +223,14 @@ fn ask(data: &[u8]) -> usize {
                 span,
                 raw: true,
                 data,
+                view: crate::replica::View::All,
             };
             let (region, verify) = (0, false);
             let digest = Request::Digest {
                 chunk,
                 region,
                 verify,
+                epoch: Default::default(),
             };
             for request in [Request::Flush, read, Request::Seal, digest] {
                 tag += 1;

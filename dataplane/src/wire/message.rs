@@ -4,16 +4,18 @@
 //! never reach a replica.
 
 use super::frame::{
-    DIGEST_EXTENT, FrameError, Head, IMAGE, Kind, META_MAX, NOTICE, SEALED_CHUNK, SEALED_HEAD, SEALED_MAX,
-    put, u16_at, u32_at, u64_at, u128_at,
+    DIGEST, DIGEST_EXTENT, EPOCHS, FrameError, Head, IMAGE, INSTALL_EPOCH, Kind, META_MAX, NOTICE,
+    READ_EPOCHS, SEALED_CHUNK, SEALED_HEAD, SEALED_MAX, put, u16_at, u32_at, u64_at, u128_at,
 };
+use crate::history::{Branch, Epochs};
 use crate::ids::{
     BlockMask, BootId, ChunkKey, DiskUuid, EXTENTS_PER_REGION, Generation, LayerId, PowerId, Version,
     VolumeId, block_mask,
 };
 use crate::memory::Payload;
 use crate::replica::{
-    ChunkRef, Crcs, ExtentDigest, ExtentImage, Header, Held, Reply, Request, Sealed, Span, Status,
+    ChunkRef, Cover, Crcs, ExtentDigest, ExtentImage, Header, Held, Others, Reply, Request, Sealed, Span,
+    Status, View,
 };
 
 /// A buffer for the `meta` of any frame except digest and seal replies.
@@ -29,7 +31,7 @@ pub fn encode_request(
 ) -> Option<(Head, usize, (Payload, BlockMask))> {
     let kind = match request {
         Request::Seal => Kind::Seal,
-        Request::CreateChunk(_) => Kind::CreateChunk,
+        Request::CreateChunk(_) | Request::CreateInDoubt(_) => Kind::CreateChunk,
         Request::DropChunk(_) => Kind::DropChunk,
         Request::Write { .. } => Kind::Write,
         Request::Zero { .. } => Kind::Zero,
@@ -46,46 +48,65 @@ pub fn encode_request(
     let (mut len, mut data) = (0, (Payload::NONE, 0));
     let chunk = match request {
         Request::Seal | Request::Flush | Request::Confirm => None,
-        Request::CreateChunk(chunk) | Request::DropChunk(chunk) => {
+        Request::CreateChunk(chunk) | Request::CreateInDoubt(chunk) | Request::DropChunk(chunk) => {
             head.put_chunk(chunk);
+            head.flags = u16::from(matches!(request, Request::CreateInDoubt(_)));
             Some(chunk)
         }
         Request::Write {
             span,
             version,
+            epoch,
             crcs,
             data: payload,
         } => {
             head.put_span(span);
             put(meta, 0, &version.0.to_le_bytes());
             len = 8 + put_crcs(&mut meta[8..], span, crcs)?;
+            len += put_epoch(&mut head, &mut meta[len..], *epoch);
             data = (*payload, block_mask(0, span.count));
             Some(&span.chunk)
         }
-        Request::Zero { span, version } => {
+        Request::Zero {
+            span,
+            version,
+            epoch,
+            cover,
+        } => {
             head.put_span(span);
             put(meta, 0, &version.0.to_le_bytes());
-            len = 8;
+            head.flags = match cover {
+                Cover::Data => 0,
+                Cover::Base => 1,
+                Cover::Nothing => 2,
+            };
+            len = 8 + put_epoch(&mut head, &mut meta[8..], *epoch);
             Some(&span.chunk)
         }
-        Request::Read { span, raw, .. } => {
+        Request::Read { span, raw, view, .. } => {
             head.put_span(span);
             head.flags = u16::from(*raw);
+            len = put_view(&mut head, meta, view);
             Some(&span.chunk)
         }
         Request::Digest {
             chunk,
             region,
             verify,
+            epoch,
         } => {
             head.put_chunk(chunk);
             head.place[12] = *region;
             head.flags = u16::from(*verify);
+            len = put_epoch(&mut head, meta, *epoch);
             Some(chunk)
         }
         Request::Install {
             chunk,
             extent,
+            epoch,
+            ordered,
+            bad,
             image,
             write,
             data: payload,
@@ -95,6 +116,12 @@ pub fn encode_request(
             put(&mut head.place, 14, &write.to_le_bytes());
             put_image(meta, image);
             len = IMAGE;
+            // The other fields mean nothing in epoch zero.
+            if put_epoch(&mut head, &mut meta[IMAGE..], *epoch) > 0 {
+                head.flags |= u16::from(*ordered);
+                put(meta, IMAGE + 8, &bad.to_le_bytes());
+                len += INSTALL_EPOCH;
+            }
             data = (*payload, *write);
             Some(chunk)
         }
@@ -130,8 +157,16 @@ pub fn decode_request(head: &Head, meta: &[u8], data: Payload) -> Result<Request
         return Err(FrameError::Value);
     }
     let chunk = head.chunk();
+    let (has_epoch, flags) = (head.flags & EPOCHS != 0, head.flags & !EPOCHS);
+    let epoch_at = |from_end: usize| match has_epoch {
+        true => Some(Version(u64_at(meta, meta.len() - from_end)))
+            .filter(|epoch| epoch.0 != 0)
+            .ok_or(FrameError::Value),
+        false => Ok(Version::ZERO),
+    };
     Ok(match head.kind {
         Kind::Seal => Request::Seal,
+        Kind::CreateChunk if flag(head.flags)? => Request::CreateInDoubt(chunk),
         Kind::CreateChunk => Request::CreateChunk(chunk),
         Kind::DropChunk => Request::DropChunk(chunk),
         Kind::Write => {
@@ -140,16 +175,26 @@ pub fn decode_request(head: &Head, meta: &[u8], data: Payload) -> Result<Request
                 crcs: crcs_at(&meta[8..], span.first, span.count),
                 span,
                 version: Version(u64_at(meta, 0)),
+                epoch: epoch_at(8)?,
                 data,
             }
         }
         Kind::Zero => Request::Zero {
             span: head.span()?,
             version: Version(u64_at(meta, 0)),
+            epoch: epoch_at(8)?,
+            cover: *[Cover::Data, Cover::Base, Cover::Nothing]
+                .get(usize::from(flags))
+                .ok_or(FrameError::Value)?,
         },
         Kind::Read => Request::Read {
             span: head.span()?,
-            raw: flag(head.flags)?,
+            raw: flag(if has_epoch { flags & !VIEW } else { flags })?,
+            view: if has_epoch {
+                view_at(flags & VIEW, meta)?
+            } else {
+                View::All
+            },
             data,
         },
         Kind::Flush => Request::Flush,
@@ -157,11 +202,15 @@ pub fn decode_request(head: &Head, meta: &[u8], data: Payload) -> Result<Request
         Kind::Digest => Request::Digest {
             chunk,
             region: head.region()?,
-            verify: flag(head.flags)?,
+            verify: flag(flags)?,
+            epoch: epoch_at(8)?,
         },
         Kind::Install => Request::Install {
             chunk,
             extent: head.extent()?,
+            epoch: epoch_at(INSTALL_EPOCH)?,
+            ordered: has_epoch && flag(flags)?,
+            bad: if has_epoch { u16_at(meta, IMAGE + 8) } else { 0 },
             image: image_at(meta),
             write: layout.data,
             data,
@@ -204,13 +253,14 @@ pub fn encode_reply(
         }
         Reply::Read {
             holes,
+            absent,
             bad,
             lost,
             crcs,
         } => {
             let span = span?;
             head.kind = Kind::ReadReply;
-            for (at, mask) in [(0, *holes), (2, *bad), (4, *lost), (6, present)] {
+            for (at, mask) in [(0, *holes), (2, *bad), (4, *lost), (6, present), (8, *absent)] {
                 put(&mut head.place, at, &mask.to_le_bytes());
             }
             (head.place[14], head.place[15]) = (span.first, span.count);
@@ -223,6 +273,7 @@ pub fn encode_reply(
             in_doubt,
             given_up,
             suspect,
+            others,
             extents,
         } => {
             head.kind = Kind::DigestReply;
@@ -236,6 +287,12 @@ pub fn encode_reply(
                     meta.extend_from_slice(&crc.to_le_bytes());
                 }
                 meta.extend_from_slice(&extent.unreadable.to_le_bytes());
+            }
+            if *others != Others::default() || extents.iter().any(|extent| extent.first != 0) {
+                head.flags |= EPOCHS;
+                meta.extend_from_slice(&others.next.0.to_le_bytes());
+                meta.extend_from_slice(&others.regions.to_le_bytes());
+                meta.extend(extents.iter().flat_map(|extent| extent.first.to_le_bytes()));
             }
         }
         Reply::Sealed(sealed) => {
@@ -281,18 +338,20 @@ pub fn decode_reply(head: &Head, meta: &[u8], volume: VolumeId) -> Result<Reply,
         Kind::ReadReply => {
             let (first, count) = (head.place[14], head.place[15]);
             let asked = block_mask(first, count);
-            let [holes, bad, lost] = [0, 2, 4].map(|at| u16_at(&head.place, at));
+            let [holes, bad, lost, absent] = [0, 2, 4, 8].map(|at| u16_at(&head.place, at));
             let present = layout.data << first;
             // Each requested block must be a hole, bad or present. A bad block may also be present.
             let odd = (holes | bad | lost) & !asked != 0
                 || holes & (bad | present) != 0
                 || lost & !bad != 0
+                || absent & !holes != 0
                 || holes | bad | present != asked;
             if odd {
                 return Err(FrameError::Value);
             }
             Reply::Read {
                 holes,
+                absent,
                 bad,
                 lost,
                 crcs: crcs_at(meta, first, count),
@@ -308,8 +367,16 @@ pub fn decode_reply(head: &Head, meta: &[u8], volume: VolumeId) -> Result<Reply,
                 }
                 extent.unreadable = u16_at(bytes, DIGEST_EXTENT - 2);
             }
+            let mut others = Others::default();
+            if head.flags & EPOCHS != 0 {
+                (others.next, others.regions) = (Version(u64_at(meta, DIGEST)), u64_at(meta, DIGEST + 8));
+                for (n, extent) in extents.iter_mut().enumerate() {
+                    extent.first = u16_at(meta, DIGEST + 16 + 2 * n);
+                }
+            }
             Reply::Digest {
-                in_doubt: flag(head.flags & !(2 | 4))?,
+                others,
+                in_doubt: flag(head.flags & !(2 | 4 | EPOCHS))?,
                 given_up: head.flags & 2 != 0,
                 suspect: head.flags & 4 != 0,
                 extents,
@@ -396,6 +463,54 @@ fn flag(flags: u16) -> Result<bool, FrameError> {
     match flags {
         0 => Ok(false),
         1 => Ok(true),
+        _ => Err(FrameError::Value),
+    }
+}
+
+/// Writes an epoch and sets its flag, unless it is zero. Returns its length in bytes.
+fn put_epoch(head: &mut Head, to: &mut [u8], epoch: Version) -> usize {
+    if epoch == Version::ZERO {
+        return 0;
+    }
+    head.flags |= EPOCHS;
+    put(to, 0, &epoch.0.to_le_bytes());
+    8
+}
+
+/// The flags of a read that say which kind of view it has.
+const VIEW: u16 = 2 | 4;
+
+/// Writes a view and sets its flags, unless it shows all records. Returns its length in bytes.
+fn put_view(head: &mut Head, to: &mut Meta, view: &View) -> usize {
+    let (kind, top, epochs) = match view {
+        View::All => return 0,
+        View::Epoch(epoch) => (0, *epoch, None),
+        View::Own(epochs) => (2, epochs.top(), Some(epochs)),
+        View::Base(epochs) => (4, epochs.top(), Some(epochs)),
+    };
+    head.flags |= EPOCHS | kind;
+    to[..READ_EPOCHS].fill(0);
+    put(to, 0, &top.0.to_le_bytes());
+    for (n, branch) in epochs.into_iter().flat_map(Epochs::branches).enumerate() {
+        put(to, 8 + 12 * n, &branch.start.0.to_le_bytes());
+        put(to, 12 + 12 * n, &branch.from.0.to_le_bytes());
+    }
+    READ_EPOCHS
+}
+
+fn view_at(kind: u16, from: &[u8]) -> Result<View, FrameError> {
+    let top = Version(u64_at(from, 0));
+    let branches = from[8..].chunks_exact(12).map(|gap| Branch {
+        start: Generation(u32_at(gap, 0)),
+        from: Version(u64_at(gap, 4)),
+    });
+    let used = branches.take_while(|branch| branch.start.0 != 0);
+    let epochs = Epochs::new(top, used)
+        .filter(|epochs| epochs.branches().all(|branch| branch.start <= Generation::LAST));
+    match (kind, epochs) {
+        (0, _) => Ok(View::Epoch(top)),
+        (2, Some(epochs)) => Ok(View::Own(epochs)),
+        (4, Some(epochs)) => Ok(View::Base(epochs)),
         _ => Err(FrameError::Value),
     }
 }

@@ -61,17 +61,26 @@ fn request() -> impl Strategy<Value = Request> {
             span,
             version: Version(version),
             crcs: crcs_of(span, seed),
-            data
+            data,
+            epoch: Default::default(),
         }),
         (span(), any::<u64>()).prop_map(|(span, version)| Request::Zero {
             span,
-            version: Version(version)
+            version: Version(version),
+            cover: crate::replica::Cover::Data,
+            epoch: Default::default(),
         }),
-        (span(), any::<bool>()).prop_map(move |(span, raw)| Request::Read { span, raw, data }),
+        (span(), any::<bool>()).prop_map(move |(span, raw)| Request::Read {
+            span,
+            raw,
+            data,
+            view: crate::replica::View::All,
+        }),
         (chunk(), 0u8..64, any::<bool>()).prop_map(|(chunk, region, verify)| Request::Digest {
             chunk,
             region,
-            verify
+            verify,
+            epoch: Default::default(),
         }),
         (chunk(), 0u16..1024, image(), any::<u16>()).prop_map(move |(chunk, extent, image, write)| {
             Request::Install {
@@ -80,6 +89,9 @@ fn request() -> impl Strategy<Value = Request> {
                 image,
                 write,
                 data,
+                bad: 0,
+                epoch: Default::default(),
+                ordered: false,
             }
         }),
         (chunk(), 0u8..64).prop_map(|(chunk, region)| Request::Settle { chunk, region }),
@@ -106,6 +118,7 @@ fn reply() -> impl Strategy<Value = (Reply, Span, BlockMask)> {
                 bad,
                 found,
                 unreadable,
+                first: 0,
             }
         });
     let held = (chunk(), any::<u64>(), any::<bool>()).prop_map(|(chunk, doubtful, suspect)| Held {
@@ -122,6 +135,7 @@ fn reply() -> impl Strategy<Value = (Reply, Span, BlockMask)> {
                 given_up,
                 suspect,
                 extents: Box::new(extents.try_into().unwrap()),
+                others: Default::default(),
             }
         ),
         (any::<[u128; 3]>(), prop::collection::vec(held, 0..20)).prop_map(|(ids, chunks)| Reply::Sealed(
@@ -143,6 +157,7 @@ fn reply() -> impl Strategy<Value = (Reply, Span, BlockMask)> {
             bad,
             lost: bad & masks[2],
             crcs: crcs_of(span, seed),
+            absent: 0,
         };
         (reply, span, present >> span.first)
     });
@@ -280,6 +295,8 @@ fn invalid_requests_are_not_encoded() {
     let zero = Request::Zero {
         span,
         version: Version(1),
+        cover: crate::replica::Cover::Data,
+        epoch: Default::default(),
     };
     assert!(encode_request(&header, &zero, &mut meta).is_none());
 }
@@ -322,21 +339,26 @@ fn frames_match_the_golden_bytes() {
             version: Version(5),
             crcs: crcs_of(span, 77),
             data,
+            epoch: Default::default(),
         },
         Request::Zero {
             span,
             version: Version(6),
+            cover: crate::replica::Cover::Data,
+            epoch: Default::default(),
         },
         Request::Read {
             span,
             raw: true,
             data,
+            view: crate::replica::View::All,
         },
         Request::Flush,
         Request::Digest {
             chunk,
             region: 63,
             verify: true,
+            epoch: Default::default(),
         },
         Request::Install {
             chunk,
@@ -344,6 +366,9 @@ fn frames_match_the_golden_bytes() {
             image,
             write: 0x0030,
             data,
+            bad: 0,
+            epoch: Default::default(),
+            ordered: false,
         },
         Request::Settle { chunk, region: 1 },
         Request::Confirm,
@@ -353,6 +378,7 @@ fn frames_match_the_golden_bytes() {
         bad: 3,
         found: crcs_of(span, 55),
         unreadable: 1,
+        first: 0,
     };
     let replies = [
         (Reply::Done, 0),
@@ -375,6 +401,7 @@ fn frames_match_the_golden_bytes() {
                 bad: 0,
                 lost: 0,
                 crcs: crcs_of(span, 33),
+                absent: 0,
             },
             1,
         ),
@@ -384,6 +411,7 @@ fn frames_match_the_golden_bytes() {
                 in_doubt: true,
                 suspect: true,
                 extents: Box::new([digest; EXTENTS_PER_REGION]),
+                others: Default::default(),
             },
             0,
         ),

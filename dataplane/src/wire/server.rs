@@ -436,7 +436,7 @@ impl Server {
         let slot = &mut self.slots[usize::from(n)];
         let reply = slot.reply.take().expect("an answered slot should hold a reply");
         let (span, present) = match (&slot.request, &reply) {
-            (Request::Read { span, raw, data }, Reply::Read { .. }) => {
+            (Request::Read { span, raw, data, .. }, Reply::Read { .. }) => {
                 (Some(*span), present(span, *raw, *data, &reply))
             }
             _ => (None, 0),

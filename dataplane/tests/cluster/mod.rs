@@ -92,6 +92,7 @@ impl Cluster {
             chunks: (0..geometry.chunks(size))
                 .map(|_| disks.iter().map(slot).collect())
                 .collect(),
+            history: Default::default(),
         };
         Arc::new(Cluster {
             addresses: Mutex::default(),
@@ -110,6 +111,7 @@ impl Cluster {
             Change::MarkStale { disk, chunks, .. }
             | Change::StartRebuild { disk, chunks }
             | Change::MarkInSync { disk, chunks, .. } => (*disk, chunks.clone()),
+            Change::Swept { .. } => unreachable!("the volume has no snapshots"),
         };
         for chunk in chunks {
             let mut slots = config.chunks.edit(chunk as usize);
@@ -121,7 +123,7 @@ impl Cluster {
             };
             match proposal.change {
                 Change::MarkStale { .. } if others => slot.state = SlotState::Stale,
-                Change::MarkStale { .. } => {}
+                Change::MarkStale { .. } | Change::Swept { .. } => {}
                 Change::StartRebuild { .. } => slot.state = SlotState::Rebuilding,
                 Change::MarkInSync { boot, power, .. } => {
                     slot.state = SlotState::InSync;

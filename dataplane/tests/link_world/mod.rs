@@ -159,6 +159,7 @@ impl World {
                 span,
                 raw: false,
                 data,
+                view: unibody_dataplane::replica::View::All,
             }
         } else {
             let mut crcs = Crcs::default();
@@ -170,6 +171,7 @@ impl World {
                 version: Version(1),
                 crcs,
                 data,
+                epoch: Default::default(),
             }
         };
         let stay = self.stays[usize::from(disk)];
@@ -347,6 +349,7 @@ impl World {
                     bad: 0,
                     lost: 0,
                     crcs,
+                    absent: 0,
                 }
             }
             other => panic!("{other:?}"),
@@ -363,6 +366,7 @@ impl World {
                 span: span(0, 1),
                 raw: false,
                 data,
+                view: unibody_dataplane::replica::View::All,
             };
             let disk = (n % 2) as u16;
             let far = (disk, self.stays[usize::from(disk)]);

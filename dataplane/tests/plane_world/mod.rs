@@ -97,6 +97,7 @@ fn config(disks: &[DiskUp], geometry: Geometry) -> VolumeConfig {
         chunks: (0..geometry.chunks(SIZE))
             .map(|_| disks.iter().map(slot).collect())
             .collect(),
+        history: Default::default(),
     }
 }
 

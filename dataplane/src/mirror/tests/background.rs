@@ -80,6 +80,7 @@ fn the_hash_pass_finds_data_that_differs_under_equal_records() {
             bad,
             lost,
             crcs,
+            absent: 0,
         },
         &mut scene.out,
     );

@@ -147,6 +147,7 @@ impl Scene {
                 bad: 0,
                 lost: 0,
                 crcs: [0; 16],
+                absent: 0,
             };
             self.mirror.replied(id, reply, &mut self.out);
         }

@@ -109,6 +109,7 @@ impl Scene {
                 .iter()
                 .map(|disks| disks.iter().map(|&n| slot(n)).collect())
                 .collect(),
+            history: Default::default(),
         };
         let mut scene = Scene {
             mirror: Mirror::new(config.clone(), limits),
@@ -227,6 +228,7 @@ impl Scene {
                                 given_up: self.given_up[d] >> region & 1 != 0,
                                 suspect: self.suspect.contains(&(disk, chunk.key.chunk)),
                                 extents: Box::new(self.digests(d, &request)),
+                                others: Default::default(),
                             },
                             Request::Read { .. } => Reply::Read {
                                 holes: u16::from(
@@ -235,6 +237,7 @@ impl Scene {
                                 bad: u16::from(self.rotten.contains(&disk) || self.unreadable && d == 0),
                                 lost: 0,
                                 crcs: [0; 16],
+                                absent: 0,
                             },
                             Request::CreateChunk(_) if self.full => Reply::Refused(Status::NoSpace),
                             Request::Confirm if self.sealed_by_another.contains(&disk) => {
@@ -370,14 +373,17 @@ impl Scene {
         self.config.config += 1;
         let (Change::MarkStale { disk, chunks, .. }
         | Change::StartRebuild { disk, chunks }
-        | Change::MarkInSync { disk, chunks, .. }) = change;
+        | Change::MarkInSync { disk, chunks, .. }) = change
+        else {
+            unreachable!("the volume has no snapshots")
+        };
         for &chunk in chunks {
             let mut slots = self.config.chunks.edit(chunk as usize);
             for slot in slots.iter_mut().filter(|slot| slot.disk == *disk) {
                 match *change {
                     Change::MarkStale { .. } => slot.state = SlotState::Stale,
                     Change::StartRebuild { .. } if self.rebuilds => slot.state = SlotState::Rebuilding,
-                    Change::StartRebuild { .. } => {}
+                    Change::StartRebuild { .. } | Change::Swept { .. } => {}
                     Change::MarkInSync { boot, power, .. } => {
                         (slot.state, slot.boot, slot.power) = (SlotState::InSync, boot, power);
                         slot.lost = false;

@@ -108,8 +108,12 @@ impl Shard {
                 let len = op.left / block * block;
                 let len = len.min(1 << 30);
                 (op.len, op.left) = (len as u32, op.left - len);
-                let (at, unmap) = (op.at, op.unmap);
-                return self.submit_window(id, OpKind::Zero { unmap }, at, len, Payload::NONE, 0);
+                let kind = match op.request.kind {
+                    Kind::Discard => OpKind::Discard,
+                    _ => OpKind::Zero { unmap: op.unmap },
+                };
+                let at = op.at;
+                return self.submit_window(id, kind, at, len, Payload::NONE, 0);
             }
             let edge = op.left.min(block - op.at % block);
             (op.len, op.left) = (edge as u32, op.left - edge);

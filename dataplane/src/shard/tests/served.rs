@@ -90,7 +90,10 @@ impl Served {
             if let Ok(Event::Proposal(_, _, proposal)) = self.scene.events.try_recv() {
                 let (Change::MarkStale { disk, .. }
                 | Change::StartRebuild { disk, .. }
-                | Change::MarkInSync { disk, .. }) = &proposal.change;
+                | Change::MarkInSync { disk, .. }) = &proposal.change
+                else {
+                    unreachable!("the volume has no snapshots")
+                };
                 for slot in self
                     .config
                     .chunks
@@ -100,6 +103,7 @@ impl Served {
                 {
                     match proposal.change {
                         Change::MarkStale { .. } => slot.state = SlotState::Stale,
+                        Change::Swept { .. } => {}
                         Change::StartRebuild { .. } => slot.state = SlotState::Rebuilding,
                         Change::MarkInSync { boot, power, .. } => {
                             (slot.state, slot.boot, slot.power) = (SlotState::InSync, boot, power)

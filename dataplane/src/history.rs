@@ -1,0 +1,212 @@
+//! Which past states of a volume are retained, and which records each of them shows. Pure functions.
+//!
+//! A snapshot is a version: it shows the writes up to that one. An extent has one record for each *epoch* in which it was
+//! written. An epoch is named by the first version that can belong to it: one above a snapshot, or the start of a branch.
+//! A volume that never had a snapshot has only epoch zero.
+//!
+//! A *view* shows a set of epochs, and reads each block from the newest of their records that knows it. A restore starts a
+//! *branch*: its views skip the epochs between the restored snapshot and the restore.
+
+use crate::ids::{Generation, Version};
+use crate::planted::{self, Bug};
+
+/// Most gaps in a view: restores that each went back to a snapshot taken after the one before, while snapshots still
+/// show what they left.
+pub const GAPS_MAX: usize = 6;
+
+/// The version of the head, above all others.
+pub const HEAD: Version = Version(u64::MAX);
+
+/// The start of a branch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Branch {
+    /// The first generation that writes to the branch.
+    pub start: Generation,
+    /// The version that the volume was restored to.
+    pub from: Version,
+}
+
+impl Branch {
+    fn first(self) -> Version {
+        Version(u64::from(self.start.0) << Version::COUNTER_BITS)
+    }
+}
+
+/// The epochs that a view shows: all up to its version, except those in its gaps.
+///
+/// Versions are stored in halves, so that a read request is no larger than a write request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Epochs {
+    top: [u32; 2],
+    /// The start and the origin of each branch, newest first. Unused entries are zero.
+    gaps: [(u32, [u32; 2]); GAPS_MAX],
+}
+
+fn halves(version: Version) -> [u32; 2] {
+    [version.0 as u32, (version.0 >> 32) as u32]
+}
+
+fn whole([low, high]: [u32; 2]) -> Version {
+    Version(u64::from(high) << 32 | u64::from(low))
+}
+
+impl Epochs {
+    /// The epochs up to `top` on these branches. `None` if there are more than [`GAPS_MAX`].
+    pub fn new(top: Version, branches: impl IntoIterator<Item = Branch>) -> Option<Self> {
+        let mut gaps = [(0, [0; 2]); GAPS_MAX];
+        for (n, branch) in branches.into_iter().enumerate() {
+            *gaps.get_mut(n)? = (branch.start.0, halves(branch.from));
+        }
+        let top = halves(top);
+        Some(Epochs { top, gaps })
+    }
+
+    /// The view's version.
+    pub fn top(&self) -> Version {
+        whole(self.top)
+    }
+
+    /// The branches that the view passes, newest first.
+    pub fn branches(&self) -> impl Iterator<Item = Branch> {
+        let used = self.gaps.iter().take_while(|(start, _)| *start != 0);
+        used.map(|&(start, from)| Branch {
+            start: Generation(start),
+            from: whole(from),
+        })
+    }
+
+    /// Whether the view shows the records of an epoch.
+    pub fn shows(&self, epoch: Version) -> bool {
+        let skips = |branch: Branch| branch.from < epoch && epoch < branch.first();
+        epoch <= self.top() && !self.branches().any(skips)
+    }
+}
+
+/// What the control state knows about the past of a volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct History {
+    /// The versions that snapshots name or clones are based on, ascending.
+    pub retained: Vec<Version>,
+    /// Ascending by start. No view passes more than [`GAPS_MAX`] of them.
+    pub branches: Vec<Branch>,
+    /// The highest version that was ever retained. No lower one will be added.
+    pub latest: Version,
+    /// The volume is a clone: blocks that it never wrote are read from its bases.
+    pub has_base: bool,
+    /// Clones read this volume's replicas.
+    pub has_clones: bool,
+    /// The volume was deleted and is kept for its clones: only retained versions are shown.
+    pub is_kept: bool,
+    /// Snapshots will be deleted if a disk is nearly full.
+    pub has_expiring: bool,
+    /// Views have gone since the last sweep. The number changes whenever another one goes.
+    pub unswept: Option<u32>,
+}
+
+impl History {
+    /// Whether the volume never had a snapshot or a base.
+    pub fn is_plain(&self) -> bool {
+        self.latest == Version::ZERO && !self.has_base
+    }
+
+    /// The branches that the view of a version passes, newest first.
+    pub fn path(&self, mut version: Version) -> impl Iterator<Item = Branch> {
+        self.branches.iter().rev().copied().filter(move |branch| {
+            let is_passed = branch.first() <= version;
+            if is_passed {
+                version = branch.from;
+            }
+            is_passed
+        })
+    }
+
+    /// The epochs that the view of a version shows.
+    pub fn epochs(&self, version: Version) -> Epochs {
+        let is_forgotten = version == HEAD && planted::on(Bug::HeadShowsAbandoned);
+        let path = self.path(version).filter(|_| !is_forgotten);
+        Epochs::new(version, path).expect("the control state limits the gaps of a view")
+    }
+
+    /// The versions of all views.
+    pub fn views(&self) -> impl Iterator<Item = Version> {
+        self.retained
+            .iter()
+            .copied()
+            .chain((!self.is_kept).then_some(HEAD))
+    }
+
+    /// The lowest epoch that only the head shows. Records from this epoch on are written in place.
+    pub fn floor(&self) -> Version {
+        let frozen = self.retained.last().map_or(0, |version| version.0 + 1);
+        let branch = self.branches.last().map_or(0, |branch| branch.first().0);
+        Version(frozen.max(branch).max(self.has_base.into()))
+    }
+
+    /// Whether no view passes the branch.
+    pub fn is_unused(&self, branch: Branch) -> bool {
+        !self
+            .views()
+            .any(|view| self.path(view).any(|passed| passed == branch))
+    }
+
+    /// Whether no view shows an epoch that the branch skips. After a sweep such a branch has nothing to skip.
+    pub fn skips_nothing(&self, branch: Branch) -> bool {
+        let is_skipped = |version: Version| branch.from < version && version < branch.first();
+        // Each range that a view shows ends at its version or at the origin of a branch.
+        !self
+            .views()
+            .any(|view| is_skipped(view) || self.path(view).any(|passed| is_skipped(passed.from)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn version(generation: u32, counter: u64) -> Version {
+        Version::new(Generation(generation), counter)
+    }
+
+    fn branch(start: u32, from: Version) -> Branch {
+        let start = Generation(start);
+        Branch { start, from }
+    }
+
+    #[test]
+    fn a_view_skips_what_its_restores_left() {
+        let (a, b, c) = (version(1, 10), version(1, 20), version(2, 5));
+        let history = History {
+            retained: vec![a, b, c],
+            branches: vec![branch(2, a), branch(3, b)],
+            ..History::default()
+        };
+        let epochs = [
+            Version::ZERO,
+            version(1, 11),
+            version(1, 21),
+            version(2, 0),
+            version(3, 0),
+        ];
+        let shown = |view| epochs.map(|epoch| history.epochs(view).shows(epoch));
+        assert_eq!(shown(a), [true, false, false, false, false]);
+        assert_eq!(shown(b), [true, true, false, false, false]);
+        assert_eq!(shown(c), [true, false, false, true, false]);
+        assert_eq!(shown(HEAD), [true, true, false, false, true]);
+        assert_eq!(history.floor(), version(3, 0));
+    }
+
+    #[test]
+    fn a_branch_is_needed_while_a_view_shows_what_it_skips() {
+        let (a, b) = (version(1, 10), version(1, 20));
+        let mut history = History {
+            retained: vec![a, b],
+            branches: vec![branch(2, a)],
+            ..History::default()
+        };
+        assert!(!history.skips_nothing(branch(2, a)));
+        history.retained = vec![a];
+        assert!(history.skips_nothing(branch(2, a)) && !history.is_unused(branch(2, a)));
+        history.is_kept = true;
+        assert!(history.is_unused(branch(2, a)));
+    }
+}

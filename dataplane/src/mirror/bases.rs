@@ -1,0 +1,184 @@
+//! A clone reads the blocks that are absent in its own replicas from its bases, nearest first.
+//!
+//! These reads go straight to an in-sync replica of the base, without its owner: what a retained version shows never
+//! changes. The configuration of a base may be outdated. A replica that has gone stale since still has the version, and one
+//! that may have lost it refuses. A refused read is tried again at each tick.
+
+use crate::config::{Base, SLOTS_MAX, SlotState};
+use crate::ids::{BLOCK, BlockMask, ChunkKey};
+use crate::memory::Payload;
+use crate::replica::{ChunkRef, Reply, Request, Span, View};
+
+use super::chunk::{slots, slots_where};
+use super::edge_memory::{HEAD, TAIL};
+use super::piece::Stage;
+use super::read::FAR;
+use super::requests::Purpose;
+use super::{Effect, Mirror, OpError};
+
+impl Mirror {
+    /// Replaces the bases of a clone. The driver calls this before or soon after the attach, and whenever their replicas
+    /// change. Their disks are in [`Mirror::disks`] from then on.
+    pub fn set_bases(&mut self, bases: Vec<Base>, out: &mut Vec<Effect>) {
+        for slot in bases
+            .iter()
+            .flat_map(|base| base.chunks.lists())
+            .flat_map(|(slots, _)| slots)
+        {
+            self.disks.place(slot.disk);
+        }
+        self.bases = bases;
+        for p in 0..self.pieces.len() {
+            if self.pieces[p].level > 0 {
+                self.pieces[p].tried = 0;
+            }
+        }
+        self.retry_bases(out);
+        self.pump(out);
+    }
+
+    /// Moves a piece whose blocks were absent to the next base. Returns false if there is none: they are zeros.
+    pub(super) fn descend(&mut self, p: u32) -> bool {
+        let piece = &mut self.pieces[p];
+        // The bases may not be known yet. A chunk that was added since has no data in this base or beneath.
+        let has_more = match self.bases.get(usize::from(piece.level)) {
+            Some(base) => piece.chunk < base.shown,
+            None => self.bases.is_empty() && self.config.history.has_base,
+        };
+        if has_more {
+            (piece.level, piece.tried, piece.refused) = (piece.level + 1, 0, 0);
+        }
+        has_more
+    }
+
+    /// Asks a replica of the piece's base for the blocks that it lacks.
+    pub(super) fn read_base(&mut self, p: u32, out: &mut Vec<Effect>) {
+        let piece = &self.pieces[p];
+        let Some(base) = self.bases.get(usize::from(piece.level) - 1) else {
+            return;
+        };
+        if piece.chunk >= base.shown {
+            let absent = BlockMask::MAX;
+            return match piece.stage {
+                Stage::EdgeRead => self.edge_reply(p, piece.edges_left, (true, false, false), out),
+                _ => self.read_reply(p, (absent, 0, 0, 0), out),
+            };
+        }
+        let list = &base.chunks[piece.chunk as usize];
+        let all = (1 << list.len().min(SLOTS_MAX)) - 1;
+        let in_sync = slots_where(all, |slot| list[usize::from(slot)].state == SlotState::InSync);
+        if in_sync & !piece.tried == 0 {
+            self.give_edges(p, out);
+            return self.finish(p, Some(OpError::Io), out);
+        }
+        let usable = slots(in_sync & !piece.tried & !piece.refused).filter_map(|slot| {
+            let there = &list[usize::from(slot)];
+            let d = self.disks.known(there.disk);
+            let disk = &self.disks[usize::from(d)];
+            // The owner of the base has not marked the blocks of a `lost` replica yet.
+            (disk.sealed && !there.lost).then_some((disk.out + if disk.near { 0 } else { FAR }, slot, d))
+        });
+        let Some((_, slot, disk)) = usable.min() else {
+            return;
+        };
+        let (volume, layer, incarnation) = (base.id, base.layer, list[usize::from(slot)].incarnation);
+        let key = ChunkKey {
+            volume,
+            layer,
+            chunk: piece.chunk,
+        };
+        let (chunk, extent, view) = (
+            ChunkRef { key, incarnation },
+            piece.extent,
+            View::Base(base.epochs),
+        );
+        let (edge, first, count, data) = self.next_of_base(p);
+        let span = Span {
+            chunk,
+            extent,
+            first,
+            count,
+        };
+        self.pieces[p].out += 1;
+        let request = Request::Read {
+            span,
+            raw: false,
+            view,
+            data,
+        };
+        self.send(
+            disk,
+            incarnation,
+            Purpose::Base { piece: p, slot, edge },
+            request,
+            out,
+        );
+    }
+
+    /// What a piece reads next: the edge or zero, the first block, the number of blocks, and their memory.
+    fn next_of_base(&self, p: u32) -> (u8, u8, u8, Payload) {
+        let piece = &self.pieces[p];
+        if piece.stage == Stage::EdgeRead {
+            let (edge, block) = match piece.edges_left & HEAD {
+                0 => (TAIL, piece.first + piece.count - 1),
+                _ => (HEAD, piece.first),
+            };
+            return (edge, block, 1, self.edges.block(piece.edge_pair, edge));
+        }
+        let run = self.missing_run(p);
+        let first = run.trailing_zeros() as u8;
+        let data = self
+            .piece_data(p)
+            .advance(usize::from(first - piece.first) * BLOCK);
+        (0, first, run.count_ones() as u8, data)
+    }
+
+    /// Handles the end of a read of a base. `reply` is `None` if the disk is gone.
+    pub(super) fn base_reply(
+        &mut self,
+        p: u32,
+        slot: u8,
+        edge: u8,
+        reply: Option<Reply>,
+        out: &mut Vec<Effect>,
+    ) {
+        let piece = &mut self.pieces[p];
+        piece.out -= 1;
+        if piece.stage == Stage::Ended {
+            return self.piece_released(p, out);
+        }
+        let Some(Reply::Read {
+            holes,
+            absent,
+            bad,
+            lost,
+            ..
+        }) = reply
+        else {
+            piece.refused |= 1 << slot;
+            return self.recheck_piece(p, out);
+        };
+        piece.tried |= u8::from(bad != 0) << slot;
+        if edge == 0 {
+            self.read_reply(p, (holes, absent, bad, lost), out);
+        } else {
+            piece.tried &= if bad == 0 { 0 } else { u8::MAX };
+            self.edge_reply(p, edge, (holes != 0, absent != 0, bad != 0), out);
+        }
+    }
+
+    /// Continues the reads that no replica of a base could serve.
+    pub(super) fn retry_bases(&mut self, out: &mut Vec<Effect>) {
+        for p in 0..if self.config.history.has_base {
+            self.pieces.len()
+        } else {
+            0
+        } {
+            let piece = &self.pieces[p];
+            if self.pieces.is_used(p) && piece.level > 0 && piece.reads() && piece.out == 0 {
+                self.pieces[p].refused = 0;
+                self.recheck_piece(p, out);
+            }
+        }
+    }
+}

@@ -1,0 +1,32 @@
+//! Writes that find no room on any replica wait while snapshots are being freed, or may be.
+//!
+//! A snapshot turns overwrites into allocations, so a guest can fill a disk without growing. Its writes wait here and not
+//! at the disk, where they would hold the extents that have to be merged. They fail when their timeout ends.
+
+use super::Mirror;
+
+impl Mirror {
+    /// Whether room may become free without an operator.
+    pub(super) fn expects_room(&self) -> bool {
+        self.config.history.has_expiring || self.sweeps.has_work()
+    }
+
+    /// Requeues a write that no replica has, to be tried again at the next tick.
+    pub(super) fn wait_for_room(&mut self, p: u32) {
+        let piece = &mut self.pieces[p];
+        (piece.need, piece.acked, piece.no_space) = (0, 0, 0);
+        let place = piece.place();
+        self.writes.remove(&mut self.pieces, p);
+        self.step_back(p);
+        if !self.crowded.contains(&place) {
+            self.crowded.push(place);
+        }
+    }
+
+    pub(super) fn retry_crowded(&mut self) {
+        while let Some((c, region)) = self.crowded.pop() {
+            self.load(c);
+            self.recheck_region(c, region);
+        }
+    }
+}

@@ -1,0 +1,300 @@
+//! Sweeps free what deleted snapshots held. They run as resync tasks (`sync`), at the pace of rebuilds.
+//!
+//! A task makes each epoch of its region equal on all members, newest first. A sweep then looks at each record:
+//! * If no view shows it, it is removed.
+//! * If the same views show a newer record of its extent, the blocks which that one lacks are copied into it, and the older
+//!   record is removed. This takes no free slot.
+//! * If it has only zeros and nothing lies beneath, it is removed.
+//!
+//! Records are removed last, after a flush of all members. No view changes at any moment, so a sweep may end anywhere.
+
+use crate::history::{Epochs, History};
+use crate::ids::{BLOCK, BlockMask, EXTENTS_PER_REGION, REGIONS_PER_CHUNK, Version, mask_runs};
+use crate::memory::Payload;
+use crate::planted::{self, Bug};
+use crate::replica::{Crcs, ExtentImage, Request, Span, View};
+
+use super::chunk::slots;
+use super::requests::Step;
+use super::sweep_queue::Visit;
+use super::task::{Kept, Stage, Work};
+use super::{Effect, Mirror};
+
+/// Most visits that are looked at to find one that can begin.
+const LOOKS_MAX: usize = 8;
+
+/// The epochs of all views, including the cuts that may become snapshots.
+fn views(history: &History, cuts: &[Version]) -> Vec<Epochs> {
+    let cuts = cuts
+        .iter()
+        .copied()
+        .filter(|_| !planted::on(Bug::SweepIgnoresCut));
+    history
+        .views()
+        .chain(cuts)
+        .map(|view| history.epochs(view))
+        .collect()
+}
+
+impl Mirror {
+    pub(super) fn pick_to_sweep(&mut self) -> Option<(u32, u8, Work)> {
+        for look in 0..LOOKS_MAX {
+            // Regions that cannot begin must not keep the pass from the other chunks.
+            let visit = self.sweeps.take(look == LOOKS_MAX - 1)?;
+            self.load(visit.chunk);
+            let chunk = &self.chunks[visit.chunk as usize];
+            if (chunk.unsettled | chunk.locked) >> visit.region & 1 == 0 && self.may_sync(visit.chunk) {
+                return Some((visit.chunk, visit.region, Work::Sweep(visit)));
+            }
+            self.sweeps.end(visit, false);
+        }
+        None
+    }
+
+    /// Queues a region in which a record may have lost its last data.
+    pub(super) fn sweep_later(&mut self, chunk: u32, region: u8) {
+        let history = &self.config.history;
+        if !history.is_plain() && !history.has_base && !history.has_clones {
+            self.sweeps.add(Visit {
+                chunk,
+                region,
+                ..Visit::default()
+            });
+        }
+    }
+
+    /// Ends the visit of a task that has stopped working.
+    pub(super) fn end_visit(&mut self, t: usize, done: bool) {
+        let task = &self.tasks[t];
+        let Work::Sweep(visit) = task.work else { return };
+        if visit.is_first && done {
+            for region in (1..REGIONS_PER_CHUNK as u8).filter(|region| task.layered >> region & 1 != 0) {
+                self.sweeps.add(Visit {
+                    region,
+                    chunk: visit.chunk,
+                    ..Visit::default()
+                });
+            }
+        }
+        self.sweeps.end(visit, done);
+        if done && task.sweep_again {
+            self.sweeps.add(Visit {
+                is_first: false,
+                verifies: task.verifies_next,
+                ..visit
+            });
+        }
+    }
+
+    /// Looks at the records of an epoch that is equal on all members, and starts the merges.
+    pub(super) fn sweep_epoch(&mut self, t: usize, out: &mut Vec<Effect>) {
+        let views = views(&self.config.history, &self.cuts.open);
+        let task = &mut self.tasks[t];
+        task.stage = Stage::Merging;
+        if task.in_doubt != 0 {
+            // The region is settled by this task, and swept by the next.
+            task.sweep_again = true;
+            return self.next_epoch(t, out);
+        }
+        let (epoch, source) = (task.epoch, task.in_sync.trailing_zeros() as u8);
+        let is_shown = views.iter().any(|view| view.shows(epoch));
+        let is_twin = |other: Version| {
+            planted::on(Bug::SweepAcrossViews)
+                || views.iter().all(|view| view.shows(other) == view.shows(epoch))
+        };
+        for e in 0..EXTENTS_PER_REGION {
+            let task = &mut self.tasks[t];
+            let digests = || task.digests.iter().flatten().map(|digest| &digest[e]);
+            if digests().all(|digest| digest.image.version == Version::ZERO) {
+                continue;
+            }
+            let image = task.digests[usize::from(source)]
+                .as_ref()
+                .expect("every member has answered")[e]
+                .image;
+            let twin = task.kept[e].iter().rposition(|kept| is_twin(kept.epoch));
+            let wanted = twin.map(|at| image.known() & !task.kept[e][at].image.known());
+            // Zeros of epoch zero read like absent blocks, and a replica may have forgotten them. In a region that is given
+            // up they are known, and no replica forgets them.
+            let forgettable = if epoch == Version::ZERO && task.given_up == 0 {
+                image.zero
+            } else {
+                0
+            };
+            let wanted = wanted.map(|blocks| blocks & !forgettable);
+            if !is_shown || wanted == Some(0) {
+                task.removals.push((e as u8, epoch));
+                continue;
+            }
+            task.kept[e].push(Kept { epoch, image });
+            let (Some(at), Some(wanted)) = (twin, wanted) else {
+                continue;
+            };
+            task.merges[e] = Some((at, wanted));
+            if !task.take_memory() {
+                task.failed = true;
+                let c = task.chunk;
+                self.pause(c);
+                return self.give_up(t);
+            }
+            self.read_to_merge(t, e, source, wanted & image.valid, out);
+        }
+        if !self.tasks[t].waiting() {
+            self.next_epoch(t, out);
+        }
+    }
+
+    fn read_to_merge(&mut self, t: usize, e: usize, slot: u8, blocks: BlockMask, out: &mut Vec<Effect>) {
+        self.tasks[t].reads_left[e] = 0;
+        if blocks == 0 {
+            return self.merge_record(t, e, out);
+        }
+        let task = &self.tasks[t];
+        let (chunk, extent, view) = (
+            self.chunk_ref(task.chunk, slot),
+            task.extent(e),
+            View::Epoch(task.epoch),
+        );
+        mask_runs(blocks, |first, count| {
+            let (span, data) = (
+                Span {
+                    chunk,
+                    extent,
+                    first,
+                    count,
+                },
+                self.page(t, e, first.into()),
+            );
+            self.tasks[t].reads_left[e] += 1;
+            let step = Step::Read {
+                slot,
+                extent: e as u8,
+                first,
+                count,
+            };
+            self.send_step(
+                t,
+                step,
+                slot,
+                Request::Read {
+                    span,
+                    raw: false,
+                    view,
+                    data,
+                },
+                out,
+            );
+        });
+    }
+
+    /// Handles the read of a run of blocks. A record with a bad block is not merged.
+    pub(super) fn read_for_merge(
+        &mut self,
+        t: usize,
+        e: usize,
+        run: BlockMask,
+        missing: BlockMask,
+        crcs: &Crcs,
+        out: &mut Vec<Effect>,
+    ) {
+        let task = &mut self.tasks[t];
+        task.reads_left[e] -= 1;
+        let older = task.kept[e]
+            .last()
+            .expect("a record that is merged was kept")
+            .image;
+        let is_wrong = |b: usize| run >> b & 1 != 0 && crcs[b] != older.crcs[b];
+        if missing != 0 || (0..crcs.len()).any(is_wrong) {
+            task.merges[e] = None;
+            if !task.verify {
+                // Another replica may have the block. A task that verifies has tried that already.
+                (task.sweep_again, task.verifies_next) = (true, true);
+            }
+        } else if task.reads_left[e] == 0 {
+            self.merge_record(t, e, out);
+        }
+    }
+
+    /// Adds the blocks that were read to the newer record.
+    fn merge_record(&mut self, t: usize, e: usize, out: &mut Vec<Effect>) {
+        let Some((at, blocks)) = self.tasks[t].merges[e].take() else {
+            return;
+        };
+        let version = self.next_version(out);
+        let task = &mut self.tasks[t];
+        let older = task.kept[e].pop().expect("a record that is merged was kept");
+        task.removals.push((e as u8, older.epoch));
+        let Kept { epoch, image } = &mut task.kept[e][at];
+        image.version = version;
+        image.valid |= older.image.valid & blocks;
+        image.zero |= older.image.zero & blocks;
+        image.lost |= older.image.lost & blocks;
+        for b in (0..image.crcs.len()).filter(|b| blocks >> b & 1 != 0) {
+            image.crcs[b] = older.image.crcs[b];
+        }
+        let (epoch, image, write) = (*epoch, *image, older.image.valid & blocks);
+        let data = self.page(t, e, 0);
+        self.install_on_all(t, e, epoch, (image, write, data), out);
+    }
+
+    fn install_on_all(
+        &mut self,
+        t: usize,
+        e: usize,
+        epoch: Version,
+        what: (ExtentImage, BlockMask, Payload),
+        out: &mut Vec<Effect>,
+    ) {
+        let (image, write, data) = what;
+        for slot in slots(self.tasks[t].members) {
+            self.spend(t, u64::from(write.count_ones().max(1)) * BLOCK as u64);
+            let (chunk, extent) = (self.chunk_ref(self.tasks[t].chunk, slot), self.tasks[t].extent(e));
+            let request = Request::Install {
+                chunk,
+                extent,
+                epoch,
+                ordered: true,
+                bad: 0,
+                image,
+                write,
+                data,
+            };
+            self.send_step(t, Step::Install { slot }, slot, request, out);
+        }
+    }
+
+    /// Notes the records that have only zeros and cover nothing, once all epochs were looked at.
+    pub(super) fn sweep_zeros(&mut self, t: usize) {
+        let (history, task) = (&self.config.history, &mut self.tasks[t]);
+        // A clone may read a stale replica, on which the older records are still there.
+        if history.has_base || history.has_clones || task.given_up | task.in_doubt != 0 {
+            return;
+        }
+        for e in 0..EXTENTS_PER_REGION {
+            let is_empty = |kept: &&Kept| kept.image.valid | kept.image.lost == 0;
+            let mut empty = task.kept[e].iter().rev().take_while(is_empty);
+            let Some(lowest) = empty.find(|kept| kept.epoch != Version::ZERO) else {
+                continue;
+            };
+            // What it covers must be gone first.
+            if task.removals.iter().all(|&(other, _)| usize::from(other) != e) {
+                task.removals.push((e as u8, lowest.epoch));
+            }
+            task.sweep_again = true;
+        }
+    }
+
+    /// Removes the records that are not needed any more. All members are flushed.
+    pub(super) fn remove_records(&mut self, t: usize, out: &mut Vec<Effect>) {
+        self.tasks[t].stage = Stage::Settling;
+        for (e, epoch) in std::mem::take(&mut self.tasks[t].removals) {
+            self.install_on_all(
+                t,
+                e.into(),
+                epoch,
+                (ExtentImage::default(), 0, Payload::NONE),
+                out,
+            );
+        }
+    }
+}

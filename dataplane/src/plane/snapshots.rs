@@ -1,0 +1,181 @@
+//! Cuts for snapshots, the bases of clones, and the space that snapshots take.
+
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use super::{Plane, post};
+use crate::config::Base;
+use crate::history::Epochs;
+use crate::ids::{DiskIndex, DiskUuid, Version, VolumeId, VolumeIndex};
+use crate::messages::{Command, CutOrder, Message};
+use crate::reactor::mailbox::Sender;
+use crate::replica::ChunkRef;
+use crate::store::{EpochUsage, Portion, Store};
+
+/// Why volumes could not be cut.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CutError {
+    /// A volume is being attached or detached, or another snapshot of it is being taken. Another attempt may succeed.
+    #[error("the volume is being attached or detached, or is busy with other snapshots")]
+    NotServed,
+    /// The writes did not become durable in time.
+    #[error("its writes did not become durable in time: a disk or a node may be away, see `unibody status`")]
+    NotStable,
+}
+
+/// Cuts volumes of this node at one instant. It does not borrow the plane, because its calls wait.
+pub struct Cutter {
+    volumes: Vec<(VolumeIndex, VolumeId, Sender<Message>)>,
+}
+
+impl Cutter {
+    /// Cuts the volumes, and returns their versions once these are stable. The caller must commit them as a snapshot, or
+    /// [withdraw](Cutter::withdraw) them if it is sure that they never will be.
+    ///
+    /// # Errors
+    /// See [`CutError`]. No cut is left then.
+    pub fn cut(&self, timeout: Duration) -> Result<Vec<Version>, CutError> {
+        let (door, until) = (self.volumes.len() > 1, Instant::now() + timeout);
+        let order = |(index, volume, mailbox): &(VolumeIndex, VolumeId, Sender<Message>)| {
+            let ((made, hears_made), (stable, hears_stable)) = (mpsc::channel(), mpsc::channel());
+            post(
+                mailbox,
+                Command::Cut(
+                    *index,
+                    CutOrder {
+                        volume: *volume,
+                        door,
+                        made,
+                        stable,
+                    },
+                ),
+            );
+            (hears_made, hears_stable)
+        };
+        let (made, stable): (Vec<_>, Vec<_>) = self.volumes.iter().map(order).unzip();
+        let versions: Vec<Version> = made
+            .iter()
+            .map(|made| made.recv().unwrap_or(Version::ZERO))
+            .collect();
+        let mut awaited = Vec::new();
+        for ((index, volume, mailbox), &version) in self.volumes.iter().zip(&versions).filter(|_| door) {
+            let (reply, was_closed) = mpsc::channel();
+            post(mailbox, Command::OpenDoor(*index, *volume, version, reply));
+            awaited.push(was_closed);
+        }
+        let wait = |signal: &mpsc::Receiver<()>| {
+            signal
+                .recv_timeout(until.saturating_duration_since(Instant::now()))
+                .map_err(|error| match error {
+                    RecvTimeoutError::Timeout => CutError::NotStable,
+                    RecvTimeoutError::Disconnected => CutError::NotServed,
+                })
+        };
+        let result = match versions.contains(&Version::ZERO) {
+            true => Err(CutError::NotServed),
+            false => awaited.iter().chain(&stable).try_for_each(wait),
+        };
+        if result.is_err() {
+            self.withdraw(&versions);
+        }
+        result.map(|()| versions)
+    }
+
+    /// Withdraws cuts that will never be committed.
+    pub fn withdraw(&self, versions: &[Version]) {
+        for ((index, volume, mailbox), &version) in self.volumes.iter().zip(versions) {
+            post(mailbox, Command::WithdrawCut(*index, *volume, version));
+        }
+    }
+}
+
+/// Looks at the indexes of disks of this node. It does not borrow the plane, because its calls wait.
+pub struct Inspector {
+    disks: Vec<(DiskIndex, Sender<Message>)>,
+}
+
+impl Inspector {
+    /// Chunks that one command looks at: some tens of microseconds, for which the reactor serves no guest.
+    const PORTION: usize = 4;
+
+    /// Calls `look` for all portions of a volume on all disks, and collects what it finds.
+    fn collect<T: Default + Send + 'static>(
+        &self,
+        volume: VolumeId,
+        look: impl Fn(&Store, Portion, &mut T) -> Option<u32> + Copy + Send + 'static,
+    ) -> Vec<T> {
+        let of_disk = |(disk, mailbox): &(DiskIndex, Sender<Message>)| {
+            let (mut found, mut next) = (T::default(), Some(0));
+            while let Some(from) = next {
+                let (reply, answer) = mpsc::channel();
+                let inspect = move |store: &Store| {
+                    let next = look(
+                        store,
+                        Portion {
+                            volume,
+                            from,
+                            limit: Self::PORTION,
+                        },
+                        &mut found,
+                    );
+                    reply.send((found, next)).ok();
+                };
+                post(mailbox, Command::Inspect(*disk, Box::new(inspect)));
+                (found, next) = answer.recv().unwrap_or_default();
+            }
+            found
+        };
+        self.disks.iter().map(of_disk).collect()
+    }
+
+    /// The records of a volume.
+    pub fn count_epochs(&self, volume: VolumeId) -> EpochUsage {
+        let mut usage = EpochUsage::new();
+        for (epochs, records) in self.collect(volume, Store::count_epochs).into_iter().flatten() {
+            *usage.entry(epochs).or_default() += records;
+        }
+        usage
+    }
+
+    /// The replicas of a volume, each with its disk and the regions in which a view may differ from an older one.
+    pub fn find_changes(
+        &self,
+        volume: VolumeId,
+        view: Epochs,
+        older: Option<Epochs>,
+    ) -> Vec<(DiskUuid, Vec<(ChunkRef, u64)>)> {
+        let look = move |store: &Store, portion, (uuid, found): &mut (u128, Vec<_>)| {
+            *uuid = store.uuid().0;
+            store.find_changes(portion, &view, older.as_ref(), found)
+        };
+        self.collect(volume, look)
+            .into_iter()
+            .map(|(uuid, found)| (DiskUuid(uuid), found))
+            .collect()
+    }
+}
+
+impl Plane {
+    /// Tells the owner of a clone where its bases are.
+    pub fn set_bases(&self, index: VolumeIndex, bases: Vec<Base>) {
+        self.send(self.owner(index.0), Command::Bases(index, bases));
+    }
+
+    /// A cutter for volumes that this node owns.
+    pub fn cutter(&self, volumes: impl IntoIterator<Item = (VolumeIndex, VolumeId)>) -> Cutter {
+        let with_mailbox = |(index, id): (VolumeIndex, VolumeId)| {
+            (index, id, self.ports[self.owner(index.0)].mailbox.clone())
+        };
+        Cutter {
+            volumes: volumes.into_iter().map(with_mailbox).collect(),
+        }
+    }
+
+    /// An inspector for disks of this node.
+    pub fn inspector(&self, disks: impl IntoIterator<Item = DiskIndex>) -> Inspector {
+        let with_mailbox = |disk: DiskIndex| (disk, self.ports[self.owner(disk.0)].mailbox.clone());
+        Inspector {
+            disks: disks.into_iter().map(with_mailbox).collect(),
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Reading blocks of an extent that may have several records: each comes from the newest shown record that knows it.
+//!
+//! The read walks down the records, and may wait for a page at each. Its blocks are locked, so other changes of the extent
+//! can only add records that do not know them.
+
+use super::ops::Step;
+use super::tables::{ABSENT, EMPTY};
+use super::{Effect, Failure, Store};
+use crate::history::HEAD;
+use crate::ids::{BlockMask, EXTENTS_PER_REGION, Version};
+use crate::planted::{self, Bug};
+use crate::replica::{Request, Status, View};
+
+impl Store {
+    pub(super) fn read_view(&mut self, i: u32, out: &mut Vec<Effect>) {
+        let Some(Request::Read { span, view, .. }) = self.ops[i].request else {
+            unreachable!()
+        };
+        let (place, extent) = (self.ops[i].place, span.extent);
+        if self.ops[i].cursor == 0 {
+            // Only the volume's owner knows whether a region in doubt is complete.
+            let is_unsure = matches!(view, View::Base(_)) && self.in_doubt(place, extent);
+            if !self.alive(place, &span.chunk) || is_unsure && !planted::on(Bug::BaseReadInDoubt) {
+                return self.refuse(i, Status::NoChunk, out);
+            }
+            self.counters.reads += 1;
+            let op = &mut self.ops[i];
+            (op.cursor, op.rest, op.epoch) = (1, span.mask(), HEAD);
+        }
+        let suspect = self.tables.chunks[place as usize].entry.suspect;
+        let is_suspect = suspect >> (usize::from(extent) / EXTENTS_PER_REGION) & 1 == 1;
+        while let Some((epoch, slot)) = self.shown(i, &view, self.ops[i].epoch, self.ops[i].rest) {
+            let Some(frame) = self.find_page(i, slot, out) else {
+                return;
+            };
+            let Some(record) = self.extent_record(frame, slot, &span.chunk, extent, epoch) else {
+                return self.fail(Failure::MetadataRead, out);
+            };
+            let (image, op) = (record.image, &mut self.ops[i]);
+            let (valid, zero, lost) = (image.valid & op.rest, image.zero & op.rest, image.lost & op.rest);
+            (op.epoch, op.rest) = (epoch, op.rest & !image.known());
+            // If a newer record may be missing, a block that this record marks as zero may have had data.
+            let unknown = if is_suspect { zero } else { 0 };
+            op.holes |= zero & !unknown;
+            op.bad |= lost | unknown;
+            op.lost |= lost;
+            for (b, expected) in op.expected.iter_mut().enumerate() {
+                if valid >> b & 1 == 1 {
+                    *expected = image.crcs[b];
+                }
+            }
+            self.read_blocks(i, slot, valid, out);
+        }
+        let is_unknown = self.unknown(place, extent) && view.shows(Version::ZERO);
+        let is_given_up = is_unknown && !self.in_doubt(place, extent);
+        let op = &mut self.ops[i];
+        if is_unknown {
+            op.lost |= if is_given_up { op.rest } else { 0 };
+            op.bad |= std::mem::take(&mut op.rest);
+        }
+        op.holes |= op.rest;
+        if matches!(view, View::All | View::Epoch(_)) {
+            op.rest = 0;
+        }
+        op.step = Step::Under;
+        if op.ios == 0 {
+            self.end_read(i, out);
+        }
+    }
+
+    /// The epoch and slot of the newest record below `below` that the view shows and that may know one of `blocks`.
+    pub(super) fn shown(
+        &self,
+        i: u32,
+        view: &View,
+        below: Version,
+        blocks: BlockMask,
+    ) -> Option<(Version, u32)> {
+        if blocks == 0 || below == Version::ZERO {
+            return None;
+        }
+        let (chunk, extent) = (
+            &self.tables.chunks[self.ops[i].place as usize],
+            self.ops[i].extent,
+        );
+        let mut uppers = chunk.uppers.up_to(extent, Version(below.0 - 1)).iter();
+        if let Some(upper) = uppers.rfind(|upper| upper.known & blocks != 0 && view.shows(upper.epoch)) {
+            return Some((upper.epoch, upper.slot));
+        }
+        let slot = chunk.slot(extent);
+        (slot != ABSENT && view.shows(Version::ZERO)).then_some((Version::ZERO, slot & !EMPTY))
+    }
+}
