@@ -100,6 +100,8 @@ pub enum Request {
         /// The volume.
         name: String,
     },
+    /// Do something with snapshots or clones.
+    Snapshots(crate::snapshots::SnapshotRequest),
     /// Add a disk. The answer is its [`DiskStatus`].
     DiskAdd {
         /// The disk, as for `--disk`.
@@ -223,6 +225,9 @@ pub struct HashStatus {
 /// The status of a volume.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeStatus {
+    /// Its snapshots, clones and base. Absent if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub past: Option<crate::snapshots::VolumePast>,
     /// Name.
     pub name: String,
     /// Its number, which `disk check` uses.

@@ -5,6 +5,7 @@
 //! * `local`, `raft`: the state stores, for a node by itself and for a cluster
 //! * `node`: the agent of a node by itself; `cluster`: the agent of a node in a cluster, and the leader
 //! * `network`: the taps, bridges and fencing of a node's VMs
+//! * `snapshots`: the requests for snapshots and clones, and their schedules, for both agents
 //! * `disks`, `exports`, `status`, `error`: code that both agents share
 //! * `api`: the HTTP API of a cluster's node; `admin`: the protocol of the control socket of a node by itself
 //! * `address`, `text`: reading input that people write; `durable`, `envelope`: files
@@ -29,6 +30,7 @@ pub mod raft;
 mod random;
 mod size;
 mod slots;
+pub mod snapshots;
 mod spawn;
 pub mod state;
 mod status;

@@ -106,6 +106,7 @@ pub(crate) fn volume_status(
     mirror: Option<&MirrorStatus>,
 ) -> VolumeStatus {
     let mut status = VolumeStatus {
+        past: crate::snapshots::VolumePast::of(&record.past),
         name: name.to_owned(),
         number: record.id.into(),
         size: record.size,

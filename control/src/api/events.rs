@@ -38,7 +38,8 @@ const RECORDED_KEYS: [&str; 14] = [
     "vm_timeout",
 ];
 /// Commands to nodes that change nothing.
-const READING_COMMANDS: [&str; 7] = [
+const READING_COMMANDS: [&str; 8] = [
+    "survey",
     "pressure",
     "status",
     "disks",

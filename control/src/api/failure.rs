@@ -49,6 +49,7 @@ impl From<Refused> for Failure {
             | Refused::NoDisk(_)
             | Refused::NoNode(_)
             | Refused::NoVm(_)
+            | Refused::NoSnapshot(_)
             | Refused::NoNetwork(_) => StatusCode::NOT_FOUND,
             Refused::Name(_)
             | Refused::Size(_)

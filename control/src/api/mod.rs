@@ -11,7 +11,7 @@
 //!   and node numbers into messages for users
 //! * handlers: `status` and `watch` (the state and its changes), `volumes` (with `room`, the space for them), `disks`,
 //!   `vms` (which VMs are to run), `vm_process` (changes to running VMs), `usage`, `nodes`, `metrics` (with
-//!   `metric_names`), `networks`, `settings`, `events`, `drills` (with `drill_types`)
+//!   `metric_names`), `networks`, `settings`, `events`, `drills` (with `drill_types`), `snapshots` (with `site`)
 //! * `placement`: what nodes lack for VMs; `pressure`: how much copying slows their guests down
 //! * `relay`: streams to VMs, with `console` and `publish` (published ports)
 //! * `tls`: certificates; `client`, `stream`: connections to a node
@@ -44,6 +44,8 @@ mod relay;
 mod room;
 mod server;
 mod settings;
+mod site;
+mod snapshots;
 mod status;
 mod stream;
 #[cfg(test)]
@@ -125,6 +127,10 @@ pub fn fuzz_body(bytes: &[u8]) {
     body::<crate::cluster::vm_host::VmVolume>(bytes);
     body::<drill_types::NewDrill>(bytes);
     body::<drill_types::Renewal>(bytes);
+    body::<crate::snapshots::NewSnapshot>(bytes);
+    body::<crate::snapshots::NewClones>(bytes);
+    body::<crate::snapshots::Restore>(bytes);
+    body::<crate::state::Schedule>(bytes);
     body::<LocalRequest>(bytes);
 }
 
@@ -153,6 +159,7 @@ pub fn serve(agent: &mut Agent, host: Arc<dyn VmHost>) {
         .runtime()
         .spawn(placement::survey_for_leader(api.clone(), agent.reports()));
     agent.runtime().spawn(pressure::run(api.clone()));
+    agent.runtime().spawn(site::do_chores(api.clone()));
     agent.runtime().spawn(console::keep(api.clone()));
     let address = publish::address(&agent.config().listen);
     agent
@@ -232,6 +239,32 @@ fn router(api: Api) -> Router {
         .route("/v1/drills/{name}/renew", post(drills::renew_drill))
         .route("/v1/drills/{name}/placement", get(drills::drill_placement))
         .route("/v1/drills/{name}/probe", get(drills::drill_probe))
+        .route("/v1/volumes/{name}/clone", post(snapshots::clone_volume))
+        .route(
+            "/v1/volumes/{name}/changes/{since}/{snapshot}",
+            get(snapshots::find_changes),
+        )
+        .route("/v1/volumes/{name}/image", post(snapshots::make_image))
+        .route(
+            "/v1/volumes/{name}/with-snapshots",
+            delete(snapshots::delete_with_snapshots),
+        )
+        .route(
+            "/v1/snapshots/{kind}/{name}",
+            get(snapshots::list_snapshots).post(snapshots::take_snapshot),
+        )
+        .route(
+            "/v1/snapshots/{kind}/{name}/{snapshot}",
+            delete(snapshots::delete_snapshot),
+        )
+        .route(
+            "/v1/snapshots/{kind}/{name}/{snapshot}/restore",
+            post(snapshots::restore_snapshot),
+        )
+        .route(
+            "/v1/schedules/{kind}/{name}",
+            axum::routing::put(snapshots::set_schedule),
+        )
         .route("/v1/events", get(events::events))
         .route("/v1/openapi.json", get(document::openapi))
         .route("/v1/usage", get(usage::usage))

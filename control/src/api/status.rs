@@ -208,6 +208,7 @@ pub(super) fn volume(
 fn status_from_state(name: &str, volume: &Volume) -> VolumeStatus {
     let count = |wanted| volume.count_replicas(|slot| slot.state == wanted);
     VolumeStatus {
+        past: crate::snapshots::VolumePast::of(&volume.past),
         name: name.to_owned(),
         size: volume.size,
         mirror: volume.mirror,

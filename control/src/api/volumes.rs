@@ -194,6 +194,7 @@ pub(super) async fn attach(api: &Api, name: &str, node_name: Option<&str>) -> Re
         let (view, _) = api.view().await;
         let state = &*view.state;
         let volume = state.volumes.get(name).ok_or(Refused::NoVolume(name.into()))?;
+        state.check_not_kept(name)?;
         let target = find_optional(state, node_name)?
             .or(volume.owner)
             .unwrap_or(api.0.me);

@@ -68,6 +68,18 @@ pub enum LocalRequest {
         /// The action.
         act: VmAct,
     },
+    /// Cut volumes that the node owns at one instant, and commit a snapshot or a restore. Nodes ask this.
+    Cut {
+        /// The volumes.
+        volumes: Vec<crate::state::Named>,
+        /// What to commit.
+        purpose: crate::state::Purpose,
+    },
+    /// Look at the records of a volume on the node's disks. Nodes ask this.
+    Survey {
+        /// What to look for.
+        survey: crate::snapshots::Survey,
+    },
     /// List the VMMs that the node has.
     Vmms,
     /// The number of its guests' requests, and of those that were slow while replicas were copied. Nodes that copy ask this.

@@ -12,6 +12,7 @@ mod requests;
 mod restored;
 mod settings;
 mod shut_down;
+mod snapshots;
 mod status;
 mod storage;
 #[cfg(test)]
@@ -97,6 +98,8 @@ pub(crate) enum Input {
     Opened(DiskIndex, Box<Result<Opened, DiskError>>, Option<OpenRequest>),
     /// The result of a search for missing disks.
     Found(Vec<seek::Sighting>),
+    /// A step of a request that runs on a thread of its own.
+    Call(Box<dyn FnOnce(&mut Node) + Send>),
     Stop,
 }
 
@@ -109,6 +112,8 @@ struct NodeVolume {
     export: Option<Export>,
     /// Identifies the volume's contents to front ends: see `Node::instance`.
     instance: u128,
+    /// The numbers and configurations of the bases that its owner was told of.
+    bases: Vec<(u32, u32)>,
 }
 
 /// A node by itself. [`Node::start`] starts it, [`Node::run`] serves until it is stopped.
@@ -251,6 +256,7 @@ impl Node {
                 sender.send(Input::Stop).ok();
             })
             .map_err(NodeError::Thread)?;
+        self.start_chores()?;
         let mut next_tick = Instant::now() + TICK;
         loop {
             let timeout = next_tick.saturating_duration_since(Instant::now());
@@ -277,6 +283,7 @@ impl Node {
                 Ok(Input::Request(request, reply)) => self.request(request, reply),
                 Ok(Input::Opened(index, opened, request)) => self.opened(index, *opened, request),
                 Ok(Input::Found(found)) => self.found_disks(found),
+                Ok(Input::Call(call)) => call(&mut self),
                 Ok(Input::Stop) => break,
                 Err(mpsc::RecvTimeoutError::Timeout) => {
                     next_tick = Instant::now() + TICK;
@@ -418,6 +425,7 @@ impl Node {
             .save_if_due(now, self.disks.iter(), || plane.status_without_volumes());
         self.move_replicas();
         self.retry_waiting(now);
+        self.follow_bases();
         if self.waiting.unattached().is_empty() {
             self.finish_adopting();
         }

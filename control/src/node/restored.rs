@@ -164,7 +164,10 @@ impl Node {
     pub(super) fn standing_before(&self, name: &str, change: &Change) -> Vec<(u32, ReplicaStates)> {
         let (Change::MarkStale { chunks, .. }
         | Change::StartRebuild { chunks, .. }
-        | Change::MarkInSync { chunks, .. }) = change;
+        | Change::MarkInSync { chunks, .. }) = change
+        else {
+            return Vec::new();
+        };
         let volume = self.control.state().volumes.get(name);
         let before = |volume: &Arc<Volume>| {
             chunks

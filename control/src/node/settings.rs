@@ -323,6 +323,14 @@ impl Node {
         Ok(())
     }
 
+    /// Forgets the socket of a volume, if it had one.
+    pub(super) fn forget_socket(&mut self, name: &str) -> Result<(), NodeError> {
+        if self.settings.known.volumes.contains_key(name) {
+            self.settings.change(|known| drop(known.volumes.remove(name)))?;
+        }
+        Ok(())
+    }
+
     /// Serves a volume as its flag says, or, without a flag, as it was served before.
     pub(super) fn serve_as_before(&mut self, name: &str) -> Result<(), NodeError> {
         let mut flags = self.options.volumes.iter();

@@ -94,9 +94,11 @@ impl Node {
                         socket: None,
                         export: None,
                         instance,
+                        bases: Vec::new(),
                     };
                     self.volumes.insert(index, name, volume);
                     self.plane.add_volume(index, config, ups.clone());
+                    self.tell_bases(index);
                 }
                 Err(error) => failed.push((name, error)),
             }
@@ -220,6 +222,7 @@ impl Node {
             }
         }
         let Some(socket) = &spec.socket else { return Ok(()) };
+        self.control.state().check_not_kept(&spec.name)?;
         let record = &self.control.state().volumes[&spec.name];
         let (capacity_bytes, read_only) = (record.size, record.read_only || spec.read_only);
         let queues_max = spec.queues.unwrap_or(1);
@@ -295,7 +298,7 @@ impl Node {
     /// Chooses disks for new chunks, preferably among those in service. Volumes are thin, and together may be larger
     /// than the disks. But each replica needs an entry in its disk's chunk table: without one it could never be
     /// written.
-    fn plan(&self, count: u32, copies: u32) -> Result<Vec<Vec<DiskUuid>>, NodeError> {
+    pub(super) fn plan(&self, count: u32, copies: u32) -> Result<Vec<Vec<DiskUuid>>, NodeError> {
         let state = self.control.state();
         let online = |uuid: &Disk| {
             let mut disks = self.disks.iter();
@@ -378,27 +381,76 @@ impl Node {
     }
 
     pub(super) fn delete(&mut self, name: &str) -> Result<(), NodeError> {
-        self.attach_waiting(name)?;
-        let plane = Arc::clone(&self.plane);
-        let volume = self.find_volume(name)?;
-        if volume.export.as_ref().is_some_and(Export::connected) {
-            return Err(NodeError::Wrong(format!(
+        self.delete_by(
+            name,
+            &Command::DeleteVolume {
+                name: name.to_owned(),
+            },
+        )
+    }
+
+    /// Refuses to go on if a guest is connected to a volume.
+    pub(super) fn check_unused(&mut self, name: &str) -> Result<(), NodeError> {
+        match self
+            .find_volume(name)?
+            .export
+            .as_ref()
+            .is_some_and(Export::connected)
+        {
+            true => Err(NodeError::Wrong(format!(
                 "volume {name} is in use by a VM: stop that first"
-            )));
+            ))),
+            false => Ok(()),
         }
-        let index = volume.index;
-        let record = self.control.state().volumes[name].clone();
+    }
+
+    /// Deletes a volume with this command. Its bases may go with it, and it may be kept for its clones.
+    pub(super) fn delete_by(&mut self, name: &str, command: &Command) -> Result<(), NodeError> {
+        self.attach_waiting(name)?;
+        self.check_unused(name)?;
+        let state = self.control.state();
+        let with_key = |key: &String| (key.clone(), Arc::clone(&state.volumes[key]));
+        let base = |(_, record): &(String, Arc<Volume>)| {
+            record.past.base.as_ref().map(|origin| with_key(&origin.volume))
+        };
+        let affected: Vec<_> = std::iter::successors(Some(with_key(&name.to_owned())), base).collect();
         // Make the deletion durable first: if that fails, the volume is unchanged.
-        self.control.execute(&Command::DeleteVolume {
-            name: name.to_owned(),
-        })?;
-        self.waiting.forget(name);
-        let volume = self.find_volume(name)?;
+        self.control.execute(command)?;
+        let mut outcome = Ok(());
+        for (key, record) in affected {
+            if self.control.state().volumes.contains_key(&key) {
+                self.follow_history(&key);
+                continue;
+            }
+            self.waiting.forget(&key);
+            let ended = self.detach(&key);
+            let kept = format!("#{}", record.id);
+            if self.control.state().volumes.contains_key(&kept) {
+                self.attach_or_retry(&kept);
+            } else if ended.is_ok() {
+                self.drop_replicas(&record);
+            }
+            outcome = outcome.and(ended);
+        }
+        outcome
+    }
+
+    pub(super) fn attach_or_retry(&mut self, name: &str) {
+        if let Err(error) = self.attach_one(name) {
+            self.retry_attaching(name, &error);
+        }
+    }
+
+    /// Ends the sessions and the owner of a volume, if it is attached.
+    pub(super) fn detach(&mut self, name: &str) -> Result<(), NodeError> {
+        let Some(volume) = self.volumes.find_mut(name) else {
+            return Ok(());
+        };
         // This is not a valid volume name, so it cannot conflict with another volume, and the old name is free.
         volume.name = format!("(deleted) {name}");
-        let export = volume.export.take();
+        let (index, export) = (volume.index, volume.export.take());
         self.volumes.forget_name(name);
-        let end = Instant::now() + SHUTDOWN_TIMEOUT;
+        let (plane, end) = (Arc::clone(&self.plane), Instant::now() + SHUTDOWN_TIMEOUT);
         let quiet = self.end_sessions(export.into_iter().collect(), end);
         if !quiet || !self.wait_quiet(&plane.remove_volume(index).gone, end) {
             // The volume's number stays in use, and its space is freed at the next start.
@@ -407,13 +459,16 @@ impl Node {
             )));
         }
         self.volumes.remove(index, name);
-        // A disk that is out of service will drop its replicas when it returns.
+        Ok(())
+    }
+
+    /// Frees the space of a deleted volume. A disk that is out of service will do that when it returns.
+    fn drop_replicas(&self, record: &Volume) {
         for disk in self.disks.iter().filter(|disk| disk.phase == Phase::Online) {
             if let Some(uuid) = disk.uuid {
                 let chunks = record.replicas_on(uuid).collect();
-                plane.drop_chunks(disk.index, chunks, Generation::LAST);
+                self.plane.drop_chunks(disk.index, chunks, Generation::LAST);
             }
         }
-        Ok(())
     }
 }

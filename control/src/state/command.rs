@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use unibody_dataplane::config::Proposal;
+use unibody_dataplane::config::{Change, Proposal};
 use unibody_dataplane::ids::{DiskUuid, VolumeId};
 use unibody_dataplane::store::Position;
 
@@ -539,6 +539,8 @@ pub enum Command {
     RecordEvents(Vec<Event>),
     /// Changes the record of a drill. Since format 11.
     Drill(super::DrillCommand),
+    /// Changes snapshots or clones. Since format 12.
+    Snapshots(super::SnapshotCommand),
     /// Several commands in one log entry. Each gets its own answer, and a refusal does not stop the others.
     Batch(Vec<Command>),
 }
@@ -547,6 +549,10 @@ impl Command {
     /// The oldest format that has this command. Programs that support only older formats cannot read it.
     pub fn format(&self) -> u32 {
         match self {
+            Command::Snapshots(_) => super::FORMAT_WITH_SNAPSHOTS,
+            Command::Propose { proposal, .. } if matches!(proposal.change, Change::Swept { .. }) => {
+                super::FORMAT_WITH_SNAPSHOTS
+            }
             Command::Drill(_) => super::FORMAT_WITH_DRILLS,
             Command::SkipVolumes { .. } => 10,
             Command::Raise { found, .. } if found.iter().any(|found| !found.groups.is_empty()) => 10,
@@ -621,6 +627,7 @@ impl Command {
                 | Command::DescribeVm { .. }
                 | Command::DefineVm(_)
                 | Command::CreateNetwork { .. }
+                | Command::Snapshots(super::SnapshotCommand::Clone { .. })
                 | Command::Drill(super::DrillCommand::Begin { .. })
         )
     }

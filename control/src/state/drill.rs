@@ -181,7 +181,7 @@ impl State {
                     return Err(Refused::Conflict(format!("{name} has not ended")));
                 }
                 if self.drill_volume().is_some() && self.vm_using(name).is_none() {
-                    self.delete_volume(name)?;
+                    self.delete_volume(name, true)?;
                 }
                 self.drill_mut(name)?.is_cleaned_up = true;
             }

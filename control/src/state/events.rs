@@ -31,6 +31,8 @@ pub enum EventKind {
     Reconnected,
     /// A node has repaired a network or its firewall rules.
     Network,
+    /// A snapshot was deleted for lack of space, or a scheduled one could not be taken.
+    Snapshot,
     /// A user has asked for a change.
     Request,
     /// A node could not record some events.
@@ -50,6 +52,7 @@ impl EventKind {
             EventKind::CutOff => "cut-off",
             EventKind::Reconnected => "reconnected",
             EventKind::Network => "network",
+            EventKind::Snapshot => "snapshot",
             EventKind::Request => "request",
             EventKind::Dropped => "dropped",
         }

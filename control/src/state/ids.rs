@@ -237,6 +237,10 @@ pub(crate) mod proposal {
             no_space: bool,
         },
         StartRebuild {},
+        /// It has no disk and no chunks.
+        Swept {
+            number: u32,
+        },
         MarkInSync {
             #[serde(with = "hex_u128")]
             boot: u128,
@@ -252,6 +256,7 @@ pub(crate) mod proposal {
                 chunks,
                 no_space,
             } => (disk, chunks, What::MarkStale { no_space: *no_space }),
+            Change::Swept { number } => (&DiskUuid(0), &Vec::new(), What::Swept { number: *number }),
             Change::StartRebuild { disk, chunks } => (disk, chunks, What::StartRebuild {}),
             Change::MarkInSync {
                 disk,
@@ -286,6 +291,7 @@ pub(crate) mod proposal {
                 chunks,
                 no_space,
             },
+            What::Swept { number } => Change::Swept { number },
             What::StartRebuild {} => Change::StartRebuild { disk, chunks },
             What::MarkInSync { boot, power } => Change::MarkInSync {
                 disk,

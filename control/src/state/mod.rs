@@ -6,7 +6,7 @@
 //!
 //! * `command` has the commands, `refused` the reasons for refusing them, `ids` the JSON form of identities.
 //! * Each rule is listed in the module that enforces it: `volumes`, `owners`, `replicas`, `moves`, `nodes`, `disks`,
-//!   `vms`, `nics`, `networks`, `ha` (when a VM may be taken from its node), `events`, `drill`, `older` (a disk was
+//!   `vms`, `nics`, `networks`, `ha` (when a VM may be taken from its node), `events`, `drill`, `snapshots` (with `past`), `older` (a disk was
 //!   replaced by an older copy), `restored` and `later_volumes` (the state itself was restored from a backup).
 //! * `rows` and `shared` implement the tables, `counts` the sums over their rows, `changed` the lists of changed rows.
 //!
@@ -29,12 +29,16 @@ mod nics;
 mod nodes;
 mod older;
 mod owners;
+mod past;
 mod placement;
 mod refused;
 mod replicas;
 mod restored;
 mod rows;
 mod shared;
+mod snapshots;
+#[cfg(test)]
+pub(crate) mod snapshots_tests;
 mod vms;
 mod volume;
 mod volumes;
@@ -63,12 +67,17 @@ pub use nics::{Link, NICS_MAX, Nic, NicSpec, PUBLISH_MAX, Publish, VmOptions, le
 pub(crate) use nodes::check_domain;
 pub use nodes::{ADDRESSES_MAX, NODES_MAX, Node};
 pub use older::{AbsentDisk, OlderDisk};
+pub use past::{Keep, Origin, Past, Period, Point, Retained, Schedule};
 pub use placement::Chunks;
 pub use refused::{Applied, Refused};
 pub use restored::Found;
 #[cfg(test)]
 pub(crate) use rows::ROWS_VISITED;
 pub use rows::{Row, Rows};
+pub use snapshots::{
+    BASES_MAX, BEFORE_RESTORE, FORMAT_WITH_SNAPSHOTS, IMAGE_SNAPSHOT, Named, Part, Purpose, SCHEDULED_MAX,
+    SNAPSHOTS_MAX, SnapshotCommand,
+};
 pub use vms::{DEFINITION_MAX, VM_VOLUMES_MAX, VMS_MAX, Vm};
 pub use volume::{Replica, ReplicaState, Volume};
 pub use volumes::{MIRROR_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX};
@@ -79,7 +88,7 @@ pub use volumes::{MIRROR_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX};
 /// A state follows the rules of its own format, [`State::format`]. [`Command::UseFormat`] raises that once every node
 /// of the cluster supports the newer one. Until then nothing is written that needs the newer format, so that nodes of
 /// both versions can follow one log.
-pub const FORMAT: u32 = 11;
+pub const FORMAT: u32 = 12;
 
 /// The first format with networks, NICs, `ha`, maintenance and events.
 pub const FORMAT_WITH_NETWORKS: u32 = 9;
@@ -242,7 +251,7 @@ impl State {
             Command::ForgetDisk { disk } => self.forget_disk(*disk),
             Command::CreateVolume { .. } => self.create_volume(command),
             Command::ResizeVolume { name, size, chunks } => self.resize_volume(name, *size, chunks),
-            Command::DeleteVolume { name } => self.delete_volume(name),
+            Command::DeleteVolume { name } => self.delete_volume(name, false),
             Command::Renew { name, instance } => {
                 self.volume_mut(name)?.instance = *instance;
                 Ok(Applied::Done)
@@ -333,6 +342,7 @@ impl State {
             Command::DeleteNetwork { name } => self.delete_network(name),
             Command::RecordEvents(events) => self.record_events(events),
             Command::Drill(command) => self.apply_drill(command),
+            Command::Snapshots(command) => self.apply_snapshots(command),
             Command::Batch(commands) => self.batch(commands),
         }
     }
@@ -395,6 +405,7 @@ impl State {
         }
         self.check_nodes()?;
         self.check_volumes()?;
+        self.check_pasts()?;
         self.check_vms()?;
         self.check_networks()?;
         self.check_nics()?;

@@ -168,6 +168,9 @@ pub enum Refused {
     /// The network does not exist. Since format 9.
     #[error("there is no network {0}: see `unibody network list`")]
     NoNetwork(String),
+    /// The snapshot does not exist. Since format 12.
+    #[error("there is no snapshot {0}: see `unibody snapshot list`")]
+    NoSnapshot(String),
     /// An argument is not valid in any state. Since format 9.
     #[error("{0}")]
     Invalid(String),

@@ -43,6 +43,10 @@ impl State {
         // that was made from the old one.
         volume.config += 1;
         let (disk, chunks) = match &proposal.change {
+            Change::Swept { number } => {
+                volume.swept(*number);
+                return Ok(Outcome::Committed(volume.to_config()));
+            }
             Change::MarkStale { disk, chunks, .. }
             | Change::StartRebuild { disk, chunks }
             | Change::MarkInSync { disk, chunks, .. } => (Disk(*disk), chunks),
@@ -59,6 +63,7 @@ impl State {
                         slot.no_space |= no_space;
                     }
                 }
+                Change::Swept { .. } => {}
                 Change::StartRebuild { .. } => {
                     if slot.state == ReplicaState::Stale {
                         slot.state = ReplicaState::Rebuilding;

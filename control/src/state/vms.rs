@@ -322,7 +322,7 @@ impl State {
     fn check_vm(&self, name: &str, spec: &VmSpec) -> Result<(), Refused> {
         check_spec(spec)?;
         for volume in &spec.volumes {
-            self.volume(volume)?;
+            self.check_not_kept(volume)?;
             if let Some(vm) = self.vm_using(volume).filter(|vm| *vm != name) {
                 return Err(Refused::VolumeInUse {
                     volume: volume.clone(),

@@ -1,5 +1,7 @@
 //! A volume and its replicas, as the control state keeps them.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 use unibody_dataplane::config::{Slot, SlotState, VolumeConfig};
 use unibody_dataplane::geometry::Geometry;
@@ -7,7 +9,7 @@ use unibody_dataplane::ids::{BootId, ChunkKey, DiskUuid, Generation, LayerId, Po
 use unibody_dataplane::replica::ChunkRef;
 
 use super::ids::hex_u128;
-use super::{Chunks, Disk, NodeId};
+use super::{Chunks, Disk, NodeId, Past};
 
 /// The state of a replica, as in the data plane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -110,6 +112,9 @@ pub struct Volume {
     pub owner: Option<NodeId>,
     /// The replicas of each chunk.
     pub chunks: Chunks,
+    /// Its snapshots, branches and base.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub past: Arc<Past>,
 }
 
 impl Volume {
@@ -141,6 +146,7 @@ impl Volume {
             generation: Generation(self.generation),
             config: self.config,
             chunks: self.chunks.map(slot),
+            history: Arc::new(self.past.history()),
         }
     }
 

@@ -116,6 +116,7 @@ impl State {
             config: 1,
             owner: None,
             chunks: Chunks::new(fresh_chunks(chunks, 1), self.format),
+            past: Arc::default(),
         };
         let config = Applied::Volume(Box::new(volume.to_config()));
         self.volumes.insert(name.clone(), Arc::new(volume));
@@ -129,6 +130,7 @@ impl State {
         chunks: &[Vec<DiskUuid>],
     ) -> Result<Applied, Refused> {
         check_size(size)?;
+        self.check_not_kept(name)?;
         let volume = self.volume(name)?;
         if size < volume.size {
             return Err(Refused::Shrink {
@@ -146,16 +148,45 @@ impl State {
         Ok(Applied::Volume(Box::new(volume.to_config())))
     }
 
-    pub(super) fn delete_volume(&mut self, name: &str) -> Result<Applied, Refused> {
-        self.volume(name)?;
-        if let Some(vm) = self.vm_using(name) {
-            return Err(Refused::VolumeInUse {
+    /// Deletes a volume. One that has snapshots is deleted only `with_snapshots`.
+    pub(super) fn delete_volume(&mut self, name: &str, with_snapshots: bool) -> Result<Applied, Refused> {
+        let past = &self.volume(name)?.past;
+        self.check_no_vm(name)?;
+        self.check_not_kept(name)?;
+        let snapshots = past.snapshots().count();
+        if snapshots > 0 && !with_snapshots {
+            return Err(Refused::Conflict(match past.image {
+                true => format!("{name} is an image: delete it with `unibody image delete {name}`"),
+                false => {
+                    format!("volume {name} has snapshots ({snapshots}): add --snapshots to delete them too")
+                }
+            }));
+        }
+        self.remove_volume(name);
+        Ok(Applied::Done)
+    }
+
+    pub(super) fn check_no_vm(&self, name: &str) -> Result<(), Refused> {
+        match self.vm_using(name) {
+            Some(vm) => Err(Refused::VolumeInUse {
                 volume: name.to_owned(),
                 vm: vm.to_owned(),
-            });
+            }),
+            None => Ok(()),
         }
-        self.volumes.remove(name);
-        Ok(Applied::Done)
+    }
+
+    /// Refuses a volume that was deleted and is only kept for its clones.
+    ///
+    /// # Errors
+    /// If it is such a volume, or does not exist.
+    pub fn check_not_kept(&self, name: &str) -> Result<(), Refused> {
+        match self.volume(name)?.past.kept {
+            true => Err(Refused::Conflict(format!(
+                "volume {name} was deleted, and is only kept for its clones: it goes with the last of them"
+            ))),
+            false => Ok(()),
+        }
     }
 
     /// Checks the planned disks of `wanted` new chunks, whose numbers start at `first`.
@@ -205,10 +236,12 @@ impl State {
             let Ok(geometry) = Geometry::new(volume.stripe_unit, volume.stripe_width) else {
                 return fail("impossible stripe geometry");
             };
-            if !is_name(name)
-                || check_size(volume.size).is_err()
-                || !(1..=MIRROR_MAX).contains(&volume.mirror)
-            {
+            let is_key = if volume.past.kept {
+                *name == format!("#{}", volume.id)
+            } else {
+                is_name(name)
+            };
+            if !is_key || check_size(volume.size).is_err() || !(1..=MIRROR_MAX).contains(&volume.mirror) {
                 return fail("impossible name, size or number of copies");
             }
             if volume.id >= self.next_volume

@@ -91,6 +91,8 @@ pub(super) struct Attachment {
     pub(super) access: Access,
     /// The renewal of the drill that the data plane was last told of, if the volume takes part in one.
     pub(super) drill: Option<(u32, u64)>,
+    /// The numbers and configurations of the bases that the data plane was told of.
+    pub(super) bases: Vec<(u32, u32)>,
     /// Whether a failure to serve the volume was logged already.
     pub(super) failure_logged: bool,
 }
@@ -148,6 +150,15 @@ impl Attachment {
             hash_pass: step.hash_pass,
         });
         context.plane.rehearse(self.index, rehearsal);
+    }
+
+    /// Tells the owner of a clone where its bases are, if that has changed.
+    pub(super) fn follow_bases(&mut self, context: &Context, state: &State, record: &Volume) {
+        let bases = state.base_numbers(record);
+        if self.bases != bases {
+            self.bases = bases;
+            context.plane.set_bases(self.index, state.base_configs(record));
+        }
     }
 
     /// Starts to serve the volume. Returns false if that is not possible now.

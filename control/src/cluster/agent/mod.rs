@@ -37,10 +37,12 @@ mod requests;
 mod restored;
 mod seek;
 mod shut_down;
+mod snapshots;
 mod standing;
 mod vm_controller;
 pub mod vm_host;
 mod vm_nics;
+mod volume_status;
 pub(super) mod volumes;
 mod watch;
 
@@ -348,6 +350,10 @@ impl Agent {
                 self.vms
                     .act(&self.context, &self.volumes, &name, UserRequest { act, reply });
             }
+            Input::Request(LocalRequest::Cut { volumes, purpose }, reply) => {
+                self.cut(volumes, purpose, reply)
+            }
+            Input::Request(LocalRequest::Survey { survey }, reply) => self.survey(survey, reply),
             Input::Request(LocalRequest::Vmms, reply) => self.vms.vmms(&self.context, reply),
             Input::Request(LocalRequest::Lacks { vms }, reply) => {
                 let vms = vms

@@ -48,6 +48,8 @@ impl Agent {
                 .map_err(message),
             LocalRequest::Vm { .. }
             | LocalRequest::Vmms
+            | LocalRequest::Cut { .. }
+            | LocalRequest::Survey { .. }
             | LocalRequest::DiskFail { .. }
             | LocalRequest::Lacks { .. }
             | LocalRequest::CheckInterface { .. } => {

@@ -14,20 +14,18 @@ use std::time::{Duration, Instant};
 use unibody_dataplane::config::{Outcome, Proposal};
 use unibody_dataplane::frontend::Export;
 use unibody_dataplane::ids::VolumeId;
-use unibody_dataplane::plane::{DiskUp, ShardStatus, VOLUMES_MAX, VolumeIndex};
+use unibody_dataplane::plane::{DiskUp, VOLUMES_MAX, VolumeIndex};
 
 use super::attachment::{
     Access, Attachment, DetachAction, Renewal, Stage, is_newer, next_detachment, socket,
 };
 use super::context::Context;
 use super::input::Input;
-use crate::admin::VolumeStatus;
 use crate::error::NodeError;
 use crate::exports::Sessions;
 use crate::random::random;
 use crate::slots::Slots;
 use crate::state::{Applied, Changed, Command, Drill, Node, NodeId, Refused, State};
-use crate::status;
 
 /// How long a node that is drained or in maintenance keeps a volume that it has got meanwhile. It gets such a
 /// volume only if no other node can take it.
@@ -36,7 +34,7 @@ const KEEP_WHILE_DRAINED: Duration = Duration::from_secs(60);
 /// The volumes that are attached to this node, and those that are being attached or detached.
 pub(crate) struct Volumes {
     sessions: Arc<Sessions>,
-    attachments: Slots<Attachment>,
+    pub(super) attachments: Slots<Attachment>,
     /// Numbers of detached volumes that can not be used again yet. The receiver is disconnected once the last disk has
     /// finished its I/O for the volume. If a disk hangs, that may never happen.
     lingering: BTreeMap<VolumeIndex, mpsc::Receiver<()>>,
@@ -146,6 +144,20 @@ impl Volumes {
         match changes {
             Some(changes) => {
                 names.extend(changes.volumes.iter().cloned());
+                let bases = changes.volumes.iter().filter_map(|name| state.volumes.get(name));
+                let bases: BTreeMap<_, _> = bases
+                    .filter(|base| base.past.has_clones())
+                    .map(|base| (base.id, base.config))
+                    .collect();
+                if !bases.is_empty() {
+                    let is_outdated =
+                        |&(id, told): &(u32, u32)| bases.get(&id).is_some_and(|&config| config != told);
+                    let clones = self
+                        .attachments
+                        .iter()
+                        .filter(|clone| clone.bases.iter().any(is_outdated));
+                    names.extend(clones.map(|clone| clone.name.clone()));
+                }
                 let vms = changes.vms.iter().filter_map(|name| state.vms.get(name));
                 names.extend(vms.flat_map(|vm| vm.spec.volumes.iter().cloned()));
                 if !changes.vms.is_empty() {
@@ -272,6 +284,7 @@ impl Volumes {
             context.plane.reconfigured(attachment.index, record.to_config());
         }
         attachment.follow_drill(context, state, record);
+        attachment.follow_bases(context, state, record);
         if attachment.stage != Stage::Attached {
             return false;
         }
@@ -301,7 +314,7 @@ impl Volumes {
                 export.resize(record.size);
             }
         }
-        if attachment.export.is_some() {
+        if attachment.export.is_some() || record.past.kept {
             return false;
         }
         let served = attachment.serve(context, record, &self.sessions);
@@ -365,6 +378,7 @@ impl Volumes {
             export: None,
             access: Access::default(),
             drill: None,
+            bases: Vec::new(),
             failure_logged: false,
         };
         self.attachments.insert(index, name.to_owned(), attachment);
@@ -653,32 +667,5 @@ impl Volumes {
         context.propose(command.of(id), move |outcome| {
             Input::AttachDecided(name, outcome.map(|_| Applied::Done))
         });
-    }
-
-    /// The number of regions that still have to heal, for each volume that is healing.
-    pub(crate) fn healing(&self, shards: &[ShardStatus]) -> BTreeMap<&str, u64> {
-        status::healing(shards, |index| Some(&*self.attachments.get(index)?.name))
-    }
-
-    /// The status of all volumes that are attached to this node.
-    pub(crate) fn status(&self, dir: &Path, state: &State, shards: &[ShardStatus]) -> Vec<VolumeStatus> {
-        let mirrors = status::mirrors(shards);
-        self.attachments
-            .iter()
-            .filter_map(|attachment| attachment.status(dir, state, &mirrors))
-            .collect()
-    }
-
-    /// The status of one volume, if it is attached to this node.
-    pub(crate) fn status_of(
-        &self,
-        dir: &Path,
-        state: &State,
-        shards: &[ShardStatus],
-        name: &str,
-    ) -> Option<VolumeStatus> {
-        self.attachments
-            .find(name)?
-            .status(dir, state, &status::mirrors(shards))
     }
 }

@@ -1,0 +1,130 @@
+//! A cluster as the place of snapshots and clones.
+
+use std::sync::Arc;
+
+use tokio::runtime::Handle;
+use unibody_dataplane::ids::DiskUuid;
+
+use super::failure::Failure;
+use super::names::name_of;
+use super::{Api, room, volumes};
+use crate::cluster::LocalRequest;
+use crate::snapshots::{self, CHORES_INTERVAL, Chores, Failed, Site, Survey, Surveyed};
+use crate::state::{Command, Disk, EventKind, FORMAT_WITH_SNAPSHOTS, Named, Purpose, SnapshotCommand, State};
+
+/// The API of a node, for a thread that may block.
+pub(super) struct ClusterSite {
+    api: Api,
+    runtime: Handle,
+}
+
+impl From<Failure> for Failed {
+    fn from(failure: Failure) -> Self {
+        Failed::Other(failure.1)
+    }
+}
+
+impl ClusterSite {
+    /// To be called on the runtime.
+    pub(super) fn new(api: Api) -> Self {
+        let runtime = Handle::current();
+        ClusterSite { api, runtime }
+    }
+}
+
+impl Site for ClusterSite {
+    fn state(&self) -> Result<Arc<State>, Failed> {
+        let (view, _) = self.runtime.block_on(self.api.upgraded_view());
+        Ok(Arc::clone(&view.state))
+    }
+
+    fn commit(&self, command: Command) -> Result<(), Failed> {
+        self.runtime.block_on(self.api.propose_raw(command))??;
+        Ok(())
+    }
+
+    fn cut(&self, volumes: &[Named], purpose: &Purpose) -> Result<(), Failed> {
+        let state = self.state()?;
+        state.check_purpose(purpose, volumes)?;
+        let owner = |volume: &Named| state.volumes[&volume.name].owner;
+        let first = volumes
+            .first()
+            .ok_or_else(|| Failed::Other("no volume was named".into()))?;
+        let node = state
+            .node_using(&first.name)
+            .or(owner(first))
+            .unwrap_or(self.api.0.me);
+        // The volumes of a VM that is stopped may be on several nodes.
+        for volume in volumes.iter().filter(|volume| owner(volume) != Some(node)) {
+            let node = name_of(&state, node);
+            self.runtime
+                .block_on(volumes::attach(&self.api, &volume.name, Some(&node)))?;
+        }
+        let request = LocalRequest::Cut {
+            volumes: volumes.to_vec(),
+            purpose: purpose.clone(),
+        };
+        let answer = self.runtime.block_on(self.api.ask(&state, node, request));
+        answer.map(drop).map_err(Failed::Other)
+    }
+
+    fn delete_volume(&self, volume: &Named) -> Result<(), Failed> {
+        self.runtime
+            .block_on(volumes::check_unused(&self.api, &*self.state()?, &volume.name))?;
+        self.commit(Command::Snapshots(SnapshotCommand::DeleteVolume(volume.clone())))
+    }
+
+    fn plan(&self, state: &Arc<State>, count: u32, copies: u32) -> Result<Vec<Vec<DiskUuid>>, Failed> {
+        Ok(self
+            .runtime
+            .block_on(room::plan(&self.api, state, count, copies, None))?)
+    }
+
+    fn fills(&self, state: &Arc<State>) -> Vec<(Disk, u64)> {
+        let reported = self.runtime.block_on(self.api.disk_reports(state));
+        snapshots::fills(reported.values().flat_map(|node| &node.disks))
+    }
+
+    fn survey(&self, state: &Arc<State>, survey: &Survey) -> Vec<Option<Surveyed>> {
+        let volume = &state.volumes[&survey.volume.name];
+        let nodes = state
+            .nodes
+            .keys()
+            .filter(|&&node| volume.has_replica(|replica| state.disks[&replica.disk].node == node));
+        let ask = |&node| {
+            let answer = self.runtime.block_on(self.api.ask(
+                state,
+                node,
+                LocalRequest::Survey {
+                    survey: survey.clone(),
+                },
+            ));
+            serde_json::from_value(answer.ok()?).ok()
+        };
+        nodes.map(ask).collect()
+    }
+
+    fn report(&self, subject: &str, text: String) {
+        self.api.0.cluster.record(EventKind::Snapshot, subject, text);
+    }
+}
+
+/// While this node leads, takes scheduled snapshots and deletes those that have to go.
+pub(super) async fn do_chores(api: Api) {
+    let mut chores = Chores::default();
+    loop {
+        tokio::time::sleep(CHORES_INTERVAL).await;
+        let view = api.0.cluster.view();
+        if api.0.cluster.is_leader()
+            && view.state.format >= FORMAT_WITH_SNAPSHOTS
+            && Chores::are_possible(&view.state)
+        {
+            let site = ClusterSite::new(api.clone());
+            let round = tokio::task::spawn_blocking(move || {
+                chores.run(&site, snapshots::now());
+                chores
+            });
+            chores = round.await.unwrap_or_default();
+        }
+    }
+}

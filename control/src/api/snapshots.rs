@@ -1,0 +1,123 @@
+//! Snapshots, schedules, clones and images. `crate::snapshots` does the work.
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use serde_json::Value;
+
+use super::extract::{JsonBody, OptionalBody, Path};
+use super::failure::{Failure, conflict, explain, unavailable};
+use super::site::ClusterSite;
+use super::{Api, Done};
+use crate::snapshots::{
+    Action, Failed, Kind, NewClones, NewSnapshot, Restore, SnapshotList, SnapshotRequest, perform,
+};
+use crate::state::Schedule;
+
+async fn answer(api: Api, kind: Kind, name: String, action: Action) -> Result<Value, Failure> {
+    let (site, request) = (
+        ClusterSite::new(api.clone()),
+        SnapshotRequest { kind, name, action },
+    );
+    match tokio::task::spawn_blocking(move || perform(&site, &request)).await {
+        Ok(Ok(answer)) => Ok(answer),
+        Ok(Err(Failed::Refused(refused))) => Err(explain(&api.0.cluster.view().state, refused)),
+        Ok(Err(Failed::Other(why))) => Err(conflict(why)),
+        Err(error) => Err(unavailable(error.to_string())),
+    }
+}
+
+async fn done(api: Api, kind: Kind, name: String, action: Action) -> Done {
+    answer(api, kind, name, action)
+        .await
+        .map(|_| StatusCode::NO_CONTENT)
+}
+
+/// The snapshots of a VM or a volume, and the space that they take.
+#[utoipa::path(get, path = "/v1/snapshots/{kind}/{name}", params(("kind" = Kind, Path), ("name" = String, Path)), responses((status = 200, body = SnapshotList), (status = "4XX", body = super::types::Problem)))]
+pub(super) async fn list_snapshots(
+    State(api): State<Api>,
+    Path((kind, name)): Path<(Kind, String)>,
+) -> Result<Json<Value>, Failure> {
+    answer(api, kind, name, Action::List).await.map(Json)
+}
+
+/// Takes a snapshot of a volume, or of all volumes of a VM at one instant.
+#[utoipa::path(post, path = "/v1/snapshots/{kind}/{name}", params(("kind" = Kind, Path), ("name" = String, Path)), request_body = NewSnapshot, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+pub(super) async fn take_snapshot(
+    State(api): State<Api>,
+    Path((kind, name)): Path<(Kind, String)>,
+    JsonBody(new): JsonBody<NewSnapshot>,
+) -> Done {
+    done(api, kind, name, Action::Take(new)).await
+}
+
+/// Deletes a snapshot. Its space is freed in the background, unless clones need it.
+#[utoipa::path(delete, path = "/v1/snapshots/{kind}/{name}/{snapshot}", params(("kind" = Kind, Path), ("name" = String, Path), ("snapshot" = String, Path)), responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+pub(super) async fn delete_snapshot(
+    State(api): State<Api>,
+    Path((kind, name, snapshot)): Path<(Kind, String, String)>,
+) -> Done {
+    done(api, kind, name, Action::Delete(snapshot)).await
+}
+
+/// Goes back to a snapshot, and returns the volumes that have it. They must not be in use.
+#[utoipa::path(post, path = "/v1/snapshots/{kind}/{name}/{snapshot}/restore", params(("kind" = Kind, Path), ("name" = String, Path), ("snapshot" = String, Path)), request_body = Option<Restore>, responses((status = 200, body = Vec<String>), (status = "4XX", body = super::types::Problem)))]
+pub(super) async fn restore_snapshot(
+    State(api): State<Api>,
+    Path((kind, name, snapshot)): Path<(Kind, String, String)>,
+    OptionalBody(how): OptionalBody<Restore>,
+) -> Result<Json<Value>, Failure> {
+    answer(
+        api,
+        kind,
+        name,
+        Action::Restore(snapshot, how.unwrap_or_default()),
+    )
+    .await
+    .map(Json)
+}
+
+/// Sets how many hourly, daily and weekly snapshots are kept.
+#[utoipa::path(put, path = "/v1/schedules/{kind}/{name}", params(("kind" = Kind, Path), ("name" = String, Path)), request_body = Schedule, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+pub(super) async fn set_schedule(
+    State(api): State<Api>,
+    Path((kind, name)): Path<(Kind, String)>,
+    JsonBody(schedule): JsonBody<Schedule>,
+) -> Done {
+    done(api, kind, name, Action::Schedule(schedule)).await
+}
+
+/// Makes clones of a volume, of one of its snapshots, or of an image.
+#[utoipa::path(post, path = "/v1/volumes/{name}/clone", params(("name" = String, Path)), request_body = NewClones, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+pub(super) async fn clone_volume(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    JsonBody(new): JsonBody<NewClones>,
+) -> Done {
+    done(api, Kind::Volume, name, Action::Clone(new)).await
+}
+
+/// Makes a volume an image: it never changes again, and other snapshots of it are deleted.
+#[utoipa::path(post, path = "/v1/volumes/{name}/image", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+pub(super) async fn make_image(State(api): State<Api>, Path(name): Path<String>) -> Done {
+    done(api, Kind::Volume, name, Action::MakeImage).await
+}
+
+/// Deletes a volume or an image with its snapshots. What clones need of it stays until they are deleted.
+#[utoipa::path(delete, path = "/v1/volumes/{name}/with-snapshots", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+pub(super) async fn delete_with_snapshots(State(api): State<Api>, Path(name): Path<String>) -> Done {
+    done(api, Kind::Volume, name, Action::DeleteVolume).await
+}
+
+/// Where a snapshot of a volume differs from an earlier one. With `-` for that one: where it has data.
+#[utoipa::path(get, path = "/v1/volumes/{name}/changes/{since}/{snapshot}", params(("name" = String, Path), ("since" = String, Path), ("snapshot" = String, Path)), responses((status = 200, body = crate::snapshots::Changes), (status = "4XX", body = super::types::Problem)))]
+pub(super) async fn find_changes(
+    State(api): State<Api>,
+    Path((name, since, snapshot)): Path<(String, String, String)>,
+) -> Result<Json<Value>, Failure> {
+    let since = Some(since).filter(|since| since != "-");
+    answer(api, Kind::Volume, name, Action::Changes(snapshot, since))
+        .await
+        .map(Json)
+}

@@ -1,0 +1,58 @@
+//! The requests of other nodes about snapshots. They wait for disks, so each runs on a thread of its own.
+
+use std::sync::mpsc;
+
+use serde_json::{Value, json};
+use tokio::sync::oneshot::Sender;
+
+use super::Agent;
+use super::input::Input;
+use crate::cluster::LocalAnswer;
+use crate::snapshots::{Cutting, NOT_SERVED, Survey};
+use crate::state::{Named, Purpose};
+
+/// Runs `work` on a new thread, and sends its answer. Without a thread the asking node sees a node that is shutting down.
+fn answer_later(reply: Sender<LocalAnswer>, work: impl FnOnce() -> LocalAnswer + Send + 'static) {
+    let thread = std::thread::Builder::new().name("snapshot".into());
+    thread.spawn(move || reply.send(work())).ok();
+}
+
+impl Agent {
+    pub(super) fn cut(&mut self, volumes: Vec<Named>, purpose: Purpose, reply: Sender<LocalAnswer>) {
+        let is_restore = matches!(purpose, Purpose::Restore { .. });
+        let owned = |named: Named| {
+            let (index, generation, is_connected) = self.volumes.owned(&named).ok_or(NOT_SERVED)?;
+            match is_restore && is_connected {
+                true => Err(format!(
+                    "volume {} is in use: stop the VM or program that uses it first",
+                    named.name
+                )),
+                false => Ok((named, index, generation)),
+            }
+        };
+        let cutting = match volumes.into_iter().map(owned).collect() {
+            Ok(owned) => Cutting::new(&self.context.plane, owned, purpose),
+            Err(why) => return drop(reply.send(Err(why))),
+        };
+        let (proposer, inputs) = (self.context.proposer.clone(), self.context.inputs.clone());
+        answer_later(reply, move || {
+            cutting.run(|command| {
+                let (sender, outcome) = mpsc::channel();
+                proposer.propose(command, move |outcome| drop(sender.send(outcome.map(drop))));
+                outcome.recv().map_err(|_| "the node is shutting down".into())
+            })?;
+            // The agent has to follow a restore before it answers the next request about the volume.
+            inputs.send(Input::Changed).ok();
+            Ok(Value::Null)
+        });
+    }
+
+    pub(super) fn survey(&self, survey: Survey, reply: Sender<LocalAnswer>) {
+        let disks = self
+            .context
+            .plane
+            .inspector(self.disks.in_service().iter().map(|up| up.index));
+        let view = self.context.cluster.view();
+        answer_later(reply, move || Ok(json!(survey.answer(&view.state, &disks))));
+    }
+}

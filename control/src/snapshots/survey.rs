@@ -1,0 +1,160 @@
+//! What the disks' indexes say about a volume: the records of each epoch, and where two snapshots differ.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use unibody_dataplane::ids::{REGION, REGIONS_PER_CHUNK, VolumeId};
+use unibody_dataplane::plane::Inspector;
+use unibody_dataplane::store::EpochUsage;
+
+use super::{CHANGE_BYTES, Site};
+use crate::state::{Disk, Named, Point, ReplicaState, Retained, State, Volume};
+
+/// A question to a node about its disks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Survey {
+    /// The volume.
+    pub volume: Named,
+    /// Find the regions in which this version differs. Without it, count the records.
+    #[serde(default)]
+    #[schema(value_type = Option<String>)]
+    pub version: Option<Point>,
+    /// The version that it is compared with. Without one, that is an empty volume.
+    #[serde(default)]
+    #[schema(value_type = Option<String>)]
+    pub since: Option<Point>,
+}
+
+/// The answer of a node.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Surveyed {
+    /// Epoch, next newer epoch, number of records.
+    records: Vec<(Point, Point, u64)>,
+    /// For each disk: chunk, incarnation, regions that differ.
+    changes: Vec<(Disk, Vec<(u32, u32, u64)>)>,
+}
+
+impl Survey {
+    /// Answers the question. The answer is empty if the node's state does not have the versions. The call blocks.
+    pub(crate) fn answer(&self, state: &State, disks: &Inspector) -> Surveyed {
+        let (mut answer, id) = (Surveyed::default(), VolumeId(self.volume.id));
+        let Some(version) = self.version else {
+            let counts = disks.count_epochs(id).into_iter();
+            answer
+                .records
+                .extend(counts.map(|((epoch, above), count)| (Point(epoch.0), Point(above.0), count)));
+            return answer;
+        };
+        let volume = state
+            .volumes
+            .get(&self.volume.name)
+            .filter(|volume| volume.id == id.0);
+        let history = volume.map(|volume| volume.past.history()).unwrap_or_default();
+        if self
+            .since
+            .into_iter()
+            .chain([version])
+            .all(|point| history.retained.contains(&point.version()))
+        {
+            let epochs = |point: Point| history.epochs(point.version());
+            for (disk, found) in disks.find_changes(id, epochs(version), self.since.map(epochs)) {
+                let found = found
+                    .into_iter()
+                    .map(|(chunk, regions)| (chunk.key.chunk, chunk.incarnation, regions));
+                answer.changes.push((Disk(disk), found.collect()));
+            }
+        }
+        answer
+    }
+}
+
+/// The records of a volume on all disks. `None` if a node does not answer.
+pub(super) fn usage(site: &dyn Site, state: &Arc<State>, volume: &Named) -> Option<EpochUsage> {
+    let mut usage = EpochUsage::new();
+    for answer in site.survey(
+        state,
+        &Survey {
+            volume: volume.clone(),
+            version: None,
+            since: None,
+        },
+    ) {
+        for (epoch, above, count) in answer?.records {
+            *usage.entry((epoch.version(), above.version())).or_default() += count;
+        }
+    }
+    Some(usage)
+}
+
+/// The pieces of [`CHANGE_BYTES`] in which a snapshot may differ from an earlier one, or without that from zeros. All of a
+/// chunk counts as changed if none of its in-sync replicas answers.
+pub(super) fn changes(
+    site: &dyn Site,
+    state: &Arc<State>,
+    name: &str,
+    snapshot: &Retained,
+    since: Option<Point>,
+) -> BTreeSet<u64> {
+    let (mut pieces, mut next) = (BTreeSet::new(), Some((name, snapshot.version)));
+    while let Some((name, version)) = next {
+        let record = &state.volumes[name];
+        let volume = Named {
+            name: name.to_owned(),
+            id: record.id,
+        };
+        let answers = site.survey(
+            state,
+            &Survey {
+                volume,
+                version: Some(version),
+                since,
+            },
+        );
+        let found = answers.into_iter().flatten().flat_map(|answer| answer.changes);
+        let found = found.flat_map(|(disk, chunks)| {
+            chunks
+                .into_iter()
+                .map(move |(chunk, incarnation, regions)| ((chunk, disk, incarnation), regions))
+        });
+        add_pieces(&mut pieces, record, &found.collect(), snapshot.size);
+        // Two snapshots of a clone have the same base.
+        next = record
+            .past
+            .base
+            .as_ref()
+            .filter(|_| since.is_none())
+            .map(|origin| (&*origin.volume, origin.version));
+    }
+    pieces
+}
+
+fn add_pieces(
+    pieces: &mut BTreeSet<u64>,
+    volume: &Volume,
+    found: &BTreeMap<(u32, Disk, u32), u64>,
+    size: u64,
+) {
+    let geometry = volume.geometry();
+    for (chunk, replicas) in (0..geometry.chunks(size)).zip(&volume.chunks) {
+        let in_sync = replicas
+            .iter()
+            .filter(|replica| replica.state == ReplicaState::InSync && !replica.lost);
+        let answers = in_sync.filter_map(|replica| found.get(&(chunk, replica.disk, replica.incarnation)));
+        let regions = answers
+            .copied()
+            .reduce(|all, regions| all | regions)
+            .unwrap_or(u64::MAX);
+        for region in (0..REGIONS_PER_CHUNK as u64).filter(|region| regions >> region & 1 != 0) {
+            let offsets =
+                (region * REGION as u64..(region + 1) * REGION as u64).step_by(geometry.unit() as usize);
+            let addresses = offsets.map(|offset| geometry.address(chunk, offset));
+            pieces.extend(
+                addresses
+                    .filter(|&address| address < size)
+                    .map(|address| address / CHANGE_BYTES),
+            );
+        }
+    }
+}
