@@ -8,8 +8,10 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use sha_crypt::{PasswordHasher, ShaCrypt};
-use unibody_control::api::types::{ClusterStatus, NewVolume, VmDefinition};
+use unibody_control::admin::VolumeStatus;
+use unibody_control::api::types::{ClusterStatus, NewVolume, Resize, VmDefinition};
 use unibody_control::cluster::vm_host::VmHost;
+use unibody_control::snapshots::{Action, Kind, NewClones};
 use unibody_control::state::{DEFAULT_NETWORK, DEFINITION_MAX, FORMAT_WITH_NETWORKS};
 use unibody_vmm_adapter::spec::{
     Accelerator, Boot, Memory, NAME_BYTES_MAX, NetworkSpec, Publish, VmSpec, VolumeSpec,
@@ -20,7 +22,7 @@ use crate::host::{Host, VARIABLES_BYTES};
 use crate::image::{self, Format, Import};
 use crate::output::{self, Out, parse_size};
 use crate::target::{Client, Target, segment};
-use crate::volume;
+use crate::{snapshot, volume};
 
 /// The value of `--network` for a VM without a network.
 const NO_NETWORK: &str = "none";
@@ -29,7 +31,7 @@ const NO_NETWORK: &str = "none";
 pub(crate) struct CreateArgs {
     /// Its name, and that of its disk.
     pub(crate) name: String,
-    /// The image of its disk: a file, an http or https URL, or - for the standard input.
+    /// The image of its disk: one of `unibody image list`, which is cloned, or a file, an http or https URL, or - for the standard input.
     #[arg(long)]
     image: Option<String>,
     /// The image's format [default: from the file extension].
@@ -199,10 +201,26 @@ pub(crate) fn create(client: &Client, args: &CreateArgs, out: Out) -> Result<boo
     let definition = spec.to_toml()?;
     check(&definition)?;
     check_cluster(&status, &spec)?;
-    let volumes = open_volumes(args, &spec)?;
+    let base = find_image(&status, args)?;
+    let volumes = open_volumes(args, &spec, base.is_some())?;
     let target = Target::Cluster(client.clone());
     let mut created = Vec::new();
     let make = || {
+        if let Some(base) = base {
+            let new = NewClones {
+                names: vec![args.name.clone()],
+                snapshot: None,
+                seconds: None,
+            };
+            snapshot::ask::<()>(&target, Kind::Volume, &base.name, Action::Clone(new))?;
+            created.push(args.name.clone());
+            if let Some(size) = args.disk.filter(|&size| size > base.size) {
+                client.post::<()>(
+                    &format!("/v1/volumes/{}/resize", segment(&args.name)),
+                    &Resize { size },
+                )?;
+            }
+        }
         for (new, import) in volumes {
             client.post::<()>("/v1/volumes", &new).with_context(|| {
                 format!(
@@ -238,8 +256,37 @@ pub(crate) fn create(client: &Client, args: &CreateArgs, out: Out) -> Result<boo
     Ok(!args.no_start)
 }
 
-/// The volumes to create, each with its opened image if it has one.
-fn open_volumes(args: &CreateArgs, spec: &VmSpec) -> Result<Vec<(NewVolume, Option<Import>)>> {
+/// The image of the cluster that `--image` names. A file comes first.
+fn find_image<'a>(status: &'a ClusterStatus, args: &CreateArgs) -> Result<Option<&'a VolumeStatus>> {
+    let name = args.image.as_deref().filter(|name| !Path::new(name).is_file());
+    let mut volumes = status.volumes.iter().map(|volume| &volume.volume);
+    let Some(image) =
+        volumes.find(|volume| Some(&*volume.name) == name && snapshot::images::is_image(volume))
+    else {
+        return Ok(None);
+    };
+    if args.disk.is_some_and(|size| size < image.size) {
+        bail!(
+            "the image {} has {}: give --disk at least that",
+            image.name,
+            output::size(image.size)
+        );
+    }
+    if image.mirror != args.mirror {
+        bail!(
+            "a clone has as many copies as its image: use --mirror {}",
+            image.mirror
+        );
+    }
+    Ok(Some(image))
+}
+
+/// The volumes to create, each with its opened image if it has one. With `is_clone` the disk is not among them.
+fn open_volumes(
+    args: &CreateArgs,
+    spec: &VmSpec,
+    is_clone: bool,
+) -> Result<Vec<(NewVolume, Option<Import>)>> {
     let new = |name: &String, size| NewVolume {
         name: name.clone(),
         size,
@@ -250,10 +297,11 @@ fn open_volumes(args: &CreateArgs, spec: &VmSpec) -> Result<Vec<(NewVolume, Opti
         near: None,
     };
     let filled = |name, import: Import| (new(name, import.size), Some(import));
-    let mut volumes = vec![match &args.image {
-        Some(image) => filled(&args.name, Import::open(image, args.format, args.disk)?),
-        None => (new(&args.name, args.disk.context("--disk is needed")?), None),
-    }];
+    let mut volumes = match &args.image {
+        Some(_) if is_clone => Vec::new(),
+        Some(image) => vec![filled(&args.name, Import::open(image, args.format, args.disk)?)],
+        None => vec![(new(&args.name, args.disk.context("--disk is needed")?), None)],
+    };
     for (name, image) in spec.cdroms.iter().zip(&args.iso) {
         volumes.push(filled(name, Import::open(image, Some(Format::Raw), None)?));
     }

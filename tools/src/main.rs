@@ -37,6 +37,7 @@ mod remote;
 mod serve;
 mod service;
 mod setup;
+mod snapshot;
 mod spdk;
 mod target;
 mod top;
@@ -83,9 +84,13 @@ enum Command {
     /// Format, check, list, add, fail, return and replace disks.
     #[command(subcommand)]
     Disk(disk::DiskCommand),
-    /// Create, list, resize and delete volumes.
+    /// Create, list, resize, clone, export and delete volumes.
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
+    /// Take, list, restore, delete and schedule snapshots of VMs and volumes.
+    Snapshot(snapshot::SnapshotArgs),
+    /// Import, list and delete the images that VMs and volumes are cloned from.
+    Image(snapshot::images::ImageArgs),
     /// Create, list, change and delete the networks of VMs.
     Network(network::NetworkArgs),
     /// Start, stop, watch and swap virtual machines.
@@ -148,6 +153,8 @@ fn main() -> ExitCode {
         Command::Cluster(command) => cluster::run(command, out).map(|()| ExitCode::SUCCESS),
         Command::Disk(command) => disk::run(command, out),
         Command::Volume(command) => volume::run(command, out).map(|()| ExitCode::SUCCESS),
+        Command::Snapshot(args) => snapshot::run(args, out).map(|()| ExitCode::SUCCESS),
+        Command::Image(args) => snapshot::images::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Network(args) => network::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Vm(args) => vm::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Bench(args) => bench::run(args, out).map(|()| ExitCode::SUCCESS),

@@ -45,6 +45,14 @@ pub(crate) struct VmArgs {
 enum VmCommand {
     /// Create a VM from a disk image or for an installer, and start it.
     Create(Box<CreateArgs>),
+    /// Make clones of a VM, each with its own disks and addresses. Nothing is copied, and the VM may be running.
+    Clone {
+        #[command(flatten)]
+        clones: crate::snapshot::clones::CloneArgs,
+        /// Start the clones.
+        #[arg(long)]
+        start: bool,
+    },
     /// Log in to a guest with ssh, by way of any node.
     Ssh(remote::SshArgs),
     /// Serve the screen of a VM at a local port, for a VNC viewer.
@@ -102,6 +110,9 @@ enum VmCommand {
         /// Delete its disks, CD-ROMs and UEFI variables too, with all their data.
         #[arg(long)]
         volumes: bool,
+        /// Delete their snapshots too.
+        #[arg(long, requires = "volumes")]
+        snapshots: bool,
     },
     /// Shut a VM down, and start it again with its present definition.
     Reboot {
@@ -254,6 +265,7 @@ fn here(here: &Here, command: VmCommand, out: Out) -> Result<()> {
         VmCommand::Start { on: Some(_), .. }
         | VmCommand::Vmms { on: Some(_) }
         | VmCommand::Create(_)
+        | VmCommand::Clone { .. }
         | VmCommand::Ssh(_)
         | VmCommand::Connect(_)
         | VmCommand::Define { .. }
@@ -375,6 +387,15 @@ fn in_cluster(client: Client, command: VmCommand, out: Out) -> Result<()> {
             false => out.done("", &json!({ "vm": args.name }))?,
         },
         VmCommand::Worker(task) => host::worker::run(task)?,
+        VmCommand::Clone { clones, start } => {
+            crate::snapshot::clones::vm(
+                &client,
+                &definition::fetch(&client, &clones.name)?.0,
+                &clones,
+                start,
+                out,
+            )?;
+        }
         VmCommand::Show { name, toml } => definition::show(&definition::fetch(&client, &name)?.0, toml, out)?,
         VmCommand::Edit { name } => definition::edit(&client, &name, out)?,
         VmCommand::Define { spec, vmm, force } => {
@@ -414,7 +435,11 @@ fn in_cluster(client: Client, command: VmCommand, out: Out) -> Result<()> {
             until(&client, &name, "stopped", KILL)?;
             out.done("", &json!({ "vm": name, "stopped": "killed" }))?;
         }
-        VmCommand::Delete { name, volumes } => delete(client, &name, volumes, out)?,
+        VmCommand::Delete {
+            name,
+            volumes,
+            snapshots,
+        } => delete(client, &name, (volumes, snapshots), out)?,
         VmCommand::Console { name } => console::in_cluster(&client, &name)?,
         VmCommand::Ssh(args) => remote::ssh(&client, &args)?,
         VmCommand::Vnc(args) => remote::vnc(&client, &args, out)?,
@@ -501,13 +526,30 @@ fn is_known(client: &Client, word: &Path) -> Result<bool> {
 }
 
 /// Deletes a VM, and its volumes if that is asked for.
-fn delete(client: Client, name: &str, with_volumes: bool, out: Out) -> Result<()> {
+fn delete(client: Client, name: &str, (with_volumes, with_snapshots): (bool, bool), out: Out) -> Result<()> {
     let volumes = client.get::<VmDetail>(&path(name))?.summary.volumes;
+    let target = Target::Cluster(client.clone());
+    let statuses = if with_volumes {
+        crate::volume::statuses(&target)?
+    } else {
+        Vec::new()
+    };
+    let has_snapshots = |name: &String| {
+        let status = statuses.iter().find(|status| status.name == *name);
+        status
+            .and_then(|status| status.past.as_ref())
+            .is_some_and(|past| past.snapshots > 0 && !past.image)
+    };
+    if let Some(volume) = volumes
+        .iter()
+        .find(|volume| has_snapshots(volume) && !with_snapshots)
+    {
+        bail!("volume {volume} has snapshots: add --snapshots to delete them too");
+    }
     client.delete(&path(name))?;
-    let target = Target::Cluster(client);
     let (deleted, kept) = volumes.split_at(if with_volumes { volumes.len() } else { 0 });
     for (index, volume) in deleted.iter().enumerate() {
-        crate::volume::delete_unused(&target, volume).with_context(|| {
+        crate::volume::delete_when_unused(&target, volume, has_snapshots(volume)).with_context(|| {
             format!(
                 "VM {name} is deleted, but these volumes are not: {}",
                 deleted[index..].join(", ")

@@ -6,13 +6,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use serde_json::json;
-use unibody_control::admin::{Request, VolumeSpec, call};
+use unibody_control::admin::{Request, VolumeSpec, VolumeStatus, call};
 use unibody_control::api::types::{Attached, NewVolume, OnNode, Resize};
+use unibody_control::snapshots::{Action, Kind};
 use unibody_dataplane::frontend::QUEUES_MAX;
 
 use crate::given::whole_path;
 use crate::image::{self, Format, Import};
 use crate::output::{self, Out, parse_size};
+use crate::snapshot;
 use crate::target::{NodeArgs, Target, segment};
 
 /// How long a node may take to notice that nobody uses a volume any more.
@@ -52,12 +54,22 @@ pub(crate) enum VolumeCommand {
         #[command(flatten)]
         node: NodeArgs,
     },
+    /// Make clones of a volume or an image. Nothing is copied, and each clone can be written at once.
+    Clone {
+        #[command(flatten)]
+        clones: snapshot::clones::CloneArgs,
+        #[command(flatten)]
+        node: NodeArgs,
+    },
     /// Write a volume into a disk image, or serve it to programs that speak NBD.
     Export(image::ExportArgs),
     /// Delete a volume and all of its data.
     Delete {
         /// Its name.
         name: String,
+        /// Delete its snapshots too. Its clones stay as they are.
+        #[arg(long)]
+        snapshots: bool,
         #[command(flatten)]
         node: NodeArgs,
     },
@@ -124,7 +136,7 @@ pub(crate) struct CreateArgs {
 
 pub(crate) fn run(command: VolumeCommand, out: Out) -> Result<()> {
     match command {
-        VolumeCommand::Create(args) => create(args, out)?,
+        VolumeCommand::Create(args) => out.done("", &create_on(&args.node.target()?, args, out)?)?,
         VolumeCommand::Export(args) => image::export(&args, out)?,
         VolumeCommand::List { node } => output::volumes(&node, out)?,
         VolumeCommand::Attach {
@@ -179,16 +191,22 @@ pub(crate) fn run(command: VolumeCommand, out: Out) -> Result<()> {
             }
             out.done("", &json!({ "volume": name, "size": size }))?;
         }
-        VolumeCommand::Delete { name, node } => {
-            delete(&node.target()?, &name)?;
+        VolumeCommand::Clone { clones, node } => snapshot::clones::volume(&node.target()?, &clones, out)?,
+        VolumeCommand::Delete {
+            name,
+            snapshots,
+            node,
+        } => {
+            delete(&node.target()?, &name, snapshots)?;
             out.done("", &json!({ "volume": name, "deleted": true }))?;
         }
     }
     Ok(())
 }
 
-fn delete(target: &Target, name: &str) -> Result<()> {
+fn delete(target: &Target, name: &str, with_snapshots: bool) -> Result<()> {
     match target {
+        _ if with_snapshots => snapshot::ask(target, Kind::Volume, name, Action::DeleteVolume)?,
         Target::Alone(control) => {
             let name = name.to_owned();
             call(control, &Request::VolumeDelete { name })?;
@@ -205,22 +223,49 @@ fn warn(answer: &serde_json::Value) {
     }
 }
 
-/// The names of all volumes.
-fn names(target: &Target) -> Result<Vec<String>> {
+/// The status of all volumes.
+pub(crate) fn statuses(target: &Target) -> Result<Vec<VolumeStatus>> {
     Ok(match target {
-        Target::Alone(control) => {
-            let volumes = unibody_control::admin::status(control)?.volumes.into_iter();
-            volumes.map(|volume| volume.name).collect()
-        }
-        Target::Cluster(client) => {
-            let volumes = client.status()?.volumes.into_iter();
-            volumes.map(|volume| volume.volume.name).collect()
-        }
+        Target::Alone(control) => unibody_control::admin::status(control)?.volumes,
+        Target::Cluster(client) => client
+            .status()?
+            .volumes
+            .into_iter()
+            .map(|volume| volume.volume)
+            .collect(),
     })
 }
 
-fn create(args: CreateArgs, out: Out) -> Result<()> {
-    let target = args.node.target()?;
+impl CreateArgs {
+    /// The arguments for a volume that is filled from a disk image.
+    pub(crate) fn imported(
+        name: &str,
+        from: String,
+        format: Option<Format>,
+        mirror: u32,
+        socket: Option<PathBuf>,
+    ) -> Self {
+        CreateArgs {
+            name: name.to_owned(),
+            size: None,
+            from: Some(from),
+            format,
+            mirror,
+            stripe_width: None,
+            stripe_unit: STRIPE_UNIT,
+            serve: ServeArgs {
+                socket,
+                queues: None,
+                read_only: false,
+            },
+            near: None,
+            node: NodeArgs::default(),
+        }
+    }
+}
+
+/// Creates a volume, and returns its description.
+pub(crate) fn create_on(target: &Target, args: CreateArgs, out: Out) -> Result<serde_json::Value> {
     if args.from.is_some() && args.serve.read_only {
         bail!(
             "an image can not be written to a volume that refuses writes: leave out --read-only here, and give it to `unibody vm add-volume` (on a node by itself: to `unibody volume attach`)"
@@ -229,7 +274,7 @@ fn create(args: CreateArgs, out: Out) -> Result<()> {
     if args.from.is_some() && matches!(target, Target::Alone(_)) && args.serve.socket.is_none() {
         bail!("a node by itself needs a path for the volume's socket: add --socket PATH");
     }
-    match &target {
+    match target {
         Target::Alone(_) if args.near.is_some() => {
             bail!("--near names a node of a cluster, and this is a node by itself: leave it out");
         }
@@ -237,7 +282,7 @@ fn create(args: CreateArgs, out: Out) -> Result<()> {
         Target::Cluster(_) => args.serve.refuse_in_cluster()?,
     }
     // An image can be long on its way.
-    if args.from.is_some() && names(&target)?.contains(&args.name) {
+    if args.from.is_some() && statuses(target)?.iter().any(|volume| volume.name == args.name) {
         bail!("there is a volume {} already", args.name);
     }
     let import = args.from.as_deref();
@@ -247,7 +292,7 @@ fn create(args: CreateArgs, out: Out) -> Result<()> {
     let size = import.as_ref().map(|import| import.size).or(args.size);
     let size = size.context("--size is needed")?;
     let created = json!({ "volume": args.name, "size": size, "mirror": args.mirror });
-    match &target {
+    match target {
         Target::Alone(control) => {
             let spec = VolumeSpec {
                 name: args.name.clone(),
@@ -276,9 +321,9 @@ fn create(args: CreateArgs, out: Out) -> Result<()> {
         }
     }
     if let Some(import) = import {
-        fill(&target, &args.name, import, out)?;
+        fill(target, &args.name, import, out)?;
     }
-    out.done("", &created)
+    Ok(created)
 }
 
 /// Writes an image onto a new volume, or deletes that.
@@ -295,9 +340,13 @@ pub(crate) fn fill(target: &Target, name: &str, import: Import, out: Out) -> Res
 
 /// Deletes a volume that this program has just used: its node may notice the end of the connection a little later.
 pub(crate) fn delete_unused(target: &Target, name: &str) -> Result<()> {
+    delete_when_unused(target, name, false)
+}
+
+pub(crate) fn delete_when_unused(target: &Target, name: &str, with_snapshots: bool) -> Result<()> {
     let end = Instant::now() + NOTICED;
     loop {
-        match delete(target, name) {
+        match delete(target, name, with_snapshots) {
             Err(_) if Instant::now() < end => std::thread::sleep(Duration::from_millis(100)),
             outcome => return outcome,
         }

@@ -28,10 +28,13 @@ use unibody_dataplane::ids::BLOCK;
 pub(crate) use format::Format;
 use greeting::Offer;
 use input::Image;
-pub(crate) use stop::{await_input, heed as heed_signals, no_more as heed_signals_no_more};
+pub(crate) use stop::{
+    await_input, check as check_signals, heed as heed_signals, no_more as heed_signals_no_more,
+};
 
 use crate::output::{self, Out};
 use crate::progress::Bar;
+use crate::snapshot::Reader;
 use crate::target::{Target, segment};
 
 /// The options with which `qemu-img` opens the volume: an NBD connection on its standard input.
@@ -260,6 +263,9 @@ pub(crate) struct ExportArgs {
     /// Serve the volume on this socket for programs that speak NBD, until the command is interrupted.
     #[arg(long, value_name = "SOCKET", conflicts_with_all = ["to", "format", "force"])]
     nbd: Option<PathBuf>,
+    /// Read this snapshot of the volume. The volume may be in use.
+    #[arg(long, conflicts_with = "writable")]
+    snapshot: Option<String>,
     /// Let NBD clients write to the volume.
     #[arg(long, requires = "nbd")]
     writable: bool,
@@ -280,7 +286,16 @@ pub(crate) fn export(args: &ExportArgs, out: Out) -> Result<()> {
     if args.to.as_deref() != Some("-") {
         stop::heed()?;
     }
-    let socket = socket(&args.node.target()?, &args.name)?;
+    let target = args.node.target()?;
+    let reader = args
+        .snapshot
+        .as_ref()
+        .map(|snapshot| Reader::open(&target, &args.name, snapshot))
+        .transpose()?;
+    let socket = match &reader {
+        Some(reader) => reader.socket().to_owned(),
+        None => socket(&target, &args.name)?,
+    };
     if let Some(path) = &args.nbd {
         return serve_nbd(&socket, path, args, out);
     }

@@ -47,7 +47,7 @@ pub(super) fn asked() -> bool {
 }
 
 /// Fails if a stop signal has arrived.
-pub(super) fn check() -> Result<()> {
+pub(crate) fn check() -> Result<()> {
     if asked() {
         bail!("interrupted");
     }

@@ -331,8 +331,18 @@ fn volume_row(v: &VolumeStatus) -> Vec<String> {
     ]
 }
 
-/// Why a volume is not served though it should be.
+/// Why a volume is not served though it should be, or is listed though it was deleted.
 fn reason(volume: &VolumeStatus) -> Option<String> {
+    if let Some(past) = volume
+        .past
+        .as_ref()
+        .filter(|past| past.kept && volume.reason.is_none())
+    {
+        return Some(format!(
+            "{}: deleted, and kept for its clones ({})",
+            volume.name, past.clones
+        ));
+    }
     Some(format!("{}: {}", volume.name, volume.reason.as_ref()?))
 }
 

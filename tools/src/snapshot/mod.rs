@@ -1,0 +1,327 @@
+//! `unibody snapshot`: takes, lists, restores, deletes and schedules snapshots of VMs and volumes.
+//!
+//! * `images`: `unibody image`
+//! * `clones`: `unibody volume clone` and `unibody vm clone`
+//! * `reader`: a snapshot as a disk of its own
+
+pub(crate) mod clones;
+pub(crate) mod images;
+mod reader;
+
+use std::time::Duration;
+
+use anyhow::Result;
+use clap::{Args, Subcommand};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use unibody_control::admin::{Request, call};
+use unibody_control::snapshots::{
+    Action, Kind, NewSnapshot, Restore, SnapshotList, SnapshotRequest, SnapshotSummary,
+};
+use unibody_control::state::{BEFORE_RESTORE, Keep, Schedule};
+
+pub(crate) use reader::Reader;
+
+use crate::output::{self, Out, size};
+use crate::target::{NodeArgs, Target, segment};
+
+/// A request for many clones takes this much longer than others.
+const CLONING: Duration = Duration::from_secs(900);
+
+#[derive(Args)]
+pub(crate) struct SnapshotArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// The name is that of a volume, even if there is a VM with this name.
+    #[arg(long, global = true)]
+    volume: bool,
+    #[command(subcommand)]
+    command: SnapshotCommand,
+}
+
+#[derive(Subcommand)]
+enum SnapshotCommand {
+    /// Take a snapshot of a volume, or of all disks of a VM at one instant. The guest keeps running.
+    Take {
+        /// The VM or volume.
+        name: String,
+        /// The name of the snapshot [default: the date and time].
+        snapshot: Option<String>,
+        /// Delete it after this time, such as 12h or 7d, or sooner if a disk is nearly full.
+        #[arg(long = "for", value_name = "TIME", value_parser = parse_seconds)]
+        seconds: Option<u32>,
+    },
+    /// List the snapshots: when they were taken, what they hold, and what deleting each would free.
+    #[command(visible_alias = "ls")]
+    List {
+        /// The VM or volume.
+        name: String,
+    },
+    /// Go back to a snapshot. The VM must be stopped. The present state is kept for 7 days as before-restore.
+    Restore {
+        /// The VM or volume.
+        name: String,
+        /// The snapshot.
+        snapshot: String,
+        /// Do not keep the present state. This works even if parts of it are unavailable.
+        #[arg(long)]
+        discard: bool,
+    },
+    /// Delete snapshots. Their space is freed in the background.
+    Delete {
+        /// The VM or volume.
+        name: String,
+        /// The snapshots.
+        #[arg(required = true)]
+        snapshots: Vec<String>,
+    },
+    /// Take snapshots regularly, and keep so many of each kind. Without a number, show the schedule.
+    Schedule {
+        /// The VM or volume.
+        name: String,
+        /// How many hourly snapshots to keep.
+        #[arg(long, value_name = "N")]
+        hourly: Option<u16>,
+        /// How many daily snapshots to keep.
+        #[arg(long, value_name = "N")]
+        daily: Option<u16>,
+        /// How many weekly snapshots to keep.
+        #[arg(long, value_name = "N")]
+        weekly: Option<u16>,
+        /// End the schedule. Its snapshots stay.
+        #[arg(long, conflicts_with_all = ["hourly", "daily", "weekly"])]
+        off: bool,
+    },
+}
+
+/// Reads a time such as `90s`, `30m`, `12h`, `7d` or `4w`.
+pub(crate) fn parse_seconds(text: &str) -> Result<u32, String> {
+    let units = [('s', 1), ('m', 60), ('h', 3600), ('d', 86_400), ('w', 604_800)];
+    let seconds = units.into_iter().find_map(|(unit, seconds): (char, u32)| {
+        let number: u32 = text
+            .trim()
+            .strip_suffix([unit, unit.to_ascii_uppercase()])?
+            .trim()
+            .parse()
+            .ok()?;
+        number.checked_mul(seconds).filter(|&seconds| seconds > 0)
+    });
+    seconds.ok_or_else(|| "use a whole number above zero and s, m, h, d or w, such as 12h".into())
+}
+
+/// Sends a request about snapshots to a node by itself or a cluster.
+pub(crate) fn ask<T: DeserializeOwned>(target: &Target, kind: Kind, name: &str, action: Action) -> Result<T> {
+    let client = match target {
+        Target::Cluster(client) => client,
+        Target::Alone(control) => {
+            let request = SnapshotRequest {
+                kind,
+                name: name.to_owned(),
+                action,
+            };
+            return Ok(serde_json::from_value(call(
+                control,
+                &Request::Snapshots(request),
+            )?)?);
+        }
+    };
+    let subject = format!("{}/{}", json!(kind).as_str().unwrap_or_default(), segment(name));
+    let (snapshots, volume) = (
+        format!("/v1/snapshots/{subject}"),
+        format!("/v1/volumes/{}", segment(name)),
+    );
+    let deleted = |path: String| client.delete(&path).map(|()| Value::Null);
+    let answer: Value = match action {
+        Action::List => client.get(&snapshots),
+        Action::Take(new) => client.post(&snapshots, &new),
+        Action::Delete(snapshot) => deleted(format!("{snapshots}/{}", segment(&snapshot))),
+        Action::Restore(snapshot, how) => {
+            client.post(&format!("{snapshots}/{}/restore", segment(&snapshot)), &how)
+        }
+        Action::Changes(snapshot, since) => client.get(&format!(
+            "{volume}/changes/{}/{}",
+            segment(since.as_deref().unwrap_or("-")),
+            segment(&snapshot)
+        )),
+        Action::Schedule(schedule) => client.put(&format!("/v1/schedules/{subject}"), &schedule),
+        Action::Clone(new) => client
+            .clone()
+            .with_more_time(CLONING)
+            .post(&format!("{volume}/clone"), &new),
+        Action::MakeImage => client.post(&format!("{volume}/image"), &()),
+        Action::DeleteVolume => deleted(format!("{volume}/with-snapshots")),
+    }?;
+    Ok(serde_json::from_value(answer)?)
+}
+
+pub(crate) fn run(args: SnapshotArgs, out: Out) -> Result<()> {
+    let (target, kind) = (
+        args.node.target()?,
+        if args.volume { Kind::Volume } else { Kind::Any },
+    );
+    let list = |name: &str| ask::<SnapshotList>(&target, kind, name, Action::List);
+    match args.command {
+        SnapshotCommand::Take {
+            name,
+            snapshot,
+            seconds,
+        } => {
+            let snapshot =
+                snapshot.unwrap_or_else(|| chrono::Local::now().format("%Y-%m-%d-%H%M%S").to_string());
+            ask::<()>(
+                &target,
+                kind,
+                &name,
+                Action::Take(NewSnapshot {
+                    name: snapshot.clone(),
+                    seconds,
+                }),
+            )?;
+            out.done(&snapshot, &json!({ "of": name, "snapshot": snapshot }))
+        }
+        SnapshotCommand::List { name } => {
+            let list = list(&name)?;
+            out.done(list_text(&name, &list).trim_end(), &json!(list))
+        }
+        SnapshotCommand::Restore {
+            name,
+            snapshot,
+            discard,
+        } => {
+            let volumes: Vec<String> = ask(
+                &target,
+                kind,
+                &name,
+                Action::Restore(snapshot.clone(), Restore { discard }),
+            )?;
+            let mut text = format!("{name} is as it was at {snapshot} ({})", volumes.join(", "));
+            if !discard {
+                text += &format!("; the snapshot {BEFORE_RESTORE} keeps what it left for 7 days");
+            }
+            out.done(
+                &text,
+                &json!({ "of": name, "snapshot": snapshot, "volumes": volumes }),
+            )
+        }
+        SnapshotCommand::Delete { name, snapshots } => {
+            for snapshot in &snapshots {
+                ask::<()>(&target, kind, &name, Action::Delete(snapshot.clone()))?;
+            }
+            out.done("", &json!({ "of": name, "deleted": snapshots }))
+        }
+        SnapshotCommand::Schedule {
+            name,
+            hourly,
+            daily,
+            weekly,
+            off,
+        } => {
+            let old = if off {
+                Schedule::default()
+            } else {
+                list(&name)?.schedule
+            };
+            let schedule = Schedule {
+                hourly: hourly.unwrap_or(old.hourly),
+                daily: daily.unwrap_or(old.daily),
+                weekly: weekly.unwrap_or(old.weekly),
+            };
+            if off || hourly.or(daily).or(weekly).is_some() {
+                ask::<()>(&target, kind, &name, Action::Schedule(schedule))?;
+            }
+            out.done(
+                &schedule_text(schedule),
+                &json!({ "of": name, "schedule": schedule }),
+            )
+        }
+    }
+}
+
+fn schedule_text(
+    Schedule {
+        hourly,
+        daily,
+        weekly,
+    }: Schedule,
+) -> String {
+    match (hourly, daily, weekly) {
+        (0, 0, 0) => "no schedule".into(),
+        _ => format!("schedule: {hourly} hourly, {daily} daily, {weekly} weekly"),
+    }
+}
+
+fn local_time(seconds: u64) -> String {
+    let time =
+        chrono::DateTime::from_timestamp(seconds.try_into().unwrap_or_default(), 0).unwrap_or_default();
+    time.with_timezone(&chrono::Local)
+        .format("%Y-%m-%d %H:%M")
+        .to_string()
+}
+
+fn list_text(name: &str, list: &SnapshotList) -> String {
+    let bytes = |bytes: Option<u64>| bytes.map_or("?".into(), size);
+    let row = |snapshot: &SnapshotSummary| {
+        let kept = match snapshot.keep {
+            Keep::Forever => "until deleted".into(),
+            Keep::Until(time) => format!("until {}", local_time(time)),
+            Keep::Scheduled(_) => "by schedule".into(),
+        };
+        let (name, time) = (snapshot.name.clone(), local_time(snapshot.time));
+        vec![
+            name,
+            time,
+            size(snapshot.size),
+            bytes(snapshot.added),
+            bytes(snapshot.frees),
+            snapshot.clones.to_string(),
+            kept,
+        ]
+    };
+    let rows: Vec<_> = list.snapshots.iter().map(row).collect();
+    let mut text = match rows.is_empty() {
+        true => format!("{name} has no snapshots\n"),
+        false => {
+            output::table(
+                &["SNAPSHOT", "TAKEN", "SIZE", "ADDED", "FREES", "CLONES", "KEPT"],
+                &rows,
+            )
+            .trim_end()
+            .to_owned()
+                + "\n"
+        }
+    };
+    for snapshot in &list.snapshots {
+        if snapshot.volumes.len() < list.volumes.len() {
+            text += &format!("{} has only {}\n", snapshot.name, snapshot.volumes.join(", "));
+        }
+        if snapshot.doubtful {
+            text += &format!(
+                "{} may have been deleted after the backup that the control state was restored from\n",
+                snapshot.name
+            );
+        }
+    }
+    if list.schedule != Schedule::default() {
+        text += &(schedule_text(list.schedule) + "\n");
+    }
+    if list.freeing {
+        text += "the space of deleted snapshots is being freed\n";
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_need_a_unit() {
+        assert_eq!(
+            ["90s", "12 h", "7D"].map(parse_seconds),
+            [Ok(90), Ok(43_200), Ok(604_800)]
+        );
+        for wrong in ["", "7", "d", "0d", "-1d", "1.5h", "99999w", "7é"] {
+            assert!(parse_seconds(wrong).is_err(), "{wrong}");
+        }
+    }
+}
