@@ -157,6 +157,35 @@ impl Checker {
         Ok(())
     }
 
+    /// The history of a volume that starts as this one is at `now`. Each sector has one of the values that may be current, and
+    /// the first read decides which.
+    pub fn frozen(&self, now: u64) -> Checker {
+        let freeze = |values: &Vec<Value>| {
+            let alive = values.iter().filter(|v| v.dead >= now).map(|v| v.id);
+            let mut ids: Vec<u64> = alive.collect();
+            ids.sort_unstable();
+            ids.dedup();
+            let value = |id| Value {
+                id,
+                begun: now,
+                acked: NEVER,
+                ended: now,
+                dead: NEVER,
+                dead_for_good: false,
+            };
+            ids.into_iter().map(value).collect()
+        };
+        let units = self
+            .units
+            .iter()
+            .map(|(&unit, values)| (unit, freeze(values)))
+            .collect();
+        Checker {
+            units,
+            judged: self.judged,
+        }
+    }
+
     /// All sectors that were ever written or read.
     pub fn touched(&self) -> Vec<u64> {
         self.units.keys().copied().collect()

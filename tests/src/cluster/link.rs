@@ -113,11 +113,13 @@ fn with_memory(request: Request, memory: Payload) -> Request {
             version,
             crcs,
             data: memory,
+            epoch: Default::default(),
         },
         Request::Read { span, raw, .. } => Request::Read {
             span,
             raw,
             data: memory,
+            view: unibody_dataplane::replica::View::All,
         },
         Request::Install {
             chunk,
@@ -131,6 +133,9 @@ fn with_memory(request: Request, memory: Payload) -> Request {
             image,
             write,
             data: memory,
+            bad: 0,
+            epoch: Default::default(),
+            ordered: false,
         },
         other => other,
     }
@@ -475,7 +480,7 @@ impl Cluster {
         let pending = link.pending[place as usize]
             .take()
             .expect("the entry was found above");
-        if let (Request::Read { span, raw, data }, Reply::Read { holes, bad, .. }, Some(memory)) =
+        if let (Request::Read { span, raw, data, .. }, Reply::Read { holes, bad, .. }, Some(memory)) =
             (&pending.request, &reply, &memory)
         {
             let mask = span.mask() & !holes & if *raw { !0 } else { !bad };

@@ -245,6 +245,7 @@ impl Cluster {
                         chunk,
                         region,
                         verify: true,
+                        epoch: Default::default(),
                     },
                 )?;
                 let Reply::Digest { extents, .. } = &reply else {

@@ -24,6 +24,7 @@ impl Cluster {
             chunk,
             region,
             verify: true,
+            ..
         } = &request
             && self.victim == Some(drive)
         {

@@ -32,7 +32,7 @@ impl Op {
     fn new_id(&self) -> Option<u64> {
         match self.kind {
             OpKind::Write => Some(self.id),
-            OpKind::Zero { .. } => Some(0),
+            OpKind::Zero { .. } | OpKind::Discard => Some(0),
             OpKind::Read | OpKind::Flush => None,
         }
     }
@@ -117,7 +117,7 @@ impl Cluster {
                 }
                 op.crcs.extend(bytes.chunks(BLOCK).map(crc32c));
             }
-            OpKind::Zero { .. } | OpKind::Flush => {}
+            OpKind::Zero { .. } | OpKind::Discard | OpKind::Flush => {}
         }
         let (data, crcs) = (op.memory.payload(), op.crcs.clone());
         let (offset, len) = (first * SECTOR as u64, (end - first) * SECTOR as u64);
@@ -241,7 +241,7 @@ impl Cluster {
                 }
                 self.stats.sectors_judged = self.checker.judged;
             }
-            (OpKind::Write | OpKind::Zero { .. }, _) => {
+            (OpKind::Write | OpKind::Zero { .. } | OpKind::Discard, _) => {
                 let id = op.new_id().expect("writes and zeroing should have an id");
                 for sector in first..end {
                     match result {

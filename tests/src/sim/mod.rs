@@ -13,8 +13,9 @@
 //! The modules:
 //!
 //! * `random`: random numbers. `profile`: the parameters that a seed draws.
-//! * `world`, `events`: events, messages, the control state. `disk`, `blocks`: virtual disks. `work`, `buffer`: guests.
+//! * `world`, `event`, `events`: events, messages, the control state. `disk`, `blocks`: virtual disks. `work`, `buffer`: guests.
 //! * `process`: disks, process and power fail and return. `older`: disks that are replaced by older copies of themselves.
+//! * `snapshots`: an operator who takes, deletes, restores and clones snapshots. `views`: checks what these show.
 //! * `oracle`: the checks at the end. `script`: short scripts with a crash at every device write.
 //!
 //! Threads, clocks, sockets, io_uring and virtqueues are not simulated. Other tests use the real ones.
@@ -23,6 +24,7 @@ mod background;
 mod blocks;
 pub(crate) mod buffer;
 pub mod disk;
+mod event;
 pub(crate) mod events;
 mod older;
 pub(crate) mod oracle;
@@ -30,7 +32,9 @@ mod process;
 pub mod profile;
 pub mod random;
 pub mod script;
+mod snapshots;
 pub(crate) mod trace;
+mod views;
 pub(crate) mod work;
 pub(crate) mod world;
 
@@ -65,6 +69,11 @@ pub fn run(profile: Profile, trace: bool) -> Run {
 /// Runs a seed. A panic in the code under test counts as a violation.
 pub fn run_seed(seed: u64, trace: bool) -> Run {
     guarded(move || run(Profile::draw(seed), trace))
+}
+
+/// Runs a seed with snapshots, restores and clones.
+pub fn run_with_snapshots(seed: u64, trace: bool) -> Run {
+    guarded(move || run(snapshots::profile(seed), trace))
 }
 
 /// Calls `run`, and turns a panic into a violation.

@@ -46,6 +46,9 @@ impl World {
         self.after(1_000, Event::Tick);
         self.after(10_000, Event::Fault);
         self.begin_slots();
+        if self.profile.snapshots != 0 {
+            self.after(20_000, Event::Snapshots);
+        }
         while self.guest.left > 0 {
             self.step()?;
             if self.now > LOAD_MS * 1000 {
@@ -73,6 +76,7 @@ impl World {
             }
         }
         self.read_everything()?;
+        self.check_snapshots()?;
         self.check_repairs()?;
         self.compare()?;
         self.check_hashes()?;
@@ -92,15 +96,23 @@ impl World {
         let status = mirror.status();
         let ready = status.unavailable == 0 && status.unready == 0;
         let order = status.phase == Phase::Serving && self.guest.ops.is_empty() && ready;
+        let is_settled = |mirror: &unibody_dataplane::mirror::Mirror| {
+            let status = mirror.status();
+            status.phase == Phase::Serving
+                && status.unready == 0
+                && status.regions_unsettled == 0
+                && !status.degraded
+        };
         order
+            && (self.is_too_small() || self.snapshots.owners().all(is_settled))
             && (self.is_too_small()
                 || !status.degraded && status.regions_unsettled == 0 && self.all_in_sync())
     }
 
     fn all_in_sync(&self) -> bool {
-        self.config()
-            .chunks
+        self.configs()
             .iter()
+            .flat_map(|config| &config.chunks)
             .flatten()
             .all(|slot| slot.state == SlotState::InSync)
     }
@@ -129,7 +141,7 @@ impl World {
     }
 
     /// Reads every block that was ever used. The checker compares the data with the block's history.
-    fn read_everything(&mut self) -> Checked {
+    pub(super) fn read_everything(&mut self) -> Checked {
         let mut blocks: Vec<u64> = self
             .checker
             .touched()
@@ -188,6 +200,7 @@ impl World {
                 },
                 region: (usize::from(extent) / EXTENTS_PER_REGION) as u8,
                 verify: true,
+                epoch: Default::default(),
             };
             self.count("repaired blocks");
             if let Reply::Digest { extents, .. } = self.ask(node, request)?
@@ -264,6 +277,7 @@ impl World {
                         chunk,
                         region,
                         verify,
+                        epoch: Default::default(),
                     },
                 )?;
                 let Reply::Digest { extents, .. } = &reply else {
@@ -294,12 +308,13 @@ impl World {
 
     /// Detaches the volume, closes all disks, and checks each of them offline.
     fn close_and_check(&mut self) -> Checked {
-        self.mirror(|mirror, out| mirror.detach(out))?;
+        self.mirrors(|mirror, out| mirror.detach(out))?;
         let until = self.now + 60_000_000;
         while self
             .mirror
-            .as_ref()
-            .is_some_and(|mirror| mirror.phase() != Phase::Detached)
+            .iter()
+            .chain(self.snapshots.owners())
+            .any(|mirror| mirror.phase() != Phase::Detached)
         {
             self.step()?;
             if self.now > until {

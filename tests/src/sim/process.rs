@@ -10,7 +10,7 @@ use unibody_dataplane::mirror::{Limits, Mirror, Phase};
 use unibody_dataplane::store::{OpenError, OpenOptions, Store, layout::Layout};
 
 use super::profile::Damage;
-use super::world::{Checked, Event, NAME, World, note};
+use super::world::{Checked, Event, World, note};
 
 impl World {
     /// Starts the data plane: opens its disks, attaches the volume, and submits the guest's operations in flight again.
@@ -34,10 +34,16 @@ impl World {
             }
             self.open_disk(node)?;
         }
+        self.for_owners(Self::start_owner)?;
+        self.tell_bases(true)?;
+        self.resubmit()
+    }
+
+    fn start_owner(&mut self) -> Checked {
         let attach = Command::Attach {
-            name: NAME.into(),
+            name: self.name.clone(),
             node: NodeId::LOCAL,
-            generation: self.control.volumes[NAME].generation,
+            generation: self.control.volumes[&self.name].generation,
         };
         let Ok(Applied::Volume(config)) = self.control.apply(&attach) else {
             return Err("the control state refused an owner".into());
@@ -63,8 +69,7 @@ impl World {
                 self.mirror(|mirror, out| mirror.disk_up(uuid, true, out))?;
             }
         }
-        self.mirror(|mirror, out| mirror.attach(out))?;
-        self.resubmit()
+        self.mirror(|mirror, out| mirror.attach(out))
     }
 
     /// Gives the owner its next generation.
@@ -73,9 +78,9 @@ impl World {
             return Ok(());
         }
         let attach = Command::Attach {
-            name: NAME.into(),
+            name: self.name.clone(),
             node: NodeId::LOCAL,
-            generation: self.control.volumes[NAME].generation,
+            generation: self.control.volumes[&self.name].generation,
         };
         let Ok(Applied::Volume(config)) = self.control.apply(&attach) else {
             return Err("the control state refused the next generation".into());
@@ -119,7 +124,13 @@ impl World {
                 let stats = store.stats();
                 let usable = stats.capacity_bytes / EXTENT as u64 - stats.quarantined_slots.min(entry.rotten);
                 // The guest also writes the last extent of the volume.
-                entry.worn_out = usable <= self.profile.spread;
+                entry.worn_out = usable
+                    <= self.profile.spread
+                        * if self.profile.snapshots == 0 {
+                            1
+                        } else {
+                            super::snapshots::RECORDS
+                        };
                 entry.store = Some(store);
                 (entry.up, entry.cut, entry.failed, entry.batched) = (true, false, false, false);
                 (entry.tags, entry.reads) = Default::default();
@@ -144,7 +155,7 @@ impl World {
                 }
                 self.record(node)?;
                 let uuid = self.nodes[node].uuid;
-                self.mirror(|mirror, out| mirror.disk_up(uuid, true, out))
+                self.mirrors(|mirror, out| mirror.disk_up(uuid, true, out))
             }
             Err(OpenError::Older { found, .. }) if self.nodes[node].replaced => {
                 note!(self, "disk {node} is an older copy");
@@ -205,7 +216,7 @@ impl World {
         (entry.tags, entry.reads) = Default::default();
         let uuid = entry.uuid;
         if up {
-            self.mirror(|mirror, out| mirror.disk_down(uuid, out))?;
+            self.mirrors(|mirror, out| mirror.disk_down(uuid, out))?;
         }
         Ok(())
     }
@@ -252,14 +263,14 @@ impl World {
             // Drop the requests in flight, because the mirror no longer owns their memory.
             entry.line += 1;
             let line = entry.line;
-            self.mirror(|mirror, out| mirror.disk_down(uuid, out))?;
+            self.mirrors(|mirror, out| mirror.disk_down(uuid, out))?;
             let delay = self.random.range(1_000, 500_000);
             self.after(delay, Event::Reach { node, line });
             return Ok(());
         }
         if !entry.up {
             entry.up = true;
-            self.mirror(|mirror, out| mirror.disk_up(uuid, true, out))?;
+            self.mirrors(|mirror, out| mirror.disk_up(uuid, true, out))?;
         }
         Ok(())
     }
@@ -289,6 +300,7 @@ impl World {
             (entry.tags, entry.reads) = Default::default();
         }
         self.mirror = None;
+        self.snapshots.crashed();
         self.attached = false;
         self.owner += 1;
         if power {
@@ -313,7 +325,9 @@ impl World {
         let ready = self.mirror.as_ref().is_some_and(|mirror| {
             mirror.phase() == Phase::Serving && !(strict && mirror.status().regions_unsettled > 0)
         });
-        if self.restarting > 0 || !ready {
+        let is_unsettled =
+            |mirror: &Mirror| mirror.phase() != Phase::Serving || mirror.status().regions_unsettled > 0;
+        if self.restarting > 0 || !ready || strict && self.snapshots.owners().any(is_unsettled) {
             return Ok(());
         }
         self.count("clean restart");
@@ -321,7 +335,7 @@ impl World {
         let owner = self.owner;
         let attempts = if strict { 3_000 } else { 500 };
         self.after(10_000, Event::Restart { owner, attempts });
-        self.mirror(|mirror, out| mirror.detach(out))
+        self.mirrors(Mirror::detach)
     }
 
     pub(super) fn continue_restart(&mut self, owner: u64, attempts: u64) -> Checked {
@@ -331,7 +345,11 @@ impl World {
         let detached = self
             .mirror
             .as_ref()
-            .is_some_and(|mirror| mirror.phase() == Phase::Detached);
+            .is_some_and(|mirror| mirror.phase() == Phase::Detached)
+            && self
+                .snapshots
+                .owners()
+                .all(|mirror| mirror.phase() == Phase::Detached);
         if detached && self.restarting == 1 {
             self.restarting = 2;
             for node in 0..self.nodes.len() {
@@ -366,7 +384,8 @@ impl World {
                 is_there && (entry.store.is_some() && entry.up && !entry.failed || world.mirror.is_none())
             })
         });
-        let safe = self.config().chunks.iter().all(|slots| {
+        let configs = self.configs();
+        let safe = configs.iter().flat_map(|config| &config.chunks).all(|slots| {
             !slots.iter().any(|slot| slot.disk == uuid)
                 || slots.iter().any(|slot| {
                     slot.disk != uuid && slot.state == SlotState::InSync && serving(self, slot.disk)
@@ -450,16 +469,20 @@ impl World {
         if state.disks_without_space().is_empty() && !self.nodes.iter().any(|node| node.gone) {
             return Ok(());
         }
+        self.for_owners(Self::move_replicas)
+    }
+
+    fn move_replicas(&mut self) -> Checked {
         for node in 0..self.nodes.len() {
             let uuid = self.nodes[node].uuid;
-            let volume = &self.control.volumes[NAME];
+            let volume = &self.control.volumes[&self.name];
             let mut places = Placer::new(&self.control, BTreeSet::new());
             let moves = places.plan_stale(volume, uuid, !self.nodes[node].gone);
             if moves.is_empty() {
                 continue;
             }
             let command = Command::Move {
-                name: NAME.into(),
+                name: self.name.clone(),
                 generation: volume.generation,
                 config: volume.config,
                 from: uuid,
@@ -491,9 +514,9 @@ impl World {
         let is_any_gone = self.nodes.iter().any(|node| node.gone);
         if is_any_gone
             && self
-                .config()
-                .chunks
-                .lists()
+                .configs()
+                .iter()
+                .flat_map(|config| config.chunks.lists())
                 .flat_map(|(slots, _)| slots)
                 .any(is_lost)
         {

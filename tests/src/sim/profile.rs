@@ -115,6 +115,8 @@ pub struct Profile {
     pub io_timeout_ms: u64,
     /// Number of versions after which an owner needs the next generation. Zero: the default, which no run reaches.
     pub versions: u64,
+    /// Mean time between two requests about snapshots, in milliseconds; zero: none.
+    pub snapshots: u64,
 }
 
 impl Profile {
@@ -260,6 +262,7 @@ impl Profile {
             scrub_ms: r.pick(&[0, 0, 3000]),
             io_timeout_ms: r.pick(&[0, 10_000]),
             versions: r.pick(&[0, 0, 0, 15, 80]),
+            snapshots: 0,
             compare_ms: r.pick(&[0, 0, 4_000]),
         }
     }

@@ -55,6 +55,21 @@ pub(crate) fn digest(reply: &Reply) -> u64 {
 
 /// Formats a request for a trace.
 pub(crate) fn brief_request(request: &Request) -> String {
+    let snapshots = match request {
+        Request::Write { epoch, .. } | Request::Zero { epoch, .. } | Request::Install { epoch, .. }
+            if epoch.0 != 0 =>
+        {
+            format!(" in {:x}", epoch.0)
+        }
+        Request::Read { view, .. } if *view != unibody_dataplane::replica::View::All => {
+            format!(" {view:x?}").replace(", (0, [0, 0])", "")
+        }
+        _ => String::new(),
+    };
+    brief_plain(request) + &snapshots
+}
+
+fn brief_plain(request: &Request) -> String {
     match request {
         Request::Write { span, version, .. } => {
             format!(
@@ -62,7 +77,7 @@ pub(crate) fn brief_request(request: &Request) -> String {
                 span.chunk.key.chunk, span.extent, span.first, span.count, version.0
             )
         }
-        Request::Zero { span, version } => {
+        Request::Zero { span, version, .. } => {
             format!(
                 "Zero c{} e{} {}+{} v{:x}",
                 span.chunk.key.chunk, span.extent, span.first, span.count, version.0

@@ -172,7 +172,8 @@ impl World {
         }
         self.guest.left -= 1;
         let (kind, first, end) = self.guest.draw(&self.profile, &mut self.random);
-        self.begin(slot, kind, first, end)
+        let is_hint = kind == OpKind::Zero { unmap: true } && self.profile.snapshots != 0;
+        self.begin(slot, if is_hint { OpKind::Discard } else { kind }, first, end)
     }
 
     /// Begins an operation on sectors `first..end`.
@@ -186,7 +187,9 @@ impl World {
         let memory = Buffer::new(if data { blocks } else { 1 });
         match kind {
             OpKind::Write => (first..end).for_each(|s| self.checker.begin(s, id, begun)),
-            OpKind::Zero { .. } => (first..end).for_each(|s| self.checker.begin(s, 0, begun)),
+            OpKind::Zero { .. } | OpKind::Discard => {
+                (first..end).for_each(|s| self.checker.begin(s, 0, begun))
+            }
             OpKind::Read | OpKind::Flush => {}
         }
         note!(self, "op {slot} {kind:?} {first}..{end} id {id:x} begun {begun}");
@@ -233,7 +236,7 @@ impl World {
                 }
                 op.crcs.extend(bytes.chunks(BLOCK).map(crc32c));
             }
-            OpKind::Zero { .. } | OpKind::Flush => {}
+            OpKind::Zero { .. } | OpKind::Discard | OpKind::Flush => {}
         }
         let (data, crcs) = (op.memory.payload(), op.crcs.clone());
         let (offset, len) = (first * SECTOR as u64, (end - first) * SECTOR as u64);
@@ -346,10 +349,12 @@ impl World {
                 }
                 self.stats.sectors_judged = self.checker.judged;
             }
-            (OpKind::Write | OpKind::Zero { .. }, _) => {
+            (OpKind::Write | OpKind::Zero { .. } | OpKind::Discard, _) => {
                 let id = if kind == OpKind::Write { id } else { 0 };
                 for sector in op.first..op.end {
                     match result {
+                        // A discard leaves blocks as they are if a snapshot has their data.
+                        Ok(()) if kind == OpKind::Discard => self.checker.failed(sector, id, begun, now),
                         Ok(()) => {
                             self.checker.acked(sector, id, begun, now, horizon.unwrap_or(now));
                             if durable {

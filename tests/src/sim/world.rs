@@ -7,19 +7,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use unibody_control::planner;
 use unibody_control::state::{Applied, Command, FORMAT, NodeId, State};
-use unibody_dataplane::config::{Outcome, Proposal, VolumeConfig};
+use unibody_dataplane::config::{Outcome, VolumeConfig};
 use unibody_dataplane::disk::{Completion, Io};
 use unibody_dataplane::ids::{BootId, DiskUuid, PowerId};
-use unibody_dataplane::memory::Payload;
 use unibody_dataplane::mirror::{self, Mirror, RequestId};
-use unibody_dataplane::replica::{Header, Reply, Request, Span};
+use unibody_dataplane::replica::{Reply, Request, Span};
 use unibody_dataplane::store::{self, Position, Store, Tag};
 
 use super::disk::{Image, Mishap, VirtualDisk};
+pub(super) use super::event::Event;
 use super::events::Events;
 use super::profile::{Damage, Profile};
 use super::random::Random;
 use super::script::Crash;
+use super::snapshots::{Snapshots, VIEWER};
 use super::trace::{brief, brief_io, brief_request, digest, mix};
 use super::work::Guest;
 use crate::checker::Checker;
@@ -42,97 +43,6 @@ pub struct Stats {
     pub virtual_ms: u64,
     /// How often each fault or rare event has happened, by name.
     pub seen: BTreeMap<&'static str, u64>,
-}
-
-/// An event in virtual time.
-#[derive(Debug)]
-pub(super) enum Event {
-    /// A request reaches a store.
-    Deliver {
-        node: usize,
-        boot: u64,
-        line: u64,
-        owner: u64,
-        id: RequestId,
-        header: Header,
-        request: Request,
-    },
-    /// A round of the store ends.
-    Batch {
-        node: usize,
-        boot: u64,
-    },
-    /// A device I/O ends.
-    Done {
-        node: usize,
-        boot: u64,
-        serial: u64,
-    },
-    /// An answer reaches the mirror.
-    Answer {
-        node: usize,
-        line: u64,
-        owner: u64,
-        id: RequestId,
-        reply: Reply,
-    },
-    /// A proposal reaches the control state.
-    Decide {
-        owner: u64,
-        proposal: Proposal,
-    },
-    /// The outcome of a proposal reaches the mirror.
-    Decided {
-        owner: u64,
-        outcome: Outcome,
-    },
-    /// The driver has merged the edge blocks of an unaligned write.
-    Merged {
-        owner: u64,
-        op: u32,
-        head: Option<Payload>,
-        tail: Option<Payload>,
-    },
-    Tick,
-    /// A guest's slot submits its next operation.
-    Submit {
-        slot: u32,
-        life: u64,
-    },
-    /// A disk is opened again.
-    Open {
-        node: usize,
-        boot: u64,
-    },
-    /// A disconnected disk is connected again.
-    Reach {
-        node: usize,
-        line: u64,
-    },
-    /// The data plane starts.
-    Start {
-        owner: u64,
-    },
-    /// The owner gets its next generation.
-    Renew {
-        owner: u64,
-    },
-    Fault,
-    /// The driver gives up a disk that does not answer.
-    Abandon {
-        node: usize,
-        line: u64,
-    },
-    /// A disk that was copied from is destroyed, and then the power fails.
-    SourceLost {
-        disk: DiskUuid,
-        power: bool,
-    },
-    /// A clean restart continues.
-    Restart {
-        owner: u64,
-        attempts: u64,
-    },
 }
 
 /// A disk and its store.
@@ -187,7 +97,10 @@ pub struct World {
     pub(super) trace: bool,
     pub(super) control: State,
     pub(super) nodes: Vec<Node>,
+    /// The volume of the guest, and its owner. See also [`World::as_base`].
+    pub(super) name: String,
     pub(super) mirror: Option<Mirror>,
+    pub(super) snapshots: Snapshots,
     pub(super) owner: u64,
     pub(super) tag: u64,
     pub(super) guest: Guest,
@@ -203,7 +116,7 @@ pub struct World {
     /// The step of a clean restart: 1 detaching, 2 closing, 0 no restart.
     pub(super) restarting: u8,
     /// The mirror needs no tick before this time, unless there is other work for it.
-    rests: Option<u64>,
+    pub(super) rests: Option<u64>,
     /// The answer to a request of the oracle.
     pub(super) oracle_reply: Option<Reply>,
     /// The only disk with integrity faults, if the profile confines them to one.
@@ -267,7 +180,9 @@ impl World {
             trace,
             control,
             nodes,
+            name: NAME.into(),
             mirror: None,
+            snapshots: Snapshots::default(),
             owner: 0,
             tag: 0,
             guest,
@@ -352,7 +267,7 @@ impl World {
     }
 
     pub(super) fn config(&self) -> VolumeConfig {
-        self.control.volumes[NAME].to_config()
+        self.control.volumes[&self.name].to_config()
     }
 
     /// Handles the next event.
@@ -360,7 +275,10 @@ impl World {
         let (time, event) = self.events.pop().ok_or("no event is left")?;
         self.now = time;
         self.stats.events += 1;
-        self.handle(event)
+        match event.base() {
+            Some(base) => self.as_base(base, |world| world.handle(event)),
+            None => self.handle(event),
+        }
     }
 
     fn handle(&mut self, event: Event) -> Checked {
@@ -383,6 +301,7 @@ impl World {
                 entry.tags.insert(tag, (owner, id));
                 if let Request::Read { span, raw: false, .. } = &request
                     && !self.faulty
+                    && self.profile.snapshots == 0
                 {
                     entry.reads.insert(tag, *span);
                 }
@@ -411,12 +330,14 @@ impl World {
                 self.mark(&[3, self.now, node as u64, u64::from(id.0), digest(&reply)]);
                 self.mirror(|mirror, out| mirror.replied(id, reply, out))
             }
-            Event::Decide { owner, proposal } => {
+            Event::Decide { name, .. } if name != self.name => Ok(()),
+            Event::Decide {
+                owner,
+                name,
+                proposal,
+            } => {
                 // The owner may have ended. Its proposal is still committed if there is no new owner.
-                let command = Command::Propose {
-                    name: NAME.into(),
-                    proposal,
-                };
+                let command = Command::Propose { name, proposal };
                 let before = self.config();
                 let Ok(Applied::Outcome(outcome)) = self.control.apply(&command) else {
                     return Err("a proposal was refused".into());
@@ -451,6 +372,10 @@ impl World {
                 self.merge(op, head, tail)
             }
             Event::Tick => self.tick(),
+            Event::Snapshots => self.operate(),
+            Event::Commit { owner, cut } => self.commit(owner, *cut),
+            Event::Reconfigure { owner } if owner == self.owner => self.reconfigure(),
+            Event::Reconfigure { .. } => Ok(()),
             Event::Submit { slot, life } => self.submit(slot, life),
             Event::Open { node, boot } => self.open(node, boot),
             Event::Reach { node, line } => self.reach(node, line),
@@ -476,6 +401,16 @@ impl World {
             self.store(node, |store, out| store.tick(now_ms, out))?;
         }
         self.record_if_due();
+        self.for_owners(Self::tick_owner)?;
+        self.agent()?;
+        self.tell_bases(false)?;
+        let delay = self.random.range(50_000, 100_000);
+        self.after(delay, Event::Tick);
+        Ok(())
+    }
+
+    fn tick_owner(&mut self) -> Checked {
+        let now_ms = self.now / 1000;
         self.pace()?;
         if self.rests.is_some_and(|until| now_ms < until) {
             self.count("tick skipped");
@@ -484,9 +419,6 @@ impl World {
             let rests = self.mirror.as_ref().and_then(Mirror::rests_until);
             self.rests = rests.filter(|&until| now_ms < until);
         }
-        self.agent()?;
-        let delay = self.random.range(50_000, 100_000);
-        self.after(delay, Event::Tick);
         Ok(())
     }
 
@@ -540,7 +472,12 @@ impl World {
                         self.oracle_reply = Some(reply);
                         continue;
                     }
-                    if entry.cut || owner != self.owner {
+                    if owner == VIEWER {
+                        self.snapshots.answers.push((id.0, reply));
+                        continue;
+                    }
+                    // All owners end together.
+                    if entry.cut || owner as u32 != self.owner as u32 {
                         continue;
                     }
                     let time = (self.now + self.message_delay()).max(self.nodes[node].last_out + 1);
@@ -673,9 +610,18 @@ impl World {
                 mirror::Effect::Release { op } => self.op_released(op.0)?,
                 mirror::Effect::Propose(proposal) => {
                     let delay = self.message_delay() * 5 + self.random.below(self.profile.decision);
-                    let owner = self.owner;
-                    self.after(delay, Event::Decide { owner, proposal });
+                    let (owner, name) = (self.owner, self.name.clone());
+                    self.after(
+                        delay,
+                        Event::Decide {
+                            owner,
+                            name,
+                            proposal,
+                        },
+                    );
                 }
+                mirror::Effect::Cut(version) => self.stable(version),
+                mirror::Effect::Attached { .. } | mirror::Effect::Detached if self.is_base() => {}
                 mirror::Effect::Attached { power_lost } => {
                     note!(self, "attached {power_lost}");
                     self.mark(&[5, self.now, u64::from(power_lost)]);
@@ -708,7 +654,7 @@ impl World {
                 mirror::Effect::Detached => self.attached = false,
             }
         }
-        if std::mem::take(&mut self.failed) {
+        if !self.is_base() && std::mem::take(&mut self.failed) {
             self.report_lost_writes("in service")?;
             self.crash(false, true)?;
         }

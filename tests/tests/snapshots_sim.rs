@@ -1,0 +1,54 @@
+//! Runs the simulator of a node with snapshots, restores and clones. `tests/src/seeds.rs` says how to run other seeds.
+
+use std::ops::Range;
+
+use unibody_tests::seeds::Simulator;
+use unibody_tests::sim;
+
+const SNAPSHOTS: Simulator = Simulator {
+    test: "snapshots_sim",
+    run: sim::run_with_snapshots,
+};
+
+/// The seeds of the default run.
+const SEEDS: Range<u64> = 0..1_000;
+
+/// Seeds that once found a bug, with a description of it.
+const REGRESSIONS: &[(u64, &str)] = &[];
+
+/// Rare events that the default run must reach.
+const PROBES: &[&str] = &[
+    "all snapshots swept",
+    "base kept",
+    "cut withdrawn",
+    "guest moved to a clone",
+    "snapshot deleted",
+    "snapshot restored",
+    "snapshot taken",
+    "view checked",
+];
+
+#[test]
+fn seeds() {
+    SNAPSHOTS.all(SEEDS, 20, PROBES);
+}
+
+#[test]
+fn regressions() {
+    SNAPSHOTS.regressions(REGRESSIONS);
+}
+
+#[test]
+fn replay() {
+    SNAPSHOTS.replay();
+}
+
+/// The planted bugs, the number of seeds, beginning with zero, within which each must be found, and the seed to try first.
+#[cfg(feature = "planted")]
+#[test]
+fn each_planted_bug_is_found() {
+    use unibody_dataplane::planted::Bug;
+
+    const FOUND: &[(Bug, u64, u64)] = &[];
+    SNAPSHOTS.finds(FOUND, &[Bug::SNAPSHOTS]);
+}
