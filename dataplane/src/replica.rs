@@ -167,7 +167,7 @@ pub enum Cover {
     Data,
     /// Always: a base may have data.
     Base,
-    /// Not for older data: the request is a discard.
+    /// Not for older data: the request is a discard, and leaves absent blocks absent.
     Nothing,
 }
 

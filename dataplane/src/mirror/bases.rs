@@ -76,7 +76,11 @@ impl Mirror {
             let d = self.disks.known(there.disk);
             let disk = &self.disks[usize::from(d)];
             // The owner of the base has not marked the blocks of a `lost` replica yet.
-            (disk.sealed && !there.lost).then_some((disk.out + if disk.near { 0 } else { FAR }, slot, d))
+            let cost = (
+                disk.avoided_until > self.now,
+                disk.out + if disk.near { 0 } else { FAR },
+            );
+            (disk.sealed && !there.lost).then_some((cost, slot, d))
         });
         let Some((_, slot, disk)) = usable.min() else {
             return;

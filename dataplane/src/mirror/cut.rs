@@ -15,7 +15,7 @@ use crate::replica::View;
 
 use super::{Effect, Mirror, Phase};
 
-/// Most cuts whose outcome is not known.
+/// Most cuts that wait to become stable. Those whose commit had no answer do not count: the next commit ends them all.
 const CUTS_MAX: usize = 16;
 /// A door opens by itself after this time.
 const DOOR_MS: u64 = 100;
@@ -46,7 +46,7 @@ impl Mirror {
     /// Cuts the volume, and returns the version. [`Effect::Cut`] follows. With `door`, requests wait until
     /// [`Mirror::open_door`]. `None` if the volume is not served, or has too many cuts or a closed door.
     pub fn cut(&mut self, door: bool, out: &mut Vec<Effect>) -> Option<Version> {
-        if self.phase != Phase::Serving || self.cuts.open.len() >= CUTS_MAX || self.cuts.is_closed() {
+        if self.phase != Phase::Serving || self.cuts.awaited.len() >= CUTS_MAX || self.cuts.is_closed() {
             return None;
         }
         let version = self.next_version(out);

@@ -36,6 +36,8 @@ pub(super) struct Disk {
     pub(super) answered: u64,
     /// Like `answered`, but only for requests that modify a replica.
     pub(super) changed: u64,
+    /// Until this time, reads of bases avoid the disk, because one of them was stuck there.
+    pub(super) avoided_until: u64,
     /// The last value given to [`Mirror::at_work`](super::Mirror::at_work), and when it last changed.
     pub(super) activity: u64,
     pub(super) works: u64,
@@ -70,6 +72,7 @@ impl Disk {
             up: false,
             sealed: false,
             resealing: false,
+            avoided_until: 0,
             held: 0,
             boot: BootId::default(),
             power: PowerId::default(),

@@ -59,10 +59,11 @@ impl Mirror {
             if disk.sealed && (flushes || changes && disk.changed <= pending.at) {
                 self.abandon_disk(d, out);
             }
-            if let Purpose::Base { piece, .. } = pending.purpose
-                && self.pieces[piece].stage != Stage::Ended
-            {
-                self.ask_elsewhere(piece, out);
+            if let Purpose::Base { piece, .. } = pending.purpose {
+                self.disks[d].avoided_until = self.now + FLUSH_SILENCES * self.limits.silent_ms;
+                if self.pieces[piece].stage != Stage::Ended {
+                    self.ask_elsewhere(piece, out);
+                }
                 continue;
             }
             let (c, slot) = match pending.purpose {

@@ -73,7 +73,10 @@ pub(super) struct Plan {
 }
 
 fn empty(image: &ExtentImage, is_upper: bool) -> bool {
-    image.valid == 0 && image.lost == 0 && (!is_upper || image.version == Version::ZERO)
+    match is_upper {
+        true => image.version == Version::ZERO,
+        false => image.valid == 0 && image.lost == 0,
+    }
 }
 
 fn same(a: &ExtentImage, b: &ExtentImage, is_upper: bool) -> bool {
@@ -106,9 +109,9 @@ pub(super) fn agree<'a>(
     let Some(first) = replicas.next() else {
         return false;
     };
-    let is_equal = |(a, b): (&ExtentDigest, &ExtentDigest)| b.bad == 0 && same(&a.image, &b.image, is_upper);
-    first.iter().all(|extent| extent.bad == 0 && !extent.is_missing())
-        && replicas.all(|other| first.iter().zip(other).all(is_equal))
+    let is_whole = |extent: &ExtentDigest| extent.bad == 0 && !extent.is_missing();
+    let is_equal = |(a, b): (&ExtentDigest, &ExtentDigest)| is_whole(b) && same(&a.image, &b.image, is_upper);
+    first.iter().all(is_whole) && replicas.all(|other| first.iter().zip(other).all(is_equal))
 }
 
 /// Plans an extent. Returns none if there is no in-sync replica.
@@ -172,6 +175,9 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
                 plan.image.lost &= !bit;
                 plan.image.crcs[b] = 0;
                 plan.changed |= !terms.is_upper || plan.image != before;
+                // No replica has confirmed the hole, so the block may also have rotted.
+                let is_torn = |&i: &u8| views[usize::from(i)].digest.first & bit != 0;
+                plan.adopted |= if order.iter().all(is_torn) { bit } else { 0 };
                 continue;
             }
             // The record may be older than the last one, though it says zero.

@@ -55,32 +55,33 @@ impl Mirror {
     pub(super) fn sweep_later(&mut self, chunk: u32, region: u8) {
         let history = &self.config.history;
         if !history.is_plain() && !history.has_base && !history.has_clones {
-            self.sweeps.add(Visit {
-                chunk,
-                region,
-                ..Visit::default()
-            });
+            self.sweep_region(chunk, region);
         }
+    }
+
+    pub(super) fn sweep_region(&mut self, chunk: u32, region: u8) {
+        self.sweeps.add(Visit {
+            chunk,
+            region,
+            ..Visit::default()
+        });
     }
 
     /// Ends the visit of a task that has stopped working.
     pub(super) fn end_visit(&mut self, t: usize, done: bool) {
         let task = &self.tasks[t];
         let Work::Sweep(visit) = task.work else { return };
+        let (layered, again, verifies) = (task.layered, task.sweep_again, task.verifies_next);
         if visit.is_first && done {
-            for region in (1..REGIONS_PER_CHUNK as u8).filter(|region| task.layered >> region & 1 != 0) {
-                self.sweeps.add(Visit {
-                    region,
-                    chunk: visit.chunk,
-                    ..Visit::default()
-                });
+            for region in (1..REGIONS_PER_CHUNK as u8).filter(|region| layered >> region & 1 != 0) {
+                self.sweep_region(visit.chunk, region);
             }
         }
         self.sweeps.end(visit, done);
-        if done && task.sweep_again {
+        if done && again {
             self.sweeps.add(Visit {
                 is_first: false,
-                verifies: task.verifies_next,
+                verifies,
                 ..visit
             });
         }

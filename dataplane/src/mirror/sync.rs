@@ -260,6 +260,11 @@ impl Mirror {
             task.has_upper = task.next_epoch != Version::ZERO;
             return self.begin_epoch(t, out);
         }
+        if !task.has_upper && task.next_epoch != Version::ZERO {
+            // A new member has records that the others have swept.
+            task.failed = true;
+            return self.give_up(t);
+        }
         match self.tasks[t].stage {
             Stage::Idle | Stage::Draining | Stage::Ending => {}
             Stage::Digesting if self.tasks[t].work == Work::Hash => self.begin_hashing(t, out),
@@ -377,6 +382,10 @@ impl Mirror {
         }
         self.tasks[t].stage = Stage::Idle;
         self.end_visit(t, true);
+        if verified && self.tasks[t].has_upper && self.tasks[t].work == Work::Resync {
+            // Only its owner knew of a cut that failed. So a scrub makes up for a sweep that was interrupted.
+            self.sweep_region(c, region);
+        }
         self.unlock(t);
     }
 

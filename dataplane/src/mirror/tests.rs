@@ -2,6 +2,7 @@
 
 mod attach;
 mod background;
+mod cuts;
 mod late;
 mod looks;
 mod loss;

@@ -195,6 +195,11 @@ impl Store {
             uppers,
             ..
         } = &self.tables.chunks[self.ops[i].place as usize];
+        // A first write that has become stable is not torn. If its block is bad, older data must not take its place.
+        let stable = self.stable_of(self.ops[i].place);
+        for extent in extents.iter_mut().filter(|extent| extent.image.version <= stable) {
+            extent.unreadable |= extent.bad & extent.first;
+        }
         if self.ops[i].in_doubt && untorn >> region & 1 == 1 {
             // A bad block has rotted here. An owner would take it for a torn write, and adopt it.
             extents

@@ -109,7 +109,7 @@ impl Store {
     }
 
     /// Releases a slot that was taken for a refused change, unless another change waits to use it.
-    fn undo_slot(&mut self, i: u32, frame: u32, slot: u32) {
+    pub(super) fn undo_slot(&mut self, i: u32, frame: u32, slot: u32) {
         if self.record(frame, slot) == Record::Free {
             self.give_back(i, slot);
         }

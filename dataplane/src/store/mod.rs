@@ -63,6 +63,8 @@ mod tests_crash;
 #[cfg(test)]
 mod tests_disk;
 #[cfg(test)]
+mod tests_epochs;
+#[cfg(test)]
 mod tests_golden;
 #[cfg(test)]
 mod tests_limits;

@@ -41,6 +41,25 @@ fn record() -> ExtentRecord {
 }
 
 #[test]
+fn the_bytes_that_format_2_adds_to_a_record_are_frozen() {
+    let (seed, mut old, mut new) = (Seed::new(0x99), [0xa5; RECORD], [0xa5; RECORD]);
+    let upper = Record::Extent(ExtentRecord {
+        epoch: Version(0x0102),
+        above: Version(0x0304),
+        first: 2,
+        ..record()
+    });
+    Record::Extent(record()).encode(&seed, 7, &mut old);
+    upper.encode(&seed, 7, &mut new);
+    assert_eq!(Record::decode(&seed, 7, &new), Ok(upper));
+    let added: Vec<_> = (0..RECORD - 4)
+        .filter(|&at| old[at] != new[at])
+        .map(|at| (at, new[at]))
+        .collect();
+    assert_eq!(added, [(34, 2), (40, 2), (41, 1), (48, 4), (49, 3)]);
+}
+
+#[test]
 fn the_bytes_of_each_structure_are_frozen() {
     let seed = Seed::new(0x99);
     let mut b = [0xa5; RECORD];
@@ -552,11 +571,11 @@ fn open_and_format_refuse_unsuitable_disks() {
     assert_eq!(format(&mut disk, false), Err(FormatError::Formatted));
     assert_eq!(open(&mut disk), Ok(()));
     let mut newer = disk.live[..BLOCK].to_vec();
-    newer[8] = 2;
+    newer[8] = 3;
     let sum = blake3::hash(&newer[..BLOCK - 32]);
     newer[BLOCK - 32..].copy_from_slice(sum.as_bytes());
     disk.live[..BLOCK].copy_from_slice(&newer);
-    assert_eq!(open(&mut disk), Err(OpenError::Newer(2)));
+    assert_eq!(open(&mut disk), Err(OpenError::Newer(3)));
     assert_eq!(format(&mut disk, false), Err(FormatError::Formatted));
     disk.live[100] ^= 1;
     disk.live[layout.copy as usize + 100] ^= 1;

@@ -104,11 +104,19 @@ impl Store {
         let Found::Here((slot, frame)) = self.prepare_change(i, &span.chunk, span.extent, create, out) else {
             return;
         };
-        let mask = span.mask();
+        let mut mask = span.mask();
         let Some(mut record) = self.extent_record(frame, slot, &span.chunk, span.extent, epoch) else {
             return self.fail(Failure::MetadataRead, out);
         };
         if epoch != Version::ZERO {
+            if cover == Cover::Nothing {
+                // A write of other blocks may have made the record on some replicas only. The result must not depend on that.
+                mask &= record.image.known();
+            }
+            if mask == 0 {
+                self.undo_slot(i, frame, slot);
+                return self.end(i, crate::replica::Reply::Done, out);
+            }
             if !self.may_rewrite(i, (slot, frame), &record, mask, 0) {
                 return;
             }

@@ -1,0 +1,76 @@
+//! Tests of cuts, and of writes that wait for room.
+
+use std::sync::Arc;
+
+use super::*;
+use crate::history::History;
+
+fn writes(scene: &Scene) -> Vec<Version> {
+    let epoch = |effect: &Effect| match effect {
+        Effect::Send {
+            request: Request::Write { epoch, .. },
+            ..
+        } => Some(*epoch),
+        _ => None,
+    };
+    scene.out.iter().filter_map(epoch).collect()
+}
+
+#[test]
+fn a_write_after_a_cut_goes_to_a_new_epoch_at_once_unless_the_door_is_closed() {
+    let arena = Arena::new(1).unwrap();
+    for door in [false, true] {
+        let mut scene = Scene::settled(&arena);
+        let cut = scene.mirror.cut(door, &mut scene.out).unwrap();
+        scene.submit(1, OpKind::Write, &arena);
+        assert_eq!(writes(&scene).len(), if door { 0 } else { 2 });
+        assert_eq!(scene.mirror.open_door(cut, &mut scene.out), door);
+        assert_eq!(writes(&scene), [Version(cut.0 + 1); 2]);
+    }
+}
+
+#[test]
+fn a_door_opens_by_itself_and_then_says_so() {
+    let arena = Arena::new(1).unwrap();
+    let mut scene = Scene::settled(&arena);
+    let cut = scene.mirror.cut(true, &mut scene.out).unwrap();
+    scene.submit(1, OpKind::Write, &arena);
+    scene.mirror.tick(2_200, &mut scene.out);
+    assert_eq!(writes(&scene).len(), 2);
+    assert!(!scene.mirror.open_door(cut, &mut scene.out));
+}
+
+#[test]
+fn a_write_without_room_waits_only_if_snapshots_may_be_deleted_for_it() {
+    let arena = Arena::new(1).unwrap();
+    for has_expiring in [false, true] {
+        let mut scene = Scene::settled(&arena);
+        scene.config.config += 1;
+        scene.config.history = Arc::new(History {
+            has_expiring,
+            ..History::default()
+        });
+        scene.mirror.reconfigured(scene.config.clone(), &mut scene.out);
+        scene.no_room.extend([0, 1].map(VolumeDisk));
+        scene.submit(1, OpKind::Write, &arena);
+        scene.play();
+        scene.no_room.clear();
+        scene.pass(2_100, 2_300);
+        let result = if has_expiring {
+            Ok(())
+        } else {
+            Err(OpError::NoSpace)
+        };
+        assert_eq!(scene.done, [(OpId(1), result, true)]);
+    }
+}
+
+#[test]
+fn cuts_whose_commit_has_no_answer_do_not_block_later_ones() {
+    let arena = Arena::new(1).unwrap();
+    let mut scene = Scene::settled(&arena);
+    for _ in 0..40 {
+        assert!(scene.mirror.cut(false, &mut scene.out).is_some());
+        scene.play();
+    }
+}

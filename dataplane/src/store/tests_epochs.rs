@@ -1,0 +1,77 @@
+//! Records above epoch zero.
+
+use super::tests_disk::*;
+use super::*;
+use crate::ids::*;
+use crate::replica::{Cover, ExtentDigest};
+
+const EPOCH: Version = Version(10);
+
+/// A disk whose first extent has two blocks in epoch zero.
+fn rig() -> Rig {
+    let (mut rig, _) = Rig::open(formatted(8 << 20, 64 << 10), 1);
+    assert!(matches!(rig.ask(header(1, 0), Request::Seal), Reply::Sealed(_)));
+    assert_eq!(
+        rig.ask(header(1, 0), Request::CreateChunk(chunk(0, 1))),
+        Reply::Done
+    );
+    let write = rig.stamped(0, span(chunk(0, 1), 0, 0, 2), 1);
+    assert_eq!(rig.ask(header(1, 0), write), Reply::Done);
+    rig
+}
+
+fn write_above(rig: &mut Rig, block: u8, version: u64) {
+    let mut write = rig.stamped(0, span(chunk(0, 1), 0, block, 1), version);
+    if let Request::Write { epoch, .. } = &mut write {
+        *epoch = EPOCH;
+    }
+    assert_eq!(rig.ask(header(1, 0), write), Reply::Done);
+}
+
+fn discard(rig: &mut Rig, block: u8, version: u64) {
+    let request = Request::Zero {
+        span: span(chunk(0, 1), 0, block, 1),
+        version: Version(version),
+        epoch: EPOCH,
+        cover: Cover::Nothing,
+    };
+    assert_eq!(rig.ask(header(1, 0), request), Reply::Done);
+}
+
+fn digest(rig: &mut Rig, stable: u64) -> ExtentDigest {
+    let request = Request::Digest {
+        chunk: chunk(0, 1),
+        region: 0,
+        verify: true,
+        epoch: EPOCH,
+    };
+    match rig.ask(header(1, stable), request) {
+        Reply::Digest { extents, .. } => extents[0],
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_discard_and_a_write_of_another_block_give_the_same_record_in_either_order() {
+    let (mut a, mut b) = (rig(), rig());
+    discard(&mut a, 0, 13);
+    write_above(&mut a, 1, 12);
+    write_above(&mut b, 1, 12);
+    discard(&mut b, 0, 13);
+    assert_eq!(digest(&mut a, 0), digest(&mut b, 0));
+    discard(&mut b, 1, 14);
+    let image = digest(&mut b, 0).image;
+    assert_eq!((image.valid, image.zero), (0, 2));
+}
+
+#[test]
+fn a_bad_first_write_is_not_taken_for_torn_once_it_is_stable() {
+    let mut rig = rig();
+    write_above(&mut rig, 1, 12);
+    let is_it = |block: &[u8]| version_of(block, 0, 0, 1) == Ok(12);
+    let at = rig.disk.live.chunks(BLOCK).position(is_it).unwrap();
+    rig.disk.live[at * BLOCK + 100] ^= 1;
+    let marks = |digest: ExtentDigest| (digest.first, digest.bad, digest.unreadable);
+    assert_eq!(marks(digest(&mut rig, 11)), (2, 2, 0));
+    assert_eq!(marks(digest(&mut rig, 12)), (2, 2, 2));
+}
