@@ -116,6 +116,25 @@ fn flag(text: &str) -> Result<bool, String> {
     Ok(text.is_empty() || number(text, 0..=1)? == 1)
 }
 
+/// The way of typing that has spoilt a refused option, if there is one. fio refuses these too.
+fn typing_error(section: &Section, key: &str, value: &str) -> Option<&'static str> {
+    let is_known =
+        |key: &str, value: &str| NO_EFFECT.contains(&key) || section.clone().set(key, value).is_ok();
+    if !key.is_ascii() || !value.is_ascii() {
+        Some("it has a character that is not ASCII: type it again")
+    } else if key.starts_with('[') {
+        Some("a section is [NAME], alone in its line")
+    } else if value.contains("${") {
+        Some("variables are not replaced: write the value")
+    } else if is_known(key, value.trim_matches(['"', '\''])) {
+        Some("remove the quotes")
+    } else if is_known(&key.to_ascii_lowercase(), &value.to_ascii_lowercase()) {
+        Some("write it in lower case")
+    } else {
+        None
+    }
+}
+
 impl Section {
     fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
         let work = &mut self.job.work;
@@ -244,8 +263,15 @@ fn parse(text: &str) -> Result<JobFile, Vec<(usize, String)>> {
     for (number, line) in (1..).zip(text.replace("\r\n", "\n").split(['\n', '\r'])) {
         let line = line.split([';', '#']).next().unwrap_or_default().trim();
         if let Some(name) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
-            is_global = Some(name == "global");
-            if name != "global" {
+            // To fio, [global2] is global too, and [Global] is a job.
+            is_global = Some(name.starts_with("global"));
+            if is_global == Some(false) {
+                if name.trim().eq_ignore_ascii_case("global") {
+                    errors.push((
+                        number,
+                        format!("{line}: fio would run this as a job: write [global]"),
+                    ));
+                }
                 sections.push((number, global.clone()));
                 sections.last_mut().expect("it was just added").1.job.name = name.into();
             }
@@ -270,6 +296,7 @@ fn parse(text: &str) -> Result<JobFile, Vec<(usize, String)>> {
             if NO_EFFECT.contains(&key) {
                 file.ignored.push(key.into());
             } else if let Err(why) = section.set(key, value) {
+                let why = typing_error(section, key, value).unwrap_or(&why);
                 errors.push((number, format!("{line}: {why}")));
             }
         }
@@ -320,7 +347,16 @@ mod tests {
 
     #[test]
     fn options_mean_what_they_mean_to_fio_however_the_file_was_saved() {
-        for text in [FILE.into(), FILE.replace('\n', "\r\n"), FILE.replace('\n', "\r")] {
+        for text in [
+            FILE.into(),
+            FILE.replace('\n', "\r\n"),
+            FILE.replace('\n', "\r"),
+            FILE.replacen('\n', "\r\n", 5),
+            FILE.replace('\n', " \t\n  \n  "),
+            FILE.replace('\n', " ; Größe, 埂 ✅\n"),
+            FILE.trim_end().into(),
+            FILE.replace("runtime", "[global-times]\nruntime"),
+        ] {
             let file = parse(&text).unwrap();
             let [mixed, whole] = &file.jobs[..] else {
                 panic!("{file:?}")
@@ -383,6 +419,28 @@ mod tests {
             ("[a]\nnumjobs=256\n[b]", "more than"),
         ] {
             assert!(parse(text).unwrap_err()[0].1.contains(words), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_typing_error_is_named_as_such() {
+        for (line, words) in [
+            ("rw=Write", "lower case"),
+            ("IODEPTH=4", "lower case"),
+            ("bs=\"8k\"", "quotes"),
+            ("direct='1'", "quotes"),
+            ("rw=ｗｒｉｔｅ", "not ASCII"),
+            ("size=${SIZE}", "variables"),
+            ("[b", "[NAME]"),
+            ("[Global]", "write [global]"),
+            ("rw=write.", "use read, write"),
+            ("rw=", "use read, write"),
+        ] {
+            let errors = parse(&format!("[a]\n{line}\n")).unwrap_err();
+            assert!(
+                matches!(&errors[..], [(2, why)] if why.starts_with(line) && why.contains(words)),
+                "{errors:?}"
+            );
         }
     }
 
