@@ -254,9 +254,10 @@ fn demo(arguments: &[&str]) -> (i32, Value) {
         .args(["--demo", "--load", &load(dir.path())]);
     command.arg("--html").arg(&page);
     let result = certify(command);
+    // A swap copies nothing, so it has no chart of that.
     assert_eq!(
         std::fs::read_to_string(page).unwrap().matches("<svg").count(),
-        3,
+        if arguments[0] == "vmm" { 2 } else { 3 },
         "{}",
         result.1
     );
