@@ -12,7 +12,7 @@ use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::fs::File;
 use std::io::Read;
 use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use unibody_dataplane::disk::IoError;
 use unibody_dataplane::disk::driver::Refusal;
@@ -27,6 +27,8 @@ const TEND: Duration = Duration::from_millis(100);
 const TEND_BDEVS: Duration = Duration::from_millis(2);
 /// How long an opening waits for the same device to be closed.
 const CLOSING: Duration = Duration::from_secs(5);
+/// A message of SPDK that comes again within this time is not logged.
+const REPEAT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, Default)]
 #[repr(C)]
@@ -72,8 +74,14 @@ pub(crate) fn version() -> String {
 /// # Safety
 /// `text` is a C string.
 unsafe extern "C" fn log(is_error: bool, text: *const c_char) {
+    static LAST: Mutex<Option<(String, Instant)>> = Mutex::new(None);
     // SAFETY: the caller's obligation.
     let text = unsafe { CStr::from_ptr(text) }.to_string_lossy();
+    // SPDK writes the same line for each command of a failed device.
+    let last = lock(&LAST).replace((text.to_string(), Instant::now()));
+    if last.is_some_and(|(last, at)| last == text && at.elapsed() < REPEAT) {
+        return;
+    }
     match is_error {
         true => tracing::error!("SPDK: {}", text.trim_end()),
         false => tracing::warn!("SPDK: {}", text.trim_end()),
@@ -169,9 +177,9 @@ impl Environment {
             file.read_to_end(&mut json).map_err(unread)?;
             // Nothing else keeps a second process from creating the same bdevs on the same devices.
             // One that was just killed may still hold the lock.
-            let end = std::time::Instant::now() + CLOSING;
+            let end = Instant::now() + CLOSING;
             while file.try_lock().is_err() {
-                if std::time::Instant::now() > end {
+                if Instant::now() > end {
                     return Err(format!(
                         "another process uses the bdevs of {path}: stop that first"
                     ));
@@ -264,12 +272,12 @@ fn connect(claim: &mut Claim) -> Result<(*mut c_void, Info), Refusal> {
     };
     let text = CString::new(text).expect("a name has no NUL");
     let _one_at_a_time = lock(&CONNECTING);
-    let end = std::time::Instant::now() + CLOSING;
+    let end = Instant::now() + CLOSING;
     let mut problem = loop {
         // SAFETY: the environment runs, and the bdevs if this is one. The pointers are to local values.
         let problem = unsafe { open(text.as_ptr(), &raw mut device, &raw mut info) };
         // A module of SPDK that has examined a new bdev may close it only later.
-        if problem != 4 || std::time::Instant::now() > end {
+        if problem != 4 || Instant::now() > end {
             break problem;
         }
         std::thread::sleep(CLOSING / 100);
