@@ -16,6 +16,8 @@ pub(super) struct Rates {
     pub(super) write: BTreeMap<String, f64>,
     pub(super) link: BTreeMap<String, f64>,
     pub(super) node_of: BTreeMap<String, String>,
+    /// What the certificate calls each disk.
+    pub(super) name_of: BTreeMap<String, String>,
     /// Seconds for which each disk was busy during the rebuild. It needs no longer, whatever its rates were before.
     pub(super) busy: BTreeMap<String, f64>,
 }
@@ -30,6 +32,7 @@ pub(super) struct Bound {
 /// `None` if no replica has moved, or no rate is known.
 pub(super) fn bound(before: &Placement, after: &Placement, rates: &Rates) -> Option<Bound> {
     let mut seconds: BTreeMap<String, f64> = BTreeMap::new();
+    let name = |disk: &String| format!("disk {}", rates.name_of.get(disk).unwrap_or(disk));
     let mut add = |part: String, bytes: f64, rate: Option<&f64>| {
         if let Some(rate) = rate {
             *seconds.entry(part).or_default() += bytes / rate;
@@ -42,8 +45,8 @@ pub(super) fn bound(before: &Placement, after: &Placement, rates: &Rates) -> Opt
             .iter()
             .flat_map(|&source| targets.iter().map(move |&target| (source, target)))
         {
-            add(format!("disk {source}"), share, rates.read.get(source));
-            add(format!("disk {target}"), share, rates.write.get(target));
+            add(name(source), share, rates.read.get(source));
+            add(name(target), share, rates.write.get(target));
             if let (Some(from), Some(to)) = (rates.node_of.get(source), rates.node_of.get(target))
                 && from != to
             {
@@ -54,7 +57,7 @@ pub(super) fn bound(before: &Placement, after: &Placement, rates: &Rates) -> Opt
     }
     for (disk, &busy) in &rates.busy {
         seconds
-            .entry(format!("disk {disk}"))
+            .entry(name(disk))
             .and_modify(|seconds| *seconds = seconds.min(busy));
     }
     let longest = seconds.into_iter().max_by(|a, b| a.1.total_cmp(&b.1));
@@ -85,6 +88,8 @@ mod tests {
         assert_eq!(longest(&rates), Some((2.5, "disk b".into())));
         rates.busy = [("a".into(), 9.0), ("b".into(), 1.5)].into();
         assert_eq!(longest(&rates), Some((2.0, "disk a".into())));
+        rates.name_of = [("a".into(), "/dev/sda".into())].into();
+        assert_eq!(longest(&rates), Some((2.0, "disk /dev/sda".into())));
         rates.node_of = ["a", "b"].map(|disk| (disk.into(), disk.into())).into();
         assert_eq!(longest(&rates), Some((4.0, "the link to node b".into())));
         assert_eq!(bound(&before, &before, &rates), None);

@@ -97,6 +97,16 @@ fn prepare(session: &mut Session) -> Result<(Placement, Rates)> {
             .iter()
             .map(|disk| (disk.disk.uuid.clone(), disk.node.clone()))
             .collect(),
+        name_of: hashed
+            .disks
+            .iter()
+            .map(|disk| {
+                (
+                    disk.disk.uuid.clone(),
+                    format!("{} of node {}", disk.disk.name, disk.node),
+                )
+            })
+            .collect(),
         busy: BTreeMap::new(),
     };
     Ok((placement, rates))
@@ -201,6 +211,17 @@ pub(super) fn run(session: &mut Session, mut demo: Option<&mut Cluster>) -> Resu
             .is_some_and(|load| load.so_far() > answered && load.lag() < CAUGHT_UP);
         Ok(own_is_short && has_caught_up || Instant::now() > patience)
     })?;
+    let lag = session.load.as_ref().map_or(Duration::ZERO, Load::lag);
+    if Instant::now() > patience && lag >= CAUGHT_UP {
+        // Otherwise this backlog would count as the latency of copying. A rest makes the load forget it.
+        session.mark(format!(
+            "the drill has waited in vain for the load to catch up, and skips {:.1} s of its requests",
+            lag.as_secs_f64()
+        ));
+        session.set_rate(0);
+        session.pass(Duration::from_millis(200))?;
+        session.set_rate(session.rate);
+    }
     let mut restore = |session: &mut Session| {
         session.set(step(Cut::None, false))?;
         demo.iter_mut()
