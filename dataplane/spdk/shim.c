@@ -47,6 +47,8 @@ struct ub_device {
 	struct spdk_nvme_ctrlr *controller;
 	struct spdk_nvme_ns *space;
 	struct spdk_nvme_qpair *pair;
+	/* NULL over TCP. */
+	struct spdk_pci_device *pci;
 
 	struct spdk_thread *thread;
 	struct spdk_bdev_desc *bdev;
@@ -163,6 +165,7 @@ static int use_namespace(struct ub_device *device, struct ub_info *info)
 	info->bytes = spdk_nvme_ns_get_size(device->space);
 	info->has_cache = info->can_flush = spdk_nvme_ctrlr_get_data(controller)->vwc.present;
 	info->can_zero = spdk_nvme_ns_get_flags(device->space) & SPDK_NVME_NS_WRITE_ZEROES_SUPPORTED;
+	device->pci = spdk_nvme_ctrlr_get_pci_device(controller);
 	device->pair = spdk_nvme_ctrlr_alloc_io_qpair(controller, NULL, 0);
 	return device->pair == NULL ? OPEN_MEMORY : 0;
 }
@@ -407,7 +410,8 @@ int ub_poll(struct ub_device *device, struct ub_done done[DEPTH])
 	} else if (spdk_nvme_qpair_process_completions(device->pair, 0) < 0) {
 		return -ENXIO;
 	}
-	if (device->is_removed) {
+	/* When the kernel wants a PCI device back, it waits until that is closed. */
+	if (device->is_removed || (device->pci != NULL && spdk_pci_device_is_removed(device->pci))) {
 		return -ENODEV;
 	}
 	count = device->done_count;
