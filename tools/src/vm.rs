@@ -547,7 +547,13 @@ fn delete(client: Client, name: &str, (with_volumes, with_snapshots): (bool, boo
         bail!("volume {volume} has snapshots: add --snapshots to delete them too");
     }
     client.delete(&path(name))?;
-    let (deleted, kept) = volumes.split_at(if with_volumes { volumes.len() } else { 0 });
+    let is_image = |name: &str| {
+        let mut statuses = statuses.iter();
+        statuses.any(|status| status.name == name && status.past.as_ref().is_some_and(|past| past.image))
+    };
+    let (deleted, kept): (Vec<_>, Vec<_>) = volumes
+        .into_iter()
+        .partition(|name| with_volumes && !is_image(name));
     for (index, volume) in deleted.iter().enumerate() {
         crate::volume::delete_when_unused(&target, volume, has_snapshots(volume)).with_context(|| {
             format!(
@@ -556,7 +562,7 @@ fn delete(client: Client, name: &str, (with_volumes, with_snapshots): (bool, boo
             )
         })?;
     }
-    let text = match kept {
+    let text = match kept[..] {
         [] => String::new(),
         _ => format!(
             "{name}: deleted; its volumes stay until `unibody volume delete`: {}",

@@ -8,6 +8,7 @@ use unibody_dataplane::ids::{CHUNK, DiskUuid};
 use unibody_dataplane::store::layout::chunk_capacity;
 
 use super::Api;
+use super::ask::Reported;
 use super::failure::{Failure, conflict};
 use super::types::Space;
 use crate::cluster::DiskReport;
@@ -26,8 +27,19 @@ pub(super) async fn plan(
     copies: u32,
     near: Option<NodeId>,
 ) -> Result<Vec<Vec<DiskUuid>>, Failure> {
+    plan_with(&api.disk_reports(state).await, state, count, copies, near)
+}
+
+/// [`plan`] with reports that were fetched before.
+pub(super) fn plan_with(
+    reported: &Reported,
+    state: &Arc<Control>,
+    count: u32,
+    copies: u32,
+    near: Option<NodeId>,
+) -> Result<Vec<Vec<DiskUuid>>, Failure> {
     let mut report = DiskReport::default();
-    report.update(state, &api.disk_reports(state).await);
+    report.update(state, reported);
     let full = report.usage.full;
     let offline = state.disks.keys().filter(|disk| !report.online.contains(disk));
     let full_or_offline: BTreeSet<Disk> = full.iter().chain(offline).copied().collect();

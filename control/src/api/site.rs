@@ -1,10 +1,13 @@
 //! A cluster as the place of snapshots and clones.
 
+use std::cell::RefCell;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use tokio::runtime::Handle;
 use unibody_dataplane::ids::DiskUuid;
 
+use super::ask::Reported;
 use super::failure::Failure;
 use super::names::name_of;
 use super::{Api, room, volumes};
@@ -12,10 +15,15 @@ use crate::cluster::LocalRequest;
 use crate::snapshots::{self, CHORES_INTERVAL, Chores, Failed, Site, Survey, Surveyed};
 use crate::state::{Command, Disk, EventKind, FORMAT_WITH_SNAPSHOTS, Named, Purpose, SnapshotCommand, State};
 
+/// How long one request goes by the same reports of disks.
+const REPORTS_KEPT: Duration = Duration::from_secs(30);
+
 /// The API of a node, for a thread that may block.
 pub(super) struct ClusterSite {
     api: Api,
     runtime: Handle,
+    /// What the nodes last said about their disks, and when. A silent node delays each question.
+    reported: RefCell<Option<(Instant, Arc<Reported>)>>,
 }
 
 impl From<Failure> for Failed {
@@ -28,7 +36,21 @@ impl ClusterSite {
     /// To be called on the runtime.
     pub(super) fn new(api: Api) -> Self {
         let runtime = Handle::current();
-        ClusterSite { api, runtime }
+        ClusterSite {
+            api,
+            runtime,
+            reported: RefCell::default(),
+        }
+    }
+
+    fn reported(&self, state: &Arc<State>) -> Arc<Reported> {
+        let mut known = self.reported.borrow_mut();
+        known.take_if(|(time, _)| time.elapsed() > REPORTS_KEPT);
+        let ask = || {
+            let reported = self.runtime.block_on(self.api.disk_reports(state));
+            (Instant::now(), Arc::new(reported))
+        };
+        Arc::clone(&known.get_or_insert_with(ask).1)
     }
 }
 
@@ -39,6 +61,14 @@ impl Site for ClusterSite {
     }
 
     fn commit(&self, command: Command) -> Result<(), Failed> {
+        // A new configuration number would hide that the state was restored from a backup.
+        self.runtime
+            .block_on(self.api.0.cluster.caught_up())
+            .map_err(Failed::Other)?;
+        if let Command::Snapshots(SnapshotCommand::MakeImage(volume)) = &command {
+            self.runtime
+                .block_on(volumes::check_unused(&self.api, &*self.state()?, &volume.name))?;
+        }
         self.runtime.block_on(self.api.propose_raw(command))??;
         Ok(())
     }
@@ -75,14 +105,17 @@ impl Site for ClusterSite {
     }
 
     fn plan(&self, state: &Arc<State>, count: u32, copies: u32) -> Result<Vec<Vec<DiskUuid>>, Failed> {
-        Ok(self
-            .runtime
-            .block_on(room::plan(&self.api, state, count, copies, None))?)
+        Ok(room::plan_with(
+            &self.reported(state),
+            state,
+            count,
+            copies,
+            None,
+        )?)
     }
 
     fn fills(&self, state: &Arc<State>) -> Vec<(Disk, u64)> {
-        let reported = self.runtime.block_on(self.api.disk_reports(state));
-        snapshots::fills(reported.values().flat_map(|node| &node.disks))
+        snapshots::fills(self.reported(state).values().flat_map(|node| &node.disks))
     }
 
     fn survey(&self, state: &Arc<State>, survey: &Survey) -> Vec<Option<Surveyed>> {

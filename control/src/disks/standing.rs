@@ -7,6 +7,9 @@
 //! Whenever the set of in-sync replicas of a chunk changes, the new standing is sent to all disks in service that have
 //! a replica of it. So a replica with an older standing has missed writes. A disk that comes into service first gets
 //! the changes that it missed.
+//!
+//! The standing of a volume's first chunk is also sent when a sweep begins and ends. It tells a restored state that
+//! snapshots may have been deleted.
 
 use std::collections::BTreeMap;
 
@@ -71,7 +74,7 @@ pub(crate) fn missing(state: &State, disk: DiskUuid, contents: &DiskContents) ->
     missing.map(|(current, _)| current).collect()
 }
 
-/// The chunks whose set of in-sync replicas has changed. In a new volume all replicas start in sync, so only chunks
+/// The chunks whose standing is to be sent. In a new volume all replicas start in sync, so only chunks
 /// with other replicas are listed.
 pub(crate) fn changed(before: Option<&Volume>, now: &Volume) -> Vec<u32> {
     let before = before.filter(|before| before.id == now.id);
@@ -89,6 +92,9 @@ pub(crate) fn changed(before: Option<&Volume>, now: &Volume) -> Vec<u32> {
     };
     let mut chunks = candidates(before, now);
     chunks.retain(|&chunk| (chunk as usize) < now.chunks.len() && is_new(chunk as usize));
+    if before.is_some_and(|before| before.past.unswept != now.past.unswept) && !chunks.contains(&0) {
+        chunks.insert(0, 0);
+    }
     chunks
 }
 

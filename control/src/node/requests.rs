@@ -3,17 +3,23 @@
 use super::*;
 
 impl Node {
+    /// Checks that the state directory has room for a larger state.
+    pub(super) fn check_growth(&mut self) -> Result<(), NodeError> {
+        self.control.reserve().map_err(|error| {
+            NodeError::Wrong(format!(
+                "a larger state could not be saved ({error}): volumes and disks can be added again when there is free space in the state \
+                 directory"
+            ))
+        })
+    }
+
     pub(super) fn request(&mut self, request: Request, reply: mpsc::Sender<Response>) {
         let grows = matches!(
             request,
             Request::VolumeCreate(_) | Request::VolumeResize { .. } | Request::DiskAdd { .. }
         );
-        if grows && let Err(error) = self.control.reserve() {
-            let why = format!(
-                "a larger state could not be saved ({error}): volumes and disks can be added again when there is free space in the state \
-                 directory"
-            );
-            return respond(&reply, Err(NodeError::Wrong(why)));
+        if grows && let Err(error) = self.check_growth() {
+            return respond(&reply, Err(error));
         }
         let null = |()| serde_json::Value::Null;
         let result = match request {

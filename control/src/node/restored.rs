@@ -162,6 +162,9 @@ impl Node {
 
     /// The states of the replicas of the chunks that a change is about. Call this before making the change.
     pub(super) fn standing_before(&self, name: &str, change: &Change) -> Vec<(u32, ReplicaStates)> {
+        if let Change::Swept { .. } = change {
+            return vec![(0, ReplicaStates::new())];
+        }
         let (Change::MarkStale { chunks, .. }
         | Change::StartRebuild { chunks, .. }
         | Change::MarkInSync { chunks, .. }) = change

@@ -337,7 +337,7 @@ impl Node {
         let flag = flags.find(|flag| flag.name == name).cloned();
         let known = self.settings.known.volumes.get(name);
         match flag.or_else(|| known.map(|served| served.spec(name))) {
-            Some(spec) => self.serve_volume(&spec),
+            Some(spec) => self.serve_or_retry(&spec),
             None => Ok(()),
         }
     }

@@ -176,7 +176,14 @@ impl Node {
 
     /// Checks what the control state does not know.
     fn check_commit(&mut self, change: &SnapshotCommand) -> Result<(), NodeError> {
+        if let SnapshotCommand::Delete { volume, .. } | SnapshotCommand::Clone { base: volume, .. } = change
+            && !self.is_current
+        {
+            // A new configuration number would hide that the state was restored from a backup.
+            self.attach_waiting(&volume.name)?;
+        }
         match change {
+            SnapshotCommand::MakeImage(volume) => self.check_unused(&volume.name),
             SnapshotCommand::Cut {
                 purpose: Purpose::Restore { .. },
                 parts,
@@ -185,6 +192,7 @@ impl Node {
                 .iter()
                 .try_for_each(|part| self.check_unused(&part.volume.name)),
             SnapshotCommand::Clone { name, .. } => {
+                self.check_growth()?;
                 self.skip_known_numbers()?;
                 self.volume_number()?;
                 // An earlier volume of this name may have had a socket.
@@ -218,6 +226,9 @@ impl Node {
         if let (Some(volume), Some(record)) =
             (self.volumes.find(name), self.control.state().volumes.get(name))
         {
+            if record.past.unswept.is_some() {
+                standing::tell(&self.plane, self.disks.iter(), record, &[0]);
+            }
             self.plane.reconfigured(volume.index, record.to_config());
         }
     }

@@ -455,7 +455,7 @@ impl Node {
         if !quiet || !self.wait_quiet(&plane.remove_volume(index).gone, end) {
             // The volume's number stays in use, and its space is freed at the next start.
             return Err(NodeError::Wrong(format!(
-                "volume {name} is deleted, but its last I/O has not ended: a disk hangs, see `unibody status`"
+                "that is done, but the last I/O of volume {name} has not ended: a disk hangs, see `unibody status`"
             )));
         }
         self.volumes.remove(index, name);

@@ -303,6 +303,11 @@ impl Cluster {
         self.core.catching_up.send_if_modified(changed);
     }
 
+    /// Waits a while until the disks have no newer records than the state.
+    pub(crate) async fn caught_up(&self) -> Result<(), String> {
+        self.core.caught_up().await
+    }
+
     /// The status of Raft on this node.
     pub fn status(&self) -> Status {
         self.core.status()

@@ -326,16 +326,19 @@ impl Core {
         Some(full(&view.state.nodes.get(node)?.name))
     }
 
+    /// Waits a while for the end of [`super::Cluster::set_catching_up`].
+    pub(super) async fn caught_up(&self) -> Result<(), String> {
+        let mut catching_up = self.catching_up.subscribe();
+        let over = catching_up.wait_for(|is_catching_up| !is_catching_up);
+        let waited = tokio::time::timeout(self.options.timing.propose, over).await;
+        waited.map(drop).map_err(|_| CATCHING_UP.into())
+    }
+
     /// The reason for refusing users' changes now, if any: a lack of disk space, as far as the leader knows, or disks
     /// that may have newer records than the state.
     pub(super) async fn growth_refusal(&self) -> Option<String> {
-        let mut catching_up = self.catching_up.subscribe();
-        let over = catching_up.wait_for(|is_catching_up| !is_catching_up);
-        if tokio::time::timeout(self.options.timing.propose, over)
-            .await
-            .is_err()
-        {
-            return Some(CATCHING_UP.into());
+        if let Err(why) = self.caught_up().await {
+            return Some(why);
         }
         let refusal = self.local_space_refusal();
         match self

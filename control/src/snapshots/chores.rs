@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::requests::{delete, resolve, take};
 use super::space::{CRITICAL, FULL, fullest};
 use super::{Kind, Site};
-use crate::state::{Disk, Keep, Named, Period, State, Volume};
+use crate::state::{BEFORE_RESTORE, Disk, Keep, Named, Period, State, Volume};
 
 /// How often the chores are done.
 pub(crate) const CHORES_INTERVAL: Duration = Duration::from_secs(2);
@@ -64,16 +64,19 @@ fn to_delete<'a>(
         }
     }
     // One at a time: the last deletion may free enough. A version with clones would free nothing.
-    let mut expiring = past
+    let expiring = past
         .snapshots()
         .filter(|(_, retained)| retained.keep != Keep::Forever && retained.clones == 0);
-    expiring.clone().next().filter(|_| past.unswept.is_none())?;
+    let last = expiring.clone().next().filter(|_| past.unswept.is_none())?;
     let (disk, fill) = fullest(fills, volume, CRITICAL)?;
+    // What a restore has left is in no other snapshot, so it goes last.
+    let mut others = expiring.filter(|(name, _)| *name != BEFORE_RESTORE);
     let (name, _) = if fill >= FULL {
-        expiring.next_back()
+        others.next_back()
     } else {
-        expiring.next()
-    }?;
+        others.next()
+    }
+    .unwrap_or(last);
     Some((name, Some((disk, fill))))
 }
 
@@ -137,7 +140,13 @@ impl Chores {
         let Ok(state) = site.state() else { return };
         self.failed.retain(|_, time| now.abs_diff(*time) < DAY);
         let started = std::time::Instant::now();
-        for chore in due(&state, &site.fills(&state), now) {
+        let mut chores = due(&state, &site.fills(&state), now);
+        // Schedules that fail must not use up the time of the others.
+        chores.sort_by_key(|chore| match chore {
+            Chore::Take(_, name, _) => self.failed.get(name).copied(),
+            _ => None,
+        });
+        for chore in chores {
             match chore {
                 Chore::Delete(volume, name, why) => {
                     let subject = volume.name.clone();

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use unibody_dataplane::ids::DiskUuid;
 
 use super::space::{CRITICAL, TIGHT, check_fill, held};
 use super::survey::{changes, usage};
@@ -13,13 +14,15 @@ use super::{
 };
 use crate::random::random;
 use crate::state::{
-    Command, FORMAT_WITH_SNAPSHOTS, IMAGE_SNAPSHOT, Keep, Named, Point, Purpose, Refused, SnapshotCommand,
-    State, is_name,
+    BEFORE_RESTORE, Command, FORMAT_WITH_SNAPSHOTS, IMAGE_SNAPSHOT, Keep, Named, Point, Purpose, Refused,
+    Replica, ReplicaState, SnapshotCommand, State, Volume, is_name,
 };
 
 /// How long a cut is tried again while its volumes are being attached, and the pause between two attempts.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
 const PAUSE: Duration = Duration::from_millis(20);
+/// How long a node may take to notice that a client is gone.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the snapshot that clones are made from stays if the request is broken off, seconds.
 const CLONING_SECONDS: u64 = 3600;
 /// Most clones of one request.
@@ -92,7 +95,23 @@ pub(crate) fn perform(site: &dyn Site, request: &SnapshotRequest) -> Result<Valu
             }
         }
         Action::Restore(name, how) => {
-            let (volumes, name, keeps_present) = (having(name)?, name.clone(), !how.discard);
+            let (mut volumes, name, keeps_present) = (having(name)?, name.clone(), !how.discard);
+            if request.kind != Kind::Volume && state.vms.contains_key(&request.name) {
+                keep_one_instant(&state, &mut volumes, &name)?;
+            }
+            if keeps_present {
+                // What is left would be deleted at once.
+                let fills = site.fills(&state);
+                for Named { name, .. } in &volumes {
+                    check_fill(
+                        &fills,
+                        name,
+                        &state.volumes[name],
+                        CRITICAL,
+                        "restores without --discard",
+                    )?;
+                }
+            }
             cut(site, &state, &volumes, &Purpose::Restore { name, keeps_present })?;
             return Ok(volumes.into_iter().map(|volume| volume.name).collect());
         }
@@ -135,12 +154,55 @@ pub(crate) fn perform(site: &dyn Site, request: &SnapshotRequest) -> Result<Valu
         }))?,
         Action::Clone(new) => clone(site, &state, &volumes[0], new)?,
         Action::MakeImage => {
-            take(site, &state, &volumes, IMAGE_SNAPSHOT, Keep::Forever)?;
-            site.commit(Command::Snapshots(SnapshotCommand::MakeImage(volumes[0].clone())))?;
+            make_image(site, &state, &volumes[0])?;
         }
         Action::DeleteVolume => site.delete_volume(&volumes[0])?,
     }
     Ok(Value::Null)
+}
+
+/// Checks that the volumes of a VM have all parts of one snapshot. Of [`BEFORE_RESTORE`], keeps those of the last restore.
+fn keep_one_instant(state: &State, volumes: &mut Vec<Named>, name: &str) -> Result<(), Refused> {
+    let instant = |volume: &Named| {
+        let snapshot = state.volumes[&volume.name].past.snapshot(name);
+        snapshot.map(|snapshot| (snapshot.time, snapshot.others as usize + 1))
+    };
+    let time = volumes.iter().filter_map(instant).max().unwrap_or_default().0;
+    if name == BEFORE_RESTORE {
+        volumes.retain(|volume| instant(volume).is_some_and(|(taken, _)| taken == time));
+    }
+    if volumes
+        .iter()
+        .all(|volume| instant(volume) == Some((time, volumes.len())))
+    {
+        return Ok(());
+    }
+    let names: Vec<_> = volumes.iter().map(|volume| volume.name.as_str()).collect();
+    Err(Refused::Conflict(format!(
+        "snapshot {name} is not of one instant of the VM: a part of it was deleted, or its parts were taken separately. To restore what there is ({}), run `unibody snapshot restore --volume VOLUME {name}` for each",
+        names.join(", ")
+    )))
+}
+
+fn make_image(site: &dyn Site, state: &Arc<State>, volume: &Named) -> Result<(), Failed> {
+    state.check_no_vm(&volume.name)?;
+    take(
+        site,
+        state,
+        std::slice::from_ref(volume),
+        IMAGE_SNAPSHOT,
+        Keep::Forever,
+    )?;
+    // The node may not have noticed yet that the client which wrote the image is gone.
+    let end = Instant::now() + DISCONNECT_TIMEOUT;
+    while let Err(failed) = site.commit(Command::Snapshots(SnapshotCommand::MakeImage(volume.clone()))) {
+        if Instant::now() > end {
+            delete(site, &*site.state()?, volume.clone(), IMAGE_SNAPSHOT).ok();
+            return Err(failed);
+        }
+        std::thread::sleep(PAUSE);
+    }
+    Ok(())
 }
 
 pub(super) fn take(
@@ -242,16 +304,33 @@ fn clone_snapshot(site: &dyn Site, base: &Named, snapshot: &str, new: &NewClones
         let version = version_of(&state, base, snapshot)?;
         let record = &state.volumes[&base.name];
         let size = record.past.snapshot(snapshot).map_or(0, |snapshot| snapshot.size);
+        let plan = |copies| site.plan(&state, record.geometry().chunks(size), copies);
+        let chunks = match plan(record.mirror) {
+            // A snapshot must be readable when disks are full or few. Its temporary clone takes no space.
+            Err(failed) if new.seconds.is_some() => beside(&state, record, size).ok_or(failed),
+            planned => planned,
+        }?;
         site.commit(Command::Snapshots(SnapshotCommand::Clone {
             name: name.clone(),
             base: base.clone(),
             version,
             until: new.seconds.map(|seconds| now() + u64::from(seconds)),
             instance: random(),
-            chunks: site.plan(&state, record.geometry().chunks(size), record.mirror)?,
+            chunks,
         }))?;
     }
     Ok(())
+}
+
+/// Places one copy of a clone on the disks of its base.
+fn beside(state: &State, base: &Volume, size: u64) -> Option<Vec<Vec<DiskUuid>>> {
+    let place = |slots: &[Replica]| {
+        let is_good = |slot: &&Replica| slot.state == ReplicaState::InSync && !state.disks[&slot.disk].out;
+        slots.iter().find(is_good).map(|slot| vec![slot.disk.0])
+    };
+    (0..base.geometry().chunks(size) as usize)
+        .map(|chunk| place(&base.chunks[chunk]))
+        .collect()
 }
 
 fn list(site: &dyn Site, state: &Arc<State>, volumes: &[Named]) -> SnapshotList {

@@ -168,6 +168,21 @@ impl State {
         };
         let uses_older = |slots: &[Replica]| slots.iter().any(usable) && !slots.iter().any(is_newer);
         let affected = |volume: &Arc<Volume>| volume.chunks.lists().any(|(slots, _)| uses_older(slots));
+        // The clones of such a volume lose writes too.
+        let bases = self
+            .volumes
+            .values()
+            .filter(|volume| volume.past.has_clones() && affected(volume));
+        let bases: Vec<u32> = bases.map(|volume| volume.id).collect();
+        let is_clone =
+            |volume: &&Arc<Volume>| self.bases_of(volume).any(|(base, _)| bases.contains(&base.id));
+        let clones: std::collections::BTreeSet<u32> = self
+            .volumes
+            .values()
+            .filter(is_clone)
+            .map(|volume| volume.id)
+            .collect();
+        let affected = |volume: &Arc<Volume>| affected(volume) || clones.contains(&volume.id);
         let last = |volume: &Arc<Volume>| affected(volume) && volume.generation + 1 >= GENERATIONS_END;
         if let Some((name, _)) = self.volumes.iter().find(|(_, volume)| last(volume)) {
             return Err(Refused::Generations(name.clone()));
@@ -200,6 +215,7 @@ impl State {
             volume.config += 1;
             volume.generation += 1;
             volume.instance = salt ^ u128::from(volume.id);
+            volume.doubt_snapshots();
             let config = volume.config;
             volume.chunks.change_all(|slots| {
                 if !uses_older(slots) {

@@ -51,10 +51,14 @@ pub struct Retained {
     /// How long the snapshot is kept.
     #[serde(default, skip_serializing_if = "is_default")]
     pub keep: Keep,
+    /// The number of other volumes that were cut at the same instant.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub others: u32,
     /// The number of clones that are based on it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub clones: u32,
-    /// The control state was restored from a backup, and the snapshot may have been deleted since that was made.
+    /// The disks may not show it any more: the control state was restored from a backup, or an older copy of a disk was
+    /// accepted.
     #[serde(default, skip_serializing_if = "is_default")]
     pub doubtful: bool,
 }

@@ -202,11 +202,7 @@ impl State {
             volume.size = size;
         }
         (volume.generation, volume.config) = (generation, config);
-        // An image's snapshot goes only with its replicas.
-        if !volume.past.retained.is_empty() && !volume.past.image {
-            let retained = &mut std::sync::Arc::make_mut(&mut volume.past).retained;
-            retained.iter_mut().for_each(|retained| retained.doubtful = true);
-        }
+        volume.doubt_snapshots();
         volume.chunks = Chunks::new(chunks, format);
         Ok(Applied::Volume(Box::new(volume.to_config())))
     }

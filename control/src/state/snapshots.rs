@@ -171,7 +171,15 @@ impl Volume {
         }
     }
 
-    fn retain(&mut self, version: Point, name: &str, time: u64, keep: Keep) {
+    /// Notes that the disks may not show the snapshots any more. An image's snapshot goes only with its replicas.
+    pub(super) fn doubt_snapshots(&mut self) {
+        if !self.past.retained.is_empty() && !self.past.image {
+            let retained = &mut Arc::make_mut(&mut self.past).retained;
+            retained.iter_mut().for_each(|retained| retained.doubtful = true);
+        }
+    }
+
+    fn retain(&mut self, version: Point, name: &str, (time, others): (u64, u32), keep: Keep) {
         let past = Arc::make_mut(&mut self.past);
         past.latest = version;
         let (name, size) = (Some(name.to_owned()), self.size);
@@ -181,6 +189,7 @@ impl Volume {
             time,
             size,
             keep,
+            others,
             clones: 0,
             doubtful: false,
         });
@@ -277,7 +286,7 @@ impl State {
     }
 
     /// A volume that can get snapshots.
-    fn changeable(&self, named: &Named) -> Result<&Volume, Refused> {
+    pub(super) fn changeable(&self, named: &Named) -> Result<&Volume, Refused> {
         let volume = self.named(named)?;
         let what = match &*volume.past {
             Past { kept: true, .. } => "was deleted, and is only kept for its clones",
@@ -337,7 +346,7 @@ impl State {
             format!("VM {vm} uses volume {volume}: stop it first, with `unibody vm stop {vm}`")
         } else if snapshot.doubtful {
             format!(
-                "snapshot {name} may have been deleted after the backup that the control state was restored from: check a clone of it (`unibody volume clone {volume} NEW --snapshot {name}`), and use that"
+                "snapshot {name} may have changed, because the control state was restored from a backup or an older disk was accepted: check a clone of it (`unibody volume clone {volume} NEW --snapshot {name}`), and use that"
             )
         } else if record.past.history().path(snapshot.version.version()).count() >= GAPS_MAX {
             format!(
@@ -379,10 +388,11 @@ impl State {
                 return Err(Refused::overtaken(&named.name));
             }
         }
+        let instant = (time, parts.len().saturating_sub(1) as u32);
         for (part, n) in parts.iter().zip(0..) {
             let volume = self.volume_mut(&part.volume.name)?;
             match purpose {
-                Purpose::Take { name, keep } => volume.retain(part.version, name, time, *keep),
+                Purpose::Take { name, keep } => volume.retain(part.version, name, instant, *keep),
                 Purpose::Restore { name, keeps_present } => {
                     let from = volume
                         .past
@@ -394,7 +404,7 @@ impl State {
                         volume.retain(
                             part.version,
                             BEFORE_RESTORE,
-                            time,
+                            instant,
                             Keep::Until(time.saturating_add(BEFORE_RESTORE_SECONDS)),
                         );
                     }
@@ -434,7 +444,9 @@ impl State {
         self.create_volume(&Command::CreateVolume {
             name: name.to_owned(),
             size: retained.size,
-            mirror: base.mirror,
+            mirror: until
+                .and(chunks.first())
+                .map_or(base.mirror, |disks| disks.len() as u32),
             stripe_unit: base.stripe_unit,
             stripe_width: base.stripe_width,
             read_only: until.is_some(),

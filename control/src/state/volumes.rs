@@ -132,6 +132,10 @@ impl State {
         check_size(size)?;
         self.check_not_kept(name)?;
         let volume = self.volume(name)?;
+        self.changeable(&super::Named {
+            name: name.to_owned(),
+            id: volume.id,
+        })?;
         if size < volume.size {
             return Err(Refused::Shrink {
                 from: volume.size,
@@ -166,7 +170,7 @@ impl State {
         Ok(Applied::Done)
     }
 
-    pub(super) fn check_no_vm(&self, name: &str) -> Result<(), Refused> {
+    pub(crate) fn check_no_vm(&self, name: &str) -> Result<(), Refused> {
         match self.vm_using(name) {
             Some(vm) => Err(Refused::VolumeInUse {
                 volume: name.to_owned(),
