@@ -2,8 +2,10 @@
 
 use super::tests_disk::*;
 use super::*;
+use crate::history::History;
 use crate::ids::*;
-use crate::replica::{Cover, ExtentDigest};
+use crate::planted::Bug;
+use crate::replica::{Cover, ExtentDigest, Status, View};
 
 const EPOCH: Version = Version(10);
 
@@ -68,10 +70,60 @@ fn a_discard_and_a_write_of_another_block_give_the_same_record_in_either_order()
 fn a_bad_first_write_is_not_taken_for_torn_once_it_is_stable() {
     let mut rig = rig();
     write_above(&mut rig, 1, 12);
-    let is_it = |block: &[u8]| version_of(block, 0, 0, 1) == Ok(12);
-    let at = rig.disk.live.chunks(BLOCK).position(is_it).unwrap();
+    let mut written = [0; BLOCK];
+    stamp(&mut written, 0, 0, 1, 12);
+    let at = rig
+        .disk
+        .live
+        .chunks(BLOCK)
+        .position(|block| block == written)
+        .unwrap();
     rig.disk.live[at * BLOCK + 100] ^= 1;
     let marks = |digest: ExtentDigest| (digest.first, digest.bad, digest.unreadable);
     assert_eq!(marks(digest(&mut rig, 11)), (2, 2, 0));
     assert_eq!(marks(digest(&mut rig, 12)), (2, 2, 2));
+}
+
+/// Checks that `holds` is true, and false with the bug planted.
+fn holds_without(bug: Bug, holds: impl Fn() -> bool) {
+    assert!(holds());
+    #[cfg(feature = "planted")]
+    {
+        crate::planted::set(Some(bug));
+        assert!(!holds(), "{bug:?} is not found");
+        crate::planted::set(None);
+    }
+    let _ = bug;
+}
+
+#[test]
+fn a_write_after_a_withdrawn_cut_goes_to_the_record_that_an_earlier_write_is_making() {
+    holds_without(Bug::EpochsOverlap, || {
+        let mut rig = rig();
+        let mut first = rig.stamped(0, span(chunk(0, 1), 0, 0, 1), 12);
+        if let Request::Write { epoch, .. } = &mut first {
+            *epoch = EPOCH;
+        }
+        let second = rig.stamped(1, span(chunk(0, 1), 0, 1, 1), 13);
+        rig.submit(header(1, 0), first);
+        rig.submit(header(1, 0), second);
+        rig.drain();
+        digest(&mut rig, 0).image.valid == 3
+    });
+}
+
+#[test]
+fn a_clone_cannot_read_a_region_in_doubt() {
+    holds_without(Bug::BaseReadInDoubt, || {
+        let mut rig = rig();
+        assert_eq!(rig.ask(header(1, 0), Request::Flush), Reply::Done);
+        let (mut rig, _) = Rig::open(rig.crash(&mut Rng(1)), 2);
+        let read = Request::Read {
+            span: span(chunk(0, 1), 0, 0, 1),
+            raw: false,
+            view: View::Base(History::default().epochs(EPOCH)),
+            data: rig.memory.payload(0),
+        };
+        rig.ask(header(0, 0), read) == Reply::Refused(Status::NoChunk)
+    });
 }

@@ -21,6 +21,7 @@ mod restored;
 mod service;
 mod setup;
 mod small;
+mod snapshots;
 #[cfg(feature = "spdk")]
 mod spdk;
 #[path = "../../src/bench/stamp.rs"]

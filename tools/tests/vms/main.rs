@@ -8,6 +8,7 @@ mod files;
 mod hosting;
 mod operator;
 mod remote;
+mod snapshots;
 mod viewer;
 
 use common::{Cluster, can_run, vm, volume, wait};

@@ -1,0 +1,130 @@
+//! Snapshots, restores and clones of VMs in a cluster.
+
+use unibody_tests::guest::boot_disk;
+use unibody_vmm_adapter::VmmKind;
+
+use super::common::{Cluster, can_run, vm, volume};
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+/// Fills or verifies the first 4 MiB of a volume, on a node.
+fn stamps(cluster: &Cluster, node: usize, name: &str, mode: &str, seed: &str) {
+    let socket = cluster.run(node, &["volume", "attach", name, "--on", &format!("n{node}")]);
+    cluster.run(
+        node,
+        &[
+            "bench",
+            socket.trim(),
+            "--bs",
+            "64K",
+            "--size",
+            "4M",
+            mode,
+            "--seed",
+            seed,
+        ],
+    );
+    cluster.wait(node, "the volume is unused", |status| {
+        volume(status, name)["counters"]["connected"] == 0
+    });
+}
+
+#[test]
+fn all_disks_of_a_vm_are_restored_and_cloned_together_and_clones_survive_a_node() {
+    let mut cluster = Cluster::start(3, "256M");
+    cluster.run(
+        1,
+        &words("vm create web --disk 8M --memory 64M --uefi --no-start"),
+    );
+    cluster.run(1, &words("volume resize web.uefi --size 4M"));
+    // The volumes of a stopped VM may be on different nodes.
+    let both = |cluster: &Cluster, vm: &str, mode, seed| {
+        stamps(cluster, 1, vm, mode, seed);
+        stamps(cluster, 2, &format!("{vm}.uefi"), mode, seed);
+    };
+    both(&cluster, "web", "--fill", "1");
+    cluster.run(3, &words("snapshot take web first"));
+    let list = cluster.json(2, &words("snapshot list web"));
+    assert_eq!(
+        list["snapshots"][0]["volumes"],
+        serde_json::json!(["web", "web.uefi"])
+    );
+    assert_eq!(list["snapshots"][0]["added"], 8 << 20);
+    both(&cluster, "web", "--fill", "2");
+    cluster.run(3, &words("vm clone web w{1..2}"));
+    assert!(
+        cluster
+            .fails(3, &words("vm clone web w{2..3}"))
+            .contains("w2 already")
+    );
+    cluster.run(3, &words("snapshot restore web first"));
+    both(&cluster, "web", "--verify-only", "1");
+    cluster.run(3, &words("snapshot delete --volume web.uefi first"));
+    assert!(
+        cluster
+            .fails(3, &words("snapshot restore web first"))
+            .contains("not of one instant")
+    );
+    both(&cluster, "w2", "--fill", "3");
+    let status = cluster.status(1);
+    assert_ne!(vm(&status, "w1")["nics"], vm(&status, "w2")["nics"]);
+
+    assert!(
+        cluster
+            .fails(1, &words("vm delete web --volumes"))
+            .contains("--snapshots")
+    );
+    cluster.run(1, &words("vm delete web --volumes --snapshots"));
+    cluster.wait(1, "the kept volumes are swept", |status| {
+        let mut volumes = status["volumes"].as_array().unwrap().iter();
+        volumes.all(|volume| volume["past"]["freeing"] != true && volume["state"] == "healthy")
+    });
+    cluster.kill(3);
+    cluster.wait(1, "no volume is left on the node", |status| {
+        status["volumes"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|volume| volume["owner"] == "n1" || volume["owner"] == "n2")
+    });
+    both(&cluster, "w1", "--verify-only", "2");
+    both(&cluster, "w2", "--verify-only", "3");
+}
+
+#[test]
+fn vms_boot_from_an_image_and_from_a_clone_of_a_running_vm() {
+    if !can_run(
+        "vms_boot_from_an_image_and_from_a_clone_of_a_running_vm",
+        VmmKind::Qemu,
+    ) {
+        return;
+    }
+    let cluster = Cluster::start(2, "256M");
+    let (image, key) = (cluster.str("disk.raw"), cluster.str("id.pub"));
+    std::fs::write(&image, boot_disk::sectors().repeat(64)).unwrap();
+    std::fs::write(&key, "ssh-ed25519 AAAA somebody\n").unwrap();
+    cluster.run(1, &["image", "create", "base", "--from", &image]);
+    let create = format!(
+        "vm create web --image base --disk 8M --memory 64M --vmm qemu --network none --ssh-key {key}"
+    );
+    cluster.run(2, &words(&create));
+    cluster.console_shows(1, "web", "both sectors");
+    assert_eq!(cluster.json(1, &words("image list"))[0]["past"]["clones"], 1);
+    cluster.run(1, &words("snapshot take web running"));
+    assert!(
+        cluster
+            .fails(1, &words("snapshot restore web running"))
+            .contains("vm stop web")
+    );
+    cluster.run(1, &words("image delete base"));
+    cluster.run(1, &words("vm clone web copy --start"));
+    cluster.wait(1, "the clone runs", |status| {
+        vm(status, "copy")["state"] == "running"
+    });
+    cluster.console_shows(1, "copy", "both sectors");
+    for name in ["web", "copy"] {
+        cluster.run(1, &["vm", "kill", name]);
+    }
+}
