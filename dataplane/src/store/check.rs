@@ -98,9 +98,7 @@ fn walk(
     report.uuid = Some(DiskUuid(loaded.layout.superblock.uuid));
     report.closed = loaded.header.clean;
     report.journal_blocks = loaded.replayed;
-    if !copy_is_intact(io, &loaded.layout)? {
-        findings.push(Finding::Superblock { copy: true });
-    }
+    copy_is_intact(io, &loaded.layout, findings)?;
     let mut places = BTreeMap::new();
     for (i, entry) in loaded.chunks.iter().enumerate() {
         if entry.state != ChunkState::Free && places.insert(entry.chunk, i).is_some() {

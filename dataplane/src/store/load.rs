@@ -134,7 +134,9 @@ pub(super) fn superblock(io: &mut dyn BlockIo, findings: &mut Findings) -> Resul
             }
             match Superblock::decode(&last) {
                 Ok(superblock) => {
-                    findings.push(Finding::Superblock { copy: false });
+                    if !is_half_raised(&first, superblock) {
+                        findings.push(Finding::Superblock { copy: false });
+                    }
                     (superblock, true)
                 }
                 Err(SuperError::Newer(version)) => return Err(LoadError::Newer(version)),
@@ -151,19 +153,32 @@ pub(super) fn superblock(io: &mut dyn BlockIo, findings: &mut Findings) -> Resul
     Ok((layout, lost))
 }
 
-/// Whether the copy at the end of the disk matches the superblock.
-pub(super) fn copy_is_intact(io: &mut dyn BlockIo, layout: &Layout) -> Result<bool, IoError> {
+/// Whether the copy at the end of the disk matches the superblock. Damage is added to the findings.
+pub(super) fn copy_is_intact(
+    io: &mut dyn BlockIo,
+    layout: &Layout,
+    findings: &mut Findings,
+) -> Result<bool, IoError> {
     let mut copy = vec![0; BLOCK];
     match io.read(layout.copy, &mut copy) {
-        Ok(()) => {
-            // The copy is the first to get a new format.
-            let (superblock, format) = (layout.superblock, super::codec::FORMAT_EPOCHS);
-            let ahead = Superblock { format, ..superblock };
-            Ok(Superblock::decode(&copy).is_ok_and(|copy| copy == superblock || copy == ahead))
-        }
-        Err(IoError::Media) => Ok(false),
-        Err(e) => Err(e),
+        Ok(()) => {}
+        Err(IoError::Media) => copy.fill(0),
+        Err(e) => return Err(e),
     }
+    if !is_half_raised(&copy, layout.superblock) {
+        findings.push(Finding::Superblock { copy: true });
+    }
+    Ok(copy == layout.superblock.encode())
+}
+
+/// Whether each sector is that of the superblock in one of the two formats, as a crash leaves it while the format is raised.
+fn is_half_raised(block: &[u8], superblock: Superblock) -> bool {
+    use super::codec::{FORMAT_EPOCHS, FORMAT_VERSION};
+    let both = [FORMAT_VERSION, FORMAT_EPOCHS].map(|format| Superblock { format, ..superblock }.encode());
+    (0..BLOCK).step_by(512).all(|at| {
+        both.iter()
+            .any(|whole| whole[at..at + 512] == block[at..at + 512])
+    })
 }
 
 type TableEntries = (Vec<VolumeEntry>, Vec<ChunkEntry>);

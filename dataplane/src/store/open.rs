@@ -242,10 +242,7 @@ impl Store {
         io.flush()?;
         scanned.write_changed_pages(io, &loaded)?;
         read_back(io, &loaded)?;
-        let copy_lost = !copy_is_intact(io, &loaded.layout)?;
-        if copy_lost {
-            findings.push(Finding::Superblock { copy: true });
-        }
+        let copy_lost = !copy_is_intact(io, &loaded.layout, &mut findings)?;
         let mut report = OpenReport {
             clean: loaded.header.clean,
             previous_boot: BootId(loaded.header.boot),
