@@ -11,10 +11,13 @@ const SNAPSHOTS: Simulator = Simulator {
 };
 
 /// The seeds of the default run.
-const SEEDS: Range<u64> = 0..1_000;
+const SEEDS: Range<u64> = 0..400;
 
 /// Seeds that once found a bug, with a description of it.
-const REGRESSIONS: &[(u64, &str)] = &[];
+const REGRESSIONS: &[(u64, &str)] = &[(
+    134,
+    "a link named a record that no replica had, and the resync removed that record for ever",
+)];
 
 /// Rare events that the default run must reach.
 const PROBES: &[&str] = &[

@@ -352,7 +352,7 @@ impl Cluster {
         };
         let node = owner.node;
         match effect {
-            mirror::Effect::Cut(_) => unreachable!("no volume is cut"),
+            mirror::Effect::Cut(version) => self.propose_cut(id, version),
             mirror::Effect::Send {
                 disk,
                 id: request,

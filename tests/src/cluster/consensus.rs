@@ -40,6 +40,8 @@ pub(super) enum Purpose {
     Owner(u64),
     /// An owner needs the next generation.
     Renewal(u64),
+    /// An owner has cut the volume.
+    Cut(u64, unibody_dataplane::ids::Version),
     /// A node wants to be the owner.
     Attach,
     /// A disk was opened.
@@ -304,7 +306,8 @@ impl Cluster {
                 _ => Ok(()),
             },
             Purpose::Attach => self.attached(proposal.node, answer),
-            Purpose::Boot(_) | Purpose::Nothing => Ok(()),
+            Purpose::Cut(owner, version) if answer.is_err() => self.cut_refused(owner, version),
+            Purpose::Boot(_) | Purpose::Cut(..) | Purpose::Nothing => Ok(()),
         }
     }
 

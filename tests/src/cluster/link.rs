@@ -104,41 +104,13 @@ fn request_data(request: &Request) -> (Option<Payload>, usize, u16) {
     }
 }
 
-fn with_memory(request: Request, memory: Payload) -> Request {
-    match request {
-        Request::Write {
-            span, version, crcs, ..
-        } => Request::Write {
-            span,
-            version,
-            crcs,
-            data: memory,
-            epoch: Default::default(),
-        },
-        Request::Read { span, raw, .. } => Request::Read {
-            span,
-            raw,
-            data: memory,
-            view: unibody_dataplane::replica::View::All,
-        },
-        Request::Install {
-            chunk,
-            extent,
-            image,
-            write,
-            ..
-        } => Request::Install {
-            chunk,
-            extent,
-            image,
-            write,
-            data: memory,
-            bad: 0,
-            epoch: Default::default(),
-            ordered: false,
-        },
-        other => other,
+fn with_memory(mut request: Request, memory: Payload) -> Request {
+    if let Request::Write { data, .. } | Request::Read { data, .. } | Request::Install { data, .. } =
+        &mut request
+    {
+        *data = memory;
     }
+    request
 }
 
 impl Cluster {

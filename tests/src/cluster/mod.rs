@@ -10,7 +10,7 @@
 //! * `consensus`: the log, its leader, and leases. `agent`: how a node follows the committed state, and the owner's mirror.
 //!   `renew`: the next generation of the same owner.
 //! * `work`: guests. `faults`: failures and returns. `older`: disks that are replaced by older copies. `operator`: changes by an
-//!   operator. `oracle`: the checks at the end.
+//!   operator. `snapshots`: cuts and their checks. `oracle`: the checks at the end.
 //!
 //! The agent, the link and the consensus are small models that follow the rules of the real ones.
 //!
@@ -26,9 +26,14 @@ mod operator;
 mod oracle;
 pub mod profile;
 mod renew;
+mod snapshots;
 mod stores;
 mod work;
 mod world;
+
+use std::collections::BTreeMap;
+
+use unibody_control::state::{Command, FORMAT};
 
 pub use crate::sim::{Run, guarded};
 pub use profile::Profile;
@@ -36,10 +41,13 @@ use world::Cluster;
 
 /// Runs a profile. If `trace` is true, prints the profile and every event.
 pub fn run(profile: Profile, trace: bool) -> Run {
-    if trace {
-        println!("{profile:?}");
+    finish(Cluster::new(profile, trace))
+}
+
+fn finish(mut cluster: Cluster) -> Run {
+    if cluster.trace {
+        println!("{:?}", cluster.profile);
     }
-    let mut cluster = Cluster::new(profile, trace);
     let verdict = cluster.run();
     Run {
         verdict,
@@ -51,4 +59,14 @@ pub fn run(profile: Profile, trace: bool) -> Run {
 /// Runs a seed. A panic in the code under test counts as a violation.
 pub fn run_seed(seed: u64, trace: bool) -> Run {
     guarded(move || run(Profile::draw(seed), trace))
+}
+
+/// Runs a seed in which owners take snapshots.
+pub fn run_with_snapshots(seed: u64, trace: bool) -> Run {
+    guarded(move || {
+        let mut cluster = Cluster::new(snapshots::profile(seed), trace);
+        cluster.commit_now(Command::UseFormat { format: FORMAT });
+        cluster.cuts_made = Some(BTreeMap::new());
+        finish(cluster)
+    })
 }

@@ -58,6 +58,7 @@ impl Cluster {
         self.read_everything()?;
         self.wait_for_scrub()?;
         self.compare()?;
+        self.check_snapshots()?;
         self.close_and_check()
     }
 
@@ -179,7 +180,7 @@ impl Cluster {
 
     /// Asks a store directly. A store that has not learned the owner's new generation yet refuses the request, so this
     /// repeats it.
-    fn ask_directly(&mut self, drive: usize, request: Request) -> Result<Reply, String> {
+    pub(super) fn ask_directly(&mut self, drive: usize, request: Request) -> Result<Reply, String> {
         let until = self.now + 60_000_000;
         loop {
             let reply = self.answer_of(drive, request)?;

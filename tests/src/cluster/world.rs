@@ -259,6 +259,7 @@ pub(super) struct Cluster {
     pub(super) buried: Vec<Op>,
     pub(super) old_mirrors: Vec<Mirror>,
     pub(super) checker: Checker,
+    pub(super) cuts_made: super::snapshots::Cuts,
     /// Whether faults happen.
     pub(super) faulty: bool,
     /// A node was destroyed, and its disks have not been declared lost yet. Until then no other fault may happen.
@@ -301,6 +302,7 @@ impl Cluster {
             buried: Vec::new(),
             old_mirrors: Vec::new(),
             checker: Checker::default(),
+            cuts_made: None,
             faulty: true,
             loss_pending: false,
             victim: None,
@@ -606,6 +608,7 @@ impl Cluster {
         }
         self.check_links(node)?;
         self.keep(node)?;
+        self.operate_snapshots(node)?;
         self.reconcile(node)
     }
 }
