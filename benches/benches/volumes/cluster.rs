@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::guest::Guest;
-use crate::node::{Bench, SIZE, TIMEOUT, measure_idle, row, seconds};
+use crate::node::{Bench, Node, SIZE, TIMEOUT, measure_idle, row, seconds};
 
 /// Number of requests in flight while the volumes are created.
 const CREATORS: usize = 48;
 
-/// Kills the leader if `kill_leader` is set, otherwise a follower.
-pub(crate) fn measure(bench: &Bench, kill_leader: bool) {
+/// Starts three nodes. Returns their directories, their processes, and the address of the first.
+pub(crate) fn start(bench: &Bench) -> ([String; 3], Vec<Node>, String) {
     let homes = [1, 2, 3].map(|n| bench.place(&format!("n{n}")));
     let mut nodes = Vec::new();
     let mut address = String::new();
@@ -49,6 +49,12 @@ pub(crate) fn measure(bench: &Bench, kill_leader: bool) {
             address = listen;
         }
     }
+    (homes, nodes, address)
+}
+
+/// Kills the leader if `kill_leader` is set, otherwise a follower.
+pub(crate) fn measure(bench: &Bench, kill_leader: bool) {
+    let (homes, mut nodes, address) = start(bench);
     let token = bench.run(&["node", "token", "--api", "--dir", &homes[0]]);
     let connect =
         || BufReader::new(TcpStream::connect(&address).expect("the node should accept connections"));

@@ -3,15 +3,20 @@
 //! * `--only restart`: the first write to a large volume after a restart
 //! * `--only alone`: many volumes on a node by itself
 //! * `--only follower`, `--only leader`: many volumes in a cluster of three that loses this node
+//! * `--only snapshots`: the time of a snapshot; `--only overwrite`: writes after one, beside qcow2; `--only sweep`: latency
+//!   while one is deleted; `--only backup`: backups, beside restic
+//! * `--only clones`: 100 and 1,000 clones of a VM in a cluster of three
 //!
 //! `--volumes N` sets their number (default 10,000). `--quick` takes small sizes, to show that the benchmark works. The
 //! environment variable `UNIBODY` can name another program than the release build.
 
 mod alone;
+mod clones;
 mod cluster;
 mod guest;
 mod node;
 mod restart;
+mod snapshots;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -41,6 +46,11 @@ fn main() {
         ("alone", alone::measure),
         ("follower", |bench| cluster::measure(bench, false)),
         ("leader", |bench| cluster::measure(bench, true)),
+        ("snapshots", snapshots::take),
+        ("overwrite", snapshots::overwrite),
+        ("sweep", snapshots::sweep),
+        ("backup", snapshots::backup),
+        ("clones", clones::measure),
     ] {
         if only.is_empty() || only == name {
             let dir = tempfile::tempdir().expect("a temporary directory should be created");

@@ -14,7 +14,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(900);
 const IDLE: Duration = Duration::from_secs(10);
 
 /// A node's process. It is killed when this is dropped, even if the measurement fails.
-pub(crate) struct Node(Child);
+pub(crate) struct Node(pub(crate) Child);
 
 impl Node {
     /// Stops the node with SIGTERM and waits for its end.
@@ -76,6 +76,24 @@ pub(crate) fn seconds(begun: Instant) -> f64 {
 
 pub(crate) fn row(what: &str, seconds: f64) {
     println!("| {what} | {seconds:.3} s |");
+}
+
+/// Prints the median and the range of several runs.
+pub(crate) fn spread(what: &str, mut values: Vec<f64>) {
+    values.sort_by(f64::total_cmp);
+    let (median, least, most) = (values[values.len() / 2], values[0], values[values.len() - 1]);
+    println!("| {what} | {median:.2} [{least:.2} - {most:.2}] |");
+}
+
+/// Runs another program to its end.
+pub(crate) fn run_other(program: &str, args: &[&str]) {
+    let output = Command::new(program).args(args).output();
+    let output = output.unwrap_or_else(|error| panic!("{program} does not start: {error}"));
+    assert!(
+        output.status.success(),
+        "{program} {args:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 /// Prints what each node costs while its volumes are idle.

@@ -1,0 +1,45 @@
+//! Many clones of a VM in a cluster of three: the time to make them, and their memory and state.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use crate::cluster;
+use crate::node::{Bench, measure_idle, row, seconds};
+
+pub(crate) fn measure(bench: &Bench) {
+    let (homes, nodes, _) = cluster::start(bench);
+    let run = |line: &str| {
+        let words: Vec<_> = line.split(' ').chain(["--node-dir", &homes[0]]).collect();
+        bench.run(&words)
+    };
+    // The nodes report their disks and their format soon after they have joined.
+    std::thread::sleep(Duration::from_secs(5));
+    run("vm create golden --disk 10G --memory 64M --no-start");
+    let mut made = 0;
+    for count in if bench.quick { &[10][..] } else { &[0, 100, 1000] } {
+        if *count > made {
+            let begun = Instant::now();
+            run(&format!("vm clone golden w{{{}..{count}}}", made + 1));
+            row(
+                &format!("{} clones of a VM of 10 GiB", count - made),
+                seconds(begun),
+            );
+        }
+        made = *count;
+        println!(
+            "| the files of a node with {made} clones | {} KiB |",
+            bytes_in(Path::new(&homes[0])) >> 10
+        );
+        if !bench.quick {
+            std::thread::sleep(Duration::from_secs(20));
+            measure_idle(&nodes);
+        }
+    }
+}
+
+fn bytes_in(path: &Path) -> u64 {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|entry| bytes_in(&entry.path())).sum(),
+        Err(_) => path.metadata().map_or(0, |file| file.len()),
+    }
+}

@@ -1,0 +1,281 @@
+//! Snapshots on a node by itself: the time to take one, and what they cost writes, a guest's latency, and backups.
+
+use std::fs;
+use std::io::Read;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use unibody_dataplane::ids::BLOCK;
+
+use crate::guest::Guest;
+use crate::node::{Bench, Node, TIMEOUT, run_other, seconds, spread};
+
+/// A node by itself, with a volume `v`.
+struct Alone<'a> {
+    bench: &'a Bench,
+    socket: String,
+    _node: Node,
+}
+
+impl<'a> Alone<'a> {
+    /// Starts a node with as many new disks as the volume has copies.
+    fn start(bench: &'a Bench, disks: &[&str], size: u64) -> Self {
+        fs::remove_dir_all(&bench.dir)
+            .and_then(|()| fs::create_dir(&bench.dir))
+            .expect("the directory should be emptied");
+        let mut serve = vec!["serve".to_owned(), "--state".into(), bench.place("state")];
+        for (n, size) in disks.iter().enumerate() {
+            let disk = bench.place(&format!("d{n}"));
+            bench.run(&["disk", "format", &disk, "--size", size]);
+            serve.extend(["--disk".into(), disk]);
+        }
+        let serve: Vec<_> = serve.iter().map(String::as_str).collect();
+        let alone = Alone {
+            bench,
+            socket: bench.place("v.sock"),
+            _node: bench.start(&serve),
+        };
+        alone.run(&format!(
+            "volume create v --size {size} --mirror {} --socket {}",
+            disks.len(),
+            alone.socket
+        ));
+        alone
+    }
+
+    fn run(&self, line: &str) -> String {
+        let control = self.bench.place("state/control.sock");
+        let words: Vec<_> = line.split(' ').chain(["--control", &control]).collect();
+        self.bench.run(&words)
+    }
+
+    fn is_freeing(&self) -> bool {
+        json(&self.run("status --json"))["volumes"][0]["past"]["freeing"] == true
+    }
+
+    fn wait_until_freed(&self) {
+        let begun = Instant::now();
+        while self.is_freeing() {
+            assert!(begun.elapsed() < TIMEOUT, "the space is not freed");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+}
+
+fn json(text: &str) -> Value {
+    serde_json::from_str(text).expect("the answer should be JSON")
+}
+
+fn timed<T>(work: impl FnOnce() -> T) -> f64 {
+    let begun = Instant::now();
+    work();
+    seconds(begun)
+}
+
+/// The number of runs, and the bytes that are written.
+fn amount(bench: &Bench) -> (usize, u64) {
+    if bench.quick { (1, 16 << 20) } else { (5, 1 << 30) }
+}
+
+/// `count` offsets of blocks below `size`, at random.
+fn scattered(size: u64, first: u64, count: u64) -> impl Iterator<Item = u64> {
+    let mix = move |n: u64| {
+        let n = n.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        (n ^ n >> 29).wrapping_mul(0xbf58_476d_1ce4_e5b9) >> 20
+    };
+    (first..first + count).map(move |n| mix(n) % (size / BLOCK as u64) * BLOCK as u64)
+}
+
+pub(crate) fn take(bench: &Bench) {
+    let sizes: &[u64] = if bench.quick { &[1] } else { &[1, 100, 10 << 10] };
+    for gib in sizes {
+        let alone = Alone::start(bench, &[if *gib > 100 { "3T" } else { "100G" }; 2], gib << 30);
+        let mut guest = Guest::connect(&alone.socket);
+        let mut times = Vec::new();
+        for n in 0..if bench.quick { 7 } else { 250 } {
+            guest.write(scattered(gib << 30, n * 16, 16));
+            times.push(1000.0 * timed(|| alone.run(&format!("snapshot take v s{n}"))));
+            if [7, 100, 250].contains(&times.len()) {
+                spread(
+                    &format!("{gib} GiB, snapshots {} to {}, ms", n - 5, n + 1),
+                    times[times.len() - 7..].to_vec(),
+                );
+            }
+        }
+    }
+}
+
+/// Writes random blocks, four for each extent, and then as many again. Returns thousands of IOPS for both rounds.
+fn write_twice(guest: &mut Guest, size: u64) -> [f64; 2] {
+    let count = size >> 14;
+    [0, count].map(|first| count as f64 / 1000.0 / timed(|| guest.write(scattered(size, first, count))))
+}
+
+fn serve_qcow2(image: &str, socket: &str) -> Node {
+    fs::remove_file(socket).ok();
+    let file = format!("driver=file,filename={image},aio=io_uring,cache.direct=on,node-name=f");
+    let export = format!(
+        "type=vhost-user-blk,id=e,node-name=n,writable=on,iothread=t,addr.type=unix,addr.path={socket}"
+    );
+    let mut command = Command::new("qemu-storage-daemon");
+    command.args([
+        "--object",
+        "iothread,id=t",
+        "--blockdev",
+        &file,
+        "--blockdev",
+        "driver=qcow2,file=f,node-name=n",
+        "--export",
+        &export,
+    ]);
+    let (node, begun) = (
+        Node(command.spawn().expect("qemu-storage-daemon should be installed")),
+        Instant::now(),
+    );
+    while !Path::new(socket).exists() {
+        assert!(
+            begun.elapsed() < Duration::from_secs(30),
+            "qemu-storage-daemon does not start"
+        );
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    node
+}
+
+pub(crate) fn overwrite(bench: &Bench) {
+    let (runs, size) = amount(bench);
+    let mut all = Vec::new();
+    for _ in 0..runs {
+        let alone = Alone::start(bench, &["8G"], size);
+        let mut guest = Guest::connect(&alone.socket);
+        guest.fill(size);
+        let plain = write_twice(&mut guest, size)[1];
+        alone.run("snapshot take v s");
+        let [first, second] = write_twice(&mut guest, size);
+        drop((guest, alone));
+
+        let (image, socket) = (bench.place("v.qcow2"), bench.place("q.sock"));
+        run_other("qemu-img", &["create", "-f", "qcow2", &image, &size.to_string()]);
+        let mut server = serve_qcow2(&image, &socket);
+        let mut guest = Guest::connect(&socket);
+        guest.fill(size);
+        let their_plain = write_twice(&mut guest, size)[1];
+        drop(guest);
+        server.stop();
+        run_other("qemu-img", &["snapshot", "-c", "s", &image]);
+        let _server = serve_qcow2(&image, &socket);
+        let [their_first, their_second] = write_twice(&mut Guest::connect(&socket), size);
+        all.push([(plain, their_plain), (first, their_first), (second, their_second)]);
+    }
+    for (n, what) in ["no snapshot", "first round after one", "second round"]
+        .into_iter()
+        .enumerate()
+    {
+        spread(
+            &format!("{what}: Unibody, thousand IOPS"),
+            all.iter().map(|run| run[n].0).collect(),
+        );
+        spread("qcow2", all.iter().map(|run| run[n].1).collect());
+        spread("ratio", all.iter().map(|run| run[n].0 / run[n].1).collect());
+    }
+}
+
+pub(crate) fn sweep(bench: &Bench) {
+    let (runs, size) = amount(bench);
+    let alone = Alone::start(bench, &["8G"; 2], size);
+    Guest::connect(&alone.socket).fill(size);
+    let p99 = || {
+        let runtime = if bench.quick { "0.2" } else { "2" };
+        let load = [
+            "--rw",
+            "randread",
+            "--rate",
+            "5000",
+            "--runtime",
+            runtime,
+            "--ramp",
+            "0.1",
+            "--json",
+        ];
+        let report = json(&bench.run(&[&["bench", &alone.socket], &load[..]].concat()));
+        let nanoseconds = report["jobs"][0]["read"]["clat_ns"]["percentile"]["99.000000"].as_f64();
+        nanoseconds.expect("the report should have percentiles") / 1000.0
+    };
+    let (mut all, mut covered) = (Vec::new(), 0);
+    for _ in 0..runs {
+        alone.run("snapshot take v s");
+        write_twice(&mut Guest::connect(&alone.socket), size);
+        alone.run("snapshot take v flushed");
+        let quiet = p99();
+        let begun = Instant::now();
+        alone.run("snapshot delete v flushed s");
+        let busy = p99();
+        covered += usize::from(alone.is_freeing());
+        alone.wait_until_freed();
+        all.push([quiet, busy, busy / quiet, seconds(begun)]);
+    }
+    for (n, what) in [
+        "p99 of reads, µs",
+        "while a snapshot is deleted",
+        "ratio",
+        "the deletion, s",
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        spread(what, all.iter().map(|run| run[n]).collect());
+    }
+    println!("| runs in which the deletion outlasted the load | {covered} of {runs} |");
+}
+
+pub(crate) fn backup(bench: &Bench) {
+    let (runs, size) = amount(bench);
+    let mut all = Vec::new();
+    for _ in 0..runs {
+        let alone = Alone::start(bench, &["8G"], size);
+        let [raw, password, ours, theirs] =
+            ["v.raw", "password", "ours", "theirs"].map(|name| bench.place(name));
+        let fill = || {
+            std::io::copy(
+                &mut fs::File::open("/dev/urandom")?.take(size),
+                &mut fs::File::create(&raw)?,
+            )
+        };
+        fill()
+            .and_then(|_| fs::write(&password, "secret"))
+            .expect("the files should be written");
+        alone.run("volume delete v");
+        alone.run(&format!(
+            "volume create v --from {raw} --mirror 1 --socket {}",
+            alone.socket
+        ));
+        let restic = |args: &[&str]| {
+            run_other(
+                "restic",
+                &[&["-r", &theirs, "-p", &password, "--no-cache"], args].concat(),
+            )
+        };
+        restic(&["init"]);
+        let both = || {
+            let our = timed(|| alone.run(&format!("backup run v --to {ours} --password-file {password}")));
+            (our, timed(|| restic(&["backup", &raw])))
+        };
+        let first = both();
+        Guest::connect(&alone.socket).fill(size / 64);
+        alone.run(&format!("volume export v {raw} --force"));
+        all.push([first, both()]);
+    }
+    for (n, what) in ["first backup", "after a 64th has changed"]
+        .into_iter()
+        .enumerate()
+    {
+        spread(
+            &format!("{what}: Unibody, s"),
+            all.iter().map(|run| run[n].0).collect(),
+        );
+        spread("restic", all.iter().map(|run| run[n].1).collect());
+        spread("ratio", all.iter().map(|run| run[n].1 / run[n].0).collect());
+    }
+}
