@@ -102,6 +102,11 @@ pub enum Request {
     },
     /// Do something with snapshots or clones.
     Snapshots(crate::snapshots::SnapshotRequest),
+    /// Do something with the repositories or schedules of backups.
+    Backups {
+        /// What to do.
+        request: crate::backups::BackupRequest,
+    },
     /// Add a disk. The answer is its [`DiskStatus`].
     DiskAdd {
         /// The disk, as for `--disk`.

@@ -6,6 +6,7 @@
 //! * `node`: the agent of a node by itself; `cluster`: the agent of a node in a cluster, and the leader
 //! * `network`: the taps, bridges and fencing of a node's VMs
 //! * `snapshots`: the requests for snapshots and clones, and their schedules, for both agents
+//! * `backups`: the repositories and schedules of backups, for both agents
 //! * `disks`, `exports`, `status`, `error`: code that both agents share
 //! * `api`: the HTTP API of a cluster's node; `admin`: the protocol of the control socket of a node by itself
 //! * `address`, `text`: reading input that people write; `durable`, `envelope`: files
@@ -13,6 +14,7 @@
 pub mod address;
 pub mod admin;
 pub mod api;
+pub mod backups;
 pub mod cluster;
 pub mod counters;
 mod disks;

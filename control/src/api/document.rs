@@ -15,8 +15,8 @@ use utoipa::openapi::{ContentBuilder, Ref, RefOr, ResponseBuilder};
 use utoipa::{Number, OpenApi};
 
 use super::{
-    disks, drills, events, metrics, networks, nodes, relay, settings, snapshots, status, types, usage,
-    vm_process, vms, volumes, watch,
+    backups, disks, drills, events, metrics, networks, nodes, relay, settings, snapshots, status, types,
+    usage, vm_process, vms, volumes, watch,
 };
 use crate::cluster::vm_host::SECONDS_MAX;
 use crate::state::{MIRROR_MAX, MTUS, NAME_BYTES_MAX, VLANS, VM_TIMEOUTS, VOLUME_BYTES_MAX};
@@ -37,6 +37,7 @@ use crate::state::{MIRROR_MAX, MTUS, NAME_BYTES_MAX, VLANS, VM_TIMEOUTS, VOLUME_
         relay::console, relay::vnc, relay::port, usage::usage,
         snapshots::list_snapshots, snapshots::take_snapshot, snapshots::delete_snapshot, snapshots::restore_snapshot,
         snapshots::set_schedule, snapshots::find_changes, snapshots::clone_volume, snapshots::make_image, snapshots::delete_with_snapshots,
+        backups::backup_settings, backups::connect_repository, backups::repository_secrets, backups::disconnect_repository, backups::schedule_backups,
         drills::begin_drill, drills::drill, drills::renew_drill, drills::end_drill, drills::drill_placement, drills::drill_probe,
     ),
     components(schemas(types::Problem, types::Changes, crate::snapshots::Kind)),

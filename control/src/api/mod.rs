@@ -11,7 +11,8 @@
 //!   and node numbers into messages for users
 //! * handlers: `status` and `watch` (the state and its changes), `volumes` (with `room`, the space for them), `disks`,
 //!   `vms` (which VMs are to run), `vm_process` (changes to running VMs), `usage`, `nodes`, `metrics` (with
-//!   `metric_names`), `networks`, `settings`, `events`, `drills` (with `drill_types`), `snapshots` (with `site`)
+//!   `metric_names`), `networks`, `settings`, `events`, `drills` (with `drill_types`), `snapshots` (with `site`),
+//!   `backups`
 //! * `placement`: what nodes lack for VMs; `pressure`: how much copying slows their guests down
 //! * `relay`: streams to VMs, with `console` and `publish` (published ports)
 //! * `tls`: certificates; `client`, `stream`: connections to a node
@@ -21,6 +22,7 @@
 //! The port speaks both TLS and plain HTTP.
 
 mod ask;
+mod backups;
 mod client;
 mod connections;
 mod console;
@@ -131,6 +133,8 @@ pub fn fuzz_body(bytes: &[u8]) {
     body::<crate::snapshots::NewClones>(bytes);
     body::<crate::snapshots::Restore>(bytes);
     body::<crate::state::Schedule>(bytes);
+    body::<crate::state::BackupRepository>(bytes);
+    body::<crate::backups::NewBackupSchedule>(bytes);
     body::<LocalRequest>(bytes);
 }
 
@@ -160,6 +164,10 @@ pub fn serve(agent: &mut Agent, host: Arc<dyn VmHost>) {
         .spawn(placement::survey_for_leader(api.clone(), agent.reports()));
     agent.runtime().spawn(pressure::run(api.clone()));
     agent.runtime().spawn(site::do_chores(api.clone()));
+    agent.runtime().spawn(backups::run_schedules(
+        api.clone(),
+        agent.config().address.clone(),
+    ));
     agent.runtime().spawn(console::keep(api.clone()));
     let address = publish::address(&agent.config().listen);
     agent
@@ -264,6 +272,19 @@ fn router(api: Api) -> Router {
         .route(
             "/v1/schedules/{kind}/{name}",
             axum::routing::put(snapshots::set_schedule),
+        )
+        .route("/v1/backups", get(backups::backup_settings))
+        .route(
+            "/v1/backups/repositories",
+            axum::routing::put(backups::connect_repository),
+        )
+        .route(
+            "/v1/backups/repositories/{name}",
+            get(backups::repository_secrets).delete(backups::disconnect_repository),
+        )
+        .route(
+            "/v1/backups/schedules",
+            axum::routing::put(backups::schedule_backups),
         )
         .route("/v1/events", get(events::events))
         .route("/v1/openapi.json", get(document::openapi))

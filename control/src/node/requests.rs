@@ -32,7 +32,12 @@ impl Node {
             Request::VolumeServe(spec) => self.serve_existing(&spec).map(null),
             Request::VolumeResize { name, size } => self.resize(&name, size).map(|()| self.warning()),
             Request::VolumeDelete { name } => self.delete(&name).map(null),
-            Request::Snapshots(request) => return self.start_request(request, reply),
+            Request::Snapshots(request) => {
+                return self.start_request(move |site| crate::snapshots::perform(site, &request), reply);
+            }
+            Request::Backups { request } => {
+                return self.start_request(|site| crate::backups::perform(site, request), reply);
+            }
             Request::DiskAdd { spec } => {
                 let added = self.add(&spec).map(|index| (index, None));
                 return self.open_for(added, reply);

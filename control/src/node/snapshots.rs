@@ -2,9 +2,8 @@
 //! its steps to the agent's thread.
 
 use super::*;
-use crate::snapshots::{
-    self, CHORES_INTERVAL, Chores, Cutting, Failed, Site, SnapshotRequest, Survey, Surveyed,
-};
+use crate::backups::Runs;
+use crate::snapshots::{self, CHORES_INTERVAL, Chores, Cutting, Failed, Site, Survey, Surveyed};
 use crate::state::{Named, Purpose, SnapshotCommand, State};
 
 /// The node, as other threads see it.
@@ -93,10 +92,14 @@ impl Site for Remote {
 }
 
 impl Node {
-    pub(super) fn start_request(&self, request: SnapshotRequest, reply: mpsc::Sender<Response>) {
+    pub(super) fn start_request(
+        &self,
+        perform: impl FnOnce(&dyn Site) -> Result<serde_json::Value, Failed> + Send + 'static,
+        reply: mpsc::Sender<Response>,
+    ) {
         let (site, answer) = (Remote(self.sender.clone()), reply.clone());
         let work = move || {
-            let result = snapshots::perform(&site, &request);
+            let result = perform(&site);
             respond(
                 &answer,
                 result.map_err(|failed| NodeError::Wrong(failed.to_string())),
@@ -110,8 +113,17 @@ impl Node {
     /// Starts the thread for schedules and expiry. It ends with the node.
     pub(super) fn start_chores(&self) -> Result<(), NodeError> {
         let (site, mut chores) = (Remote(self.sender.clone()), Chores::default());
+        let control = self.options.control.iter();
+        let mut runs = Runs::new(control.map(|path| ("UNIBODY_CONTROL", path.into())).collect());
+        let look = |node: &mut Node| {
+            let state = node.control.state();
+            (Chores::are_possible(state), Arc::clone(&state.backups))
+        };
         let work = move || {
-            while let Ok(are_possible) = site.call(|node| Chores::are_possible(node.control.state())) {
+            while let Ok((are_possible, backups)) = site.call(look) {
+                if runs.have_work(&backups, true, snapshots::now()) {
+                    runs.step(&site, true, snapshots::now());
+                }
                 if are_possible {
                     chores.run(&site, snapshots::now());
                 }
@@ -137,7 +149,9 @@ impl Node {
     /// the next start.
     fn commit(&mut self, command: &Command) -> Result<Result<(), Refused>, NodeError> {
         let Command::Snapshots(change) = command else {
-            unreachable!("snapshots have commands of their own");
+            // The node has nothing to follow in a change of backups.
+            let answer = self.control.execute_all(std::slice::from_ref(command))?.pop();
+            return Ok(answer.map_or(Ok(()), |answer| answer.map(drop)));
         };
         if let Err(error) = self.check_commit(change) {
             return Ok(Err(Refused::Conflict(chain(&error))));

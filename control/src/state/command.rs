@@ -541,6 +541,8 @@ pub enum Command {
     Drill(super::DrillCommand),
     /// Changes snapshots or clones. Since format 12.
     Snapshots(super::SnapshotCommand),
+    /// Changes the repositories or schedules of backups. Since format 12.
+    Backups(super::BackupCommand),
     /// Several commands in one log entry. Each gets its own answer, and a refusal does not stop the others.
     Batch(Vec<Command>),
 }
@@ -549,7 +551,7 @@ impl Command {
     /// The oldest format that has this command. Programs that support only older formats cannot read it.
     pub fn format(&self) -> u32 {
         match self {
-            Command::Snapshots(_) => super::FORMAT_WITH_SNAPSHOTS,
+            Command::Snapshots(_) | Command::Backups(_) => super::FORMAT_WITH_SNAPSHOTS,
             Command::Propose { proposal, .. } if matches!(proposal.change, Change::Swept { .. }) => {
                 super::FORMAT_WITH_SNAPSHOTS
             }

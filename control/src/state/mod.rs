@@ -8,12 +8,14 @@
 //! * Each rule is listed in the module that enforces it: `volumes`, `owners`, `replicas`, `moves`, `nodes`, `disks`,
 //!   `vms`, `nics`, `networks`, `ha` (when a VM may be taken from its node), `events`, `drill`, `snapshots` (with `past`), `older` (a disk was
 //!   replaced by an older copy), `restored` and `later_volumes` (the state itself was restored from a backup).
+//! * `backups`: the repositories and schedules of backups.
 //! * `rows` and `shared` implement the tables, `counts` the sums over their rows, `changed` the lists of changed rows.
 //!
 //! Not used here: clocks, randomness, hash maps, I/O. The planner chooses disks, and the leader decides which nodes are
 //! dead; both arrive as commands.
 
 mod addresses;
+mod backups;
 mod changed;
 mod command;
 mod counts;
@@ -50,6 +52,9 @@ use serde::{Deserialize, Serialize};
 use unibody_dataplane::ids::VolumeId;
 
 pub use addresses::{Mac, Subnet};
+pub use backups::{
+    BACKUP_ERROR_BYTES_MAX, BackupCommand, BackupJob, BackupRepository, BackupRun, BackupSchedule, Backups,
+};
 pub use changed::Changed;
 pub use command::{BATCH_MAX, Command, DefineVm, Replaces, VmSpec};
 pub use counts::{Load, Placed, VmCounts, VolumeCounts};
@@ -125,6 +130,9 @@ pub struct State {
     /// The last drill.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drill: Option<Drill>,
+    /// The repositories and schedules of backups. It has secrets.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub backups: Arc<Backups>,
     /// The VM timeout in seconds, if an operator has set one.
     #[serde(default, skip_serializing_if = "is_default")]
     vm_timeout: Option<u32>,
@@ -147,6 +155,7 @@ impl Default for State {
             networks: Rows::default(),
             events: Rows::default(),
             drill: None,
+            backups: Arc::default(),
             vm_timeout: None,
             timeouts_version: 0,
         }
@@ -343,6 +352,7 @@ impl State {
             Command::RecordEvents(events) => self.record_events(events),
             Command::Drill(command) => self.apply_drill(command),
             Command::Snapshots(command) => self.apply_snapshots(command),
+            Command::Backups(command) => self.apply_backups(command),
             Command::Batch(commands) => self.batch(commands),
         }
     }
@@ -406,6 +416,7 @@ impl State {
         self.check_nodes()?;
         self.check_volumes()?;
         self.check_pasts()?;
+        self.check_backups()?;
         self.check_vms()?;
         self.check_networks()?;
         self.check_nics()?;

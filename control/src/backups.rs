@@ -1,0 +1,280 @@
+//! The part that nodes have in backups: they keep repositories and schedules, and start the runs that are due.
+//!
+//! A run is a process, `unibody backup scheduled`. It reads its schedule as one line from its standard input, and stops
+//! when that input ends. So it ends with the node's process, and with its leadership.
+
+use std::ffi::OsString;
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::process::{ChildStdin, Output, Stdio};
+use std::sync::OnceLock;
+use std::thread::JoinHandle;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use utoipa::ToSchema;
+
+use crate::snapshots::{Failed, Site};
+use crate::state::{
+    BACKUP_ERROR_BYTES_MAX, BackupCommand, BackupJob, BackupRepository, BackupRun, BackupSchedule, Backups,
+    Command, Schedule,
+};
+
+/// How long a schedule waits after a failure, seconds.
+const RETRY_SECONDS: u64 = 1800;
+/// A run that takes so long is reported, since all others wait for it. Seconds.
+const LONG_SECONDS: u64 = 24 * 3600;
+
+static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
+
+/// Names the `unibody` program. The nodes of a process that does not call this start no backups.
+pub fn set_program(path: PathBuf) {
+    PROGRAM.get_or_init(|| path);
+}
+
+/// A request about repositories and schedules. The control socket and the API have the same ones.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+pub enum BackupRequest {
+    /// Answer: a [`BackupSettings`].
+    Settings,
+    /// Answer: the [`BackupRepository`] at this location. No other answer has secrets.
+    Secrets(String),
+    /// Keep a repository and its secrets.
+    Connect(BackupRepository),
+    /// Drop the secrets and schedules of the repository at this location.
+    Disconnect(String),
+    /// Set a schedule.
+    Schedule(NewBackupSchedule),
+}
+
+/// A schedule to set.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewBackupSchedule {
+    /// What it backs up.
+    pub job: BackupJob,
+    /// How many backups it keeps. All zeros end the schedule.
+    pub keep: Schedule,
+}
+
+/// The repositories and schedules, without secrets.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BackupSettings {
+    /// The locations of the repositories.
+    pub repositories: Vec<String>,
+    /// The schedules.
+    pub schedules: Vec<BackupSchedule>,
+}
+
+/// Carries out a request, and returns its answer.
+pub(crate) fn perform(site: &dyn Site, request: BackupRequest) -> Result<Value, Failed> {
+    let backups = &site.state()?.backups;
+    let command = match request {
+        BackupRequest::Settings => {
+            let repositories = backups.repositories.iter();
+            return Ok(json!(BackupSettings {
+                repositories: repositories.map(|known| known.location.clone()).collect(),
+                schedules: backups.schedules.clone(),
+            }));
+        }
+        BackupRequest::Secrets(location) => return Ok(json!(backups.repository(&location)?)),
+        BackupRequest::Connect(repository) => BackupCommand::Connect(repository),
+        BackupRequest::Disconnect(location) => BackupCommand::Disconnect(location),
+        BackupRequest::Schedule(NewBackupSchedule { job, keep }) => BackupCommand::Schedule { job, keep },
+    };
+    site.commit(Command::Backups(command)).map(|()| Value::Null)
+}
+
+/// The schedule that has waited longest among those that are due.
+fn due(backups: &Backups, now: u64) -> Option<&BackupSchedule> {
+    let is_due = |schedule: &&BackupSchedule| {
+        let periods = schedule.keep.periods();
+        let shortest = periods.iter().find(|(_, count)| *count > 0);
+        match (&schedule.last, shortest) {
+            (Some(last), _) if last.error.is_some() => now.abs_diff(last.time) >= RETRY_SECONDS,
+            (Some(last), Some((period, _))) => period.number(last.time) != period.number(now),
+            _ => true,
+        }
+    };
+    let due = backups.schedules.iter().filter(is_due);
+    due.min_by_key(|schedule| schedule.last.as_ref().map(|last| last.time))
+}
+
+struct Running {
+    job: BackupJob,
+    began: u64,
+    is_reported: bool,
+    /// Closing it stops the process.
+    input: Option<ChildStdin>,
+    output: JoinHandle<io::Result<Output>>,
+}
+
+/// The scheduled runs of a node: at most one at a time.
+#[derive(Default)]
+pub(crate) struct Runs {
+    /// The variables of the environment by which a run finds this node.
+    node: Vec<(&'static str, OsString)>,
+    running: Option<Running>,
+    /// An outcome that is not committed yet.
+    ended: Option<BackupCommand>,
+}
+
+impl Runs {
+    pub(crate) fn new(node: Vec<(&'static str, OsString)>) -> Self {
+        Runs {
+            node,
+            ..Runs::default()
+        }
+    }
+
+    /// Whether [`Runs::step`] has anything to do. This costs no request to a node.
+    pub(crate) fn have_work(&self, backups: &Backups, leads: bool, now: u64) -> bool {
+        self.running.is_some() || self.ended.is_some() || leads && due(backups, now).is_some()
+    }
+
+    /// Follows the present run, or starts the next one. It does not wait for a run.
+    pub(crate) fn step(&mut self, site: &dyn Site, leads: bool, now: u64) {
+        if let Some(running) = self.running.take_if(|running| running.output.is_finished()) {
+            let error = match running.output.join() {
+                Ok(Ok(output)) => error_of(&output),
+                _ => Some("its process was lost".into()),
+            };
+            // The next leader repeats a run that was stopped.
+            if running.input.is_some() || error.is_none() {
+                self.end(site, running.job, error, (running.began, now));
+            }
+        }
+        if let Some(running) = &mut self.running {
+            let is_wanted = |schedule: &BackupSchedule| schedule.job == running.job;
+            if !leads || (site.state()).is_ok_and(|state| !state.backups.schedules.iter().any(is_wanted)) {
+                running.input = None;
+            }
+            if now > running.began + LONG_SECONDS && !std::mem::replace(&mut running.is_reported, true) {
+                let BackupJob { name, location, .. } = &running.job;
+                let text = format!("the backup of {name} to {location} has run for a day, and others wait");
+                site.report(name, text);
+            }
+        } else if let Some(command) = &self.ended {
+            if let Ok(()) | Err(Failed::Refused(_)) = site.commit(Command::Backups(command.clone())) {
+                self.ended = None;
+            }
+        } else if leads
+            && let Some(program) = PROGRAM.get()
+            && let Ok(state) = site.state()
+            && let Some(schedule) = due(&state.backups, now)
+            && let Err(error) = self.start(program, schedule, now)
+        {
+            let error = format!("its process cannot be started: {error}");
+            self.end(site, schedule.job.clone(), Some(error), (now, now));
+        }
+    }
+
+    fn start(&mut self, program: &PathBuf, schedule: &BackupSchedule, now: u64) -> io::Result<()> {
+        if self.node.is_empty() {
+            return Err(io::Error::other("start the node with --control"));
+        }
+        let mut command = std::process::Command::new(program);
+        for name in ["UNIBODY_API", "UNIBODY_NODE", "UNIBODY_CONTROL", "NOTIFY_SOCKET"] {
+            command.env_remove(name);
+        }
+        command.args(["backup", "scheduled"]).envs(self.node.clone());
+        command.stdin(Stdio::piped()).stdout(Stdio::null());
+        let mut child = command.stderr(Stdio::piped()).spawn()?;
+        let mut input = child.stdin.take().expect("the input is piped");
+        // If the process has ended already, its output says why.
+        writeln!(input, "{}", json!(schedule)).ok();
+        let thread = std::thread::Builder::new().name("backup".into());
+        self.running = Some(Running {
+            job: schedule.job.clone(),
+            began: now,
+            is_reported: false,
+            input: Some(input),
+            output: thread.spawn(move || child.wait_with_output())?,
+        });
+        Ok(())
+    }
+
+    fn end(&mut self, site: &dyn Site, job: BackupJob, mut error: Option<String>, (began, now): (u64, u64)) {
+        if let Some(error) = &mut error {
+            let BackupJob { name, location, .. } = &job;
+            site.report(
+                name,
+                format!("the scheduled backup of {name} to {location} has failed: {error}"),
+            );
+            error.truncate(error.floor_char_boundary(BACKUP_ERROR_BYTES_MAX));
+        }
+        let time = if error.is_some() { now } else { began };
+        let run = BackupRun { time, error };
+        self.ended = Some(BackupCommand::Ran { job, run });
+    }
+}
+
+/// Why a run has failed, as one line.
+fn error_of(output: &Output) -> Option<String> {
+    let said = String::from_utf8_lossy(&output.stderr);
+    let last = said
+        .rsplit_once("unibody: ")
+        .filter(|_| output.status.code().is_some());
+    let error = last.map_or(format!("{} {said}", output.status), |(_, last)| last.to_owned());
+    (!output.status.success()).then(|| error.split_whitespace().collect::<Vec<_>>().join(" "))
+}
+
+impl crate::state::Period {
+    /// The number of the hour, day or week that contains a time. Weeks begin on Monday, UTC.
+    pub fn number(self, seconds: u64) -> u64 {
+        const DAY: u64 = 24 * 3600;
+        match self {
+            Self::Hourly => seconds / 3600,
+            Self::Daily => seconds / DAY,
+            // 1970 began on a Thursday.
+            Self::Weekly => (seconds / DAY + 3) / 7,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// 2026-12-28, a Monday, at midnight.
+    const MONDAY: u64 = 1_798_416_000;
+
+    #[test]
+    fn a_schedule_runs_once_in_its_shortest_period_and_again_after_a_failure() {
+        let is_due = |daily, last: Option<(u64, bool)>, now| {
+            let schedules = vec![BackupSchedule {
+                job: BackupJob {
+                    name: "v".into(),
+                    vm: false,
+                    location: "/nas".into(),
+                },
+                keep: Schedule {
+                    hourly: 0,
+                    daily,
+                    weekly: 1,
+                },
+                last: last.map(|(time, has_failed)| BackupRun {
+                    time,
+                    error: has_failed.then(String::new),
+                }),
+            }];
+            let repositories = Vec::new();
+            due(
+                &Backups {
+                    repositories,
+                    schedules,
+                },
+                now,
+            )
+            .is_some()
+        };
+        assert!(is_due(0, None, MONDAY));
+        assert!(is_due(0, Some((MONDAY - 1, false)), MONDAY));
+        assert!(!is_due(0, Some((MONDAY, false)), MONDAY + 7 * 86_400 - 1));
+        assert!(!is_due(1, Some((MONDAY, false)), MONDAY + 86_399));
+        assert!(is_due(1, Some((MONDAY, false)), MONDAY + 86_400));
+        assert!(!is_due(1, Some((MONDAY, true)), MONDAY + RETRY_SECONDS - 1));
+        assert!(is_due(1, Some((MONDAY, true)), MONDAY + RETRY_SECONDS));
+    }
+}
