@@ -20,8 +20,11 @@ const UNIT: usize = 64 << 10;
 /// Request lengths are multiples of the sector size.
 const SECTOR: usize = 512;
 
+/// Most bytes of [`read_range`] and [`write_range`].
+pub(crate) const RANGE_MAX: usize = PIECES * PIECE;
+
 /// Connects to a volume's socket for an import or export.
-pub(super) fn connect(socket: &std::path::Path) -> Result<Client> {
+pub(crate) fn connect(socket: &std::path::Path) -> Result<Client> {
     // At worst every other unit of a piece is data.
     Client::connect(socket, PIECES * PIECE / UNIT / 2, PIECES * PIECE)
 }
@@ -78,26 +81,59 @@ pub(super) fn import(
         if at + whole as u64 > size {
             bail!("the image is larger than its volume: say more with --size, or leave it out");
         }
-        let is_data: Vec<_> = memory[..whole].chunks(UNIT).map(|unit| !zeros(unit)).collect();
-        let mut offset = 0;
-        for run in is_data.chunk_by(|one, next| one == next) {
-            let len = (run.len() * UNIT).min(whole - offset);
-            if run[0] {
-                volume.write(at + offset as u64, slot * PIECE + offset, len, slot);
-                left[slot] += 1;
-                written += len as u64;
-            }
-            offset += len;
-        }
+        written += write_slot(volume, at, slot, whole, &mut left);
         at += got as u64;
         progress(at);
     }
-    while left.iter().any(|&left| left > 0) {
-        complete(volume, &mut left)?;
-    }
+    complete_all(volume, &mut left)?;
     volume.flush(0);
     volume.finish(1)?;
     Ok(written)
+}
+
+/// Queues writes for the first `whole` bytes of a slot, except for zeros. Returns their length.
+fn write_slot(volume: &mut Client, at: u64, slot: usize, whole: usize, left: &mut [usize; PIECES]) -> u64 {
+    let memory = volume.memory(slot * PIECE, whole);
+    let is_data: Vec<_> = memory.chunks(UNIT).map(|unit| !zeros(unit)).collect();
+    let (mut offset, mut written) = (0, 0);
+    for run in is_data.chunk_by(|one, next| one == next) {
+        let len = (run.len() * UNIT).min(whole - offset);
+        if run[0] {
+            volume.write(at + offset as u64, slot * PIECE + offset, len, slot);
+            left[slot] += 1;
+            written += len as u64;
+        }
+        offset += len;
+    }
+    written
+}
+
+/// Writes whole sectors to a range of a volume that is all zeros.
+pub(crate) fn write_range(volume: &mut Client, at: u64, data: &[u8]) -> Result<()> {
+    let mut left = [0; PIECES];
+    for (slot, piece) in data.chunks(PIECE).enumerate() {
+        volume.memory(slot * PIECE, piece.len()).copy_from_slice(piece);
+        write_slot(volume, at + (slot * PIECE) as u64, slot, piece.len(), &mut left);
+    }
+    complete_all(volume, &mut left)
+}
+
+/// Reads whole sectors of a volume. After an error, requests may still be in flight: do not use the client again.
+pub(crate) fn read_range(volume: &mut Client, at: u64, len: usize) -> Result<&[u8]> {
+    let mut left = [0; PIECES];
+    for (slot, offset) in (0..len).step_by(PIECE).enumerate() {
+        volume.read(at + offset as u64, offset, PIECE.min(len - offset), slot);
+        left[slot] += 1;
+    }
+    complete_all(volume, &mut left)?;
+    Ok(volume.memory(0, len))
+}
+
+fn complete_all(volume: &mut Client, left: &mut [usize; PIECES]) -> Result<()> {
+    while left.iter().any(|&left| left > 0) {
+        complete(volume, left)?;
+    }
+    Ok(())
 }
 
 fn complete(volume: &mut Client, left: &mut [usize; PIECES]) -> Result<()> {

@@ -25,6 +25,7 @@ use serde_json::{Value, json};
 use unibody_control::api::types::{Attached, OnNode};
 use unibody_dataplane::ids::BLOCK;
 
+pub(crate) use copy::{RANGE_MAX, connect, read_range, write_range};
 pub(crate) use format::Format;
 use greeting::Offer;
 use input::Image;
@@ -40,7 +41,7 @@ use crate::target::{Target, segment};
 /// The options with which `qemu-img` opens the volume: an NBD connection on its standard input.
 const VOLUME: &str = "driver=raw,file.driver=nbd,file.server.type=fd,file.server.str=0";
 
-fn zeros(bytes: &[u8]) -> bool {
+pub(crate) fn zeros(bytes: &[u8]) -> bool {
     const ZEROS: [u8; 4096] = [0; 4096];
     // A slice comparison uses `memcmp`, which is faster than testing each byte.
     bytes.chunks(ZEROS.len()).all(|part| part == &ZEROS[..part.len()])
