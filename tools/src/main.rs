@@ -12,6 +12,7 @@ macro_rules! eprintln {
     }};
 }
 
+mod backup;
 mod bench;
 mod cluster;
 mod console;
@@ -89,6 +90,8 @@ enum Command {
     Volume(volume::VolumeCommand),
     /// Take, list, restore, delete and schedule snapshots of VMs and volumes.
     Snapshot(snapshot::SnapshotArgs),
+    /// Back up VMs and volumes to a restic repository; list, verify, schedule and restore backups.
+    Backup(backup::BackupArgs),
     /// Import, list and delete the images that VMs and volumes are cloned from.
     Image(snapshot::images::ImageArgs),
     /// Create, list, change and delete the networks of VMs.
@@ -143,6 +146,8 @@ fn main() -> ExitCode {
     };
     log::start(&command.log());
     spdk.install();
+    // This path is also valid after an upgrade has replaced the file.
+    unibody_control::backups::set_program("/proc/self/exe".into());
     let out = Out { json };
     let result = match command {
         Command::Serve(args) => serve::run(args, out).map(|()| ExitCode::SUCCESS),
@@ -154,6 +159,7 @@ fn main() -> ExitCode {
         Command::Disk(command) => disk::run(command, out),
         Command::Volume(command) => volume::run(command, out).map(|()| ExitCode::SUCCESS),
         Command::Snapshot(args) => snapshot::run(args, out).map(|()| ExitCode::SUCCESS),
+        Command::Backup(args) => backup::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Image(args) => snapshot::images::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Network(args) => network::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Vm(args) => vm::run(args, out).map(|()| ExitCode::SUCCESS),

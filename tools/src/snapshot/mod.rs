@@ -250,7 +250,7 @@ fn schedule_text(
     }
 }
 
-fn local_time(seconds: u64) -> String {
+pub(crate) fn local_time(seconds: u64) -> String {
     let time =
         chrono::DateTime::from_timestamp(seconds.try_into().unwrap_or_default(), 0).unwrap_or_default();
     time.with_timezone(&chrono::Local)

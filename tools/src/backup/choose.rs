@@ -1,0 +1,154 @@
+//! Chooses backups: those that an operator names, and those that a schedule no longer keeps.
+
+use anyhow::{Result, bail, ensure};
+use chrono::{DateTime, Local, NaiveDateTime};
+use unibody_control::state::Schedule;
+
+use super::repository::Backup;
+
+/// How a time is written, and the first one that can be.
+const FORM: &str = "%Y-%m-%dT%H:%M:%S";
+const FIRST: &str = "0000-01-01T00:00:00";
+
+/// Which backups of a VM or volume are meant.
+#[derive(Debug, PartialEq, Eq)]
+enum When {
+    Any,
+    Latest,
+    /// The beginning of a local time.
+    Time(String),
+    /// The beginning of an identity.
+    Id(String),
+}
+
+/// `NAME` or `NAME@WHEN`.
+#[derive(Debug)]
+pub(super) struct Choice {
+    name: String,
+    when: When,
+    /// A volume is meant, even if there are backups of a VM with this name.
+    is_volume: bool,
+}
+
+impl Choice {
+    pub(super) fn parse(text: &str, is_volume: bool) -> Result<Self> {
+        let is_time = |time: &str| {
+            [10, 13, 16, 19].contains(&time.len())
+                && NaiveDateTime::parse_from_str(&format!("{time}{}", &FIRST[time.len()..]), FORM).is_ok()
+        };
+        let (name, when) = text
+            .split_once('@')
+            .map_or((text, None), |(name, when)| (name, Some(when)));
+        let when = match when.map(|when| when.trim().replace(' ', "T")) {
+            None => When::Any,
+            Some(when) if when == "latest" => When::Latest,
+            Some(when) if is_time(&when) => When::Time(when),
+            Some(id) if id.len() >= 8 && id.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
+                When::Id(id.to_lowercase())
+            }
+            Some(_) => bail!(
+                "{text} names no backup: write {name}@2026-12-01, {name}@2026-12-01T14:30, or an ID from `unibody backup list` after the @"
+            ),
+        };
+        let name = name.to_owned();
+        Ok(Choice {
+            name,
+            when,
+            is_volume,
+        })
+    }
+
+    /// Whether it says more than a name.
+    pub(super) fn has_time(&self) -> bool {
+        self.when != When::Any
+    }
+
+    /// The backups that it names, oldest first. There is at least one.
+    pub(super) fn among<'a>(&self, backups: &'a [Backup]) -> Result<Vec<&'a Backup>> {
+        let mut named: Vec<_> = backups
+            .iter()
+            .filter(|backup| backup.label.name == self.name)
+            .collect();
+        let vm = !self.is_volume && named.iter().any(|backup| backup.label.vm);
+        named.retain(|backup| backup.label.vm == vm || matches!(self.when, When::Id(_)));
+        let local = |backup: &Backup| {
+            let time = DateTime::from_timestamp(backup.label.time.cast_signed(), 0).unwrap_or_default();
+            time.with_timezone(&Local).format(FORM).to_string()
+        };
+        match &self.when {
+            When::Any => {}
+            When::Latest => drop(named.drain(..named.len().saturating_sub(1))),
+            When::Time(time) => named.retain(|backup| local(backup).starts_with(time)),
+            When::Id(id) => named.retain(|backup| backup.id.starts_with(id)),
+        }
+        ensure!(
+            !named.is_empty(),
+            "the repository has no {}backup of {}: see `unibody backup list`",
+            if self.has_time() { "such " } else { "" },
+            self.name
+        );
+        Ok(named)
+    }
+}
+
+/// For ascending times, whether a schedule keeps each: the last of each of its newest hours, days and weeks that have any.
+pub(super) fn kept(times: &[u64], keep: Schedule) -> Vec<bool> {
+    let mut kept = vec![false; times.len()];
+    for (period, count) in keep.periods() {
+        let is_last = |&at: &usize| {
+            times
+                .get(at + 1)
+                .is_none_or(|&next| period.number(next) != period.number(times[at]))
+        };
+        for at in (0..times.len()).rev().filter(is_last).take(count.into()) {
+            kept[at] = true;
+        }
+    }
+    kept
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_is_named_by_a_time_or_an_identity() {
+        let when = |text| Choice::parse(text, false).map(|choice| choice.when);
+        assert_eq!(when("v").unwrap(), When::Any);
+        assert_eq!(
+            when("v@2026-12-01 14:30").unwrap(),
+            When::Time("2026-12-01T14:30".into())
+        );
+        assert_eq!(when("v@0123ABCD").unwrap(), When::Id("0123abcd".into()));
+        for wrong in [
+            "v@",
+            "v@2026-12-1",
+            "v@2026-13-01",
+            "v@yesterday",
+            "v@abc",
+            "v@2026-12-é",
+        ] {
+            assert!(when(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_schedule_keeps_the_last_backup_of_each_period_that_has_one() {
+        // 2026-12-28, a Monday, at midnight.
+        let times = [-200, -30, -2, -1, 0, 5, 100].map(|hours: i64| (1_798_416_000 + hours * 3600) as u64);
+        let kept = |hourly, daily, weekly| {
+            let kept = kept(
+                &times,
+                Schedule {
+                    hourly,
+                    daily,
+                    weekly,
+                },
+            );
+            String::from_iter(kept.into_iter().map(|is_kept| if is_kept { 'x' } else { '.' }))
+        };
+        assert_eq!(kept(3, 0, 0), "....xxx");
+        assert_eq!(kept(0, 3, 0), "...x.xx");
+        assert_eq!(kept(0, 1, 9), "x..x..x");
+    }
+}

@@ -1,0 +1,102 @@
+//! The files of a backup, and the one that lists the others.
+
+use anyhow::{Context, Result, ensure};
+use serde::{Deserialize, Serialize};
+use unibody_control::state::{VOLUME_BYTES_MAX, is_name};
+
+use super::repository::{Files, Index};
+
+/// The files beside `disks/`. Their names follow that, as they have to: they are written last.
+pub(super) const MANIFEST: &str = "manifest.json";
+pub(super) const DEFINITION: &str = "vm.toml";
+/// Raise this for a change after which older programs would restore wrongly.
+pub(super) const FORMAT: u32 = 1;
+/// The size of a piece, bytes. It is a part of the format.
+pub(super) const PIECE: u64 = 16 << 20;
+/// Pieces in a directory. A run stores only the directories in which something has changed.
+const GROUP: u64 = 256;
+
+const _: () =
+    assert!(PIECE == unibody_control::snapshots::CHANGE_BYTES && PIECE <= crate::image::RANGE_MAX as u64);
+
+/// What a backup has.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Manifest {
+    pub(super) format: u32,
+    /// The size of [`DEFINITION`], if it is the backup of a VM.
+    pub(super) definition: Option<usize>,
+    /// By name.
+    pub(super) disks: Vec<Disk>,
+}
+
+/// A volume in a backup.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Disk {
+    pub(super) name: String,
+    pub(super) size: u64,
+    pub(super) mirror: u32,
+    pub(super) source: Source,
+    /// The pieces that have a file, ascending. All others are zeros. So a file that is missing is not taken for zeros.
+    pub(super) pieces: Vec<u64>,
+}
+
+/// The snapshot that a disk was read from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Source {
+    /// The number of its volume.
+    pub(super) volume: u64,
+    pub(super) snapshot: String,
+    /// When it was taken, seconds since 1970.
+    pub(super) time: u64,
+}
+
+impl Disk {
+    /// The file of a piece.
+    pub(super) fn path(&self, piece: u64) -> String {
+        format!("disks/{}/{:06}/{piece:08}", self.name, piece / GROUP)
+    }
+
+    /// The length of a piece. The last one may be short.
+    pub(super) fn len(&self, piece: u64) -> usize {
+        self.size.saturating_sub(piece * PIECE).min(PIECE) as usize
+    }
+
+    fn is_valid(&self) -> bool {
+        is_name(&self.name)
+            && self.size <= VOLUME_BYTES_MAX
+            && self.pieces.is_sorted_by(|a, b| a < b)
+            && self
+                .pieces
+                .last()
+                .is_none_or(|&last| last < self.size.div_ceil(PIECE))
+    }
+}
+
+impl Manifest {
+    pub(super) fn read(index: &Index, files: &Files) -> Result<Self> {
+        let value: serde_json::Value =
+            serde_json::from_slice(&index.read(files, MANIFEST)?).context("its manifest is garbled")?;
+        ensure!(
+            value["format"] == FORMAT,
+            "it has format {}: use a newer version of this program",
+            value["format"]
+        );
+        let manifest: Manifest = serde_json::from_value(value).context("its manifest is garbled")?;
+        ensure!(
+            !manifest.disks.is_empty() && manifest.disks.iter().all(Disk::is_valid),
+            "its manifest is impossible"
+        );
+        Ok(manifest)
+    }
+
+    /// Checks that the repository has all files, without reading them.
+    pub(super) fn check(&self, index: &Index, files: &Files) -> Result<()> {
+        if let Some(size) = self.definition {
+            index.check(files, DEFINITION, size)?;
+        }
+        self.disks.iter().try_for_each(|disk| {
+            let check = |&piece: &u64| index.check(files, &disk.path(piece), disk.len(piece));
+            disk.pieces.iter().try_for_each(check)
+        })
+    }
+}

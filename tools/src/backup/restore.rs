@@ -1,0 +1,308 @@
+//! Restores a backup to new volumes, and verifies backups.
+
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher, RandomState};
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::Args;
+use serde_json::json;
+use unibody_control::admin::{Request, VolumeSpec, call};
+use unibody_control::api::types::{NetworkSummary, NewVolume, VmDefinition};
+use unibody_control::state::is_name;
+use unibody_vmm_adapter::spec::VmSpec;
+
+use super::manifest::{DEFINITION, Disk, Manifest, PIECE};
+use super::repository::{Backup, Files, Index};
+use crate::given::whole_path;
+use crate::output::{self, Out, size};
+use crate::progress::Bar;
+use crate::snapshot::{clones, local_time};
+use crate::target::{Client, Target, segment};
+use crate::{image, volume};
+
+#[derive(Args)]
+pub(super) struct RestoreArgs {
+    /// NAME for its newest backup, NAME@2026-12-01 for the last of that day, NAME@2026-12-01T14:30, or NAME@ID.
+    pub(super) backup: String,
+    /// The name of the new VM or volume [default: the one it had].
+    #[arg(long = "as", value_name = "NAME")]
+    name: Option<String>,
+    /// Restore only this volume of a VM.
+    #[arg(long, value_name = "VOLUME")]
+    only: Option<String>,
+    /// Number of copies of all data, 1 to 3 [default: as many as it had].
+    #[arg(long)]
+    mirror: Option<u32>,
+    /// On a node by itself: serve the volume at this vhost-user socket.
+    #[arg(long)]
+    socket: Option<PathBuf>,
+}
+
+impl RestoreArgs {
+    /// Checks what needs no repository.
+    pub(super) fn check(&self, target: &Target) -> Result<()> {
+        if let Some(name) = self.name.as_ref().filter(|name| !is_name(name)) {
+            bail!("{name:?} is not a valid name: use letters, digits, `.`, `_` and `-`");
+        }
+        match (target, &self.socket) {
+            (Target::Alone(_), None) => {
+                bail!("a node by itself needs a path for the volume's socket: add --socket PATH")
+            }
+            (Target::Cluster(_), Some(_)) => bail!("a cluster chooses the socket: leave out --socket"),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The definition of the restored VM, and the new name of each disk.
+fn plan_vm<'a>(
+    client: &Client,
+    text: &str,
+    disks: &'a [Disk],
+    name: &str,
+) -> Result<(VmSpec, Vec<(&'a Disk, String)>)> {
+    let mut original =
+        VmSpec::parse_unplaced(text).context("the definition in the backup can not be used")?;
+    original
+        .volumes
+        .iter_mut()
+        .for_each(|volume| volume.socket.clear());
+    let spec = match original.name == name {
+        true => original.clone(),
+        false => clones::renamed(&original, name)?,
+    };
+    ensure!(
+        !client.status()?.vms.iter().any(|vm| vm.name == name),
+        "there is a VM {name} already, and a restore overwrites nothing: choose another name with --as"
+    );
+    let networks: Vec<NetworkSummary> = client.get("/v1/networks")?;
+    for network in spec.networks.iter().filter_map(|nic| nic.network.as_ref()) {
+        ensure!(
+            networks.iter().any(|known| known.name == *network),
+            "the VM needs the network {network}: make it with `unibody network create`"
+        );
+    }
+    if spec.publish.len() < original.publish.len() || spec.networks.len() < original.networks.len() {
+        eprintln!(
+            "unibody: {name} does not get the published ports and taps of {}: add them with `unibody vm edit`",
+            original.name
+        );
+    }
+    let pair = |(old, new): (&String, &String)| {
+        let disk = disks.iter().find(|disk| disk.name == *old);
+        Ok((
+            disk.with_context(|| format!("the backup lacks volume {old}"))?,
+            new.clone(),
+        ))
+    };
+    let disks = original.volume_names().zip(spec.volume_names()).map(pair);
+    let disks = disks.collect::<Result<_>>()?;
+    Ok((spec, disks))
+}
+
+fn create(target: &Target, args: &RestoreArgs, disk: &Disk, name: &str) -> Result<()> {
+    let (name, mirror) = (name.to_owned(), args.mirror.unwrap_or(disk.mirror));
+    match target {
+        Target::Alone(control) => {
+            let spec = VolumeSpec {
+                name,
+                size: Some(disk.size),
+                mirror: Some(mirror),
+                stripe_width: None,
+                stripe_unit: None,
+                socket: args.socket.as_deref().map(whole_path).transpose()?,
+                queues: None,
+                read_only: false,
+            };
+            call(control, &Request::VolumeCreate(spec))?;
+            Ok(())
+        }
+        Target::Cluster(client) => {
+            let new = NewVolume {
+                name,
+                size: disk.size,
+                mirror,
+                stripe_unit: volume::STRIPE_UNIT,
+                stripe_width: None,
+                read_only: false,
+                near: None,
+            };
+            client.post("/v1/volumes", &new)
+        }
+    }
+}
+
+/// Writes a disk to a new volume, flushes that, and compares it with the backup's hashes.
+fn fill(target: &Target, (index, files): (&Index, &Files), disk: &Disk, name: &str, out: Out) -> Result<()> {
+    let mut volume = image::connect(&image::socket(target, name)?)?;
+    let (mut bar, count) = (Bar::new(name, out), disk.pieces.len() as u64);
+    for (&piece, done) in disk.pieces.iter().zip(1..) {
+        let bytes = index.read(files, &disk.path(piece))?;
+        ensure!(
+            bytes.len() == disk.len(piece),
+            "{} has a wrong size",
+            disk.path(piece)
+        );
+        image::write_range(&mut volume, piece * PIECE, &bytes)?;
+        bar.show(done, 2 * count);
+    }
+    volume.flush(0);
+    volume.finish(1)?;
+    for (&piece, done) in disk.pieces.iter().zip(count + 1..) {
+        image::check_signals()?;
+        let bytes = image::read_range(&mut volume, piece * PIECE, disk.len(piece))?;
+        ensure!(
+            index.has_content(files, &disk.path(piece), bytes)?,
+            "volume {name} does not return what was written at {}: see `unibody status`",
+            size(piece * PIECE)
+        );
+        bar.show(done, 2 * count);
+    }
+    bar.end();
+    Ok(())
+}
+
+/// `unibody backup restore`.
+pub(super) fn restore(
+    target: &Target,
+    index: &Index,
+    backup: &Backup,
+    args: &RestoreArgs,
+    out: Out,
+) -> Result<()> {
+    let damaged = || format!("the backup {} can not be restored", backup.short_id());
+    let files = index.files(backup).with_context(damaged)?;
+    let mut manifest = Manifest::read(index, &files).with_context(damaged)?;
+    let names: Vec<_> = manifest.disks.iter().map(|disk| disk.name.clone()).collect();
+    if let Some(only) = &args.only {
+        ensure!(
+            names.contains(only),
+            "the backup has no volume {only}: it has {}",
+            names.join(", ")
+        );
+        manifest.disks.retain(|disk| disk.name == *only);
+        manifest.definition = None;
+    }
+    manifest.check(index, &files).with_context(damaged)?;
+    let name = args
+        .name
+        .as_ref()
+        .or(args.only.as_ref())
+        .unwrap_or(&backup.label.name);
+    let (vm, disks) = match (manifest.definition, target) {
+        (None, _) => (None, vec![(&manifest.disks[0], name.clone())]),
+        (Some(_), Target::Cluster(client)) => {
+            let text = String::from_utf8(index.read(&files, DEFINITION)?)?;
+            let (spec, disks) = plan_vm(client, &text, &manifest.disks, name)?;
+            (Some((client, spec)), disks)
+        }
+        (Some(_), Target::Alone(_)) => bail!(
+            "a VM is restored to a cluster. Here, restore its volumes one by one with --only: {}",
+            names.join(", ")
+        ),
+    };
+    for there in volume::statuses(target)? {
+        ensure!(
+            !disks.iter().any(|(_, name)| *name == there.name),
+            "there is a volume {} already, and a restore overwrites nothing: choose another name with --as",
+            there.name
+        );
+    }
+    let mut created = Vec::new();
+    let mut make = || {
+        for (disk, name) in &disks {
+            create(target, args, disk, name).with_context(|| {
+                let copies = args.mirror.unwrap_or(disk.mirror);
+                format!(
+                    "volume {name} ({}, --mirror {copies}) can not be created",
+                    size(disk.size)
+                )
+            })?;
+            created.push(name);
+        }
+        for (disk, name) in &disks {
+            fill(target, (index, &files), disk, name, out)?;
+        }
+        image::check_signals()?;
+        if let Some((client, spec)) = &vm {
+            let definition = VmDefinition {
+                definition: spec.to_toml()?,
+                replaces: None,
+                only_new: true,
+            };
+            let defined = client.put::<()>(&format!("/v1/vms/{}", segment(name)), &definition);
+            defined.context("the VM can not be defined: remove the cause, or use --as or --only")?;
+            output::warn_if_too_large(client);
+        }
+        anyhow::Ok(())
+    };
+    if let Err(mut error) = make() {
+        for name in created {
+            if let Err(stays) = volume::delete_unused(target, name) {
+                error = error.context(format!(
+                    "{name} may be incomplete, and could not be deleted: {stays:#}"
+                ));
+            }
+        }
+        return Err(error);
+    }
+    let (of, when) = (&backup.label.name, local_time(backup.label.time));
+    let mut text = format!("{name} is restored from the backup of {of} at {when}, and verified");
+    if vm.is_some() {
+        text += &format!("; `unibody vm start {name}` starts it");
+    }
+    let vm = vm.map(|_| name);
+    out.done(&text, &json!({ "backup": backup, "vm": vm, "volumes": created }))
+}
+
+/// `unibody backup verify`: checks that backups are complete, and reads a percentage of their pieces.
+pub(super) fn verify(index: &Index, backups: &[&Backup], percent: u8, out: Out) -> Result<()> {
+    let (mut bar, random) = (Bar::new("verify", out), RandomState::new());
+    let (mut good, mut read, mut damaged) = (BTreeSet::new(), 0, Vec::new());
+    for (backup, number) in backups.iter().zip(0..) {
+        let mut check = || {
+            let files = index.files(backup)?;
+            let manifest = Manifest::read(index, &files)?;
+            manifest.check(index, &files)?;
+            if manifest.definition.is_some() {
+                index.read(&files, DEFINITION)?;
+            }
+            let disks = manifest.disks.iter();
+            let mut paths: Vec<_> = disks
+                .flat_map(|disk| disk.pieces.iter().map(|&piece| disk.path(piece)))
+                .collect();
+            // The same order for all backups, so that their samples overlap.
+            paths.sort_by_cached_key(|path| random.hash_one(path));
+            paths.truncate((paths.len() * usize::from(percent)).div_ceil(100));
+            for (path, done) in paths.iter().zip(0..) {
+                let fingerprint = files.fingerprint(path)?;
+                if !good.contains(&fingerprint) {
+                    read += index.read(&files, path)?.len() as u64;
+                    good.insert(fingerprint);
+                }
+                bar.show(
+                    number * 1000 + done * 1000 / paths.len() as u64,
+                    backups.len() as u64 * 1000,
+                );
+            }
+            anyhow::Ok(())
+        };
+        if let Err(error) = check() {
+            image::check_signals()?;
+            damaged.push(format!("{}@{}: {error:#}", backup.label.name, backup.short_id()));
+        }
+    }
+    bar.end();
+    ensure!(
+        damaged.is_empty(),
+        "{} of {} backups can not be restored. Make a new one in another repository; `restic check --read-data` says more.\n{}",
+        damaged.len(),
+        backups.len(),
+        damaged.join("\n")
+    );
+    out.done(
+        &format!("backups verified: {}; {} read", backups.len(), size(read)),
+        &json!({ "backups": backups.len(), "read": read }),
+    )
+}
