@@ -1,6 +1,7 @@
 //! Tests of the program with real files and signals, on a node by itself.
 
 mod archive;
+mod backup;
 // These modules belong to the program. The tests use only a part of them.
 #[allow(dead_code)]
 #[path = "../../src/bench/client.rs"]

@@ -19,6 +19,8 @@ const PACKAGES: &[(&str, &str)] = &[
     ("curl", "/usr/bin/curl"),
     ("xz-utils", "/usr/bin/xz"),
     ("zstd", "/usr/bin/zstd"),
+    ("restic", "/usr/bin/restic"),
+    ("rclone", "/usr/bin/rclone"),
     ("bzip2", "/bin/bzip2"),
     ("fio", "/usr/bin/fio"),
     ("busybox-static", "/bin/busybox"),

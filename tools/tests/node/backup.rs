@@ -1,0 +1,510 @@
+//! Backs up volumes and VMs, and restores them. The original `restic` checks the repositories.
+
+use std::fs::File;
+use std::io::{BufRead, BufReader};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use unibody_control::cluster::NodeConfig;
+
+use super::client::Client;
+use super::common::{Node, Place, fails, runs};
+
+const PIECE: u64 = 16 << 20;
+/// Four pieces and a short one.
+const SIZE: u64 = 4 * PIECE + 8192;
+const PASSWORD: &str = "open sésame";
+
+/// A node by itself with the volume `v`, and a file with what that has to contain.
+struct Scene {
+    node: Node,
+    place: Place,
+    model: File,
+    repository: String,
+    password: String,
+}
+
+fn start(place: &Place, name: &str) -> Node {
+    let disk = place.disk(&format!("{name}.img"), "1G");
+    Node::start(&["--disk", &disk, "--state", &place.str(name)])
+}
+
+fn password_file(place: &Place) -> String {
+    // As Windows writes it.
+    std::fs::write(place.path("password"), format!("\u{feff}{PASSWORD}\r\n")).unwrap();
+    place.str("password")
+}
+
+fn json(node: &Node, arguments: &[&str]) -> Value {
+    serde_json::from_str(&node.run(&[arguments, &["--json"]].concat())).unwrap()
+}
+
+fn tool(command: &mut Command) -> String {
+    let output = command.stdin(Stdio::null()).output();
+    let output = output
+        .unwrap_or_else(|error| panic!("{command:?}: {error}: run `cargo xtask test`, which installs it"));
+    assert!(output.status.success(), "{command:?}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn assert_equal(one: &str, other: &str) {
+    tool(Command::new("cmp").args([one, other]));
+}
+
+fn wait<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+    let end = Instant::now() + Duration::from_secs(120);
+    loop {
+        if let Some(found) = look() {
+            return found;
+        }
+        assert!(Instant::now() < end, "{what}: not in time");
+        std::thread::sleep(Duration::from_millis(200));
+    }
+}
+
+/// Waits until the only schedule has run. Returns that run.
+fn last_run(node: &Node) -> Value {
+    wait("the schedule has run", || {
+        let settings = json(node, &["backup", "schedule"]);
+        assert!(!settings.to_string().contains(PASSWORD));
+        Some(settings["schedules"][0]["last"].clone()).filter(Value::is_object)
+    })
+}
+
+impl Scene {
+    /// The volume has data in the pieces 0, 2 and 4.
+    fn new() -> Self {
+        let place = Place::new();
+        let scene = Scene {
+            node: start(&place, "state"),
+            model: File::create(place.path("model")).unwrap(),
+            repository: place.str("repository"),
+            password: password_file(&place),
+            place,
+        };
+        let (size, socket) = (SIZE.to_string(), scene.place.str("v.sock"));
+        scene.node.run(&[
+            "volume", "create", "v", "--size", &size, "--mirror", "1", "--socket", &socket,
+        ]);
+        scene.model.set_len(SIZE).unwrap();
+        for (at, seed) in [(0, 1), (3 * PIECE - 8192, 2), (4 * PIECE, 3)] {
+            scene.write(at, seed);
+        }
+        scene
+    }
+
+    /// Writes 8 KiB that do not compress. The seed 0 gives zeros.
+    fn write(&self, at: u64, mut seed: u64) {
+        let mut client = Client::connect(&self.place.path("v.sock"), 1, 8192).unwrap();
+        client.memory(0, 8192).fill_with(|| {
+            seed = seed.wrapping_mul(0x5851_f42d_4c95_7f2d);
+            (seed >> 56) as u8
+        });
+        self.model.write_all_at(client.memory(0, 8192), at).unwrap();
+        client.write(at, 0, 8192, 0);
+        client.finish(1).unwrap();
+    }
+
+    /// The arguments that name the repository and its password.
+    fn with<'a>(&'a self, arguments: &[&'a str]) -> Vec<&'a str> {
+        [
+            arguments,
+            &["--to", &self.repository, "--password-file", &self.password],
+        ]
+        .concat()
+    }
+
+    /// Makes a backup. Returns its name, and how many bytes were read.
+    fn back_up(&self) -> (String, u64) {
+        let done = json(&self.node, &self.with(&["backup", "run", "v"]));
+        (
+            format!("v@{}", done["backup"]["id"].as_str().unwrap()),
+            done["read"].as_u64().unwrap(),
+        )
+    }
+
+    /// Restores a backup on a node, and compares it with a file.
+    fn restore(&self, node: &Node, backup: &str, name: &str, model: &str) {
+        let (socket, out) = (self.place.str(&format!("{name}.sock")), self.place.str("out"));
+        node.run(&self.with(&["backup", "restore", backup, "--as", name, "--socket", &socket]));
+        node.run(&["volume", "export", name, &out, "--force"]);
+        assert_equal(&out, &self.place.str(model));
+    }
+
+    fn restic(&self, arguments: &[&str]) -> String {
+        let flags = [
+            "--no-cache",
+            "-r",
+            &self.place.str("repository"),
+            "--password-file",
+            &self.password,
+        ];
+        tool(Command::new("restic").args(flags).args(arguments))
+    }
+
+    fn snapshots(&self) -> Vec<String> {
+        let list = json(&self.node, &["snapshot", "list", "v"]);
+        let snapshots = list["snapshots"].as_array().unwrap().iter();
+        snapshots
+            .map(|snapshot| snapshot["name"].as_str().unwrap().to_owned())
+            .collect()
+    }
+
+    fn volumes(&self) -> usize {
+        self.node.status()["volumes"].as_array().unwrap().len()
+    }
+
+    /// The largest pack, which has the first data.
+    fn pack(&self) -> PathBuf {
+        let entries = |dir: &Path| dir.read_dir().unwrap().map(|entry| entry.unwrap().path());
+        let packs = entries(&self.place.path("repository/data")).flat_map(|dir| entries(&dir));
+        packs.max_by_key(|pack| pack.metadata().unwrap().len()).unwrap()
+    }
+}
+
+#[test]
+fn a_run_reads_only_what_has_changed_and_restic_alone_recovers_it() {
+    let scene = Scene::new();
+    let (first, read) = scene.back_up();
+    assert_eq!(read, 2 * PIECE + 8192);
+    std::fs::copy(scene.place.path("model"), scene.place.path("first")).unwrap();
+    scene.write(PIECE, 4);
+    assert_eq!(scene.back_up().1, PIECE, "a new piece");
+    scene.write(0, 0);
+    scene.write(4 * PIECE, 5);
+    assert_eq!(
+        scene.back_up().1,
+        PIECE + 8192,
+        "one that is zeros now, and one with other data"
+    );
+    assert_eq!((scene.snapshots().len(), scene.volumes()), (1, 1));
+
+    scene.restic(&["check", "--read-data"]);
+    let listed = scene.restic(&["ls", "latest"]);
+    let pieces: Vec<_> = listed
+        .lines()
+        .filter_map(|line| line.strip_prefix("/v/disks/v/000000/"))
+        .collect();
+    assert_eq!(pieces, ["00000001", "00000002", "00000004"]);
+    scene.restic(&["restore", "latest", "--target", &scene.place.str("files")]);
+    let manual = include_str!("../../../docs/backup.md").lines();
+    let recipe: Vec<_> = manual
+        .filter(|line| line.starts_with("    ") && line.contains("disk.raw"))
+        .collect();
+    let recipe = recipe
+        .join("\n")
+        .replace("web1", "v")
+        .replace("SIZE", &SIZE.to_string());
+    tool(
+        Command::new("sh")
+            .args(["-ec", &recipe])
+            .current_dir(scene.place.path("files")),
+    );
+    assert_equal(&scene.place.str("files/disk.raw"), &scene.place.str("model"));
+
+    let empty = start(&scene.place, "empty");
+    scene.restore(&empty, "v", "new", "model");
+    scene.restore(&empty, &first, "old", "first");
+}
+
+#[test]
+fn nothing_is_taken_over_without_proof() {
+    let scene = Scene::new();
+    scene.back_up();
+    let (all, pack) = (2 * PIECE + 8192, scene.pack());
+    assert_eq!(scene.back_up().1, 0);
+    // The repository loses the data, but not the parent backup.
+    std::fs::remove_file(pack).unwrap();
+    scene.restic(&["rebuild-index"]);
+    assert_eq!(scene.back_up().1, all);
+    scene.restore(&scene.node, "v", "a", "model");
+
+    scene.node.run(&["snapshot", "take", "v", "mine"]);
+    std::fs::copy(scene.place.path("model"), scene.place.path("mine")).unwrap();
+    scene.write(0, 6);
+    scene
+        .node
+        .run(&["snapshot", "delete", "v", &scene.snapshots()[0]]);
+    assert_eq!(scene.back_up().1, all);
+    scene.restore(&scene.node, "v", "b", "model");
+
+    // The volume goes back behind the last backup, and grows.
+    scene.node.run(&["snapshot", "restore", "v", "mine"]);
+    scene.node.run(&["volume", "resize", "v", "--size", "96M"]);
+    File::options()
+        .write(true)
+        .open(scene.place.path("mine"))
+        .unwrap()
+        .set_len(6 * PIECE)
+        .unwrap();
+    scene.back_up();
+    scene.restore(&scene.node, "v", "c", "mine");
+}
+
+#[test]
+fn damage_and_mistakes_are_reported_and_leave_nothing_behind() {
+    let scene = Scene::new();
+    let refuses = |arguments: &[&str], text: &str| {
+        let error = scene.node.fails(&[&["backup"], arguments].concat());
+        assert!(error.contains(text), "{arguments:?}: {error}");
+    };
+    let (socket, wrong) = (scene.place.str("new.sock"), scene.place.str("wrong"));
+    refuses(&["run", "v"], "--to");
+    refuses(&["run", "v", "--to", &scene.repository], "--password-file");
+    refuses(&scene.with(&["run", "w"]), "no VM or volume w");
+    refuses(&scene.with(&["list"]), "no repository");
+    std::fs::write(&wrong, "\n").unwrap();
+    refuses(
+        &["run", "v", "--to", &scene.repository, "--password-file", &wrong],
+        "empty",
+    );
+    assert!(!scene.place.path("repository").exists());
+    scene.back_up();
+    std::fs::write(&wrong, "guess").unwrap();
+    refuses(&["run", "v", "--password-file", &wrong], "password is wrong");
+    refuses(&["restore", "v", "--socket", &socket], "--as");
+    refuses(
+        &["restore", "v@2001-01-01", "--socket", &socket],
+        "no such backup",
+    );
+    refuses(&["forget", "v"], "v@ID");
+    assert_eq!(json(&scene.node, &["backup", "verify"])["read"], 2 * PIECE + 8192);
+
+    // No pack can be written.
+    let (data, aside) = (scene.place.path("repository/data"), scene.place.path("aside"));
+    let (snapshots, groups) = (
+        scene.snapshots(),
+        (0..=255).map(|group| data.join(format!("{group:02x}"))),
+    );
+    let pack = scene.pack();
+    std::fs::rename(&data, &aside).unwrap();
+    std::fs::create_dir(&data).unwrap();
+    groups.for_each(|group| std::fs::write(group, "").unwrap());
+    refuses(&["run", "v"], "can not be written");
+    std::fs::remove_dir_all(&data).unwrap();
+    std::fs::rename(&aside, &data).unwrap();
+    assert_eq!(scene.snapshots(), snapshots);
+    assert_eq!(
+        scene
+            .place
+            .path("repository/snapshots")
+            .read_dir()
+            .unwrap()
+            .count(),
+        1
+    );
+
+    let pack = File::options().write(true).open(pack).unwrap();
+    pack.write_all_at(b"damage", pack.metadata().unwrap().len() / 2)
+        .unwrap();
+    refuses(&["verify"], "damaged");
+    refuses(&["restore", "v", "--as", "new", "--socket", &socket], "damaged");
+    assert_eq!(scene.volumes(), 1);
+}
+
+#[test]
+fn a_schedule_runs_by_itself_and_forgets_only_its_own_backups() {
+    let scene = Scene::new();
+    scene.back_up();
+    let mut ids = Vec::new();
+    for seed in [7, 8] {
+        scene.write(0, seed);
+        // A new schedule is due at once.
+        scene.node.run(&["backup", "schedule", "v", "--weekly", "1"]);
+        assert_eq!(last_run(&scene.node)["error"], Value::Null);
+        scene.node.run(&["backup", "schedule", "v", "--off"]);
+        let list = json(&scene.node, &["backup", "list"]);
+        let scheduled = list
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|backup| backup["scheduled"] == true);
+        assert_eq!(scheduled.collect::<Vec<_>>(), [false, true]);
+        ids.push(list[1]["id"].clone());
+    }
+    assert_ne!(ids[0], ids[1]);
+    scene.restic(&["check", "--read-data"]);
+    scene.restore(&scene.node, "v", "new", "model");
+    scene
+        .node
+        .run(&["backup", "disconnect", "--from", &scene.repository]);
+    assert!(
+        scene
+            .node
+            .fails(&["backup", "list", "--from", &scene.repository])
+            .contains("--password-file")
+    );
+}
+
+#[test]
+fn a_repository_is_reached_by_sftp_only_on_the_known_server() {
+    let mut scene = Scene::new();
+    let [key, host, hosts] = ["key", "host", "hosts"].map(|name| scene.place.str(name));
+    for file in [&key, &host] {
+        tool(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f", file]));
+    }
+    let mut server = Command::new("rclone");
+    server.args([
+        "serve",
+        "sftp",
+        &scene.place.str(""),
+        "--addr",
+        "127.0.0.1:0",
+        "--config",
+        "",
+    ]);
+    server.args(["--key", &host, "--authorized-keys", &format!("{key}.pub")]);
+    let mut server = Server(server.stderr(Stdio::piped()).spawn().unwrap());
+    let mut log = BufReader::new(server.0.stderr.take().unwrap())
+        .lines()
+        .map_while(Result::ok);
+    let port = log
+        .find_map(|line| Some(line.split_once("listening on 127.0.0.1:")?.1.to_owned()))
+        .unwrap();
+    std::thread::spawn(move || log.count());
+    let trust = |file: &str| {
+        let public = std::fs::read_to_string(format!("{file}.pub")).unwrap();
+        std::fs::write(&hosts, format!("[127.0.0.1]:{port} {public}")).unwrap();
+    };
+    scene.repository = format!("sftp://me@127.0.0.1:{port}/repository");
+    let first = scene.with(&["backup", "run", "v", "--ssh-key", &key, "--known-hosts", &hosts]);
+    trust(&key);
+    let error = scene.node.fails(&first);
+    assert!(error.contains("key mismatch"), "{error}");
+    trust(&host);
+    scene.node.run(&first);
+    // The node has copies.
+    for file in [&key, &hosts] {
+        std::fs::remove_file(file).unwrap();
+    }
+    scene.restore(&scene.node, "v", "new", "model");
+    scene.restic(&["check", "--read-data"]);
+}
+
+/// It is killed when this is dropped.
+struct Server(std::process::Child);
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.0.kill().ok();
+        self.0.wait().ok();
+    }
+}
+
+/// A cluster of one node.
+fn found(place: &Place, name: &str) -> Node {
+    let (dir, disk) = (place.str(name), place.disk(&format!("{name}.img"), "1G"));
+    let address = std::net::TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .to_string();
+    let flags = [
+        "node", "init", "--dir", &dir, "--name", name, "--listen", &address, "--disk", &disk,
+    ];
+    let (node, _) = Node::spawn(&flags, ["--node-dir", &dir]);
+    node.wait("the cluster is ready", |status| {
+        status["format"] == unibody_control::state::FORMAT && status["disks"][0]["state"] == "online"
+    });
+    node
+}
+
+#[test]
+fn a_vm_survives_the_loss_of_its_cluster() {
+    let place = Place::new();
+    let (password, repository, out) = (password_file(&place), place.str("repository"), place.str("out"));
+    let access = ["--to", &repository, "--password-file", &password];
+    let node = found(&place, "lost");
+    for (name, byte) in [("web", 1), ("data", 2)] {
+        std::fs::write(place.path(name), vec![byte; 1 << 20]).unwrap();
+        node.run(&[
+            "volume",
+            "create",
+            name,
+            "--mirror",
+            "1",
+            "--from",
+            &place.str(name),
+            "--format",
+            "raw",
+        ]);
+    }
+    let definition = "name = 'web'\nmemory = '64M'\n[boot]\nkernel = '/kernel'\n[[volumes]]\nname = 'web'\n\
+                      [[volumes]]\nname = 'data'\n[[networks]]\nnetwork = 'default'\n";
+    std::fs::write(place.path("web.toml"), definition).unwrap();
+    node.run(&["vm", "define", &place.str("web.toml")]);
+    let mac = node.status()["vms"][0]["nics"][0]["mac"].clone();
+    assert!(mac.is_string());
+    node.run(&[&["backup", "schedule", "web", "--weekly", "2"], &access[..]].concat());
+    assert_eq!(last_run(&node)["error"], Value::Null);
+    assert_eq!(json(&node, &["backup", "run", "web"])["read"], 0);
+
+    // A schedule fails if its repository is not mounted, and makes no new one.
+    let api = |method: &str, path: &str, body: &Value| {
+        let config = NodeConfig::load(&place.path("lost")).unwrap();
+        let mut curl = Command::new("curl");
+        curl.args([
+            "-sSf",
+            "--noproxy",
+            "*",
+            "-X",
+            method,
+            "--oauth2-bearer",
+            &config.api_token(),
+        ]);
+        tool(curl.args([
+            "--json",
+            &body.to_string(),
+            &format!("http://{}{path}", config.address),
+        ]))
+    };
+    node.run(&["backup", "schedule", "web", "--off"]);
+    std::fs::rename(&repository, place.path("unmounted")).unwrap();
+    let job = serde_json::json!({ "name": "web", "vm": true, "location": repository });
+    api(
+        "PUT",
+        "/v1/backups/schedules",
+        &serde_json::json!({ "job": job, "keep": { "daily": 1 } }),
+    );
+    assert!(last_run(&node)["error"].as_str().unwrap().contains("mount it"));
+    wait("the failure is an event", || {
+        node.run(&["events"]).contains("mount it").then_some(())
+    });
+    assert!(!(node.run(&["events"]) + &node.run(&["status", "--json"])).contains(PASSWORD));
+    assert!(!Path::new(&repository).exists());
+    std::fs::rename(place.path("unmounted"), &repository).unwrap();
+    drop(node);
+
+    let list = runs(&[&["backup", "list"], &access[..]].concat());
+    assert!(list.contains("web@"), "{list}");
+    assert!(fails(&["backup", "list", "--from", &repository]).contains("--password-file"));
+    let node = found(&place, "new");
+    node.run(&[&["backup", "restore", "web"], &access[..]].concat());
+    node.run(&[&["backup", "restore", "web", "--as", "copy"], &access[..]].concat());
+    let status = node.status();
+    let vm = |name: &str| {
+        status["vms"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|vm| vm["name"] == name)
+            .unwrap()
+    };
+    assert_eq!(
+        (&vm("web")["nics"][0]["mac"], &vm("web")["state"]),
+        (&mac, &"stopped".into())
+    );
+    assert_ne!(vm("copy")["nics"][0]["mac"], mac);
+    for (volume, model) in [
+        ("web", "web"),
+        ("data", "data"),
+        ("copy", "web"),
+        ("copy.data", "data"),
+    ] {
+        node.run(&["volume", "export", volume, &out, "--force"]);
+        assert_equal(&out, &place.str(model));
+    }
+}
