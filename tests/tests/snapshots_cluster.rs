@@ -29,13 +29,3 @@ fn regressions() {
 fn replay() {
     CLUSTER.replay();
 }
-
-/// See `snapshots_sim.rs`.
-#[cfg(feature = "planted")]
-#[test]
-fn each_planted_bug_is_found() {
-    use unibody_dataplane::planted::Bug;
-
-    const FOUND: &[(Bug, u64, u64)] = &[];
-    CLUSTER.finds(FOUND, &[Bug::SNAPSHOTS]);
-}

@@ -52,6 +52,19 @@ fn replay() {
 fn each_planted_bug_is_found() {
     use unibody_dataplane::planted::Bug;
 
-    const FOUND: &[(Bug, u64, u64)] = &[];
+    const FOUND: &[(Bug, u64, u64)] = &[
+        (Bug::CutBeforeStable, 100, 6),
+        (Bug::CutKeepsEpoch, 100, 3),
+        (Bug::FirstWriteUnmarked, 300, 25),
+        (Bug::HeadShowsAbandoned, 100, 1),
+        (Bug::MergeUnordered, 800, 110),
+        (Bug::MissingShowsOlder, 300, 18),
+        (Bug::RebuildHeadOnly, 100, 4),
+        (Bug::RemoveBeforeFlush, 800, 66),
+        (Bug::RewriteKeepsMark, 300, 27),
+        (Bug::SweepAcrossViews, 100, 0),
+        (Bug::SweepIgnoresCut, 800, 67),
+        (Bug::ZeroIsAbsent, 100, 4),
+    ];
     SNAPSHOTS.finds(FOUND, &[Bug::SNAPSHOTS]);
 }

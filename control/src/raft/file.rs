@@ -12,9 +12,10 @@
 //! Not guaranteed on every file system: a copy-on-write one can run out of space despite the reservation, and one that
 //! cannot reserve (NFS) has only its free space. Then a write fails and is retried.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{File, OpenOptions, Permissions};
 use std::io;
 use std::ops::Bound;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -48,6 +49,9 @@ pub(super) fn database(backend: impl StorageBackend) -> Result<Database, Databas
     builder.create_with_backend(backend)
 }
 
+/// The mode of the file. The state has the passwords of backups.
+const PRIVATE: u32 = 0o600;
+
 /// The file at a path. Opening it creates it if it does not exist.
 pub(super) struct StoreFile {
     path: PathBuf,
@@ -70,7 +74,10 @@ impl Medium for StoreFile {
             .write(true)
             .create(true)
             .truncate(false)
+            .mode(PRIVATE)
             .open(&self.path)?;
+        // Older versions made a file that everybody can read. A file system may have no modes.
+        file.set_permissions(Permissions::from_mode(PRIVATE)).ok();
         crate::durable::drop_pages(&file)?;
         let copy = file.try_clone()?;
         let backend = Reserving {

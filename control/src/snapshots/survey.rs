@@ -32,9 +32,11 @@ pub struct Survey {
 pub(crate) struct Surveyed {
     /// Epoch, next newer epoch, number of records.
     records: Vec<(Point, Point, u64)>,
-    /// For each disk: chunk, incarnation, regions that differ.
-    changes: Vec<(Disk, Vec<(u32, u32, u64)>)>,
+    changes: Vec<(Disk, Vec<Differing>)>,
 }
+
+/// Chunk, incarnation, and the regions that differ.
+type Differing = (u32, u32, u64);
 
 impl Survey {
     /// Answers the question. The answer is empty if the node's state does not have the versions. The call blocks.

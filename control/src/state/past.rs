@@ -94,12 +94,15 @@ pub enum Period {
 pub struct Schedule {
     /// Hourly snapshots.
     #[serde(default)]
+    #[schema(maximum = 200)]
     pub hourly: u16,
     /// Daily snapshots.
     #[serde(default)]
+    #[schema(maximum = 200)]
     pub daily: u16,
     /// Weekly snapshots.
     #[serde(default)]
+    #[schema(maximum = 200)]
     pub weekly: u16,
 }
 

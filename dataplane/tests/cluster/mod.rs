@@ -126,8 +126,7 @@ impl Cluster {
                 Change::MarkStale { .. } | Change::Swept { .. } => {}
                 Change::StartRebuild { .. } => slot.state = SlotState::Rebuilding,
                 Change::MarkInSync { boot, power, .. } => {
-                    slot.state = SlotState::InSync;
-                    (slot.boot, slot.power) = (boot, power);
+                    (slot.state, slot.boot, slot.power) = (SlotState::InSync, boot, power);
                 }
             }
         }

@@ -152,10 +152,12 @@ impl RepositoryArgs {
     }
 
     /// Opens a repository for writing, and has the node keep its secrets. Returns its location, too.
-    pub(super) fn connect(&self, target: &Target) -> Result<(Repository, String)> {
+    /// Unless `is_schedule`, S3 keys that it has stay: those of a shell may be personal, or expire.
+    pub(super) fn connect(&self, target: &Target, is_schedule: bool) -> Result<(Repository, String)> {
         let (secrets, copy) = self.find(target)?;
         let repository = open(&secrets, copy.is_none())?.with_context(|| gone(&secrets.location))?;
-        if copy.as_ref() != Some(&secrets) {
+        let is_s3 = matches!(Location::parse(&secrets.location)?, Location::S3 { .. });
+        if copy.is_none_or(|copy| copy != secrets && (is_schedule || !is_s3)) {
             ask::<()>(target, BackupRequest::Connect(secrets.clone()))?;
         }
         Ok((repository, secrets.location))

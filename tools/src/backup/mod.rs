@@ -141,7 +141,7 @@ pub(crate) fn run(args: BackupArgs, out: Out) -> Result<()> {
         BackupCommand::Run { name, full } => {
             let (target, name) = (target?, name.clone());
             let vm = is_vm(&target, &name, args.volume)?;
-            let (repository, location) = args.repository.connect(&target)?;
+            let (repository, location) = args.repository.connect(&target, false)?;
             image::heed_signals()?;
             let job = BackupJob { name, vm, location };
             let store::Stored { backup, read } =
@@ -263,7 +263,7 @@ fn schedule(target: &Target, args: &BackupArgs, new: &ScheduleArgs, out: Out) ->
         }
         Some(name) if new.hourly.or(new.daily).or(new.weekly).is_some() => {
             let vm = is_vm(target, name, args.volume)?;
-            let (name, (_, location)) = (name.clone(), args.repository.connect(target)?);
+            let (name, (_, location)) = (name.clone(), args.repository.connect(target, true)?);
             let job = BackupJob { name, vm, location };
             let old = old
                 .iter()
@@ -326,6 +326,9 @@ fn schedules_text(settings: &BackupSettings) -> String {
     }
 }
 
+/// How long a scheduled run may take to end when its node asks for that.
+const STOP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(120);
+
 /// A run that a node has started. See `unibody_control::backups`.
 fn run_scheduled(target: &Target, out: Out) -> Result<()> {
     let mut line = String::new();
@@ -337,6 +340,9 @@ fn run_scheduled(target: &Target, out: Out) -> Result<()> {
     std::thread::spawn(|| {
         std::io::copy(&mut std::io::stdin(), &mut std::io::sink()).ok();
         signal_hook::low_level::raise(signal_hook::consts::SIGTERM).ok();
+        // A run that hangs on its repository heeds no signal, and would block all schedules.
+        std::thread::sleep(STOP_TIMEOUT);
+        signal_hook::low_level::raise(signal_hook::consts::SIGKILL).ok();
     });
     let repository = access::open_known(target, &job.location)?;
     let stored = store::store(target, &repository, job, (true, false), out)?;

@@ -209,7 +209,17 @@ pub(super) fn restore(
             there.name
         );
     }
-    let mut created = Vec::new();
+    let (mut created, mut numbers) = (Vec::new(), std::collections::BTreeMap::new());
+    // A restore takes long, and somebody may put another volume in the place of an empty one.
+    let number = |name: &str| {
+        let statuses = volume::statuses(target)?;
+        anyhow::Ok(
+            statuses
+                .iter()
+                .find(|there| there.name == name)
+                .map(|there| there.number),
+        )
+    };
     let mut make = || {
         for (disk, name) in &disks {
             create(target, args, disk, name).with_context(|| {
@@ -220,8 +230,13 @@ pub(super) fn restore(
                 )
             })?;
             created.push(name);
+            numbers.insert(name, number(name)?);
         }
         for (disk, name) in &disks {
+            ensure!(
+                number(name)? == numbers[name],
+                "volume {name} was deleted meanwhile"
+            );
             fill(target, (index, &files), disk, name, out)?;
         }
         image::check_signals()?;
@@ -239,6 +254,12 @@ pub(super) fn restore(
     };
     if let Err(mut error) = make() {
         for name in created {
+            if numbers
+                .get(name)
+                .is_some_and(|ours| number(name).is_ok_and(|now| now != *ours))
+            {
+                continue;
+            }
             if let Err(stays) = volume::delete_unused(target, name) {
                 error = error.context(format!(
                     "{name} may be incomplete, and could not be deleted: {stays:#}"

@@ -303,6 +303,14 @@ fn damage_and_mistakes_are_reported_and_leave_nothing_behind() {
     refuses(&["verify"], "damaged");
     refuses(&["restore", "v", "--as", "new", "--socket", &socket], "damaged");
     assert_eq!(scene.volumes(), 1);
+    pack.set_len(pack.metadata().unwrap().len() / 2).unwrap();
+    refuses(&["verify", "--sample", "0"], "damaged");
+    std::fs::write(
+        scene.place.path("repository/snapshots").join("1".repeat(64)),
+        "torn",
+    )
+    .unwrap();
+    assert!(scene.node.run(&["backup", "list"]).contains("volume"));
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Snapshots, restores and clones of VMs in a cluster.
 
+use std::os::unix::fs::MetadataExt;
+
 use unibody_tests::guest::boot_disk;
 use unibody_vmm_adapter::VmmKind;
 
@@ -39,6 +41,8 @@ fn all_disks_of_a_vm_are_restored_and_cloned_together_and_clones_survive_a_node(
         &words("vm create web --disk 8M --memory 64M --uefi --no-start"),
     );
     cluster.run(1, &words("volume resize web.uefi --size 4M"));
+    let mode = std::fs::metadata(cluster.str("n1/cluster.redb")).unwrap().mode();
+    assert_eq!(mode & 0o077, 0, "the state has the passwords of backups");
     // The volumes of a stopped VM may be on different nodes.
     let both = |cluster: &Cluster, vm: &str, mode, seed| {
         stamps(cluster, 1, vm, mode, seed);

@@ -212,19 +212,41 @@ fn install(missing: &[&str]) -> Result<()> {
 
 /// Advisories need a database that can not be had everywhere; the rest is checked.
 fn dependencies() -> Result<()> {
+    let check = ["--log-level", "error", "check", "bans", "licenses", "sources"];
     if !works("cargo-deny", "--version") {
+        if let Some(program) = prebuilt("cargo-deny") {
+            return run(Command::new(program).args(check));
+        }
         // Unoptimised: it runs for a second, and takes minutes to build.
         cargo(&["install", "--locked", "--quiet", "--debug", "cargo-deny"])?;
     }
-    cargo(&[
-        "deny",
-        "--log-level",
-        "error",
-        "check",
-        "bans",
-        "licenses",
-        "sources",
-    ])
+    run(Command::new("cargo-deny").args(check))
+}
+
+/// Installs conda-forge's build of a program beside this one, if micromamba is there and has it.
+fn prebuilt(name: &str) -> Option<PathBuf> {
+    let prefix = std::env::current_exe()
+        .ok()?
+        .with_file_name(format!("{name}.prefix"));
+    let program = prefix.join("bin").join(name);
+    if !program.exists() {
+        let create = [
+            "create",
+            "--yes",
+            "--quiet",
+            "--override-channels",
+            "--channel",
+            "conda-forge",
+            name,
+            "--prefix",
+        ];
+        Command::new("micromamba")
+            .args(create)
+            .arg(&prefix)
+            .output()
+            .ok()?;
+    }
+    works(program.to_str()?, "--version").then_some(program)
 }
 
 fn tests(amount: Amount) -> Result<()> {

@@ -5,7 +5,10 @@ use unibody_dataplane::ids::{DiskUuid, Generation, Version};
 
 use super::{add_node, check_golden_files};
 use crate::fixtures::{add_disk, create_volume};
-use crate::state::{Command, Keep, Named, NodeId, Part, Period, Point, Purpose, Schedule, SnapshotCommand};
+use crate::state::{
+    BackupCommand, BackupJob, BackupRepository, BackupRun, Command, Keep, Named, NodeId, Part, Period, Point,
+    Purpose, Schedule, SnapshotCommand,
+};
 
 const DISK: DiskUuid = DiskUuid(0xa);
 
@@ -117,7 +120,38 @@ fn commands() -> Vec<Command> {
         name: "i".into(),
         proposal,
     });
+    commands.extend(backups().map(Command::Backups));
     commands
+}
+
+fn backups() -> [BackupCommand; 5] {
+    let connect = |location: &str| {
+        BackupCommand::Connect(BackupRepository {
+            location: location.into(),
+            password: "p".into(),
+            access: [("ssh-key".into(), "k".into())].into(),
+        })
+    };
+    let job = || BackupJob {
+        name: "v".into(),
+        vm: false,
+        location: "/a".into(),
+    };
+    let keep = Schedule {
+        daily: 7,
+        ..Schedule::default()
+    };
+    let run = BackupRun {
+        time: 4000,
+        error: Some("why".into()),
+    };
+    [
+        connect("/a"),
+        connect("/b"),
+        BackupCommand::Disconnect("/b".into()),
+        BackupCommand::Schedule { job: job(), keep },
+        BackupCommand::Ran { job: job(), run },
+    ]
 }
 
 #[test]

@@ -74,3 +74,32 @@ fn cuts_whose_commit_has_no_answer_do_not_block_later_ones() {
         scene.play();
     }
 }
+
+/// Only one replica may have the first attempt, in the record of the snapshot.
+#[test]
+fn a_write_that_is_sent_again_across_a_cut_has_its_region_compared() {
+    let is_compared = || {
+        let arena = Arena::new(1).unwrap();
+        let mut scene = Scene::settled(&arena);
+        scene.writes_lost.push(VolumeDisk(1));
+        scene.submit(1, OpKind::Write, &arena);
+        scene.play();
+        scene.mirror.cut(false, &mut scene.out).unwrap();
+        scene.writes_lost.clear();
+        let before = scene.digests;
+        scene.undecided = true;
+        scene.disk_goes(2);
+        scene.disk_comes(2);
+        scene.decide(false);
+        scene.pass(2_100, 2_400);
+        assert_eq!(scene.done, [(OpId(1), Ok(()), true)]);
+        scene.digests > before
+    };
+    assert!(is_compared());
+    #[cfg(feature = "planted")]
+    {
+        crate::planted::set(Some(crate::planted::Bug::ResendCrossesCut));
+        assert!(!is_compared());
+        crate::planted::set(None);
+    }
+}

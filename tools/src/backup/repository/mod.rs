@@ -15,7 +15,7 @@ use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::{BlobType, Chunker, Node, PackId, SnapshotFile, SnapshotId};
 use rustic_core::{
     BackupOptions, ConfigOptions, Credentials, DataId, FileType, IndexedFullStatus, KeyOptions, OpenStatus,
-    PruneOptions, RepositoryBackends, RepositoryOptions, RusticError, TreeId,
+    PruneOptions, ReadBackend, RepositoryBackends, RepositoryOptions, RusticError, TreeId,
 };
 use serde::Serialize;
 use unibody_control::state::BackupRepository;
@@ -186,7 +186,21 @@ impl Repository {
 
     /// The backups, oldest first. Snapshots that other programs have made are left out.
     pub(super) fn backups(&self) -> Result<Vec<Backup>> {
-        let mut snapshots = self.opened()?.get_all_snapshots().map_err(explain)?;
+        let (opened, mut snapshots) = (self.opened()?, Vec::new());
+        for id in opened.list::<SnapshotId>().map_err(explain)? {
+            match opened.get_file::<SnapshotFile>(&id) {
+                Ok(snapshot) => snapshots.push(SnapshotFile { id, ..snapshot }),
+                Err(error) => {
+                    // Only a damaged file is skipped. After a failed read, an older backup must not pass for the newest.
+                    self.backend.read_full(FileType::Snapshot, &id).map_err(explain)?;
+                    let (id, why) = (id.to_hex(), explain(error));
+                    eprintln!(
+                        "unibody: the file snapshots/{} is damaged, and its backup is left out: {why}",
+                        id.as_str()
+                    );
+                }
+            }
+        }
         snapshots.sort_by_key(|snapshot| snapshot.time.timestamp());
         Ok(snapshots.iter().filter_map(Backup::of).collect())
     }
@@ -194,7 +208,8 @@ impl Repository {
     /// Reads the index as it is now. It has all data of the backups that were listed before.
     pub(super) fn index(&self) -> Result<Index> {
         let indexed = self.opened()?.to_indexed().map_err(explain)?;
-        let packs = indexed.list().map_err(explain)?.collect();
+        let packs = self.backend.list_with_size(FileType::Pack).map_err(explain)?;
+        let packs = packs.into_iter().map(|(id, size)| (id.into(), size)).collect();
         Ok(Index { indexed, packs })
     }
 
@@ -255,19 +270,35 @@ impl Repository {
         let ids = ids.collect::<Result<Vec<_>, _>>().map_err(explain)?;
         let (opened, options) = (self.opened()?, PruneOptions::default());
         opened.delete_snapshots(&ids).map_err(explain)?;
-        let pruned = opened
-            .prune_plan(&options)
-            .and_then(|plan| opened.prune(&options, plan));
-        pruned
-            .map_err(explain)
-            .context("the space of forgotten backups was not freed")
+        let listed = || {
+            anyhow::Ok(
+                opened
+                    .list::<SnapshotId>()
+                    .map_err(explain)?
+                    .collect::<BTreeSet<_>>(),
+            )
+        };
+        loop {
+            let before = listed()?;
+            let pruned = opened
+                .prune_plan(&options)
+                .and_then(|plan| opened.prune(&options, plan));
+            pruned
+                .map_err(explain)
+                .context("the space of forgotten backups was not freed")?;
+            // A backup that has ended meanwhile may need data that was just set aside. The next round brings that back.
+            if listed()?.is_subset(&before) {
+                return Ok(());
+            }
+        }
     }
 }
 
 /// What a repository had at one time.
 pub(super) struct Index {
     indexed: rustic_core::Repository<IndexedFullStatus>,
-    packs: BTreeSet<PackId>,
+    /// The size of each pack.
+    packs: BTreeMap<PackId, u32>,
 }
 
 impl Index {
@@ -291,11 +322,14 @@ impl Index {
         Ok(Files { id, nodes })
     }
 
-    /// The lengths of the parts of a file. Fails unless each is in the index, and its pack is there.
+    /// The lengths of the parts of a file. Fails unless each is in the index, and its pack is there and long enough.
     fn lengths(&self, files: &Files, path: &str) -> Result<Vec<usize>> {
         let length = |id: &DataId| {
             let entry = self.indexed.get_index_entry(id).ok();
-            let entry = entry.filter(|entry| self.packs.contains(&entry.pack));
+            let entry = entry.filter(|entry| {
+                let end = entry.location.offset.saturating_add(entry.location.length);
+                self.packs.get(&entry.pack).is_some_and(|&size| size >= end)
+            });
             let entry = entry.with_context(|| format!("data of {path} is missing"))?;
             Ok(entry.data_length() as usize)
         };
