@@ -76,7 +76,11 @@ fn timed<T>(work: impl FnOnce() -> T) -> f64 {
 
 /// The number of runs, and the bytes that are written.
 fn amount(bench: &Bench) -> (usize, u64) {
-    if bench.quick { (1, 16 << 20) } else { (5, 1 << 30) }
+    if bench.quick {
+        (1, 16 << 20)
+    } else {
+        (5, 256 << 20)
+    }
 }
 
 /// `count` offsets of blocks below `size`, at random.

@@ -210,6 +210,7 @@ fn status_from_state(name: &str, volume: &Volume) -> VolumeStatus {
     VolumeStatus {
         past: crate::snapshots::VolumePast::of(&volume.past),
         name: name.to_owned(),
+        number: volume.id.into(),
         size: volume.size,
         mirror: volume.mirror,
         stripe_unit: volume.stripe_unit,

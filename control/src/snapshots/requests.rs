@@ -71,7 +71,9 @@ pub(crate) fn perform(site: &dyn Site, request: &SnapshotRequest) -> Result<Valu
         &request.name,
     )?;
     if state.format < FORMAT_WITH_SNAPSHOTS {
-        return Err(Refused::too_new().into());
+        return Err(Failed::Other(
+            "snapshots and clones need this version on all nodes: upgrade the others first".into(),
+        ));
     }
     let having = |name: &str| {
         let has = |volume: &&Named| state.volumes[&volume.name].past.snapshot(name).is_some();
