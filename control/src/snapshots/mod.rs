@@ -1,4 +1,4 @@
-//! Snapshots and clones, for a node by itself and for a cluster. Each of them is a [`Site`], and all else is shared.
+//! Snapshots and clones, for a node by itself and for a cluster. Each of them is a `Site`, and all else is shared.
 //!
 //! * `types`: requests and answers
 //! * `requests`: carries out an operator's request
