@@ -14,14 +14,14 @@ pub(crate) fn measure(bench: &Bench) {
     };
     // The nodes report their disks and their format soon after they have joined.
     std::thread::sleep(Duration::from_secs(5));
-    run("vm create golden --disk 10G --memory 64M --no-start");
+    run("vm create golden --disk 4G --memory 64M --no-start");
     let mut made = 0;
     for count in if bench.quick { &[10][..] } else { &[0, 100, 1000] } {
         if *count > made {
             let begun = Instant::now();
             run(&format!("vm clone golden w{{{}..{count}}}", made + 1));
             row(
-                &format!("{} clones of a VM of 10 GiB", count - made),
+                &format!("{} clones of a VM of 4 GiB", count - made),
                 seconds(begun),
             );
         }
