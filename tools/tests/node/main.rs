@@ -428,15 +428,18 @@ fn a_reactor_under_load_makes_only_io_uring_enter_calls() {
     assert_ne!(strace.code(), Some(127), "timeout or strace is missing");
     load.join().unwrap();
     let text = std::fs::read_to_string(&trace).unwrap();
-    // Every 2 s the node asks for the positions of its disks, and the answer wakes it. That is no part of a request.
-    let answer = text.lines().position(|line| line.contains("FUTEX_WAKE"));
-    let calls: Vec<&str> = text
-        .lines()
-        .enumerate()
-        .filter_map(|(at, line)| (Some(at) != answer).then_some(line))
-        .filter_map(|line| line.split_once('('))
-        .map(|call| call.0)
-        .collect();
+    let calls = text.lines().filter_map(|line| line.split_once('('));
+    let mut calls: Vec<&str> = calls.map(|call| call.0).collect();
+    // Every 2 s the node asks for the positions of its disks. That is no part of a request. The answer is allocated, which
+    // may grow the heap, and it may wake the thread that asked.
+    let is_growth = |call: &&&str| **call == "mprotect";
+    if let Some(at) = calls
+        .iter()
+        .position(|call| matches!(*call, "mprotect" | "futex"))
+    {
+        let end = at + calls[at..].iter().take_while(is_growth).count();
+        calls.drain(at..end + usize::from(calls.get(end) == Some(&"futex")));
+    }
     assert!(calls.len() > 10, "too few system calls were traced: {text}");
     // `restart_syscall` comes from the tracer, which interrupts a wait.
     let others: Vec<_> = calls
