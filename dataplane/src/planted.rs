@@ -76,6 +76,22 @@ pub enum Bug {
     RebuildHeadOnly,
     /// Mirror: zeros are not recorded above the data of a base.
     ZeroIsAbsent,
+    /// Store: a flush clears the marks of first writes that it has not covered.
+    UnmarkBeforeFlush,
+    /// Mirror: requests pass a closed door.
+    DoorLeaks,
+    /// Mirror: a discard changes a record that a snapshot shows.
+    DiscardBelowCut,
+    /// Mirror: the history of an outdated configuration is taken.
+    OlderHistoryObeyed,
+    /// Mirror: a region that was given up is taken back if the newest epoch has no unknown block.
+    GivenUpUndoneEarly,
+    /// Mirror: an owner without a lease answers from a base without confirming its generation.
+    BaseAnswerUnconfirmed,
+    /// Store: a record that only the older of two views shows does not count as a change.
+    ChangesOnlyNewer,
+    /// Control state: a version that has lost its name is forgotten although it has clones.
+    BaseDropped,
     /// Mirror: the head shows what a restore has left.
     HeadShowsAbandoned,
     /// Store: a freed extent is reused before its freeing is durable.
@@ -169,6 +185,14 @@ impl Bug {
         Bug::RemoveBeforeFlush,
         Bug::RebuildHeadOnly,
         Bug::ZeroIsAbsent,
+        Bug::UnmarkBeforeFlush,
+        Bug::DoorLeaks,
+        Bug::DiscardBelowCut,
+        Bug::OlderHistoryObeyed,
+        Bug::GivenUpUndoneEarly,
+        Bug::BaseAnswerUnconfirmed,
+        Bug::ChangesOnlyNewer,
+        Bug::BaseDropped,
         Bug::HeadShowsAbandoned,
     ];
     /// The bugs in the store.
@@ -231,4 +255,17 @@ pub use choice::{on, set};
 #[inline(always)]
 pub const fn on(_: Bug) -> bool {
     false
+}
+
+/// Checks that `holds` is true, and false with the bug planted.
+#[cfg(test)]
+pub(crate) fn holds_without(bug: Bug, holds: impl Fn() -> bool) {
+    assert!(holds());
+    #[cfg(feature = "planted")]
+    {
+        set(Some(bug));
+        assert!(!holds(), "{bug:?} is not found");
+        set(None);
+    }
+    let _ = bug;
 }

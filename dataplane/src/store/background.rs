@@ -88,6 +88,7 @@ impl Store {
                 }
             }
         }
+        self.flush_first_writes();
         self.journal_standings(out);
         self.free_dropped(out);
         self.pump(out);

@@ -98,6 +98,12 @@ impl Cache {
         (f != NO_FRAME).then_some(f)
     }
 
+    /// The same, for a page that is loaded.
+    pub(super) fn peek_loaded(&self, page: u32) -> Option<u32> {
+        self.peek(page)
+            .filter(|&f| self.frames[f as usize].held == Held::Page)
+    }
+
     /// Assigns a frame to a page that is to be loaded. `None`: all frames are dirty or loading.
     pub(super) fn assign(&mut self, page: u32) -> Option<u32> {
         for _ in 0..2 * self.frames.len() + 1 {

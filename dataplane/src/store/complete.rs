@@ -79,7 +79,12 @@ impl Store {
             return;
         }
         match op.step {
-            Step::Under => self.end(i, Reply::Done, out),
+            Step::Under => {
+                if op.marks != 0 {
+                    self.first_written(i);
+                }
+                self.end(i, Reply::Done, out);
+            }
             Step::Zeroing if matches!(op.request, Some(Request::Settle { .. })) => self.holes_zeroed(i),
             Step::Zeroing => self.wait_flush(i, 0, Step::ZeroFlush),
             step => unreachable!("no data I/O is in flight in {step:?}"),
@@ -101,6 +106,7 @@ impl Store {
             self.changed(i, out);
         }
         self.ready_flush();
+        self.clear_marks(out);
         self.ops.journal_moved();
         if self.journal.should_close() {
             self.close_batch(out);

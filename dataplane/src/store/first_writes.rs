@@ -6,15 +6,134 @@
 //! for absent.
 //!
 //! That is right only for the first write. Before a marked block is changed again, its data is flushed, its mark is cleared,
-//! and that is flushed too. The marks of the extent's other blocks are cleared along with it.
+//! and that is flushed too. Every flush takes the completed first writes one step further, and ticks ask for flushes. So
+//! only a change that follows a first write closely has to wait.
 
-use super::Store;
-use super::codec::{ExtentRecord, Record};
+use std::collections::VecDeque;
+
+use super::codec::{ExtentRecord, RECORDS_PER_PAGE, Record};
+use super::entries::ENTRY_MAX;
 use super::ops::Step;
+use super::{Effect, Store};
 use crate::ids::BlockMask;
 use crate::planted::{self, Bug};
 
+/// Most first writes that wait for a flush. The marks of further ones stay until their blocks are changed.
+const WAITING_MAX: usize = 4096;
+/// Entries of the table of cleared marks.
+const CLEARED: usize = 4096;
+
+/// Marked blocks whose data is written.
+#[derive(Clone, Copy, Debug)]
+struct Written {
+    place: u32,
+    slot: u32,
+    blocks: BlockMask,
+}
+
+/// The marks that are on their way to being cleared.
+#[derive(Debug)]
+pub(super) struct FirstWrites {
+    /// In the order of completion.
+    waiting: VecDeque<Written>,
+    /// How many of these are flushed, and how many will be after the last flush that was sent.
+    flushed: usize,
+    covered: usize,
+    /// Blocks whose marks were cleared, and the journal sequence that makes that durable. Slots share entries, which can
+    /// only cause a needless wait.
+    cleared: Vec<(BlockMask, u64)>,
+    /// The highest of these sequences.
+    need: u64,
+}
+
+impl FirstWrites {
+    pub(super) fn new() -> Self {
+        FirstWrites {
+            waiting: VecDeque::with_capacity(WAITING_MAX),
+            flushed: 0,
+            covered: 0,
+            cleared: vec![(0, 0); CLEARED],
+            need: 0,
+        }
+    }
+
+    pub(super) fn flush_sent(&mut self) {
+        self.covered = self.waiting.len();
+    }
+
+    pub(super) fn flush_ended(&mut self) {
+        if planted::on(Bug::UnmarkBeforeFlush) {
+            self.flush_sent();
+        }
+        self.flushed = self.covered;
+    }
+
+    /// Forgets the first writes of a record that is replaced or removed. Its blocks may get another first write.
+    pub(super) fn forget(&mut self, slot: u32) {
+        let of_slot = self.waiting.iter_mut().filter(|written| written.slot == slot);
+        of_slot.for_each(|written| written.blocks = 0);
+    }
+}
+
 impl Store {
+    /// Notes that the data of a write that has set marks is written.
+    pub(super) fn first_written(&mut self, i: u32) {
+        let (op, waiting) = (&self.ops[i], &mut self.first_writes.waiting);
+        if waiting.len() < WAITING_MAX {
+            waiting.push_back(Written {
+                place: op.place,
+                slot: op.slot,
+                blocks: op.marks,
+            });
+        }
+        if waiting.len() - self.first_writes.covered >= WAITING_MAX / 2 {
+            self.flusher.flush_for_marks(0);
+        }
+    }
+
+    /// Asks for a flush if that brings marks closer to being cleared.
+    pub(super) fn flush_first_writes(&mut self) {
+        let FirstWrites { waiting, need, .. } = &self.first_writes;
+        if !waiting.is_empty() || *need > self.journal.durable() {
+            self.flusher.flush_for_marks(*need);
+        }
+    }
+
+    /// Clears the marks of the first writes that are flushed, as far as the journal has room.
+    #[inline]
+    pub(super) fn clear_marks(&mut self, out: &mut Vec<Effect>) {
+        while self.first_writes.flushed > 0 && !self.closing && self.make_room(ENTRY_MAX, out) {
+            let marks = &mut self.first_writes;
+            (marks.flushed, marks.covered) = (marks.flushed - 1, marks.covered - 1);
+            let Written { place, slot, blocks } = marks.waiting.pop_front().expect("it was counted");
+            if let Some(frame) = self.cache.peek_loaded(slot / RECORDS_PER_PAGE as u32)
+                && let Record::Extent(record) = self.record(frame, slot)
+                && record.first & blocks != 0
+                && self.alive(place, &record.chunk)
+            {
+                self.unmark(place, (slot, frame), &record, blocks);
+            }
+        }
+    }
+
+    fn unmark(&mut self, place: u32, (slot, frame): (u32, u32), record: &ExtentRecord, blocks: BlockMask) {
+        let first = record.first & !blocks;
+        let need = self.put_record(
+            place,
+            frame,
+            slot,
+            Record::Extent(ExtentRecord { first, ..*record }),
+        );
+        let (cleared, before) = &mut self.first_writes.cleared[slot as usize % CLEARED];
+        *cleared = blocks
+            | if *before > self.journal.durable() {
+                *cleared
+            } else {
+                0
+            };
+        (*before, self.first_writes.need) = (need, need);
+    }
+
     /// Whether the data of `blocks` may be changed now. If not, parks the operation. The marks of `bad` blocks stay: their
     /// first write may be torn. The caller has made room in the journal.
     pub(super) fn may_rewrite(
@@ -36,15 +155,12 @@ impl Store {
                 self.wait_flush(i, 0, Step::Begin);
                 return false;
             }
-            let first = record.first & !flushed;
-            let need = self.change_record(i, frame, slot, Record::Extent(ExtentRecord { first, ..*record }));
-            self.unmarked.push((slot, need));
+            self.unmark(self.ops[i].place, (slot, frame), record, flushed);
         }
-        let durable = self.journal.durable();
-        self.unmarked.retain(|&(_, need)| need > durable);
-        let Some(&(_, need)) = self.unmarked.iter().rfind(|&&(other, _)| other == slot) else {
+        let (cleared, need) = self.first_writes.cleared[slot as usize % CLEARED];
+        if cleared & blocks == 0 || need <= self.journal.durable() {
             return true;
-        };
+        }
         self.wait_flush(i, need, Step::Begin);
         false
     }

@@ -29,6 +29,8 @@ pub(super) struct Flusher {
     /// The rewrite of the superblock waits for the next flush, or for the one in flight.
     raise: bool,
     raise_covered: bool,
+    /// Marks of first writes wait until the journal reaches this sequence, and then for a flush.
+    marks: Option<u64>,
     /// Chunks that may be marked clean after the next flush, with the count of their writes.
     cleaning: Vec<(u32, u64)>,
     /// Chunks that may be marked clean after the flush in flight, with the same count.
@@ -47,6 +49,7 @@ impl Flusher {
             checkpoint_covered: false,
             raise: false,
             raise_covered: false,
+            marks: None,
             cleaning: Vec::with_capacity(CLEANING_MAX),
             cleaning_covered: Vec::with_capacity(CLEANING_MAX),
         }
@@ -75,6 +78,11 @@ impl Flusher {
     /// Calls [`Store::raise_completed`] after the next flush.
     pub(super) fn flush_for_raise(&mut self) {
         self.raise = true;
+    }
+
+    /// Asks for a flush that begins when the journal is complete up to `need`.
+    pub(super) fn flush_for_marks(&mut self, need: u64) {
+        self.marks.get_or_insert(need);
     }
 
     /// Queues an idle chunk with its write count. [`Flusher::next_cleaned`] returns it after the next flush. Returns
@@ -134,11 +142,10 @@ impl Store {
 
     /// Sends a flush if something waits for one and none is in flight.
     pub(super) fn send_flush(&mut self, out: &mut Vec<Effect>) {
-        let checkpoint = self
-            .flusher
-            .checkpoint
-            .is_some_and(|need| need <= self.journal.complete());
+        let is_due = |need: Option<u64>| need.is_some_and(|need| need <= self.journal.complete());
+        let checkpoint = is_due(self.flusher.checkpoint);
         let wanted = checkpoint
+            || is_due(self.flusher.marks)
             || self.flusher.raise
             || !self.flusher.ready.is_empty()
             || !self.flusher.cleaning.is_empty();
@@ -150,6 +157,8 @@ impl Store {
         self.flusher.checkpoint_covered = checkpoint;
         self.flusher.raise_covered = std::mem::take(&mut self.flusher.raise);
         std::mem::swap(&mut self.flusher.cleaning, &mut self.flusher.cleaning_covered);
+        self.flusher.marks = None;
+        self.first_writes.flush_sent();
         self.flusher.in_flight = true;
         self.flusher.reach = self.journal.complete();
         self.counters.device_flushes += 1;
@@ -194,6 +203,8 @@ impl Store {
             self.raise_completed(true, out);
         }
         self.cleaning_flushed(out);
+        self.first_writes.flush_ended();
+        self.clear_marks(out);
     }
 
     fn last_flush(&mut self, i: u32, out: &mut Vec<Effect>) {

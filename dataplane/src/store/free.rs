@@ -120,6 +120,7 @@ impl Store {
     pub(super) fn freed(&mut self, i: u32, out: &mut Vec<Effect>) {
         let slot = self.ops[i].slot;
         self.windows.free_slot(slot);
+        self.first_writes.forget(slot);
         self.counters.freed += 1;
         if self.ops[i].request.is_some() {
             debug_assert!(matches!(self.ops[i].request, Some(Request::Install { .. })));

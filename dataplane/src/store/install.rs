@@ -35,6 +35,9 @@ impl Store {
         let Some(mut record) = self.extent_record(frame, slot, &chunk, extent, epoch) else {
             return self.fail(Failure::MetadataRead, out);
         };
+        if epoch != Version::ZERO {
+            self.first_writes.forget(slot);
+        }
         if remove {
             let above = self.tables.chunks[self.ops[i].place as usize]
                 .uppers

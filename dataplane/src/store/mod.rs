@@ -102,6 +102,7 @@ use background::Background;
 use cache::Cache;
 use checkpoint::Checkpoint;
 use codec::{ChunkState, Seed};
+use first_writes::FirstWrites;
 use flush::Flusher;
 use journal::Journal;
 use layout::Layout;
@@ -195,8 +196,7 @@ pub struct Store {
     flusher: Flusher,
     checkpoint: Checkpoint,
     raise: Raise,
-    /// Slots whose marks of first writes were cleared, each with the journal sequence that makes that durable.
-    unmarked: Vec<(u32, u64)>,
+    first_writes: FirstWrites,
 
     // Request handling.
     ops: Ops,

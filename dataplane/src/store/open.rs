@@ -370,7 +370,7 @@ impl Store {
                 frames + journal::BUFFERS + checkpoint::PAGES,
             ),
             raise: super::Raise::new(frames + journal::BUFFERS + checkpoint::PAGES + 1),
-            unmarked: Vec::with_capacity(super::ops::OPS_MAX),
+            first_writes: super::FirstWrites::new(),
             arena,
             tables: scanned.tables.counted(),
             windows: Windows::new(scanned.slots, zeroed),

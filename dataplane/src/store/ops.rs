@@ -77,6 +77,8 @@ pub(super) struct Op {
     pub(super) lost: BlockMask,
     /// A read: the blocks that no record has known so far. A change: the first writes that it has flushed.
     pub(super) rest: BlockMask,
+    /// A write: the blocks that it has marked as first writes.
+    pub(super) marks: BlockMask,
     /// A digest: the next epoch, as far as it is known.
     pub(super) next_epoch: Version,
     pub(super) expected: Crcs,
@@ -199,6 +201,7 @@ impl Ops {
             bad: 0,
             lost: 0,
             rest: 0,
+            marks: 0,
             next_epoch: Version::ZERO,
             expected: Crcs::default(),
             found: Crcs::default(),
@@ -264,7 +267,7 @@ impl Ops {
         op.slot = NIL;
         op.holes = 0;
         op.bad = 0;
-        (op.lost, op.rest, op.epoch) = (0, 0, Version::ZERO);
+        (op.lost, op.rest, op.marks, op.epoch) = (0, 0, 0, Version::ZERO);
         op.found = Crcs::default();
         op.cursor = 0;
         op.in_doubt = false;

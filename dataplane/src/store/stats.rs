@@ -131,6 +131,11 @@ impl StoreStats {
 }
 
 impl Store {
+    /// How full the disk is, in percent.
+    pub fn fill(&self) -> u64 {
+        100 - self.windows.free() * 100 / self.layout.superblock.slots
+    }
+
     /// The state of the store, for monitoring.
     pub fn stats(&self) -> StoreStats {
         let c = &self.counters;

@@ -4,7 +4,7 @@ use super::tests_disk::*;
 use super::*;
 use crate::history::History;
 use crate::ids::*;
-use crate::planted::Bug;
+use crate::planted::{Bug, holds_without};
 use crate::replica::{Cover, ExtentDigest, Status, View};
 
 const EPOCH: Version = Version(10);
@@ -84,18 +84,6 @@ fn a_bad_first_write_is_not_taken_for_torn_once_it_is_stable() {
     assert_eq!(marks(digest(&mut rig, 12)), (2, 2, 2));
 }
 
-/// Checks that `holds` is true, and false with the bug planted.
-fn holds_without(bug: Bug, holds: impl Fn() -> bool) {
-    assert!(holds());
-    #[cfg(feature = "planted")]
-    {
-        crate::planted::set(Some(bug));
-        assert!(!holds(), "{bug:?} is not found");
-        crate::planted::set(None);
-    }
-    let _ = bug;
-}
-
 #[test]
 fn a_write_after_a_withdrawn_cut_goes_to_the_record_that_an_earlier_write_is_making() {
     holds_without(Bug::EpochsOverlap, || {
@@ -125,5 +113,40 @@ fn a_clone_cannot_read_a_region_in_doubt() {
             data: rig.memory.payload(0),
         };
         rig.ask(header(0, 0), read) == Reply::Refused(Status::NoChunk)
+    });
+}
+
+#[test]
+fn ticks_clear_the_marks_of_first_writes_so_that_the_next_write_needs_no_flush() {
+    for (ticks, flushes) in [(0, 2), (1, 1), (2, 0)] {
+        let mut rig = rig();
+        write_above(&mut rig, 1, 12);
+        for tick in 0..ticks {
+            rig.tick(100 * tick);
+            rig.drain();
+        }
+        let before = rig.store.stats().device_flushes;
+        write_above(&mut rig, 1, 13);
+        assert_eq!(
+            rig.store.stats().device_flushes - before,
+            flushes,
+            "after {ticks} ticks"
+        );
+    }
+}
+
+/// The flush may have missed the data, which a power loss can still tear.
+#[test]
+fn a_flush_does_not_clear_the_mark_of_a_write_that_ended_after_it_began() {
+    holds_without(Bug::UnmarkBeforeFlush, || {
+        let mut rig = rig();
+        write_above(&mut rig, 0, 11);
+        rig.submit(header(1, 0), Request::Flush);
+        rig.batch();
+        let flush = rig.flying.pop().unwrap();
+        write_above(&mut rig, 1, 12);
+        rig.flying.push(flush);
+        rig.drain();
+        digest(&mut rig, 0).first == 2
     });
 }

@@ -7,6 +7,7 @@ use super::codec::ChunkState;
 use super::tables::{ABSENT, Chunk, EMPTY};
 use crate::history::Epochs;
 use crate::ids::{EXTENTS_PER_CHUNK, EXTENTS_PER_REGION, REGIONS_PER_CHUNK, Version, VolumeId};
+use crate::planted::{self, Bug};
 use crate::replica::ChunkRef;
 
 /// The number of records by their epoch and the epoch of their extent's next newer record, which is zero if there is none.
@@ -72,7 +73,10 @@ impl Store {
         older: Option<&Epochs>,
         found: &mut Vec<(ChunkRef, u64)>,
     ) -> Option<u32> {
-        let differs = |epoch| view.shows(epoch) != older.is_some_and(|older| older.shows(epoch));
+        let differs = |epoch| {
+            view.shows(epoch) != older.is_some_and(|older| older.shows(epoch))
+                && (view.shows(epoch) || !planted::on(Bug::ChangesOnlyNewer))
+        };
         self.visit(portion, |chunk| {
             // Records may be missing there.
             let mut regions = chunk.entry.in_doubt | chunk.entry.given_up;

@@ -52,11 +52,10 @@ impl Store {
                 return;
             }
             self.note_above(i, slot, &mut record);
-            record.first |= if planted::on(Bug::FirstWriteUnmarked) {
-                0
-            } else {
-                mask & !record.image.known()
-            };
+            if !planted::on(Bug::FirstWriteUnmarked) {
+                (self.ops[i].slot, self.ops[i].marks) = (slot, mask & !record.image.known());
+                record.first |= self.ops[i].marks;
+            }
         }
         if record.image.lost & mask != 0 && self.ops[i].step != Step::FreeJournal {
             // A lost block has unknown bytes in its place. If a loss of power kept only the new record, they would be
@@ -312,10 +311,6 @@ impl Store {
         if was_free {
             self.windows.recorded(slot);
         }
-        let mut bytes = [0; RECORD];
-        record.encode(&self.seed, slot, &mut bytes);
-        self.arena.bytes_mut(frame as usize, 1)[at..at + RECORD].copy_from_slice(&bytes);
-        self.cache.mark_dirty(frame);
         let chunk = &mut self.tables.chunks[place as usize];
         let (epoch, known, empty) = match record {
             Record::Extent(r) => (r.epoch, r.image.known(), r.image.valid | r.image.lost == 0),
@@ -333,10 +328,20 @@ impl Store {
         } else {
             chunk.set_slot_at(extent, epoch, if empty { slot | EMPTY } else { slot }, known);
         }
-        let extents = chunk.entry.extents;
         if empty {
             self.tables.watch(place);
         }
+        self.put_record(place, frame, slot, record)
+    }
+
+    /// Stores a record in its page and in the journal. The chunk's index must be up to date.
+    #[inline]
+    pub(super) fn put_record(&mut self, place: u32, frame: u32, slot: u32, record: Record) -> u64 {
+        let (mut bytes, at) = ([0; RECORD], slot as usize % RECORDS_PER_PAGE * RECORD);
+        record.encode(&self.seed, slot, &mut bytes);
+        self.arena.bytes_mut(frame as usize, 1)[at..at + RECORD].copy_from_slice(&bytes);
+        self.cache.mark_dirty(frame);
+        let extents = self.tables.chunks[place as usize].entry.extents;
         self.journal.append(
             &mut self.arena,
             &Entry::Record {
