@@ -27,8 +27,14 @@ pub struct Branch {
 }
 
 impl Branch {
-    fn first(self) -> Version {
+    /// The branch's first epoch.
+    pub fn first(self) -> Version {
         Version(u64::from(self.start.0) << Version::COUNTER_BITS)
+    }
+
+    /// Whether a version lies between the restored snapshot and the restore.
+    pub fn skips(self, version: Version) -> bool {
+        self.from < version && version < self.first()
     }
 }
 
@@ -77,8 +83,7 @@ impl Epochs {
 
     /// Whether the view shows the records of an epoch.
     pub fn shows(&self, epoch: Version) -> bool {
-        let skips = |branch: Branch| branch.from < epoch && epoch < branch.first();
-        epoch <= self.top() && !self.branches().any(skips)
+        epoch <= self.top() && !self.branches().any(|branch| branch.skips(epoch))
     }
 }
 
@@ -151,11 +156,10 @@ impl History {
 
     /// Whether no view shows an epoch that the branch skips. After a sweep such a branch has nothing to skip.
     pub fn skips_nothing(&self, branch: Branch) -> bool {
-        let is_skipped = |version: Version| branch.from < version && version < branch.first();
         // Each range that a view shows ends at its version or at the origin of a branch.
         !self
             .views()
-            .any(|view| is_skipped(view) || self.path(view).any(|passed| is_skipped(passed.from)))
+            .any(|view| branch.skips(view) || self.path(view).any(|passed| branch.skips(passed.from)))
     }
 }
 

@@ -6,6 +6,9 @@
 //! while more than one request in a hundred is slow, and raises it otherwise. Without guests there is no limit.
 //!
 //! No capacity of a disk or link is assumed. A floor keeps guests from stopping a rebuild.
+//!
+//! Sweeps can wait, so they have a lower floor and may make fewer requests slow. While any disk is short of space, or a sweep
+//! is overdue, they are paced like rebuilds.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -18,10 +21,13 @@ const SLACK_US: f32 = 20.0;
 /// Requests from which a baseline is learned in large steps. They are not counted.
 const FIRST_REQUESTS: u32 = 2048;
 
-/// The rate that guests cannot lower, the first rate, and the highest one beside guests, bytes per second.
+/// The rate of rebuilds that guests cannot lower, and the highest one beside guests, bytes per second.
 pub const FLOOR: u64 = 32 << 20;
-const FIRST_RATE: u64 = 64 << 20;
 const CEILING: u64 = 4 << 30;
+/// From this fill on, in percent, a disk is short of space.
+pub const TIGHT: u64 = 75;
+/// A debt of this many bytes is never forgiven. It is about what one region costs.
+const DEBT: i64 = 4 << 20;
 /// Regions at a time without guests. Beside guests it is one, and another for each `TASK_RATE`.
 pub const TASKS_MAX: u16 = 16;
 const TASK_RATE: u64 = 128 << 20;
@@ -39,6 +45,24 @@ const ENOUGH_REQUESTS: u64 = 200;
 const REST_S: u64 = 3;
 /// After a rest, other nodes get this long to hear that copying resumes. Otherwise their baselines would learn from it.
 const ANNOUNCE_MS: u64 = 500;
+
+/// How hard a kind of work may press on guests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Urgency {
+    /// The rate that guests cannot lower. The first rate is twice that.
+    floor: u64,
+    /// One of so many requests may be slow.
+    one_in: u64,
+}
+
+const URGENT: Urgency = Urgency {
+    floor: FLOOR,
+    one_in: 100,
+};
+const PATIENT: Urgency = Urgency {
+    floor: 256 << 10,
+    one_in: 300,
+};
 
 /// An estimate of the 99th percentile of latencies. It goes up by a step for each longer request, and down by a 99th of that
 /// for each other one.
@@ -79,6 +103,9 @@ pub struct Counts {
     pub requests: u64,
     /// Those that were slow.
     pub slow: u64,
+    /// Ticks at which a disk was short of space.
+    #[serde(default)]
+    pub tight: u64,
 }
 
 impl Counts {
@@ -87,22 +114,28 @@ impl Counts {
         Counts {
             requests: self.requests.saturating_sub(earlier.requests),
             slow: self.slow.saturating_sub(earlier.slow),
+            tight: self.tight.saturating_sub(earlier.tight),
         }
     }
 }
 
 #[derive(Debug, Default)]
-struct SharedCounts([AtomicU64; 2]);
+struct SharedCounts([AtomicU64; 3]);
 
 impl SharedCounts {
     fn add(&self, counts: Counts) {
         self.0[0].fetch_add(counts.requests, Ordering::Relaxed);
         self.0[1].fetch_add(counts.slow, Ordering::Relaxed);
+        self.0[2].fetch_add(counts.tight, Ordering::Relaxed);
     }
 
     fn get(&self) -> Counts {
-        let [requests, slow] = self.0.each_ref().map(|count| count.load(Ordering::Relaxed));
-        Counts { requests, slow }
+        let [requests, slow, tight] = self.0.each_ref().map(|count| count.load(Ordering::Relaxed));
+        Counts {
+            requests,
+            slow,
+            tight,
+        }
     }
 }
 
@@ -148,6 +181,8 @@ pub struct Tick {
     pub spent: u64,
     /// Whether it has more to copy.
     pub has_backlog: bool,
+    /// Whether all of that is sweeping that can wait.
+    pub only_sweeps: bool,
 }
 
 /// The rate at which one reactor copies.
@@ -165,6 +200,9 @@ pub struct Pacer {
     /// The last values seen of the pooled requests and of the signs of copying, each with the time until which it counts.
     guests: (u64, u64),
     copies: (u64, u64),
+    /// The same for the signs that a disk is short of space. Work that is urgent by itself extends the time, too.
+    tight: (u64, u64),
+    is_patient: bool,
     backlog_until: u64,
     /// When copying resumes after a rest.
     resumes: u64,
@@ -181,7 +219,7 @@ impl Pacer {
     pub fn tick(&mut self, pressure: &Pressure, tick: Tick) -> Allowance {
         let Tick { now, spent, .. } = tick;
         let passed = now - std::mem::replace(&mut self.ticked, now);
-        if tick.counts.requests > 0 {
+        if tick.counts != Counts::default() {
             pressure.here.add(tick.counts);
             pressure.pooled.add(tick.counts);
         }
@@ -192,6 +230,7 @@ impl Pacer {
             }
         };
         hold(&mut self.guests, pooled.requests);
+        hold(&mut self.tight, pooled.tight);
         hold(&mut self.copies, pressure.copies.load(Ordering::Relaxed));
         if !tick.has_backlog {
             // A rebuild has short gaps, as when it waits for a commit.
@@ -199,13 +238,22 @@ impl Pacer {
             return Allowance::default();
         }
         self.backlog_until = now + HOLD_MS;
+        if !tick.only_sweeps {
+            self.tight.1 = self.tight.1.max(now + HOLD_MS);
+        }
+        let is_patient = now >= self.tight.1;
+        let urgency = if is_patient { PATIENT } else { URGENT };
         let is_first = self.rate == 0;
-        if is_first {
-            (self.rate, self.is_starting, self.balance, self.step) = (FIRST_RATE, true, 0, (now, pooled, 0));
+        if std::mem::replace(&mut self.is_patient, is_patient) != is_patient || is_first {
+            (self.rate, self.is_starting) = (2 * urgency.floor, true);
+            (self.balance, self.step) = (0, (now, pooled, 0));
         }
         // A rate that guests have never lowered needs no new baseline.
-        if tick.second < REST_S && now < self.guests.1 && !self.is_starting {
+        if tick.second < REST_S && now < self.guests.1 && (!self.is_starting || is_patient) {
             // Other nodes report nothing meanwhile.
+            if !is_patient {
+                self.tight.1 = now + ANNOUNCE_MS + HOLD_MS;
+            }
             (self.guests.1, self.resumes) = (now + ANNOUNCE_MS + HOLD_MS, now + ANNOUNCE_MS);
             return Allowance::default();
         }
@@ -227,10 +275,10 @@ impl Pacer {
             };
         }
         self.step.2 += spent;
-        self.change_rate(now, pooled);
+        self.change_rate(now, pooled, urgency);
         // Neither savings nor debts last long: the first would be a burst, the second a pause.
         let (earned, rate) = ((self.rate * passed.min(100) / 1_000) as i64, self.rate as i64);
-        self.balance = (self.balance - spent as i64 + earned).clamp(-rate / 2, rate / 10);
+        self.balance = (self.balance - spent as i64 + earned).clamp(-DEBT.max(rate / 2), rate / 10);
         let extra = if self.balance == rate / 10 { EXTRA_TASKS } else { 0 };
         Allowance {
             tasks: (1 + extra + self.rate / TASK_RATE).min(TASKS_MAX.into()) as u16,
@@ -238,15 +286,19 @@ impl Pacer {
         }
     }
 
-    fn change_rate(&mut self, now: u64, pooled: Counts) {
+    fn change_rate(&mut self, now: u64, pooled: Counts, urgency: Urgency) {
         let (since, earlier, spent) = self.step;
-        let (Counts { requests, slow }, ms) = (pooled.since(earlier), now - since);
+        let (Counts { requests, slow, .. }, ms) = (pooled.since(earlier), now - since);
+        // At a low rate a step must last until a region was copied and paid for, or it would see no slow request.
+        if self.is_patient && (spent == 0 || self.balance < 0) {
+            return;
+        }
         if ms < STEP_MS.0 || requests < ENOUGH_REQUESTS && ms < STEP_MS.1 {
             return;
         }
         self.step = (now, pooled, 0);
         // A count that chance explains changes nothing. Otherwise chance alone would keep the rate at the floor.
-        let allowed = requests / 100;
+        let allowed = requests / urgency.one_in;
         if slow > allowed + allowed.max(1).isqrt() {
             let reached = self.rate.min(spent * 1_000 / ms);
             self.rate = if slow > 10 * allowed.max(1) {
@@ -262,7 +314,7 @@ impl Pacer {
                 self.rate / 16
             };
         }
-        self.rate = self.rate.clamp(FLOOR, CEILING);
+        self.rate = self.rate.clamp(urgency.floor, CEILING);
     }
 }
 

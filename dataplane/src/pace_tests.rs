@@ -14,6 +14,8 @@ struct Node {
     /// Requests of its guest in a tick.
     requests: u64,
     has_backlog: bool,
+    only_sweeps: bool,
+    is_tight: bool,
     spent: u64,
     /// The last report of each other node.
     heard: [Option<Counts>; 3],
@@ -54,7 +56,10 @@ impl Model {
             copied += load * TICK_MS as f64 / 1_000.0;
             let copiers = self.nodes.iter().filter(|node| node.has_backlog).count().max(1);
             for node in &mut self.nodes {
-                let mut counts = Counts::default();
+                let mut counts = Counts {
+                    tight: node.is_tight.into(),
+                    ..Counts::default()
+                };
                 for _ in 0..node.requests {
                     self.random = self
                         .random
@@ -73,6 +78,7 @@ impl Model {
                     counts,
                     spent: node.spent,
                     has_backlog: node.has_backlog,
+                    only_sweeps: node.only_sweeps,
                 };
                 node.spent = node
                     .pacer
@@ -162,4 +168,20 @@ fn a_rate_that_is_not_used_up_gets_more_tasks() {
         pacer.tick(&pressure, tick).tasks
     };
     assert_eq!([tasks(50), tasks(150)], [1, 4]);
+}
+
+#[test]
+fn a_sweep_yields_more_than_a_rebuild_unless_a_disk_of_any_node_is_short_of_space() {
+    let run = |only_sweeps, is_tight| {
+        let mut model = Model::new(250);
+        let (before, _) = model.run(30);
+        (model.nodes[1].has_backlog, model.nodes[1].only_sweeps) = (true, only_sweeps);
+        model.nodes[2].is_tight = is_tight;
+        let (during, copied) = model.run(120);
+        (during / before, copied)
+    };
+    let (rebuild, sweep, tight) = (run(false, false), run(true, false), run(true, true));
+    assert!(sweep.0 < 1.1 && sweep.1 < rebuild.1 / 2.0, "{sweep:?}");
+    assert!(sweep.1 > 2.0 * PATIENT.floor as f64 / CAPACITY, "{sweep:?}");
+    assert!(tight.1 > 0.8 * rebuild.1, "{tight:?}, {rebuild:?}");
 }

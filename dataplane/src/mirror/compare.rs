@@ -19,7 +19,8 @@ impl Mirror {
         let task = &mut self.tasks[t];
         let (epoch, history) = (task.epoch, &self.config.history);
         let is_upper = epoch != Version::ZERO;
-        if (task.given_up == 0 || is_upper)
+        let may_undo = !is_upper || planted::on(Bug::GivenUpUndoneEarly);
+        if (task.given_up == 0 || !may_undo)
             && agree(task.digests.iter().flatten().map(|digest| &**digest), is_upper)
         {
             return self.finish_epoch(t, out);
@@ -86,6 +87,9 @@ impl Mirror {
             task.verify = true;
             return self.begin_digests(t, out);
         }
+        if self.replace_on_branches(t, out) {
+            return;
+        }
         let task = &self.tasks[t];
         let unknown = task.plans.iter().any(|plan| plan.unknown != 0) && !planted::on(Bug::UnknownIsHole);
         let untold = task.members & !task.given_up;
@@ -100,7 +104,7 @@ impl Mirror {
             .iter()
             .all(|plan| plan.install.iter().all(Option::is_none))
         {
-            if task.given_up != 0 && !unknown && !is_upper {
+            if task.given_up != 0 && !unknown && may_undo {
                 task.undo = true;
                 return self.flush_members(t, out);
             }

@@ -18,8 +18,6 @@ impl Mirror {
             let version = self.next_version(out);
             self.tasks[t].plans[e].image.version = version;
         }
-        let (c, region) = (self.tasks[t].chunk, self.tasks[t].region);
-        let extent = u16::from(region) * EXTENTS_PER_REGION as u16 + e as u16;
         let wanted = plan
             .install
             .iter()
@@ -42,31 +40,44 @@ impl Mirror {
                 Source::Raw(slot) => (slot, true),
                 Source::None => unreachable!("blocks to send have a source"),
             };
-            let (first, count) = (b as u8, (end - b) as u8);
-            let request = Request::Read {
-                span: Span {
-                    chunk: self.chunk_ref(c, slot),
-                    extent,
-                    first,
-                    count,
-                },
-                raw,
-                view: self.tasks[t].view(),
-                data: self.page(t, e, b),
-            };
-            self.tasks[t].reads_left[e] += 1;
-            let step = Step::Read {
-                slot,
-                extent: e as u8,
-                first,
-                count,
-            };
-            self.send_step(t, step, slot, request, out);
+            self.read_run(t, e, (b as u8, (end - b) as u8), slot, raw, out);
             b = end;
         }
         if wanted == 0 {
             self.install(t, e, out);
         }
+    }
+
+    /// Reads a run of blocks of the present epoch into the task's memory.
+    pub(super) fn read_run(
+        &mut self,
+        t: usize,
+        e: usize,
+        (first, count): (u8, u8),
+        slot: u8,
+        raw: bool,
+        out: &mut Vec<Effect>,
+    ) {
+        let task = &self.tasks[t];
+        let request = Request::Read {
+            span: Span {
+                chunk: self.chunk_ref(task.chunk, slot),
+                extent: task.extent(e),
+                first,
+                count,
+            },
+            raw,
+            view: task.view(),
+            data: self.page(t, e, first.into()),
+        };
+        self.tasks[t].reads_left[e] += 1;
+        let step = Step::Read {
+            slot,
+            extent: e as u8,
+            first,
+            count,
+        };
+        self.send_step(t, step, slot, request, out);
     }
 
     pub(super) fn page(&self, t: usize, e: usize, b: usize) -> crate::memory::Payload {

@@ -108,7 +108,7 @@ impl Mirror {
             false => View::All,
         };
         self.sweeps
-            .follow(history.unswept, self.config.chunks.len() as u32);
+            .follow(history.unswept, self.config.chunks.len() as u32, self.now);
     }
 
     /// Reports the cuts that are stable, and begins a round of flushes if that makes another one stable.

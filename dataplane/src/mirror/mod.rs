@@ -65,6 +65,7 @@ mod late;
 mod limits;
 mod load;
 mod locks;
+mod missing;
 mod piece;
 mod plan;
 mod prefetch_hint;
@@ -169,8 +170,9 @@ pub struct Mirror {
     /// The bases of a clone, nearest first; empty until the driver supplies them.
     bases: Vec<Base>,
     sweeps: SweepQueue,
-    /// Regions in which writes wait for room.
+    /// Regions in which writes wait for room, and until when that counts as a lack of space.
     crowded: Vec<(u32, u8)>,
+    crowded_until: u64,
     // Control.
     proposed: Option<Proposal>,
     retry_at: u64,
@@ -227,6 +229,7 @@ impl Mirror {
             bases: Vec::new(),
             sweeps: SweepQueue::default(),
             crowded: Vec::new(),
+            crowded_until: 0,
             proposed: None,
             retry_at: 0,
             power_lost: false,
@@ -303,6 +306,9 @@ impl Mirror {
         if config.config > self.config.config {
             self.take_config(config, out);
             self.pump(out);
+        } else if crate::planted::on(crate::planted::Bug::OlderHistoryObeyed) {
+            self.config.history = config.history;
+            self.follow_history();
         }
     }
 

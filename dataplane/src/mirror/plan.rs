@@ -58,6 +58,8 @@ pub(super) struct Plan {
     pub(super) image: ExtentImage,
     /// No replica has exactly this content.
     pub(super) changed: bool,
+    /// The record is known to be missing on all replicas.
+    pub(super) is_missing: bool,
     /// Where each block comes from.
     pub(super) source: [Source; BLOCKS_PER_EXTENT],
     /// Blocks adopted from a device though no record matches.
@@ -156,6 +158,7 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
         image: base.image,
         // No replica has the record. A new one keeps older data from showing in its place.
         changed: base.is_missing(),
+        is_missing: base.is_missing(),
         lost: if base.is_missing() { base.image.lost } else { 0 },
         ..Plan::default()
     };

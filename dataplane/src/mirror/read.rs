@@ -151,7 +151,8 @@ impl Mirror {
             }
             self.zero_runs(p, absent, out);
         }
-        if self.leased || planted::on(Bug::ReadUnconfirmed) {
+        let skips = planted::on(Bug::BaseAnswerUnconfirmed) && self.pieces[p].level > 0;
+        if self.leased || planted::on(Bug::ReadUnconfirmed) || skips {
             return self.finish(p, None, out);
         }
         // A newer owner may have sealed a replica before this read completed. Before it writes, a newer owner seals at

@@ -97,7 +97,7 @@ impl Mirror {
         let hashes = || self.hashing.as_ref()?.next().map(|_| Backlog::Hashing);
         self.sync_queue
             .backlog()
-            .or(self.sweeps.is_waiting().then_some(Backlog::Sweep))
+            .or(self.sweeps.backlog())
             .or_else(hashes)
             .filter(|_| self.is_active())
     }

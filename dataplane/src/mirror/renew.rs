@@ -20,6 +20,7 @@ use std::collections::VecDeque;
 use super::requests::Purpose;
 use super::{Effect, Mirror, Phase, RequestId};
 use crate::config::VolumeConfig;
+use crate::planted::{self, Bug};
 use crate::replica::Request;
 
 impl Mirror {
@@ -38,7 +39,10 @@ impl Mirror {
     #[inline]
     pub(super) fn must_wait(&self, disk: u16, purpose: Purpose) -> bool {
         let disk = &self.disks[usize::from(disk)];
-        (self.versions.quiescing || self.cuts.is_closed() || disk.resealing || disk.held > 0)
+        (self.versions.quiescing
+            || self.cuts.is_closed() && !planted::on(Bug::DoorLeaks)
+            || disk.resealing
+            || disk.held > 0)
             && purpose != Purpose::Seal
     }
 

@@ -11,8 +11,14 @@ impl Mirror {
         self.config.history.has_expiring || self.sweeps.has_work()
     }
 
+    /// Whether a write has found no room within the last second.
+    pub fn waits_for_room(&self) -> bool {
+        self.now < self.crowded_until
+    }
+
     /// Requeues a write that no replica has, to be tried again at the next tick.
     pub(super) fn wait_for_room(&mut self, p: u32) {
+        self.crowded_until = self.now + 1_000;
         let piece = &mut self.pieces[p];
         (piece.need, piece.acked, piece.no_space) = (0, 0, 0);
         let place = piece.place();

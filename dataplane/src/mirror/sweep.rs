@@ -12,7 +12,7 @@ use crate::history::{Epochs, History};
 use crate::ids::{BLOCK, BlockMask, EXTENTS_PER_REGION, REGIONS_PER_CHUNK, Version, mask_runs};
 use crate::memory::Payload;
 use crate::planted::{self, Bug};
-use crate::replica::{Crcs, ExtentImage, Request, Span, View};
+use crate::replica::{Crcs, ExtentImage, Request};
 
 use super::chunk::slots;
 use super::requests::Step;
@@ -150,41 +150,8 @@ impl Mirror {
         if blocks == 0 {
             return self.merge_record(t, e, out);
         }
-        let task = &self.tasks[t];
-        let (chunk, extent, view) = (
-            self.chunk_ref(task.chunk, slot),
-            task.extent(e),
-            View::Epoch(task.epoch),
-        );
         mask_runs(blocks, |first, count| {
-            let (span, data) = (
-                Span {
-                    chunk,
-                    extent,
-                    first,
-                    count,
-                },
-                self.page(t, e, first.into()),
-            );
-            self.tasks[t].reads_left[e] += 1;
-            let step = Step::Read {
-                slot,
-                extent: e as u8,
-                first,
-                count,
-            };
-            self.send_step(
-                t,
-                step,
-                slot,
-                Request::Read {
-                    span,
-                    raw: false,
-                    view,
-                    data,
-                },
-                out,
-            );
+            self.read_run(t, e, (first, count), slot, false, out)
         });
     }
 
@@ -238,7 +205,7 @@ impl Mirror {
         self.install_on_all(t, e, epoch, (image, write, data), out);
     }
 
-    fn install_on_all(
+    pub(super) fn install_on_all(
         &mut self,
         t: usize,
         e: usize,
@@ -248,7 +215,11 @@ impl Mirror {
     ) {
         let (image, write, data) = what;
         for slot in slots(self.tasks[t].members) {
-            self.spend(t, u64::from(write.count_ones().max(1)) * BLOCK as u64);
+            // All blocks that do not keep their data are written, or zeroed.
+            self.spend(
+                t,
+                u64::from((write | !image.valid).count_ones().max(1)) * BLOCK as u64,
+            );
             let (chunk, extent) = (self.chunk_ref(self.tasks[t].chunk, slot), self.tasks[t].extent(e));
             let request = Request::Install {
                 chunk,

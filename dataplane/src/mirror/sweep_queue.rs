@@ -6,6 +6,11 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
+use super::Backlog;
+
+/// A sweep is overdue if it has lasted so long, and then another snapshot is deleted.
+const OVERDUE_MS: u64 = 600_000;
+
 /// A region to visit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Visit {
@@ -21,8 +26,12 @@ pub(super) struct Visit {
 pub(super) struct SweepQueue {
     /// The value of [`History::unswept`](crate::history::History::unswept) when the pass began.
     number: Option<u32>,
-    /// The chunks that the pass has not reached.
+    /// The chunks that the pass has not reached, modulo `count`.
     chunks: Range<u32>,
+    count: u32,
+    /// Since when the volume has been unswept.
+    since: u64,
+    is_overdue: bool,
     /// The visits in order, and as a set.
     visits: VecDeque<Visit>,
     queued: BTreeSet<Visit>,
@@ -31,17 +40,35 @@ pub(super) struct SweepQueue {
 }
 
 impl SweepQueue {
-    /// Begins a pass over so many chunks, in place of the one in progress.
-    pub(super) fn begin(&mut self, number: Option<u32>, chunks: u32) {
-        (self.number, self.chunks) = (number, 0..chunks);
+    /// Begins a pass over so many chunks. It starts where the one in progress is, so that frequent deletions do not keep
+    /// the sweep from the last chunks.
+    pub(super) fn begin(&mut self, number: Option<u32>, count: u32) {
+        let next = self.chunks.start % self.count.max(1);
+        (self.number, self.chunks, self.count) = (number, next..next + count, count);
     }
 
     /// Begins a pass if the history asks for another one.
-    pub(super) fn follow(&mut self, number: Option<u32>, chunks: u32) {
+    pub(super) fn follow(&mut self, number: Option<u32>, chunks: u32, now: u64) {
+        if self.number.is_none() || number.is_none() {
+            (self.since, self.is_overdue) = (now, false);
+        }
         match number {
-            Some(_) if number != self.number => self.begin(number, chunks),
+            Some(_) if number != self.number => {
+                self.is_overdue |= now.saturating_sub(self.since) > OVERDUE_MS;
+                self.begin(number, chunks);
+            }
             _ => self.number = number,
         }
+    }
+
+    #[inline]
+    pub(super) fn backlog(&self) -> Option<Backlog> {
+        let backlog = if self.is_overdue {
+            Backlog::OverdueSweep
+        } else {
+            Backlog::Sweep
+        };
+        self.is_waiting().then_some(backlog)
     }
 
     pub(super) fn add(&mut self, visit: Visit) {
@@ -69,7 +96,7 @@ impl SweepQueue {
     /// Starts the next visit. With `of_new_chunk`, prefers a chunk that the pass has not reached.
     pub(super) fn take(&mut self, of_new_chunk: bool) -> Option<Visit> {
         let first = |chunk| Visit {
-            chunk,
+            chunk: chunk % self.count,
             is_first: true,
             ..Visit::default()
         };
@@ -85,6 +112,49 @@ impl SweepQueue {
         self.working -= 1;
         if !done {
             self.add(visit);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn passes_that_interrupt_each_other_reach_all_chunks() {
+        let (mut queue, mut reached) = (SweepQueue::default(), Vec::new());
+        let mut visit = |queue: &mut SweepQueue| {
+            let visit = queue.take(false).unwrap();
+            queue.end(visit, true);
+            reached.push(visit.chunk);
+        };
+        for number in 1..=4 {
+            queue.follow(Some(number), 3, 0);
+            visit(&mut queue);
+        }
+        while queue.complete().is_none() {
+            visit(&mut queue);
+        }
+        assert_eq!(reached, [0, 1, 2, 0, 1, 2]);
+    }
+
+    #[test]
+    fn a_long_sweep_is_overdue_from_the_next_deletion_until_it_ends() {
+        let mut queue = SweepQueue::default();
+        for (number, now, is_overdue) in [
+            (Some(1), 2, false),
+            (Some(2), 2, false),
+            (Some(2), 4, false),
+            (Some(3), 4, true),
+            (None, 4, false),
+            (Some(4), 6, false),
+        ] {
+            queue.follow(number, 3, now * OVERDUE_MS);
+            assert_eq!(
+                queue.backlog() == Some(Backlog::OverdueSweep),
+                is_overdue,
+                "{number:?}"
+            );
         }
     }
 }

@@ -30,9 +30,6 @@ use super::requests::{Pending, Purpose, Step};
 use super::task::{Stage, Task, Work};
 use super::{Effect, Mirror};
 
-/// What the digests of a region cost of an allowance, so that empty regions are paced too.
-const DIGEST_BYTES: u64 = 8 << 10;
-
 impl Mirror {
     pub(super) fn start_tasks(&mut self, out: &mut Vec<Effect>) {
         if std::mem::take(&mut self.sync_queue.tasks_due) {
@@ -90,7 +87,7 @@ impl Mirror {
             plans: std::mem::take(&mut task.plans),
             ..Task::default()
         };
-        self.spend(t, DIGEST_BYTES);
+        self.spend(t, self.tasks[t].work.digest_bytes());
         let unlocked =
             planted::on(Bug::RebuildWithoutLock) && self.chunks[c as usize].unsettled >> region & 1 == 0;
         if !unlocked {
@@ -242,6 +239,10 @@ impl Mirror {
                     Step::Flush { .. } => Status::DiskFailed,
                     _ => status,
                 };
+                if status == Status::NoSpace && self.chunks[c as usize].in_sync == 1 << slot {
+                    // The last replica is trusted again at once, and would refuse again.
+                    self.pause(c);
+                }
                 self.slot_refused(c, slot, pending.incarnation, status, out);
             }
             (_, _) => self.tasks[t].failed = true,
@@ -272,6 +273,7 @@ impl Mirror {
             Stage::Hashing => self.hash_next_member(t, out),
             Stage::Merging => self.next_epoch(t, out),
             Stage::GivingUp => self.begin_digests(t, out),
+            Stage::Replacing => self.give_up(t),
             Stage::Copying => {
                 if self.tasks[t].surprised {
                     self.tasks[t].verify = true;
@@ -310,6 +312,9 @@ impl Mirror {
 
     /// Continues a task whose present epoch is equal on all members.
     pub(super) fn finish_epoch(&mut self, t: usize, out: &mut Vec<Effect>) {
+        if self.tasks[t].epoch != Version::ZERO {
+            self.note_survivors(t);
+        }
         if matches!(self.tasks[t].work, Work::Sweep(_)) && self.tasks[t].has_upper {
             self.sweep_epoch(t, out);
         } else {
@@ -324,7 +329,7 @@ impl Mirror {
         if planted::on(Bug::RebuildHeadOnly) && self.tasks[t].work == Work::Rebuild {
             self.tasks[t].next_epoch = Version::ZERO;
         }
-        self.spend(t, DIGEST_BYTES);
+        self.spend(t, self.tasks[t].work.digest_bytes());
         self.begin_epoch(t, out);
     }
 

@@ -20,6 +20,8 @@ pub(super) enum Stage {
     Digesting,
     Hashing,
     GivingUp,
+    /// See `missing`. The region is begun again afterwards.
+    Replacing,
     Copying,
     Merging,
     Flushing,
@@ -47,6 +49,16 @@ impl Work {
     pub(super) fn is_paced(self) -> bool {
         self != Work::Resync
     }
+
+    /// What the digests of a region cost of an allowance, so that empty regions are paced too. A sweep's allowance is small,
+    /// and its first visit to a chunk mostly finds nothing.
+    pub(super) fn digest_bytes(self) -> u64 {
+        if matches!(self, Work::Sweep(_)) {
+            1 << 10
+        } else {
+            8 << 10
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -58,6 +70,8 @@ pub(super) struct Task {
     /// The epoch that is being made equal, and the next lower one that any member has.
     pub(super) epoch: Version,
     pub(super) next_epoch: Version,
+    /// For each extent, the lowest epoch so far that has a record.
+    pub(super) above: [Option<Version>; EXTENTS_PER_REGION],
     /// The digests only find out which epoch is the highest.
     pub(super) probing: bool,
     /// The region has records above epoch zero.

@@ -147,6 +147,8 @@ pub enum Backlog {
     OneCopy,
     /// Another rebuild.
     Rebuild,
+    /// A sweep that does not keep up with the deletion of snapshots.
+    OverdueSweep,
     /// The freeing of records that no view shows.
     Sweep,
     /// The hashing of replicas.

@@ -42,7 +42,12 @@ impl Mirror {
                 Request::Zero {
                     span,
                     version: piece.version,
-                    epoch: piece.epoch,
+                    epoch: match planted::on(Bug::DiscardBelowCut)
+                        && self.ops[piece.op as usize].kind == OpKind::Discard
+                    {
+                        true => Version::ZERO,
+                        false => piece.epoch,
+                    },
                     cover: match self.ops[piece.op as usize].kind {
                         _ if piece.epoch == Version::ZERO => Cover::Data,
                         OpKind::Discard => Cover::Nothing,

@@ -9,9 +9,12 @@ use std::time::SystemTime;
 use crate::frontend::Kind;
 use crate::ids::{VOLUMES_MAX, VolumeIndex};
 use crate::mirror::{Allowance, Backlog};
-use crate::pace::{Counts, Pacer, Pressure, Tick};
+use crate::pace::{Counts, Pacer, Pressure, TIGHT, Tick};
 
 use super::Shard;
+
+/// Volumes that only sweep take turns of this length.
+const SWEEP_TURN_MS: u64 = 10_000;
 
 pub(super) struct Pacing {
     pacer: Pacer,
@@ -56,14 +59,20 @@ impl Shard {
         let mut waiting = std::mem::take(&mut self.pacing.waiting);
         waiting.clear();
         let mut spent = 0;
+        let mut is_tight = self
+            .local_disks
+            .stores()
+            .any(|(_, served)| served.store.fill() >= TIGHT);
         // A volume that copies, or has something to copy, is awake.
         for &index in self.schedule.awake() {
             if let Some(volume) = self.volumes.get_mut(index) {
                 spent += volume.mirror.take_spent();
+                is_tight |= volume.mirror.waits_for_room();
                 waiting.extend(volume.mirror.backlog().map(|backlog| (backlog, index)));
             }
         }
         waiting.sort_unstable();
+        self.pacing.counts.tight = is_tight.into();
         let wall = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let tick = Tick {
             now: self.clock.now(),
@@ -71,8 +80,14 @@ impl Shard {
             counts: std::mem::take(&mut self.pacing.counts),
             spent,
             has_backlog: !waiting.is_empty(),
+            only_sweeps: waiting.iter().all(|(backlog, _)| *backlog == Backlog::Sweep),
         };
         let all = self.pacing.pacer.tick(&self.pacing.pressure, tick);
+        if tick.only_sweeps {
+            // A sweep may take days, or wait for a chunk that is unavailable.
+            let turn = (tick.now / SWEEP_TURN_MS) as usize % waiting.len().max(1);
+            waiting.rotate_left(turn);
+        }
         let first = &waiting[..waiting.len().min(all.tasks.into())];
         // Chunks with one copy share with no others.
         let chosen = &first[..first.partition_point(|(backlog, _)| *backlog == waiting[0].0)];

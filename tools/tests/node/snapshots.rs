@@ -308,6 +308,35 @@ fn a_restored_state_doubts_a_snapshot_that_was_deleted_after_its_backup() {
     check(&scene.place, &node, &["v"], &model);
 }
 
+/// The link to the second record is lost with the first, and the volume does not show the first.
+#[test]
+fn older_data_does_not_show_when_records_on_two_branches_are_lost() {
+    let place = Place::new();
+    let (disk, socket) = (place.disk("a.img", "16M"), place.str("v.sock"));
+    let start = || Node::start(&["--disk", &disk, "--state", &place.str("state")]);
+    let (node, mut model) = (start(), vec![0; MIB]);
+    node.run(&[
+        "volume", "create", "v", "--size", "1M", "--mirror", "1", "--socket", &socket,
+    ]);
+    paint(&socket, &mut model, 0, 4096, 1);
+    node.run(&["snapshot", "take", "v", "first"]);
+    paint(&socket, &mut model, 0, 4096, 2);
+    when_unused(&node, &["snapshot", "restore", "v", "first"]);
+    paint(&socket, &mut model, 0, 4096, 3);
+    assert_eq!(node.terminate(), Some(0));
+
+    // A record with one valid block, of an epoch above zero (`docs/formats/disk.md`).
+    let is_upper = |record: &&mut [u8]| record[..8] == [1, 0, 1, 0, 0, 0, 0, 0] && record[40..48] != [0; 8];
+    let mut bytes = std::fs::read(&disk).unwrap();
+    let records = bytes.chunks_mut(128).filter(is_upper);
+    assert_eq!(records.map(|record| record[60] ^= 1).count(), 2);
+    std::fs::write(&disk, bytes).unwrap();
+    let _node = start();
+    let mut client = Client::connect(Path::new(&socket), 1, 4096).unwrap();
+    client.read(0, 0, 4096, 0);
+    assert!(client.finish(1).is_err(), "{}", client.memory(0, 1)[0]);
+}
+
 /// The writes of the fixture: offset, length and byte. A snapshot follows each of the first two.
 const PAINTED: [(usize, usize, u8); 4] = [(0, 98_304, 1), (4096, 4096, 2), (65_536, 8192, 0), (512, 512, 4)];
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::*;
 use crate::history::History;
+use crate::planted::{Bug, holds_without};
 
 fn writes(scene: &Scene) -> Vec<Version> {
     let epoch = |effect: &Effect| match effect {
@@ -78,7 +79,7 @@ fn cuts_whose_commit_has_no_answer_do_not_block_later_ones() {
 /// Only one replica may have the first attempt, in the record of the snapshot.
 #[test]
 fn a_write_that_is_sent_again_across_a_cut_has_its_region_compared() {
-    let is_compared = || {
+    holds_without(Bug::ResendCrossesCut, || {
         let arena = Arena::new(1).unwrap();
         let mut scene = Scene::settled(&arena);
         scene.writes_lost.push(VolumeDisk(1));
@@ -94,12 +95,53 @@ fn a_write_that_is_sent_again_across_a_cut_has_its_region_compared() {
         scene.pass(2_100, 2_400);
         assert_eq!(scene.done, [(OpId(1), Ok(()), true)]);
         scene.digests > before
+    });
+}
+
+/// A clone whose base has its replicas on the same two disks.
+fn clone(arena: &Arena) -> Scene {
+    let mut scene = Scene::settled(arena);
+    scene.config.config += 1;
+    scene.config.history = Arc::new(History {
+        has_base: true,
+        ..History::default()
+    });
+    scene.mirror.reconfigured(scene.config.clone(), &mut scene.out);
+    let base = crate::config::Base {
+        id: crate::ids::VolumeId(9),
+        layer: scene.config.head,
+        epochs: History::default().epochs(Version(1)),
+        shown: 1,
+        chunks: scene.config.chunks.clone(),
     };
-    assert!(is_compared());
-    #[cfg(feature = "planted")]
-    {
-        crate::planted::set(Some(crate::planted::Bug::ResendCrossesCut));
-        assert!(!is_compared());
-        crate::planted::set(None);
+    scene.mirror.set_bases(vec![base], &mut scene.out);
+    scene
+}
+
+/// The new owner may have written the block. A base does not know generations, so its answer proves nothing.
+#[test]
+fn a_replaced_owner_does_not_answer_from_the_base() {
+    holds_without(Bug::BaseAnswerUnconfirmed, || {
+        let arena = Arena::new(1).unwrap();
+        let mut scene = clone(&arena);
+        scene.mirror.set_leased(false, &mut scene.out);
+        scene.sealed_by_another.push(VolumeDisk(1));
+        scene.read(1, &arena);
+        scene.done[0].1.is_err()
+    });
+}
+
+#[test]
+fn a_read_that_is_stuck_at_a_replica_of_the_base_does_not_wait_for_the_timeout() {
+    let arena = Arena::new(1).unwrap();
+    let mut scene = clone(&arena);
+    scene.base_reads_lost.extend([0, 1].map(VolumeDisk));
+    scene.read(1, &arena);
+    scene.base_reads_lost.clear();
+    for second in 2..9 {
+        scene.submit_at(2, OpKind::Write, 4096..8192, &arena);
+        scene.pass(second * 1_000 + 100, second * 1_000 + 1_000);
     }
+    let read = scene.done.iter().find(|done| done.0 == OpId(1));
+    assert_eq!(read.map(|done| done.1), Some(Err(OpError::Late)));
 }

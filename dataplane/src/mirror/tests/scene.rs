@@ -21,6 +21,7 @@ pub(super) struct Scene {
     pub(super) flushes_lost: Vec<VolumeDisk>,
     pub(super) digests_lost: Vec<VolumeDisk>,
     pub(super) reads_lost: Vec<VolumeDisk>,
+    pub(super) base_reads_lost: Vec<VolumeDisk>,
     /// Disks that have no room for a write.
     pub(super) no_room: Vec<VolumeDisk>,
     /// No disk has room for another replica.
@@ -120,6 +121,7 @@ impl Scene {
             flushes_lost: Vec::new(),
             digests_lost: Vec::new(),
             reads_lost: Vec::new(),
+            base_reads_lost: Vec::new(),
             unreadable: false,
             torn: false,
             bad: [0; 3],
@@ -179,6 +181,7 @@ impl Scene {
                             Request::Write { .. } => &self.writes_lost,
                             Request::Flush => &self.flushes_lost,
                             Request::Digest { .. } => &self.digests_lost,
+                            Request::Read { .. } if request.is_for_base() => &self.base_reads_lost,
                             Request::Read { .. } => &self.reads_lost,
                             _ => &Vec::new(),
                         };
@@ -194,7 +197,7 @@ impl Scene {
                         }
                         if request == Request::Seal {
                             seals.push((d, header.generation, id));
-                        } else {
+                        } else if !request.is_for_base() {
                             assert_eq!(header.generation, self.obeys[d], "wrong generation for this disk");
                             self.heard[d] = header.stable;
                         }
@@ -237,7 +240,7 @@ impl Scene {
                                 bad: u16::from(self.rotten.contains(&disk) || self.unreadable && d == 0),
                                 lost: 0,
                                 crcs: [0; 16],
-                                absent: 0,
+                                absent: u16::from(self.config.history.has_base && !request.is_for_base()),
                             },
                             Request::CreateChunk(_) if self.full => Reply::Refused(Status::NoSpace),
                             Request::Confirm if self.sealed_by_another.contains(&disk) => {
