@@ -6,6 +6,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::mpsc;
 use std::time::Duration;
+use std::time::Instant;
 
 use crate::boot_time::BootTime;
 use crate::config::{Base, Outcome, Proposal, VolumeConfig};
@@ -55,9 +56,9 @@ pub(crate) enum Command {
     Reconfigured(VolumeIndex, VolumeConfig),
     Renewed(VolumeIndex, VolumeConfig),
     Bases(VolumeIndex, Vec<Base>),
-    Cut(VolumeIndex, CutOrder),
-    /// Open the door of a cut. Answered only if it had stayed closed.
-    OpenDoor(VolumeIndex, VolumeId, Version, mpsc::Sender<()>),
+    Cut(Vec<CutOrder>),
+    /// Open the door of a cut. Answered, with the time, only if it had stayed closed.
+    OpenDoor(VolumeIndex, VolumeId, Version, mpsc::Sender<Instant>),
     WithdrawCut(VolumeIndex, VolumeId, Version),
     /// Look at the store of a disk, if it is in service. That must take little time.
     Inspect(DiskIndex, Box<dyn FnOnce(&Store) + Send>),
@@ -82,10 +83,14 @@ pub(crate) enum Command {
 
 /// A cut for a snapshot. If the volume cannot be cut, or ends, the senders are dropped.
 pub(crate) struct CutOrder {
+    pub(crate) index: VolumeIndex,
     /// The index may have been given to another volume since the order was made.
     pub(crate) volume: VolumeId,
     pub(crate) door: bool,
-    pub(crate) made: mpsc::Sender<Version>,
+    /// Gets the version and the time of the cut.
+    pub(crate) made: mpsc::Sender<(Version, Instant)>,
+    /// If set, the door is opened as soon as all orders of the command are carried out, as by [`Command::OpenDoor`].
+    pub(crate) opened: Option<mpsc::Sender<Instant>>,
     pub(crate) stable: mpsc::Sender<()>,
 }
 

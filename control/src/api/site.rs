@@ -65,7 +65,10 @@ impl Site for ClusterSite {
         self.runtime
             .block_on(self.api.0.cluster.caught_up())
             .map_err(Failed::Other)?;
-        if let Command::Snapshots(SnapshotCommand::MakeImage(volume)) = &command {
+        if let Command::Snapshots(
+            SnapshotCommand::MakeImage(volume) | SnapshotCommand::DeleteVolume(volume),
+        ) = &command
+        {
             self.runtime
                 .block_on(volumes::check_unused(&self.api, &*self.state()?, &volume.name))?;
         }
@@ -99,8 +102,6 @@ impl Site for ClusterSite {
     }
 
     fn delete_volume(&self, volume: &Named) -> Result<(), Failed> {
-        self.runtime
-            .block_on(volumes::check_unused(&self.api, &*self.state()?, &volume.name))?;
         self.commit(Command::Snapshots(SnapshotCommand::DeleteVolume(volume.clone())))
     }
 

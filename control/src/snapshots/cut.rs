@@ -40,10 +40,14 @@ impl Cutting {
         commit: impl FnOnce(Command) -> Result<Result<(), Refused>, String>,
     ) -> Result<(), String> {
         let versions = match self.purpose.needs_cut() {
-            true => self.cutter.cut(STABLE_TIMEOUT).map_err(|error| match error {
-                CutError::NotServed => NOT_SERVED.to_owned(),
-                CutError::NotStable => format!("the present state cannot be kept, because {error}"),
-            })?,
+            true => {
+                let (versions, pause) = self.cutter.cut(STABLE_TIMEOUT).map_err(|error| match error {
+                    CutError::NotServed => NOT_SERVED.to_owned(),
+                    CutError::NotStable => format!("the present state cannot be kept, because {error}"),
+                })?;
+                tracing::debug!("a snapshot has held requests back for {} µs", pause.as_micros());
+                versions
+            }
             false => self
                 .volumes
                 .iter()

@@ -114,7 +114,9 @@ pub(crate) fn perform(site: &dyn Site, request: &SnapshotRequest) -> Result<Valu
                     )?;
                 }
             }
-            cut(site, &state, &volumes, &Purpose::Restore { name, keeps_present })?;
+            let purpose = Purpose::Restore { name, keeps_present };
+            state.check_purpose(&purpose, &volumes)?;
+            cut(site, &volumes, &purpose)?;
             return Ok(volumes.into_iter().map(|volume| volume.name).collect());
         }
         Action::Changes(name, since) => {
@@ -232,11 +234,10 @@ pub(super) fn take(
             )?;
         }
     }
-    cut(site, state, volumes, &purpose)
+    cut(site, volumes, &purpose)
 }
 
-fn cut(site: &dyn Site, state: &State, volumes: &[Named], purpose: &Purpose) -> Result<(), Failed> {
-    state.check_purpose(purpose, volumes)?;
+fn cut(site: &dyn Site, volumes: &[Named], purpose: &Purpose) -> Result<(), Failed> {
     let end = Instant::now() + ATTACH_TIMEOUT;
     loop {
         match site.cut(volumes, purpose) {

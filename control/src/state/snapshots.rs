@@ -11,6 +11,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use unibody_dataplane::history::GAPS_MAX;
 use unibody_dataplane::ids::DiskUuid;
+use unibody_dataplane::planted::{self, Bug};
 
 use super::ids::{hex_u128, placement};
 use super::owners::GENERATIONS_END;
@@ -145,8 +146,9 @@ impl Volume {
         self.config += 1;
         let past = Arc::make_mut(&mut self.past);
         let before = past.retained.len();
-        past.retained
-            .retain(|retained| retained.name.is_some() || retained.clones > 0);
+        past.retained.retain(|retained| {
+            retained.name.is_some() || retained.clones > 0 && !planted::on(Bug::BaseDropped)
+        });
         if past.retained.len() < before {
             past.unswept = Some(self.config);
         }

@@ -25,68 +25,93 @@ pub enum CutError {
 
 /// Cuts volumes of this node at one instant. It does not borrow the plane, because its calls wait.
 pub struct Cutter {
-    volumes: Vec<(VolumeIndex, VolumeId, Sender<Message>)>,
+    volumes: Vec<Owned>,
+}
+
+/// A volume, and the reactor that owns it.
+struct Owned {
+    index: VolumeIndex,
+    id: VolumeId,
+    reactor: usize,
+    mailbox: Sender<Message>,
 }
 
 impl Cutter {
     /// Cuts the volumes, and returns their versions once these are stable. The caller must commit them as a snapshot, or
-    /// [withdraw](Cutter::withdraw) them if it is sure that they never will be.
+    /// [withdraw](Cutter::withdraw) them if it is sure that they never will be. Also returns the longest time for which a
+    /// volume has held requests back.
     ///
     /// # Errors
     /// See [`CutError`]. No cut is left then.
-    pub fn cut(&self, timeout: Duration) -> Result<Vec<Version>, CutError> {
+    pub fn cut(&self, timeout: Duration) -> Result<(Vec<Version>, Duration), CutError> {
         let (door, until) = (self.volumes.len() > 1, Instant::now() + timeout);
-        let order = |(index, volume, mailbox): &(VolumeIndex, VolumeId, Sender<Message>)| {
-            let ((made, hears_made), (stable, hears_stable)) = (mpsc::channel(), mpsc::channel());
-            post(
-                mailbox,
-                Command::Cut(
-                    *index,
-                    CutOrder {
-                        volume: *volume,
-                        door,
-                        made,
-                        stable,
-                    },
-                ),
-            );
-            (hears_made, hears_stable)
-        };
-        let (made, stable): (Vec<_>, Vec<_>) = self.volumes.iter().map(order).unzip();
-        let versions: Vec<Version> = made
-            .iter()
-            .map(|made| made.recv().unwrap_or(Version::ZERO))
-            .collect();
-        let mut awaited = Vec::new();
-        for ((index, volume, mailbox), &version) in self.volumes.iter().zip(&versions).filter(|_| door) {
-            let (reply, was_closed) = mpsc::channel();
-            post(mailbox, Command::OpenDoor(*index, *volume, version, reply));
-            awaited.push(was_closed);
+        // A single reactor opens the doors itself, so that guests do not wait for this thread.
+        let is_one = self
+            .volumes
+            .windows(2)
+            .all(|pair| pair[0].reactor == pair[1].reactor);
+        let (mut orders, mut made, mut stable, mut awaited) =
+            (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        for volume in &self.volumes {
+            let order = CutOrder {
+                index: volume.index,
+                volume: volume.id,
+                door,
+                made: channel_into(&mut made),
+                opened: (door && is_one).then(|| channel_into(&mut awaited)),
+                stable: channel_into(&mut stable),
+            };
+            orders.push(order);
+            if !is_one || orders.len() == self.volumes.len() {
+                post(&volume.mailbox, Command::Cut(std::mem::take(&mut orders)));
+            }
         }
-        let wait = |signal: &mpsc::Receiver<()>| {
-            signal
-                .recv_timeout(until.saturating_duration_since(Instant::now()))
-                .map_err(|error| match error {
-                    RecvTimeoutError::Timeout => CutError::NotStable,
-                    RecvTimeoutError::Disconnected => CutError::NotServed,
-                })
-        };
-        let result = match versions.contains(&Version::ZERO) {
-            true => Err(CutError::NotServed),
-            false => awaited.iter().chain(&stable).try_for_each(wait),
-        };
-        if result.is_err() {
-            self.withdraw(&versions);
+        let or_none = |made: mpsc::Receiver<_>| made.recv().unwrap_or((Version::ZERO, until));
+        let made: Vec<(Version, Instant)> = made.into_iter().map(or_none).collect();
+        let versions: Vec<Version> = made.iter().map(|&(version, _)| version).collect();
+        for (volume, &version) in self.volumes.iter().zip(&versions).filter(|_| !is_one) {
+            let open = Command::OpenDoor(volume.index, volume.id, version, channel_into(&mut awaited));
+            post(&volume.mailbox, open);
         }
-        result.map(|()| versions)
+        let outcome = || {
+            if versions.contains(&Version::ZERO) {
+                return Err(CutError::NotServed);
+            }
+            let mut pause = Duration::ZERO;
+            for (opened, (_, closed)) in awaited.iter().zip(&made) {
+                pause = pause.max(wait(opened, until)? - *closed);
+            }
+            stable.iter().try_for_each(|stable| wait(stable, until))?;
+            Ok(pause)
+        };
+        let pause = outcome().inspect_err(|_| self.withdraw(&versions))?;
+        Ok((versions, pause))
     }
 
     /// Withdraws cuts that will never be committed.
     pub fn withdraw(&self, versions: &[Version]) {
-        for ((index, volume, mailbox), &version) in self.volumes.iter().zip(versions) {
-            post(mailbox, Command::WithdrawCut(*index, *volume, version));
+        for (volume, &version) in self.volumes.iter().zip(versions) {
+            post(
+                &volume.mailbox,
+                Command::WithdrawCut(volume.index, volume.id, version),
+            );
         }
     }
+}
+
+/// Makes a channel, and adds its receiver to a list.
+fn channel_into<T>(receivers: &mut Vec<mpsc::Receiver<T>>) -> mpsc::Sender<T> {
+    let (sender, receiver) = mpsc::channel();
+    receivers.push(receiver);
+    sender
+}
+
+fn wait<T>(answer: &mpsc::Receiver<T>, until: Instant) -> Result<T, CutError> {
+    let answer = answer.recv_timeout(until.saturating_duration_since(Instant::now()));
+    answer.map_err(|error| match error {
+        RecvTimeoutError::Timeout => CutError::NotStable,
+        RecvTimeoutError::Disconnected => CutError::NotServed,
+    })
 }
 
 /// Looks at the indexes of disks of this node. It does not borrow the plane, because its calls wait.
@@ -164,7 +189,13 @@ impl Plane {
     /// A cutter for volumes that this node owns.
     pub fn cutter(&self, volumes: impl IntoIterator<Item = (VolumeIndex, VolumeId)>) -> Cutter {
         let with_mailbox = |(index, id): (VolumeIndex, VolumeId)| {
-            (index, id, self.ports[self.owner(index.0)].mailbox.clone())
+            let reactor = self.owner(index.0);
+            Owned {
+                index,
+                id,
+                reactor,
+                mailbox: self.ports[reactor].mailbox.clone(),
+            }
         };
         Cutter {
             volumes: volumes.into_iter().map(with_mailbox).collect(),

@@ -44,7 +44,7 @@ impl Shard {
                 self.with_mirror(index, |mirror, out| mirror.set_bases(bases, out));
                 self.connect(index);
             }
-            Command::Cut(index, order) => self.cut(index, order),
+            Command::Cut(orders) => self.cut(orders),
             Command::OpenDoor(index, id, version, reply) => self.open_door(index, id, version, &reply),
             Command::WithdrawCut(index, id, version) => self.withdraw_cut(index, id, version),
             Command::Inspect(disk, inspect) => {

@@ -19,6 +19,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use unibody_control::backups::{BackupRequest, BackupSettings, NewBackupSchedule};
+use unibody_control::snapshots::now;
 use unibody_control::state::{BackupJob, BackupSchedule, Schedule};
 
 use crate::output::{self, Out, size};
@@ -108,13 +109,6 @@ fn parse_percent(text: &str) -> Result<u8, &'static str> {
     percent
         .filter(|percent| *percent <= 100)
         .ok_or("use a whole number from 0 to 100")
-}
-
-fn now() -> u64 {
-    std::time::SystemTime::UNIX_EPOCH
-        .elapsed()
-        .unwrap_or_default()
-        .as_secs()
 }
 
 /// Whether a name stands for a VM. Fails if there is no volume with it either.

@@ -98,6 +98,24 @@ fn all_disks_of_a_vm_are_restored_and_cloned_together_and_clones_survive_a_node(
 }
 
 #[test]
+fn the_disks_of_a_vm_are_cut_together_on_one_reactor_and_on_two() {
+    for cores in ["0", "0,1"] {
+        let cluster = Cluster::start_with(1, "256M", &["--cores", cores]);
+        cluster.run(
+            1,
+            &words("vm create web --disk 8M --mirror 1 --memory 64M --uefi --no-start"),
+        );
+        cluster.run(1, &words("volume resize web.uefi --size 4M"));
+        let both = |mode, seed| ["web", "web.uefi"].map(|name| stamps(&cluster, 1, name, mode, seed));
+        both("--fill", "1");
+        cluster.run(1, &words("snapshot take web first"));
+        both("--fill", "2");
+        cluster.run(1, &words("snapshot restore web first"));
+        both("--verify-only", "1");
+    }
+}
+
+#[test]
 fn vms_boot_from_an_image_and_from_a_clone_of_a_running_vm() {
     if !can_run(
         "vms_boot_from_an_image_and_from_a_clone_of_a_running_vm",
