@@ -186,6 +186,12 @@ impl Checker {
         }
     }
 
+    /// Whether a write that began after `time` was acknowledged. Zeros do not count, since a discard may have nothing to do.
+    pub fn has_acked_since(&self, time: u64) -> bool {
+        let mut values = self.units.values().flatten();
+        values.any(|v| v.begun > time && v.acked != NEVER && v.id != 0)
+    }
+
     /// All sectors that were ever written or read.
     pub fn touched(&self) -> Vec<u64> {
         self.units.keys().copied().collect()

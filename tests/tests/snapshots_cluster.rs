@@ -13,7 +13,12 @@ fn seeds() {
     CLUSTER.all(
         0..400,
         20,
-        &["cut refused", "snapshot checked", "snapshot deleted"],
+        &[
+            "cut refused",
+            "snapshot checked",
+            "snapshot deleted",
+            "snapshot restored",
+        ],
     );
 }
 
@@ -28,4 +33,14 @@ fn regressions() {
 #[test]
 fn replay() {
     CLUSTER.replay();
+}
+
+/// The planted bugs that need a cluster. The numbers are those of `snapshots_sim`.
+#[cfg(feature = "planted")]
+#[test]
+fn each_planted_bug_is_found() {
+    use unibody_dataplane::planted::Bug;
+
+    const FOUND: &[(Bug, u64, u64)] = &[(Bug::OlderHistoryObeyed, 300, 30)];
+    CLUSTER.finds(FOUND, &[Bug::SNAPSHOTS]);
 }

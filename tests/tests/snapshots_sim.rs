@@ -24,11 +24,14 @@ const PROBES: &[&str] = &[
     "all snapshots swept",
     "base kept",
     "cut withdrawn",
+    "door opened by itself",
+    "door stayed closed",
     "guest moved to a clone",
     "snapshot deleted",
     "snapshot restored",
     "snapshot taken",
     "view checked",
+    "write waited for room",
 ];
 
 #[test]
@@ -53,18 +56,24 @@ fn each_planted_bug_is_found() {
     use unibody_dataplane::planted::Bug;
 
     const FOUND: &[(Bug, u64, u64)] = &[
+        (Bug::BaseDropped, 100, 1),
+        (Bug::ChangesOnlyNewer, 300, 36),
         (Bug::CutBeforeStable, 100, 6),
-        (Bug::CutKeepsEpoch, 100, 3),
-        (Bug::FirstWriteUnmarked, 300, 25),
+        (Bug::CutKeepsEpoch, 100, 4),
+        (Bug::DiscardBelowCut, 100, 5),
+        (Bug::DoorLeaks, 100, 4),
+        (Bug::FirstWriteUnmarked, 800, 135),
+        (Bug::GivenUpUndoneEarly, 300, 9),
         (Bug::HeadShowsAbandoned, 100, 1),
-        (Bug::MergeUnordered, 800, 110),
-        (Bug::MissingShowsOlder, 300, 18),
-        (Bug::RebuildHeadOnly, 100, 4),
-        (Bug::RemoveBeforeFlush, 800, 66),
-        (Bug::RewriteKeepsMark, 300, 27),
+        (Bug::MergeUnordered, 800, 117),
+        (Bug::MissingShowsOlder, 800, 110),
+        (Bug::RebuildHeadOnly, 100, 13),
+        (Bug::RemoveBeforeFlush, 2_000, 631),
+        (Bug::RewriteKeepsMark, 2_000, 762),
         (Bug::SweepAcrossViews, 100, 0),
-        (Bug::SweepIgnoresCut, 800, 67),
-        (Bug::ZeroIsAbsent, 100, 4),
+        (Bug::SweepIgnoresCut, 300, 15),
+        (Bug::UnmarkBeforeFlush, 2_000, 347),
+        (Bug::ZeroIsAbsent, 100, 5),
     ];
     SNAPSHOTS.finds(FOUND, &[Bug::SNAPSHOTS]);
 }

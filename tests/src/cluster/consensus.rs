@@ -210,8 +210,14 @@ impl Cluster {
 
     fn commit(&mut self, entry: Entry) -> Checked {
         self.raft.chunk_lost_power |= self.chunk_lost_power();
+        let generation = self.raft.state.volumes[NAME].generation;
         let answer = self.raft.state.apply(&entry.command);
         self.raft.log.push(entry.command.clone());
+        if matches!(*entry.command, Command::Snapshots(_))
+            && self.raft.state.volumes[NAME].generation != generation
+        {
+            self.restored()?;
+        }
         note!(
             self,
             "commit {} {:?} {}",

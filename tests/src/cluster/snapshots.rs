@@ -1,13 +1,14 @@
 //! Snapshots in a cluster. Every owner cuts now and then, also one that has been replaced, and proposes its cuts through the
 //! consensus. At the end, each in-sync replica must show every snapshot as the volume was at its cut.
 //!
-//! Restores and clones are simulated on one node only.
+//! Some cuts become restores. Clones are simulated on one node only.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use unibody_control::state::{Command, Keep, Named, Part, Point, Purpose, SnapshotCommand};
 use unibody_dataplane::config::SlotState;
-use unibody_dataplane::ids::{ChunkKey, Version};
+use unibody_dataplane::ids::{ChunkKey, Generation, Version};
 use unibody_dataplane::replica::{ChunkRef, Reply, Request, Span, View};
 
 use super::consensus;
@@ -80,13 +81,41 @@ impl Cluster {
         Ok(())
     }
 
+    /// A replaced owner may still reach a disk that the new one has not sealed. Such a write is never acknowledged. It comes
+    /// before all writes of the new owner, so it may be in the cuts that are not stable yet.
+    pub(super) fn allow_in_newer_cuts(&mut self, node: usize, sectors: Range<u64>, id: u64) {
+        let (Some(cuts), Some(owner)) = (&mut self.cuts_made, self.sites[node].owner) else {
+            return;
+        };
+        let newer = Version::new(Generation(self.owners[&owner].generation + 1), 0);
+        for (_, checker) in cuts.range_mut(newer.max(Version(self.stable_cut.0 + 1))..) {
+            for sector in sectors.clone() {
+                checker.begin(sector, id, self.clock);
+                checker.failed(sector, id, self.clock, self.clock);
+            }
+        }
+    }
+
     /// Proposes a cut that has become stable.
     pub(super) fn propose_cut(&mut self, owner: u64, version: Version) {
-        let command = SnapshotCommand::Cut {
-            purpose: Purpose::Take {
+        self.stable_cut = self.stable_cut.max(version);
+        let names: Vec<_> = self.raft.state.volumes[NAME]
+            .past
+            .snapshots()
+            .map(|(name, _)| name)
+            .collect();
+        let purpose = match names.get(self.random.below(16) as usize) {
+            Some(&name) => Purpose::Restore {
+                name: name.to_owned(),
+                keeps_present: self.random.one_in(2),
+            },
+            None => Purpose::Take {
                 name: format!("s{}", version.0),
                 keep: Keep::Forever,
             },
+        };
+        let command = SnapshotCommand::Cut {
+            purpose,
             parts: vec![Part {
                 volume: self.named(),
                 version: Point(version.0),
@@ -99,6 +128,21 @@ impl Cluster {
             Command::Snapshots(command),
             consensus::Purpose::Cut(owner, version),
         );
+    }
+
+    /// Follows a restore that was committed just now. Its guest is gone, but its last requests may still be on their way.
+    pub(super) fn restored(&mut self) -> Checked {
+        self.count("snapshot restored");
+        for id in self.owners.keys().copied().collect::<Vec<_>>() {
+            self.end_owner(id, true)?;
+        }
+        (0..self.sites.len()).for_each(|node| self.guest_dies(node));
+        let branches = &self.raft.state.volumes[NAME].past.branches;
+        let (_, from) = branches.last().ok_or("a restore has left no branch")?;
+        let cut = self.cuts_made.as_ref().and_then(|cuts| cuts.get(&from.version()));
+        self.clock += 1;
+        self.checker = cut.ok_or("a snapshot has no cut")?.frozen(self.clock);
+        Ok(())
     }
 
     pub(super) fn cut_refused(&mut self, owner: u64, version: Version) -> Checked {
@@ -114,7 +158,8 @@ impl Cluster {
         let memory = Buffer::new(16);
         for version in self.raft.state.volumes[NAME].to_config().history.retained.clone() {
             let checker = cuts.get_mut(&version).ok_or("a snapshot has no cut")?;
-            let touched = self.checker.touched();
+            let mut touched = [self.checker.touched(), checker.touched()].concat();
+            touched.sort_unstable();
             let mut blocks: Vec<_> = touched.iter().map(|sector| sector / SECTORS / 16 * 16).collect();
             blocks.dedup();
             for block in blocks {

@@ -84,6 +84,7 @@ impl Cluster {
         };
         if let Some(id) = op.new_id() {
             (first..end).for_each(|sector| self.checker.begin(sector, id, begun));
+            self.allow_in_newer_cuts(node, first..end, id);
         }
         note!(
             self,

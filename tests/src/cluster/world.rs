@@ -9,7 +9,7 @@ use std::sync::Arc;
 use unibody_control::planner;
 use unibody_control::state::{Applied, Command, FORMAT, NodeId, OlderDisk, Refused, State, Volume};
 use unibody_dataplane::config::VolumeConfig;
-use unibody_dataplane::ids::{BootId, DiskUuid, PowerId};
+use unibody_dataplane::ids::{BootId, DiskUuid, PowerId, Version};
 use unibody_dataplane::memory::Payload;
 use unibody_dataplane::mirror::{Mirror, RequestId};
 use unibody_dataplane::replica::{Header, Reply, Request};
@@ -260,6 +260,8 @@ pub(super) struct Cluster {
     pub(super) old_mirrors: Vec<Mirror>,
     pub(super) checker: Checker,
     pub(super) cuts_made: super::snapshots::Cuts,
+    /// The newest of them that was reported as stable.
+    pub(super) stable_cut: Version,
     /// Whether faults happen.
     pub(super) faulty: bool,
     /// A node was destroyed, and its disks have not been declared lost yet. Until then no other fault may happen.
@@ -303,6 +305,7 @@ impl Cluster {
             old_mirrors: Vec::new(),
             checker: Checker::default(),
             cuts_made: None,
+            stable_cut: Version::ZERO,
             faulty: true,
             loss_pending: false,
             victim: None,

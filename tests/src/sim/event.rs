@@ -61,6 +61,12 @@ pub(super) enum Event {
     Tick,
     /// The operator asks for something about snapshots.
     Snapshots,
+    /// The door of a cut is opened. The cut was made at this time of the checker.
+    OpenDoor {
+        owner: u64,
+        version: unibody_dataplane::ids::Version,
+        clock: u64,
+    },
     /// A stable cut reaches the control state.
     Commit {
         owner: u64,

@@ -66,11 +66,17 @@ impl World {
         let until = self.now + (HEAL_MS + self.profile.rebuild_ms()) * 1000;
         let mut quiet = 0;
         while quiet < 3 {
-            let second = self.now + 1_000_000;
+            let (second, refused) = (self.now + 1_000_000, self.snapshots.replacements_refused);
             while self.now < second {
                 self.step()?;
             }
-            quiet = if self.healed() { quiet + 1 } else { 0 };
+            let is_stuck = self.snapshots.replacements_refused > refused && self.is_too_small();
+            quiet = if self.healed() && !is_stuck { quiet + 1 } else { 0 };
+            if self.now > until && is_stuck {
+                // A limit of the product: the region is unavailable until an operator makes room.
+                self.count("no room to replace a lost record");
+                return Ok(());
+            }
             if self.now > until {
                 return Err(self.unhealed());
             }

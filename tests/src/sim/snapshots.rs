@@ -10,7 +10,8 @@ use unibody_control::state::{Command, Keep, Named, Part, Point, Purpose, Snapsho
 use unibody_dataplane::config::VolumeConfig;
 use unibody_dataplane::ids::Version;
 use unibody_dataplane::mirror::{self, Mirror};
-use unibody_dataplane::replica::Reply;
+use unibody_dataplane::replica::{Reply, Request, Status};
+use unibody_dataplane::store;
 
 use super::profile::{Damage, Profile};
 use super::random::Random;
@@ -44,6 +45,18 @@ pub(super) fn profile(seed: u64) -> Profile {
     }
 }
 
+/// Whether a request was to replace a lost record, and its effects say that there is no room for that.
+pub(super) fn is_replacement_refused(request: &Request, effects: &[store::Effect]) -> bool {
+    matches!(request, Request::Install { image, .. } if image.lost == !0)
+        && matches!(
+            effects.last(),
+            Some(store::Effect::Reply {
+                reply: Reply::Refused(Status::NoSpace),
+                ..
+            })
+        )
+}
+
 /// A cut on its way to the control state.
 #[derive(Debug)]
 pub(super) struct Cut {
@@ -58,6 +71,8 @@ pub(super) struct View {
     pub(super) checker: Checker,
     /// The volume's configuration when the first clone of the version was made. The owner of a clone may know no newer one.
     pub(super) cloned: Option<VolumeConfig>,
+    /// The write that each sector was found to have, after healing.
+    pub(super) found: BTreeMap<u64, u64>,
 }
 
 /// A base of the guest's volume.
@@ -81,6 +96,8 @@ pub(super) struct Snapshots {
     /// The number of the guest's operations at the last request, and the mean time until the next one.
     ops: u64,
     pause: u64,
+    /// How often a full disk has refused to replace a record that no replica has.
+    pub(super) replacements_refused: u64,
     /// The reads of views, by their number, and their answers that are not handled yet.
     pub(super) reads: Vec<ViewRead>,
     pub(super) answers: Vec<(u32, Reply)>,
@@ -194,7 +211,9 @@ impl World {
 
     /// The operator's next request.
     pub(super) fn operate(&mut self) -> Checked {
+        self.make_room()?;
         if !self.faulty {
+            self.after(2_000_000, Event::Snapshots);
             return Ok(());
         }
         // The operator slows down while the guest pauses.
@@ -266,12 +285,6 @@ impl World {
     pub(super) fn take(&mut self) -> Checked {
         self.snapshots.names += 1;
         let keep = self.random.pick(&[Keep::Forever, Keep::Forever, Keep::Until(1)]);
-        // Nobody deletes expiring snapshots here, so writes would wait for ever on a full disk.
-        let keep = if self.is_too_small() || self.profile.device_full != 0 {
-            Keep::Forever
-        } else {
-            keep
-        };
         self.cut(Purpose::Take {
             name: format!("s{}", self.snapshots.names),
             keep,
@@ -299,9 +312,21 @@ impl World {
             purpose,
             checker,
         });
-        let (door, mut made) = (self.random.one_in(8), None);
+        let (door, clock, mut made) = (self.random.one_in(4), self.clock, None);
         self.mirror(|mirror, out| made = mirror.cut(door, out))?;
         note!(self, "cut {made:x?} at {}", self.clock);
+        if let Some(version) = made.filter(|_| door) {
+            let (owner, limit) = (self.owner, self.random.pick(&[1_000, 200_000]));
+            let delay = self.random.below(limit);
+            self.after(
+                delay,
+                Event::OpenDoor {
+                    owner,
+                    version,
+                    clock,
+                },
+            );
+        }
         // It is gone if it was stable at once.
         match (
             self.snapshots
@@ -315,6 +340,36 @@ impl World {
             (None, _) => {}
         }
         Ok(())
+    }
+
+    /// Opens a door. If it has stayed closed, no write that followed its cut may have been acknowledged: the guest could
+    /// have written to another volume of the same snapshot since.
+    pub(super) fn open_door(&mut self, version: Version, clock: u64) -> Checked {
+        let (has_passed, mut was_closed) = (self.checker.has_acked_since(clock), false);
+        self.mirror(|mirror, out| was_closed = mirror.open_door(version, out))?;
+        self.count(if was_closed {
+            "door stayed closed"
+        } else {
+            "door opened by itself"
+        });
+        match was_closed && has_passed {
+            true => Err(format!("a write has passed the door of cut {version:x?}")),
+            false => Ok(()),
+        }
+    }
+
+    /// Deletes the expiring snapshots if writes wait for room, as the leader does.
+    fn make_room(&mut self) -> Checked {
+        if !self.mirror.as_ref().is_some_and(Mirror::waits_for_room) {
+            return Ok(());
+        }
+        self.count("write waited for room");
+        let past = &self.control.volumes[&self.name].past;
+        let expiring = past
+            .snapshots()
+            .rfind(|(_, retained)| retained.keep != Keep::Forever);
+        let version = expiring.map(|(_, retained)| retained.version);
+        version.map_or(Ok(()), |version| self.delete(version))
     }
 
     /// Sends a cut that the owner has reported on its way.
@@ -388,6 +443,7 @@ impl World {
                 View {
                     checker,
                     cloned: None,
+                    found: BTreeMap::new(),
                 },
             );
         }

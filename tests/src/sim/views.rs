@@ -10,7 +10,7 @@ use unibody_dataplane::store::{EpochUsage, Portion, Tag};
 use super::buffer::Buffer;
 use super::disk::SECTOR;
 use super::profile::Damage;
-use super::snapshots::VIEWER;
+use super::snapshots::{VIEWER, View};
 use super::work::{SECTORS, writer_of};
 use super::world::{Checked, World, note};
 
@@ -182,12 +182,8 @@ impl World {
                 read.block
             )));
         }
-        let checker = &mut self
-            .snapshots
-            .views
-            .get_mut(&read.view)
-            .expect("the view is retained")
-            .checker;
+        let view = self.snapshots.views.get_mut(&read.view);
+        let View { checker, found, .. } = view.expect("the view is retained");
         for b in (0..16).filter(|b| (zeros | data) >> b & 1 != 0) {
             for (bytes, sector) in read.memory.bytes(b, 1)[..BLOCK]
                 .chunks(SECTOR)
@@ -199,6 +195,9 @@ impl World {
                     0
                 };
                 checker.read(sector, id, read.begun, self.clock).map_err(fail)?;
+                if read.choice >= 12 {
+                    found.insert(sector, id);
+                }
             }
         }
         self.count("view checked");
@@ -240,11 +239,48 @@ impl World {
             })?;
             self.snapshots.reads.truncate(first);
         }
+        self.check_changes()?;
         if self.is_too_small() {
             return Ok(());
         }
         self.check_freeing()?;
         self.read_everything()
+    }
+
+    /// Checks that an incremental backup would read every sector in which a snapshot differs from the one before.
+    fn check_changes(&mut self) -> Checked {
+        let (config, views) = (self.config(), &self.snapshots.views);
+        for pair in config.history.retained.windows(2) {
+            let [older, newer] = [0, 1].map(|n| &views[&(config.id.0, pair[n])].found);
+            let [since, view] = [0, 1].map(|n| config.history.epochs(pair[n]));
+            let portion = Portion {
+                volume: config.id,
+                from: 0,
+                limit: usize::MAX,
+            };
+            let differs = |(sector, id): &(&u64, &u64)| newer.get(sector).is_some_and(|other| other != *id);
+            for node in &self.nodes {
+                let mut found = Vec::new();
+                if let Some(store) = &node.store {
+                    store.find_changes(portion, &view, Some(&since), &mut found);
+                }
+                for (sector, _) in older.iter().filter(differs) {
+                    let (c, offset) = config.geometry.locate(sector * SECTOR as u64);
+                    let mut slots = config.chunks[c as usize].iter();
+                    let slot = slots.find(|slot| slot.disk == node.uuid && slot.state == SlotState::InSync);
+                    let misses = |(chunk, regions): &(ChunkRef, u64)| {
+                        slot.is_some_and(|slot| (c, slot.incarnation) == (chunk.key.chunk, chunk.incarnation))
+                            && regions >> (offset >> 20) & 1 == 0
+                    };
+                    if found.iter().any(misses) {
+                        return Err(format!(
+                            "sector {sector} differs in the views {pair:x?}, but is not reported as changed"
+                        ));
+                    }
+                }
+            }
+        }
+        Ok(())
     }
 
     fn check_freeing(&mut self) -> Checked {

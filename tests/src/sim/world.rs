@@ -20,7 +20,7 @@ use super::events::Events;
 use super::profile::{Damage, Profile};
 use super::random::Random;
 use super::script::Crash;
-use super::snapshots::{Snapshots, VIEWER};
+use super::snapshots::{self, Snapshots, VIEWER};
 use super::trace::{brief, brief_io, brief_request, digest, mix};
 use super::work::Guest;
 use crate::checker::Checker;
@@ -306,7 +306,13 @@ impl World {
                     entry.reads.insert(tag, *span);
                 }
                 self.mark(&[1, self.now, node as u64, u64::from(id.0)]);
-                self.store(node, |store, out| store.submit(Tag(tag), header, request, out))
+                let mut is_refused = false;
+                self.store(node, |store, out| {
+                    store.submit(Tag(tag), header, request, out);
+                    is_refused = snapshots::is_replacement_refused(&request, out);
+                })?;
+                self.snapshots.replacements_refused += u64::from(is_refused);
+                Ok(())
             }
             Event::Batch { node, boot } => {
                 if self.nodes[node].boot == boot {
@@ -373,6 +379,12 @@ impl World {
             }
             Event::Tick => self.tick(),
             Event::Snapshots => self.operate(),
+            Event::OpenDoor {
+                owner,
+                version,
+                clock,
+            } if owner == self.owner => self.open_door(version, clock),
+            Event::OpenDoor { .. } => Ok(()),
             Event::Commit { owner, cut } => self.commit(owner, *cut),
             Event::Reconfigure { owner } if owner == self.owner => self.reconfigure(),
             Event::Reconfigure { .. } => Ok(()),
