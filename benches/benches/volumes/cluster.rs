@@ -17,6 +17,13 @@ use crate::node::{Bench, Node, SIZE, TIMEOUT, measure_idle, row, seconds};
 /// Number of requests in flight while the volumes are created.
 const CREATORS: usize = 48;
 
+/// An address on loopback that was free a moment ago.
+pub(crate) fn free_address() -> String {
+    let free = std::net::TcpListener::bind("127.0.0.1:0").expect("a port should be free");
+    let address = free.local_addr().expect("a bound socket should have an address");
+    address.to_string()
+}
+
 /// Starts three nodes. Returns their directories, their processes, and the address of the first.
 pub(crate) fn start(bench: &Bench) -> ([String; 3], Vec<Node>, String) {
     let homes = [1, 2, 3].map(|n| bench.place(&format!("n{n}")));
@@ -25,12 +32,7 @@ pub(crate) fn start(bench: &Bench) -> ([String; 3], Vec<Node>, String) {
     for (home, n) in homes.iter().zip(1..) {
         let disk = bench.place(&format!("c{n}"));
         bench.run(&["disk", "format", &disk, "--size", "1T"]);
-        let free = std::net::TcpListener::bind("127.0.0.1:0").expect("a port should be free");
-        let listen = free
-            .local_addr()
-            .expect("a bound socket should have an address")
-            .to_string();
-        drop(free);
+        let listen = free_address();
         let token = match n {
             1 => String::new(),
             _ => bench.run(&["node", "token", "--dir", &homes[0]]),

@@ -5,6 +5,7 @@
 //! * `--only follower`, `--only leader`: many volumes in a cluster of three that loses this node
 //! * `--only snapshots`: the time of a snapshot; `--only overwrite`: writes after one, beside qcow2; `--only sweep`: latency
 //!   while one is deleted; `--only backup`: backups, beside restic
+//! * `--only pause`: how long a snapshot holds the disks of a VM
 //! * `--only clones`: 100 and 1,000 clones of a VM in a cluster of three
 //!
 //! `--volumes N` sets their number (default 10,000). `--quick` takes small sizes, to show that the benchmark works. The
@@ -15,6 +16,7 @@ mod clones;
 mod cluster;
 mod guest;
 mod node;
+mod pause;
 mod restart;
 mod snapshots;
 
@@ -47,6 +49,7 @@ fn main() {
         ("follower", |bench| cluster::measure(bench, false)),
         ("leader", |bench| cluster::measure(bench, true)),
         ("snapshots", snapshots::take),
+        ("pause", pause::measure),
         ("overwrite", snapshots::overwrite),
         ("sweep", snapshots::sweep),
         ("backup", snapshots::backup),

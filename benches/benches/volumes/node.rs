@@ -120,8 +120,14 @@ impl Bench {
 
     /// Starts a node and waits until it is ready.
     pub(crate) fn start(&self, args: &[&str]) -> Node {
+        self.start_with(args, Stdio::inherit())
+    }
+
+    /// The same, with a place for its log.
+    pub(crate) fn start_with(&self, args: &[&str], log: Stdio) -> Node {
         let mut child = Command::new(&self.program)
             .args(args)
+            .stderr(log)
             .stdout(Stdio::piped())
             .spawn()
             .expect("the program should start");

@@ -186,52 +186,61 @@ pub(crate) fn overwrite(bench: &Bench) {
     }
 }
 
+/// Reads a random block 2,000 times a second for `time` seconds, and returns the p99 in microseconds. A request that is late
+/// because the one before was slow counts from when it was due.
+fn p99_of_reads(guest: &mut Guest, size: u64, time: f64) -> f64 {
+    let (begun, mut all) = (Instant::now(), Vec::new());
+    for (offset, n) in scattered(size, 1 << 32, (2000.0 * time) as u64).zip(0..) {
+        let due = begun + Duration::from_micros(500) * n;
+        let wait = due.checked_duration_since(Instant::now());
+        std::thread::sleep(wait.unwrap_or_default());
+        let from = if wait.is_some() { Instant::now() } else { due };
+        guest.read(offset);
+        all.push(1e6 * seconds(from));
+    }
+    all.sort_by(f64::total_cmp);
+    all[all.len() * 99 / 100]
+}
+
 pub(crate) fn sweep(bench: &Bench) {
     let (runs, size) = amount(bench);
+    let time = if bench.quick { 0.2 } else { 20.0 };
     let alone = Alone::start(bench, &["8G"; 2], size);
-    Guest::connect(&alone.socket).fill(size);
-    let p99 = || {
-        let runtime = if bench.quick { "0.2" } else { "2" };
-        let load = [
-            "--rw",
-            "randread",
-            "--rate",
-            "5000",
-            "--runtime",
-            runtime,
-            "--ramp",
-            "0.1",
-            "--json",
-        ];
-        let report = json(&bench.run(&[&["bench", &alone.socket], &load[..]].concat()));
-        let nanoseconds = report["jobs"][0]["read"]["clat_ns"]["percentile"]["99.000000"].as_f64();
-        nanoseconds.expect("the report should have percentiles") / 1000.0
+    let mut guest = Guest::connect(&alone.socket);
+    guest.fill(size);
+    let free = || {
+        let status = json(&alone.run("status --json"));
+        status["disks"][0]["free"]
+            .as_f64()
+            .expect("the disk should have a size")
+            / f64::from(1 << 20)
     };
-    let (mut all, mut covered) = (Vec::new(), 0);
+    let mut all = Vec::new();
     for _ in 0..runs {
         alone.run("snapshot take v s");
-        write_twice(&mut Guest::connect(&alone.socket), size);
+        write_twice(&mut guest, size);
         alone.run("snapshot take v flushed");
-        let quiet = p99();
-        let begun = Instant::now();
+        let mut p99 = |time| p99_of_reads(&mut guest, size, time);
+        // The disks are marked clean meanwhile.
+        p99(time / 3.0);
+        let (quiet, before) = (p99(time), free());
         alone.run("snapshot delete v flushed s");
-        let busy = p99();
-        covered += usize::from(alone.is_freeing());
+        let busy = p99(time);
+        let (freed, begun) = (free() - before, Instant::now());
         alone.wait_until_freed();
-        all.push([quiet, busy, busy / quiet, seconds(begun)]);
+        let rest = (free() - before - freed) / seconds(begun);
+        all.push([quiet, busy, busy / quiet, freed / time, rest]);
     }
-    for (n, what) in [
+    let names = [
         "p99 of reads, µs",
         "while a snapshot is deleted",
         "ratio",
-        "the deletion, s",
-    ]
-    .into_iter()
-    .enumerate()
-    {
+        "freed meanwhile, MiB/s",
+        "freed without the guest, MiB/s",
+    ];
+    for (n, what) in names.into_iter().enumerate() {
         spread(what, all.iter().map(|run| run[n]).collect());
     }
-    println!("| runs in which the deletion outlasted the load | {covered} of {runs} |");
 }
 
 pub(crate) fn backup(bench: &Bench) {
