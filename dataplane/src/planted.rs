@@ -78,6 +78,8 @@ pub enum Bug {
     ZeroIsAbsent,
     /// Store: a flush clears the marks of first writes that it has not covered.
     UnmarkBeforeFlush,
+    /// Plane: the door of a volume is opened before the other volumes of its VM are cut.
+    DoorsOneByOne,
     /// Mirror: requests pass a closed door.
     DoorLeaks,
     /// Mirror: a discard changes a record that a snapshot shows.
@@ -186,6 +188,7 @@ impl Bug {
         Bug::RebuildHeadOnly,
         Bug::ZeroIsAbsent,
         Bug::UnmarkBeforeFlush,
+        Bug::DoorsOneByOne,
         Bug::DoorLeaks,
         Bug::DiscardBelowCut,
         Bug::OlderHistoryObeyed,

@@ -6,7 +6,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
-use super::Backlog;
+use super::types::Backlog;
 
 /// A sweep is overdue if it has lasted so long, and then another snapshot is deleted.
 const OVERDUE_MS: u64 = 600_000;
@@ -29,7 +29,7 @@ pub(super) struct SweepQueue {
     /// The chunks that the pass has not reached, modulo `count`.
     chunks: Range<u32>,
     count: u32,
-    /// Since when the volume has been unswept.
+    /// Since when the volume has been unswept. Zero if it was attached so, before the first tick.
     since: u64,
     is_overdue: bool,
     /// The visits in order, and as a set.
@@ -49,7 +49,7 @@ impl SweepQueue {
 
     /// Begins a pass if the history asks for another one.
     pub(super) fn follow(&mut self, number: Option<u32>, chunks: u32, now: u64) {
-        if self.number.is_none() || number.is_none() {
+        if self.number.is_none() || number.is_none() || self.since == 0 {
             (self.since, self.is_overdue) = (now, false);
         }
         match number {
@@ -142,6 +142,7 @@ mod tests {
     fn a_long_sweep_is_overdue_from_the_next_deletion_until_it_ends() {
         let mut queue = SweepQueue::default();
         for (number, now, is_overdue) in [
+            (Some(0), 0, false),
             (Some(1), 2, false),
             (Some(2), 2, false),
             (Some(2), 4, false),

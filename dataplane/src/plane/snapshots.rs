@@ -8,6 +8,7 @@ use crate::config::Base;
 use crate::history::Epochs;
 use crate::ids::{DiskIndex, DiskUuid, Version, VolumeId, VolumeIndex};
 use crate::messages::{Command, CutOrder, Message};
+use crate::planted::{self, Bug};
 use crate::reactor::mailbox::Sender;
 use crate::replica::ChunkRef;
 use crate::store::{EpochUsage, Portion, Store};
@@ -66,19 +67,28 @@ impl Cutter {
                 post(&volume.mailbox, Command::Cut(std::mem::take(&mut orders)));
             }
         }
-        let or_none = |made: mpsc::Receiver<_>| made.recv().unwrap_or((Version::ZERO, until));
-        let made: Vec<(Version, Instant)> = made.into_iter().map(or_none).collect();
-        let versions: Vec<Version> = made.iter().map(|&(version, _)| version).collect();
-        for (volume, &version) in self.volumes.iter().zip(&versions).filter(|_| !is_one) {
-            let open = Command::OpenDoor(volume.index, volume.id, version, channel_into(&mut awaited));
-            post(&volume.mailbox, open);
+        let or_none = |made: &mpsc::Receiver<_>| made.recv().unwrap_or((Version::ZERO, until));
+        let mut cuts: Vec<(Version, Instant)> = Vec::new();
+        for (n, volume) in self.volumes.iter().enumerate() {
+            // All volumes are cut before the first door is opened.
+            let needed = if planted::on(Bug::DoorsOneByOne) {
+                n + 1
+            } else {
+                made.len()
+            };
+            cuts.extend(made[cuts.len()..needed].iter().map(or_none));
+            if !is_one {
+                let open = Command::OpenDoor(volume.index, volume.id, cuts[n].0, channel_into(&mut awaited));
+                post(&volume.mailbox, open);
+            }
         }
+        let versions: Vec<Version> = cuts.iter().map(|&(version, _)| version).collect();
         let outcome = || {
             if versions.contains(&Version::ZERO) {
                 return Err(CutError::NotServed);
             }
             let mut pause = Duration::ZERO;
-            for (opened, (_, closed)) in awaited.iter().zip(&made) {
+            for (opened, (_, closed)) in awaited.iter().zip(&cuts) {
                 pause = pause.max(wait(opened, until)? - *closed);
             }
             stable.iter().try_for_each(|stable| wait(stable, until))?;
@@ -208,5 +218,79 @@ impl Plane {
         Inspector {
             disks: disks.into_iter().map(with_mailbox).collect(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::planted::holds_without;
+    use crate::reactor::mailbox::{Receiver, Waker, mailbox};
+
+    /// The next command for a reactor, if one arrives in so many milliseconds.
+    fn next(reactor: &Receiver<Message>, ms: u32) -> Option<Command> {
+        (0..ms).find_map(|_| match reactor.receive() {
+            Some(Message::Command(command)) => Some(*command),
+            _ => {
+                std::thread::sleep(Duration::from_millis(1));
+                None
+            }
+        })
+    }
+
+    /// Plays two reactors, of which the second is slow. Returns whether the first door was closed until the second volume was
+    /// cut, and the outcome.
+    fn cut_on_two_reactors(stays_closed: bool) -> (bool, Result<Vec<Version>, CutError>) {
+        let owned = |reactor: usize| {
+            let (mailbox, receiver) = mailbox(8, &Waker::new().unwrap());
+            let (index, id) = (VolumeIndex(reactor as u16), VolumeId(1));
+            (
+                Owned {
+                    index,
+                    id,
+                    reactor,
+                    mailbox,
+                },
+                receiver,
+            )
+        };
+        let (volumes, reactors): (Vec<_>, Vec<_>) = (0..2).map(owned).unzip();
+        let play = move || {
+            let (mut early, mut is_safe) = (None, true);
+            for (reactor, n) in reactors.iter().zip(1..) {
+                let Some(Command::Cut(orders)) = next(reactor, 60_000) else {
+                    panic!("no order");
+                };
+                early = next(&reactors[0], 50);
+                is_safe &= orders[0].door && orders[0].opened.is_none() && early.is_none();
+                orders[0].made.send((Version(n), Instant::now())).unwrap();
+                orders[0].stable.send(()).unwrap();
+            }
+            for reactor in &reactors {
+                let Some(Command::OpenDoor(.., reply)) = early.take().or_else(|| next(reactor, 60_000))
+                else {
+                    panic!("the door is not opened");
+                };
+                if stays_closed {
+                    reply.send(Instant::now()).unwrap();
+                }
+            }
+            is_safe
+        };
+        let reactors = std::thread::spawn(play);
+        let outcome = Cutter { volumes }.cut(Duration::from_secs(120));
+        (reactors.join().unwrap(), outcome.map(|(versions, _)| versions))
+    }
+
+    #[test]
+    fn no_door_is_opened_before_all_volumes_are_cut() {
+        holds_without(Bug::DoorsOneByOne, || {
+            cut_on_two_reactors(true) == (true, Ok(vec![Version(1), Version(2)]))
+        });
+    }
+
+    #[test]
+    fn a_door_that_has_opened_by_itself_fails_the_cut() {
+        assert_eq!(cut_on_two_reactors(false).1, Err(CutError::NotServed));
     }
 }

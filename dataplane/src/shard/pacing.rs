@@ -1,7 +1,7 @@
 //! Feeds the reactor's [`Pacer`], and shares its allowance among the volumes that have something to copy.
 //!
 //! The most urgent volumes get it, and among equals the same ones until they are done. So few volumes hold memory for
-//! copies at a time.
+//! copies at a time. Only sweeps take turns.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -13,7 +13,7 @@ use crate::pace::{Counts, Pacer, Pressure, TIGHT, Tick};
 
 use super::Shard;
 
-/// Volumes that only sweep take turns of this length.
+/// Volumes that sweep take turns of this length. A sweep may take days, or wait for a chunk that is unavailable.
 const SWEEP_TURN_MS: u64 = 10_000;
 
 pub(super) struct Pacing {
@@ -43,6 +43,29 @@ impl Pacing {
     }
 }
 
+/// The volumes that share so many tasks. The writes of `crowded` wait for room.
+fn choose(
+    waiting: &mut [(Backlog, VolumeIndex)],
+    tasks: usize,
+    now: u64,
+    crowded: Option<VolumeIndex>,
+) -> &[(Backlog, VolumeIndex)] {
+    let class = |backlog| match backlog {
+        Backlog::OverdueSweep => Backlog::Sweep,
+        other => other,
+    };
+    waiting.sort_unstable();
+    // A more urgent class shares with no other.
+    let first = waiting.first().map(|&(backlog, _)| class(backlog));
+    let count = waiting.partition_point(|&(backlog, _)| Some(class(backlog)) == first);
+    let equals = &mut waiting[..count];
+    if first == Some(Backlog::Sweep) {
+        let needy = equals.iter().position(|&(_, index)| Some(index) == crowded);
+        equals.rotate_left(needy.unwrap_or((now / SWEEP_TURN_MS) as usize % count));
+    }
+    &equals[..count.min(tasks)]
+}
+
 impl Shard {
     /// Counts a guest's request that has ended.
     #[inline]
@@ -59,20 +82,22 @@ impl Shard {
         let mut waiting = std::mem::take(&mut self.pacing.waiting);
         waiting.clear();
         let mut spent = 0;
-        let mut is_tight = self
-            .local_disks
-            .stores()
-            .any(|(_, served)| served.store.fill() >= TIGHT);
+        let mut crowded = None;
         // A volume that copies, or has something to copy, is awake.
         for &index in self.schedule.awake() {
             if let Some(volume) = self.volumes.get_mut(index) {
                 spent += volume.mirror.take_spent();
-                is_tight |= volume.mirror.waits_for_room();
-                waiting.extend(volume.mirror.backlog().map(|backlog| (backlog, index)));
+                if let Some(backlog) = volume.mirror.backlog() {
+                    waiting.push((backlog, index));
+                    crowded = crowded.or(volume.mirror.waits_for_room().then_some(index));
+                }
             }
         }
-        waiting.sort_unstable();
-        self.pacing.counts.tight = is_tight.into();
+        let is_tight = self
+            .local_disks
+            .stores()
+            .any(|(_, served)| served.store.fill() >= TIGHT);
+        self.pacing.counts.tight = (is_tight || crowded.is_some()).into();
         let wall = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let tick = Tick {
             now: self.clock.now(),
@@ -83,14 +108,7 @@ impl Shard {
             only_sweeps: waiting.iter().all(|(backlog, _)| *backlog == Backlog::Sweep),
         };
         let all = self.pacing.pacer.tick(&self.pacing.pressure, tick);
-        if tick.only_sweeps {
-            // A sweep may take days, or wait for a chunk that is unavailable.
-            let turn = (tick.now / SWEEP_TURN_MS) as usize % waiting.len().max(1);
-            waiting.rotate_left(turn);
-        }
-        let first = &waiting[..waiting.len().min(all.tasks.into())];
-        // Chunks with one copy share with no others.
-        let chosen = &first[..first.partition_point(|(backlog, _)| *backlog == waiting[0].0)];
+        let chosen = choose(&mut waiting, all.tasks.into(), tick.now, crowded);
         while let Some(index) = self.pacing.allowed.pop() {
             if !chosen.iter().any(|&(_, other)| other == index) {
                 self.with_mirror(index, |mirror, out| mirror.allow(Allowance::default(), out));
@@ -105,5 +123,33 @@ impl Shard {
             self.with_mirror(index, |mirror, out| mirror.allow(part, out));
         }
         self.pacing.waiting = waiting;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mirror::Backlog::{Hashing, OverdueSweep, Rebuild, Sweep};
+
+    #[test]
+    fn sweeps_take_turns_behind_rebuilds_and_one_whose_writes_wait_comes_first() {
+        let chosen = |backlogs: &[Backlog], tasks, turn: u64, crowded: Option<u16>| {
+            let mut waiting: Vec<_> = backlogs.iter().copied().zip((0..).map(VolumeIndex)).collect();
+            let chosen = choose(
+                &mut waiting,
+                tasks,
+                turn * SWEEP_TURN_MS,
+                crowded.map(VolumeIndex),
+            );
+            chosen.iter().map(|(_, index)| index.0).collect::<Vec<_>>()
+        };
+        let sweeps = [Sweep, Hashing, OverdueSweep, Sweep];
+        assert_eq!(
+            [0, 1, 2, 3].map(|turn| chosen(&sweeps, 1, turn, None)),
+            [[2], [0], [3], [2]]
+        );
+        assert_eq!(chosen(&sweeps, 9, 0, Some(3)), [3, 2, 0]);
+        assert_eq!(chosen(&[Sweep, Rebuild, Rebuild], 9, 1, Some(0)), [1, 2]);
+        assert!(chosen(&[], 9, 1, None).is_empty());
     }
 }
