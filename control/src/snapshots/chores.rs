@@ -63,20 +63,20 @@ fn to_delete<'a>(
             return Some((name, None));
         }
     }
-    // One at a time: the last deletion may free enough. A version with clones would free nothing.
+    // A version with clones would free nothing.
     let expiring = past
         .snapshots()
         .filter(|(_, retained)| retained.keep != Keep::Forever && retained.clones == 0);
-    let last = expiring.clone().next().filter(|_| past.unswept.is_none())?;
+    let last = expiring.clone().next()?;
     let (disk, fill) = fullest(fills, volume, CRITICAL)?;
     // What a restore has left is in no other snapshot, so it goes last.
     let mut others = expiring.filter(|(name, _)| *name != BEFORE_RESTORE);
-    let (name, _) = if fill >= FULL {
-        others.next_back()
-    } else {
-        others.next()
-    }
-    .unwrap_or(last);
+    let (name, _) = match others.clone().next_back() {
+        Some(newest) if fill >= FULL => newest,
+        // Until then one at a time: the last deletion may free enough.
+        _ if past.unswept.is_some() => return None,
+        _ => others.next().unwrap_or(last),
+    };
     Some((name, Some((disk, fill))))
 }
 
@@ -104,8 +104,14 @@ fn due(state: &State, fills: &[(Disk, u64)], now: u64) -> Vec<Chore> {
                 let (kind, name) = state
                     .vm_using(name)
                     .map_or((Kind::Volume, &**name), |vm| (Kind::Vm, vm));
+                // A disk that was added to a VM waits for the next period, or the snapshot would not be of one instant.
+                let has_it = |other: &Named| {
+                    let past = &state.volumes[&other.name].past;
+                    past.snapshot(&scheduled_name(period, now)).is_some()
+                };
+                let is_taken = resolve(state, kind, name).is_ok_and(|volumes| volumes.iter().any(has_it));
                 let chore = Chore::Take(kind, name.to_owned(), period);
-                if !chores.contains(&chore) {
+                if !is_taken && !chores.contains(&chore) {
                     chores.push(chore);
                 }
             }
@@ -286,14 +292,11 @@ mod tests {
             ["mine", "a", "b", "c"],
             "the last one is still being freed"
         );
-        for (fill, left) in [
-            (CRITICAL, &["mine", "b", "c"][..]),
-            (FULL, &["mine", "b"]),
-            (FULL, &["mine"]),
-            (FULL, &["mine"]),
-        ] {
-            fixture.sweep("v");
-            assert_eq!(work(&mut fixture, fill, 50), left);
-        }
+        fixture.sweep("v");
+        assert_eq!(work(&mut fixture, CRITICAL, 50), ["mine", "b", "c"]);
+        let fills = [(Disk(DiskUuid(1)), FULL)];
+        let next = to_delete(&fixture.state.volumes["v"], &fills, 50);
+        assert_eq!(next.unwrap().0, "c", "a full disk does not wait for the sweep");
+        assert_eq!(work(&mut fixture, FULL, 50), ["mine"]);
     }
 }

@@ -212,13 +212,31 @@ fn all_data_of_the_first_release_can_be_read() {
             node.run(&["disk", "return", disk]);
             node.wait_until_healthy();
         }
+        // The first write after a snapshot raises the format of the disks.
+        let formats = || disks.each_ref().map(|disk| std::fs::read(disk).unwrap()[8]);
+        node.run(&["snapshot", "take", "v", "released"]);
+        assert_eq!(formats(), [1, 1]);
+        runs(&[
+            "bench",
+            &place.str("v.sock"),
+            "--size",
+            "16K",
+            "--fill",
+            "--seed",
+            "9",
+        ]);
+        assert_eq!(formats(), [2, 2]);
+        let changed = read(&place, "v");
+        assert!(changed != volumes[0] && changed[16 << 10..] == volumes[0][16 << 10..]);
         assert_eq!(node.terminate(), Some(0));
-        // The disks now have the current format.
         let node = start(&place);
         assert!(
-            ["v", "w"].map(|volume| read(&place, volume)) == volumes,
+            read(&place, "v") == changed && read(&place, "w") == volumes[1],
             "{ending}"
         );
+        let old = place.str("old.raw");
+        node.run(&["volume", "export", "v", &old, "--snapshot", "released"]);
+        assert!(std::fs::read(old).unwrap() == volumes[0], "{ending}");
         assert_eq!(node.terminate(), Some(0));
     }
 }

@@ -180,6 +180,25 @@ fn a_restore_can_be_undone_and_is_refused_while_the_volume_is_in_use() {
     when_unused(&node, &["snapshot", "restore", "v", "before-restore"]);
     check(&scene.place, &node, &["v"], &model);
     check(&scene.place, &node, &["v", "--snapshot", "before-restore"], &good);
+
+    let [control, socket, copy] =
+        ["state/control.sock", "nbd.sock", "copy"].map(|name| scene.place.str(name));
+    let export = [
+        "volume",
+        "export",
+        "v",
+        "--snapshot",
+        "before-restore",
+        "--nbd",
+        &socket,
+        "--control",
+        &control,
+    ];
+    let (_server, uri) = Node::spawn(&export, ["--control", &control]);
+    let copied = std::process::Command::new("nbdcopy")
+        .args([uri.trim(), &copy])
+        .status();
+    assert!(copied.unwrap().success() && std::fs::read(copy).unwrap() == good);
 }
 
 #[test]
@@ -257,6 +276,24 @@ fn a_disk_that_snapshots_fill_loses_expiring_ones_and_the_guest_sees_no_error() 
     // This needs more than the disk has, unless both snapshots go.
     paint(&socket, &mut model, 0, share(60), 3);
     assert_eq!(list(&node, "v")["snapshots"], serde_json::json!([]));
+    check(&place, &node, &["v"], &model);
+
+    // A snapshot without an expiry stays, whatever it costs.
+    node.wait("the space is freed", |status| used(status) <= share(61) as u64);
+    node.run(&["snapshot", "take", "v", "kept"]);
+    paint(&socket, &mut model.clone(), 0, share(93) - share(60), 4);
+    assert!(
+        node.fails(&["snapshot", "take", "v", "c", "--for", "1d"])
+            .contains("90 %")
+    );
+    assert!(
+        node.fails(&["snapshot", "restore", "v", "kept"])
+            .contains("--discard")
+    );
+    when_unused(&node, &["snapshot", "restore", "v", "kept", "--discard"]);
+    node.wait("what was left is freed", |status| {
+        used(status) <= share(61) as u64
+    });
     check(&place, &node, &["v"], &model);
 }
 

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use unibody_tests::guest::boot_disk;
 use unibody_vmm_adapter::VmmKind;
 
-use super::common::{Cluster, can_run, vm, volume};
+use super::common::{Cluster, can_run, vm, volume, wait};
 
 fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
@@ -71,6 +71,11 @@ fn all_disks_of_a_vm_are_restored_and_cloned_together_and_clones_survive_a_node(
             .fails(3, &words("snapshot restore web first"))
             .contains("not of one instant")
     );
+    // Times are in seconds.
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    cluster.run(3, &words("snapshot take --volume web.uefi first"));
+    let refusal = cluster.fails(3, &words("vm clone web mixed --snapshot first"));
+    assert!(refusal.contains("not of one instant"), "{refusal}");
     both(&cluster, "w2", "--fill", "3");
     let status = cluster.status(1);
     assert_ne!(vm(&status, "w1")["nics"], vm(&status, "w2")["nics"]);
@@ -113,6 +118,30 @@ fn the_disks_of_a_vm_are_cut_together_on_one_reactor_and_on_two() {
         cluster.run(1, &words("snapshot restore web first"));
         both("--verify-only", "1");
     }
+}
+
+#[test]
+fn the_leader_takes_scheduled_snapshots_of_a_whole_vm_and_deletes_expired_ones() {
+    let cluster = Cluster::start(2, "256M");
+    cluster.run(
+        1,
+        &words("vm create web --disk 8M --memory 64M --uefi --no-start"),
+    );
+    cluster.run(2, &words("snapshot take web brief --for 1s"));
+    cluster.run(2, &words("snapshot schedule web --weekly 1"));
+    let snapshot = wait("only the scheduled snapshot is there", || {
+        let list = cluster.json(1, &words("snapshot list web"));
+        let [only] = &list["snapshots"].as_array().unwrap()[..] else {
+            return None;
+        };
+        (only["name"] != "brief").then(|| only.clone())
+    });
+    assert_eq!(snapshot["volumes"], serde_json::json!(["web", "web.uefi"]));
+    // This is refused unless both parts are of one instant.
+    cluster.run(
+        1,
+        &["snapshot", "restore", "web", snapshot["name"].as_str().unwrap()],
+    );
 }
 
 #[test]
