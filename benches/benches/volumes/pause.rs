@@ -10,11 +10,16 @@ use crate::node::{Bench, spread};
 const DISKS: usize = 4;
 
 pub(crate) fn measure(bench: &Bench) {
-    let [home, disk, log, file] = ["node", "disk", "log", "vm.toml"].map(|name| bench.place(name));
+    ["0", "0,1"].into_iter().for_each(|cores| on_cores(bench, cores));
+}
+
+fn on_cores(bench: &Bench, cores: &str) {
+    let place = |name: &str| bench.place(&format!("{}{name}", cores.len()));
+    let [home, disk, log, file] = ["node", "disk", "log", "vm.toml"].map(place);
     bench.run(&["disk", "format", &disk, "--size", "8G"]);
     let listen = crate::cluster::free_address();
     let init = format!(
-        "node init --dir {home} --name n1 --listen {listen} --disk {disk} --log unibody_control::snapshots=debug"
+        "node init --dir {home} --name n1 --cores {cores} --listen {listen} --disk {disk} --log unibody_control::snapshots=debug"
     );
     let errors = File::create(&log).expect("the log should be created");
     let _node = bench.start_with(&init.split(' ').collect::<Vec<_>>(), errors.into());
@@ -50,5 +55,8 @@ pub(crate) fn measure(bench: &Bench) {
     let pauses: Vec<f64> = log.lines().filter_map(pause).collect();
     let long = pauses.iter().filter(|&&us| us >= 1000.0).count();
     println!("| pauses of 1 ms or more | {long} of {} |", pauses.len());
-    spread(&format!("pause of a VM with {DISKS} disks, µs"), pauses);
+    spread(
+        &format!("pause of a VM with {DISKS} disks on cores {cores}, µs"),
+        pauses,
+    );
 }

@@ -108,6 +108,18 @@ pub(crate) fn take(bench: &Bench) {
                 );
             }
         }
+        drop(guest);
+        let restore = |_| {
+            // The node has to notice that the guest is gone.
+            std::thread::sleep(Duration::from_millis(500));
+            1000.0
+                * timed(|| {
+                    alone.run("snapshot restore v s0");
+                    Guest::connect(&alone.socket).read(0);
+                })
+        };
+        let times = (0..amount(bench).0).map(restore).collect();
+        spread(&format!("{gib} GiB, a restore and the first read, ms"), times);
     }
 }
 
