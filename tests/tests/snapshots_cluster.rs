@@ -24,10 +24,16 @@ fn seeds() {
 
 #[test]
 fn regressions() {
-    CLUSTER.regressions(&[(
-        157,
-        "a superblock that was torn while its format was raised counted as damage",
-    )]);
+    CLUSTER.regressions(&[
+        (
+            157,
+            "a superblock that was torn while its format was raised counted as damage",
+        ),
+        (
+            12_477,
+            "the time to heal did not allow for chunks that were added",
+        ),
+    ]);
 }
 
 #[test]

@@ -17,6 +17,8 @@ use crate::sim::world::Checked;
 
 /// Virtual time for the cluster to heal.
 const HEAL_MS: u64 = 180_000;
+/// Further time for each chunk by which the volume has grown.
+const ADDED_CHUNK_MS: u64 = 20_000;
 /// Virtual time for the load.
 const LOAD_MS: u64 = 120_000;
 
@@ -43,7 +45,9 @@ impl Cluster {
             self.step()?;
         }
         self.heal()?;
-        let until = self.now + (HEAL_MS + self.profile.base.rebuild_ms()) * 1000;
+        // The operator may have added chunks.
+        let added = self.raft.state.volumes[NAME].chunks.len() as u64 - u64::from(self.profile.base.chunks());
+        let until = self.now + (HEAL_MS + self.profile.base.rebuild_ms() + added * ADDED_CHUNK_MS) * 1000;
         let mut quiet = 0;
         while quiet < 2 {
             let second = self.now + 1_000_000;
