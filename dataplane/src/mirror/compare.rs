@@ -108,6 +108,8 @@ impl Mirror {
                 task.undo = true;
                 return self.flush_members(t, out);
             }
+            let mut extents = task.digests.iter().flatten().flat_map(|digest| digest.iter());
+            task.is_flawed |= extents.any(|extent| extent.bad & extent.image.valid != 0);
             return self.finish_epoch(t, out);
         }
         if task.passes >= PASSES_MAX || !task.take_memory() {

@@ -387,8 +387,9 @@ impl Mirror {
         }
         self.tasks[t].stage = Stage::Idle;
         self.end_visit(t, true);
-        if verified && self.tasks[t].has_upper && self.tasks[t].work == Work::Resync {
-            // Only its owner knew of a cut that failed. So a scrub makes up for a sweep that was interrupted.
+        let task = &self.tasks[t];
+        if (verified || task.is_flawed) && task.has_upper && task.work == Work::Resync {
+            // Only its owner knew of a cut that failed. So these resyncs make up for a sweep that was interrupted.
             self.sweep_region(c, region);
         }
         self.unlock(t);

@@ -111,6 +111,8 @@ pub(super) struct Task {
     pub(super) merges: [Option<(usize, BlockMask)>; EXTENTS_PER_REGION],
     /// The records to remove at the end, by extent and epoch.
     pub(super) removals: Vec<(u8, Version)>,
+    /// A record stays with a bad block, as when a crash has interrupted its removal.
+    pub(super) is_flawed: bool,
     /// The region needs another visit, and that has to verify it.
     pub(super) sweep_again: bool,
     pub(super) verifies_next: bool,
