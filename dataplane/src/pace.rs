@@ -25,7 +25,7 @@ const FIRST_REQUESTS: u32 = 2048;
 pub const FLOOR: u64 = 32 << 20;
 const CEILING: u64 = 4 << 30;
 /// From this fill on, in percent, a disk is short of space.
-pub const TIGHT: u64 = 75;
+pub const SHORT_OF_SPACE: u64 = 75;
 /// A debt of this many bytes is never forgiven. It is about what one region costs.
 const DEBT: i64 = 4 << 20;
 /// Regions at a time without guests. Beside guests it is one, and another for each `TASK_RATE`.
@@ -201,7 +201,7 @@ pub struct Pacer {
     guests: (u64, u64),
     copies: (u64, u64),
     /// The same for the signs that a disk is short of space. Work that is urgent by itself extends the time, too.
-    tight: (u64, u64),
+    urgent: (u64, u64),
     is_patient: bool,
     backlog_until: u64,
     /// When copying resumes after a rest.
@@ -230,7 +230,7 @@ impl Pacer {
             }
         };
         hold(&mut self.guests, pooled.requests);
-        hold(&mut self.tight, pooled.tight);
+        hold(&mut self.urgent, pooled.tight);
         hold(&mut self.copies, pressure.copies.load(Ordering::Relaxed));
         if !tick.has_backlog {
             // A rebuild has short gaps, as when it waits for a commit.
@@ -239,9 +239,9 @@ impl Pacer {
         }
         self.backlog_until = now + HOLD_MS;
         if !tick.only_sweeps {
-            self.tight.1 = self.tight.1.max(now + HOLD_MS);
+            self.urgent.1 = self.urgent.1.max(now + HOLD_MS);
         }
-        let is_patient = now >= self.tight.1;
+        let is_patient = now >= self.urgent.1;
         let urgency = if is_patient { PATIENT } else { URGENT };
         let is_first = self.rate == 0;
         if std::mem::replace(&mut self.is_patient, is_patient) != is_patient || is_first {
@@ -252,7 +252,7 @@ impl Pacer {
         if tick.second < REST_S && now < self.guests.1 && (!self.is_starting || is_patient) {
             // Other nodes report nothing meanwhile.
             if !is_patient {
-                self.tight.1 = now + ANNOUNCE_MS + HOLD_MS;
+                self.urgent.1 = now + ANNOUNCE_MS + HOLD_MS;
             }
             (self.guests.1, self.resumes) = (now + ANNOUNCE_MS + HOLD_MS, now + ANNOUNCE_MS);
             return Allowance::default();

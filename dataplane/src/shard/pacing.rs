@@ -9,7 +9,7 @@ use std::time::SystemTime;
 use crate::frontend::Kind;
 use crate::ids::{VOLUMES_MAX, VolumeIndex};
 use crate::mirror::{Allowance, Backlog};
-use crate::pace::{Counts, Pacer, Pressure, TIGHT, Tick};
+use crate::pace::{Counts, Pacer, Pressure, SHORT_OF_SPACE, Tick};
 
 use super::Shard;
 
@@ -96,7 +96,7 @@ impl Shard {
         let is_tight = self
             .local_disks
             .stores()
-            .any(|(_, served)| served.store.fill() >= TIGHT);
+            .any(|(_, served)| served.store.fill() >= SHORT_OF_SPACE);
         self.pacing.counts.tight = (is_tight || crowded.is_some()).into();
         let wall = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let tick = Tick {
