@@ -89,8 +89,6 @@ pub(crate) struct CutOrder {
     pub(crate) door: bool,
     /// Gets the version and the time of the cut.
     pub(crate) made: mpsc::Sender<(Version, Instant)>,
-    /// If set, the door is opened as soon as all orders of the command are carried out, as by [`Command::OpenDoor`].
-    pub(crate) opened: Option<mpsc::Sender<Instant>>,
     pub(crate) stable: mpsc::Sender<()>,
 }
 

@@ -77,7 +77,7 @@ impl Mirror {
             power_lost: self.power_lost,
         });
         self.draw_compares();
-        self.prepare_some();
+        self.prepare_some(self.limits.prepare);
         for p in 0..self.pieces.len() {
             if self.pieces.is_used(p) && self.pieces[p].stage == Stage::Waiting {
                 let (c, region) = self.pieces[p].place();
@@ -182,12 +182,12 @@ impl Mirror {
         (0..lists.numbers()).map(tally).collect()
     }
 
-    /// Prepares a batch of the chunks that no operation has accessed yet.
-    pub(super) fn prepare_some(&mut self) {
+    /// Prepares a batch of the chunks that no operation has accessed yet. Returns false if none can be prepared now.
+    pub(super) fn prepare_some(&mut self, batch: u32) -> bool {
         if self.phase != Phase::Serving || !self.goes_on_preparing() {
-            return;
+            return false;
         }
-        for _ in 0..self.limits.prepare {
+        for _ in 0..batch {
             // Chunks whose comparison is next come first.
             let Some(c) = self.agenda.unprepared.next_around(self.compares.chunks.place()) else {
                 break;
@@ -199,6 +199,7 @@ impl Mirror {
                 .iter_mut()
                 .for_each(|disk| disk.found = Found::default());
         }
+        true
     }
 
     /// Whether chunks are left to prepare, and the backlog of replicas to create and record allows more.

@@ -5,8 +5,8 @@
 //!
 //! A cut counts as a view until the history shows that it was committed or can no longer be, or the driver withdraws it.
 //!
-//! The volumes of a VM are cut at one instant with a *door*: each holds back all requests that follow its cut, until all
-//! have been cut. So no write above one cut can complete before a write below another one is issued.
+//! Volumes of a VM on different reactors are cut at one instant with a *door*: each holds back all requests that follow its
+//! cut, until all have been cut. So no write above one cut can complete before a write below another one is issued.
 
 use crate::history::HEAD;
 use crate::ids::Version;
@@ -19,6 +19,8 @@ use super::{Effect, Mirror, Phase};
 const CUTS_MAX: usize = 16;
 /// A door opens by itself after this time.
 const DOOR_MS: u64 = 100;
+/// Chunks that are prepared at a time for a cut: some tens of microseconds, for which no guest is served.
+const PREPARED: u32 = 32;
 
 #[derive(Debug, Default)]
 pub(super) struct Cuts {
@@ -56,6 +58,16 @@ impl Mirror {
         self.follow_history();
         self.pump(out);
         Some(version)
+    }
+
+    /// Prepares a few chunks, since a cut becomes stable only when all are prepared. Ticks alone take seconds for that on a
+    /// large volume, so the driver should call this often while it waits for a cut. Returns whether there was work.
+    pub fn prepare_for_cut(&mut self, out: &mut Vec<Effect>) -> bool {
+        let has_worked = self.prepare_some(PREPARED);
+        if has_worked {
+            self.pump(out);
+        }
+        has_worked
     }
 
     /// Opens the door of a cut. Returns whether it had stayed closed until now.

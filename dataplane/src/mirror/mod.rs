@@ -339,7 +339,7 @@ impl Mirror {
             self.watch_versions(out);
         }
         self.watch_chunks();
-        self.prepare_some();
+        self.prepare_some(self.limits.prepare);
         self.unload_some();
         self.pace_compares();
         self.scrub();

@@ -1,5 +1,6 @@
 //! Cuts for snapshots, the bases of clones, and the space that snapshots take.
 
+use std::collections::BTreeMap;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
@@ -39,63 +40,67 @@ struct Owned {
 
 impl Cutter {
     /// Cuts the volumes, and returns their versions once these are stable. The caller must commit them as a snapshot, or
-    /// [withdraw](Cutter::withdraw) them if it is sure that they never will be. Also returns the longest time for which a
-    /// volume has held requests back.
+    /// [withdraw](Cutter::withdraw) them if it is sure that they never will be. Also returns the time from the first cut
+    /// until all volumes went on.
     ///
     /// # Errors
     /// See [`CutError`]. No cut is left then.
     pub fn cut(&self, timeout: Duration) -> Result<(Vec<Version>, Duration), CutError> {
-        let (door, until) = (self.volumes.len() > 1, Instant::now() + timeout);
-        // A single reactor opens the doors itself, so that guests do not wait for this thread.
-        let is_one = self
-            .volumes
-            .windows(2)
-            .all(|pair| pair[0].reactor == pair[1].reactor);
-        let (mut orders, mut made, mut stable, mut awaited) =
-            (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let until = Instant::now() + timeout;
+        // A reactor takes no request and publishes no answer within a command, so its own volumes need no door.
+        let mut pairs = self.volumes.windows(2);
+        let door = pairs.any(|pair| pair[0].reactor != pair[1].reactor);
+        let (mut orders, mut made, mut stable) = (BTreeMap::new(), Vec::new(), Vec::new());
         for volume in &self.volumes {
-            let order = CutOrder {
+            let (_, of_reactor) = orders
+                .entry(volume.reactor)
+                .or_insert((&volume.mailbox, Vec::new()));
+            of_reactor.push(CutOrder {
                 index: volume.index,
                 volume: volume.id,
                 door,
                 made: channel_into(&mut made),
-                opened: (door && is_one).then(|| channel_into(&mut awaited)),
                 stable: channel_into(&mut stable),
-            };
-            orders.push(order);
-            if !is_one || orders.len() == self.volumes.len() {
-                post(&volume.mailbox, Command::Cut(std::mem::take(&mut orders)));
+            });
+        }
+        for (mailbox, of_reactor) in orders.into_values() {
+            post(mailbox, Command::Cut(of_reactor));
+        }
+        let (mut versions, mut times, mut opened) = (Vec::new(), Vec::new(), Vec::new());
+        for made in &made {
+            let (version, time) = made.recv().unwrap_or((Version::ZERO, until));
+            versions.push(version);
+            times.push(time);
+            if planted::on(Bug::DoorsOneByOne) {
+                self.open_doors(&versions);
             }
         }
-        let or_none = |made: &mpsc::Receiver<_>| made.recv().unwrap_or((Version::ZERO, until));
-        let mut cuts: Vec<(Version, Instant)> = Vec::new();
-        for (n, volume) in self.volumes.iter().enumerate() {
-            // All volumes are cut before the first door is opened.
-            let needed = if planted::on(Bug::DoorsOneByOne) {
-                n + 1
-            } else {
-                made.len()
-            };
-            cuts.extend(made[cuts.len()..needed].iter().map(or_none));
-            if !is_one {
-                let open = Command::OpenDoor(volume.index, volume.id, cuts[n].0, channel_into(&mut awaited));
-                post(&volume.mailbox, open);
-            }
+        if door {
+            opened = self.open_doors(&versions);
         }
-        let versions: Vec<Version> = cuts.iter().map(|&(version, _)| version).collect();
-        let outcome = || {
+        let mut outcome = || {
             if versions.contains(&Version::ZERO) {
                 return Err(CutError::NotServed);
             }
-            let mut pause = Duration::ZERO;
-            for (opened, (_, closed)) in awaited.iter().zip(&cuts) {
-                pause = pause.max(wait(opened, until)? - *closed);
+            for opened in &opened {
+                times.push(wait(opened, until)?);
             }
             stable.iter().try_for_each(|stable| wait(stable, until))?;
-            Ok(pause)
+            let span = times.iter().min().zip(times.iter().max());
+            Ok(span.map_or(Duration::ZERO, |(&first, &last)| last - first))
         };
         let pause = outcome().inspect_err(|_| self.withdraw(&versions))?;
         Ok((versions, pause))
+    }
+
+    /// Opens the doors of these cuts. Each answer is the time of that, unless the door has opened by itself.
+    fn open_doors(&self, versions: &[Version]) -> Vec<mpsc::Receiver<Instant>> {
+        let mut answers = Vec::new();
+        for (volume, &version) in self.volumes.iter().zip(versions) {
+            let open = Command::OpenDoor(volume.index, volume.id, version, channel_into(&mut answers));
+            post(&volume.mailbox, open);
+        }
+        answers
     }
 
     /// Withdraws cuts that will never be committed.
@@ -262,7 +267,7 @@ mod tests {
                     panic!("no order");
                 };
                 early = next(&reactors[0], 50);
-                is_safe &= orders[0].door && orders[0].opened.is_none() && early.is_none();
+                is_safe &= orders[0].door && early.is_none();
                 orders[0].made.send((Version(n), Instant::now())).unwrap();
                 orders[0].stable.send(()).unwrap();
             }
@@ -287,6 +292,28 @@ mod tests {
         holds_without(Bug::DoorsOneByOne, || {
             cut_on_two_reactors(true) == (true, Ok(vec![Version(1), Version(2)]))
         });
+    }
+
+    #[test]
+    fn the_volumes_of_one_reactor_are_cut_in_one_command_without_doors() {
+        let (mailbox, reactor) = mailbox(8, &Waker::new().unwrap());
+        let owned = |n| Owned {
+            index: VolumeIndex(n),
+            id: VolumeId(1),
+            reactor: 0,
+            mailbox: mailbox.clone(),
+        };
+        let volumes = (0..3).map(owned).collect();
+        let cutter = std::thread::spawn(|| Cutter { volumes }.cut(Duration::from_secs(120)));
+        let Some(Command::Cut(orders)) = next(&reactor, 60_000) else {
+            panic!("no order");
+        };
+        assert_eq!(orders.iter().filter(|order| !order.door).count(), 3);
+        for order in orders {
+            order.made.send((Version(1), Instant::now())).unwrap();
+            order.stable.send(()).unwrap();
+        }
+        assert_eq!(cutter.join().unwrap().unwrap().0, [Version(1); 3]);
     }
 
     #[test]

@@ -225,6 +225,7 @@ impl Shard {
         worked |= self.take_ring_events();
         worked |= self.poll_queues();
         worked |= self.poll_disks();
+        worked |= !self.work.cutting.is_empty() && self.prepare_for_cuts();
         worked |= self.links.has_news() || !self.work.replies.is_empty();
         if worked {
             self.carry();

@@ -7,37 +7,47 @@ use crate::ids::{Version, VolumeId, VolumeIndex};
 use crate::messages::CutOrder;
 
 use super::Shard;
+use super::volumes::Volume;
 
 impl Shard {
     pub(super) fn cut(&mut self, orders: Vec<CutOrder>) {
-        let mut doors = Vec::new();
+        let mut answers = Vec::new();
         for order in orders {
             self.wake(order.index);
             let volume = self.volumes.get_mut(order.index);
             let Some(volume) = volume.filter(|volume| volume.id == order.volume) else {
                 continue;
             };
+            let time = Instant::now();
             if let Some(version) = volume.mirror.cut(order.door, &mut self.work.mirror_effects) {
                 volume.stable_cuts.push((version, order.stable));
-                doors.push((
-                    order.index,
-                    order.volume,
-                    version,
-                    Instant::now(),
-                    order.made,
-                    order.opened,
-                ));
+                if !self.work.cutting.contains(&order.index) {
+                    self.work.cutting.push(order.index);
+                }
+                answers.push((order.made, (version, time)));
             }
             self.apply_mirror(order.index);
         }
-        for (index, id, version, .., opened) in &doors {
-            opened
-                .iter()
-                .for_each(|reply| self.open_door(*index, *id, *version, reply));
+        for (made, cut) in answers {
+            made.send(cut).ok();
         }
-        for (_, _, version, time, made, _) in doors {
-            made.send((version, time)).ok();
-        }
+    }
+
+    /// Prepares chunks of a volume whose cut is not stable yet. Returns whether there was work.
+    #[cold]
+    pub(super) fn prepare_for_cuts(&mut self) -> bool {
+        let is_waiting = |volume: &Volume| !volume.stable_cuts.is_empty();
+        let volumes = &self.volumes;
+        self.work
+            .cutting
+            .retain(|&index| volumes.get(index).is_some_and(is_waiting));
+        (0..self.work.cutting.len()).any(|at| {
+            let mut has_worked = false;
+            self.with_mirror(self.work.cutting[at], |mirror, out| {
+                has_worked = mirror.prepare_for_cut(out);
+            });
+            has_worked
+        })
     }
 
     /// Tells whoever has ordered a cut that it is stable.

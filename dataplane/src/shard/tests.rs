@@ -78,6 +78,13 @@ impl Scene {
         }
     }
 
+    /// From now on only [`Scene::pass`] ticks.
+    fn stop_ticks(&mut self) {
+        self.shard.clock.set(u64::MAX / 2);
+        self.shard.clock.begin_tick();
+        self.shard.clock.read();
+    }
+
     /// Takes all buffers for requests of this length.
     fn hoard(&mut self, len: usize) -> Vec<Lent> {
         std::iter::from_fn(|| self.shard.lending.pool.take(0, len as u32)).collect()

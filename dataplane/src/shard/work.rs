@@ -36,6 +36,8 @@ pub(super) struct Work {
     pub(super) finished: VecDeque<(VolumeIndex, mirror::OpId, Finish)>,
     pub(super) merges: Vec<(mirror::OpId, Option<Payload>, Option<Payload>)>,
     pub(super) ring_events: Vec<reactor::Event>,
+    /// Volumes with a cut that is not stable yet. These stay from turn to turn.
+    pub(super) cutting: Vec<VolumeIndex>,
 }
 
 impl Work {
@@ -51,6 +53,7 @@ impl Work {
             finished: VecDeque::with_capacity(OPS_MAX),
             merges: Vec::new(),
             ring_events: Vec::with_capacity(ring_events),
+            cutting: Vec::new(),
         }
     }
 

@@ -87,36 +87,38 @@ impl Served {
                 "the condition timed out"
             );
             self.scene.shard.turn();
-            if let Ok(Event::Proposal(_, _, proposal)) = self.scene.events.try_recv() {
-                let (Change::MarkStale { disk, .. }
-                | Change::StartRebuild { disk, .. }
-                | Change::MarkInSync { disk, .. }) = &proposal.change
-                else {
-                    unreachable!("the volume has no snapshots")
-                };
-                for slot in self
-                    .config
-                    .chunks
-                    .edit(0)
-                    .iter_mut()
-                    .filter(|slot| slot.disk == *disk)
-                {
-                    match proposal.change {
-                        Change::MarkStale { .. } => slot.state = SlotState::Stale,
-                        Change::Swept { .. } => {}
-                        Change::StartRebuild { .. } => slot.state = SlotState::Rebuilding,
-                        Change::MarkInSync { boot, power, .. } => {
-                            (slot.state, slot.boot, slot.power) = (SlotState::InSync, boot, power)
-                        }
-                    }
+            commit_proposal(&mut self.scene, &mut self.config);
+        }
+    }
+}
+
+/// Commits the next event if it is a proposal.
+fn commit_proposal(scene: &mut Scene, config: &mut VolumeConfig) {
+    let Ok(Event::Proposal(_, _, proposal)) = scene.events.try_recv() else {
+        return;
+    };
+    let (Change::MarkStale { disk, chunks, .. }
+    | Change::StartRebuild { disk, chunks }
+    | Change::MarkInSync { disk, chunks, .. }) = &proposal.change
+    else {
+        unreachable!("the volume has no snapshots")
+    };
+    for &chunk in chunks {
+        let mut slots = config.chunks.edit(chunk as usize);
+        for slot in slots.iter_mut().filter(|slot| slot.disk == *disk) {
+            match proposal.change {
+                Change::MarkStale { .. } => slot.state = SlotState::Stale,
+                Change::Swept { .. } => {}
+                Change::StartRebuild { .. } => slot.state = SlotState::Rebuilding,
+                Change::MarkInSync { boot, power, .. } => {
+                    (slot.state, slot.boot, slot.power) = (SlotState::InSync, boot, power)
                 }
-                self.config.config += 1;
-                self.scene
-                    .shard
-                    .command(Command::Decided(VOLUME, Outcome::Committed(self.config.clone())));
             }
         }
     }
+    config.config += 1;
+    let outcome = Outcome::Committed(config.clone());
+    scene.shard.command(Command::Decided(VOLUME, outcome));
 }
 
 #[test]
@@ -169,4 +171,37 @@ fn a_cut_keeps_writes_from_its_disk_until_it_is_lifted_or_runs_out() {
             .bytes_synced;
         assert!(copied >= u64::from(BATCH) * BLOCK as u64, "{copied}");
     }
+}
+
+#[test]
+fn a_cut_becomes_stable_without_the_ticks_that_would_prepare_its_chunks() {
+    let (mut scene, up) = (Scene::new(), up(0, 1));
+    scene.add_disk(up, DiskService::Null);
+    let count = 3 * crate::mirror::Limits::default().prepare as usize;
+    let mut config = VolumeConfig {
+        size: count as u64 * CHUNK,
+        chunks: vec![vec![slot(&up, SlotState::InSync)]; count]
+            .into_iter()
+            .collect(),
+        ..config(&up)
+    };
+    scene.stop_ticks();
+    scene
+        .shard
+        .command(Command::AddVolume(VOLUME, config.clone(), vec![up]));
+    scene.shard.carry();
+    let ((made, _made), (stable, is_stable)) = (mpsc::channel(), mpsc::channel());
+    scene.shard.command(Command::Cut(vec![crate::messages::CutOrder {
+        index: VOLUME,
+        volume: config.id,
+        door: false,
+        made,
+        stable,
+    }]));
+    scene.until(|scene| {
+        commit_proposal(scene, &mut config);
+        is_stable.try_recv().ok()
+    });
+    scene.shard.turn();
+    assert!(scene.shard.work.cutting.is_empty());
 }
