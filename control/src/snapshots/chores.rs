@@ -214,7 +214,7 @@ mod tests {
 
     use super::*;
     use crate::state::snapshots_tests::{Fixture, named};
-    use crate::state::{Schedule, SnapshotCommand};
+    use crate::state::{Command, Schedule, SnapshotCommand, VmSpec};
 
     /// 2026-12-28, a Monday, at midnight.
     const MONDAY: u64 = 1_798_416_000;
@@ -273,6 +273,38 @@ mod tests {
                 "weekly-2026-W53",
                 "hourly-2026-12-31-00"
             ]
+        );
+    }
+
+    #[test]
+    fn a_disk_that_is_added_to_a_vm_joins_its_schedule_with_the_next_period() {
+        let mut fixture = Fixture::new();
+        let hourly = |fixture: &mut Fixture, name| {
+            let schedule = Schedule {
+                hourly: 2,
+                ..Schedule::default()
+            };
+            let volumes = vec![named(&fixture.state, name)];
+            fixture
+                .apply(SnapshotCommand::Schedule { volumes, schedule })
+                .unwrap();
+        };
+        hourly(&mut fixture, "v");
+        let taken = work(&mut fixture, 0, MONDAY);
+        fixture.clone_of("v", &taken[0], "added").unwrap();
+        hourly(&mut fixture, "added");
+        let vm = VmSpec {
+            definition: String::new(),
+            memory: 1 << 20,
+            volumes: vec!["v".into(), "added".into()],
+            run: false,
+        };
+        let name = "m".to_owned();
+        fixture.run(&Command::CreateVm { name, vm, epoch: 1 }).unwrap();
+        assert_eq!(due(&fixture.state, &[], MONDAY + 1), []);
+        assert_eq!(
+            due(&fixture.state, &[], MONDAY + 3600),
+            [Chore::Take(Kind::Vm, "m".into(), Period::Hourly)]
         );
     }
 

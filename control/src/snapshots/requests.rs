@@ -15,7 +15,7 @@ use super::{
 use crate::random::random;
 use crate::state::{
     BEFORE_RESTORE, Command, FORMAT_WITH_SNAPSHOTS, IMAGE_SNAPSHOT, Keep, Named, Point, Purpose, Refused,
-    Replica, ReplicaState, SnapshotCommand, State, Volume, is_name,
+    Replica, ReplicaState, Retained, SnapshotCommand, State, Volume, is_name,
 };
 
 /// How long a cut is tried again while its volumes are being attached, and the pause between two attempts.
@@ -83,8 +83,9 @@ pub(crate) fn perform(site: &dyn Site, request: &SnapshotRequest) -> Result<Valu
             .filter(|having| !having.is_empty())
             .ok_or_else(missing)
     };
+    let is_vm = request.kind != Kind::Volume && state.vms.contains_key(&request.name);
     match &request.action {
-        Action::List => return Ok(json!(list(site, &state, &volumes))),
+        Action::List => return Ok(json!(list(site, &state, &volumes, is_vm))),
         Action::Take(new) => {
             let keep = new
                 .seconds
@@ -98,7 +99,7 @@ pub(crate) fn perform(site: &dyn Site, request: &SnapshotRequest) -> Result<Valu
         }
         Action::Restore(name, how) => {
             let (mut volumes, name, keeps_present) = (having(name)?, name.clone(), !how.discard);
-            if request.kind != Kind::Volume && state.vms.contains_key(&request.name) {
+            if is_vm {
                 keep_one_instant(&state, &mut volumes, &name)?;
             }
             if keeps_present {
@@ -165,20 +166,29 @@ pub(crate) fn perform(site: &dyn Site, request: &SnapshotRequest) -> Result<Valu
     Ok(Value::Null)
 }
 
+fn part<'a>(state: &'a State, volume: &Named, name: &str) -> Option<&'a Retained> {
+    state.volumes[&volume.name].past.snapshot(name)
+}
+
+/// Whether the snapshots of this name in these volumes are all the parts of one.
+fn is_one_instant(state: &State, volumes: &[Named], name: &str) -> bool {
+    let parts: Vec<_> = volumes
+        .iter()
+        .filter_map(|volume| part(state, volume, name))
+        .collect();
+    parts
+        .iter()
+        .all(|part| part.time == parts[0].time && part.others as usize + 1 == parts.len())
+}
+
 /// Checks that the volumes of a VM have all parts of one snapshot. Of [`BEFORE_RESTORE`], keeps those of the last restore.
 fn keep_one_instant(state: &State, volumes: &mut Vec<Named>, name: &str) -> Result<(), Refused> {
-    let instant = |volume: &Named| {
-        let snapshot = state.volumes[&volume.name].past.snapshot(name);
-        snapshot.map(|snapshot| (snapshot.time, snapshot.others as usize + 1))
-    };
-    let time = volumes.iter().filter_map(instant).max().unwrap_or_default().0;
     if name == BEFORE_RESTORE {
-        volumes.retain(|volume| instant(volume).is_some_and(|(taken, _)| taken == time));
+        let time = |volume: &Named| part(state, volume, name).map(|part| part.time);
+        let last = volumes.iter().map(time).max().flatten();
+        volumes.retain(|volume| time(volume) == last);
     }
-    if volumes
-        .iter()
-        .all(|volume| instant(volume) == Some((time, volumes.len())))
-    {
+    if is_one_instant(state, volumes, name) {
         return Ok(());
     }
     let names: Vec<_> = volumes.iter().map(|volume| volume.name.as_str()).collect();
@@ -336,7 +346,7 @@ fn beside(state: &State, base: &Volume, size: u64) -> Option<Vec<Vec<DiskUuid>>>
         .collect()
 }
 
-fn list(site: &dyn Site, state: &Arc<State>, volumes: &[Named]) -> SnapshotList {
+fn list(site: &dyn Site, state: &Arc<State>, volumes: &[Named], is_vm: bool) -> SnapshotList {
     let mut list = SnapshotList::default();
     for named @ Named { name: volume, .. } in volumes {
         let record = &state.volumes[volume];
@@ -365,6 +375,7 @@ fn list(site: &dyn Site, state: &Arc<State>, volumes: &[Named]) -> SnapshotList 
                         frees: Some(0),
                         clones: 0,
                         doubtful: false,
+                        partial: is_vm && !is_one_instant(state, volumes, name),
                     });
                     list.snapshots.len() - 1
                 });

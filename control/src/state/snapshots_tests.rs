@@ -36,7 +36,7 @@ impl Fixture {
         fixture
     }
 
-    fn run(&mut self, command: &Command) -> Result<(), Refused> {
+    pub(crate) fn run(&mut self, command: &Command) -> Result<(), Refused> {
         let before = self.state.clone();
         let outcome = self.state.apply(command).map(drop);
         self.state.check().unwrap();
@@ -117,7 +117,7 @@ impl Fixture {
         self.apply(SnapshotCommand::Delete { volume, version }).ok();
     }
 
-    fn clone_of(&mut self, volume: &str, snapshot: &str, name: &str) -> Result<(), Refused> {
+    pub(crate) fn clone_of(&mut self, volume: &str, snapshot: &str, name: &str) -> Result<(), Refused> {
         self.apply(SnapshotCommand::Clone {
             name: name.into(),
             base: named(&self.state, volume),

@@ -242,18 +242,11 @@ pub(crate) fn vm(client: &Client, original: &VmSpec, args: &CloneArgs, start: bo
                 args.name
             );
         }
-        for volume in &found.volumes {
-            let own: SnapshotList = ask(&target, Kind::Volume, volume, Action::List)?;
-            if !own
-                .snapshots
-                .iter()
-                .any(|own| own.name == snapshot && own.time == found.time)
-            {
-                bail!(
-                    "the snapshot {snapshot} is not of one instant of {}: clone its volumes one by one",
-                    args.name
-                );
-            }
+        if found.partial {
+            bail!(
+                "the snapshot {snapshot} is not of one instant of {}: clone its volumes one by one",
+                args.name
+            );
         }
         // Read-only volumes are in no snapshot of a VM.
         let snapshots: BTreeMap<_, _> = found.volumes.iter().map(|volume| (volume, snapshot)).collect();

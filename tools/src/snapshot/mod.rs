@@ -294,6 +294,9 @@ fn list_text(name: &str, list: &SnapshotList) -> String {
         if snapshot.volumes.len() < list.volumes.len() {
             text += &format!("{} has only {}\n", snapshot.name, snapshot.volumes.join(", "));
         }
+        if snapshot.partial {
+            text += &format!("{} is not of one instant of the VM\n", snapshot.name);
+        }
         if snapshot.doubtful {
             text += &format!(
                 "{} may have been deleted after the backup that the control state was restored from\n",
