@@ -267,9 +267,11 @@ impl Cluster {
                 .iter()
                 .all(|site| site.running() || site.gone.is_some())
             && self.raft.state.volumes[NAME].chunks.iter().all(|slots| {
-                slots
-                    .iter()
-                    .any(|slot| slot.state == ReplicaState::InSync && online(slot.disk.0).is_some())
+                slots.iter().any(|slot| {
+                    // The owner may not have noticed yet that the disk has lost power.
+                    let has_all = |d: usize| slot.power == self.drives[d].span.0;
+                    slot.state == ReplicaState::InSync && online(slot.disk.0).is_some_and(has_all)
+                })
             })
     }
 

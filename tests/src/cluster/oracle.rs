@@ -73,7 +73,8 @@ impl Cluster {
         self.owners.len() == 1
             && self.raft.proposals.is_empty()
             && self.raft.revokes_none()
-            && self.drives.iter().all(|drive| !drive.failed)
+            // A disk that is still slow may yet be given up.
+            && self.drives.iter().all(|drive| !drive.failed && drive.slow_until <= self.now)
             && self.sites.iter().all(|site| site.ops.is_empty())
             && alive
                 .clone()

@@ -64,7 +64,7 @@ impl World {
     pub(super) fn heal_and_check(&mut self) -> Checked {
         self.heal();
         let until = self.now + (HEAL_MS + self.profile.rebuild_ms()) * 1000;
-        let mut quiet = 0;
+        let (mut quiet, mut stuck_at) = (0, None);
         while quiet < 3 {
             let (second, refused) = (self.now + 1_000_000, self.snapshots.replacements_refused);
             while self.now < second {
@@ -72,7 +72,8 @@ impl World {
             }
             let is_stuck = self.snapshots.replacements_refused > refused && self.is_too_small();
             quiet = if self.healed() && !is_stuck { quiet + 1 } else { 0 };
-            if self.now > until && is_stuck {
+            stuck_at = is_stuck.then_some(self.now).or(stuck_at);
+            if self.now > until && stuck_at.is_some_and(|at| self.now - at < 3_000_000) {
                 // A limit of the product: the region is unavailable until an operator makes room.
                 self.count("no room to replace a lost record");
                 return Ok(());
