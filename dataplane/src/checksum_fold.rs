@@ -57,6 +57,10 @@ macro_rules! kernel {
                 }
                 vector
             };
+            // The loop prefetches only what lies behind these lines.
+            for at in (0..STRIDE + AHEAD).step_by(64) {
+                _mm_prefetch::<_MM_HINT_T0>(from.wrapping_add(at).cast());
+            }
             let factors: $vector = $widen(_mm_set_epi64x(FACTORS.1, FACTORS.0), true);
             let mut sums = [$widen(_mm_cvtsi32_si128(!0), false); STRIDE / WIDTH];
             for (i, sum) in sums.iter_mut().enumerate() {
