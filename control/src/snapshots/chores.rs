@@ -294,7 +294,7 @@ mod tests {
         fixture.clone_of("v", &taken[0], "added").unwrap();
         hourly(&mut fixture, "added");
         let vm = VmSpec {
-            definition: String::new(),
+            definition: "{}".into(),
             memory: 1 << 20,
             volumes: vec!["v".into(), "added".into()],
             run: false,

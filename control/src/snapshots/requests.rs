@@ -83,9 +83,8 @@ pub(crate) fn perform(site: &dyn Site, request: &SnapshotRequest) -> Result<Valu
             .filter(|having| !having.is_empty())
             .ok_or_else(missing)
     };
-    let is_vm = request.kind != Kind::Volume && state.vms.contains_key(&request.name);
     match &request.action {
-        Action::List => return Ok(json!(list(site, &state, &volumes, is_vm))),
+        Action::List => return Ok(json!(list(site, &state, &volumes))),
         Action::Take(new) => {
             let keep = new
                 .seconds
@@ -99,7 +98,7 @@ pub(crate) fn perform(site: &dyn Site, request: &SnapshotRequest) -> Result<Valu
         }
         Action::Restore(name, how) => {
             let (mut volumes, name, keeps_present) = (having(name)?, name.clone(), !how.discard);
-            if is_vm {
+            if request.kind != Kind::Volume && state.vms.contains_key(&request.name) {
                 keep_one_instant(&state, &mut volumes, &name)?;
             }
             if keeps_present {
@@ -170,15 +169,16 @@ fn part<'a>(state: &'a State, volume: &Named, name: &str) -> Option<&'a Retained
     state.volumes[&volume.name].past.snapshot(name)
 }
 
-/// Whether the snapshots of this name in these volumes are all the parts of one.
-fn is_one_instant(state: &State, volumes: &[Named], name: &str) -> bool {
+/// Whether the snapshots of this name in these volumes were taken separately.
+fn is_mixed(state: &State, volumes: &[Named], name: &str) -> bool {
     let parts: Vec<_> = volumes
         .iter()
         .filter_map(|volume| part(state, volume, name))
         .collect();
+    let is_other = |part: &&Retained| (part.time, part.others) != (parts[0].time, parts[0].others);
     parts
         .iter()
-        .all(|part| part.time == parts[0].time && part.others as usize + 1 == parts.len())
+        .any(|part| is_other(part) || parts.len() > part.others as usize + 1)
 }
 
 /// Checks that the volumes of a VM have all parts of one snapshot. Of [`BEFORE_RESTORE`], keeps those of the last restore.
@@ -188,7 +188,8 @@ fn keep_one_instant(state: &State, volumes: &mut Vec<Named>, name: &str) -> Resu
         let last = volumes.iter().map(time).max().flatten();
         volumes.retain(|volume| time(volume) == last);
     }
-    if is_one_instant(state, volumes, name) {
+    let others = part(state, &volumes[0], name).map_or(0, |part| part.others as usize);
+    if volumes.len() == others + 1 && !is_mixed(state, volumes, name) {
         return Ok(());
     }
     let names: Vec<_> = volumes.iter().map(|volume| volume.name.as_str()).collect();
@@ -346,7 +347,7 @@ fn beside(state: &State, base: &Volume, size: u64) -> Option<Vec<Vec<DiskUuid>>>
         .collect()
 }
 
-fn list(site: &dyn Site, state: &Arc<State>, volumes: &[Named], is_vm: bool) -> SnapshotList {
+fn list(site: &dyn Site, state: &Arc<State>, volumes: &[Named]) -> SnapshotList {
     let mut list = SnapshotList::default();
     for named @ Named { name: volume, .. } in volumes {
         let record = &state.volumes[volume];
@@ -375,7 +376,7 @@ fn list(site: &dyn Site, state: &Arc<State>, volumes: &[Named], is_vm: bool) -> 
                         frees: Some(0),
                         clones: 0,
                         doubtful: false,
-                        partial: is_vm && !is_one_instant(state, volumes, name),
+                        mixed: is_mixed(state, volumes, name),
                     });
                     list.snapshots.len() - 1
                 });

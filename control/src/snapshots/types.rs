@@ -123,9 +123,9 @@ pub struct SnapshotSummary {
     pub clones: u32,
     /// It may have been deleted after the backup that the control state was restored from.
     pub doubtful: bool,
-    /// It is not of one instant of the VM: a part was deleted, or the parts were taken separately.
+    /// It is not of one instant of the VM: its parts were taken separately.
     #[serde(default)]
-    pub partial: bool,
+    pub mixed: bool,
 }
 
 /// The size of the pieces in [`Changes`], bytes.

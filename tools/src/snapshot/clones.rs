@@ -242,7 +242,7 @@ pub(crate) fn vm(client: &Client, original: &VmSpec, args: &CloneArgs, start: bo
                 args.name
             );
         }
-        if found.partial {
+        if found.mixed {
             bail!(
                 "the snapshot {snapshot} is not of one instant of {}: clone its volumes one by one",
                 args.name

@@ -294,7 +294,7 @@ fn list_text(name: &str, list: &SnapshotList) -> String {
         if snapshot.volumes.len() < list.volumes.len() {
             text += &format!("{} has only {}\n", snapshot.name, snapshot.volumes.join(", "));
         }
-        if snapshot.partial {
+        if snapshot.mixed {
             text += &format!("{} is not of one instant of the VM\n", snapshot.name);
         }
         if snapshot.doubtful {

@@ -76,6 +76,8 @@ fn all_disks_of_a_vm_are_restored_and_cloned_together_and_clones_survive_a_node(
     cluster.run(3, &words("snapshot take --volume web.uefi first"));
     let refusal = cluster.fails(3, &words("vm clone web mixed --snapshot first"));
     assert!(refusal.contains("not of one instant"), "{refusal}");
+    let list = cluster.run(3, &words("snapshot list web"));
+    assert!(list.contains("first is not of one instant"), "{list}");
     both(&cluster, "w2", "--fill", "3");
     let status = cluster.status(1);
     assert_ne!(vm(&status, "w1")["nics"], vm(&status, "w2")["nics"]);
