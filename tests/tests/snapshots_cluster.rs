@@ -33,6 +33,19 @@ fn regressions() {
             12_477,
             "the time to heal did not allow for chunks that were added",
         ),
+        (
+            19_908,
+            "the cluster was judged healed while a disk was about to be given up",
+        ),
+        (
+            22_709,
+            "a record whose removal a crash had interrupted stayed, with bad blocks",
+        ),
+        (
+            35_919,
+            "a node was destroyed when the other replica had lost power unnoticed",
+        ),
+        (62_531, "as 22709"),
     ]);
 }
 

@@ -38,6 +38,18 @@ struct Owned {
     mailbox: Sender<Message>,
 }
 
+impl Owned {
+    /// Opens the door of a cut. The answer is the time of that. There is none if the door has opened by itself.
+    fn open_door(&self, version: Version) -> mpsc::Receiver<Instant> {
+        let (reply, answer) = mpsc::channel();
+        post(
+            &self.mailbox,
+            Command::OpenDoor(self.index, self.id, version, reply),
+        );
+        answer
+    }
+}
+
 impl Cutter {
     /// Cuts the volumes, and returns their versions once these are stable. The caller must commit them as a snapshot, or
     /// [withdraw](Cutter::withdraw) them if it is sure that they never will be. Also returns the time from the first cut
@@ -67,16 +79,17 @@ impl Cutter {
             post(mailbox, Command::Cut(of_reactor));
         }
         let (mut versions, mut times, mut opened) = (Vec::new(), Vec::new(), Vec::new());
-        for made in &made {
+        for (made, volume) in made.iter().zip(&self.volumes) {
             let (version, time) = made.recv().unwrap_or((Version::ZERO, until));
             versions.push(version);
             times.push(time);
-            if planted::on(Bug::DoorsOneByOne) {
-                self.open_doors(&versions);
+            if door && planted::on(Bug::DoorsOneByOne) {
+                opened.push(volume.open_door(version));
             }
         }
-        if door {
-            opened = self.open_doors(&versions);
+        if door && opened.is_empty() {
+            let cuts = self.volumes.iter().zip(&versions);
+            opened.extend(cuts.map(|(volume, &version)| volume.open_door(version)));
         }
         let mut outcome = || {
             if versions.contains(&Version::ZERO) {
@@ -91,16 +104,6 @@ impl Cutter {
         };
         let pause = outcome().inspect_err(|_| self.withdraw(&versions))?;
         Ok((versions, pause))
-    }
-
-    /// Opens the doors of these cuts. Each answer is the time of that, unless the door has opened by itself.
-    fn open_doors(&self, versions: &[Version]) -> Vec<mpsc::Receiver<Instant>> {
-        let mut answers = Vec::new();
-        for (volume, &version) in self.volumes.iter().zip(versions) {
-            let open = Command::OpenDoor(volume.index, volume.id, version, channel_into(&mut answers));
-            post(&volume.mailbox, open);
-        }
-        answers
     }
 
     /// Withdraws cuts that will never be committed.

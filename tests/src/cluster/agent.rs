@@ -315,7 +315,7 @@ impl Cluster {
 
     /// Whether an owner may answer reads from one replica. It needs a lease, and must not have applied that another node owns
     /// the volume.
-    fn may_read_from_one(&self, id: u64) -> bool {
+    pub(super) fn may_read_from_one(&self, id: u64) -> bool {
         let owner = &self.owners[&id];
         let site = &self.sites[owner.node];
         let volume = site.volume.as_ref().map(|(volume, _)| volume);
@@ -427,7 +427,9 @@ impl Cluster {
                 } else {
                     0
                 };
-                let turn = self.drives[drive].turn;
+                let entry = &mut self.drives[drive];
+                entry.slow_until = entry.slow_until.max(self.now + delay);
+                let turn = entry.turn;
                 self.after(
                     delay,
                     Event::Abandon {
