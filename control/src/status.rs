@@ -194,6 +194,7 @@ pub(crate) fn reactor_status(shard: &ShardStatus) -> ReactorStatus {
         ("sleeps", r.sleeps),
         ("enters", r.enters),
         ("requests", r.requests),
+        ("direct_reads", r.direct_reads),
         ("errors", r.errors),
         ("bytes_copied_in", r.copied_in),
         ("bytes_copied_out", r.copied_out),

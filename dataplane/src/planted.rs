@@ -16,6 +16,8 @@ pub enum Bug {
     SkipSeal,
     /// Mirror: reads do not wait for writes of the same blocks.
     ReadsIgnoreConflicts,
+    /// Mirror: a direct read is allowed while its blocks are written.
+    DirectReadIgnoresWrites,
     /// Mirror: writes do not wait for writes of the same blocks.
     WritesIgnoreConflicts,
     /// Mirror: in-sync replicas are not compared at attach.
@@ -153,6 +155,7 @@ impl Bug {
         Bug::AckAtFirst,
         Bug::SkipSeal,
         Bug::ReadsIgnoreConflicts,
+        Bug::DirectReadIgnoresWrites,
         Bug::WritesIgnoreConflicts,
         Bug::SkipReconcile,
         Bug::RebuildForgetsTrims,

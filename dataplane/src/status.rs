@@ -38,6 +38,8 @@ pub struct ReactorStats {
     pub ticks: u64,
     /// Requests taken from guests.
     pub requests: u64,
+    /// Reads that went straight to a disk.
+    pub direct_reads: u64,
     /// Requests answered with an error.
     pub errors: u64,
     /// Bytes copied from guest memory into private memory (once per write).

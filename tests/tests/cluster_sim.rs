@@ -105,6 +105,7 @@ const PROBES: &[&str] = &[
     "disk with a record of lost writes",
     "edges merged",
     "fenced",
+    "direct read",
     "flush error that lost writes",
     "flush error",
     "generation renewed",

@@ -25,6 +25,7 @@ const FOUND: &[(Bug, u64, u64)] = &[
     (Bug::EdgesWithoutLock, 60, 8),
     (Bug::PendingPromotionForgotten, 250, 4),
     (Bug::SoleCopyUnflushed, 120, 72),
+    (Bug::DirectReadIgnoresWrites, 120, 38),
     (Bug::SkipReadRepair, 120, 95),
     (Bug::UnknownIsHole, 500, 21),
     (Bug::SkipReconcile, 200, 14),

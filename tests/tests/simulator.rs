@@ -97,6 +97,7 @@ const PROBES: &[&str] = &[
     "device full",
     "disconnect",
     "disk lost power",
+    "direct read",
     "disk lost",
     "disk replaced by an older copy",
     "disk replaced",

@@ -14,16 +14,23 @@ const SNAPSHOTS: Simulator = Simulator {
 const SEEDS: Range<u64> = 0..400;
 
 /// Seeds that once found a bug, with a description of it.
-const REGRESSIONS: &[(u64, &str)] = &[(
-    134,
-    "a link named a record that no replica had, and the resync removed that record for ever",
-)];
+const REGRESSIONS: &[(u64, &str)] = &[
+    (
+        134,
+        "a link named a record that no replica had, and the resync removed that record for ever",
+    ),
+    (
+        5_774,
+        "a disk without room for a lost record was recognised only if it refused in the last second",
+    ),
+];
 
 /// Rare events that the default run must reach.
 const PROBES: &[&str] = &[
     "all snapshots swept",
     "base kept",
     "cut withdrawn",
+    "direct read",
     "door opened by itself",
     "door stayed closed",
     "guest moved to a clone",

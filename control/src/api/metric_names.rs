@@ -199,6 +199,11 @@ pub(super) const METRICS: &[(&str, Kind, &str)] = &[
         Counter,
         "Data that was copied into the memory of guests.",
     ),
+    (
+        "reactor_direct_reads",
+        Counter,
+        "Reads that went straight to a disk of their reactor.",
+    ),
     ("reactor_enters", Counter, "Calls of io_uring_enter."),
     (
         "reactor_errors",

@@ -14,7 +14,7 @@ pub(super) const INDIRECT: u16 = 4;
 
 pub(super) const HEADER_AT: u64 = DATA_AT;
 pub(super) const STATUS_AT: u64 = DATA_AT + 0x800;
-pub(super) const BUFFER_AT: u64 = DATA_AT + 0x1000;
+pub(crate) const BUFFER_AT: u64 = DATA_AT + 0x1000;
 
 /// Writes a request header at an offset of the guest's memory.
 pub(super) fn header(guest: &Guest, at: u64, kind: u32, sector: u64) {

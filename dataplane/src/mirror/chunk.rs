@@ -183,6 +183,8 @@ pub(super) struct Chunk {
     pub(super) given_up: u64,
     /// Number of pieces that are in flight or have outstanding requests.
     pub(super) pieces: u32,
+    /// Number of direct reads in flight.
+    pub(super) direct: u32,
     /// The chunk's current contribution to the volume's counts.
     pub(super) counted: Tally<u16>,
     /// Round-robin cursor: the region after the one last picked for a resync.

@@ -331,6 +331,15 @@ impl Conflicts {
         entry.wait_head = p;
     }
 
+    /// Whether a piece writes the extent, or waits for it.
+    #[inline]
+    pub(super) fn is_changing(&self, chunk: u32, extent: u16) -> bool {
+        self.table.find(chunk, extent).is_some_and(|i| {
+            let entry = &self.table.entries[i];
+            entry.writes != 0 || entry.wait_head != NIL
+        })
+    }
+
     /// Whether no piece holds a block of the region.
     pub(super) fn is_region_free(&self, chunk: u32, region: u8) -> bool {
         let mut entries = extents(region).filter_map(|extent| self.table.find(chunk, extent));

@@ -31,6 +31,8 @@ pub(super) struct Disk {
     pub(super) near: bool,
     /// Number of outstanding requests.
     pub(super) out: u32,
+    /// Number of direct reads in flight.
+    pub(super) direct: u32,
     pub(super) progress: u64,
     /// The latest send time of any answered request.
     pub(super) answered: u64,
@@ -78,6 +80,7 @@ impl Disk {
             power: PowerId::default(),
             near: true,
             out: 0,
+            direct: 0,
             progress: 0,
             answered: 0,
             changed: 0,

@@ -116,7 +116,8 @@ impl Mirror {
         let chunk = &self.chunks[c as usize];
         let regions = chunk.unsettled | chunk.locked | chunk.check | chunk.given_up;
         let whole = chunk.compare == 0 || chunk.compare == !0;
-        if !chunk.ready || chunk.pieces > 0 || regions != 0 || !whole || chunk.pause_until > self.now {
+        let is_used = chunk.pieces > 0 || chunk.direct > 0;
+        if !chunk.ready || is_used || regions != 0 || !whole || chunk.pause_until > self.now {
             return false;
         }
         let mut slots = chunk.slots.iter().filter(|slot| slot.used);

@@ -21,7 +21,7 @@
 //!
 //! All other files only add methods to `Mirror`, and no file imports them:
 //! * An operation: `submit`, `locks`, then `read`, or `edges` and `write`, then `answers` and `finish`. `late`: overdue
-//!   requests. `prefetch_hint`: memory to prefetch.
+//!   requests. `direct`: reads that need no operation. `prefetch_hint`: memory to prefetch.
 //! * Disks: `disks`, `send`, `flush`, `replicas`.
 //! * Chunks: `attach`, `load`, `attend` (checked by `audit`), `trust`, `create`. `propose` and `follow`: the
 //!   control state. `renew`: the next generation.
@@ -52,6 +52,7 @@ mod conflicts;
 mod copy;
 mod create;
 mod cut;
+mod direct;
 mod disk;
 mod disks;
 mod edge_memory;
@@ -124,7 +125,8 @@ use tally::{Counts, Tally};
 use task::{Task, Unreadable};
 use timeouts::Timeouts;
 pub use types::{
-    Allowance, Backlog, Effect, HashPass, MirrorStatus, OpError, OpId, OpKind, Phase, RequestId, VolumeDisk,
+    Allowance, Backlog, DirectFlight, DirectRead, Effect, HashPass, MirrorStatus, OpError, OpId, OpKind,
+    Phase, RequestId, VolumeDisk,
 };
 use versions::Versions;
 use write_order::WriteOrder;

@@ -94,13 +94,14 @@ impl Mirror {
     }
 
     /// The candidate whose disk has the fewest outstanding requests.
+    #[inline]
     pub(super) fn least_loaded(&self, c: u32, mut candidates: u8) -> Option<u8> {
         let mut best: Option<(u32, u8)> = None;
         while candidates != 0 {
             let slot = candidates.trailing_zeros() as u8;
             candidates &= candidates - 1;
             let disk = &self.disks[usize::from(self.chunks[c as usize].slots[usize::from(slot)].disk)];
-            let load = disk.out + if disk.near { 0 } else { FAR };
+            let load = disk.out + disk.direct + if disk.near { 0 } else { FAR };
             if best.is_none_or(|(least, _)| load < least) {
                 best = Some((load, slot));
             }

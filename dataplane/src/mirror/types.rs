@@ -3,7 +3,7 @@
 use crate::config::Proposal;
 use crate::ids::Version;
 use crate::memory::Payload;
-use crate::replica::{Header, Request};
+use crate::replica::{Header, Request, Span, View};
 
 #[cfg(doc)]
 use super::{Limits, Mirror};
@@ -247,4 +247,26 @@ pub struct MirrorStatus {
     pub stable: Version,
     /// Operations in flight.
     pub ops: u32,
+}
+
+/// What to ask a store for a direct read.
+#[derive(Clone, Copy, Debug)]
+pub struct DirectRead<'a> {
+    /// The disk of the replica.
+    pub disk: VolumeDisk,
+    /// The owner.
+    pub header: Header,
+    /// The blocks.
+    pub span: Span,
+    /// The records that the read sees.
+    pub view: &'a View,
+}
+
+/// A direct read in flight.
+#[derive(Clone, Copy, Debug)]
+pub struct DirectFlight {
+    /// The disk that it reads.
+    pub disk: VolumeDisk,
+    pub(super) chunk: u32,
+    pub(super) at: u64,
 }

@@ -19,7 +19,7 @@ pub(super) struct Lease {
     /// Whether it held at the last check.
     held: bool,
     /// The clock.
-    clock: fn() -> BootTime,
+    pub(super) clock: fn() -> BootTime,
 }
 
 impl Lease {

@@ -32,6 +32,9 @@ pub(super) struct Served {
     pub(super) work: DeviceWork,
     /// The number of completed I/Os at the last tick.
     pub(super) ios_seen: u64,
+    /// Direct reads that are late and still in flight, and when direct reads are allowed again after the last one.
+    pub(super) late_reads: u32,
+    pub(super) direct_from: u64,
     /// Replicas to be dropped, with the generation under which that is done.
     drops: VecDeque<(ChunkRef, Generation)>,
     /// The store was called since its batch was last closed.
@@ -175,6 +178,8 @@ impl Shard {
                     waiting: VecDeque::new(),
                     work: DeviceWork::default(),
                     ios_seen: 0,
+                    late_reads: 0,
+                    direct_from: 0,
                     drops: VecDeque::new(),
                     touched: false,
                     ending: None,

@@ -58,7 +58,7 @@ use lease::Lease;
 use links::Links;
 use local_disks::LocalDisks;
 use mailboxes::Mailboxes;
-use ops::{Lending, Ops};
+use ops::{DirectReads, Lending, Ops};
 use pacing::Pacing;
 use queues::Queues;
 use schedule::Schedule;
@@ -95,6 +95,7 @@ pub(crate) struct Shard {
     links: Links,
     queues: Queues,
     ops: Ops,
+    direct: DirectReads,
     lending: Lending,
     work: Work,
 
@@ -159,6 +160,7 @@ impl Shard {
             links: Links::new(),
             queues: Queues::new(),
             ops: Ops::new(OPS_MAX),
+            direct: DirectReads::new(),
             lending: Lending::new()?,
             work,
             contention,
@@ -327,6 +329,7 @@ impl Shard {
         self.check_lease();
         self.sample_disk_activity();
         self.tick_volumes();
+        self.submit_late_reads();
         self.pace();
         if self.clock.take_connect() {
             self.connect_incomplete();

@@ -5,9 +5,11 @@
 //! if no I/O can outlive the request, and otherwise through private buffers.
 //!
 //! * `windows`: the windows of reads, writes and zeroing
+//! * `direct`: reads that go straight to a disk
 //! * `lend`: private buffers, and the operations that wait for them
 //! * `names`: the ids under which windows are submitted to the mirror
 
+mod direct;
 mod lend;
 mod names;
 mod windows;
@@ -21,6 +23,7 @@ use crate::mirror::{OpError, OpId, OpKind};
 
 use super::Shard;
 
+pub(super) use direct::DirectReads;
 pub(super) use lend::Lending;
 pub(super) use names::{Holder, Names};
 
@@ -31,7 +34,7 @@ const BLOCKS_MAX: usize = REQUEST_MAX / BLOCK + 1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Free,
-    /// The mirror is processing a window.
+    /// The mirror is processing a window, or it is read directly.
     Active,
     /// Waits for buffers.
     Waiting,
@@ -124,6 +127,13 @@ impl Ops {
 #[inline]
 fn pad(at: u64) -> usize {
     (at % BLOCK as u64) as usize
+}
+
+/// The whole blocks that hold a range.
+#[inline]
+fn cover(at: u64, len: u64) -> (u64, u64) {
+    let from = at - pad(at) as u64;
+    (from, (at + len).next_multiple_of(BLOCK as u64) - from)
 }
 
 impl Shard {

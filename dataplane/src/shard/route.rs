@@ -8,7 +8,7 @@ use crate::ids::{BLOCKS_PER_EXTENT, BootId, DiskIndex, EXTENTS_PER_REGION, Volum
 use crate::messages::{DiskUp, Event, Message};
 use crate::mirror::{self, Mirror};
 use crate::replica::{ExtentDigest, Header, Reply, Request, Sealed, Status};
-use crate::store::{self, Tag};
+use crate::store::{self, Store, Tag};
 
 use super::Shard;
 use super::address::{Address, To};
@@ -36,18 +36,29 @@ impl Shard {
             }
             while let Some((disk, completion)) = self.work.completions.pop_front() {
                 moved = true;
+                let direct = Store::direct_number(completion.token);
                 if let Some(served) = self.local_disks.store_mut(disk) {
                     served.work.ios += 1;
-                    served.store.completed(completion, &mut self.work.store_effects);
-                    self.apply_store(disk);
-                    self.touch(disk);
+                    if direct.is_none() || completion.result.is_err() {
+                        served.store.completed(completion, &mut self.work.store_effects);
+                        self.apply_store(disk);
+                        self.touch(disk);
+                    }
+                }
+                if let Some(number) = direct {
+                    self.direct_completed(number, disk, &completion);
                 }
             }
-            if !self.work.replies.is_empty() {
+            if !self.work.replies.is_empty() || self.direct.has_answers() {
                 self.check_lease();
             }
             // Replies that come meanwhile are for the next round, which checks the lease again.
-            for _ in 0..self.work.replies.len() {
+            let replies = self.work.replies.len();
+            if self.direct.has_answers() {
+                moved = true;
+                self.answer_direct_reads();
+            }
+            for _ in 0..replies {
                 if let Some((address, reply)) = self.work.replies.pop_front() {
                     moved = true;
                     self.answered(address, reply);
@@ -57,7 +68,7 @@ impl Shard {
             if self.lending.is_awaited() {
                 self.retry_waiting();
             }
-            if !moved && self.work.is_done() {
+            if !moved && self.work.is_done() && !self.direct.has_answers() {
                 return;
             }
         }

@@ -2,6 +2,7 @@
 
 #[cfg(target_arch = "x86_64")]
 mod cost;
+mod direct;
 mod served;
 
 use std::os::fd::AsFd;

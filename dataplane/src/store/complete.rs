@@ -65,6 +65,8 @@ impl Store {
             self.raise_completed(ok, out);
         } else if kind == Kind::Window as u8 {
             self.window_completed(ok, out);
+        } else if kind == Kind::Direct as u8 {
+            // The driver submits the read again, as a request.
         } else {
             self.checkpoint_completed(kind, index, &completion, out);
         }

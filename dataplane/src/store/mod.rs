@@ -26,6 +26,7 @@ mod chunks;
 pub mod codec;
 mod complete;
 mod digest;
+mod direct;
 pub mod entries;
 mod epochs;
 mod findings;
@@ -91,6 +92,7 @@ use crate::memory::{Arena, prefetch};
 use crate::replica::{Header, Reply, Request, Status};
 
 pub use check::{CheckReport, Finding, Verdict, check};
+pub use direct::{Located, Location};
 pub(crate) use entries::RECORDS_PER_JOURNAL_BLOCK;
 pub use format::{FormatError, FormatOptions};
 pub use open::{OpenError, OpenOptions, OpenReport};
@@ -230,6 +232,7 @@ enum Kind {
     Probe,
     Allocate,
     Raise,
+    Direct,
 }
 
 #[inline]

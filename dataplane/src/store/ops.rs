@@ -344,6 +344,23 @@ impl Ops {
         false
     }
 
+    /// Whether an operation changes the extent, or waits to.
+    #[inline]
+    pub(super) fn is_changing(&self, place: u32, extent: u16) -> bool {
+        if self.in_flight() == 0 {
+            return false;
+        }
+        let mut at = self.buckets[bucket(place, extent)].head;
+        while at != NIL {
+            let op = &self[at];
+            if (op.place, op.extent) == (place, extent) && op.exclusive {
+                return true;
+            }
+            at = op.after;
+        }
+        false
+    }
+
     /// The blocks of an operation's extent that are being written.
     pub(super) fn being_written(&self, i: u32) -> BlockMask {
         let (op, mut blocks) = (&self[i], 0);

@@ -109,7 +109,7 @@ impl Store {
                 unreachable!()
             };
             let (_, slot) = self
-                .shown(i, &view, HEAD, 1 << first)
+                .shown((self.ops[i].place, self.ops[i].extent), &view, HEAD, 1 << first)
                 .expect("the blocks of a read are locked");
             for b in first..first + count {
                 self.read_blocks(i, slot, 1 << b, out);

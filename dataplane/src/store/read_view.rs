@@ -29,7 +29,9 @@ impl Store {
         }
         let suspect = self.tables.chunks[place as usize].entry.suspect;
         let is_suspect = suspect >> (usize::from(extent) / EXTENTS_PER_REGION) & 1 == 1;
-        while let Some((epoch, slot)) = self.shown(i, &view, self.ops[i].epoch, self.ops[i].rest) {
+        while let Some((epoch, slot)) =
+            self.shown((place, extent), &view, self.ops[i].epoch, self.ops[i].rest)
+        {
             let Some(frame) = self.find_page(i, slot, out) else {
                 return;
             };
@@ -69,9 +71,10 @@ impl Store {
     }
 
     /// The epoch and slot of the newest record below `below` that the view shows and that may know one of `blocks`.
+    #[inline]
     pub(super) fn shown(
         &self,
-        i: u32,
+        (place, extent): (u32, u16),
         view: &View,
         below: Version,
         blocks: BlockMask,
@@ -79,10 +82,7 @@ impl Store {
         if blocks == 0 || below == Version::ZERO {
             return None;
         }
-        let (chunk, extent) = (
-            &self.tables.chunks[self.ops[i].place as usize],
-            self.ops[i].extent,
-        );
+        let chunk = &self.tables.chunks[place as usize];
         let mut uppers = chunk.uppers.up_to(extent, Version(below.0 - 1)).iter();
         if let Some(upper) = uppers.rfind(|upper| upper.known & blocks != 0 && view.shows(upper.epoch)) {
             return Some((upper.epoch, upper.slot));

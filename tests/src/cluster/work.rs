@@ -11,6 +11,7 @@ use unibody_dataplane::mirror::{OpError, OpId, OpKind};
 
 use super::world::{Cluster, Event};
 use crate::sim::buffer::Buffer;
+use crate::sim::direct::read_directly;
 use crate::sim::disk::{SECTOR, gather};
 use crate::sim::work::{SECTORS, stamp, writer_of};
 use crate::sim::world::{Checked, note};
@@ -63,8 +64,26 @@ impl Cluster {
         self.begin(node, slot, kind, first, end)
     }
 
+    fn read_directly(&mut self, node: usize, block: u64) -> Checked {
+        let Some(id) = self.sites[node].owner.filter(|&id| self.may_read_from_one(id)) else {
+            return Ok(());
+        };
+        let disk = |uuid| {
+            let drive = self
+                .drives
+                .iter()
+                .find(|drive| drive.uuid == uuid && drive.node == node)?;
+            Some((drive.store.as_ref()?, &drive.disk))
+        };
+        let mirror = &self.owners[&id].mirror;
+        let reads = read_directly(mirror, block, disk, (&mut self.checker, &mut self.clock))?;
+        self.add("direct read", reads);
+        Ok(())
+    }
+
     /// Begins an operation on sectors `first..end`.
     pub(super) fn begin(&mut self, node: usize, slot: u32, kind: OpKind, first: u64, end: u64) -> Checked {
+        self.read_directly(node, first / SECTORS)?;
         self.clock += 1;
         self.stats.ops += 1;
         self.ids += 1;

@@ -292,6 +292,13 @@ impl VirtualDisk {
         });
     }
 
+    /// The present content of the block at a byte offset.
+    pub(crate) fn peek(&self, offset: u64) -> &[u8] {
+        self.now[offset as usize / BLOCK]
+            .as_ref()
+            .map_or(&[0; BLOCK], |bytes| &bytes[..])
+    }
+
     /// Completes an I/O. A read returns the current content.
     pub fn complete(&mut self, serial: u64, random: &mut Random) -> Completion {
         let flying = self.flying.remove(&serial).expect("an I/O should end once");

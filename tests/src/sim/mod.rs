@@ -23,6 +23,7 @@
 mod background;
 mod blocks;
 pub(crate) mod buffer;
+pub(crate) mod direct;
 pub mod disk;
 mod event;
 pub(crate) mod events;

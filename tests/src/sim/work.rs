@@ -14,6 +14,7 @@ use unibody_dataplane::memory::Payload;
 use unibody_dataplane::mirror::{OpError, OpId, OpKind};
 
 use super::buffer::Buffer;
+use super::direct::read_directly;
 use super::disk::SECTOR;
 use super::profile::{Damage, Profile};
 use super::random::Random;
@@ -176,8 +177,22 @@ impl World {
         self.begin(slot, if is_hint { OpKind::Discard } else { kind }, first, end)
     }
 
+    fn read_directly(&mut self, block: u64) -> Checked {
+        let Some(mirror) = self.mirror.as_ref().filter(|_| self.restarting == 0) else {
+            return Ok(());
+        };
+        let disk = |uuid| {
+            let node = self.nodes.iter().find(|node| node.uuid == uuid)?;
+            Some((node.store.as_ref().filter(|_| node.up && !node.cut)?, &node.disk))
+        };
+        let reads = read_directly(mirror, block, disk, (&mut self.checker, &mut self.clock))?;
+        self.add("direct read", reads);
+        Ok(())
+    }
+
     /// Begins an operation on sectors `first..end`.
     pub(super) fn begin(&mut self, slot: u32, kind: OpKind, first: u64, end: u64) -> Checked {
+        self.read_directly(first / SECTORS)?;
         self.clock += 1;
         self.stats.ops += 1;
         self.guest.ids += 1;

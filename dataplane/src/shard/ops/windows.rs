@@ -6,7 +6,7 @@ use crate::ids::BLOCK;
 use crate::memory::Payload;
 use crate::mirror::OpKind;
 
-use super::pad;
+use super::{cover, pad};
 use crate::shard::Shard;
 
 impl Shard {
@@ -16,7 +16,7 @@ impl Shard {
         let aligned = pad(at) == 0 && pad(len) == 0;
         if aligned && self.volumes.get(op.volume).is_some_and(|volume| volume.inline) {
             let data = op.guest;
-            return self.submit_window(id, OpKind::Read, at, len, data, 0);
+            return self.read_blocks(id, data);
         }
         let (from, cover) = cover(at, len);
         let Some(lent) = self.borrow(id, from, cover as u32) else {
@@ -24,7 +24,7 @@ impl Shard {
         };
         let data = self.lending.pool.payload(&lent);
         self.ops.slots[id as usize].lent = Some(lent);
-        self.submit_window(id, OpKind::Read, from, cover, data, 0);
+        self.read_blocks(id, data);
     }
 
     pub(super) fn write_window(&mut self, id: u32) {
@@ -172,12 +172,6 @@ impl Shard {
         let crc = |block: *mut u8| checksum::crc32c(unsafe { std::slice::from_raw_parts(block, BLOCK) });
         (head.map(|_| crc(first)), tail.map(|_| crc(last)))
     }
-}
-
-/// The whole blocks that hold a range.
-fn cover(at: u64, len: u64) -> (u64, u64) {
-    let from = at - pad(at) as u64;
-    (from, (at + len).next_multiple_of(BLOCK as u64) - from)
 }
 
 fn first_bytes(range: &Range, kind: Kind) -> (u64, u64, bool) {

@@ -10,24 +10,30 @@ pub(super) const BATCH: u16 = 4;
 pub(super) struct Served {
     pub(super) scene: Scene,
     pub(super) config: VolumeConfig,
-    guest: Guest,
+    pub(super) guest: Guest,
     sent: u16,
 }
 
 impl Served {
     /// The volume has a replica on each disk.
     pub(super) fn new(disks: u16) -> Self {
+        Self::on(disks, true, |device| Box::new(device))
+    }
+
+    /// The same on disks that `wrap` makes. With `inline` they must complete all I/O at once.
+    pub(super) fn on(disks: u16, inline: bool, mut wrap: impl FnMut(MemoryDisk) -> Box<dyn Disk>) -> Self {
         let mut scene = Scene::new();
         // The scene's reactor has the disks with even numbers.
         let ups: Vec<_> = (0..disks)
             .map(|n| DiskUp {
                 null: false,
+                inline,
                 ..up(2 * n, 1)
             })
             .collect();
         for up in &ups {
             let (store, device) = store(up);
-            scene.add_disk(*up, DiskService::Store(store, Box::new(device)));
+            scene.add_disk(*up, DiskService::Store(store, wrap(device)));
         }
         let slots: Vec<_> = ups.iter().map(|up| slot(up, SlotState::InSync)).collect();
         let config = VolumeConfig {
@@ -68,6 +74,13 @@ impl Served {
             self.guest.offer(self.sent.wrapping_add(n), 3 * n);
         }
         self.sent += BATCH;
+        self.guest.set_avail_idx(self.sent);
+    }
+
+    /// Puts the request with this first descriptor into the queue.
+    pub(super) fn offer_chain(&mut self, head: u16) {
+        self.guest.offer(self.sent, head);
+        self.sent += 1;
         self.guest.set_avail_idx(self.sent);
     }
 
