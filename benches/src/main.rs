@@ -222,6 +222,13 @@ fn spdk_rows() -> Vec<Row> {
             "4K",
             &["32"],
         ),
+        (
+            "SPDK as a back end: beside SPDK alone",
+            (UnibodySpdk, Spdk(Bdev::File)),
+            both,
+            "4K",
+            &["32"],
+        ),
     ];
     let mut rows = Vec::new();
     for (what, contenders, patterns, bs, depths) in kinds {

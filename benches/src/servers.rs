@@ -149,7 +149,13 @@ pub(crate) fn start(args: &Args, contender: &Contender) -> Result<Server> {
             flags.extend(["--volume".into(), volume(disks.len())]);
             unibody(args, &flags, socket, Vec::new())
         }
-        Contender::Spdk(bdev) => spdk::start(bdev, &socket.with_extension("spdk")),
+        Contender::Spdk(bdev) => {
+            let disk = file(args, Place::Disk, "disk");
+            if bdev == Bdev::File {
+                fill_file(&disk)?;
+            }
+            spdk::start(bdev, &socket.with_extension("spdk"), &disk)
+        }
         Contender::UnibodyFile(_) | Contender::UnibodySpdk => {
             let place = if let Contender::UnibodyFile(place) = *contender {
                 place
@@ -178,11 +184,7 @@ pub(crate) fn start(args: &Args, contender: &Contender) -> Result<Server> {
             ];
             let config = file(args, Place::Tmpfs, "spdk.json");
             if *contender == Contender::UnibodySpdk {
-                let params = serde_json::json!({ "name": "b", "filename": disk, "block_size": 4096 });
-                std::fs::write(
-                    &config,
-                    spdk::config(&[spdk::call("bdev_uring_create", params)], &[]),
-                )?;
+                std::fs::write(&config, spdk::config(&[spdk::on_file(&disk)], &[]))?;
                 flags.extend([
                     "--disk=spdk:bdev=b".into(),
                     format!("--spdk-config={}", config.display()),

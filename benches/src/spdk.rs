@@ -1,4 +1,4 @@
-//! SPDK as a peer: its vhost-user-blk target on bdevs in memory. `SPDK_TARGET` is the path of its `spdk_tgt` or `vhost`.
+//! SPDK as a peer: its vhost-user-blk target on bdevs in memory or on a file. `SPDK_TARGET` is the path of its `spdk_tgt` or `vhost`.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -16,6 +16,8 @@ pub(crate) enum Bdev {
     Memory,
     /// Two in memory, as RAID 1.
     Mirror,
+    /// Its uring bdev on a file.
+    File,
 }
 
 pub(crate) fn program() -> Option<OsString> {
@@ -27,12 +29,20 @@ pub(crate) fn config(bdevs: &[Value], vhost: &[Value]) -> String {
     json!({ "subsystems": [{ "subsystem": "bdev", "config": bdevs }, { "subsystem": "vhost_blk", "config": vhost }] }).to_string()
 }
 
-pub(crate) fn call(method: &str, params: Value) -> Value {
+fn call(method: &str, params: Value) -> Value {
     json!({ "method": method, "params": params })
 }
 
-/// Starts the target on core 0. Its memory is in huge pages if there are enough.
-pub(crate) fn start(bdev: Bdev, dir: &Path) -> Result<Server> {
+/// The call that makes the bdev `b` on a file.
+pub(crate) fn on_file(file: &Path) -> Value {
+    call(
+        "bdev_uring_create",
+        json!({ "name": "b", "filename": file, "block_size": 4096 }),
+    )
+}
+
+/// Starts the target on core 0. Its memory is in huge pages if there are enough. `file` is for [`Bdev::File`].
+pub(crate) fn start(bdev: Bdev, dir: &Path, file: &Path) -> Result<Server> {
     std::fs::create_dir_all(dir)?;
     let create = |kind: &str, name: &str| {
         let params = json!({ "name": name, "block_size": 4096, "num_blocks": (528 << 20) / 4096 });
@@ -41,6 +51,7 @@ pub(crate) fn start(bdev: Bdev, dir: &Path) -> Result<Server> {
     let bdevs = match bdev {
         Bdev::Null => vec![create("null", "b")],
         Bdev::Memory => vec![create("malloc", "b")],
+        Bdev::File => vec![on_file(file)],
         Bdev::Mirror => {
             let raid = json!({ "name": "b", "raid_level": "raid1", "base_bdevs": ["l", "r"] });
             vec![
@@ -82,5 +93,5 @@ pub(crate) fn start(bdev: Bdev, dir: &Path) -> Result<Server> {
         .stderr(Stdio::null())
         .spawn()
         .context("SPDK_TARGET does not start")?;
-    Server::at(child, dir.join("socket"), vec![dir.into()])
+    Server::at(child, dir.join("socket"), vec![dir.into(), file.into()])
 }
