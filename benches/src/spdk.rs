@@ -51,7 +51,7 @@ pub(crate) fn start(bdev: Bdev, dir: &Path, file: &Path) -> Result<Server> {
     let bdevs = match bdev {
         Bdev::Null => vec![create("null", "b")],
         Bdev::Memory => vec![create("malloc", "b")],
-        Bdev::File => vec![on_file(file)],
+        Bdev::File => vec![on_file(&std::path::absolute(file)?)],
         Bdev::Mirror => {
             let raid = json!({ "name": "b", "raid_level": "raid1", "base_bdevs": ["l", "r"] });
             vec![

@@ -6,6 +6,7 @@
  * Its management thread opens, tends and closes it.
  */
 
+#include <glob.h>
 #include <spdk/bdev.h>
 #include <spdk/bdev_module.h>
 #include <spdk/env.h>
@@ -78,6 +79,15 @@ static void format_line(int level, const char *file, const int line, const char 
 	}
 }
 
+static bool has_iommu_group(void)
+{
+	glob_t groups;
+	bool has = glob("/sys/kernel/iommu_groups/*", 0, NULL, &groups) == 0;
+
+	globfree(&groups);
+	return has;
+}
+
 /* Pins the calling thread to the core. All memory is taken now, and never more. */
 int ub_start(int mebibytes, bool has_huge_pages, const char *core_map, void (*log)(bool, const char *))
 {
@@ -96,6 +106,11 @@ int ub_start(int mebibytes, bool has_huge_pages, const char *core_map, void (*lo
 	options.unlink_hugepage = has_huge_pages;
 	if (has_huge_pages) {
 		options.env_context = context;
+	}
+	/* Without an IOMMU group no PCI device can be opened, so physical addresses are not needed. With them, a pool has to be
+	 * physically contiguous, and huge pages that were reserved after the boot rarely are. */
+	if (!has_iommu_group()) {
+		options.iova_mode = "va";
 	}
 	return spdk_env_init(&options);
 }
