@@ -53,7 +53,7 @@ impl Owned {
 impl Cutter {
     /// Cuts the volumes, and returns their versions once these are stable. The caller must commit them as a snapshot, or
     /// [withdraw](Cutter::withdraw) them if it is sure that they never will be. Also returns the time from the first cut
-    /// until all volumes went on.
+    /// to the last one, or until the last door was opened.
     ///
     /// # Errors
     /// See [`CutError`]. No cut is left then.
