@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use rustix::fs::{MemfdFlags, memfd_create};
+use vhost::vhost_user::message::VhostUserConfigFlags;
 use vhost::vhost_user::{Frontend, VhostUserFrontend, VhostUserProtocolFeatures};
 use vhost::{VhostBackend, VhostUserMemoryRegionInfo, VringConfigData};
 use vm_memory::{Bytes, FileOffset, MmapRegion, VolatileMemory, VolatileSlice};
@@ -28,6 +29,8 @@ const DATA: usize = 0x10000;
 const MEMORY: usize = 32 << 20;
 /// VIRTIO_F_VERSION_1, VHOST_USER_F_PROTOCOL_FEATURES and VIRTIO_BLK_F_FLUSH. Without the last, each write is flushed.
 const FEATURES: u64 = 1 << 32 | 1 << 30 | 1 << 9;
+/// Bytes of the device's configuration, up to its cache mode and number of queues.
+const CONFIG: usize = 36;
 /// A server that answers nothing for this long has failed.
 const SILENCE: Duration = Duration::from_secs(30);
 
@@ -89,6 +92,8 @@ impl Driver {
         frontend.set_features(features)?;
         let protocol = frontend.get_protocol_features()?;
         frontend.set_protocol_features(protocol & VhostUserProtocolFeatures::CONFIG)?;
+        // A new VMM reads the configuration. Unibody takes one that does not for a reconnecting one, and flushes each write.
+        frontend.get_config(0, CONFIG as u32, VhostUserConfigFlags::empty(), &[0; CONFIG])?;
         let user = memory.as_ptr() as u64;
         frontend.set_mem_table(&[VhostUserMemoryRegionInfo {
             guest_phys_addr: 0,
@@ -211,4 +216,44 @@ fn describe(guest: &VolatileSlice<'_>, load: Load, slot: usize, offset: u64) -> 
         guest.store(rest, 16 * at + 8, Ordering::Relaxed)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, mpsc};
+
+    use unibody_dataplane::frontend::{DeviceConfig, DeviceId, Export, Plane, Queue, Return};
+
+    use super::*;
+
+    /// Reports whether the writes of each started queue are flushed.
+    struct Modes(mpsc::Sender<bool>);
+
+    impl Plane for Modes {
+        fn start_queue(&self, _: DeviceId, _: u16, queue: Queue) {
+            self.0.send(queue.shared().write_through()).unwrap();
+        }
+
+        fn stop_queue(&self, _: DeviceId, _: u16, _: Return) {}
+
+        fn report(&self, _: &str, _: &str) {}
+    }
+
+    #[test]
+    fn unibody_does_not_flush_each_write_of_this_driver() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("socket");
+        let device = DeviceConfig {
+            capacity_bytes: RANGE,
+            queues_max: 1,
+            queue_size_max: QUEUE,
+            read_only: false,
+            name: "driver".into(),
+            instance: 1,
+        };
+        let (send, modes) = mpsc::channel();
+        let _export = Export::new(DeviceId(0), device, &socket, Arc::new(Modes(send))).unwrap();
+        let _driver = Driver::connect(&socket).unwrap();
+        assert_eq!(modes.recv_timeout(SILENCE), Ok(false));
+    }
 }
