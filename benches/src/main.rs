@@ -6,17 +6,16 @@
 mod devices;
 mod driver;
 mod servers;
+mod slices;
 mod spdk;
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::Parser;
-use rustix::thread::{CpuSet, sched_setaffinity};
 use serde_json::{Value, json};
 
 use servers::{Contender, Place};
@@ -308,6 +307,17 @@ fn generate(mut command: Command, sockets: &[PathBuf], more: &[&str]) -> Result<
     Ok(serde_json::from_slice(&output.stdout)?)
 }
 
+/// Runs Unibody and its peer once. Returns their figures.
+fn run_pair(args: &Args, row: &Row) -> Result<[f64; 2]> {
+    // Two programs with SPDK can not share the huge pages and the disk file.
+    if matches!((&row.ours, &row.peer), (Unibody(_), Spdk(_))) {
+        let servers = [servers::start(args, &row.ours)?, servers::start(args, &row.peer)?];
+        return slices::measure(args, row, servers);
+    }
+    let once = |contender: &Contender| run_once(args, row, contender).context(contender.name());
+    Ok([once(&row.ours)?, once(&row.peer)?])
+}
+
 /// Runs a server once. Returns the figure of this row.
 fn run_once(args: &Args, row: &Row, contender: &Contender) -> Result<f64> {
     let seconds = args.seconds.to_string();
@@ -317,7 +327,7 @@ fn run_once(args: &Args, row: &Row, contender: &Contender) -> Result<f64> {
     }
     let server = servers::start(args, contender)?;
     if let Spdk(_) = row.peer {
-        return drive(args, row, server.socket());
+        return slices::measure(args, row, [server]).map(|[iops]| iops);
     }
     let sockets = [server.socket().to_path_buf()];
     load(args, &sockets, &["--fill", "--bs", "128K", "--size", "512M"])?;
@@ -340,29 +350,11 @@ fn run_once(args: &Args, row: &Row, contender: &Contender) -> Result<f64> {
     row.measure.read_from(&report, row.rw)
 }
 
-/// Fills the range and measures IOPS with our own driver, on core 1.
-fn drive(args: &Args, row: &Row, socket: &Path) -> Result<f64> {
-    let load = driver::Load {
-        write: row.rw.ends_with("write"),
-        random: row.rw.starts_with("rand"),
-        bytes: row.bs.trim_end_matches('K').parse::<usize>()? << 10,
-        depth: row.depth.parse()?,
-    };
-    let measure = || {
-        let mut core = CpuSet::new();
-        core.set(1);
-        sched_setaffinity(None, &core)?;
-        let mut driver = driver::Driver::connect(socket)?;
-        driver.fill()?;
-        driver.run(load, u64::MAX, Duration::from_secs_f64(args.seconds))
-    };
-    std::thread::scope(|scope| scope.spawn(measure).join()).expect("the driver does not panic")
-}
-
 /// The median, and the text "median [min - max]". Sorts the values.
 pub(crate) fn median_and_range(values: &mut [f64]) -> (f64, String) {
     values.sort_by(f64::total_cmp);
-    let (median, digits) = (values[values.len() / 2], usize::from(values[0] < 100.0));
+    let digits = usize::from(values[0] < 100.0) + usize::from(values[0] < 10.0);
+    let median = values[values.len() / 2];
     let text = format!(
         "{median:.digits$} [{:.digits$} - {:.digits$}]",
         values[0],
@@ -407,22 +399,20 @@ fn main() -> Result<()> {
     print!("{}\n\n{table}", machine());
     let with_spdk = spdk::program().map_or_else(Vec::new, |_| spdk_rows());
     for row in ROWS.iter().chain(&with_spdk).filter(|row| wanted(&row.name)) {
-        let (mut ours, mut peer) = (Vec::new(), Vec::new());
+        let (mut ours, mut peer, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
         for _ in 0..args.runs.max(1) {
-            ours.push(run_once(&args, row, &row.ours).with_context(|| format!("{}: ours", row.name))?);
-            peer.push(
-                run_once(&args, row, &row.peer)
-                    .with_context(|| format!("{}: {}", row.name, row.peer.name()))?,
-            );
+            let [our, other] = run_pair(&args, row).with_context(|| row.name.to_string())?;
+            ours.push(our);
+            peer.push(other);
+            ratios.push(our / other);
         }
-        let ((our, our_text), (other, peer_text)) =
-            (median_and_range(&mut ours), median_and_range(&mut peer));
-        let ratio = our / other;
+        let (our_text, peer_text) = (median_and_range(&mut ours).1, median_and_range(&mut peer).1);
+        let (ratio, ratio_text) = median_and_range(&mut ratios);
         let passed = row.measure.passed(ratio, row.target);
         let mut line = String::new();
         writeln!(
             line,
-            "| {} | {} | {our_text} | {peer_text} ({}) | {ratio:.2} | {} | {} |",
+            "| {} | {} | {our_text} | {peer_text} ({}) | {ratio_text} | {} | {} |",
             row.name,
             row.measure.unit(),
             row.peer.name(),

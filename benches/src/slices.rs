@@ -1,0 +1,67 @@
+//! Loads servers in turns of a few milliseconds, with our own driver on core 1.
+//!
+//! The speed of a virtual machine can change by half from one second to the next. Short turns expose all servers to the same
+//! changes. A server is stopped between its turns, because they share core 0 and SPDK never sleeps.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use rustix::process::{Pid, Signal, kill_process};
+use rustix::thread::{CpuSet, sched_setaffinity};
+
+use crate::driver::{Driver, Load};
+use crate::servers::Server;
+use crate::{Args, Row};
+
+/// The measured part of a turn, and the part before it that refills the caches.
+const SLICE: Duration = Duration::from_millis(50);
+const WARM_UP: Duration = Duration::from_millis(5);
+
+fn signal(server: &Server, signal: Signal) -> Result<()> {
+    let pid = Pid::from_raw(server.pid() as i32).context("the server has no process id")?;
+    Ok(kill_process(pid, signal)?)
+}
+
+/// Lets a stopped server run while `work` does.
+fn turn<T>(server: &Server, work: impl FnOnce() -> Result<T>) -> Result<T> {
+    signal(server, Signal::CONT)?;
+    let done = work()?;
+    signal(server, Signal::STOP).map(|()| done)
+}
+
+/// Fills the range of each server, and returns its mean IOPS under the row's load.
+pub(crate) fn measure<const N: usize>(args: &Args, row: &Row, servers: [Server; N]) -> Result<[f64; N]> {
+    let load = Load {
+        write: row.rw.ends_with("write"),
+        random: row.rw.starts_with("rand"),
+        bytes: row.bs.trim_end_matches('K').parse::<usize>()? << 10,
+        depth: row.depth.parse()?,
+    };
+    let turns = (args.seconds / SLICE.as_secs_f64()).ceil().max(1.0);
+    let measure = || {
+        let mut core = CpuSet::new();
+        core.set(1);
+        sched_setaffinity(None, &core)?;
+        servers
+            .iter()
+            .try_for_each(|server| signal(server, Signal::STOP))?;
+        let mut drivers = Vec::new();
+        for server in &servers {
+            drivers.push(turn(server, || {
+                let mut driver = Driver::connect(server.socket())?;
+                driver.fill().map(|()| driver)
+            })?);
+        }
+        let mut iops = [0.0; N];
+        for _ in 0..turns as u64 {
+            for ((server, driver), iops) in servers.iter().zip(&mut drivers).zip(&mut iops) {
+                *iops += turn(server, || {
+                    driver.run(load, u64::MAX, WARM_UP)?;
+                    driver.run(load, u64::MAX, SLICE)
+                })? / turns;
+            }
+        }
+        Ok(iops)
+    };
+    std::thread::scope(|scope| scope.spawn(measure).join()).expect("the driver does not panic")
+}
