@@ -4,7 +4,6 @@
 //! When the device fails, or answers nothing for [`TIMEOUT`], its queue is closed and all I/Os end with [`IoError::Gone`].
 
 use std::collections::VecDeque;
-use std::io;
 use std::time::{Duration, Instant};
 
 use unibody_dataplane::checksum;
@@ -244,10 +243,6 @@ impl Disk for SpdkDisk {
         &self.info
     }
 
-    fn attach(&mut self, _: &mut Ring, _: u32) -> io::Result<()> {
-        Ok(())
-    }
-
     unsafe fn submit(
         &mut self,
         _: &mut Ring,
@@ -258,8 +253,6 @@ impl Disk for SpdkDisk {
         // SAFETY: the caller's obligation.
         unsafe { self.begin(token, io, done) }
     }
-
-    fn complete(&mut self, _: &mut Ring, _: u32, _: i32, _: &mut Vec<Completion>) {}
 
     fn poll(&mut self, _: &mut Ring, done: &mut Vec<Completion>) -> bool {
         let before = done.len();

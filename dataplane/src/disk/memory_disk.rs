@@ -107,10 +107,6 @@ impl Disk for MemoryDisk {
         &self.info
     }
 
-    fn attach(&mut self, _: &mut Ring, _: u32) -> io::Result<()> {
-        Ok(())
-    }
-
     fn detach(&mut self, _: &mut Ring) {
         checksum::stream_fence();
     }
@@ -167,12 +163,6 @@ impl Disk for MemoryDisk {
             crcs,
         });
         Ok(())
-    }
-
-    fn complete(&mut self, _: &mut Ring, _: u32, _: i32, _: &mut Vec<Completion>) {}
-
-    fn poll(&mut self, _: &mut Ring, _: &mut Vec<Completion>) -> bool {
-        false
     }
 
     fn in_flight(&self) -> usize {

@@ -204,6 +204,7 @@ pub struct Busy;
 /// Concurrent I/Os take effect in any order. A flush covers the I/Os that had completed when it was submitted. Every
 /// accepted I/O completes exactly once, into `done`, and the disk may use its payload memory until then. The disk's
 /// owner must therefore wait until [`Disk::in_flight`] is zero before dropping the disk, the ring or payload memory.
+/// The provided methods suit a disk that completes its I/Os in `submit`.
 pub trait Disk: Send {
     /// The disk's properties.
     fn info(&self) -> &DiskInfo;
@@ -213,7 +214,9 @@ pub trait Disk: Send {
     ///
     /// # Errors
     /// The kernel is out of memory.
-    fn attach(&mut self, ring: &mut Ring, owner: u32) -> io::Result<()>;
+    fn attach(&mut self, _ring: &mut Ring, _owner: u32) -> io::Result<()> {
+        Ok(())
+    }
 
     /// Detaches the disk from its ring before it is dropped. No I/O may be in flight. A disk that is dropped without
     /// this call leaks its buffers.
@@ -236,11 +239,13 @@ pub trait Disk: Send {
     ) -> Result<(), Busy>;
 
     /// Handles a ring completion whose tag has index `index`.
-    fn complete(&mut self, ring: &mut Ring, index: u32, result: i32, done: &mut Vec<Completion>);
+    fn complete(&mut self, _ring: &mut Ring, _index: u32, _result: i32, _done: &mut Vec<Completion>) {}
 
     /// Resumes I/Os that waited for resources. Call this once per turn while I/Os are in flight. Returns true if any
     /// completed.
-    fn poll(&mut self, ring: &mut Ring, done: &mut Vec<Completion>) -> bool;
+    fn poll(&mut self, _ring: &mut Ring, _done: &mut Vec<Completion>) -> bool {
+        false
+    }
 
     /// Does periodic work. Call this at each of the reactor's ticks, even while no I/O is in flight.
     fn tick(&mut self, _ring: &mut Ring, _done: &mut Vec<Completion>) {}

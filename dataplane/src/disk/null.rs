@@ -2,8 +2,6 @@
 //!
 //! It serves to benchmark the layers above the disk. A store can not use it, because the superblock would be lost.
 
-use std::io;
-
 use super::{Busy, Completion, Disk, DiskInfo, DiskKind, Io, Token};
 use crate::reactor::Ring;
 
@@ -35,10 +33,6 @@ impl Disk for NullDisk {
         &self.info
     }
 
-    fn attach(&mut self, _: &mut Ring, _: u32) -> io::Result<()> {
-        Ok(())
-    }
-
     unsafe fn submit(
         &mut self,
         _: &mut Ring,
@@ -49,12 +43,6 @@ impl Disk for NullDisk {
         io.check(self.info.bytes);
         done.push(Completion::new(token, Ok(())));
         Ok(())
-    }
-
-    fn complete(&mut self, _: &mut Ring, _: u32, _: i32, _: &mut Vec<Completion>) {}
-
-    fn poll(&mut self, _: &mut Ring, _: &mut Vec<Completion>) -> bool {
-        false
     }
 
     fn in_flight(&self) -> usize {

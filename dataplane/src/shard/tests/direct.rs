@@ -25,10 +25,6 @@ impl Disk for Holding {
         self.disk.info()
     }
 
-    fn attach(&mut self, _: &mut Ring, _: u32) -> io::Result<()> {
-        Ok(())
-    }
-
     unsafe fn submit(
         &mut self,
         ring: &mut Ring,
@@ -40,12 +36,6 @@ impl Disk for Holding {
         let held = held.as_mut().filter(|_| Store::direct_number(token).is_some());
         // SAFETY: the caller's obligation.
         unsafe { self.disk.submit(ring, token, io, held.unwrap_or(done)) }
-    }
-
-    fn complete(&mut self, _: &mut Ring, _: u32, _: i32, _: &mut Vec<Completion>) {}
-
-    fn poll(&mut self, _: &mut Ring, _: &mut Vec<Completion>) -> bool {
-        false
     }
 
     fn in_flight(&self) -> usize {
