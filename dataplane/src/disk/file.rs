@@ -73,6 +73,9 @@ pub struct DiskFile {
 
 const BLKGETSIZE64: libc::Ioctl = 0x8008_1272u32 as libc::Ioctl;
 const BLKSSZGET: libc::Ioctl = 0x1268;
+/// With these flags io_uring reads and writes a file on tmpfs in the submitting thread, as it submits direct I/O to a device.
+/// Otherwise it hands each copy to a kernel worker, which costs more than the copy. tmpfs itself ignores both flags.
+const WITHOUT_WORKERS: i32 = libc::O_DIRECT | libc::O_NONBLOCK;
 const TMPFS_MAGIC: i64 = 0x0102_1994;
 
 /// Retries for a disk that is in use, and the pause between them: 1 s in total.
@@ -183,8 +186,9 @@ impl DiskFile {
             if offset == 0 || offset > BLOCK as u64 || memory > BLOCK as u64 {
                 // O_DIRECT was accepted, but has no effect (tmpfs) or needs an alignment larger than a block.
                 direct = false;
-                // SAFETY: no pointer is passed; clears O_DIRECT of our own open file.
-                if unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETFL, 0) } != 0 {
+                let flags = if on_tmpfs(&file) { WITHOUT_WORKERS } else { 0 };
+                // SAFETY: no pointer is passed; sets the flags of our own open file.
+                if unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETFL, flags) } != 0 {
                     return Err(system(
                         path,
                         "switching direct I/O off",
