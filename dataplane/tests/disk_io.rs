@@ -5,6 +5,7 @@ mod support;
 use std::ffi::CString;
 use std::os::fd::{FromRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -81,6 +82,49 @@ fn a_file_on_tmpfs_matches_the_model() {
             offset: 0,
             len: DISK as u32,
         });
+    }
+}
+
+/// Submits 14 writes in one turn. Returns the system calls of that turn.
+fn enters_for_a_batch(rig: &mut Rig) -> u64 {
+    let (memory, before) = (Arena::new(1).unwrap(), rig.ring.stats().enters);
+    for block in 0..14 {
+        let (offset, len, data) = (block * BLOCK as u64, BLOCK as u32, memory.payload(0));
+        rig.submit(block, Io::Write { offset, len, data });
+    }
+    rig.turn();
+    let enters = rig.ring.stats().enters - before;
+    rig.drain();
+    assert!(rig.done.drain(..).all(|done| done.result.is_ok()));
+    enters
+}
+
+#[test]
+fn an_idle_device_gets_its_first_requests_early() {
+    let dir = on_disk();
+    let mut rig = Rig::new(uring(dir.path(), false));
+    if !rig.disk.info().direct {
+        return eprintln!("SKIPPED an_idle_device_gets_its_first_requests_early: no direct I/O here");
+    }
+    assert_eq!(enters_for_a_batch(&mut rig), 3, "2, 4 and 8 requests");
+}
+
+#[test]
+fn a_file_on_tmpfs_needs_no_kernel_worker() {
+    let Some(dir) = on_tmpfs() else { return };
+    let mut rig = Rig::new(uring(dir.path(), false));
+    let mut direct = std::fs::File::options();
+    direct.read(true).custom_flags(libc::O_DIRECT);
+    if direct.open(dir.path().join("disk")).is_err() {
+        return eprintln!("SKIPPED a_file_on_tmpfs_needs_no_kernel_worker: it needs Linux 6.6");
+    }
+    assert_eq!(enters_for_a_batch(&mut rig), 1);
+    rig.read(0, EXTENT);
+    // SAFETY: the call has no argument.
+    let worker = format!("iou-wrk-{}\n", unsafe { libc::gettid() });
+    for task in std::fs::read_dir("/proc/self/task").unwrap().flatten() {
+        let name = std::fs::read_to_string(task.path().join("comm"));
+        assert_ne!(name.unwrap_or_default(), worker);
     }
 }
 

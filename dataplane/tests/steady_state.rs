@@ -164,7 +164,7 @@ fn rig(disk: Box<dyn Disk>, load: &Load) -> Rig {
 }
 
 #[test]
-fn disks_allocate_nothing_and_make_one_system_call_per_turn() {
+fn disks_allocate_nothing_and_share_system_calls() {
     let (_dir, disks) = disks();
     for (name, disk) in disks {
         let mut load = Load::new();
@@ -181,8 +181,10 @@ fn disks_allocate_nothing_and_make_one_system_call_per_turn() {
         assert_eq!(allocations, 0, "{name}: {allocations} allocations for {ios} I/Os");
         let stats = rig.ring.stats();
         let enters = stats.enters - before.1.enters;
+        // A device with little work gets portions of two requests or more.
+        let portions = (stats.requests - before.1.requests) / 2;
         assert!(
-            enters <= turns,
+            enters <= turns + portions,
             "{name}: {enters} io_uring_enter in {turns} turns"
         );
         match name {

@@ -372,6 +372,9 @@ impl UringDisk {
         };
         let tag = self.tag(index);
         let Some(polled) = self.iopoll.as_mut().filter(|polled| !polled.refused) else {
+            if self.info.direct {
+                ring.feed_early(DEPTH - self.free.len() - 1);
+            }
             return self.push(ring, entry, index);
         };
         // SAFETY: as in `push`.

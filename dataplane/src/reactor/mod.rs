@@ -1,7 +1,8 @@
 //! Building blocks of a reactor's polling loop: io_uring, mailboxes, eventfds, pinned threads and the sleep policy.
 //!
 //! The loop itself is in `shard`. It relies on these invariants:
-//! * One [`Ring`] per reactor, used only by the reactor's thread; at most one `io_uring_enter` per turn.
+//! * One [`Ring`] per reactor, used only by the reactor's thread; one `io_uring_enter` per turn at most, unless
+//!   a device is running out of work.
 //! * Threads communicate only through bounded lock-free [`Mailbox`](mailbox)es and [`Waker`](mailbox::Waker)s.
 //! * No wake-up is lost: work that arrives after a reactor's final check wakes it (proof in [`mailbox`]).
 //!

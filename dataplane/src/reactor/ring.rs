@@ -1,7 +1,8 @@
 //! The reactor's io_uring: one for everything the reactor waits for.
 //!
-//! [`Ring::push`] queues requests, and a turn's single `io_uring_enter` submits them together: [`Ring::submit`] while
-//! polling, [`Ring::wait`] when going to sleep. Both skip the system call if there is nothing to submit or collect.
+//! [`Ring::push`] queues requests, and a turn's `io_uring_enter` submits them together: [`Ring::submit`] while polling,
+//! [`Ring::wait`] when going to sleep. Both skip the system call if there is nothing to submit or collect. Only a device
+//! that is running out of work gets a turn's requests in several calls ([`Ring::feed_early`]).
 //! Completions are routed by a [`Tag`].
 //!
 //! Invariants: only the thread that created the ring uses it. A full submission queue causes back-pressure
@@ -116,6 +117,9 @@ const SPAN_BYTES_MAX: usize = 1 << 30;
 /// Most kernel worker threads for blocking requests. It exceeds the number of such requests that a reactor can have.
 const WORKERS_MAX: u32 = 1 << 16;
 
+/// The smallest portion of a submit: a write and its journal block.
+const PORTION_MIN: usize = 2;
+
 static ONE: u64 = 1;
 
 /// A range of registered memory. The entry is free if `bytes` is zero.
@@ -135,6 +139,8 @@ pub struct Ring {
     spans: Vec<Span>,
     files: Vec<bool>,
     taskrun_flag: bool,
+    /// Most requests of the next submit's first system call.
+    portion: usize,
 }
 
 /// Rejects a kernel that can not skip successful completions. There, wake-ups would be mistaken for other completions.
@@ -220,6 +226,7 @@ impl Ring {
             spans,
             files,
             taskrun_flag,
+            portion: usize::MAX,
         })
     }
 
@@ -256,6 +263,14 @@ impl Ring {
         Ok(())
     }
 
+    /// Notes a request for a device that has `in_flight` others. The kernel passes no request of a system call on before it has
+    /// prepared all, which takes microseconds for each. So the next submit begins with as many as the device has, and doubles
+    /// that with each further call.
+    #[inline]
+    pub fn feed_early(&mut self, in_flight: usize) {
+        self.portion = self.portion.min(in_flight.max(PORTION_MIN));
+    }
+
     /// Makes the turn's system call, unless nothing is queued and the kernel has no deferred completions. Returns
     /// whether the call was made.
     ///
@@ -265,8 +280,17 @@ impl Ring {
     pub fn submit(&mut self) -> io::Result<bool> {
         let queue = self.inner.submission();
         let needed = !queue.is_empty() || queue.taskrun() || queue.cq_overflow();
+        let mut left = queue.len();
         drop(queue);
         if needed {
+            let mut portion = std::mem::replace(&mut self.portion, usize::MAX);
+            while left > portion {
+                self.stats.enters += 1;
+                let submitter = self.inner.submitter();
+                // SAFETY: the call has no flag and no argument. The requests were queued by `push`, with its obligations.
+                forgiving(unsafe { submitter.enter::<libc::sigset_t>(portion as u32, 0, 0, None) })?;
+                (left, portion) = (left - portion, 2 * portion);
+            }
             self.stats.enters += 1;
             forgiving(self.inner.submit())?;
         }
@@ -509,6 +533,35 @@ fn forgiving(result: io::Result<usize>) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_submit_begins_with_as_many_requests_as_a_device_has_and_doubles() {
+        let mut ring = Ring::new(32).unwrap();
+        for (in_flight, requests, enters) in [
+            (&[0, 1][..], 2, 1),
+            (&[0, 1, 2], 14, 3),
+            (&[], 14, 1),
+            (&[9, 0], 15, 4),
+            (&[5, 6], 15, 2),
+            (&[15], 15, 1),
+        ] {
+            for &count in in_flight {
+                ring.feed_early(count);
+            }
+            for _ in 0..requests {
+                // SAFETY: the request refers to nothing.
+                unsafe { ring.push(opcode::Nop::new().build(), Tag::NOBODY) }.unwrap();
+            }
+            let before = ring.stats().enters;
+            ring.submit().unwrap();
+            let done = ring.reap(&mut Vec::new());
+            assert_eq!(
+                (done, ring.stats().enters - before),
+                (requests, enters),
+                "{in_flight:?}"
+            );
+        }
+    }
 
     #[test]
     fn the_error_for_an_old_kernel_names_the_required_version() {
