@@ -36,6 +36,11 @@ impl CoreContention {
         // The flag is only a hint and needs no memory ordering.
         self.0.load(Ordering::Relaxed)
     }
+
+    #[cfg(test)]
+    pub(crate) fn shared() -> Self {
+        CoreContention(AtomicBool::new(true))
+    }
 }
 
 /// Opens the kernel's counter of how long the calling thread has waited for its core.

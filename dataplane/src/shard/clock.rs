@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// Interval between ticks of stores and mirrors, milliseconds.
-const TICK_MS: u64 = 50;
+pub(super) const TICK_MS: u64 = 50;
 /// How often volumes look again for disks that they have no route to, milliseconds.
 const CONNECT_MS: u64 = 1000;
 /// Most busy time that one sample adds to a disk. A longer interval would measure a pause of the process, not the disk.

@@ -12,7 +12,7 @@ use std::os::fd::OwnedFd;
 use crate::ids::{DiskIndex, DiskUuid, NodeId, VolumeIndex};
 use crate::messages::{DiskUp, Event};
 use crate::reactor;
-use crate::replica::{Reply, Status};
+use crate::replica::{Reply, Request, Status};
 use crate::status::LinkStatus;
 use crate::wire::client::{self, Client};
 use crate::wire::handshake::Peer;
@@ -46,8 +46,11 @@ impl Links {
         }
     }
 
+    /// A link, to change it. It is polled in this turn.
     fn get(&mut self, link: u16) -> Option<&mut Link> {
-        self.all.get_mut(usize::from(link))?.as_deref_mut()
+        let link = self.all.get_mut(usize::from(link))?.as_deref_mut()?;
+        link.settled = false;
+        Some(link)
     }
 
     fn find(&self, node: NodeId, reactor: u16, asks: bool) -> Option<u16> {
@@ -209,8 +212,8 @@ impl Shard {
 
     /// Announces to the peers that a disk of this node can be reached, or not any more.
     pub(super) fn offer_disk(&mut self, disk: DiskIndex, up: Option<&DiskUp>) {
-        for link in self.links.all.iter_mut().flatten() {
-            if let End::Server(server) = &mut link.end {
+        for at in 0..self.links.all.len() as u16 {
+            if let Some(End::Server(server)) = self.links.get(at).map(|link| &mut link.end) {
                 server.offer(disk.0, up.and_then(offer));
             }
         }
@@ -223,7 +226,7 @@ impl Shard {
         volume: VolumeIndex,
         (link, disk, stay): (u16, u16, u32),
         header: crate::replica::Header,
-        request: crate::replica::Request,
+        request: Request,
     ) -> bool {
         let Some(Link {
             end: End::Client(client),
@@ -262,6 +265,14 @@ impl Shard {
     }
 
     fn begin_jobs(&mut self, link: u16, jobs: &mut Vec<Job>) {
+        // The records load while the earlier jobs begin.
+        for job in jobs.iter().skip(1) {
+            if let Request::Read { span, .. } | Request::Write { span, .. } = &job.request
+                && let Some(served) = self.local_disks.store(DiskIndex(job.disk))
+            {
+                served.store.prefetch_hint(&span.chunk, span.extent);
+            }
+        }
         for job in jobs.drain(..) {
             let tag = Address {
                 shard: self.number,
@@ -327,9 +338,12 @@ impl Shard {
     }
 
     /// Starts the pending receives and sends of all connections.
+    #[inline]
     pub(super) fn poll_links(&mut self) {
-        for at in 0..self.links.all.len() as u16 {
-            self.poll_link(at);
+        for at in 0..self.links.all.len() {
+            if self.links.all[at].as_deref().is_some_and(Link::is_due) {
+                self.poll_link(at as u16);
+            }
         }
     }
 
@@ -405,9 +419,11 @@ impl Shard {
 
     /// Ends all connections before the reactor ends, so that the kernel uses no memory of the links any more.
     pub(super) fn close_links(&mut self) {
-        for link in self.links.all.iter_mut().flatten() {
-            (link.leaving, link.next) = (true, None);
-            link.give_up(|| "the reactor ends".into());
+        for at in 0..self.links.all.len() as u16 {
+            if let Some(link) = self.links.get(at) {
+                (link.leaving, link.next) = (true, None);
+                link.give_up(|| "the reactor ends".into());
+            }
         }
         while self.links.busy() {
             self.poll_links();

@@ -106,7 +106,7 @@ pub(crate) struct Shard {
     /// The wake flag is not watched, so the reactor must not sleep.
     deaf: bool,
     stopping: bool,
-    /// Consecutive turns without work.
+    /// Turns without work since the last work or sleep.
     idle_turns: u32,
     stats: ReactorStats,
 }
@@ -182,22 +182,7 @@ impl Shard {
     pub(crate) fn run(mut self) -> StoppedReactor {
         let mut idle = IdlePolicy::default();
         while !self.stopping {
-            let worked = self.turn();
-            self.stats.turns += 1;
-            self.stats.busy_turns += u64::from(worked);
-            self.idle_turns = if worked {
-                0
-            } else {
-                self.idle_turns.wrapping_add(1)
-            };
-            // Reading the clock costs as much as polling for work, so most idle turns skip it.
-            let blind = !self.idle_turns.is_multiple_of(IDLE_BLIND);
-            if !blind
-                && idle.turn(worked, || self.prospect(), Instant::now) == Idle::Sleep
-                && self.may_sleep()
-            {
-                self.sleep();
-            }
+            self.turn_or_sleep(&mut idle);
         }
         self.close_links();
         let quiet = self.wait_for_disks();
@@ -211,6 +196,26 @@ impl Shard {
         StoppedReactor {
             quiet,
             _memory: memory,
+        }
+    }
+
+    /// One turn, and then a sleep if it is time for one.
+    #[inline]
+    fn turn_or_sleep(&mut self, idle: &mut IdlePolicy) {
+        let worked = self.turn();
+        self.stats.turns += 1;
+        self.stats.busy_turns += u64::from(worked);
+        self.idle_turns = if worked {
+            0
+        } else {
+            self.idle_turns.wrapping_add(1)
+        };
+        // Reading the clock costs as much as polling for work, so most idle turns skip it. A shared core is given up at once.
+        let blind = !self.idle_turns.is_multiple_of(IDLE_BLIND) && !self.contention.is_shared();
+        if !blind && idle.turn(worked, || self.prospect(), Instant::now) == Idle::Sleep && self.may_sleep() {
+            self.sleep();
+            // The next turn looks for a due tick.
+            self.idle_turns = 0;
         }
     }
 
@@ -342,6 +347,7 @@ impl Shard {
 
     /// Sends an event to the control threads. A failure is ignored: if they have exited, the reactor is about to be
     /// stopped.
+    #[cold]
     fn tell(&self, event: Event) {
         self.events.send(event).ok();
     }

@@ -307,6 +307,21 @@ fn a_queue_without_free_operation_slots_lets_the_reactor_sleep() {
     assert!(scene.shard.arm_queues(), "a slot is free, so there is work");
 }
 
+#[test]
+fn on_a_shared_core_each_idle_turn_ends_in_a_sleep_and_ticks_go_on() {
+    let (mut shard, mut idle) = (Scene::new().shard, IdlePolicy::default());
+    shard.contention = Arc::new(CoreContention::shared());
+    // From here on the time is later than that of the first tick.
+    std::thread::sleep(Duration::from_millis(clock::TICK_MS));
+    for sleeps in 1..=2 {
+        shard.clock.set(0);
+        shard.clock.begin_tick();
+        shard.turn_or_sleep(&mut idle);
+        shard.clock.set(clock::TICK_MS);
+        assert_eq!((shard.stats.sleeps, shard.clock.is_tick_due()), (sleeps, false));
+    }
+}
+
 /// A disk that never completes its first write, and accepts no I/O after it.
 struct Hung {
     disk: MemoryDisk,
@@ -317,10 +332,6 @@ struct Hung {
 impl Disk for Hung {
     fn info(&self) -> &DiskInfo {
         Disk::info(&self.disk)
-    }
-
-    fn attach(&mut self, ring: &mut Ring, owner: u32) -> io::Result<()> {
-        self.disk.attach(ring, owner)
     }
 
     unsafe fn submit(
@@ -341,12 +352,6 @@ impl Disk for Hung {
         }
         // SAFETY: passed on.
         unsafe { self.disk.submit(ring, token, io, done) }
-    }
-
-    fn complete(&mut self, _: &mut Ring, _: u32, _: i32, _: &mut Vec<Completion>) {}
-
-    fn poll(&mut self, _: &mut Ring, _: &mut Vec<Completion>) -> bool {
-        false
     }
 
     fn in_flight(&self) -> usize {

@@ -56,7 +56,7 @@ pub(super) struct Link {
     pub(super) since: u64,
     pub(super) lost: bool,
     pub(super) leaving: bool,
-    /// Every event that the link waits for will arrive as a ring completion.
+    /// Nothing has changed since the last poll, and every event that the link waits for will arrive as a ring completion.
     pub(super) settled: bool,
     /// Why the last connection ended.
     pub(super) reason: Option<String>,
@@ -73,6 +73,12 @@ pub(super) enum Became {
 }
 
 impl Link {
+    /// Whether a poll may do anything. Without a connection that depends on the time.
+    #[inline]
+    pub(super) fn is_due(&self) -> bool {
+        !self.settled || self.socket.is_none()
+    }
+
     /// Begins to end the connection.
     pub(super) fn give_up(&mut self, why: impl FnOnce() -> String) {
         if let Some(socket) = &mut self.socket
