@@ -76,7 +76,7 @@ pub(crate) fn perform(site: &dyn Site, request: &SnapshotRequest) -> Result<Valu
         ));
     }
     let having = |name: &str| {
-        let has = |volume: &&Named| state.volumes[&volume.name].past.snapshot(name).is_some();
+        let has = |volume: &&Named| part(&state, volume, name).is_some();
         let having: Vec<_> = volumes.iter().filter(has).cloned().collect();
         let missing = || Refused::NoSnapshot(format!("{name} of {}", request.name));
         Some(having)
