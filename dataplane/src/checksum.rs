@@ -21,6 +21,24 @@ pub fn crc32c(bytes: &[u8]) -> u32 {
     crc_fast::crc32_iscsi(bytes)
 }
 
+/// The checksum of the bytes whose checksum is `crc`, followed by a few more.
+#[inline]
+pub fn crc32c_append<const N: usize>(crc: u32, bytes: &[u8; N]) -> u32 {
+    #[cfg(target_arch = "x86_64")]
+    if std::arch::is_x86_feature_detected!("sse4.2") {
+        // SAFETY: the processor has the feature.
+        return unsafe { fold::append(crc, bytes) };
+    }
+    append_anywhere(crc, bytes)
+}
+
+fn append_anywhere(crc: u32, bytes: &[u8]) -> u32 {
+    let mut digest =
+        crc_fast::Digest::new_with_init_state(crc_fast::CrcAlgorithm::Crc32Iscsi, u64::from(!crc));
+    digest.update(bytes);
+    digest.finalize() as u32
+}
+
 /// Private memory for one block.
 #[repr(C, align(4096))]
 struct BlockBuffer([u8; BLOCK]);

@@ -107,6 +107,15 @@ kernel!(
     |lane, both| _mm256_set_m128i(if both { lane } else { _mm_setzero_si128() }, lane)
 );
 
+/// [`super::crc32c_append`] by the `crc32` instruction.
+#[target_feature(enable = "sse4.2")]
+pub(super) fn append<const N: usize>(crc: u32, bytes: &[u8; N]) -> u32 {
+    let (words, rest) = bytes.as_chunks::<8>();
+    let step = |crc, word: &[u8; 8]| _mm_crc32_u64(crc, u64::from_le_bytes(*word));
+    let crc = words.iter().fold(u64::from(!crc), step) as u32;
+    !rest.iter().fold(crc, |crc, &byte| _mm_crc32_u8(crc, byte))
+}
+
 /// The kernels that this processor can run, the wider one first.
 pub(super) fn runnable() -> impl Iterator<Item = Kernel> {
     let has = is_x86_feature_detected!("avx2") && is_x86_feature_detected!("pclmulqdq");

@@ -79,6 +79,14 @@ fn the_checksum_is_that_of_the_copy_while_the_source_changes() {
 }
 
 proptest! {
+    #[test]
+    fn a_checksum_is_continued_with_further_bytes(seed: u64, len in 0usize..40) {
+        let bytes = noise(seed, len + 124);
+        let (first, rest) = bytes.split_last_chunk::<124>().unwrap();
+        prop_assert_eq!(crc32c_append(bitwise(first), rest), bitwise(&bytes));
+        prop_assert_eq!(append_anywhere(bitwise(first), rest), bitwise(&bytes));
+    }
+
     #[cfg(target_arch = "x86_64")]
     #[test]
     fn each_kernel_copies_a_block_and_sums_it(seed: u64, from in 0usize..70, to in 0usize..70, goes_on: bool) {

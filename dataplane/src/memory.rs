@@ -205,6 +205,12 @@ impl Arena {
         // SAFETY: as in `bytes`; `&mut self` makes it the only reference.
         unsafe { std::slice::from_raw_parts_mut(self.segs[page].ptr, count * BLOCK) }
     }
+
+    /// Copies a page to another. No device may be writing the one or using the other.
+    pub fn copy_page(&mut self, from: usize, to: usize) {
+        // SAFETY: both are whole pages of the mapping (the indexes are checked), and `&mut self` excludes references.
+        unsafe { self.segs[to].ptr.copy_from(self.segs[from].ptr, BLOCK) };
+    }
 }
 
 impl Drop for Arena {

@@ -119,6 +119,15 @@ pub struct ExtentDigest {
     pub first: BlockMask,
 }
 
+/// Copies checksums. A single one, the usual case, takes no call of `memcpy`.
+#[inline]
+pub(crate) fn copy_crcs(to: &mut [u32], from: &[u32]) {
+    match (to, from) {
+        ([to], [from]) => *to = *from,
+        (to, from) => to.copy_from_slice(from),
+    }
+}
+
 impl ExtentDigest {
     /// Whether the replica knows that it had a record here, and has lost it. All its blocks are reported as lost.
     pub fn is_missing(&self) -> bool {

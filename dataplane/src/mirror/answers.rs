@@ -9,6 +9,7 @@ use super::requests::{Pending, Purpose};
 use super::{Effect, Mirror};
 
 impl Mirror {
+    #[inline]
     pub(super) fn span(&self, p: u32, slot: u8) -> Span {
         let piece = &self.pieces[p];
         Span {
@@ -19,6 +20,7 @@ impl Mirror {
         }
     }
 
+    #[inline]
     pub(super) fn piece_data(&self, p: u32) -> Payload {
         let piece = &self.pieces[p];
         self.ops[piece.op as usize].data.advance(piece.skip as usize)

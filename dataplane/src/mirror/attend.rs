@@ -34,7 +34,15 @@ impl Mirror {
     }
 
     /// Processes all due chunks, and those whose replicas can be created now.
+    #[inline]
     pub(super) fn attend(&mut self, out: &mut Vec<Effect>) {
+        if self.has_due() {
+            self.attend_due(out);
+        }
+    }
+
+    #[cold]
+    fn attend_due(&mut self, out: &mut Vec<Effect>) {
         while self.is_active()
             && let Some(c) = self.next_due()
         {
@@ -50,6 +58,7 @@ impl Mirror {
     }
 
     /// Whether a chunk can be processed now.
+    #[inline]
     pub(super) fn has_due(&self) -> bool {
         !self.agenda.due.is_empty() || self.agenda.creating < CREATING_MAX && !self.agenda.to_make.is_empty()
     }
@@ -227,6 +236,7 @@ impl Mirror {
     }
 
     /// Checks all pieces and tasks again after chunks changed.
+    #[cold]
     pub(super) fn recheck_all(&mut self, out: &mut Vec<Effect>) {
         if !self.is_active() {
             return;

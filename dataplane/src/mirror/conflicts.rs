@@ -178,10 +178,12 @@ pub(super) struct Conflicts {
 }
 
 impl Conflicts {
+    #[inline]
     pub(super) fn next_runnable(&mut self) -> Option<u32> {
         self.runnable.pop_front()
     }
 
+    #[inline]
     pub(super) fn has_runnable(&self) -> bool {
         !self.runnable.is_empty()
     }
@@ -224,12 +226,13 @@ impl Conflicts {
 
     /// Unlocks the piece's blocks and wakes waiting pieces.
     pub(super) fn leave(&mut self, pieces: &mut Pieces, p: u32, held: bool) {
-        self.drop_blocks(pieces, p);
-        self.wake(pieces, pieces[p].chunk, pieces[p].extent, held);
+        let (i, _) = self.drop_blocks(pieces, p);
+        self.wake_entry(pieces, i, held);
     }
 
     /// Removes the piece from the lock holders of its extent and recomputes the masks of held blocks. Returns the index
     /// of the entry, and whether the piece was a holder.
+    #[inline]
     fn drop_blocks(&mut self, pieces: &mut Pieces, p: u32) -> (usize, bool) {
         let i = self
             .table
@@ -260,10 +263,15 @@ impl Conflicts {
 
     /// Makes the waiting pieces of an extent runnable if they no longer conflict.
     pub(super) fn wake(&mut self, pieces: &mut Pieces, chunk: u32, extent: u16, held: bool) {
-        let Some(i) = self.table.find(chunk, extent) else {
-            return;
-        };
-        let entry = self.table.entries[i];
+        if let Some(i) = self.table.find(chunk, extent) {
+            self.wake_entry(pieces, i, held);
+        }
+    }
+
+    /// The same for the extent of entry `i`, which is removed if no piece is left in it.
+    #[inline]
+    fn wake_entry(&mut self, pieces: &mut Pieces, i: usize, held: bool) {
+        let entry = &self.table.entries[i];
         if entry.wait_head != NIL && !held {
             let (mut writes, mut reads) = (entry.writes, entry.reads);
             let (mut at, mut before) = (entry.wait_head, NIL);
@@ -315,7 +323,7 @@ impl Conflicts {
             at = pieces[at].next;
         }
         self.unlink_waiting(pieces, i, before, p);
-        self.wake(pieces, pieces[p].chunk, pieces[p].extent, held);
+        self.wake_entry(pieces, i, held);
     }
 
     /// Unlocks the piece's blocks and puts it at the front of the wait queue.

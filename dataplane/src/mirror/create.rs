@@ -38,6 +38,7 @@ impl Mirror {
 
     /// Sends the next request that initializes a `begins_lost` replica: one `GiveUp` per region, then a second
     /// `CreateChunk`, which is answered once the marks are durable. Returns false if no step is left.
+    #[cold]
     pub(super) fn begin_lost(&mut self, pending: &Pending, out: &mut Vec<Effect>) -> bool {
         let Purpose::Create { chunk: c, slot, lost } = pending.purpose else {
             return false;
@@ -62,6 +63,7 @@ impl Mirror {
         true
     }
 
+    #[cold]
     pub(super) fn created(&mut self, c: u32, slot: u8, incarnation: u32, done: bool, full: bool) {
         self.agenda.creating -= 1;
         self.load(c);

@@ -124,6 +124,7 @@ impl Mirror {
     }
 
     /// Reports the cuts that are stable, and begins a round of flushes if that makes another one stable.
+    #[cold]
     pub(super) fn advance_cuts(&mut self, out: &mut Vec<Effect>) {
         if self.phase != Phase::Serving {
             return self.cuts.awaited.clear();

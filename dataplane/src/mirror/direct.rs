@@ -83,16 +83,16 @@ impl Mirror {
     /// then overtaken, and the disk is not taken for silent.
     #[inline]
     pub fn answered_directly(&mut self, disk: VolumeDisk, at: Option<u64>) {
-        let disk = &mut self.disks[usize::from(disk.0)];
-        disk.progress = self.now;
-        disk.answered = disk.answered.max(at.unwrap_or(self.now));
+        self.disks[usize::from(disk.0)].note_answer(at.unwrap_or(self.now), self.now);
     }
 
     /// Has the region of a block verified, because a direct read of it was bad. The retry may go to another replica.
     pub fn verify_block(&mut self, block: u64) {
         let place = self.config.geometry.piece(block, 1);
         self.load(place.chunk);
-        self.chunks[place.chunk as usize].check |= 1 << (usize::from(place.extent) / EXTENTS_PER_REGION);
-        self.queue_work(place.chunk);
+        self.check_region((
+            place.chunk,
+            (usize::from(place.extent) / EXTENTS_PER_REGION) as u8,
+        ));
     }
 }

@@ -102,6 +102,13 @@ impl Disk {
         }
     }
 
+    /// Notes the answer to a request or direct read that was sent at `sent`.
+    #[inline]
+    pub(super) fn note_answer(&mut self, sent: u64, now: u64) {
+        self.progress = now;
+        self.answered = self.answered.max(sent);
+    }
+
     /// Whether all writes that the disk answered up to sequence number `want` are durable.
     pub(super) fn is_flushed(&self, want: u64) -> bool {
         self.flushed_to >= want || self.last_write <= self.flushed_to

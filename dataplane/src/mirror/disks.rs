@@ -54,6 +54,7 @@ impl Mirror {
         }
     }
 
+    #[cold]
     pub(super) fn sealed(&mut self, d: usize, sealed: &Sealed) {
         if !self.disks[d].up {
             return;
@@ -80,6 +81,7 @@ impl Mirror {
     }
 
     /// Takes the disk out of use until it is sealed again.
+    #[cold]
     pub(super) fn lose_disk(&mut self, d: usize) {
         if self.disks[d].sealed {
             self.load_all_on(d as u16);
@@ -93,6 +95,7 @@ impl Mirror {
     }
 
     /// A replica refused a request.
+    #[cold]
     pub(super) fn slot_refused(
         &mut self,
         c: u32,

@@ -9,6 +9,7 @@ use super::requests::Purpose;
 use super::{Effect, Mirror, OpError, OpId};
 
 impl Mirror {
+    #[cold]
     pub(super) fn read_edges(&mut self, p: u32, out: &mut Vec<Effect>) {
         let Some(pair) = self.edges.take(self.limits.edges) else {
             self.pieces[p].stage = Stage::EdgeWait;
@@ -78,7 +79,7 @@ impl Mirror {
         }
         if self.pieces[p].edges_left != 0 {
             if self.pieces[p].level == 0 {
-                self.check_region(p);
+                self.check_region(self.pieces[p].place());
             }
             return self.send_edges(p, out);
         }

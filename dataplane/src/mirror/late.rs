@@ -110,7 +110,7 @@ impl Mirror {
             {
                 // The other replicas may lack the block too. A comparison of the region finds out, and drops this
                 // replica if it hangs again.
-                self.check_region(piece);
+                self.check_region(self.pieces[piece].place());
                 self.ask_elsewhere(piece, out);
             } else if present && sealed && chunk.lost & bit == 0 {
                 // A rebuild on a lost disk begins anew when the disk is back.

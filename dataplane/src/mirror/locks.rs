@@ -8,6 +8,7 @@ use super::{Mirror, Phase};
 
 impl Mirror {
     /// Locks the piece's blocks and makes it runnable, or queues it if it must wait.
+    #[inline]
     pub(super) fn enter(&mut self, p: u32) {
         let (chunk, region) = self.pieces[p].place();
         let held = self.is_held(chunk, region);
@@ -31,6 +32,7 @@ impl Mirror {
     }
 
     /// Unlocks the piece's blocks and wakes waiting pieces.
+    #[inline]
     pub(super) fn leave(&mut self, p: u32) {
         let (c, region) = self.pieces[p].place();
         let chunk = &self.chunks[c as usize];
@@ -81,6 +83,7 @@ impl Mirror {
     }
 
     /// The chunk that a request with this purpose may modify.
+    #[inline]
     pub(super) fn changed_by(&self, purpose: Purpose) -> Option<u32> {
         match purpose {
             Purpose::Piece { piece, .. } if self.pieces[piece].kind != PieceKind::Read => {

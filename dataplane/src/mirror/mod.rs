@@ -414,6 +414,7 @@ impl Mirror {
     }
 
     /// Completes the detach once all requests are answered, except those to lost disks: see [`Mirror::is_quiet`].
+    #[cold]
     fn drain(&mut self, out: &mut Vec<Effect>) {
         if self.ops.iter().any(Op::waits) || self.tasks.iter().any(Task::works) || self.proposed.is_some() {
             return;

@@ -218,10 +218,12 @@ impl Ops {
     }
 
     /// Whether the id names no operation, and is below `max`.
+    #[inline]
     pub(super) fn is_free(&self, id: u32, max: u32) -> bool {
         id < max && self.list.get(id as usize).is_none_or(|op| !op.live)
     }
 
+    #[inline]
     pub(super) fn begin(&mut self, id: u32, op: Op) {
         if id as usize >= self.list.len() {
             let more = (id as usize + 1).next_power_of_two();
@@ -232,6 +234,7 @@ impl Ops {
     }
 
     /// Frees the id of an operation that is answered and whose memory is no longer in use.
+    #[inline]
     pub(super) fn end(&mut self, id: u32) {
         self.list[id as usize].live = false;
         self.live -= 1;

@@ -20,7 +20,15 @@ impl Mirror {
     /// Proposes the most urgent change, for the disk with the lowest index. `Record` and `Renew` block no operation and
     /// are batched: the disk with the most chunks goes first, and only full batches are proposed while preparation
     /// continues.
+    #[inline]
     pub(super) fn propose(&mut self, out: &mut Vec<Effect>) {
+        if !self.agenda.changes.is_empty() || self.sweeps.complete().is_some() {
+            self.propose_next(out);
+        }
+    }
+
+    #[cold]
+    fn propose_next(&mut self, out: &mut Vec<Effect>) {
         if self.proposed.is_some() || !self.is_active() {
             return;
         }

@@ -136,7 +136,7 @@ impl Mirror {
         }
         if bad != 0 {
             if !planted::on(Bug::SkipReadRepair) {
-                self.check_region(p);
+                self.check_region(self.pieces[p].place());
             }
             self.counts.read_repairs += u64::from(bad.count_ones());
             return self.send_read(p, out);
@@ -188,6 +188,7 @@ impl Mirror {
     }
 
     /// A [`Request::Confirm`] was answered. It carries no memory, so the piece may have ended without it.
+    #[cold]
     pub(super) fn confirmed(&mut self, pending: Pending, reply: Option<Reply>, out: &mut Vec<Effect>) {
         let Purpose::Confirm { piece: p, slot, turn } = pending.purpose else {
             return;
@@ -239,8 +240,8 @@ impl Mirror {
         block_mask(first as u8, count as u8)
     }
 
-    pub(super) fn check_region(&mut self, p: u32) {
-        let (c, region) = self.pieces[p].place();
+    /// Has the replicas of a region verified. Its chunk must be loaded.
+    pub(super) fn check_region(&mut self, (c, region): (u32, u8)) {
         self.chunks[c as usize].check |= 1 << region;
         self.queue_work(c);
     }

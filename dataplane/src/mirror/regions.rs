@@ -17,6 +17,7 @@ const CHUNK_TASKS: u32 = 4;
 
 impl Mirror {
     /// Wakes the pieces that wait in a region, or prioritizes its resync if it needs one first.
+    #[cold]
     pub(super) fn recheck_region(&mut self, c: u32, region: u8) {
         if !self.chunks[c as usize].ready || self.chunks[c as usize].pieces == 0 {
             return;
@@ -58,6 +59,7 @@ impl Mirror {
     }
 
     /// Puts a region first, since an operation waits for it.
+    #[cold]
     pub(super) fn want_region(&mut self, c: u32, region: u8) {
         if self.chunks[c as usize].unsettled >> region & 1 != 0
             && !self.sync_queue.wanted.contains(&(c, region))

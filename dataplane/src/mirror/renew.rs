@@ -70,6 +70,7 @@ impl Mirror {
     }
 
     /// Switches to the new generation once no request of the old one is outstanding.
+    #[cold]
     pub(super) fn switch_generation(&mut self, out: &mut Vec<Effect>) {
         let quiet = self.disks.iter().all(|disk| !disk.sealed || disk.out == 0);
         if !self.versions.quiescing || self.config.generation == self.versions.generation() || !quiet {
@@ -90,6 +91,7 @@ impl Mirror {
 
     /// Sends requests that need not be held back any more. Requests to a disk that was lost meanwhile end
     /// unanswered.
+    #[cold]
     pub(super) fn let_through(&mut self, out: &mut Vec<Effect>) {
         let mut moved = !self.versions.held.is_empty();
         while std::mem::take(&mut moved) {

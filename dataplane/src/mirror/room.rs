@@ -17,6 +17,7 @@ impl Mirror {
     }
 
     /// Requeues a write that no replica has, to be tried again at the next tick.
+    #[cold]
     pub(super) fn wait_for_room(&mut self, p: u32) {
         self.crowded_until = self.now + 1_000;
         let piece = &mut self.pieces[p];

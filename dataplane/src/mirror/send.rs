@@ -8,6 +8,7 @@ use super::{Effect, Mirror, Phase, RequestId, VolumeDisk};
 
 impl Mirror {
     /// Sends a request to a disk, or holds it back while the generation changes.
+    #[inline(always)]
     pub(super) fn send(
         &mut self,
         disk: u16,
@@ -32,7 +33,7 @@ impl Mirror {
     }
 
     /// Gives a request to the driver.
-    #[inline]
+    #[inline(always)]
     pub(super) fn emit(&mut self, disk: u16, id: RequestId, request: Request, out: &mut Vec<Effect>) {
         let state = &mut self.disks[usize::from(disk)];
         if state.out == 0 {
@@ -74,7 +75,7 @@ impl Mirror {
     }
 
     /// Sends a request to the replica in a slot.
-    #[inline]
+    #[inline(always)]
     pub(super) fn send_slot(
         &mut self,
         c: u32,
@@ -88,13 +89,13 @@ impl Mirror {
         self.send(disk, incarnation, purpose, request, out);
     }
 
+    #[inline(always)]
     pub(super) fn free_request(&mut self, i: u32) -> Pending {
         let pending = self.requests.end(i);
         let changes = self.changed_by(pending.purpose);
         let disk = &mut self.disks[usize::from(pending.disk)];
         disk.out -= 1;
-        disk.progress = self.now;
-        disk.answered = disk.answered.max(pending.at);
+        disk.note_answer(pending.at, self.now);
         if changes.is_some() {
             disk.changed = disk.changed.max(pending.at);
         }
@@ -113,6 +114,7 @@ impl Mirror {
         }
     }
 
+    #[inline(always)]
     pub(super) fn answer(&mut self, id: RequestId, reply: Reply, out: &mut Vec<Effect>) {
         let Some(i) = self.requests.find(id) else {
             self.counts.odd += 1;

@@ -6,6 +6,7 @@
 use crate::geometry::Piece as Place;
 use crate::ids::{BLOCK, block_mask};
 use crate::memory::Payload;
+use crate::replica::copy_crcs;
 
 use super::edge_memory::{HEAD, TAIL};
 use super::piece::{Op, Piece, PieceKind, Stage};
@@ -140,7 +141,7 @@ impl Mirror {
             };
             if kind == PieceKind::Write {
                 let (at, n) = (usize::from(place.first), usize::from(place.count));
-                piece.crcs[at..at + n].copy_from_slice(&crcs[from..from + n]);
+                copy_crcs(&mut piece.crcs[at..at + n], &crcs[from..from + n]);
             }
             self.enter(p);
         }

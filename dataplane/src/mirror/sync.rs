@@ -31,6 +31,7 @@ use super::task::{Stage, Task, Work};
 use super::{Effect, Mirror};
 
 impl Mirror {
+    #[cold]
     pub(super) fn start_tasks(&mut self, out: &mut Vec<Effect>) {
         if std::mem::take(&mut self.sync_queue.tasks_due) {
             for t in 0..self.tasks.len() {
@@ -152,6 +153,7 @@ impl Mirror {
         self.send_slot(self.tasks[t].chunk, slot, purpose, request, out);
     }
 
+    #[cold]
     pub(super) fn task_reply(
         &mut self,
         task: u16,

@@ -155,7 +155,7 @@ impl Mirror {
         if self.pieces[p].kind == PieceKind::Zero && self.chunks[c as usize].given_up >> region & 1 != 0 {
             // This may have been the region's last lost block. Zeroed blocks occupy space until a comparison removes
             // the given-up mark.
-            self.check_region(p);
+            self.check_region(self.pieces[p].place());
         }
         if self.pieces[p].kind == PieceKind::Zero {
             self.sweep_later(c, region);
@@ -182,6 +182,7 @@ impl Mirror {
     }
 
     /// The only replica of a write was lost before it was flushed: the write is sent again.
+    #[cold]
     pub(super) fn unwritten(&mut self, p: u32) {
         let (c, region) = self.pieces[p].place();
         let (need, _) = self.chunks[c as usize].targets(region);

@@ -26,6 +26,7 @@ impl Default for WriteOrder {
 
 impl WriteOrder {
     /// Appends a write that has a version, unless it is already listed.
+    #[inline]
     pub(super) fn add(&mut self, pieces: &mut Slab<Piece>, p: u32) {
         let piece = &mut pieces[p];
         if piece.since != Version::ZERO {
@@ -40,6 +41,7 @@ impl WriteOrder {
     }
 
     /// Removes a write if it is listed, and clears its version.
+    #[inline]
     pub(super) fn remove(&mut self, pieces: &mut Slab<Piece>, p: u32) {
         let piece = &mut pieces[p];
         if piece.since == Version::ZERO {

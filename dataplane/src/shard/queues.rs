@@ -96,11 +96,13 @@ impl Queues {
     }
 
     /// Whether the guest memory of the queue's device was truncated while mapped.
+    #[inline]
     pub(super) fn poisoned(&mut self, id: u32) -> bool {
         self.slot(id).queue.poisoned()
     }
 
     /// Whether the guest believes that a completed write is durable.
+    #[inline]
     pub(super) fn write_through(&self, id: u32) -> bool {
         self.slots[id as usize]
             .as_ref()
@@ -298,10 +300,8 @@ impl Shard {
                     slot.dirty = true;
                     self.queues.dirty.push(id);
                 }
-                if taken.len() > 1 {
-                    for request in &taken {
-                        self.prefetch_hint(volume, request);
-                    }
+                for request in &taken {
+                    self.prefetch_hint(volume, request);
                 }
                 let kept = self.keeps(volume);
                 for request in taken.drain(..) {

@@ -99,10 +99,14 @@ impl Shard {
     }
 
     /// Applies the effects of the volume's mirror, in order.
+    #[inline]
     pub(super) fn apply_mirror(&mut self, index: VolumeIndex) {
-        if self.work.mirror_effects.is_empty() {
-            return;
+        if !self.work.mirror_effects.is_empty() {
+            self.apply_mirror_effects(index);
         }
+    }
+
+    fn apply_mirror_effects(&mut self, index: VolumeIndex) {
         let mut effects = std::mem::take(&mut self.work.mirror_effects);
         // Effects are large, so they are not moved.
         for effect in &effects {
@@ -176,6 +180,7 @@ impl Shard {
 
     /// Handles a disk timeout. A local disk is taken out of service, and its volumes are notified when its last I/O has
     /// ended. For a remote disk, only this volume abandons its requests, until the disk answers again.
+    #[cold]
     fn abandon(&mut self, index: VolumeIndex, disk: mirror::VolumeDisk) {
         let volume = self.volumes.get_mut(index).expect("a volume with effects exists");
         let uuid = volume.mirror.disk(disk);
@@ -291,10 +296,14 @@ impl Shard {
     }
 
     /// Applies the effects of a store, in order.
+    #[inline]
     pub(super) fn apply_store(&mut self, disk: DiskIndex) {
-        if self.work.store_effects.is_empty() {
-            return;
+        if !self.work.store_effects.is_empty() {
+            self.apply_store_effects(disk);
         }
+    }
+
+    fn apply_store_effects(&mut self, disk: DiskIndex) {
         let mut effects = std::mem::take(&mut self.work.store_effects);
         for effect in &mut effects {
             match *effect {

@@ -41,13 +41,13 @@ impl Shard {
         self.work
             .cutting
             .retain(|&index| volumes.get(index).is_some_and(is_waiting));
-        (0..self.work.cutting.len()).any(|at| {
-            let mut has_worked = false;
-            self.with_mirror(self.work.cutting[at], |mirror, out| {
-                has_worked = mirror.prepare_for_cut(out);
-            });
-            has_worked
-        })
+        // One volume in each turn, so that the turn stays short.
+        let (mut at, mut has_worked) = (0, false);
+        while !has_worked && let Some(&index) = self.work.cutting.get(at) {
+            self.with_mirror(index, |mirror, out| has_worked = mirror.prepare_for_cut(out));
+            at += 1;
+        }
+        has_worked
     }
 
     /// Tells whoever has ordered a cut that it is stable.

@@ -129,6 +129,7 @@ impl Store {
         }
     }
 
+    #[cold]
     fn begin_checkpoint(&mut self, out: &mut Vec<Effect>) {
         if self.journal.pending() {
             self.close_batch(out);
@@ -154,10 +155,8 @@ impl Store {
         cp.round.clear();
         for k in 0..count {
             let frame = cp.frames[cp.done + k];
-            let mut page = [0; BLOCK];
-            page.copy_from_slice(self.arena.bytes(frame as usize, 1));
-            let crc = crate::checksum::crc32c(&page);
-            self.arena.bytes_mut(cp.first_page + k, 1).copy_from_slice(&page);
+            self.arena.copy_page(frame as usize, cp.first_page + k);
+            let crc = crate::checksum::crc32c(self.arena.bytes(cp.first_page + k, 1));
             cp.round.push((frame, self.cache.page(frame), crc));
             self.cache.begin_write(frame);
         }
@@ -217,6 +216,7 @@ impl Store {
     }
 
     /// An I/O of the checkpoint has ended.
+    #[cold]
     pub(super) fn checkpoint_completed(
         &mut self,
         kind: u8,

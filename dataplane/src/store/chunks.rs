@@ -7,6 +7,7 @@ use crate::ids::{Generation, Version};
 use crate::replica::{ChunkRef, Header, Request, Status};
 
 impl Store {
+    #[cold]
     pub(super) fn begin_create(&mut self, i: u32, out: &mut Vec<Effect>) {
         let Some(request @ (Request::CreateChunk(chunk) | Request::CreateInDoubt(chunk))) =
             self.ops[i].request

@@ -5,7 +5,7 @@
 //! Decoding treats all input as untrusted: invalid input returns an error and never panics. This module has no I/O and
 //! no policy.
 
-use crate::checksum::crc32c;
+use crate::checksum::{crc32c, crc32c_append};
 use crate::ids::{
     BLOCK, BLOCKS_PER_EXTENT, BlockMask, ChunkKey, EXTENTS_PER_CHUNK, LayerId, Version, VolumeId,
 };
@@ -58,7 +58,7 @@ pub(super) fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
 #[derive(Clone, Debug)]
 pub struct Seed {
     key: [u8; 32],
-    uuid: [u8; 16],
+    uuid_crc: u32,
 }
 
 impl Seed {
@@ -68,7 +68,10 @@ impl Seed {
         let mut key = [0; 32];
         key[..16].copy_from_slice(&bytes);
         key[16..].copy_from_slice(b"unibody disk v1\0");
-        Seed { key, uuid: bytes }
+        Seed {
+            key,
+            uuid_crc: crc32c(&bytes),
+        }
     }
 
     /// Keyed hash of `bytes`, in which the 32 bytes at `hole` count as zero.
@@ -99,12 +102,16 @@ impl Seed {
         *hasher.finalize().as_bytes()
     }
 
-    fn record_crc(&self, slot: u32, bytes: &[u8]) -> u32 {
-        let mut seeded = [0; 20 + RECORD];
-        seeded[..16].copy_from_slice(&self.uuid);
-        seeded[16..20].copy_from_slice(&slot.to_le_bytes());
-        seeded[20..20 + bytes.len()].copy_from_slice(bytes);
-        crc32c(&seeded[..20 + bytes.len()])
+    /// The checksum of the disk's UUID, the slot's number and its record.
+    #[inline]
+    fn record_crc(&self, slot: u32, record: &[u8; RECORD]) -> u32 {
+        let crc = crc32c_append(self.uuid_crc, &slot.to_le_bytes());
+        crc32c_append(
+            crc,
+            record
+                .first_chunk::<{ RECORD - 4 }>()
+                .expect("shorter than a record"),
+        )
     }
 }
 
@@ -475,7 +482,7 @@ pub fn masks_agree(valid: BlockMask, zero: BlockMask, lost: BlockMask) -> bool {
 
 impl Record {
     /// Encodes the record of `slot` into 128 bytes.
-    #[inline]
+    #[inline(always)]
     pub fn encode(&self, seed: &Seed, slot: u32, b: &mut [u8]) {
         let b: &mut [u8; RECORD] = (&mut b[..RECORD])
             .try_into()
@@ -503,7 +510,7 @@ impl Record {
                 }
             }
         }
-        let crc = seed.record_crc(slot, &b[..124]);
+        let crc = seed.record_crc(slot, b);
         put(b, 124, &crc.to_le_bytes());
     }
 
@@ -520,14 +527,14 @@ impl Record {
         if *b == [0; RECORD] {
             return Ok(Record::Free);
         }
-        if seed.record_crc(slot, &b[..124]) != get_u32(b, 124) {
+        if seed.record_crc(slot, b) != get_u32(b, 124) {
             return Err(RecordDamaged);
         }
         Self::decode_trusted(b).ok_or(RecordDamaged)
     }
 
     /// Decodes without verifying the checksum. Use this for pages that were verified when they were loaded.
-    #[inline]
+    #[inline(always)]
     pub fn decode_trusted(b: &[u8; RECORD]) -> Option<Self> {
         match get_u16(b, 0) {
             0 => return Some(Record::Free),

@@ -115,6 +115,7 @@ impl Store {
         }
     }
 
+    #[cold]
     fn page_completed(&mut self, frame: u32, ok: bool, out: &mut Vec<Effect>) {
         let (page, mut waiters) = self.cache.loaded(frame);
         if self.failed.is_some() {

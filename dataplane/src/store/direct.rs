@@ -4,11 +4,11 @@
 //! of that answer. The same slot with the same version shows that no block was written in between, except by a repair. So a
 //! concurrent write is detected even if its checksum is the same.
 
-use super::codec::{RECORDS_PER_PAGE, Record};
+use super::codec::RECORDS_PER_PAGE;
 use super::{Kind, Store, token};
 use crate::disk::{Completion, Token};
 use crate::history::HEAD;
-use crate::ids::{EXTENTS_PER_REGION, Version};
+use crate::ids::Version;
 use crate::replica::{Crcs, Header, Span, View};
 
 /// Where the blocks of a read are.
@@ -47,13 +47,12 @@ impl Store {
     pub fn locate(&self, header: &Header, span: &Span, view: &View) -> Option<Located> {
         let volume = &self.tables.volumes[self.tables.volume(header.volume)? as usize];
         let place = self.tables.chunk(span.chunk.key)?;
-        let entry = &self.tables.chunks[place as usize].entry;
-        let unsure = entry.in_doubt | entry.suspect | entry.given_up;
         if self.failed.is_some()
             || self.closing
             || volume.entry.sealed != header.generation.0
             || !self.alive(place, &span.chunk)
-            || unsure >> (usize::from(span.extent) / EXTENTS_PER_REGION) & 1 != 0
+            || self.in_doubt(place, span.extent)
+            || self.unknown(place, span.extent)
             || !self.backlog.is_empty()
             || self.ops.is_changing(place, span.extent)
         {
@@ -61,11 +60,14 @@ impl Store {
         }
         let (epoch, slot) = self.shown((place, span.extent), view, HEAD, span.mask())?;
         let page = slot / RECORDS_PER_PAGE as u32;
-        let Record::Extent(record) = self.record(self.cache.peek_loaded(page)?, slot) else {
-            return None;
-        };
-        let is_meant = (record.chunk, record.extent, record.epoch) == (span.chunk, span.extent, epoch);
-        (is_meant && span.mask() & !record.image.valid == 0).then(|| Located {
+        let record = self.extent_record(
+            self.cache.peek_loaded(page)?,
+            slot,
+            &span.chunk,
+            span.extent,
+            epoch,
+        )?;
+        (span.mask() & !record.image.valid == 0).then(|| Located {
             location: Location {
                 offset: self.layout.block_at(slot, span.first),
                 version: record.image.version,

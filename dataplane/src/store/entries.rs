@@ -12,6 +12,8 @@ pub const JOURNAL_HEADER: usize = 128;
 pub const ENTRY_MAX: usize = ENTRY_HEADER + RECORD;
 /// Changes of records that fill a journal block.
 pub(crate) const RECORDS_PER_JOURNAL_BLOCK: usize = (BLOCK - JOURNAL_HEADER) / ENTRY_MAX;
+/// Bytes of the entry for a chunk.
+pub(super) const CHUNK_CHANGE: usize = ENTRY_HEADER + CHUNK_ENTRY;
 
 const ENTRY_HEADER: usize = 16;
 const JOURNAL_MAGIC: u64 = u64::from_le_bytes(*b"UniBodyJ");

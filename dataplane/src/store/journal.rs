@@ -5,7 +5,7 @@
 //! `tail <= durable <= complete <= next` (the tail moves only to what a flush covered), `next - tail <= ring`.
 
 use super::codec::Seed;
-use super::entries::{BlockHeader, Entry, JOURNAL_HEADER};
+use super::entries::{BlockHeader, CHUNK_CHANGE, Entry, JOURNAL_HEADER};
 use super::ops::List;
 use super::{Effect, Kind, Store};
 use crate::disk::{Io, Token};
@@ -256,6 +256,15 @@ impl Store {
                 data: self.arena.payload(page),
             },
         });
+    }
+
+    /// Repeats a chunk's entry if that fills the open batch to its last byte. BLAKE3 hashes the quarters of a block side by
+    /// side only if all are whole, which is twice as fast. The entry must be one that a checkpoint could write now.
+    #[inline]
+    pub(super) fn fill_batch(&mut self, place: u32) {
+        if self.journal.used + CHUNK_CHANGE == BLOCK {
+            self.journal_chunk(place);
+        }
     }
 
     /// Journals a chunk's current entry. The caller must have made room. Returns the journal sequence to wait for.

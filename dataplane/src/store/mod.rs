@@ -364,6 +364,7 @@ impl Store {
         self.ops.give(i);
     }
 
+    #[cold]
     fn refuse(&mut self, i: u32, status: Status, out: &mut Vec<Effect>) {
         self.counters.refused += 1;
         self.end(i, Reply::Refused(status), out);
@@ -420,6 +421,7 @@ impl Store {
     }
 
     /// Marks the disk as failed, answers all requests, and stops executing new ones.
+    #[cold]
     fn fail(&mut self, reason: Failure, out: &mut Vec<Effect>) {
         if self.failed.is_some() {
             return;

@@ -539,6 +539,7 @@ impl Ops {
         }
     }
 
+    #[cold]
     fn count_down_seals(&mut self, ended: u32) {
         let header = self[ended].header;
         if !self[ended].is_owners() {

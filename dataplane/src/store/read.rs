@@ -134,6 +134,7 @@ impl Store {
     }
 
     /// The region of an extent is in doubt.
+    #[inline]
     pub(super) fn in_doubt(&self, place: u32, extent: u16) -> bool {
         let entry = &self.tables.chunks[place as usize].entry;
         entry.in_doubt >> (usize::from(extent) / crate::ids::EXTENTS_PER_REGION) & 1 == 1

@@ -11,6 +11,7 @@ impl Store {
     /// Zeroes the invalid blocks of the region's extents, flushes, and clears the in-doubt mark. An invalid block may
     /// hold data whose record was lost in a crash. Without zeroing, that data could reappear after the block was read
     /// as zeros: a later write makes the block valid, and another crash keeps that write's record but loses its data.
+    #[cold]
     pub(super) fn begin_settle(&mut self, i: u32, out: &mut Vec<Effect>) {
         let Some(Request::Settle { chunk, region }) = self.ops[i].request else {
             unreachable!()
@@ -96,6 +97,7 @@ impl Store {
     }
 
     /// Missing blocks of the region count as lost from now on or, with `undo`, as zero again.
+    #[cold]
     pub(super) fn begin_give_up(&mut self, i: u32, out: &mut Vec<Effect>) {
         let Some(Request::GiveUp { chunk, region, undo }) = self.ops[i].request else {
             unreachable!()

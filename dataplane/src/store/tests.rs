@@ -29,6 +29,39 @@ fn writes_and_reads_back() {
 }
 
 #[test]
+fn a_full_batch_of_writes_fills_its_journal_block_and_is_replayed() {
+    const COUNT: u16 = RECORDS_PER_JOURNAL_BLOCK as u16;
+    let mut rig = rig();
+    let place = |n: u16| span(chunk(0, 1), n, 1, 1);
+    // Both regions are marked first, so that the batch has only records. Most of its extents are new.
+    for n in [0, COUNT - 1] {
+        let write = rig.stamped(0, place(n), 1);
+        assert_eq!(rig.ask(header(1, 0), write), Reply::Done);
+    }
+    let at = rig.store.layout.journal_at(rig.store.journal.next()) as usize;
+    for n in 0..COUNT {
+        let write = rig.stamped(n.into(), place(n), 2 + u64::from(n));
+        rig.submit(header(1, 0), write);
+    }
+    rig.drain();
+    let (block, _) = entries::BlockHeader::open(&rig.store.seed, &rig.disk.live[at..at + BLOCK]).unwrap();
+    assert_eq!((block.used as usize, block.count), (BLOCK, u32::from(COUNT) + 1));
+    assert_eq!(rig.ask(header(1, 0), Request::Flush), Reply::Done);
+    let (mut rig, report) = Rig::open(rig.crash(&mut Rng(1)), 2);
+    assert!(!report.clean && report.damage.is_empty());
+    assert_eq!(
+        rig.store.extents().collect::<Vec<_>>(),
+        [(chunk(0, 1), COUNT.into())]
+    );
+    for n in 0..COUNT {
+        assert_eq!(
+            version_of(&rig.read(1, place(n)).2, 0, n, 1),
+            Ok(2 + u64::from(n))
+        );
+    }
+}
+
+#[test]
 fn wrong_generation_incarnation_or_span_is_refused() {
     let mut rig = rig();
     let s = span(chunk(0, 1), 0, 0, 1);

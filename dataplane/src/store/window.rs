@@ -169,7 +169,7 @@ impl Windows {
 
 impl Store {
     /// Takes a slot from a window. The caller owns the slot until [`Windows::recorded`] or [`Store::give_back`].
-    #[inline]
+    #[cold]
     pub(super) fn take_slot(&mut self, out: &mut Vec<Effect>) -> Taken {
         if self.windows.free() == 0 {
             return Taken::Full;

@@ -15,7 +15,7 @@ use super::{Effect, Failure, Kind, Store, cache, token};
 use crate::disk::Io;
 use crate::ids::{BLOCK, BlockMask, EXTENTS_PER_REGION, Version};
 use crate::planted::{self, Bug};
-use crate::replica::{ChunkRef, Cover, ExtentImage, Request, Status};
+use crate::replica::{ChunkRef, Cover, ExtentImage, Request, Status, copy_crcs};
 
 /// The outcome of a step that may have to wait.
 pub(super) enum Found<T> {
@@ -32,8 +32,8 @@ impl Store {
             span,
             version,
             epoch,
-            crcs,
             data,
+            ..
         }) = self.ops[i].request
         else {
             unreachable!()
@@ -69,9 +69,12 @@ impl Store {
         image.zero &= !mask;
         image.lost &= !mask;
         let blocks = usize::from(span.first)..usize::from(span.first + span.count);
-        image.crcs[blocks.clone()].copy_from_slice(&crcs[blocks]);
+        if let Some(Request::Write { crcs, .. }) = &self.ops[i].request {
+            copy_crcs(&mut image.crcs[blocks.clone()], &crcs[blocks]);
+        }
         self.counters.writes += 1;
         let need = self.change_record(i, frame, slot, Record::Extent(record));
+        self.fill_batch(self.ops[i].place);
         self.wait_journal(i, need);
         self.write_data(i, slot, span.first, span.count, data, out);
     }
@@ -143,7 +146,7 @@ impl Store {
 
     /// Establishes the preconditions of a change of the record of the operation's epoch. If there is none, it gets a slot
     /// if `create` is set; otherwise the operation completes at once.
-    #[inline]
+    #[inline(always)]
     pub(super) fn prepare_change(
         &mut self,
         i: u32,
@@ -221,6 +224,7 @@ impl Store {
     }
 
     /// Marks a region dirty and parks the operation until that is durable.
+    #[cold]
     fn mark_region(&mut self, i: u32, place: u32, region: u64, out: &mut Vec<Effect>) {
         let chunk = &mut self.tables.chunks[place as usize];
         if chunk.entry.dirty & region == 0 {
@@ -244,15 +248,17 @@ impl Store {
         let page = slot / RECORDS_PER_PAGE as u32;
         match self.cache.find(page) {
             cache::Found::Here(frame) => return Some(frame),
-            cache::Found::Loading(frame) => {
-                self.ops.push(self.cache.waiters(frame), i);
-                return None;
-            }
-            cache::Found::Absent => {}
+            cache::Found::Loading(frame) => self.ops.push(self.cache.waiters(frame), i),
+            cache::Found::Absent => self.load_page(i, page, out),
         }
+        None
+    }
+
+    /// Parks the operation until a page is loaded, or until a frame is free for it.
+    #[cold]
+    fn load_page(&mut self, i: u32, page: u32, out: &mut Vec<Effect>) {
         let Some(frame) = self.cache.assign(page) else {
-            self.ops.await_frame(i);
-            return None;
+            return self.ops.await_frame(i);
         };
         self.ops.push(self.cache.waiters(frame), i);
         out.push(Effect::Io {
@@ -264,11 +270,10 @@ impl Store {
                 crcs: false,
             },
         });
-        None
     }
 
     /// The record of a slot, from its loaded page.
-    #[inline]
+    #[inline(always)]
     pub(super) fn record(&self, frame: u32, slot: u32) -> Record {
         let at = slot as usize % RECORDS_PER_PAGE * RECORD;
         let bytes: &[u8; RECORD] = self.arena.bytes(frame as usize, 1)[at..at + RECORD]
@@ -279,7 +284,7 @@ impl Store {
 
     /// The record of the extent in `slot`, or an empty record for a new extent. Returns `None` if the device returned a
     /// wrong page.
-    #[inline]
+    #[inline(always)]
     pub(super) fn extent_record(
         &self,
         frame: u32,
@@ -303,7 +308,7 @@ impl Store {
     }
 
     /// Changes a slot's record in memory and in the journal. The caller must have made room in the journal.
-    #[inline]
+    #[inline(always)]
     pub(super) fn change_record(&mut self, i: u32, frame: u32, slot: u32, record: Record) -> u64 {
         let (place, extent) = (self.ops[i].place, self.ops[i].extent);
         let at = slot as usize % RECORDS_PER_PAGE * RECORD;
@@ -335,7 +340,7 @@ impl Store {
     }
 
     /// Stores a record in its page and in the journal. The chunk's index must be up to date.
-    #[inline]
+    #[inline(always)]
     pub(super) fn put_record(&mut self, place: u32, frame: u32, slot: u32, record: Record) -> u64 {
         let (mut bytes, at) = ([0; RECORD], slot as usize % RECORDS_PER_PAGE * RECORD);
         record.encode(&self.seed, slot, &mut bytes);

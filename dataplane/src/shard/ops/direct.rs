@@ -128,7 +128,7 @@ impl Shard {
             let is_good = served.store.count_direct(&located, completion);
             self.work.done.clear();
             self.mirror_of(id).answered_directly(disk.0, None);
-            self.judge(id, Some(is_good));
+            self.judge(id, is_good);
             return Some(());
         }
         self.direct.free.pop();
@@ -151,16 +151,14 @@ impl Shard {
             .mirror
     }
 
-    /// Continues a window whose direct read was good or bad, or says nothing because its blocks have changed.
+    /// Continues a window whose blocks have not changed during its direct read.
     #[inline]
-    fn judge(&mut self, id: u32, is_good: Option<bool>) {
-        if is_good == Some(true) {
+    fn judge(&mut self, id: u32, is_good: bool) {
+        if is_good {
             return self.direct.read.push(id);
         }
-        if is_good.is_some() {
-            let block = self.ops.slots[id as usize].at / BLOCK as u64;
-            self.mirror_of(id).verify_block(block);
-        }
+        let block = self.ops.slots[id as usize].at / BLOCK as u64;
+        self.mirror_of(id).verify_block(block);
         self.submit_read(id);
     }
 
@@ -179,8 +177,10 @@ impl Shard {
                 self.mirror_of(op).end_direct(flight, true);
                 let found = self.locate(op, Some(flight.disk)).map(|(_, located)| located);
                 let unchanged = found.filter(|located| located.location == location);
-                let read = unchanged.zip(self.local_disks.store_mut(disk));
-                let is_good = read.map(|(located, served)| served.store.count_direct(&located, completion));
+                let Some((located, served)) = unchanged.zip(self.local_disks.store_mut(disk)) else {
+                    return self.submit_read(op);
+                };
+                let is_good = served.store.count_direct(&located, completion);
                 self.judge(op, is_good);
             }
             Flight::Behind(place) => {

@@ -86,6 +86,7 @@ impl Lending {
     /// Borrows buffers for a window whose volume already has `used` large buffers. Returns the loan and its number of
     /// large buffers. Returns `None` if the window must wait: the pool is empty, the per-volume or total limit is
     /// reached, or other windows have waited longer.
+    #[inline]
     fn take(&mut self, used: u32, from: u64, len: u32) -> Option<(Lent, u32)> {
         let left = self.pool.left().1 as u32;
         let share = ((left + self.large) / 2 / VOLUMES).max(1);
@@ -106,6 +107,7 @@ impl Lending {
     }
 
     /// Removes a loan from the count of buffers in flight. Returns its number of large buffers.
+    #[inline]
     fn uncount(&mut self, lent: &Lent) -> u32 {
         let large = self.pool.large(lent);
         self.large -= large;
@@ -116,6 +118,7 @@ impl Lending {
     /// Detaches buffers that a late request still uses, so that their operation can continue. They are subtracted from
     /// the volume's count `used`; otherwise the volume's other requests would wait for the late disk. Returns their
     /// index in `behind`.
+    #[cold]
     pub(super) fn leave_behind(&mut self, used: &mut u32, lent: Option<Lent>) -> u32 {
         if let Some(lent) = &lent {
             *used -= self.uncount(lent);
@@ -140,6 +143,7 @@ impl Lending {
 
 impl Shard {
     /// Borrows buffers for a window. Returns `None` if the window must wait.
+    #[inline]
     pub(super) fn borrow(&mut self, id: u32, from: u64, len: u32) -> Option<Lent> {
         let volume = self.volumes.get_mut(self.ops.slots[id as usize].volume);
         let used = volume.as_ref().map_or(0, |volume| volume.large);
@@ -150,6 +154,7 @@ impl Shard {
         Some(lent)
     }
 
+    #[inline]
     pub(super) fn give_back(&mut self, volume: VolumeIndex, lent: Lent) {
         let large = self.lending.uncount(&lent);
         if let Some(volume) = self.volumes.get_mut(volume) {
@@ -159,6 +164,7 @@ impl Shard {
     }
 
     /// Queues the window for buffers, or fails it if it has timed out.
+    #[cold]
     pub(super) fn wait_for_buffers(&mut self, id: u32) {
         let op = &mut self.ops.slots[id as usize];
         op.since.get_or_insert(self.clock.now());

@@ -62,6 +62,7 @@ impl Names {
     }
 
     /// Allocates an id for an operation's window.
+    #[inline]
     pub(super) fn take(&mut self, op: u32) -> OpId {
         let name = self.free.pop().unwrap_or_else(|| {
             assert!(
@@ -76,6 +77,7 @@ impl Names {
     }
 
     /// The operation that holds the id of a window.
+    #[inline]
     pub(in crate::shard) fn operation(&self, name: OpId) -> u32 {
         let op = self.holders[name.0 as usize];
         debug_assert_eq!(op & BEHIND, 0, "the id refers to detached buffers");
@@ -83,6 +85,7 @@ impl Names {
     }
 
     /// Frees an id whose memory no request uses any more. Returns its former holder.
+    #[inline]
     pub(in crate::shard) fn release(&mut self, name: OpId) -> Holder {
         self.free.push(name.0);
         let holder = self.holders[name.0 as usize];
