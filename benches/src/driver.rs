@@ -51,6 +51,8 @@ pub(crate) struct Driver {
     kick: EventFd,
     offered: u16,
     answered: u16,
+    /// Where a sequential load goes on, in requests.
+    position: u64,
     /// The state of the generator of addresses (xorshift).
     random: u64,
 }
@@ -124,6 +126,7 @@ impl Driver {
             kick,
             offered: 0,
             answered: 0,
+            position: 0,
             random: 0x9e37_79b9_7f4a_7c15,
         })
     }
@@ -157,7 +160,11 @@ impl Driver {
                 random ^= random << 13;
                 random ^= random >> 7;
                 random ^= random << 17;
-                let place = if load.random { random >> 8 } else { sent } % (RANGE / load.bytes as u64);
+                let place = if load.random {
+                    random >> 8
+                } else {
+                    self.position + sent
+                } % (RANGE / load.bytes as u64);
                 describe(&guest, load, slot.into(), place * load.bytes as u64)?;
                 let entry = AVAILABLE + 4 + 2 * usize::from(self.offered % QUEUE);
                 guest.store(slot * 4, entry, Ordering::Relaxed)?;
@@ -191,7 +198,7 @@ impl Driver {
                 }
             }
         }
-        self.random = random;
+        (self.position, self.random) = (self.position + sent, random);
         Ok(sent as f64 / start.elapsed().as_secs_f64())
     }
 }

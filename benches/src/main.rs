@@ -311,7 +311,8 @@ fn generate(mut command: Command, sockets: &[PathBuf], more: &[&str]) -> Result<
 fn run_pair(args: &Args, row: &Row) -> Result<[f64; 2]> {
     // Two programs with SPDK can not share the huge pages and the disk file.
     if matches!((&row.ours, &row.peer), (Unibody(_), Spdk(_))) {
-        let servers = [servers::start(args, &row.ours)?, servers::start(args, &row.peer)?];
+        let start = |contender: &Contender| servers::start(args, contender).context(contender.name());
+        let servers = [start(&row.ours)?, start(&row.peer)?];
         return slices::measure(args, row, servers);
     }
     let once = |contender: &Contender| run_once(args, row, contender).context(contender.name());
@@ -421,7 +422,7 @@ fn main() -> Result<()> {
         )?;
         print!("{line}");
         table.push_str(&line);
-        results.push(json!({ "row": row.name, "unit": row.measure.unit(), "ours": ours, "peer": peer, "ratio": ratio, "target": row.target, "reached": passed }));
+        results.push(json!({ "row": row.name, "unit": row.measure.unit(), "ours": ours, "peer": peer, "ratios": ratios, "ratio": ratio, "target": row.target, "reached": passed }));
     }
     if wanted("1,000 devices") {
         for line in devices::measure(&args)? {

@@ -112,10 +112,17 @@ fn file(args: &Args, place: Place, name: &str) -> PathBuf {
     }
 }
 
+/// A command whose process is killed when this thread ends. A server that is stopped between its turns obeys no other signal.
+pub(crate) fn ending_with_us(program: impl AsRef<std::ffi::OsStr>) -> Command {
+    let mut command = Command::new("setpriv");
+    command.args(["--pdeathsig", "KILL"]).arg(program);
+    command
+}
+
 /// Starts `unibody serve` and waits until it is ready. All its threads start on core 0, so the load generator has core 1 for
 /// itself.
 pub(crate) fn unibody(args: &Args, flags: &[String], socket: PathBuf, files: Vec<PathBuf>) -> Result<Server> {
-    let mut command = Command::new("taskset");
+    let mut command = ending_with_us("taskset");
     command
         .args(["-c", "0"])
         .arg(&args.unibody)

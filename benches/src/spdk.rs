@@ -2,12 +2,12 @@
 
 use std::ffi::OsString;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
-use crate::servers::Server;
+use crate::servers::{Server, ending_with_us};
 
 /// What SPDK serves.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -66,7 +66,7 @@ pub(crate) fn start(bdev: Bdev, dir: &Path, file: &Path) -> Result<Server> {
         json!({ "ctrlr": "socket", "dev_name": "b" }),
     )];
     std::fs::write(dir.join("config.json"), config(&bdevs, &vhost))?;
-    let mut command = Command::new(program().context("SPDK_TARGET is not set")?);
+    let mut command = ending_with_us(program().context("SPDK_TARGET is not set")?);
     command.args([
         "-m",
         "1",
@@ -80,6 +80,7 @@ pub(crate) fn start(bdev: Bdev, dir: &Path, file: &Path) -> Result<Server> {
     command.args(if crate::driver::huge_pages() >= 1280 {
         ["--huge-unlink"]
     } else {
+        eprintln!("SPDK runs on small pages: fewer than 1,280 huge pages are free");
         ["--no-huge"]
     });
     command
