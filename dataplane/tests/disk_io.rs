@@ -85,18 +85,18 @@ fn a_file_on_tmpfs_matches_the_model() {
     }
 }
 
-/// Submits 14 writes in one turn. Returns the system calls of that turn.
-fn enters_for_a_batch(rig: &mut Rig) -> u64 {
+/// Submits 14 writes in one turn. Returns the system calls of that turn, and the writes that have ended in it.
+fn write_in_one_turn(rig: &mut Rig) -> (u64, usize) {
     let (memory, before) = (Arena::new(1).unwrap(), rig.ring.stats().enters);
     for block in 0..14 {
         let (offset, len, data) = (block * BLOCK as u64, BLOCK as u32, memory.payload(0));
         rig.submit(block, Io::Write { offset, len, data });
     }
     rig.turn();
-    let enters = rig.ring.stats().enters - before;
+    let counts = (rig.ring.stats().enters - before, rig.done.len());
     rig.drain();
     assert!(rig.done.drain(..).all(|done| done.result.is_ok()));
-    enters
+    counts
 }
 
 #[test]
@@ -106,25 +106,21 @@ fn an_idle_device_gets_its_first_requests_early() {
     if !rig.disk.info().direct {
         return eprintln!("SKIPPED an_idle_device_gets_its_first_requests_early: no direct I/O here");
     }
-    assert_eq!(enters_for_a_batch(&mut rig), 3, "2, 4 and 8 requests");
+    assert_eq!(write_in_one_turn(&mut rig).0, 3, "2, 4 and 8 requests");
 }
 
 #[test]
-fn a_file_on_tmpfs_needs_no_kernel_worker() {
+fn writes_to_tmpfs_end_in_their_system_call() {
     let Some(dir) = on_tmpfs() else { return };
     let mut rig = Rig::new(uring(dir.path(), false));
     let mut direct = std::fs::File::options();
     direct.read(true).custom_flags(libc::O_DIRECT);
     if direct.open(dir.path().join("disk")).is_err() {
-        return eprintln!("SKIPPED a_file_on_tmpfs_needs_no_kernel_worker: it needs Linux 6.6");
+        return eprintln!("SKIPPED writes_to_tmpfs_end_in_their_system_call: it needs Linux 6.6");
     }
-    assert_eq!(enters_for_a_batch(&mut rig), 1);
-    rig.read(0, EXTENT);
-    // SAFETY: the call has no argument.
-    let worker = format!("iou-wrk-{}\n", unsafe { libc::gettid() });
-    for task in std::fs::read_dir("/proc/self/task").unwrap().flatten() {
-        let name = std::fs::read_to_string(task.path().join("comm"));
-        assert_ne!(name.unwrap_or_default(), worker);
+    // A kernel worker may happen to be done in time, but not in each round.
+    for _ in 0..100 {
+        assert_eq!(write_in_one_turn(&mut rig), (1, 14));
     }
 }
 

@@ -1,5 +1,5 @@
-//! Checks that disks under a steady load allocate nothing, and make no system call except `io_uring_enter`, at most once per
-//! turn.
+//! Checks that disks under a steady load allocate nothing, and make no system call except `io_uring_enter`, which many
+//! requests share.
 
 mod support;
 
@@ -75,8 +75,8 @@ impl Load {
     }
 
     /// Runs about 70 I/Os of all kinds at once. Returns the numbers of turns and of I/Os.
-    fn round(&mut self, rig: &mut Rig) -> (u64, u64) {
-        let (mut turns, mut ios) = (0, 0);
+    fn round(&mut self, rig: &mut Rig) -> u64 {
+        let mut ios = 0u64;
         let mut lent = [const { None }; 20];
         for (i, lent) in lent.iter_mut().enumerate() {
             let len = if i % 4 == 0 { 65536 } else { 4096 };
@@ -123,8 +123,10 @@ impl Load {
         rig.submit(0, Io::Flush);
         ios += 3;
         while rig.disk.in_flight() > 0 {
+            let before = rig.ring.stats().enters;
             rig.turn();
-            turns += 1;
+            // A device with little work gets the requests in portions of 2, 4, 8 and so on.
+            assert!(rig.ring.stats().enters - before <= u64::from(ios.ilog2()));
         }
         assert_eq!(rig.done.len() as u64, ios);
         for completion in rig.done.drain(..) {
@@ -133,7 +135,7 @@ impl Load {
         lent.into_iter()
             .flatten()
             .for_each(|buffer| self.pool.give(buffer));
-        (turns, ios)
+        ios
     }
 }
 
@@ -171,22 +173,11 @@ fn disks_allocate_nothing_and_share_system_calls() {
         let mut rig = rig(disk, &load);
         load.round(&mut rig);
         let before = (ALLOCATIONS.with(Cell::get), rig.ring.stats());
-        let (mut turns, mut ios) = (0, 0);
-        for _ in 0..20 {
-            let (t, i) = load.round(&mut rig);
-            turns += t;
-            ios += i;
-        }
+        let ios: u64 = (0..20).map(|_| load.round(&mut rig)).sum();
         let allocations = ALLOCATIONS.with(Cell::get) - before.0;
         assert_eq!(allocations, 0, "{name}: {allocations} allocations for {ios} I/Os");
         let stats = rig.ring.stats();
         let enters = stats.enters - before.1.enters;
-        // A device with little work gets portions of two requests or more.
-        let portions = (stats.requests - before.1.requests) / 2;
-        assert!(
-            enters <= turns + portions,
-            "{name}: {enters} io_uring_enter in {turns} turns"
-        );
         match name {
             "null" | "memory" | "faulty, off" => assert_eq!(enters, 0, "{name} needs no system call"),
             "file" => assert!(stats.completions - before.1.completions >= ios && enters > 0),

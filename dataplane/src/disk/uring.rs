@@ -366,7 +366,7 @@ impl UringDisk {
                 }
             };
         }
-        let entry = match file {
+        let mut entry = match file {
             Some(slot) => build!(types::Fixed(slot)),
             None => build!(types::Fd(self.file.fd())),
         };
@@ -374,6 +374,9 @@ impl UringDisk {
         let Some(polled) = self.iopoll.as_mut().filter(|polled| !polled.refused) else {
             if self.info.direct {
                 ring.feed_early(DEPTH - self.free.len() - 1);
+            } else if write && self.allocates > 0 {
+                // On tmpfs the write would wait in this thread for the file's lock, which `fallocate` holds.
+                entry = entry.flags(squeue::Flags::ASYNC);
             }
             return self.push(ring, entry, index);
         };

@@ -265,7 +265,7 @@ impl Ring {
 
     /// Notes a request for a device that has `in_flight` others. The kernel passes no request of a system call on before it has
     /// prepared all, which takes microseconds for each. So the next submit begins with as many as the device has, and doubles
-    /// that with each further call.
+    /// that with each further call. Requests of all kinds count.
     #[inline]
     pub fn feed_early(&mut self, in_flight: usize) {
         self.portion = self.portion.min(in_flight.max(PORTION_MIN));
@@ -291,13 +291,12 @@ impl Ring {
                 forgiving(unsafe { submitter.enter::<libc::sigset_t>(portion as u32, 0, 0, None) })?;
                 (left, portion) = (left - portion, 2 * portion);
             }
-            self.stats.enters += 1;
-            forgiving(self.inner.submit())?;
+            self.submit_and_poll()?;
         }
         Ok(needed)
     }
 
-    /// Polls an IOPOLL ring for completions, and submits.
+    /// Submits and collects, whether anything is queued or not. An IOPOLL ring polls its device in this call.
     ///
     /// # Errors
     /// As [`Ring::submit`].
@@ -316,6 +315,7 @@ impl Ring {
         }
         self.stats.enters += 1;
         self.stats.waits += 1;
+        self.portion = usize::MAX;
         match timeout {
             None => forgiving(self.inner.submit_and_wait(1)),
             Some(timeout) => {
