@@ -366,6 +366,8 @@ pub unsafe fn copy_out(from: *const u8, to: Payload, crcs: &mut [u32]) {
 ///
 /// # Safety
 /// As [`gather`].
+// The aligned buffer would enlarge the stack frame of each caller by three pages.
+#[inline(never)]
 pub unsafe fn sums(of: Payload, crcs: &mut [u32]) {
     let mut aside = std::mem::MaybeUninit::<BlockBuffer>::uninit();
     // SAFETY: the caller's obligations for the payload; the buffer is private and as large as one block.

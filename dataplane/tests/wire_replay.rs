@@ -90,7 +90,7 @@ impl Replica {
                 }
             }
             for completion in std::mem::take(&mut done) {
-                self.store.completed(completion, &mut effects);
+                self.store.completed(&completion, &mut effects);
             }
             if effects.is_empty() && reply.is_some() {
                 break;

@@ -256,7 +256,7 @@ impl Shard {
                 served.waiting.pop_front();
             }
             let is_over = served.is_over();
-            self.work.take_done(disk);
+            self.work.done_by(disk);
             if is_over {
                 worked = true;
                 self.remove_disk(disk);

@@ -210,8 +210,13 @@ impl Shard {
         } else {
             self.idle_turns.wrapping_add(1)
         };
-        // Reading the clock costs as much as polling for work, so most idle turns skip it. A shared core is given up at once.
-        let blind = !self.idle_turns.is_multiple_of(IDLE_BLIND) && !self.contention.is_shared();
+        // Reading the clock costs as much as polling for work, so most idle turns skip it. A shared core is given up sooner,
+        // but not in a turn that may have ticked: the next one finds the work that a tick leaves.
+        let blind = match self.idle_turns % IDLE_BLIND {
+            0 => false,
+            1 => true,
+            _ => !self.contention.is_shared(),
+        };
         if !blind && idle.turn(worked, || self.prospect(), Instant::now) == Idle::Sleep && self.may_sleep() {
             self.sleep();
             // The next turn looks for a due tick.
@@ -278,7 +283,7 @@ impl Shard {
                     header,
                     request,
                 } => self.serve(tag, (disk, boot), &header, &request),
-                Message::Reply { tag, reply } => self.work.replies.push_back((Address::unpack(tag), reply)),
+                Message::Reply { tag, reply } => self.work.replies.push((Address::unpack(tag), reply)),
             }
         }
         worked
@@ -297,7 +302,7 @@ impl Shard {
                         served
                             .disk
                             .complete(&mut self.ring, event.tag.index, event.result, done);
-                        self.work.take_done(disk);
+                        self.work.done_by(disk);
                     }
                 }
                 reactor::Kind::Kick => self.kicked(event),
@@ -326,7 +331,7 @@ impl Shard {
                 served.store.tick(self.clock.now(), out);
                 served.drop_some(out);
                 served.disk.tick(&mut self.ring, &mut self.work.done);
-                self.work.take_done(disk);
+                self.work.done_by(disk);
                 self.apply_store(disk);
                 self.touch(disk);
             }

@@ -3,6 +3,8 @@
 //! Nothing here calls back into its caller: effects that would do so are queued for [`Shard::carry`], so the depth of
 //! calls is bounded.
 
+use std::mem::{replace, take};
+
 use crate::disk::Busy;
 use crate::ids::{BLOCKS_PER_EXTENT, BootId, DiskIndex, EXTENTS_PER_REGION, VolumeIndex};
 use crate::messages::{DiskUp, Event, Message};
@@ -34,35 +36,13 @@ impl Shard {
                     self.apply_store(disk);
                 }
             }
-            while let Some((disk, completion)) = self.work.completions.pop_front() {
+            while !self.work.done.is_empty() {
                 moved = true;
-                let direct = Store::direct_number(completion.token);
-                if let Some(served) = self.local_disks.store_mut(disk) {
-                    served.work.ios += 1;
-                    if direct.is_none() || completion.result.is_err() {
-                        served.store.completed(completion, &mut self.work.store_effects);
-                        self.apply_store(disk);
-                        self.touch(disk);
-                    }
-                }
-                if let Some(number) = direct {
-                    self.direct_completed(number, disk, &completion);
-                }
+                self.carry_completions();
             }
             if !self.work.replies.is_empty() || self.direct.has_answers() {
-                self.check_lease();
-            }
-            // Replies that come meanwhile are for the next round, which checks the lease again.
-            let replies = self.work.replies.len();
-            if self.direct.has_answers() {
                 moved = true;
-                self.answer_direct_reads();
-            }
-            for _ in 0..replies {
-                if let Some((address, reply)) = self.work.replies.pop_front() {
-                    moved = true;
-                    self.answered(address, reply);
-                }
+                self.carry_answers();
             }
             moved |= self.carry_news();
             if self.lending.is_awaited() {
@@ -72,6 +52,48 @@ impl Shard {
                 return;
             }
         }
+    }
+
+    /// Passes the disks' completions on.
+    fn carry_completions(&mut self) {
+        let work = &mut self.work;
+        assert_eq!(
+            work.done.len(),
+            work.done_disks.len(),
+            "each completion has its disk"
+        );
+        let mut done = replace(&mut work.done, take(&mut work.spare.done));
+        let mut disks = replace(&mut work.done_disks, take(&mut work.spare.done_disks));
+        for (completion, &disk) in done.iter().zip(&disks) {
+            let direct = Store::direct_number(completion.token);
+            if let Some(served) = self.local_disks.store_mut(disk) {
+                served.work.ios += 1;
+                if direct.is_none() || completion.result.is_err() {
+                    served.store.completed(completion, &mut self.work.store_effects);
+                    self.apply_store(disk);
+                    self.touch(disk);
+                }
+            }
+            if let Some(number) = direct {
+                self.direct_completed(number, disk, completion);
+            }
+        }
+        done.clear();
+        disks.clear();
+        (self.work.spare.done, self.work.spare.done_disks) = (done, disks);
+    }
+
+    /// Checks the lease, and passes on the direct reads and replies that had arrived by then. Later ones wait for the next check.
+    fn carry_answers(&mut self) {
+        self.check_lease();
+        let mut replies = replace(&mut self.work.replies, take(&mut self.work.spare.replies));
+        if self.direct.has_answers() {
+            self.answer_direct_reads();
+        }
+        for (address, reply) in replies.drain(..) {
+            self.answered(address, reply);
+        }
+        self.work.spare.replies = replies;
     }
 
     /// Notes that a store was called, so that its batch is closed in this round.
@@ -107,7 +129,7 @@ impl Shard {
     }
 
     fn apply_mirror_effects(&mut self, index: VolumeIndex) {
-        let mut effects = std::mem::take(&mut self.work.mirror_effects);
+        let mut effects = take(&mut self.work.mirror_effects);
         // Effects are large, so they are not moved.
         for effect in &effects {
             match *effect {
@@ -304,7 +326,7 @@ impl Shard {
     }
 
     fn apply_store_effects(&mut self, disk: DiskIndex) {
-        let mut effects = std::mem::take(&mut self.work.store_effects);
+        let mut effects = take(&mut self.work.store_effects);
         for effect in &mut effects {
             match *effect {
                 store::Effect::Io { token, io } => {
@@ -319,16 +341,14 @@ impl Shard {
                     // the store answers a request only then, and the request's sender keeps the memory until the
                     // answer.
                     match unsafe { served.disk.submit(&mut self.ring, token, io, &mut self.work.done) } {
-                        Ok(()) => self.work.take_done(disk),
+                        Ok(()) => self.work.done_by(disk),
                         Err(Busy) => served.waiting.push_back((token, io)),
                     }
                 }
                 store::Effect::Reply {
                     tag: Address::NOBODY, ..
                 } => {}
-                store::Effect::Reply { tag, ref mut reply } => {
-                    self.reply(tag.0, std::mem::replace(reply, Reply::Done))
-                }
+                store::Effect::Reply { tag, ref mut reply } => self.reply(tag.0, replace(reply, Reply::Done)),
                 store::Effect::Forgot => self.tell(Event::Distrusted(disk)),
                 store::Effect::Failed(reason) => {
                     if let Some(served) = self.local_disks.store_mut(disk) {
@@ -350,7 +370,7 @@ impl Shard {
     pub(super) fn reply(&mut self, tag: u64, reply: Reply) {
         let address = Address::unpack(tag);
         if address.shard == self.number {
-            self.work.replies.push_back((address, reply));
+            self.work.replies.push((address, reply));
         } else {
             self.mailboxes.post(address.shard, Message::Reply { tag, reply });
         }

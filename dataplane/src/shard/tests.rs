@@ -308,7 +308,7 @@ fn a_queue_without_free_operation_slots_lets_the_reactor_sleep() {
 }
 
 #[test]
-fn on_a_shared_core_each_idle_turn_ends_in_a_sleep_and_ticks_go_on() {
+fn on_a_shared_core_the_second_idle_turn_ends_in_a_sleep_and_ticks_go_on() {
     let (mut shard, mut idle) = (Scene::new().shard, IdlePolicy::default());
     shard.contention = Arc::new(CoreContention::shared());
     // From here on the time is later than that of the first tick.
@@ -318,7 +318,12 @@ fn on_a_shared_core_each_idle_turn_ends_in_a_sleep_and_ticks_go_on() {
         shard.clock.begin_tick();
         shard.turn_or_sleep(&mut idle);
         shard.clock.set(clock::TICK_MS);
-        assert_eq!((shard.stats.sleeps, shard.clock.is_tick_due()), (sleeps, false));
+        assert_eq!(
+            (shard.stats.sleeps, shard.clock.is_tick_due()),
+            (sleeps - 1, false)
+        );
+        shard.turn_or_sleep(&mut idle);
+        assert_eq!(shard.stats.sleeps, sleeps);
     }
 }
 

@@ -23,14 +23,25 @@ pub(super) enum Finish {
     Released,
 }
 
+/// See [`Work::spare`].
+#[derive(Default)]
+pub(super) struct Spare {
+    pub(super) done: Vec<Completion>,
+    pub(super) done_disks: Vec<DiskIndex>,
+    pub(super) replies: Vec<(Address, Reply)>,
+}
+
 /// Effects, completions and replies that the current turn still has to process.
 pub(super) struct Work {
     pub(super) mirror_effects: Vec<mirror::Effect>,
     pub(super) store_effects: Vec<store::Effect>,
-    /// Completions from the most recent call into a disk.
+    /// Disks append their completions here. The caller then names the disk with [`Work::done_by`].
     pub(super) done: Vec<Completion>,
-    pub(super) completions: VecDeque<(DiskIndex, Completion)>,
-    pub(super) replies: VecDeque<(Address, Reply)>,
+    /// The disk of each completion.
+    pub(super) done_disks: Vec<DiskIndex>,
+    pub(super) replies: Vec<(Address, Reply)>,
+    /// Empty vectors that take the place of these three while their entries are processed, so that none is copied.
+    pub(super) spare: Spare,
     /// Disks whose stores have an open batch.
     pub(super) touched: Vec<DiskIndex>,
     pub(super) finished: VecDeque<(VolumeIndex, mirror::OpId, Finish)>,
@@ -47,8 +58,13 @@ impl Work {
             mirror_effects: Vec::with_capacity(1024),
             store_effects: Vec::with_capacity(1024),
             done: Vec::with_capacity(1024),
-            completions: VecDeque::with_capacity(1024),
-            replies: VecDeque::with_capacity(1024),
+            done_disks: Vec::with_capacity(1024),
+            replies: Vec::with_capacity(1024),
+            spare: Spare {
+                done: Vec::with_capacity(1024),
+                done_disks: Vec::with_capacity(1024),
+                replies: Vec::with_capacity(1024),
+            },
             touched: Vec::with_capacity(DISKS_MAX),
             finished: VecDeque::with_capacity(OPS_MAX),
             merges: Vec::new(),
@@ -57,20 +73,16 @@ impl Work {
         }
     }
 
-    /// Moves the entries of `done` to `completions`, attributed to `disk`.
+    /// Attributes the new entries of `done` to `disk`.
     #[inline]
-    pub(super) fn take_done(&mut self, disk: DiskIndex) {
-        for &done in &self.done {
-            self.completions.push_back((disk, done));
+    pub(super) fn done_by(&mut self, disk: DiskIndex) {
+        while self.done_disks.len() < self.done.len() {
+            self.done_disks.push(disk);
         }
-        self.done.clear();
     }
 
     /// Whether [`Shard::carry`](super::Shard::carry) has nothing left to do.
     pub(super) fn is_done(&self) -> bool {
-        self.finished.is_empty()
-            && self.touched.is_empty()
-            && self.completions.is_empty()
-            && self.replies.is_empty()
+        self.finished.is_empty() && self.touched.is_empty() && self.done.is_empty() && self.replies.is_empty()
     }
 }

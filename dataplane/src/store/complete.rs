@@ -9,7 +9,7 @@ use crate::replica::{Reply, Request, Status};
 
 impl Store {
     #[inline]
-    pub(super) fn complete(&mut self, completion: Completion, out: &mut Vec<Effect>) {
+    pub(super) fn complete(&mut self, completion: &Completion, out: &mut Vec<Effect>) {
         let token = completion.token.0;
         let (extent, first, count) = ((token >> 48) as u8, (token >> 40) as u8, (token >> 32) as u8);
         let (kind, index, ok) = ((token >> 56) as u8, token as u32, completion.result.is_ok());
@@ -29,9 +29,9 @@ impl Store {
                     self.ops.forget_waiting();
                 }
             } else if kind == Kind::Verify as u8 {
-                self.verify_completed(index, extent, first, count, &completion, out);
+                self.verify_completed(index, extent, first, count, completion, out);
             } else if let Some(Request::Read { .. }) = self.ops[index].request {
-                self.read_completed(index, first, count, &completion, out);
+                self.read_completed(index, first, count, completion, out);
             } else if !ok {
                 self.fail(Failure::Data, out);
             } else {
@@ -68,7 +68,7 @@ impl Store {
         } else if kind == Kind::Direct as u8 {
             // The driver submits the read again, as a request.
         } else {
-            self.checkpoint_completed(kind, index, &completion, out);
+            self.checkpoint_completed(kind, index, completion, out);
         }
     }
 

@@ -454,7 +454,7 @@ impl Store {
 
     /// Handles an I/O completion.
     #[inline]
-    pub fn completed(&mut self, completion: Completion, out: &mut Vec<Effect>) {
+    pub fn completed(&mut self, completion: &Completion, out: &mut Vec<Effect>) {
         self.complete(completion, out);
         if self.failed.is_none() {
             self.pump(out);

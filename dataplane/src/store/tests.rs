@@ -432,7 +432,7 @@ fn cost_of_a_cached_write_and_read() {
                     break;
                 }
                 for completion in done.drain(..) {
-                    rig.store.completed(completion, &mut out);
+                    rig.store.completed(&completion, &mut out);
                 }
                 rig.store.flush_batch(&mut out);
             }

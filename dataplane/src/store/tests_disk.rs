@@ -462,7 +462,7 @@ impl Rig {
             result,
             crcs,
         };
-        self.store.completed(completion, &mut self.out);
+        self.store.completed(&completion, &mut self.out);
         self.take();
         true
     }

@@ -152,7 +152,7 @@ impl Cluster {
         let completion = self.drives[drive].disk.complete(serial, &mut self.random);
         self.stats.device_ios += 1;
         self.mark(&[2, self.now, drive as u64, serial, u64::from(completion.crcs[0])]);
-        self.store(drive, |store, out| store.completed(completion, out))
+        self.store(drive, |store, out| store.completed(&completion, out))
     }
 
     fn job_done(&mut self, drive: usize, job: Job, reply: Reply) -> Checked {

@@ -560,7 +560,7 @@ impl World {
             // The I/O has taken effect, but the store does not get the completion.
             return self.crash(crash.power, false);
         }
-        self.store(node, |store, out| store.completed(completion, out))
+        self.store(node, |store, out| store.completed(&completion, out))
     }
 
     // ---- the mirror ------------------------------------------------------------------------------------------------

@@ -120,13 +120,13 @@ impl Shard {
         // SAFETY: the operation keeps the memory until the completion arrives, or detaches it until then (`submit_late_reads`).
         unsafe { served.disk.submit(&mut self.ring, token, io, &mut self.work.done) }.ok()?;
         let block = op.at / BLOCK as u64;
-        if let [completion] = &self.work.done[..]
+        if let [completion] = &self.work.done[self.work.done_disks.len()..]
             && (completion.token, completion.result) == (token, Ok(()))
         {
             // Nothing can have changed since the blocks were located.
             served.work.ios += 1;
             let is_good = served.store.count_direct(&located, completion);
-            self.work.done.clear();
+            self.work.done.pop();
             self.mirror_of(id).answered_directly(disk.0, None);
             self.judge(id, is_good);
             return Some(());
@@ -139,7 +139,7 @@ impl Shard {
             location,
             ticks: 0,
         };
-        self.work.take_done(disk.1);
+        self.work.done_by(disk.1);
         Some(())
     }
 

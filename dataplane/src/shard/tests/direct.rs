@@ -82,12 +82,9 @@ fn complete(served: &mut Served, all: &[Held], change: impl Fn(&mut Completion))
     for (held, n) in all.iter().zip(0..) {
         for mut completion in held.lock().unwrap().take().unwrap() {
             change(&mut completion);
-            served
-                .scene
-                .shard
-                .work
-                .completions
-                .push_back((DiskIndex(2 * n), completion));
+            let work = &mut served.scene.shard.work;
+            work.done.push(completion);
+            work.done_by(DiskIndex(2 * n));
         }
     }
     served.scene.shard.carry();
