@@ -8,8 +8,16 @@ use std::cell::Cell;
 
 use super::served::{BATCH, Served};
 
-/// For each kind of request its instructions: `copies write bytes instructions`.
+/// For each kind of request its instructions: `kind copies bytes instructions`.
 const COUNTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/shard/tests/cost.txt");
+/// The kinds of request, with their virtio types.
+const KINDS: [(&str, u32); 5] = [
+    ("read", 0),
+    ("write", 1),
+    ("flush", 4),
+    ("discard", 11),
+    ("zeroes", 13),
+];
 /// Loops around vector instructions differ between processors, and compilers differ.
 const TOLERANCE: f64 = 0.15;
 
@@ -62,18 +70,21 @@ fn count(work: impl FnOnce()) -> (u64, u64) {
 fn a_request_takes_its_usual_instructions_and_no_system_call() {
     let (mut found, mut is_usual) = (String::new(), true);
     for line in std::fs::read_to_string(COUNTS).unwrap().lines() {
-        let numbers: Vec<u64> = line.split(' ').map(|number| number.parse().unwrap()).collect();
-        let [copies, write, len, usual] = numbers[..] else {
+        let (name, numbers) = line.split_once(' ').unwrap();
+        let (_, kind) = KINDS.into_iter().find(|kind| kind.0 == name).unwrap();
+        let numbers: Vec<u64> = numbers.split(' ').map(|number| number.parse().unwrap()).collect();
+        let [copies, len, usual] = numbers[..] else {
             panic!("{line}")
         };
         let mut served = Served::new(copies as u16);
-        // Extents are allocated, regions marked and tables grown before the count.
-        for write in [true, true, write == 1] {
-            served.offer(write, len as usize);
-            served.until(Served::is_answered);
-        }
+        served.guest.shared.set_write_through(false);
         let mut batch = || {
-            served.offer(write == 1, len as usize);
+            // Extents are allocated, regions marked and tables grown before the count. A flush gets something to flush.
+            for kind in [1, kind, 1] {
+                served.offer_kind(kind, len as usize);
+                served.until(Served::is_answered);
+            }
+            served.offer_kind(kind, len as usize);
             let shard = &mut served.scene.shard;
             // This is a turn without the clock, so that no tick falls into it.
             let counted = count(|| {
@@ -89,7 +100,7 @@ fn a_request_takes_its_usual_instructions_and_no_system_call() {
         let each = instructions / u64::from(BATCH);
         assert_eq!(calls, 0, "{line}");
         is_usual &= (each as f64 / usual as f64 - 1.0).abs() <= TOLERANCE;
-        found += &format!("{copies} {write} {len} {each}\n");
+        found += &format!("{name} {copies} {len} {each}\n");
     }
     assert!(
         is_usual && !found.is_empty(),

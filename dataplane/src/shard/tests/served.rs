@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::config::Change;
+use crate::frontend::tests::BUFFER_AT;
 
 pub(super) const VOLUME: VolumeIndex = VolumeIndex(0);
 /// Requests that the guest sends at once.
@@ -61,17 +62,26 @@ impl Served {
         served
     }
 
-    /// Puts a batch of requests into the queue, each for another extent.
+    /// Puts a batch of reads or writes into the queue, each for other extents.
     pub(super) fn offer(&mut self, write: bool, len: usize) {
+        self.offer_kind(write.into(), len);
+    }
+
+    /// The same for requests of any virtio type.
+    pub(super) fn offer_kind(&mut self, kind: u32, len: usize) {
         for n in 0..BATCH {
-            simple(
-                &self.guest,
-                3 * n,
-                write.into(),
-                u64::from(n) * EXTENT as u64 / 512,
-                len as u32,
-            );
-            self.guest.offer(self.sent.wrapping_add(n), 3 * n);
+            let (head, sector) = (3 * n, u64::from(n) * len.max(EXTENT) as u64 / 512);
+            match kind {
+                0 | 1 => simple(&self.guest, head, kind, sector, len as u32),
+                4 => simple(&self.guest, head, kind, 0, 0),
+                _ => {
+                    simple(&self.guest, head, kind, 0, 16);
+                    let range = [sector, len as u64 / 512].map(u64::to_le_bytes);
+                    self.guest
+                        .write(BUFFER_AT + u64::from(head) * 0x200, range.as_flattened());
+                }
+            }
+            self.guest.offer(self.sent.wrapping_add(n), head);
         }
         self.sent += BATCH;
         self.guest.set_avail_idx(self.sent);
