@@ -122,6 +122,14 @@ fn writes_to_tmpfs_end_in_their_system_call() {
     for _ in 0..100 {
         assert_eq!(write_in_one_turn(&mut rig), (1, 14));
     }
+    // Beside a deallocation, which holds the file's lock, they go to a worker.
+    let (offset, len) = (DISK / 2, DISK as u32 / 2);
+    let is_left_to_a_worker = |_| {
+        rig.write(offset, &[1; EXTENT]);
+        rig.submit(99, Io::WriteZeroes { offset, len });
+        write_in_one_turn(&mut rig).1 < 14
+    };
+    assert!((0..1000).any(is_left_to_a_worker));
 }
 
 /// With a ring of two entries nearly every I/O has to wait for a free entry.

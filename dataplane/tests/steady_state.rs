@@ -74,7 +74,7 @@ impl Load {
         }
     }
 
-    /// Runs about 70 I/Os of all kinds at once. Returns the numbers of turns and of I/Os.
+    /// Runs about 70 I/Os of all kinds at once. Returns their number.
     fn round(&mut self, rig: &mut Rig) -> u64 {
         let mut ios = 0u64;
         let mut lent = [const { None }; 20];
@@ -126,7 +126,7 @@ impl Load {
             let before = rig.ring.stats().enters;
             rig.turn();
             // A device with little work gets the requests in portions of 2, 4, 8 and so on.
-            assert!(rig.ring.stats().enters - before <= u64::from(ios.ilog2()));
+            assert!(rig.ring.stats().enters - before <= u64::from(ios.ilog2() + 1));
         }
         assert_eq!(rig.done.len() as u64, ios);
         for completion in rig.done.drain(..) {

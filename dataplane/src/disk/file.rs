@@ -74,7 +74,8 @@ pub struct DiskFile {
 const BLKGETSIZE64: libc::Ioctl = 0x8008_1272u32 as libc::Ioctl;
 const BLKSSZGET: libc::Ioctl = 0x1268;
 /// With these flags io_uring reads and writes a file on tmpfs in the submitting thread. Otherwise it hands each copy to a kernel
-/// worker, which costs more than the copy. As with a disk in memory, the reactor then waits for pages that are swapped out.
+/// worker, which costs more than the copy. Only writes during a `fallocate` still go there.
+/// As with a disk in memory, the reactor then waits for pages that are swapped out.
 const WITHOUT_WORKERS: i32 = libc::O_DIRECT | libc::O_NONBLOCK;
 const TMPFS_MAGIC: i64 = 0x0102_1994;
 

@@ -5,7 +5,7 @@
 //! flight at a disk or peer, more work is certain, and the reactor polls for up to [`SPIN_IN_FLIGHT`], roughly the
 //! latency of an SSD. The clock is read only on turns without work.
 //!
-//! On a shared core ([`contention`](super::contention)) the reactor sleeps at once. Polling would delay the other
+//! On a shared core ([`contention`](super::contention)) the reactor does not poll. Polling would delay the other
 //! threads, possibly including the one that it waits for.
 
 use std::time::{Duration, Instant};

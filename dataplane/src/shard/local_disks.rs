@@ -5,7 +5,7 @@ use std::io;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use crate::disk::{Completion, Disk, Io, Token};
+use crate::disk::{Disk, Io, Token};
 use crate::ids::{BootId, DISKS_MAX, DiskIndex, Generation};
 use crate::messages::{DiskService, DiskUp, Event};
 use crate::replica::ChunkRef;
@@ -307,7 +307,8 @@ impl Shard {
             if begun.elapsed() > LAST_IO {
                 return false;
             }
-            let (ring, done): (_, &mut Vec<Completion>) = (&mut self.ring, &mut self.work.done);
+            // No store waits for these completions any more.
+            let (ring, done) = (&mut self.ring, &mut Vec::new());
             self.local_disks.for_each_store(|_, served| {
                 served.disk.poll(ring, done);
             });

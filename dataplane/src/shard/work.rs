@@ -24,7 +24,6 @@ pub(super) enum Finish {
 }
 
 /// See [`Work::spare`].
-#[derive(Default)]
 pub(super) struct Spare {
     pub(super) done: Vec<Completion>,
     pub(super) done_disks: Vec<DiskIndex>,
@@ -57,13 +56,13 @@ impl Work {
         Work {
             mirror_effects: Vec::with_capacity(1024),
             store_effects: Vec::with_capacity(1024),
-            done: Vec::with_capacity(1024),
-            done_disks: Vec::with_capacity(1024),
-            replies: Vec::with_capacity(1024),
+            done: Vec::with_capacity(OPS_MAX),
+            done_disks: Vec::with_capacity(OPS_MAX),
+            replies: Vec::with_capacity(OPS_MAX),
             spare: Spare {
-                done: Vec::with_capacity(1024),
-                done_disks: Vec::with_capacity(1024),
-                replies: Vec::with_capacity(1024),
+                done: Vec::with_capacity(OPS_MAX),
+                done_disks: Vec::with_capacity(OPS_MAX),
+                replies: Vec::with_capacity(OPS_MAX),
             },
             touched: Vec::with_capacity(DISKS_MAX),
             finished: VecDeque::with_capacity(OPS_MAX),
