@@ -91,7 +91,7 @@ const fn row(
     }
 }
 
-use Contender::{Fio, Qsd, QsdNull, Spdk, Unibody, UnibodyFile, UnibodySpdk};
+use Contender::{Fio, FioBesideLoop, Qsd, QsdNull, Spdk, Unibody, UnibodyFile, UnibodySpdk};
 use Measure::{Bandwidth, Iops, Latency};
 
 const NULL: (Contender, Contender) = (Unibody(&["null:1G"]), QsdNull);
@@ -190,6 +190,13 @@ const ROWS: &[Row] = &[
         ("randread", "4K", "32"),
         Iops,
         DISK,
+        0.95,
+    ),
+    row(
+        "O_DIRECT file, random read, depth 32, both cores busy",
+        ("randread", "4K", "32"),
+        Iops,
+        (DISK.0, FioBesideLoop),
         0.95,
     ),
     row(
@@ -322,6 +329,10 @@ fn run_pair(args: &Args, row: &Row) -> Result<[f64; 2]> {
 /// Runs a server once. Returns the figure of this row.
 fn run_once(args: &Args, row: &Row, contender: &Contender) -> Result<f64> {
     let seconds = args.seconds.to_string();
+    if let FioBesideLoop = contender {
+        let _busy = servers::busy_loop()?;
+        return run_once(args, row, &DISK.1);
+    }
     if let Fio(place) = contender {
         let report = servers::fio(args, *place, row.rw, row.bs, row.depth, &seconds)?;
         return row.measure.read_from(&report, row.rw);

@@ -37,6 +37,8 @@ pub(crate) enum Contender {
     Qsd,
     /// fio with io_uring on a plain file, without a server.
     Fio(Place),
+    /// The same on the disk, while a loop keeps core 0 as busy as a server would.
+    FioBesideLoop,
 }
 
 impl Contender {
@@ -48,6 +50,7 @@ impl Contender {
             Contender::QsdNull => "qemu-storage-daemon null-co",
             Contender::Qsd => "qemu-storage-daemon tmpfs",
             Contender::Fio(_) => "fio io_uring",
+            Contender::FioBesideLoop => "fio io_uring beside a busy core",
         }
     }
 }
@@ -65,11 +68,16 @@ pub(crate) struct Server {
 impl Server {
     /// Waits until a server that was started has made its socket.
     pub(crate) fn at(child: Child, socket: PathBuf, files: Vec<PathBuf>) -> Result<Self> {
-        let (server, end) = (
+        let (mut server, end) = (
             Server { child, socket, files },
             Instant::now() + Duration::from_secs(30),
         );
         while !server.socket.exists() {
+            if let Some(status) = server.child.try_wait()? {
+                bail!(
+                    "the server ended before it created its socket ({status}): is the path of its program right?"
+                );
+            }
             ensure!(
                 Instant::now() < end,
                 "the server did not create its socket within 30 s"
@@ -112,11 +120,21 @@ fn file(args: &Args, place: Place, name: &str) -> PathBuf {
     }
 }
 
+pub(crate) const NO_SETPRIV: &str = "setpriv does not start: install util-linux";
+
 /// A command whose process is killed when this thread ends. A server that is stopped between its turns obeys no other signal.
 pub(crate) fn ending_with_us(program: impl AsRef<std::ffi::OsStr>) -> Command {
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL"]).arg(program);
     command
+}
+
+/// Keeps core 0 busy until the result is dropped.
+pub(crate) fn busy_loop() -> Result<Server> {
+    let mut command = ending_with_us("taskset");
+    command.args(["-c", "0", "sh", "-c", "while :; do :; done"]);
+    let (child, socket, files) = (command.spawn().context(NO_SETPRIV)?, PathBuf::new(), Vec::new());
+    Ok(Server { child, socket, files })
 }
 
 /// Starts `unibody serve` and waits until it is ready. All its threads start on core 0, so the load generator has core 1 for
@@ -132,7 +150,7 @@ pub(crate) fn unibody(args: &Args, flags: &[String], socket: PathBuf, files: Vec
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
-        .context("unibody does not start")?;
+        .context(NO_SETPRIV)?;
     let output = child.stdout.take().context("no output")?;
     let server = Server { child, socket, files };
     let mut line = String::new();
@@ -202,7 +220,7 @@ pub(crate) fn start(args: &Args, contender: &Contender) -> Result<Server> {
             unibody(args, &flags, socket, vec![disk, state, config])
         }
         Contender::QsdNull | Contender::Qsd => qsd(args, *contender == Contender::QsdNull, socket),
-        Contender::Fio(_) => bail!("fio runs without a server"),
+        Contender::Fio(_) | Contender::FioBesideLoop => bail!("fio runs without a server"),
     }
 }
 

@@ -7,7 +7,7 @@ use std::process::Stdio;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
-use crate::servers::{Server, ending_with_us};
+use crate::servers::{NO_SETPRIV, Server, ending_with_us};
 
 /// What SPDK serves.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -93,6 +93,6 @@ pub(crate) fn start(bdev: Bdev, dir: &Path, file: &Path) -> Result<Server> {
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
-        .context("SPDK_TARGET does not start")?;
+        .context(NO_SETPRIV)?;
     Server::at(child, dir.join("socket"), vec![dir.into(), file.into()])
 }
