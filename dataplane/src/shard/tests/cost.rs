@@ -1,7 +1,7 @@
 //! Counts the instructions and system calls of a request, from the guest's queue to a memory disk and back. The processor traps
 //! after each instruction, so the count does not depend on other work or on the machine's speed.
 //!
-//! Vector and checksum instructions and those of the C library are not counted: their number depends on the processor. The counts
+//! Loops with vector or checksum instructions and the C library are not counted: their length depends on the processor. The counts
 //! are those of the test build, with its assertions.
 
 use std::cell::Cell;
@@ -18,12 +18,15 @@ const KINDS: [(&str, u32); 5] = [
     ("discard", 11),
     ("zeroes", 13),
 ];
-/// Loops around vector instructions differ between processors, and compilers differ.
+/// So many instructions after a vector instruction are taken for a part of its loop.
+const LOOP: u32 = 16;
+/// Compilers differ.
 const TOLERANCE: f64 = 0.15;
 
 thread_local! {
     /// Instructions and system calls.
     static SEEN: Cell<(u64, u64)> = const { Cell::new((0, 0)) };
+    static SINCE_VECTOR: Cell<u32> = const { Cell::new(0) };
 }
 
 unsafe extern "C" {
@@ -44,16 +47,17 @@ extern "C" fn on_trap(_: libc::c_int, _: *mut libc::siginfo_t, context: *mut lib
         bytes,
         [0xc4 | 0xc5 | 0x62, ..] | [0xf2, _, 0x0f, 0x38] | [0xf3, 0xa4, ..]
     );
+    SINCE_VECTOR.set(if is_vector { 0 } else { SINCE_VECTOR.get() + 1 });
     let (instructions, calls) = SEEN.get();
     SEEN.set((
-        instructions + u64::from(is_ours && !is_vector),
+        instructions + u64::from(is_ours && SINCE_VECTOR.get() > LOOP),
         calls + u64::from(bytes[..2] == [0x0f, 0x05]),
     ));
 }
 
 fn count(work: impl FnOnce()) -> (u64, u64) {
     SEEN.set((0, 0));
-    // SAFETY: the handler only touches a cell of the trapping thread. The trap flag is set and cleared around the work.
+    // SAFETY: the handler only touches cells of the trapping thread. The trap flag is set and cleared around the work.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
         let handler: extern "C" fn(_, _, _) = on_trap;
