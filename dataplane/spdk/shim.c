@@ -108,8 +108,9 @@ int ub_start(int mebibytes, bool has_huge_pages, const char *core_map, void (*lo
 		options.env_context = context;
 	}
 	/* Without an IOMMU group no PCI device can be opened, so physical addresses are not needed. With them, a pool has to be
-	 * physically contiguous, and huge pages that were reserved after the boot rarely are. */
-	if (!has_iommu_group()) {
+	 * physically contiguous, and huge pages that were reserved after the boot rarely are. Without huge pages SPDK sets
+	 * this mode itself, and DPDK refuses to be told twice. */
+	if (!options.no_huge && !has_iommu_group()) {
 		options.iova_mode = "va";
 	}
 	return spdk_env_init(&options);
