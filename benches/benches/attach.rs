@@ -82,6 +82,7 @@ impl Owner {
             disk,
             boot: BootId(boot),
             power: PowerId(1),
+            stable: Default::default(),
             chunks,
         }))
     }

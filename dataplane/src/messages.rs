@@ -13,6 +13,7 @@ use crate::config::{Base, Outcome, Proposal, VolumeConfig};
 use crate::disk::Disk;
 use crate::frontend::{Queue, Return};
 use crate::ids::{BootId, DiskIndex, DiskUuid, Generation, NodeId, PowerId, Version, VolumeId, VolumeIndex};
+use crate::mirror::{Correction, Divergence, Verification};
 use crate::replica::{ChunkRef, Header, Reply, Request};
 use crate::status::ShardStatus;
 use crate::store::{Position, Store};
@@ -62,6 +63,9 @@ pub(crate) enum Command {
     WithdrawCut(VolumeIndex, VolumeId, Version),
     /// Look at the store of a disk, if it is in service. That must take little time.
     Inspect(DiskIndex, Box<dyn FnOnce(&Store) + Send>),
+    /// To every reactor: follow these passes, and report on the volumes that have one, or a divergence.
+    Verify(Vec<Pass>, mpsc::Sender<Vec<Verified>>),
+    Correct(VolumeIndex, VolumeId, Vec<Correction>),
     Disowned(VolumeIndex, VolumeConfig),
     Rehearse(VolumeIndex, Rehearsal),
     /// To every reactor: until when the node has its lease.
@@ -90,6 +94,28 @@ pub(crate) struct CutOrder {
     /// Gets the version and the time of the cut.
     pub(crate) made: mpsc::Sender<(Version, Instant)>,
     pub(crate) stable: mpsc::Sender<()>,
+}
+
+/// A pass that compares all bytes of a volume's replicas, see [`Mirror::verify`](crate::mirror::Mirror::verify).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Pass {
+    /// The volume.
+    pub volume: VolumeId,
+    /// The number of the pass, and the region at which it goes on. `None` only asks for a report.
+    pub from: Option<(u32, u64)>,
+}
+
+/// What the owner of a volume has verified.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Verified {
+    /// The volume's number on this node.
+    pub index: VolumeIndex,
+    /// The volume.
+    pub volume: VolumeId,
+    /// Where it stands.
+    pub verification: Verification,
+    /// The blocks that wait for a correction.
+    pub divergences: Vec<Divergence>,
 }
 
 /// What a drill does to one volume. The default is nothing.

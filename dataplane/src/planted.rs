@@ -50,6 +50,18 @@ pub enum Bug {
     PendingPromotionForgotten,
     /// Mirror: a chunk that changes while the volume is served is not marked as due.
     ChunkForgotten,
+    /// Mirror: a replica with another version keeps the blocks that have the wanted checksum.
+    KeepByChecksum,
+    /// Mirror: a region in doubt is settled when the records are equal, without a comparison of the bytes.
+    SettleByChecksum,
+    /// Mirror: an extent in doubt keeps its version although one of its replicas was not compared.
+    AbsentKeepsVersion,
+    /// Mirror: a bad block is repaired from any replica that has its checksum.
+    RepairFromStale,
+    /// Mirror: a replica without doubt wins over one with a higher version.
+    DoubtBeatsVersion,
+    /// Store: a record page that is read back is compared by its checksum.
+    ReadBackByChecksum,
     /// Store: the first write of a block above older data is not marked.
     FirstWriteUnmarked,
     /// Store: a block is written again while it is marked as a first write.
@@ -173,6 +185,11 @@ impl Bug {
         Bug::PendingPromotionForgotten,
         Bug::ReadUnconfirmed,
         Bug::ChunkForgotten,
+        Bug::KeepByChecksum,
+        Bug::SettleByChecksum,
+        Bug::AbsentKeepsVersion,
+        Bug::RepairFromStale,
+        Bug::DoubtBeatsVersion,
     ];
     /// The bugs in snapshots and clones.
     pub const SNAPSHOTS: &'static [Bug] = &[
@@ -213,6 +230,7 @@ impl Bug {
         Bug::ForgetFailedFlush,
         Bug::OldCopyOpened,
         Bug::OldCopyCreeps,
+        Bug::ReadBackByChecksum,
     ];
     /// The bugs in the simulator's models of link, agent and leader.
     pub const CLUSTER: &'static [Bug] = &[

@@ -28,6 +28,8 @@ use crate::ids::{
 use crate::memory::Payload;
 
 /// Checksums (CRC-32C, iSCSI polynomial) of the blocks of one extent; entry `i` belongs to block `i` of the extent.
+///
+/// Equal checksums are not equal bytes: a block that ends with its own CRC-32C keeps its checksum when it changes.
 pub type Crcs = [u32; BLOCKS_PER_EXTENT];
 
 /// The part that all requests have in common.
@@ -321,6 +323,8 @@ pub struct Sealed {
     pub boot: BootId,
     /// Its present power cycle.
     pub power: PowerId,
+    /// The highest stable version of the volume that it has heard in this boot. Zero from a node that does not tell it.
+    pub stable: Version,
     /// The replicas of the volume that it holds.
     pub chunks: Vec<Held>,
 }

@@ -248,6 +248,7 @@ fn a_long_answer_to_a_seal_arrives_complete() {
         disk: DiskUuid(1),
         boot: BootId(1),
         power: PowerId(1),
+        stable: Default::default(),
         chunks: Vec::new(),
     };
     for n in 0..100_000 {

@@ -179,6 +179,8 @@ pub(super) struct Chunk {
     /// Regions to be verified, and regions to be compared in the background.
     pub(super) check: u64,
     pub(super) compare: u64,
+    /// Regions whose bytes are all to be compared.
+    pub(super) thorough: u64,
     /// Regions that were given up, among those that this owner has compared.
     pub(super) given_up: u64,
     /// Number of pieces that are in flight or have outstanding requests.
@@ -294,7 +296,7 @@ impl Chunk {
 
     /// Regions that need a resync, excluding those that only await a background comparison.
     pub(super) fn regions(&self) -> u64 {
-        self.unsettled | self.check | self.unclean_regions()
+        self.unsettled | self.check | self.thorough | self.unclean_regions()
     }
 
     /// Whether every in-sync replica is trusted and exists on a reachable disk.

@@ -7,11 +7,8 @@ use crate::replica::Request;
 use super::chunk::slots;
 use super::plan::{Plan, Source, Terms, VIEWS_MAX, View, agree, plan};
 use super::requests::Step;
-use super::task::Stage;
+use super::task::{PASSES_MAX, Stage};
 use super::{Effect, Mirror};
-
-/// Most rounds of digests for one region. Needing more indicates a persistent fault, and the resync is postponed.
-const PASSES_MAX: u8 = 5;
 
 impl Mirror {
     pub(super) fn plan_region(&mut self, t: usize, out: &mut Vec<Effect>) {
@@ -23,7 +20,7 @@ impl Mirror {
         if (task.given_up == 0 || !may_undo)
             && agree(task.digests.iter().flatten().map(|digest| &**digest), is_upper)
         {
-            return self.finish_epoch(t, out);
+            return self.compare_bytes(t, out);
         }
         let mut views_at = [0u8; VIEWS_MAX];
         let mut n = 0;
@@ -54,6 +51,7 @@ impl Mirror {
                         in_sync: task.in_sync >> slot & 1 != 0,
                         whole: there.active && there.clean >> task.region & 1 != 0,
                         suspect: task.suspect >> slot & 1 != 0,
+                        in_doubt: task.in_doubt >> slot & 1 != 0,
                     }
                 })
             });
@@ -69,7 +67,7 @@ impl Mirror {
             (planned.install, planned.repairs) = (install, repairs);
             for source in &mut planned.source {
                 *source = match *source {
-                    Source::None => Source::None,
+                    Source::None | Source::Given => *source,
                     Source::Good(i) => Source::Good(views_at[usize::from(i)]),
                     Source::Raw(i) => Source::Raw(views_at[usize::from(i)]),
                 };
@@ -80,7 +78,7 @@ impl Mirror {
             return self.give_up(t);
         }
         let task = &mut self.tasks[t];
-        let lost = std::array::from_fn(|e| task.plans[e].lost);
+        let lost = std::array::from_fn(|e| task.plans[e].given_up());
         let before = std::mem::replace(&mut task.lost, lost);
         if task.passes < PASSES_MAX && lost.iter().zip(before).any(|(now, before)| now & !before != 0) {
             // A read error may be transient. A block is lost only if a second read also fails.
@@ -110,12 +108,19 @@ impl Mirror {
             }
             let mut extents = task.digests.iter().flatten().flat_map(|digest| digest.iter());
             task.is_flawed |= extents.any(|extent| extent.bad & extent.image.valid != 0);
-            return self.finish_epoch(t, out);
+            return self.compare_bytes(t, out);
         }
-        if task.passes >= PASSES_MAX || !task.take_memory() {
-            task.failed = true;
-            self.pause(c);
-            return self.give_up(t);
+        if task.passes >= PASSES_MAX {
+            return self.postpone(t);
+        }
+        self.carry_out_plans(t, out);
+    }
+
+    /// Starts the changes that the task has planned.
+    pub(super) fn carry_out_plans(&mut self, t: usize, out: &mut Vec<Effect>) {
+        let task = &mut self.tasks[t];
+        if !task.take_memory() {
+            return self.postpone(t);
         }
         task.stage = Stage::Copying;
         let differs = |plan: &Plan| {
@@ -125,7 +130,7 @@ impl Mirror {
         if task.plans.iter().any(differs) {
             // Block reads of the region and freeze the stable version until the replicas are equal. If this owner dies
             // now, only one replica may have the result, and only its dirty mark reveals that.
-            let region = task.region;
+            let (c, region) = (task.chunk, task.region);
             self.unsettle(c, region);
         }
         for e in 0..EXTENTS_PER_REGION {

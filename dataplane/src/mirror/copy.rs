@@ -26,7 +26,7 @@ impl Mirror {
         self.tasks[t].reads_left[e] = 0;
         let mut b = 0;
         while b < BLOCKS_PER_EXTENT {
-            if wanted >> b & 1 == 0 {
+            if wanted >> b & 1 == 0 || plan.source[b] == Source::Given {
                 b += 1;
                 continue;
             }
@@ -38,12 +38,12 @@ impl Mirror {
             let (slot, raw) = match source {
                 Source::Good(slot) => (slot, false),
                 Source::Raw(slot) => (slot, true),
-                Source::None => unreachable!("blocks to send have a source"),
+                Source::None | Source::Given => unreachable!("blocks to read have a replica as their source"),
             };
             self.read_run(t, e, (b as u8, (end - b) as u8), slot, raw, out);
             b = end;
         }
-        if wanted == 0 {
+        if self.tasks[t].reads_left[e] == 0 {
             self.install(t, e, out);
         }
     }
@@ -125,6 +125,9 @@ impl Mirror {
                 self.tasks[t].in_sync >> slot & 1 != 0,
                 plan.repairs >> slot & 1 != 0,
             );
+            if write == plan.image.valid && !in_sync {
+                self.tasks[t].bytes.copied[e] |= 1 << slot;
+            }
             self.tasks[t].installed |= in_sync && !repairs;
             self.tasks[t].last_repair |= in_sync && repairs;
             let bytes = u64::from(write.count_ones()) * BLOCK as u64;

@@ -63,6 +63,8 @@ pub(super) struct Disk {
     /// The stable version last sent to the disk. A seal resets it, because a seal does not convey the stable version
     /// and the disk may have been reopened.
     pub(super) heard: Version,
+    /// The stable version that it had heard from any owner when it was sealed.
+    pub(super) stable: Version,
     /// The disk was lost while it had acknowledged, unflushed writes.
     pub(super) lost_unflushed: bool,
 }
@@ -98,6 +100,7 @@ impl Disk {
             flushing: false,
             flush_again: false,
             heard: Version::ZERO,
+            stable: Version::ZERO,
             lost_unflushed: false,
         }
     }

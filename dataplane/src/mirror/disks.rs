@@ -72,7 +72,7 @@ impl Mirror {
             self.flushes.want_round(self.now);
         }
         (disk.sealed, disk.boot, disk.power) = (true, sealed.boot, sealed.power);
-        disk.resealing = false;
+        (disk.resealing, disk.stable) = (false, sealed.stable);
         if planted::on(Bug::OldBootIsSame) {
             disk.lost_unflushed = false;
         }

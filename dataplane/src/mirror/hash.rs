@@ -2,34 +2,25 @@
 //! replicas are equal. Unlike the scrub, it does not rely on the stores' checksums.
 //!
 //! A task locks one region, so guests can go on. It gets the digests, then reads the extents with data from one replica
-//! after the other. It changes nothing: a difference is counted, and left to a verifying resync.
+//! after the other. It changes nothing: a difference is counted, and left to a resync that compares bytes.
 //!
 //! A region waits until all replicas of its chunk are in sync and it needs no resync. So the pass proves that each region
 //! was equal on all replicas at some moment. That is one state of the whole volume only if no guest writes meanwhile.
 
-use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, REGIONS_PER_CHUNK, Version};
+use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, Version};
 use crate::replica::{ExtentDigest, Request, Span};
 
 use super::chunk::slots;
 use super::requests::Step;
 use super::task::{Stage, Work};
+use super::walk::Walk;
 use super::{Effect, HashPass, Mirror};
 
 /// The progress of a pass.
 #[derive(Debug)]
 pub(super) struct Hashing {
     pub(super) pass: HashPass,
-    /// The regions of the volume that no task has taken yet.
-    untouched: std::ops::Range<u64>,
-    /// Regions whose task has failed.
-    again: Vec<u64>,
-}
-
-impl Hashing {
-    /// The region that is to be hashed next.
-    pub(super) fn next(&self) -> Option<u64> {
-        self.again.last().copied().or(self.untouched.clone().next())
-    }
+    pub(super) walk: Walk,
 }
 
 fn xor(sum: &mut [u8; 32], hash: &[u8; 32]) {
@@ -64,39 +55,24 @@ impl Mirror {
                 task.work = Work::Rebuild;
             }
         }
-        let regions = self.chunks.len() as u64 * REGIONS_PER_CHUNK as u64;
+        let regions = self.regions();
         self.hashing = number.map(|number| Hashing {
             pass: HashPass {
                 number,
                 regions_left: regions,
                 ..HashPass::default()
             },
-            untouched: 0..regions,
-            again: Vec::new(),
+            walk: Walk::new(0..regions),
         });
         self.agenda.changed = true;
         self.pump(out);
     }
 
     pub(super) fn pick_to_hash(&mut self) -> Option<(u32, u8, Work)> {
-        let next = self.hashing.as_ref()?.next()?;
-        let (c, region) = (
-            (next / REGIONS_PER_CHUNK as u64) as u32,
-            (next % REGIONS_PER_CHUNK as u64) as u8,
-        );
-        self.load(c);
-        let chunk = &self.chunks[c as usize];
-        let is_whole = chunk.in_sync.count_ones() == u32::from(chunk.copies);
         // Replicas may differ in records that a sweep was about to remove.
-        if !is_whole
-            || self.sweeps.has_work()
-            || (chunk.regions() | chunk.locked) >> region & 1 != 0
-            || !self.may_sync(c)
-        {
-            return None;
-        }
-        let hashing = self.hashing.as_mut()?;
-        hashing.again.pop().or_else(|| hashing.untouched.next());
+        let next = self.hashing.as_ref()?.walk.next();
+        let (c, region) = self.if_whole(next.filter(|_| !self.sweeps.has_work())?)?;
+        self.hashing.as_mut()?.walk.advance();
         Some((c, region, Work::Hash))
     }
 
@@ -104,8 +80,7 @@ impl Mirror {
     pub(super) fn hash_again(&mut self, t: usize) {
         let task = &self.tasks[t];
         if let (Work::Hash, Some(hashing)) = (task.work, &mut self.hashing) {
-            let region = u64::from(task.chunk) * REGIONS_PER_CHUNK as u64 + u64::from(task.region);
-            hashing.again.push(region);
+            hashing.walk.repeat(task.region_in_volume());
         }
     }
 
@@ -128,9 +103,7 @@ impl Mirror {
                     continue;
                 }
                 if !task.take_memory() {
-                    task.failed = true;
-                    self.pause(c);
-                    return self.give_up(t);
+                    return self.postpone(t);
                 }
                 let span = Span {
                     chunk: self.chunk_ref(c, slot),
@@ -202,7 +175,9 @@ impl Mirror {
                 pass.first_differing.get_or_insert((c, region));
             }
         }
-        self.chunks[c as usize].check |= u64::from(differs) << region;
+        if differs {
+            self.check_bytes((c, region));
+        }
         self.unlock(t);
     }
 }

@@ -18,6 +18,7 @@
 //!   status.
 //! * `task`, `sync_queue`, `schedule`: running, queued and background resyncs of regions. `plan`: the target content of
 //!   an extent in a resync. `timeouts`: the timeout of operations. `sweep_queue`: regions to sweep.
+//!   `walk`: the progress of a pass.
 //!
 //! All other files only add methods to `Mirror`, and no file imports them:
 //! * An operation: `submit`, `locks`, then `read`, or `edges` and `write`, then `answers` and `finish`. `late`: overdue
@@ -25,7 +26,7 @@
 //! * Disks: `disks`, `send`, `flush`, `replicas`.
 //! * Chunks: `attach`, `load`, `attend` (checked by `audit`), `trust`, `create`. `propose` and `follow`: the
 //!   control state. `renew`: the next generation.
-//! * Resync: `regions`, `sync`, `compare`, `copy`, `repair`, and `scrub` and `hash` for the background.
+//! * Resync: `regions`, `sync`, `compare`, `bytes`, `copy`, `repair`, and `scrub`, `hash` and `verify` for the background.
 //! * Snapshots: `cut` takes one, `sweep` frees what deleted ones held, `room` makes writes wait for that, and `bases` reads
 //!   what a clone never wrote.
 //! * `status`, and `rest`: when no tick is needed.
@@ -45,6 +46,7 @@ mod attend;
 #[cfg(debug_assertions)]
 mod audit;
 mod bases;
+mod bytes;
 mod chunk;
 mod chunk_table;
 mod compare;
@@ -97,7 +99,9 @@ mod tests;
 mod timeouts;
 mod trust;
 mod types;
+mod verify;
 mod versions;
+mod walk;
 mod write;
 mod write_order;
 
@@ -125,8 +129,8 @@ use tally::{Counts, Tally};
 use task::{Task, Unreadable};
 use timeouts::Timeouts;
 pub use types::{
-    Allowance, Backlog, DirectFlight, DirectRead, Effect, HashPass, MirrorStatus, OpError, OpId, OpKind,
-    Phase, RequestId, VolumeDisk,
+    Allowance, Backlog, BlockPlace, Correction, DirectFlight, DirectRead, Divergence, Effect, HashPass,
+    MirrorStatus, OpError, OpId, OpKind, Phase, RequestId, Verification, VolumeDisk,
 };
 use versions::Versions;
 use write_order::WriteOrder;
@@ -164,6 +168,7 @@ pub struct Mirror {
     compares: Compares,
     scrub: Scrub,
     hashing: Option<hash::Hashing>,
+    verifying: verify::Verifying,
     // Snapshots.
     cuts: cut::Cuts,
     /// The epoch of new writes, and the records that reads see. Both follow from the history and the cuts.
@@ -225,6 +230,7 @@ impl Mirror {
             compares: Compares::new(limits.compare_ms != 0),
             scrub: Scrub::default(),
             hashing: None,
+            verifying: verify::Verifying::default(),
             cuts: cut::Cuts::default(),
             epoch: Version::ZERO,
             view: View::All,

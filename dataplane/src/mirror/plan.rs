@@ -6,6 +6,9 @@
 //! caller allows adoption, any data that a device returned. A block without a source is recorded as lost, or left
 //! unchanged if no other replica depends on it.
 //!
+//! Equal checksums are not equal bytes. So a replica whose record is not the winner's gets all blocks. A stale one is a
+//! source only if it has the winner's record and is not in doubt, or to keep a block from being lost.
+//!
 //! In epoch zero, two records without data and without lost blocks are equal whatever their versions, since a store may
 //! forget the record of an empty extent at any time. In later epochs a zero hides older data, and differs from an absent
 //! block.
@@ -26,6 +29,8 @@ pub(super) struct View<'a> {
     /// The replica is rebuilding, was made equal in this region, and has received every write since.
     pub(super) whole: bool,
     pub(super) suspect: bool,
+    /// After a crash, the record may name a write whose data is missing, or lack one whose data is there.
+    pub(super) in_doubt: bool,
 }
 
 /// Inputs of a plan other than the views.
@@ -49,6 +54,8 @@ pub(super) enum Source {
     Good(u8),
     /// The raw device content, regardless of the replica's record.
     Raw(u8),
+    /// The data is in the memory of the task.
+    Given,
 }
 
 /// The changes that make an extent equal on all replicas.
@@ -64,6 +71,8 @@ pub(super) struct Plan {
     pub(super) source: [Source; BLOCKS_PER_EXTENT],
     /// Blocks adopted from a device though no record matches.
     pub(super) adopted: BlockMask,
+    /// The adopted blocks that come from a stale replica. They have the right checksum, but may be older.
+    pub(super) stale: BlockMask,
     /// Blocks newly recorded lost.
     pub(super) lost: BlockMask,
     /// Blocks of which no in-sync replica knows whether they ever had data.
@@ -72,6 +81,13 @@ pub(super) struct Plan {
     pub(super) install: [Option<BlockMask>; VIEWS_MAX],
     /// Replicas whose record is right: only bad data is written again.
     pub(super) repairs: u8,
+}
+
+impl Plan {
+    /// The blocks whose last content is given up.
+    pub(super) fn given_up(&self) -> BlockMask {
+        self.lost | self.stale
+    }
 }
 
 fn empty(image: &ExtentImage, is_upper: bool) -> bool {
@@ -147,6 +163,7 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
         (
             is_unsure(view),
             view.suspect,
+            view.in_doubt && planted::on(Bug::DoubtBeatsVersion),
             !view.digest.image.version.0,
             !view.digest.is_missing(),
             i,
@@ -169,7 +186,13 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
             continue;
         }
         let wanted = (!unknown).then_some(base.image.crcs[b]);
-        let (source, crc) = match choose(views, order, b, wanted, terms) {
+        let choice = choose(views, order, b, wanted, terms).or_else(|| {
+            let crc = wanted.filter(|_| record_lost)?;
+            let source = with_checksum((0..).zip(views.iter().map(|view| view.digest)), b, crc)?;
+            (plan.stale, plan.adopted, plan.changed) = (plan.stale | bit, plan.adopted | bit, true);
+            Some(Choice::Data(source, crc))
+        });
+        let (source, crc) = match choice {
             Some(Choice::Data(source, crc)) => (source, crc),
             Some(Choice::Hole { is_zero }) => {
                 let before = plan.image;
@@ -213,9 +236,11 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
     }
     for (i, view) in views.iter().enumerate() {
         let there = &view.digest.image;
+        let has_record = same(there, &base.image, terms.is_upper) || planted::on(Bug::KeepByChecksum);
         let mut write = 0;
         for b in 0..BLOCKS_PER_EXTENT {
-            let has = good(view.digest, b) && there.crcs[b] == plan.image.crcs[b];
+            let has = plan.source[b] == Source::Good(i as u8)
+                || has_record && good(view.digest, b) && there.crcs[b] == plan.image.crcs[b];
             if plan.image.valid >> b & 1 != 0 && plan.source[b] != Source::None && !has {
                 write |= 1 << b;
             }
@@ -242,6 +267,20 @@ enum Choice {
     Hole { is_zero: bool },
 }
 
+/// The first of the replicas whose block `b` has this checksum: by its record, or else by what its device returned.
+fn with_checksum<'a>(
+    mut replicas: impl Iterator<Item = (u8, &'a ExtentDigest)> + Clone,
+    b: usize,
+    crc: u32,
+) -> Option<Source> {
+    let is_recorded = |(_, digest): &(u8, &ExtentDigest)| good(digest, b) && digest.image.crcs[b] == crc;
+    let recorded = replicas.clone().find(is_recorded);
+    recorded.map(|(i, _)| Source::Good(i)).or_else(|| {
+        let raw = replicas.find(|(_, digest)| found(digest, b) == Some(crc));
+        raw.map(|(i, _)| Source::Raw(i))
+    })
+}
+
 /// Where block `b` comes from, and its checksum.
 fn choose(views: &[View<'_>], order: &[u8], b: usize, wanted: Option<u32>, terms: Terms) -> Option<Choice> {
     let in_sync = || order.iter().map(|&i| (i, views[usize::from(i)].digest));
@@ -253,15 +292,15 @@ fn choose(views: &[View<'_>], order: &[u8], b: usize, wanted: Option<u32>, terms
             .map(|(i, view)| (i as u8, view.digest))
     };
     if let Some(crc) = wanted {
-        for (i, digest) in in_sync().chain(others()) {
-            if good(digest, b) && digest.image.crcs[b] == crc {
-                return Some(Choice::Data(Source::Good(i), crc));
-            }
-        }
-        for (i, digest) in in_sync().chain(others()) {
-            if found(digest, b) == Some(crc) {
-                return Some(Choice::Data(Source::Raw(i), crc));
-            }
+        let winner = &views[usize::from(order[0])].digest.image;
+        let is_current = |&(i, digest): &(u8, &ExtentDigest)| {
+            let view = &views[usize::from(i)];
+            view.whole
+                || !view.in_doubt && same(&digest.image, winner, terms.is_upper)
+                || planted::on(Bug::RepairFromStale)
+        };
+        if let Some(source) = with_checksum(in_sync().chain(others().filter(is_current)), b, crc) {
+            return Some(Choice::Data(source, crc));
         }
     }
     // An intact older state is acceptable: if the write of the block had been acknowledged, this replica would have it.
@@ -332,6 +371,7 @@ mod tests {
                 in_sync,
                 whole: false,
                 suspect: false,
+                in_doubt: false,
             })
             .collect();
         let terms = Terms {
@@ -359,6 +399,7 @@ mod tests {
                 in_sync,
                 whole: whole && !in_sync,
                 suspect: in_sync,
+                in_doubt: in_sync,
             };
             let plan = plan(&[view(&sole, true), view(&other, false)], Terms::default()).unwrap();
             assert_eq!(plan.unknown, if whole { 0 } else { !0 });
@@ -386,6 +427,7 @@ mod tests {
                 in_sync: true,
                 whole: false,
                 suspect: false,
+                in_doubt: false,
             };
             let plan = plan(
                 &[view],
@@ -401,15 +443,51 @@ mod tests {
     }
 
     #[test]
-    fn the_highest_version_wins_and_only_differing_blocks_are_sent() {
+    fn the_highest_version_wins_and_all_its_blocks_are_sent_whatever_their_checksums() {
         let (a, b) = (digest(7, &[(0, 1), (1, 2)]), digest(9, &[(0, 1), (1, 3)]));
         let plan = plan_of(&[(&a, true), (&b, true)], false);
         assert_eq!((plan.image, plan.changed), (b.image, false));
         assert_eq!(
             (plan.install[0], plan.install[1], plan.repairs),
-            (Some(2), None, 0)
+            (Some(3), None, 0)
         );
-        assert_eq!(plan.source[1], Source::Good(1));
+        assert_eq!(plan.source[..2], [Source::Good(1); 2]);
+    }
+
+    fn view(digest: &ExtentDigest, in_sync: bool, in_doubt: bool) -> View<'_> {
+        View {
+            digest,
+            in_sync,
+            whole: false,
+            suspect: false,
+            in_doubt,
+        }
+    }
+
+    /// The clean replica is an older copy of its disk, and the other one has crashed after a flush.
+    #[test]
+    fn a_replica_in_doubt_wins_with_a_higher_version() {
+        let (older, crashed) = (digest(7, &[(0, 1)]), digest(9, &[(0, 1)]));
+        planted::holds_without(Bug::DoubtBeatsVersion, || {
+            let views = [view(&older, true, false), view(&crashed, true, true)];
+            plan(&views, Terms::default()).unwrap().install[..2] == [Some(1), None]
+        });
+    }
+
+    #[test]
+    fn a_stale_block_with_the_wanted_checksum_is_adopted_unless_it_is_known_to_be_current() {
+        let rotten = bad(digest(9, &[(0, 1)]), 0, Some(77));
+        planted::holds_without(Bug::RepairFromStale, || {
+            [(9, false, 0), (9, true, 1), (8, false, 1)]
+                .into_iter()
+                .all(|(version, in_doubt, adopted)| {
+                    let stale = digest(version, &[(0, 1)]);
+                    let views = [view(&rotten, true, false), view(&stale, false, in_doubt)];
+                    let plan = plan(&views, Terms::default()).unwrap();
+                    assert_eq!((plan.source[0], plan.lost), (Source::Good(1), 0));
+                    (plan.adopted, plan.given_up()) == (adopted, adopted)
+                })
+        });
     }
 
     #[test]
@@ -503,6 +581,7 @@ mod tests {
                 in_sync,
                 whole: !in_sync,
                 suspect: in_sync,
+                in_doubt: in_sync,
             };
             let plan = plan(&[view(&sole, true), view(&whole, false)], Terms::default()).unwrap();
             assert_eq!(

@@ -4,12 +4,13 @@
 //! 2. Regions that may differ or need a repair. Chunks are served round-robin, and so are the regions of a chunk.
 //! 3. Rebuilds, as far as the driver allows: first chunks with one replica in sync. A few chunks are finished before others
 //!    begin, since a chunk is safe only when all of it is copied.
-//! 4. Sweeps (`sweep`), then the hash pass (`hash`), within the same allowance.
+//! 4. Sweeps (`sweep`), then the hash pass (`hash`), then the verification (`verify`), within the same allowance.
 //! 5. Background comparisons (`scrub`).
 
 use crate::ids::REGIONS_PER_CHUNK;
 
 use super::task::{PAUSE_MS, Work};
+use super::walk::split;
 use super::{Allowance, Backlog, Effect, Mirror, Phase};
 
 /// Most regions of one chunk that are rebuilt at a time. Further tasks take other chunks, which are mostly on other disks.
@@ -96,11 +97,12 @@ impl Mirror {
     /// The most urgent work that waits for an allowance.
     #[inline]
     pub fn backlog(&self) -> Option<Backlog> {
-        let hashes = || self.hashing.as_ref()?.next().map(|_| Backlog::Hashing);
+        let hashes = || self.hashing.as_ref()?.walk.next().map(|_| Backlog::Hashing);
         self.sync_queue
             .backlog()
             .or(self.sweeps.backlog())
             .or_else(hashes)
+            .or_else(|| self.next_to_verify().map(|_| Backlog::Verifying))
             .filter(|_| self.is_active())
     }
 
@@ -171,7 +173,8 @@ impl Mirror {
                 continue;
             }
             let chunk = &self.chunks[c as usize];
-            let urgent = [chunk.unsettled, chunk.check].map(|regions| regions & !chunk.locked);
+            let urgent =
+                [chunk.unsettled, chunk.check | chunk.thorough].map(|regions| regions & !chunk.locked);
             let Some(regions) = urgent.into_iter().find(|&regions| regions != 0) else {
                 self.sync_queue.defer(c, chunk.sole().is_some());
                 continue;
@@ -184,6 +187,7 @@ impl Mirror {
                 .pick_rebuild()
                 .or_else(|| self.pick_to_sweep())
                 .or_else(|| self.pick_to_hash())
+                .or_else(|| self.pick_to_verify())
         {
             return Some(picked);
         }
@@ -201,6 +205,21 @@ impl Mirror {
             return Some((c, self.take_turn(c, chunk.compare & !chunk.locked), Work::Resync));
         }
         None
+    }
+
+    /// A region of the volume as chunk and region, if all its replicas are in sync and it needs no resync.
+    pub(super) fn if_whole(&mut self, region: u64) -> Option<(u32, u8)> {
+        let (c, region) = split(region);
+        self.load(c);
+        let chunk = &self.chunks[c as usize];
+        let is_whole = chunk.in_sync.count_ones() == u32::from(chunk.copies);
+        let is_free = (chunk.regions() | chunk.locked) >> region & 1 == 0;
+        (is_whole && is_free && self.may_sync(c)).then_some((c, region))
+    }
+
+    /// The number of regions of the volume.
+    pub(super) fn regions(&self) -> u64 {
+        self.chunks.len() as u64 * REGIONS_PER_CHUNK as u64
     }
 
     fn pick_rebuild(&mut self) -> Option<(u32, u8, Work)> {

@@ -47,7 +47,9 @@ impl Mirror {
             let left = (0..)
                 .zip(plan.source)
                 .filter(|&(_, source)| adopt && source == Source::None);
-            left.fold(plan.lost, |blocks, (b, _)| blocks | plan.image.valid & 1 << b)
+            left.fold(plan.given_up(), |blocks, (b, _)| {
+                blocks | plan.image.valid & 1 << b
+            })
         };
         if (0..EXTENTS_PER_REGION).all(|e| given_up(&task.plans[e]) & unreadable(e) == 0) {
             return false;

@@ -66,6 +66,11 @@ pub(super) enum Step {
         first: u8,
         count: u8,
     },
+    /// A read of an extent into this place of the task's memory, to compare its bytes.
+    Compare {
+        slot: u8,
+        place: u8,
+    },
     /// A read for the hash pass.
     Hash {
         slot: u8,
@@ -91,6 +96,7 @@ impl Step {
         match self {
             Step::Digest { slot }
             | Step::Read { slot, .. }
+            | Step::Compare { slot, .. }
             | Step::Hash { slot, .. }
             | Step::Install { slot }
             | Step::Flush { slot, .. }

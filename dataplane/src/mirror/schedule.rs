@@ -69,6 +69,8 @@ impl Compares {
 pub(super) struct Scrub {
     region: u64,
     at: u64,
+    /// How often it has passed the end of the volume.
+    rounds: u64,
 }
 
 impl Scrub {
@@ -78,6 +80,10 @@ impl Scrub {
 
     pub(super) fn begin(&mut self, region: u64, at: u64) {
         (self.region, self.at) = (region, at);
+    }
+
+    pub(super) fn rounds(&self) -> u64 {
+        self.rounds
     }
 
     /// When the next region is due, in milliseconds.
@@ -96,6 +102,7 @@ impl Scrub {
             return None;
         }
         self.at += delay + share;
+        self.rounds += self.region / regions;
         let region = self.region % regions;
         self.region = region + 1;
         Some(region)

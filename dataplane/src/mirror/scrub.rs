@@ -6,6 +6,8 @@
 //! region is due after half of its share of the period. While the guest is busy, the scrub waits up to the other half
 //! for an idle moment.
 //!
+//! A checksum can miss a lost write. So some regions also have their bytes compared (`bytes`), others in each round.
+//!
 //! Each owner also compares the records of all disks, because a disk may have been rolled back to an older image.
 //! Regions in doubt are resynced before their next use; the others follow within [`Limits::compare_ms`]. The progress
 //! of earlier owners is not known. A volume that was never written has nothing to compare.
@@ -13,8 +15,11 @@
 //! An owner begins at a place that depends on its generation, so that a volume that is attached often does
 //! not verify the same regions each time.
 
+use super::walk::split;
 use super::{Mirror, Phase};
-use crate::ids::REGIONS_PER_CHUNK;
+
+/// The scrub compares the bytes of one region in so many.
+const THOROUGH_ONE_IN: u64 = 8;
 
 impl Mirror {
     /// A start position below `of`, derived from the generation.
@@ -26,10 +31,6 @@ impl Mirror {
     pub(super) fn draw_compares(&mut self) {
         let first = self.draw(self.chunks.len().max(1) as u64) as u32;
         self.compares.chunks.go_to(first);
-    }
-
-    fn regions(&self) -> u64 {
-        self.chunks.len() as u64 * REGIONS_PER_CHUNK as u64
     }
 
     /// Updates the budget for background comparisons.
@@ -80,10 +81,13 @@ impl Mirror {
             let Some(region) = self.scrub.next(now, share, delay, regions) else {
                 return;
             };
-            let c = (region / REGIONS_PER_CHUNK as u64) as u32;
-            self.load(c);
-            self.chunks[c as usize].check |= 1 << (region % REGIONS_PER_CHUNK as u64);
-            self.queue_work(c);
+            let place = split(region);
+            self.load(place.0);
+            let turn = region + self.scrub.rounds() + u64::from(self.config.generation.0);
+            match turn.is_multiple_of(THOROUGH_ONE_IN) {
+                true => self.check_bytes(place),
+                false => self.check_region(place),
+            }
         }
     }
 }

@@ -113,7 +113,9 @@ impl Mirror {
                 .as_ref()
                 .expect("every member has answered")[e]
                 .image;
-            let twin = task.kept[e].iter().rposition(|kept| is_twin(kept.epoch));
+            // A merge would put the bytes of one replica on all, before anybody has chosen them.
+            let is_mergeable = task.bytes.diverged >> e & 1 == 0;
+            let twin = (task.kept[e].iter()).rposition(|kept| is_mergeable && is_twin(kept.epoch));
             let wanted = twin.map(|at| image.known() & !task.kept[e][at].image.known());
             // Zeros of epoch zero read like absent blocks, and a replica may have forgotten them. In a region that is given
             // up they are known, and no replica forgets them.
@@ -133,10 +135,7 @@ impl Mirror {
             };
             task.merges[e] = Some((at, wanted));
             if !task.take_memory() {
-                task.failed = true;
-                let c = task.chunk;
-                self.pause(c);
-                return self.give_up(t);
+                return self.postpone(t);
             }
             self.read_to_merge(t, e, source, wanted & image.valid, out);
         }

@@ -2,7 +2,8 @@
 //!
 //! A task locks its region: new operations wait, and those in flight finish. The task requests digests from all
 //! members, plans each extent (`compare`, `plan`), copies the missing blocks (`copy`), and repeats until the digests
-//! are equal. A region that was in doubt is then flushed and settled. Only then is it unlocked.
+//! are equal. Where equal records prove nothing, it compares the bytes (`bytes`). A region that was in doubt is then
+//! flushed and settled. Only then is it unlocked.
 //!
 //! That is done for each epoch that any member has, newest first: a merged record is then copied before the record that it
 //! replaces is removed.
@@ -70,8 +71,11 @@ impl Mirror {
     }
 
     fn begin(&mut self, t: usize, c: u32, region: u8, work: Work, out: &mut Vec<Effect>) {
-        let verify = self.chunks[c as usize].check >> region & 1 != 0
-            || matches!(work, Work::Sweep(visit) if visit.verifies);
+        let chunk = &self.chunks[c as usize];
+        let verify = chunk.check >> region & 1 != 0
+            || matches!(work, Work::Sweep(visit) if visit.verifies)
+            // With more copies, the comparison reads all data anyway.
+            || work == Work::Verify && chunk.copies == 1;
         // Epoch zero is mostly the only one, and its digests name the highest, too.
         let is_plain = self.epoch == Version::ZERO && self.config.history.is_plain();
         self.sync_queue.paced += u16::from(work.is_paced());
@@ -85,9 +89,11 @@ impl Mirror {
             epoch: if is_plain { Version::ZERO } else { HEAD },
             probing: true,
             verify,
+            version_before: self.versions.last(),
             plans: std::mem::take(&mut task.plans),
             ..Task::default()
         };
+        self.begin_verifying(t);
         self.spend(t, self.tasks[t].work.digest_bytes());
         let unlocked =
             planted::on(Bug::RebuildWithoutLock) && self.chunks[c as usize].unsettled >> region & 1 == 0;
@@ -124,6 +130,9 @@ impl Mirror {
             // A new member lacks the epochs that are done.
             task.failed = true;
             return self.give_up(t);
+        }
+        if (task.in_sync, task.members) != (in_sync, in_sync | active) {
+            task.bytes = Default::default();
         }
         (task.in_sync, task.members) = (in_sync, in_sync | active);
         (task.surprised, task.in_doubt, task.given_up, task.suspect) = (false, 0, 0, 0);
@@ -173,7 +182,11 @@ impl Mirror {
             return;
         }
         match (step, reply) {
-            (Step::Read { .. } | Step::Hash { .. }, Some(Reply::Read { .. })) if self.tasks[t].failed => {}
+            (Step::Read { .. } | Step::Compare { .. } | Step::Hash { .. }, Some(Reply::Read { .. }))
+                if self.tasks[t].failed => {}
+            (Step::Compare { place, .. }, Some(Reply::Read { holes, bad, .. })) => {
+                self.read_to_compare(t, place.into(), holes | bad);
+            }
             (Step::Hash { slot, extent }, Some(Reply::Read { holes, bad, lost, .. })) => {
                 self.hash_extent(t, slot, extent.into(), holes | bad, bad & !lost);
             }
@@ -272,12 +285,15 @@ impl Mirror {
             Stage::Idle | Stage::Draining | Stage::Ending => {}
             Stage::Digesting if self.tasks[t].work == Work::Hash => self.begin_hashing(t, out),
             Stage::Digesting => self.plan_region(t, out),
+            Stage::Comparing => self.judge_bytes(t, out),
             Stage::Hashing => self.hash_next_member(t, out),
             Stage::Merging => self.next_epoch(t, out),
             Stage::GivingUp => self.begin_digests(t, out),
             Stage::Replacing => self.give_up(t),
             Stage::Copying => {
                 if self.tasks[t].surprised {
+                    // What a comparison of bytes has planned may not have been sent.
+                    self.tasks[t].bytes.done = 0;
                     self.tasks[t].verify = true;
                 } else {
                     self.count_repairs(t);
@@ -338,7 +354,8 @@ impl Mirror {
     /// Goes on to the epoch that the last digests have named.
     pub(super) fn begin_epoch(&mut self, t: usize, out: &mut Vec<Effect>) {
         let task = &mut self.tasks[t];
-        (task.epoch, task.passes, task.lost) = (task.next_epoch, 0, Default::default());
+        (task.epoch, task.passes) = (task.next_epoch, 0);
+        (task.lost, task.bytes) = Default::default();
         self.begin_digests(t, out);
     }
 
@@ -389,6 +406,7 @@ impl Mirror {
         }
         self.tasks[t].stage = Stage::Idle;
         self.end_visit(t, true);
+        self.end_verifying(t, true);
         let task = &self.tasks[t];
         if (verified || task.is_flawed) && task.has_upper && task.work == Work::Resync {
             // Only its owner knew of a cut that failed. So these resyncs make up for a sweep that was interrupted.
@@ -426,7 +444,15 @@ impl Mirror {
         };
         self.hash_again(t);
         self.end_visit(t, false);
+        self.end_verifying(t, false);
         self.unlock(t);
+    }
+
+    /// Fails a task, and lets its chunk wait before the next one.
+    pub(super) fn postpone(&mut self, t: usize) {
+        self.tasks[t].failed = true;
+        self.pause(self.tasks[t].chunk);
+        self.give_up(t);
     }
 
     /// Fails the chunk's tasks after a replica changed state. Their regions are resynced again.

@@ -1,6 +1,8 @@
 //! The state of a task that makes the replicas of one region equal (`sync`).
 
-use crate::ids::{BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, Version};
+use std::collections::BTreeSet;
+
+use crate::ids::{BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, REGIONS_PER_CHUNK, Version};
 use crate::memory::Arena;
 use crate::replica::{ExtentDigest, ExtentImage, View};
 
@@ -8,9 +10,12 @@ use super::chunk::slots_where;
 use super::plan::{Plan, VIEWS_MAX};
 use super::requests::Step;
 use super::sweep_queue::Visit;
+use super::types::Correction;
 
 /// Delay before a failed resync is retried.
 pub(super) const PAUSE_MS: u64 = 500;
+/// Most rounds of digests for one epoch of a region. Needing more indicates a persistent fault, and the resync is postponed.
+pub(super) const PASSES_MAX: u8 = 6;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Stage {
@@ -18,6 +23,8 @@ pub(super) enum Stage {
     Idle,
     Draining,
     Digesting,
+    /// See `bytes`.
+    Comparing,
     Hashing,
     GivingUp,
     /// See `missing`. The region is begun again afterwards.
@@ -42,6 +49,8 @@ pub(super) enum Work {
     Sweep(Visit),
     /// To hash it. The task changes nothing.
     Hash,
+    /// To compare its bytes in the pass of `verify`.
+    Verify,
 }
 
 impl Work {
@@ -79,6 +88,17 @@ pub(super) struct Task {
     /// The regions of the chunk in which a member has records above epoch zero.
     pub(super) layered: u64,
     pub(super) verify: bool,
+    /// The bytes of all extents are compared, not only of those in doubt.
+    pub(super) is_thorough: bool,
+    /// The last version before the task began. Higher ones were given by it.
+    pub(super) version_before: Version,
+    pub(super) bytes: Comparison,
+    /// The corrections for the region. They go back to the mirror if the task fails.
+    pub(super) corrections: Vec<Correction>,
+    /// The indexes of those that were still for the bytes that the replicas had.
+    pub(super) corrected: BTreeSet<usize>,
+    /// A divergence was not noted for lack of room.
+    pub(super) has_overflowed: bool,
     pub(super) passes: u8,
     pub(super) members: u8,
     pub(super) in_sync: u8,
@@ -123,6 +143,21 @@ pub(super) struct Task {
     pub(super) hashes: [[u8; 32]; VIEWS_MAX],
 }
 
+/// The comparison of the bytes of one epoch. Bit `e` of a mask stands for extent `e` of the region.
+#[derive(Debug, Default)]
+pub(super) struct Comparison {
+    /// For each extent, the rebuilding members to which the task has copied all of it.
+    pub(super) copied: [u8; EXTENTS_PER_REGION],
+    /// Extents that were compared.
+    pub(super) done: u16,
+    /// Of these, the extents that have a divergence.
+    pub(super) diverged: u16,
+    /// What is being read: extent and slot, by the place in the task's memory.
+    pub(super) reads: Vec<(u8, u8)>,
+    /// The blocks that a correction replaces: extent, block, and the index of the correction.
+    pub(super) corrected: Vec<(usize, usize, usize)>,
+}
+
 /// A record that a sweep has seen.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Kept {
@@ -134,6 +169,17 @@ impl Task {
     /// The index in its chunk of an extent of the region.
     pub(super) fn extent(&self, e: usize) -> u16 {
         u16::from(self.region) * EXTENTS_PER_REGION as u16 + e as u16
+    }
+
+    /// The index of the region in its volume.
+    pub(super) fn region_in_volume(&self) -> u64 {
+        u64::from(self.chunk) * REGIONS_PER_CHUNK as u64 + u64::from(self.region)
+    }
+
+    /// A member's digest of an extent.
+    pub(super) fn digest(&self, slot: u8, e: usize) -> &ExtentDigest {
+        let digests = self.digests[usize::from(slot)].as_ref();
+        &digests.expect("every member has answered")[e]
     }
 
     /// The view that shows the records of the present epoch. For a volume without snapshots it is the one that a node of

@@ -1,7 +1,7 @@
 //! The interface between a mirror and its driver: ids, operations, effects and the status.
 
 use crate::config::Proposal;
-use crate::ids::Version;
+use crate::ids::{BLOCK, DiskUuid, Version};
 use crate::memory::Payload;
 use crate::replica::{Header, Request, Span, View};
 
@@ -153,6 +153,51 @@ pub enum Backlog {
     Sweep,
     /// The hashing of replicas.
     Hashing,
+    /// The comparison of all bytes.
+    Verifying,
+}
+
+/// A block of one record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BlockPlace {
+    /// The chunk.
+    pub chunk: u32,
+    /// The index of the block in its chunk.
+    pub block: u32,
+    /// The epoch of the record.
+    pub epoch: Version,
+}
+
+/// A block that differs between replicas although their records are equal, and no crash explains that. Nothing on the disks
+/// says which is right.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Divergence {
+    /// The block.
+    pub place: BlockPlace,
+    /// What each replica has, in the order of their slots.
+    pub copies: Vec<(DiskUuid, Box<[u8; BLOCK]>)>,
+}
+
+/// An order to put one copy of a divergence on all replicas. It is dropped if the block has other bytes by then.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Correction {
+    /// The block and its copies.
+    pub divergence: Divergence,
+    /// The index of the copy to keep.
+    pub kept: usize,
+}
+
+/// Where the verification of a volume stands, see [`Mirror::verify`]. Counters count since `new`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Verification {
+    /// The number of the last pass that was ordered, or zero.
+    pub pass: u32,
+    /// The lowest region of the volume that this pass has not compared. `None`: it is complete.
+    pub next: Option<u64>,
+    /// Corrections that are not finished.
+    pub corrections_left: u64,
+    /// Corrections after which all replicas had the chosen bytes.
+    pub corrected: u64,
 }
 
 /// The result so far of a pass that hashes every block of every replica, see [`Mirror::hash_replicas`].

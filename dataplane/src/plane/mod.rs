@@ -6,6 +6,7 @@
 mod disks;
 mod links;
 mod snapshots;
+mod verifier;
 mod volumes;
 
 use std::io;
@@ -14,10 +15,11 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 pub use crate::ids::{DISKS_MAX, DiskIndex, VOLUMES_MAX, VolumeIndex};
-pub use crate::messages::{DiskService, DiskUp, Event, QueueKey, Rehearsal};
+pub use crate::messages::{DiskService, DiskUp, Event, Pass, QueueKey, Rehearsal, Verified};
 pub use crate::status::{DeviceWork, LinkStatus, ReactorStats, ShardStatus};
 pub use links::reactor_params;
 pub use snapshots::{CutError, Cutter, Inspector};
+pub use verifier::Verifier;
 pub use volumes::Removed;
 
 use crate::messages::{Command, Message};

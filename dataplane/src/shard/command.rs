@@ -52,6 +52,12 @@ impl Shard {
                     inspect(&served.store);
                 }
             }
+            Command::Verify(passes, reply) => drop(reply.send(self.verify(&passes))),
+            Command::Correct(index, id, corrections) => self.with_mirror(index, |mirror, out| {
+                if mirror.config().id == id {
+                    mirror.correct(corrections, out);
+                }
+            }),
             Command::Disowned(index, config) => self.disown(index, config),
             Command::Rehearse(index, rehearsal) => self.rehearse(index, &rehearsal),
             Command::Lease(until) => self.set_lease(until),

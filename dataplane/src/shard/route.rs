@@ -394,6 +394,7 @@ fn null_reply(up: &DiskUp, request: &Request) -> Reply {
             disk: up.uuid,
             boot: up.boot,
             power: up.power,
+            stable: Default::default(),
             chunks: Vec::new(),
         })),
         Request::Read { .. } => Reply::Read {

@@ -5,7 +5,7 @@ use std::sync::mpsc;
 
 use crate::config::VolumeConfig;
 use crate::ids::{VOLUMES_MAX, Version, VolumeId, VolumeIndex};
-use crate::messages::{DiskUp, Removal};
+use crate::messages::{DiskUp, Pass, Removal, Verified};
 use crate::mirror::{Allowance, Limits, Mirror, MirrorStatus, Phase};
 use crate::pace::Baseline;
 
@@ -174,5 +174,33 @@ impl Shard {
             .iter()
             .filter_map(|&index| status_of(index))
             .collect()
+    }
+
+    /// Follows the passes, which are sorted by volume. Reports on the volumes that have one, or a divergence.
+    pub(super) fn verify(&mut self, passes: &[Pass]) -> Vec<Verified> {
+        let mut reports = Vec::new();
+        for index in self.volumes.present.iter().copied().collect::<Vec<_>>() {
+            let serving = self.volumes.get(index).map(|volume| &volume.mirror);
+            let Some(mirror) = serving.filter(|mirror| mirror.phase() == Phase::Serving) else {
+                continue;
+            };
+            let volume = mirror.config().id;
+            let pass = passes.binary_search_by_key(&volume, |pass| pass.volume).ok();
+            if pass.is_none() && mirror.divergences().is_empty() {
+                continue;
+            }
+            self.with_mirror(index, |mirror, out| {
+                if let Some((number, region)) = pass.and_then(|at| passes[at].from) {
+                    mirror.verify(number, region, out);
+                }
+                reports.push(Verified {
+                    index,
+                    volume,
+                    verification: mirror.verification(),
+                    divergences: mirror.divergences().to_vec(),
+                });
+            });
+        }
+        reports
     }
 }

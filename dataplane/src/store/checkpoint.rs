@@ -11,6 +11,7 @@
 use super::codec::{CHUNK_ENTRY, CheckpointHeader, NO_WINDOW, VOLUME_ENTRY, WINDOWS};
 use super::layout::{CHUNKS_PER_BLOCK, VOLUMES_PER_BLOCK};
 use super::{Effect, Failure, Kind, Store, token};
+use crate::checksum::crc32c;
 use crate::disk::{Completion, Io};
 use crate::ids::BLOCK;
 use crate::planted::{self, Bug};
@@ -19,8 +20,10 @@ use crate::planted::{self, Bug};
 pub(super) const ROUND: usize = 64;
 /// Table blocks written at once.
 pub(super) const TABLE_BLOCKS: usize = 16;
-/// Pages of the arena that a checkpoint uses: copies, table blocks, the header.
-pub(super) const PAGES: usize = ROUND + TABLE_BLOCKS + 1;
+/// Where the pages that are read back begin, among those of the checkpoint.
+const READ_BACK: usize = ROUND + TABLE_BLOCKS + 1;
+/// Pages of the arena that a checkpoint uses: copies, table blocks, the header, the pages that are read back.
+pub(super) const PAGES: usize = READ_BACK + ROUND;
 /// Maximum number of adjacent pages that are written or read back in one I/O.
 const RUN: usize = 16;
 
@@ -62,8 +65,8 @@ pub(super) struct Checkpoint {
     /// Dirty frames at the start, in the order of their pages, and how many of them are done.
     frames: Vec<u32>,
     done: usize,
-    /// The present round: frame, page, checksum of the copy.
-    round: Vec<(u32, u32, u32)>,
+    /// The present round: frame and page.
+    round: Vec<(u32, u32)>,
     ios: usize,
     volumes: u32,
     chunks: u32,
@@ -156,8 +159,7 @@ impl Store {
         for k in 0..count {
             let frame = cp.frames[cp.done + k];
             self.arena.copy_page(frame as usize, cp.first_page + k);
-            let crc = crate::checksum::crc32c(self.arena.bytes(cp.first_page + k, 1));
-            cp.round.push((frame, self.cache.page(frame), crc));
+            cp.round.push((frame, self.cache.page(frame)));
             self.cache.begin_write(frame);
         }
         cp.done += count;
@@ -203,7 +205,12 @@ impl Store {
                     data: self.arena.payload(cp.first_page + k),
                 }
             } else {
-                Io::Verify { offset, len }
+                Io::Read {
+                    offset,
+                    len,
+                    data: self.arena.payload(cp.first_page + READ_BACK + k),
+                    crcs: false,
+                }
             };
             cp.ios += 1;
             self.counters.pages_home += if kind == Kind::PageWrite { n as u64 } else { 0 };
@@ -232,11 +239,16 @@ impl Store {
             return self.fail(Failure::Metadata, out);
         }
         if kind == Kind::PageVerify as u8 {
-            let count = (completion.token.0 >> 32) as u8;
-            for n in 0..usize::from(count) {
-                if self.checkpoint.round[index as usize + n].2 != completion.crcs[n] {
-                    return self.fail(Failure::ReadBack, out);
-                }
+            let count = usize::from((completion.token.0 >> 32) as u8);
+            let first = self.checkpoint.first_page + index as usize;
+            let [written, read] = [first, first + READ_BACK].map(|page| self.arena.bytes(page, count));
+            // A record ends with its own CRC-32C, so it can change without changing that of its page.
+            let is_equal = match planted::on(Bug::ReadBackByChecksum) {
+                true => crc32c(written) == crc32c(read),
+                false => written == read,
+            };
+            if !is_equal {
+                return self.fail(Failure::ReadBack, out);
             }
         }
         if self.checkpoint.ios > 0 {

@@ -7,7 +7,7 @@ use super::codec::ChunkState;
 use super::entries::{ENTRY_MAX, Entry};
 use super::ops::Step;
 use super::{Effect, Store};
-use crate::ids::{Generation, VolumeId};
+use crate::ids::{Generation, Version, VolumeId};
 use crate::replica::{Held, Reply, Sealed, Status};
 
 impl Store {
@@ -47,10 +47,12 @@ impl Store {
 
     fn answer_seal(&mut self, i: u32, out: &mut Vec<Effect>) {
         let volume = self.ops[i].header.volume;
+        let place = self.tables.volume(volume);
         let mut sealed = Sealed {
             disk: self.uuid(),
             boot: self.boot,
             power: self.power,
+            stable: place.map_or(Version::ZERO, |v| self.tables.volumes[v as usize].stable),
             chunks: Vec::new(),
         };
         for place in self.tables.chunks_of(volume) {

@@ -299,7 +299,7 @@ pub fn encode_reply(
             if sealed.chunks.len() > SEALED_MAX {
                 return None;
             }
-            head.kind = Kind::Sealed;
+            (head.kind, head.stable) = (Kind::Sealed, sealed.stable);
             for id in [sealed.disk.0, sealed.boot.0, sealed.power.0] {
                 meta.extend_from_slice(&id.to_le_bytes());
             }
@@ -400,6 +400,7 @@ pub fn decode_reply(head: &Head, meta: &[u8], volume: VolumeId) -> Result<Reply,
                 disk: DiskUuid(u128_at(meta, 0)),
                 boot: BootId(u128_at(meta, 16)),
                 power: PowerId(u128_at(meta, 32)),
+                stable: head.stable,
                 chunks: meta[SEALED_HEAD..]
                     .chunks_exact(SEALED_CHUNK)
                     .map(chunk)

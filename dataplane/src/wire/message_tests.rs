@@ -143,6 +143,7 @@ fn reply() -> impl Strategy<Value = (Reply, Span, BlockMask)> {
                 disk: DiskUuid(ids[0]),
                 boot: BootId(ids[1]),
                 power: PowerId(ids[2]),
+                stable: Version(ids[2] as u64),
                 chunks,
             })
         )),
@@ -387,6 +388,7 @@ fn frames_match_the_golden_bytes() {
                 disk: DiskUuid(1),
                 boot: BootId(2),
                 power: PowerId(3),
+                stable: Version::ZERO,
                 chunks: vec![Held {
                     chunk,
                     doubtful: 0x8000_0000_0000_0001,

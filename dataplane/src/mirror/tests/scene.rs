@@ -285,6 +285,7 @@ impl Scene {
                     disk: self.mirror.disk(VolumeDisk(d as u16)),
                     boot: BootId(BOOT.0 + self.power_losses[d] + self.openings[d]),
                     power: PowerId(6 + self.power_losses[d]),
+                    stable: self.heard[d],
                     chunks: self.held_by(VolumeDisk(d as u16)),
                 };
                 self.mirror
