@@ -10,9 +10,10 @@ use unibody_dataplane::replica::{ChunkRef, ExtentImage, Header, Reply, Request, 
 use unibody_dataplane::store::{Verdict, check};
 
 use super::world::{Cluster, Event, Job, NAME};
+use crate::sim::content::SECTORS;
+use crate::sim::equal::{compare_bytes, has_no_divergence};
 use crate::sim::oracle::content;
 use crate::sim::trace::brief;
-use crate::sim::work::SECTORS;
 use crate::sim::world::Checked;
 
 /// Virtual time for the cluster to heal.
@@ -275,7 +276,12 @@ impl Cluster {
                 }
             }
         }
-        Ok(())
+        let mut mirrors = self.owners.values().map(|owner| &owner.mirror);
+        mirrors.try_for_each(has_no_divergence)?;
+        compare_bytes(&config, &touched, |disk, request| {
+            let drive = self.drive(disk).ok_or("a replica on an unknown disk")?;
+            self.ask_directly(drive, request)
+        })
     }
 
     /// Detaches the volume, closes all disks, and checks each of them offline.

@@ -16,10 +16,10 @@ use super::profile::Profile;
 use super::world::{Cluster, NAME};
 use crate::checker::Checker;
 use crate::sim::buffer::Buffer;
+use crate::sim::content::{SECTORS, writer_of};
 use crate::sim::disk::SECTOR;
 use crate::sim::profile::{Damage, Profile as Base};
 use crate::sim::trace::brief;
-use crate::sim::work::{SECTORS, writer_of};
 use crate::sim::world::{Checked, note};
 
 /// Most cuts of a run. The disks have room for a record of each.
@@ -37,6 +37,7 @@ pub(super) fn profile(seed: u64) -> Profile {
     let base = Base {
         disk_bytes: profile.base.disk_bytes.max(room),
         damage: Damage::None,
+        content: profile.base.content.with_snapshots(),
         ..profile.base
     };
     Profile {

@@ -7,6 +7,7 @@ use unibody_dataplane::replica::{Header, Reply, Request, Status};
 use unibody_dataplane::store::{self, Store, Tag};
 
 use super::world::{Cluster, Event, Job};
+use crate::sim::disk::Area;
 use crate::sim::world::{Checked, note};
 
 /// A misdirected write ends at most this many blocks after its intended start.
@@ -101,7 +102,7 @@ impl Cluster {
         let turn = self.drives[drive].turn;
         let mishap = if self.faulty && !self.loss_pending {
             let (base, strays) = (self.profile.base, self.may_stray(drive, &io));
-            base.mishap(&io, strays, &mut self.random)
+            base.mishap(&io, strays.then_some(Area::Data), &mut self.random)
         } else {
             None
         };

@@ -1,4 +1,4 @@
-//! Guests. Each node that considers itself the owner has one. Operations are drawn and stamped as in `sim::work`, and one
+//! Guests. Each node that considers itself the owner has one. Operations are drawn and stamped as in `sim`, and one
 //! checker checks the reads of all guests.
 //!
 //! If the data plane's process dies and the same node becomes the owner again, operations in flight are submitted again. If
@@ -11,9 +11,9 @@ use unibody_dataplane::mirror::{OpError, OpId, OpKind};
 
 use super::world::{Cluster, Event};
 use crate::sim::buffer::Buffer;
+use crate::sim::content::{SECTORS, stamp, writer_of};
 use crate::sim::direct::read_directly;
 use crate::sim::disk::{SECTOR, gather};
-use crate::sim::work::{SECTORS, stamp, writer_of};
 use crate::sim::world::{Checked, note};
 
 /// A guest's operation.
@@ -87,7 +87,7 @@ impl Cluster {
         self.clock += 1;
         self.stats.ops += 1;
         self.ids += 1;
-        let (id, begun) = (self.ids << 8 | 0xa5, self.clock);
+        let (id, begun) = (self.profile.base.content.id(self.ids), self.clock);
         let blocks = (end.div_ceil(SECTORS) - first / SECTORS) as usize;
         let data = matches!(kind, OpKind::Read | OpKind::Write);
         let memory = Buffer::new(if data { blocks } else { 1 });

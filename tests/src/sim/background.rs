@@ -1,12 +1,13 @@
 //! Does what a reactor and a drill do to a mirror's background work: in some runs rebuilds get a small, changing allowance, and
-//! the replicas are hashed all the time.
+//! the replicas are hashed or verified all the time.
 
-use unibody_dataplane::mirror::Allowance;
+use unibody_dataplane::mirror::{Allowance, Correction, Divergence, Mirror, VolumeDisk};
 
+use super::content::SECTORS;
 use super::profile::Damage;
 use super::world::{Checked, World};
 
-/// Virtual time for the last hash pass.
+/// Virtual time for a pass over healed replicas.
 const HASH_MS: u64 = 120_000;
 
 impl World {
@@ -28,7 +29,8 @@ impl World {
             mirror.take_spent();
             mirror.allow(allowance, out);
             if faulty {
-                mirror.hash_replicas(Some(number), out);
+                mirror.hash_replicas(Some(number).filter(|number| number % 2 == 0), out);
+                mirror.verify(number + 1, 0, out);
             }
         })
     }
@@ -51,6 +53,79 @@ impl World {
             }
         }
         self.count("replicas hashed");
+        Ok(())
+    }
+
+    /// Gives a block of one replica other bytes under the same checksum. Checks that a pass finds just that block, and that
+    /// corrections put either copy on all replicas.
+    pub(super) fn check_verification(&mut self) -> Checked {
+        if !self.is_paced() || self.profile.damage != Damage::None || self.is_too_small() {
+            return Ok(());
+        }
+        let sectors = self.checker.touched();
+        let mut all = sectors.iter().map(|sector| self.copies_of(sector / SECTORS));
+        let Some(places) = all.find(|places| places.len() > 1) else {
+            return Ok(());
+        };
+        let bytes =
+            |world: &World, (node, offset): (usize, u64)| world.nodes[node].disk.peek(offset).to_vec();
+        let (node, offset) = self.random.pick(&places);
+        let good = bytes(self, (node, offset));
+        self.nodes[node].disk.collide(offset);
+        let other = bytes(self, (node, offset));
+        self.expects_divergence = true;
+        self.mirror(|mirror, out| mirror.verify(u32::MAX, 0, out))?;
+        self.await_mirror("the search for a divergence", |mirror| {
+            !mirror.divergences().is_empty()
+        })?;
+        let found = self.mirror.iter().flat_map(Mirror::divergences);
+        let [divergence]: [Divergence; 1] = (found.cloned().collect::<Vec<_>>().try_into())
+            .map_err(|_| "more than one block has diverged")?;
+        for wanted in [other, good] {
+            let kept = divergence.copies.iter().position(|(_, copy)| copy[..] == wanted);
+            let correction = Correction {
+                divergence: divergence.clone(),
+                kept: kept.ok_or("a divergence lacks a copy")?,
+            };
+            self.mirror(|mirror, out| mirror.correct(vec![correction], out))?;
+            self.await_mirror("a correction", |mirror| {
+                mirror.verification().corrections_left == 0
+            })?;
+            if places.iter().any(|&place| bytes(self, place) != wanted) {
+                return Err("a correction has not reached all replicas".into());
+            }
+        }
+        self.expects_divergence = false;
+        self.await_mirror("the verification", |mirror| mirror.verification().next.is_none())?;
+        self.count("divergence corrected");
+        self.compare_bytes()
+    }
+
+    /// Where the in-sync replicas have a block, as far as their stores know that without I/O: disk and offset.
+    fn copies_of(&self, block: u64) -> Vec<(usize, u64)> {
+        let Some(mirror) = &self.mirror else {
+            return Vec::new();
+        };
+        let locate = |(uuid, number)| {
+            let read = mirror.direct_read(block, 1, Some(VolumeDisk(number)))?;
+            let node = self.node(uuid).filter(|_| read.disk == VolumeDisk(number))?;
+            let located = self.nodes[node]
+                .store
+                .as_ref()?
+                .locate(&read.header, &read.span, read.view)?;
+            Some((node, located.location.offset))
+        };
+        mirror.disks().zip(0..).filter_map(locate).collect()
+    }
+
+    fn await_mirror(&mut self, what: &str, is_done: impl Fn(&Mirror) -> bool) -> Checked {
+        let until = self.now + HASH_MS * 1_000;
+        while !self.mirror.as_ref().is_some_and(&is_done) {
+            self.step()?;
+            if self.now > until {
+                return Err(format!("{what} does not end: {}", self.unhealed()));
+            }
+        }
         Ok(())
     }
 }

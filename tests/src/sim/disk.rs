@@ -42,6 +42,16 @@ pub enum Mishap {
     Misdirected(u64),
 }
 
+/// A part of a disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Area {
+    /// Superblock, checkpoints and journal.
+    Head,
+    Records,
+    /// The extents, and what follows them.
+    Data,
+}
+
 /// An I/O in flight.
 #[derive(Debug)]
 struct Flying {
@@ -78,6 +88,8 @@ pub struct VirtualDisk {
     weak: BTreeSet<u64>,
     /// The block in which a store marks that the disk has lost writes.
     mark: u64,
+    /// The bytes that have the records.
+    records: std::ops::Range<u64>,
     /// Whether a flush has failed in this power cycle and the store has not marked that.
     unmarked_loss: bool,
     /// Number of further calls of [`BlockIo`] before the device disappears.
@@ -145,6 +157,7 @@ impl VirtualDisk {
             unreadable: BTreeSet::new(),
             weak: BTreeSet::new(),
             mark: u64::MAX,
+            records: 0..0,
             unmarked_loss: false,
             fuse: None,
             done: 0,
@@ -161,10 +174,25 @@ impl VirtualDisk {
         };
         Store::format(self, &options).expect("a blank disk should be formatted");
         let layout = Layout::plan(uuid.0, self.size(), Some(journal_bytes));
-        self.mark = layout
-            .expect("the disk should have been formatted with this layout")
-            .mark
-            / BLOCK as u64;
+        let layout = layout.expect("the disk should have been formatted with this layout");
+        (self.mark, self.records) = (layout.mark / BLOCK as u64, layout.records..layout.data);
+    }
+
+    /// Where an I/O writes, if it does.
+    pub(crate) fn area(&self, io: &Io) -> Option<Area> {
+        let Io::Write { offset, .. } = io else { return None };
+        Some(match self.records.contains(offset) {
+            true => Area::Records,
+            false if *offset < self.records.start => Area::Head,
+            false => Area::Data,
+        })
+    }
+
+    /// Gives the block at a byte offset other bytes with the same checksum.
+    pub(crate) fn collide(&mut self, offset: u64) {
+        let mut bytes = self.peek(offset).to_vec();
+        super::content::collide(&mut bytes);
+        self.put(offset / BLOCK as u64, content(&bytes));
     }
 
     /// An image of the current content.

@@ -13,18 +13,20 @@
 //! The modules:
 //!
 //! * `random`: random numbers. `profile`: the parameters that a seed draws.
-//! * `world`, `event`, `events`: events, messages, the control state. `disk`, `blocks`: virtual disks. `work`, `buffer`: guests.
+//! * `world`, `event`, `events`: events, messages, the control state. `disk`, `blocks`: virtual disks. `work`, `content`, `buffer`: guests.
 //! * `process`: disks, process and power fail and return. `older`: disks that are replaced by older copies of themselves.
 //! * `snapshots`: an operator who takes, deletes, restores and clones snapshots. `views`: checks what these show.
-//! * `oracle`: the checks at the end. `script`: short scripts with a crash at every device write.
+//! * `oracle`, `equal`: the checks at the end. `script`: short scripts with a crash at every device write.
 //!
 //! Threads, clocks, sockets, io_uring and virtqueues are not simulated. Other tests use the real ones.
 
 mod background;
 mod blocks;
 pub(crate) mod buffer;
+pub mod content;
 pub(crate) mod direct;
 pub mod disk;
+pub(crate) mod equal;
 mod event;
 pub(crate) mod events;
 mod older;

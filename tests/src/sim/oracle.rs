@@ -8,9 +8,10 @@ use unibody_dataplane::mirror::{OpKind, Phase};
 use unibody_dataplane::replica::{ChunkRef, ExtentDigest, ExtentImage, Header, Reply, Request};
 use unibody_dataplane::store::{Tag, Verdict, check};
 
+use super::content::SECTORS;
+use super::equal::compare_bytes;
 use super::profile::Damage;
 use super::trace::brief;
-use super::work::SECTORS;
 use super::world::{Checked, Event, World};
 
 /// Virtual time for the node to heal.
@@ -87,6 +88,7 @@ impl World {
         self.check_repairs()?;
         self.compare()?;
         self.check_hashes()?;
+        self.check_verification()?;
         self.gather();
         self.close_and_check()?;
         self.stats.device_ios = self.nodes.iter().map(|node| node.disk.done).sum();
@@ -310,7 +312,14 @@ impl World {
                 }
             }
         }
-        Ok(())
+        self.compare_bytes()
+    }
+
+    pub(super) fn compare_bytes(&mut self) -> Checked {
+        compare_bytes(&self.config(), &self.checker.touched(), |disk, request| {
+            let node = self.node(disk).ok_or("a slot on an unknown disk")?;
+            self.ask(node, request)
+        })
     }
 
     /// Detaches the volume, closes all disks, and checks each of them offline.

@@ -4,7 +4,8 @@ use unibody_dataplane::disk::{Io, IoError};
 use unibody_dataplane::ids::CHUNK;
 use unibody_dataplane::mirror::Limits;
 
-use super::disk::Mishap;
+use super::content::Content;
+use super::disk::{Area, Mishap};
 use super::random::Random;
 
 /// Which integrity faults a run has: damaged blocks, latent errors, lost and misdirected writes.
@@ -75,6 +76,8 @@ pub struct Profile {
     pub spread: u64,
     /// Percentages of reads, flushes and zeroing. All other operations are writes.
     pub mix: (u64, u64, u64),
+    /// What the guest writes.
+    pub content: Content,
     /// The data plane is killed.
     pub kill: u64,
     /// The node loses power.
@@ -107,6 +110,8 @@ pub struct Profile {
     pub weak: u64,
     /// One in this many writes is lost or misdirected.
     pub stray: u64,
+    /// One in this many writes of record pages is lost.
+    pub lost_pages: u64,
     /// Interval of the scrub, milliseconds. Zero: no scrub.
     pub scrub_ms: u64,
     /// Time in which the regions that are not in doubt are compared after a restart, milliseconds. Zero: at once.
@@ -235,6 +240,7 @@ impl Profile {
             hot: r.pick(&[2, 8, 24, 64]),
             spread: if full { 160 } else { r.pick(&[4, 24, 80]) },
             mix: r.pick(&[(40, 5, 5), (20, 2, 20), (10, 15, 5), (50, 1, 10)]),
+            content: Content::draw(seed),
             kill: if damage == Damage::Beyond { 0 } else { kill },
             power: if calm { 0 } else { power },
             restart,
@@ -256,6 +262,11 @@ impl Profile {
             weak: 0,
             stray: if damage == Damage::Within {
                 r.pick(&[0, 100, 400])
+            } else {
+                0
+            },
+            lost_pages: if damage == Damage::Within {
+                seed / 16 % 2 * 3
             } else {
                 0
             },
@@ -307,15 +318,16 @@ impl Profile {
             rot: 0,
             weak: 0,
             stray: 0,
+            lost_pages: 0,
             ..self
         }
     }
 
-    /// Draws the fault of an I/O, with its name. `strays`: whether writes of this disk may be lost or misdirected.
+    /// Draws the fault of an I/O, with its name. `strays`: its area, if it may be lost or misdirected.
     pub(crate) fn mishap(
         &self,
         io: &Io,
-        strays: bool,
+        strays: Option<Area>,
         random: &mut Random,
     ) -> Option<(&'static str, Mishap)> {
         if *io == Io::Flush {
@@ -331,7 +343,11 @@ impl Profile {
         if random.one_in(self.device_full) {
             return Some(("device full", Mishap::Fails(IoError::NoSpace)));
         }
-        if strays && random.one_in(self.stray) {
+        let area = strays.filter(|&area| area != Area::Data || !self.content.collides())?;
+        if area == Area::Records && random.one_in(self.lost_pages) {
+            return Some(("lost write of records", Mishap::Lost));
+        }
+        if random.one_in(self.stray) {
             return Some(match random.one_in(2) {
                 true => ("lost write", Mishap::Lost),
                 false => ("misdirected write", Mishap::Misdirected(random.range(1, 40))),
@@ -364,6 +380,7 @@ impl Profile {
             rot: 0,
             weak: 0,
             stray: 0,
+            lost_pages: 0,
             ..Profile::draw_any(seed)
         }
     }

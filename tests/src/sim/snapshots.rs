@@ -41,6 +41,7 @@ pub(super) fn profile(seed: u64) -> Profile {
             profile.disk_bytes.max(((profile.spread + 1) * RECORDS * 2) << 16)
         },
         older: 0,
+        content: profile.content.with_snapshots(),
         ..profile
     }
 }

@@ -8,10 +8,10 @@ use unibody_dataplane::replica::{self, ChunkRef, Header, Reply, Request, Span};
 use unibody_dataplane::store::{EpochUsage, Portion, Tag};
 
 use super::buffer::Buffer;
+use super::content::{SECTORS, writer_of};
 use super::disk::SECTOR;
 use super::profile::Damage;
 use super::snapshots::{VIEWER, View};
-use super::work::{SECTORS, writer_of};
 use super::world::{Checked, World, note};
 
 /// Virtual time for a read of a view, or for a sweep, once the faults have ended.

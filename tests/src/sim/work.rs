@@ -1,6 +1,6 @@
 //! The guest: its operations, and its memory, as the data plane's driver handles them.
 //!
-//! Every written sector contains its address and the id of its write, so a read shows which write it saw. After the data
+//! `content` has the bytes that it writes. After the data
 //! plane was killed, operations in flight are submitted again, as with the in-flight log of vhost-user. After a power loss a
 //! new guest starts. When the memory of an operation is released, it is overwritten and kept until the end of the run, so
 //! that late accesses are detected.
@@ -14,14 +14,13 @@ use unibody_dataplane::memory::Payload;
 use unibody_dataplane::mirror::{OpError, OpId, OpKind};
 
 use super::buffer::Buffer;
+use super::content::{SECTORS, stamp, writer_of};
 use super::direct::read_directly;
 use super::disk::SECTOR;
 use super::profile::{Damage, Profile};
 use super::random::Random;
 use super::world::{Checked, Event, World, note};
 
-/// Sectors of a block.
-pub(crate) const SECTORS: u64 = (BLOCK / SECTOR) as u64;
 /// Number of rows of a large volume that the load uses.
 const BUSY_ROWS: u64 = 5;
 
@@ -116,38 +115,6 @@ impl Guest {
     }
 }
 
-pub(crate) fn stamp(bytes: &mut [u8], id: u64, sector: u64) {
-    bytes.fill(id as u8);
-    bytes[..8].copy_from_slice(&id.to_le_bytes());
-    bytes[8..16].copy_from_slice(&sector.to_le_bytes());
-}
-
-fn word(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(
-        bytes[at..at + 8]
-            .try_into()
-            .expect("the slice should have eight bytes"),
-    )
-}
-
-/// The id of the write that a sector's content comes from.
-pub(crate) fn writer_of(bytes: &[u8], sector: u64) -> Result<u64, String> {
-    let id = word(bytes, 0);
-    if id == 0 && bytes == [0; SECTOR] {
-        return Ok(0);
-    }
-    let mut expected = [0; SECTOR];
-    stamp(&mut expected, id, sector);
-    if bytes != expected {
-        return Err(format!(
-            "sector {sector} returned bytes that were never written there: id {id:#x}, address {}, then {:x?}",
-            word(bytes, 8),
-            &bytes[16..24]
-        ));
-    }
-    Ok(id)
-}
-
 /// Fills the memory of a payload with zeros.
 pub(crate) fn fill_zeros(data: Payload, len: u32) {
     // SAFETY: the memory belongs to an operation that has not been released, and no device reads into this part, which is a
@@ -196,7 +163,7 @@ impl World {
         self.clock += 1;
         self.stats.ops += 1;
         self.guest.ids += 1;
-        let (id, begun) = (self.guest.ids << 8 | 0xa5, self.clock);
+        let (id, begun) = (self.profile.content.id(self.guest.ids), self.clock);
         let blocks = (end.div_ceil(SECTORS) - first / SECTORS) as usize;
         let data = matches!(kind, OpKind::Read | OpKind::Write);
         let memory = Buffer::new(if data { blocks } else { 1 });

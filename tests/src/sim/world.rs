@@ -121,6 +121,8 @@ pub struct World {
     pub(super) oracle_reply: Option<Reply>,
     /// The only disk with integrity faults, if the profile confines them to one.
     pub(super) victim: usize,
+    /// The oracle has made the replicas diverge.
+    pub(super) expects_divergence: bool,
     /// Number of weak blocks that it has so far.
     pub(super) weak: u64,
     /// Bad blocks that the owner's reads have found after all faults had ended: disk, chunk, extent, block.
@@ -196,6 +198,7 @@ impl World {
             rests: None,
             oracle_reply: None,
             victim,
+            expects_divergence: false,
             weak: 0,
             met: BTreeSet::new(),
             points: 0,
@@ -424,6 +427,8 @@ impl World {
     fn tick_owner(&mut self) -> Checked {
         let now_ms = self.now / 1000;
         self.pace()?;
+        let mut mirror = self.mirror.iter().filter(|_| !self.expects_divergence);
+        mirror.try_for_each(super::equal::has_no_divergence)?;
         if self.rests.is_some_and(|until| now_ms < until) {
             self.count("tick skipped");
         } else {
@@ -531,7 +536,7 @@ impl World {
             return None;
         }
         let strays = self.profile.damage == Damage::Within && node == self.victim;
-        let profile = self.profile;
+        let (profile, strays) = (self.profile, self.nodes[node].disk.area(io).filter(|_| strays));
         let (name, mishap) = profile.mishap(io, strays, &mut self.random)?;
         self.count(name);
         Some(mishap)
