@@ -100,6 +100,21 @@ pub enum Request {
         /// The volume.
         name: String,
     },
+    /// Change the number of copies of a volume. The answer is the names of the volumes that have changed.
+    VolumeMirror {
+        /// The volume.
+        name: String,
+        /// The new number.
+        copies: crate::copies::Copies,
+    },
+    /// Do something about the verification of a volume. The answer is a [`VerifySummary`](crate::verify::VerifySummary).
+    VolumeVerify {
+        /// The volume.
+        name: String,
+        /// What to do. Without it, nothing is changed.
+        #[serde(default)]
+        action: Option<crate::verify::VerifyAction>,
+    },
     /// Do something with snapshots or clones.
     Snapshots(crate::snapshots::SnapshotRequest),
     /// Do something with the repositories or schedules of backups.

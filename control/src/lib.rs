@@ -7,6 +7,7 @@
 //! * `network`: the taps, bridges and fencing of a node's VMs
 //! * `snapshots`: the requests for snapshots and clones, and their schedules, for both agents
 //! * `backups`: the repositories and schedules of backups, for both agents
+//! * `verify`: replicas that have diverged; `copies`: the number of copies of a volume; both for both agents
 //! * `disks`, `exports`, `status`, `error`: code that both agents share
 //! * `api`: the HTTP API of a cluster's node; `admin`: the protocol of the control socket of a node by itself
 //! * `address`, `text`: reading input that people write; `durable`, `envelope`: files
@@ -16,6 +17,7 @@ pub mod admin;
 pub mod api;
 pub mod backups;
 pub mod cluster;
+pub mod copies;
 pub mod counters;
 mod disks;
 mod durable;
@@ -38,6 +40,7 @@ pub mod state;
 mod status;
 pub mod text;
 pub mod usage;
+pub mod verify;
 
 #[cfg(test)]
 mod fixtures;

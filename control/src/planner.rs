@@ -7,6 +7,7 @@
 //! the first replica goes to one of that node's own disks, as long as that disk is hardly fuller than the average.
 
 pub mod balance;
+pub mod copies;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,6 +53,17 @@ pub enum PlanError {
     TooMuch {
         /// The size that fits into one command, in TiB.
         most_tib: u64,
+    },
+    /// The volume is too large for a command that lists all its chunks.
+    #[error("the number of copies can be changed for volumes of at most {} TiB", (u64::from(PLAN_MAX) * CHUNK) >> 40)]
+    TooLarge,
+    /// Too few replicas could stay.
+    #[error(
+        "a part of the volume has fewer than {copies} copies that can be read: let it heal first, see `unibody status`"
+    )]
+    Degraded {
+        /// The requested number of copies.
+        copies: u32,
     },
 }
 

@@ -35,6 +35,7 @@ mod node;
 mod output;
 mod progress;
 mod remote;
+mod replicas;
 mod serve;
 mod service;
 mod setup;
@@ -157,7 +158,7 @@ fn main() -> ExitCode {
         Command::Events(args) => events::run(&args, out).map(|()| ExitCode::SUCCESS),
         Command::Cluster(command) => cluster::run(command, out).map(|()| ExitCode::SUCCESS),
         Command::Disk(command) => disk::run(command, out),
-        Command::Volume(command) => volume::run(command, out).map(|()| ExitCode::SUCCESS),
+        Command::Volume(command) => volume::run(command, out),
         Command::Snapshot(args) => snapshot::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Backup(args) => backup::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Image(args) => snapshot::images::run(args, out).map(|()| ExitCode::SUCCESS),

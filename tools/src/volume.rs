@@ -1,6 +1,7 @@
 //! `unibody volume`: manages the volumes of a node or a cluster.
 
 use std::path::PathBuf;
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -54,6 +55,10 @@ pub(crate) enum VolumeCommand {
         #[command(flatten)]
         node: NodeArgs,
     },
+    /// Change the number of copies of a volume, an image or all volumes of a VM.
+    Set(crate::replicas::SetArgs),
+    /// Compare every byte of all copies, and make them equal where they differ. Exits with 1 if any did.
+    Verify(crate::replicas::VerifyArgs),
     /// Make clones of a volume or an image. Nothing is copied, and each clone can be written at once.
     Clone {
         #[command(flatten)]
@@ -134,9 +139,11 @@ pub(crate) struct CreateArgs {
     node: NodeArgs,
 }
 
-pub(crate) fn run(command: VolumeCommand, out: Out) -> Result<()> {
+pub(crate) fn run(command: VolumeCommand, out: Out) -> Result<ExitCode> {
     match command {
         VolumeCommand::Create(args) => out.done("", &create_on(&args.node.target()?, args, out)?)?,
+        VolumeCommand::Set(args) => crate::replicas::set(args, out)?,
+        VolumeCommand::Verify(args) => return crate::replicas::verify(args, out),
         VolumeCommand::Export(args) => image::export(&args, out)?,
         VolumeCommand::List { node } => output::volumes(&node, out)?,
         VolumeCommand::Attach {
@@ -201,7 +208,7 @@ pub(crate) fn run(command: VolumeCommand, out: Out) -> Result<()> {
             out.done("", &json!({ "volume": name, "deleted": true }))?;
         }
     }
-    Ok(())
+    Ok(ExitCode::SUCCESS)
 }
 
 fn delete(target: &Target, name: &str, with_snapshots: bool) -> Result<()> {

@@ -15,8 +15,8 @@ use utoipa::openapi::{ContentBuilder, Ref, RefOr, ResponseBuilder};
 use utoipa::{Number, OpenApi};
 
 use super::{
-    backups, disks, drills, events, metrics, networks, nodes, relay, settings, snapshots, status, types,
-    usage, vm_process, vms, volumes, watch,
+    backups, disks, drills, events, metrics, networks, nodes, relay, replicas, settings, snapshots, status,
+    types, usage, vm_process, vms, volumes, watch,
 };
 use crate::cluster::vm_host::SECONDS_MAX;
 use crate::state::{MIRROR_MAX, MTUS, NAME_BYTES_MAX, VLANS, VM_TIMEOUTS, VOLUME_BYTES_MAX};
@@ -27,6 +27,7 @@ use crate::state::{MIRROR_MAX, MTUS, NAME_BYTES_MAX, VLANS, VM_TIMEOUTS, VOLUME_
     paths(
         openapi, status::status, watch::watch, metrics::metrics,
         volumes::create_volume, volumes::resize_volume, volumes::delete_volume, volumes::attach_volume,
+        replicas::set_mirror, replicas::verification, replicas::verify_volume,
         vms::define_vm, vms::start_vm, vms::stop_vm, vms::delete_vm,
         networks::list_networks, networks::create_network, networks::edit_network, networks::delete_network,
         nodes::maintain_node, nodes::set_memory, nodes::fail_over, settings::settings, settings::set_settings, events::events,
@@ -127,6 +128,7 @@ impl utoipa::Modify for Limits {
             property.pattern = Some("^[A-Za-z0-9][A-Za-z0-9._-]*$".into());
         });
         set("NewVolume", "size", &size);
+        set("Copies", "mirror", &within(1, MIRROR_MAX.into()));
         set("NewVolume", "mirror", &within(1, MIRROR_MAX.into()));
         set("NewVolume", "stripe_unit", &|property| {
             within(UNIT_MIN, UNIT_MAX)(property);

@@ -68,8 +68,10 @@ impl From<Refused> for Failure {
 impl From<PlanError> for Failure {
     fn from(error: PlanError) -> Self {
         match error {
-            PlanError::Domains { .. } | PlanError::Full { .. } => conflict(error.to_string()),
-            PlanError::TooMuch { .. } => bad_request(error.to_string()),
+            PlanError::Domains { .. } | PlanError::Full { .. } | PlanError::Degraded { .. } => {
+                conflict(error.to_string())
+            }
+            PlanError::TooMuch { .. } | PlanError::TooLarge => bad_request(error.to_string()),
         }
     }
 }

@@ -12,7 +12,7 @@
 //! * handlers: `status` and `watch` (the state and its changes), `volumes` (with `room`, the space for them), `disks`,
 //!   `vms` (which VMs are to run), `vm_process` (changes to running VMs), `usage`, `nodes`, `metrics` (with
 //!   `metric_names`), `networks`, `settings`, `events`, `drills` (with `drill_types`), `snapshots` (with `site`),
-//!   `backups`
+//!   `backups`, `replicas`
 //! * `placement`: what nodes lack for VMs; `pressure`: how much copying slows their guests down
 //! * `relay`: streams to VMs, with `console` and `publish` (published ports)
 //! * `tls`: certificates; `client`, `stream`: connections to a node
@@ -43,6 +43,7 @@ mod pressure;
 mod propose;
 mod publish;
 mod relay;
+mod replicas;
 mod room;
 mod server;
 mod settings;
@@ -135,6 +136,8 @@ pub fn fuzz_body(bytes: &[u8]) {
     body::<crate::state::Schedule>(bytes);
     body::<crate::state::BackupRepository>(bytes);
     body::<crate::backups::NewBackupSchedule>(bytes);
+    body::<crate::copies::Copies>(bytes);
+    body::<crate::verify::VerifyRequest>(bytes);
     body::<LocalRequest>(bytes);
 }
 
@@ -168,6 +171,7 @@ pub fn serve(agent: &mut Agent, host: Arc<dyn VmHost>) {
         api.clone(),
         agent.config().address.clone(),
     ));
+    agent.runtime().spawn(replicas::keep(api.clone(), agent.keeper()));
     agent.runtime().spawn(console::keep(api.clone()));
     let address = publish::address(&agent.config().listen);
     agent
@@ -202,6 +206,11 @@ fn router(api: Api) -> Router {
         .route("/v1/volumes", post(volumes::create_volume))
         .route("/v1/volumes/{name}", delete(volumes::delete_volume))
         .route("/v1/volumes/{name}/resize", post(volumes::resize_volume))
+        .route("/v1/volumes/{name}/mirror", post(replicas::set_mirror))
+        .route(
+            "/v1/volumes/{name}/verify",
+            get(replicas::verification).post(replicas::verify_volume),
+        )
         .route("/v1/volumes/{name}/attach", post(volumes::attach_volume))
         .route(
             "/v1/vms/{name}",

@@ -8,7 +8,7 @@ use tokio::runtime::Handle;
 use unibody_dataplane::ids::DiskUuid;
 
 use super::ask::Reported;
-use super::failure::Failure;
+use super::failure::{Failure, conflict, explain, unavailable};
 use super::names::name_of;
 use super::{Api, room, volumes};
 use crate::cluster::LocalRequest;
@@ -139,7 +139,25 @@ impl Site for ClusterSite {
     }
 
     fn report(&self, subject: &str, text: String) {
-        self.api.0.cluster.record(EventKind::Snapshot, subject, text);
+        self.report_as(EventKind::Snapshot, subject, text);
+    }
+
+    fn report_as(&self, kind: EventKind, subject: &str, text: String) {
+        self.api.0.cluster.record(kind, subject, text);
+    }
+}
+
+/// Runs a request that blocks, and explains its failure.
+pub(super) async fn blocking<T: Send + 'static>(
+    api: Api,
+    request: impl FnOnce(&dyn Site) -> Result<T, Failed> + Send + 'static,
+) -> Result<T, Failure> {
+    let site = ClusterSite::new(api.clone());
+    match tokio::task::spawn_blocking(move || request(&site)).await {
+        Ok(Ok(answer)) => Ok(answer),
+        Ok(Err(Failed::Refused(refused))) => Err(explain(&api.0.cluster.view().state, refused)),
+        Ok(Err(Failed::Other(why))) => Err(conflict(why)),
+        Err(error) => Err(unavailable(error.to_string())),
     }
 }
 

@@ -6,25 +6,17 @@ use axum::http::StatusCode;
 use serde_json::Value;
 
 use super::extract::{JsonBody, OptionalBody, Path};
-use super::failure::{Failure, conflict, explain, unavailable};
-use super::site::ClusterSite;
+use super::failure::Failure;
+use super::site::blocking;
 use super::{Api, Done};
 use crate::snapshots::{
-    Action, Failed, Kind, NewClones, NewSnapshot, Restore, SnapshotList, SnapshotRequest, perform,
+    Action, Kind, NewClones, NewSnapshot, Restore, SnapshotList, SnapshotRequest, perform,
 };
 use crate::state::Schedule;
 
 async fn answer(api: Api, kind: Kind, name: String, action: Action) -> Result<Value, Failure> {
-    let (site, request) = (
-        ClusterSite::new(api.clone()),
-        SnapshotRequest { kind, name, action },
-    );
-    match tokio::task::spawn_blocking(move || perform(&site, &request)).await {
-        Ok(Ok(answer)) => Ok(answer),
-        Ok(Err(Failed::Refused(refused))) => Err(explain(&api.0.cluster.view().state, refused)),
-        Ok(Err(Failed::Other(why))) => Err(conflict(why)),
-        Err(error) => Err(unavailable(error.to_string())),
-    }
+    let request = SnapshotRequest { kind, name, action };
+    blocking(api, move |site| perform(site, &request)).await
 }
 
 async fn done(api: Api, kind: Kind, name: String, action: Action) -> Done {

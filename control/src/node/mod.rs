@@ -257,6 +257,7 @@ impl Node {
             })
             .map_err(NodeError::Thread)?;
         self.start_chores()?;
+        self.start_keeper()?;
         let mut next_tick = Instant::now() + TICK;
         loop {
             let timeout = next_tick.saturating_duration_since(Instant::now());

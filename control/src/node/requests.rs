@@ -1,6 +1,7 @@
 //! Commands that arrive through the control socket.
 
 use super::*;
+use crate::snapshots::Site;
 
 impl Node {
     /// Checks that the state directory has room for a larger state.
@@ -16,7 +17,10 @@ impl Node {
     pub(super) fn request(&mut self, request: Request, reply: mpsc::Sender<Response>) {
         let grows = matches!(
             request,
-            Request::VolumeCreate(_) | Request::VolumeResize { .. } | Request::DiskAdd { .. }
+            Request::VolumeCreate(_)
+                | Request::VolumeResize { .. }
+                | Request::VolumeMirror { .. }
+                | Request::DiskAdd { .. }
         );
         if grows && let Err(error) = self.check_growth() {
             return respond(&reply, Err(error));
@@ -32,6 +36,16 @@ impl Node {
             Request::VolumeServe(spec) => self.serve_existing(&spec).map(null),
             Request::VolumeResize { name, size } => self.resize(&name, size).map(|()| self.warning()),
             Request::VolumeDelete { name } => self.delete(&name).map(null),
+            Request::VolumeMirror { name, copies } => {
+                return self.start_request(
+                    move |site| Ok(crate::copies::set(site, &name, &copies)?.into()),
+                    reply,
+                );
+            }
+            Request::VolumeVerify { name, action } => {
+                let perform = move |site: &dyn Site| crate::verify::perform(site, &name, action.as_ref());
+                return self.start_request(move |site| Ok(serde_json::json!(perform(site)?)), reply);
+            }
             Request::Snapshots(request) => {
                 return self.start_request(move |site| crate::snapshots::perform(site, &request), reply);
             }

@@ -5,6 +5,7 @@ use super::*;
 use crate::backups::Runs;
 use crate::snapshots::{self, CHORES_INTERVAL, Chores, Cutting, Failed, Site, Survey, Surveyed};
 use crate::state::{Named, Purpose, SnapshotCommand, State};
+use crate::verify;
 
 /// The node, as other threads see it.
 struct Remote(mpsc::Sender<Input>);
@@ -134,6 +135,21 @@ impl Node {
         thread.spawn(work).map(drop).map_err(NodeError::Thread)
     }
 
+    /// Starts the thread for the verification of volumes. It ends with the node.
+    pub(super) fn start_keeper(&self) -> Result<(), NodeError> {
+        let dir = self.options.state.clone().unwrap_or_else(|| ".".into());
+        let site = Remote(self.sender.clone());
+        let mut keeper = verify::Keeper::new(self.plane.verifier(), NodeId::LOCAL, &dir);
+        let work = move || {
+            while let Ok(state) = site.state() {
+                keeper.step(&site, &state);
+                std::thread::sleep(verify::INTERVAL);
+            }
+        };
+        let thread = std::thread::Builder::new().name("verify".into());
+        thread.spawn(work).map(drop).map_err(NodeError::Thread)
+    }
+
     fn cutting(&mut self, volumes: Vec<Named>, purpose: Purpose) -> Result<Cutting, NodeError> {
         let mut owned = Vec::new();
         for named in volumes {
@@ -148,8 +164,11 @@ impl Node {
     /// Commits a change of snapshots or clones, and follows it. The outer error means that the command may take effect at
     /// the next start.
     fn commit(&mut self, command: &Command) -> Result<Result<(), Refused>, NodeError> {
+        if let Command::SetMirror { name, chunks, .. } = command.unbound() {
+            return self.set_mirror(name, chunks, command).map(Ok);
+        }
         let Command::Snapshots(change) = command else {
-            // The node has nothing to follow in a change of backups.
+            // The node has nothing to follow in a change of backups or of a verification.
             let answer = self.control.execute_all(std::slice::from_ref(command))?.pop();
             return Ok(answer.map_or(Ok(()), |answer| answer.map(drop)));
         };

@@ -23,7 +23,12 @@ impl Node {
                 .collect(),
             volumes,
             reactors: shards.iter().map(reactor_status).collect(),
-            notices: self.later_volumes.iter().cloned().collect(),
+            notices: (self.later_volumes.iter().cloned())
+                .chain(crate::verify::notices(
+                    self.control.state(),
+                    crate::state::NodeId::LOCAL,
+                ))
+                .collect(),
             ..NodeStatus::default()
         }
     }

@@ -198,6 +198,8 @@ impl Node {
                         size >> 20
                     ));
                 }
+                // Likewise, the number of copies may have been changed.
+                let mirror = spec.mirror.filter(|&mirror| Some(mirror) != record.first_mirror);
                 let mismatch = |what: &str, has: u64, asked: u64| {
                     Err(NodeError::Wrong(format!(
                         "volume {} exists with {what} {has}, not {asked}: leave out that option, or use another name",
@@ -206,7 +208,7 @@ impl Node {
                 };
                 let wanted = [
                     ("size", record.size, spec.size.filter(|_| grown.is_none())),
-                    ("mirror", record.mirror.into(), spec.mirror.map(u64::from)),
+                    ("mirror", record.mirror.into(), mirror.map(u64::from)),
                     (
                         "width",
                         record.stripe_width.into(),
@@ -272,16 +274,7 @@ impl Node {
         let geometry = unibody_dataplane::geometry::Geometry::new(stripe_unit, stripe_width)
             .map_err(|error| Refused::Geometry(error.to_string()))?;
         let chunks = self.plan(geometry.chunks(size), mirror)?;
-        let keeps_nothing = |uuid: &DiskUuid| {
-            self.disks
-                .iter()
-                .any(|disk| disk.uuid == Some(*uuid) && disk.kind == DiskKind::Null)
-        };
-        if mirror > 1 && chunks.iter().flatten().any(keeps_nothing) {
-            return Err(NodeError::Wrong(
-                "a null disk keeps no data, so a volume on it cannot be mirrored: use mirror=1".into(),
-            ));
-        }
+        self.check_mirrored(&chunks)?;
         self.execute_volume(&Command::CreateVolume {
             name: spec.name.clone(),
             size,
@@ -293,6 +286,41 @@ impl Node {
             chunks,
         })?;
         self.attach_one(&spec.name)
+    }
+
+    fn check_mirrored(&self, chunks: &[Vec<DiskUuid>]) -> Result<(), NodeError> {
+        let keeps_nothing = |uuid: &DiskUuid| {
+            self.disks
+                .iter()
+                .any(|disk| disk.uuid == Some(*uuid) && disk.kind == DiskKind::Null)
+        };
+        match chunks
+            .iter()
+            .filter(|disks| disks.len() > 1)
+            .flatten()
+            .any(keeps_nothing)
+        {
+            true => Err(NodeError::Wrong(
+                "a null disk keeps no data, so a volume on it cannot be mirrored: use mirror=1".into(),
+            )),
+            false => Ok(()),
+        }
+    }
+
+    /// Commits a [`Command::SetMirror`], and tells the owner.
+    pub(super) fn set_mirror(
+        &mut self,
+        name: &str,
+        chunks: &[Vec<DiskUuid>],
+        command: &Command,
+    ) -> Result<(), NodeError> {
+        self.check_mirrored(chunks)?;
+        self.attach_waiting(name)?;
+        let config = self.execute_volume(command)?;
+        let index = self.find_volume(name)?.index;
+        self.plane.reconfigured(index, config);
+        self.follow_bases();
+        Ok(())
     }
 
     /// Chooses disks for new chunks, preferably among those in service. Volumes are thin, and together may be larger

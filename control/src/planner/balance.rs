@@ -10,6 +10,7 @@
 //! * Replicas move only between disks whose use differs by more than a twentieth of the average. So a new disk gets
 //!   about its share, without further moves.
 //! * The replicas of a chunk stay in distinct failure domains.
+//! * A volume with one copy is not spread over more nodes, since it stops with each of them.
 //! * If several chunks could move, the choice avoids the following, in this order: taking the replica on the owner's
 //!   node away from a volume, putting two chunks of a stripe on one disk, and putting many shared chunks on the same
 //!   pair of disks.
@@ -308,6 +309,10 @@ fn choose(
         let slots = &volume.chunks[chunk as usize];
         let others = || slots.iter().filter(|slot| slot.disk.0 != table.disks[from].uuid);
         if others().any(|slot| state.domain_of(slot.disk) == Some(target.domain)) {
+            return None;
+        }
+        let is_on_target = |slot: &Replica| state.disks[&slot.disk].node == target.node;
+        if volume.mirror == 1 && !volume.has_replica(is_on_target) {
             return None;
         }
         let is_near = |disk: Disk| state.disks.get(&disk).map(|record| record.node) == volume.owner;

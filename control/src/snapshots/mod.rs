@@ -19,7 +19,7 @@ use std::time::SystemTime;
 
 use unibody_dataplane::ids::DiskUuid;
 
-use crate::state::{Command, Disk, Named, Purpose, Refused, State};
+use crate::state::{Command, Disk, EventKind, Named, Purpose, Refused, State};
 
 pub(crate) use chores::{CHORES_INTERVAL, Chores};
 pub(crate) use cut::{Cutting, NOT_SERVED};
@@ -61,6 +61,10 @@ pub(crate) trait Site {
     fn survey(&self, state: &Arc<State>, survey: &Survey) -> Vec<Option<Surveyed>>;
     /// Tells the operator about something that was done or has failed in the background.
     fn report(&self, subject: &str, text: String);
+    /// The same, as an event of another kind than that of snapshots.
+    fn report_as(&self, _: EventKind, subject: &str, text: String) {
+        self.report(subject, text);
+    }
 }
 
 /// Seconds since 1970.

@@ -100,6 +100,10 @@ pub(super) fn changes(
     since: Option<Point>,
 ) -> BTreeSet<u64> {
     let (mut pieces, mut next) = (BTreeSet::new(), Some((name, snapshot.version)));
+    if since.is_some_and(|since| since <= state.volumes[name].verification.distrusted) {
+        // What was read from that snapshot may have come from a replica that had diverged.
+        pieces = changes(site, state, name, snapshot, None);
+    }
     while let Some((name, version)) = next {
         let record = &state.volumes[name];
         let volume = Named {

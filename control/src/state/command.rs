@@ -543,6 +543,18 @@ pub enum Command {
     Snapshots(super::SnapshotCommand),
     /// Changes the repositories or schedules of backups. Since format 12.
     Backups(super::BackupCommand),
+    /// Changes what is known about the equality of a volume's replicas. Since format 13.
+    Verify(super::Named, super::VerifyCommand),
+    /// Changes the number of copies of a volume. Since format 13.
+    SetMirror {
+        /// Name.
+        name: String,
+        /// The new number.
+        mirror: u32,
+        /// The disks of each chunk from now on.
+        #[serde(with = "placement")]
+        chunks: Vec<Vec<DiskUuid>>,
+    },
     /// Several commands in one log entry. Each gets its own answer, and a refusal does not stop the others.
     Batch(Vec<Command>),
 }
@@ -555,6 +567,7 @@ impl Command {
             Command::Propose { proposal, .. } if matches!(proposal.change, Change::Swept { .. }) => {
                 super::FORMAT_WITH_SNAPSHOTS
             }
+            Command::Verify(..) | Command::SetMirror { .. } => super::FORMAT_WITH_VERIFICATION,
             Command::Drill(_) => super::FORMAT_WITH_DRILLS,
             Command::SkipVolumes { .. } => 10,
             Command::Raise { found, .. } if found.iter().any(|found| !found.groups.is_empty()) => 10,
@@ -601,6 +614,7 @@ impl Command {
         match self {
             Command::CreateVolume { name, .. }
             | Command::ResizeVolume { name, .. }
+            | Command::SetMirror { name, .. }
             | Command::DeleteVolume { name }
             | Command::Renew { name, .. }
             | Command::Attach { name, .. }
@@ -625,6 +639,7 @@ impl Command {
             self.unbound(),
             Command::CreateVolume { .. }
                 | Command::ResizeVolume { .. }
+                | Command::SetMirror { .. }
                 | Command::CreateVm { .. }
                 | Command::DescribeVm { .. }
                 | Command::DefineVm(_)

@@ -159,7 +159,8 @@ impl Row for Arc<Volume> {
                 counts.add_chunks(name, volume, slots, chunks);
             }
             for (slots, chunks) in changes().filter(|(_, chunks)| *chunks < 0) {
-                counts.add_chunks(name, volume, slots, chunks);
+                // The number of copies may have changed.
+                counts.add_chunks(name, before.unwrap_or(volume), slots, chunks);
             }
         }
     }

@@ -33,6 +33,8 @@ pub enum EventKind {
     Network,
     /// A snapshot was deleted for lack of space, or a scheduled one could not be taken.
     Snapshot,
+    /// The replicas of a volume have diverged.
+    Diverged,
     /// A user has asked for a change.
     Request,
     /// A node could not record some events.
@@ -53,6 +55,7 @@ impl EventKind {
             EventKind::Reconnected => "reconnected",
             EventKind::Network => "network",
             EventKind::Snapshot => "snapshot",
+            EventKind::Diverged => "diverged",
             EventKind::Request => "request",
             EventKind::Dropped => "dropped",
         }

@@ -5,7 +5,7 @@
 //! cluster. A refused command changes nothing.
 //!
 //! * `command` has the commands, `refused` the reasons for refusing them, `ids` the JSON form of identities.
-//! * Each rule is listed in the module that enforces it: `volumes`, `owners`, `replicas`, `moves`, `nodes`, `disks`,
+//! * Each rule is listed in the module that enforces it: `volumes`, `owners`, `replicas`, `moves`, `copies`, `verification`, `nodes`, `disks`,
 //!   `vms`, `nics`, `networks`, `ha` (when a VM may be taken from its node), `events`, `drill`, `snapshots` (with `past`), `older` (a disk was
 //!   replaced by an older copy), `restored` and `later_volumes` (the state itself was restored from a backup).
 //! * `backups`: the repositories and schedules of backups.
@@ -18,6 +18,7 @@ mod addresses;
 mod backups;
 mod changed;
 mod command;
+mod copies;
 mod counts;
 mod disks;
 mod drill;
@@ -41,6 +42,7 @@ mod shared;
 mod snapshots;
 #[cfg(test)]
 pub(crate) mod snapshots_tests;
+mod verification;
 mod vms;
 mod volume;
 mod volumes;
@@ -83,6 +85,7 @@ pub use snapshots::{
     BASES_MAX, BEFORE_RESTORE, FORMAT_WITH_SNAPSHOTS, IMAGE_SNAPSHOT, Named, Part, Purpose, SCHEDULED_MAX,
     SNAPSHOTS_MAX, SnapshotCommand,
 };
+pub use verification::{FORMAT_WITH_VERIFICATION, Finding, Verification, VerifyCommand};
 pub use vms::{DEFINITION_MAX, VM_VOLUMES_MAX, VMS_MAX, Vm};
 pub use volume::{Replica, ReplicaState, Volume};
 pub use volumes::{MIRROR_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX};
@@ -93,7 +96,7 @@ pub use volumes::{MIRROR_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX};
 /// A state follows the rules of its own format, [`State::format`]. [`Command::UseFormat`] raises that once every node
 /// of the cluster supports the newer one. Until then nothing is written that needs the newer format, so that nodes of
 /// both versions can follow one log.
-pub const FORMAT: u32 = 12;
+pub const FORMAT: u32 = 13;
 
 /// The first format with networks, NICs, `ha`, maintenance and events.
 pub const FORMAT_WITH_NETWORKS: u32 = 9;
@@ -353,6 +356,8 @@ impl State {
             Command::Drill(command) => self.apply_drill(command),
             Command::Snapshots(command) => self.apply_snapshots(command),
             Command::Backups(command) => self.apply_backups(command),
+            Command::Verify(volume, command) => self.apply_verify(volume, command),
+            Command::SetMirror { name, mirror, chunks } => self.set_mirror(name, *mirror, chunks),
             Command::Batch(commands) => self.batch(commands),
         }
     }
@@ -368,6 +373,9 @@ impl State {
             if before < FORMAT_WITH_NETWORKS && format >= FORMAT_WITH_NETWORKS {
                 self.create_default_network();
                 self.record_legacy_nics();
+            }
+            if before < FORMAT_WITH_VERIFICATION && format >= FORMAT_WITH_VERIFICATION {
+                self.verify_all();
             }
             let is_other = |volume: &Arc<Volume>| !volume.chunks.matches_format(format);
             self.volumes.change_each(is_other, |volume| {

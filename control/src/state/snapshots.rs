@@ -280,7 +280,7 @@ impl State {
         Ok(Applied::Done)
     }
 
-    fn named(&self, named: &Named) -> Result<&Volume, Refused> {
+    pub(super) fn named(&self, named: &Named) -> Result<&Volume, Refused> {
         let volume = self.volume(&named.name)?;
         (volume.id == named.id)
             .then_some(volume)

@@ -9,7 +9,7 @@ use unibody_dataplane::ids::{BootId, ChunkKey, DiskUuid, Generation, LayerId, Po
 use unibody_dataplane::replica::ChunkRef;
 
 use super::ids::hex_u128;
-use super::{Chunks, Disk, NodeId, Past};
+use super::{Chunks, Disk, NodeId, Past, Verification};
 
 /// The state of a replica, as in the data plane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -115,6 +115,12 @@ pub struct Volume {
     /// Its snapshots, branches and base.
     #[serde(default, skip_serializing_if = "super::is_default")]
     pub past: Arc<Past>,
+    /// What is known about the equality of its replicas.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub verification: Arc<Verification>,
+    /// The number of copies that it was created with, if that has been changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_mirror: Option<u32>,
 }
 
 impl Volume {

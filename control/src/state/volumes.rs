@@ -117,6 +117,8 @@ impl State {
             owner: None,
             chunks: Chunks::new(fresh_chunks(chunks, 1), self.format),
             past: Arc::default(),
+            verification: Arc::default(),
+            first_mirror: None,
         };
         let config = Applied::Volume(Box::new(volume.to_config()));
         self.volumes.insert(name.clone(), Arc::new(volume));

@@ -25,12 +25,17 @@ const MODULES: &[&str] = &[
     "evdev",
 ];
 
+/// The modules of other file systems. They take long to load, so a test that needs them does that.
+const FILE_SYSTEMS: &[&str] = &["xfs", "btrfs"];
+
 /// A kernel and its modules.
 pub(super) struct Kernel {
     /// The image to boot.
     pub(super) image: PathBuf,
     /// The modules in the order in which to load them.
     pub(super) modules: Vec<PathBuf>,
+    /// The same for those of other file systems.
+    pub(super) file_systems: Vec<PathBuf>,
 }
 
 /// Returns the kernel in `cache`. Fetches it first if it is not there.
@@ -45,9 +50,14 @@ pub(super) fn get(cache: &Path) -> Result<Kernel> {
     }
     let image = single(&unpacked.join("boot"), "vmlinuz-")?;
     let tree = single(&unpacked.join("lib/modules"), "")?;
+    let index = index(&tree)?;
+    let modules = in_order(&index, MODULES)?;
+    let mut file_systems = in_order(&index, FILE_SYSTEMS)?;
+    file_systems.retain(|module| !modules.contains(module));
     Ok(Kernel {
         image,
-        modules: in_order(&index(&tree)?, MODULES)?,
+        modules,
+        file_systems,
     })
 }
 

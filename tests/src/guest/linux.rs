@@ -1,7 +1,7 @@
 //! A real Linux under QEMU's emulation. It executes the commands of a test, line by line.
 //!
 //! Its first serial port is the console, which goes to a log file. The second takes the commands. The root file system is in
-//! memory, with busybox, fio and the ext4 tools of the host. The volumes under test are its only disks.
+//! memory, with busybox, fio and the file system tools of the host. The volumes under test are its only disks.
 
 use std::fs;
 use std::io::{ErrorKind, Read, Write};
@@ -27,6 +27,8 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("mkfs.ext4", "e2fsprogs"),
     ("e2fsck", "e2fsprogs"),
     ("resize2fs", "e2fsprogs"),
+    ("mkfs.xfs", "xfsprogs"),
+    ("mkfs.btrfs", "btrfs-progs"),
     ("blkdiscard", "util-linux"),
 ];
 
@@ -290,16 +292,18 @@ fn initramfs_bytes(kernel: &kernel::Kernel) -> Result<Vec<u8>> {
     archive.device("dev/console", 5, 1);
     archive.file("init", include_bytes!("../../guest/init.sh"));
     archive.file("bin/busybox", &fs::read(tool("busybox", "busybox-static")?)?);
-    let mut order = String::new();
-    for path in &kernel.modules {
-        let name = path
-            .file_name()
-            .context("a module without a name")?
-            .to_string_lossy();
-        archive.file(&format!("modules/{name}"), &fs::read(path)?);
-        order += &format!("{name}\n");
+    for (list, modules) in [("order", &kernel.modules), ("file-systems", &kernel.file_systems)] {
+        let mut order = String::new();
+        for path in modules {
+            let name = path
+                .file_name()
+                .context("a module without a name")?
+                .to_string_lossy();
+            archive.file(&format!("modules/{name}"), &fs::read(path)?);
+            order += &format!("{name}\n");
+        }
+        archive.file(&format!("modules/{list}"), order.as_bytes());
     }
-    archive.file("modules/order", order.as_bytes());
     let mut libraries = std::collections::BTreeSet::new();
     for (program, package) in PROGRAMS {
         let path = tool(program, package)?;

@@ -1,5 +1,6 @@
 //! Real guests use a real node while disks fail and the node is killed.
 
+mod file_systems;
 mod node;
 
 use std::collections::BTreeSet;

@@ -17,6 +17,7 @@ mod older;
 mod places;
 mod queues;
 mod released;
+mod replicas;
 mod restart;
 mod restored;
 mod service;

@@ -29,6 +29,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("cpio", "/usr/bin/cpio"),
     ("e2fsprogs", "/sbin/mkfs.ext4"),
     ("btrfs-progs", "/sbin/mkfs.btrfs"),
+    ("xfsprogs", "/sbin/mkfs.xfs"),
     ("strace", "/usr/bin/strace"),
     ("dnsmasq-base", "/usr/sbin/dnsmasq"),
     ("ovmf", "/usr/share/OVMF/OVMF_CODE_4M.fd"),

@@ -254,6 +254,12 @@ impl Agent {
         Arc::clone(self.context.plane.pressure())
     }
 
+    /// A keeper for the verification of the volumes that this node owns.
+    pub(crate) fn keeper(&self) -> crate::verify::Keeper {
+        let context = &self.context;
+        crate::verify::Keeper::new(context.plane.verifier(), context.me, &context.state_dir)
+    }
+
     /// The node's configuration.
     pub fn config(&self) -> &NodeConfig {
         &self.config

@@ -100,6 +100,7 @@ impl Agent {
                 .list()
                 .into_iter()
                 .chain(self.context.cluster.notices())
+                .chain(crate::verify::notices(&self.view.state, self.context.me))
                 .collect(),
             gone: self.reports.nodes_down(),
             ..NodeStatus::default()

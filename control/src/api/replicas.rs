@@ -1,0 +1,60 @@
+//! The copies of a volume: how many there are, and whether they are equal. `crate::copies` and `crate::verify` do the work.
+
+use axum::Json;
+use axum::extract::State;
+
+use super::Api;
+use super::extract::{JsonBody, Path};
+use super::failure::Failure;
+use super::site::{ClusterSite, blocking};
+use crate::copies::{self, Copies};
+use crate::verify::{self, Keeper, VerifyRequest, VerifySummary};
+
+/// Changes the number of copies of a volume, or of all volumes of a VM. Returns the volumes that have changed.
+#[utoipa::path(post, path = "/v1/volumes/{name}/mirror", params(("name" = String, Path)), request_body = Copies, responses((status = 200, body = Vec<String>), (status = "4XX", body = super::types::Problem)))]
+pub(super) async fn set_mirror(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    JsonBody(new): JsonBody<Copies>,
+) -> Result<Json<Vec<String>>, Failure> {
+    blocking(api, move |site| copies::set(site, &name, &new))
+        .await
+        .map(Json)
+}
+
+/// How far the bytes of a volume's replicas are compared, and what has differed.
+#[utoipa::path(get, path = "/v1/volumes/{name}/verify", params(("name" = String, Path)), responses((status = 200, body = VerifySummary), (status = "4XX", body = super::types::Problem)))]
+pub(super) async fn verification(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> Result<Json<VerifySummary>, Failure> {
+    blocking(api, move |site| verify::perform(site, &name, None))
+        .await
+        .map(Json)
+}
+
+/// Begins to compare the bytes of a volume's replicas, puts saved copies back, or acknowledges what was found.
+#[utoipa::path(post, path = "/v1/volumes/{name}/verify", params(("name" = String, Path)), request_body = VerifyRequest, responses((status = 200, body = VerifySummary), (status = "4XX", body = super::types::Problem)))]
+pub(super) async fn verify_volume(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    JsonBody(request): JsonBody<VerifyRequest>,
+) -> Result<Json<VerifySummary>, Failure> {
+    let perform =
+        move |site: &dyn crate::snapshots::Site| verify::perform(site, &name, Some(&request.action));
+    blocking(api, perform).await.map(Json)
+}
+
+/// Drives the verification of the volumes that this node owns.
+pub(super) async fn keep(api: Api, mut keeper: Keeper) {
+    loop {
+        tokio::time::sleep(verify::INTERVAL).await;
+        let (site, view) = (ClusterSite::new(api.clone()), api.0.cluster.view());
+        let step = tokio::task::spawn_blocking(move || {
+            keeper.step(&site, &view.state);
+            keeper
+        });
+        let Ok(back) = step.await else { return };
+        keeper = back;
+    }
+}

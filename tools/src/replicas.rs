@@ -1,0 +1,191 @@
+//! `unibody volume set` and `unibody volume verify`: how many copies a volume has, and whether they are equal.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use clap::Args;
+use serde_json::json;
+use unibody_control::admin::{self, DiskStatus, Request, call};
+use unibody_control::copies::Copies;
+use unibody_control::state::MIRROR_MAX;
+use unibody_control::verify::{VerifyAction, VerifyRequest, VerifySummary};
+
+use crate::output::Out;
+use crate::progress::Bar;
+use crate::target::{NodeArgs, Target, segment};
+
+/// Pause between two questions about a pass.
+const PAUSE: Duration = Duration::from_millis(250);
+
+#[derive(Args)]
+pub(crate) struct SetArgs {
+    /// The volume or image.
+    name: String,
+    /// Number of copies of all data, 1 to 3. New copies are filled in the background, while guests go on.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(MIRROR_MAX)))]
+    mirror: u32,
+    /// The name is that of a VM: change all of its volumes.
+    #[arg(long)]
+    vm: bool,
+    #[command(flatten)]
+    node: NodeArgs,
+}
+
+#[derive(Args)]
+pub(crate) struct VerifyArgs {
+    /// The volume [default: all].
+    name: Option<String>,
+    /// Begin, and do not wait for the end. `unibody status` shows what is found.
+    #[arg(long, conflicts_with_all = ["take", "acknowledge"])]
+    no_wait: bool,
+    /// Put back the saved copies of this disk, where another was kept and the block was not written since. Stop the guest first.
+    #[arg(long, value_name = "DISK", requires = "name", conflicts_with = "acknowledge")]
+    take: Option<String>,
+    /// Remove what was found from the status. The saved copies stay.
+    #[arg(long, requires = "name")]
+    acknowledge: bool,
+    #[command(flatten)]
+    node: NodeArgs,
+}
+
+pub(crate) fn set(args: SetArgs, out: Out) -> Result<()> {
+    let SetArgs {
+        name,
+        mirror,
+        vm,
+        node,
+    } = args;
+    let copies = Copies { mirror, vm };
+    let changed: Vec<String> = match node.target()? {
+        Target::Alone(control) => {
+            serde_json::from_value(call(&control, &Request::VolumeMirror { name, copies })?)?
+        }
+        Target::Cluster(client) => client.post(&format!("/v1/volumes/{}/mirror", segment(&name)), &copies)?,
+    };
+    let noun = if mirror == 1 { "copy" } else { "copies" };
+    let text = match changed.is_empty() {
+        true => "nothing has to change".into(),
+        false => format!(
+            "{mirror} {noun}: {}. `unibody status` shows when all are in sync",
+            changed.join(", ")
+        ),
+    };
+    out.done(&text, &json!({ "volumes": changed, "mirror": mirror }))
+}
+
+fn ask(target: &Target, name: &str, action: Option<VerifyAction>) -> Result<VerifySummary> {
+    let path = format!("/v1/volumes/{}/verify", segment(name));
+    match (target, action) {
+        (Target::Alone(control), action) => {
+            let name = name.to_owned();
+            Ok(serde_json::from_value(call(
+                control,
+                &Request::VolumeVerify { name, action },
+            )?)?)
+        }
+        (Target::Cluster(client), None) => client.get(&path),
+        (Target::Cluster(client), Some(action)) => client.post(&path, &VerifyRequest { action }),
+    }
+}
+
+/// Waits until no pass is running and no copies are being put back.
+fn wait(target: &Target, name: &str, out: Out) -> Result<VerifySummary> {
+    let (mut bar, mut is_told) = (Bar::new(name, out), false);
+    loop {
+        let summary = ask(target, name, None)?;
+        if let Some(problem) = summary.problem {
+            bar.end();
+            bail!("{problem}");
+        }
+        if summary.regions_left == 0 && !summary.taking {
+            bar.end();
+            return Ok(summary);
+        }
+        if summary.waits && !std::mem::replace(&mut is_told, true) {
+            eprintln!(
+                "unibody: volume {name} is compared when all its copies are in sync. That goes on if you press Ctrl-C"
+            );
+        }
+        bar.show(
+            summary.regions.saturating_sub(summary.regions_left),
+            summary.regions,
+        );
+        std::thread::sleep(PAUSE);
+    }
+}
+
+/// The identity of the disk with this name. Any other text is taken for the beginning of an identity.
+fn identity(target: &Target, disk: String) -> Result<String> {
+    let disks: Vec<DiskStatus> = match target {
+        Target::Alone(control) => admin::status(control)?.disks,
+        Target::Cluster(client) => client.status()?.disks.into_iter().map(|disk| disk.disk).collect(),
+    };
+    let mut named = disks.into_iter().filter(|known| known.name == disk);
+    Ok(match (named.next(), named.next()) {
+        (Some(only), None) => only.uuid,
+        _ => disk,
+    })
+}
+
+/// The exit code of a check. If it has not passed, says why.
+fn verdict(has_passed: bool, why: &str) -> ExitCode {
+    if !has_passed {
+        eprintln!("unibody: {why}");
+    }
+    ExitCode::from(u8::from(!has_passed))
+}
+
+pub(crate) fn verify(args: VerifyArgs, out: Out) -> Result<ExitCode> {
+    let target = args.node.target()?;
+    let names = match args.name {
+        Some(name) => vec![name],
+        None => crate::volume::statuses(&target)?
+            .into_iter()
+            .map(|volume| volume.name)
+            .collect(),
+    };
+    if args.acknowledge {
+        out.done(
+            "",
+            &json!(ask(&target, &names[0], Some(VerifyAction::Acknowledge))?),
+        )?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    if let Some(disk) = args.take {
+        ask(
+            &target,
+            &names[0],
+            Some(VerifyAction::Take(identity(&target, disk)?)),
+        )?;
+        let summary = wait(&target, &names[0], out)?;
+        let (taken, all) = (summary.blocks_taken, summary.blocks_differing);
+        out.done(
+            &format!("{taken} of {all} saved blocks were put back"),
+            &json!(summary),
+        )?;
+        let why = "the others were written or merged since, or the volume's node has no saved copy of them from that disk";
+        return Ok(verdict(taken >= all, why));
+    }
+    let mut summaries = std::collections::BTreeMap::new();
+    for name in &names {
+        summaries.insert(name, ask(&target, name, Some(VerifyAction::Begin))?);
+    }
+    for (name, summary) in summaries.iter_mut().filter(|_| !args.no_wait) {
+        *summary = wait(&target, name, out)?;
+        if !out.json && summary.findings.is_empty() {
+            println!("volume {name}: no copies differ");
+        }
+        summary
+            .findings
+            .iter()
+            .filter(|_| !out.json)
+            .for_each(|text| println!("{text}"));
+    }
+    out.done("", &json!(summaries))?;
+    let has_passed = args.no_wait || summaries.values().all(|summary| summary.blocks_differing == 0);
+    Ok(verdict(
+        has_passed,
+        "copies have differed, and are equal now. See --take and --acknowledge",
+    ))
+}
