@@ -10,7 +10,7 @@ use super::core::Core;
 use super::frame::{End, Link};
 use super::machine::{Machine, Request};
 use super::net::{self, Call, Reply};
-use super::proposals::{CATCHING_UP, Written};
+use super::proposals::{CATCHING_UP, SHUNNED, Written};
 use crate::envelope::check_format;
 use crate::state::{Command, NodeId};
 
@@ -56,6 +56,9 @@ impl net::Serve for Core {
             nodes.insert(self.identity.node, self.options.addresses.clone());
             return Reply::Nodes(nodes);
         }
+        if let Call::Probe { report, padding } = call {
+            return self.answer_probe(from, report, padding);
+        }
         if let Call::Known = &call {
             return Reply::Known(self.known_of(from));
         }
@@ -78,6 +81,7 @@ impl net::Serve for Core {
                 },
             },
             Call::Vote(rpc) if rpc.vote.leader_id.node_id != from => foreign(),
+            Call::Vote(_) if self.shuns(from) => Reply::Busy(SHUNNED.into()),
             Call::Vote(rpc) => match self.raft.vote(rpc).await {
                 Ok(response) => Reply::Vote(response),
                 Err(error) => unknown(&error),
@@ -163,7 +167,7 @@ impl net::Serve for Core {
                 Ok(_) => Reply::Removed,
                 Err(error) => Reply::Busy(error.to_string()),
             },
-            Call::Here { .. } | Call::Known => unreachable!("answered above"),
+            Call::Here { .. } | Call::Known | Call::Probe { .. } => unreachable!("answered above"),
         }
     }
 }

@@ -9,6 +9,7 @@
 //! cannot block Raft's own messages. Not here: the listening socket (see [`Cluster::accept`]) and every decision about
 //! volumes and VMs.
 
+use std::collections::BTreeSet;
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -281,6 +282,27 @@ impl Cluster {
     /// When a node last answered a call of this one.
     pub fn last_answer(&self, node: NodeId) -> Option<Instant> {
         self.core.peers.last_answer(node)
+    }
+
+    /// Begins to probe the links to the other nodes. Until then all links count as good.
+    pub fn watch_links(&self) {
+        self.runtime().spawn(Arc::clone(&self.core).watch_links());
+    }
+
+    /// Whether a node counts as absent because of its links, even if it answers.
+    pub fn shuns(&self, node: NodeId) -> bool {
+        self.core.shuns(node)
+    }
+
+    /// The nodes whose disks this node should do without, because the link to them is bad.
+    pub fn avoided(&self) -> BTreeSet<NodeId> {
+        self.core.avoided()
+    }
+
+    /// Whether this node may conclude that a node which does not answer is at fault. It may not while the others have
+    /// a majority, and it cannot exchange full-sized messages with one.
+    pub fn is_in_touch(&self) -> impl Future<Output = bool> + Send + 'static {
+        Arc::clone(&self.core).is_in_touch()
     }
 
     /// Messages for the operator about problems of this node's part in the cluster.

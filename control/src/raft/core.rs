@@ -4,13 +4,14 @@
 //!
 //! * `follow_addresses` and `find_peers` keep the addresses of the other nodes up to date.
 //! * `watch_leadership` records whether this node leads; `lead_only_while_able` keeps it from leading while its store
-//!   fails.
+//!   fails or it is sick.
+//! * `watch_links` probes the links to the other nodes.
 //! * `watch_free_space` checks the file system.
 //! * `announce` makes the node a member and keeps it one; `ask_whether_removed` finds out whether it was removed.
 //! * `manage_members` runs on the leader.
 //! * `propose_events` records this node's events.
 //!
-//! The rules that they follow are pure functions in `membership` and `lease`.
+//! The rules that they follow are pure functions in `membership`, `lease` and `links`.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -22,11 +23,13 @@ use openraft::{Config, SnapshotPolicy};
 use tokio::sync::{Semaphore, watch};
 use unibody_dataplane::wire::handshake::Counts;
 
+use super::client::Network;
 use super::error::ClusterError;
 use super::follow::Changes;
 use super::join::JoinProgress;
 use super::lease::Leases;
-use super::net::{Me, Network, Peers};
+use super::links::Links;
+use super::net::{Me, Peers};
 use super::options::{Options, Timing};
 use super::recorder::Recorder;
 use super::restored::{self, Process};
@@ -51,6 +54,9 @@ pub(super) struct Core {
     pub(super) options: Options,
     pub(super) views: watch::Receiver<Arc<View>>,
     pub(super) leases: Mutex<Leases>,
+    pub(super) links: Mutex<Links>,
+    /// Whether this node has good links to too few others.
+    pub(super) is_sick: watch::Sender<bool>,
     /// By node, as learnt from its requests for a lease: its process, and the newest format that its program supports.
     formats: Mutex<BTreeMap<NodeId, (u128, u32)>>,
     /// Why this node cannot become or stay a member, once that is final.
@@ -123,6 +129,8 @@ impl Core {
             store,
             peers,
             me,
+            links: Mutex::new(Links::new(identity.node)),
+            is_sick: watch::Sender::default(),
             identity,
             options,
             views,
@@ -198,15 +206,21 @@ impl Core {
     }
 
     /// Keeps this node from leading while its store fails. Raft is not told of the failure: if the log could still be
-    /// written, the node would stay or become the leader, and nothing would be committed.
+    /// written, the node would stay or become the leader, and nothing would be committed. A sick node does not lead
+    /// either: its heartbeats may arrive although the others cannot reach it.
     async fn lead_only_while_able(self: Arc<Self>) {
         let mut troubles = self.store.troubles();
+        let mut is_sick = self.is_sick.subscribe();
         loop {
-            let is_able = troubles.borrow_and_update().is_none();
+            let is_able = troubles.borrow_and_update().is_none() & !*is_sick.borrow_and_update();
             let raft = self.raft.runtime_config();
             raft.heartbeat(is_able);
             raft.elect(is_able);
-            if troubles.changed().await.is_err() {
+            let changed = tokio::select! {
+                changed = troubles.changed() => changed,
+                changed = is_sick.changed() => changed,
+            };
+            if changed.is_err() {
                 return;
             }
         }
@@ -239,6 +253,7 @@ impl Core {
         [self.store.trouble(), self.store.unsaved(), short, edited]
             .into_iter()
             .flatten()
+            .chain(self.link_notices())
             .collect()
     }
 

@@ -9,7 +9,8 @@
 //! * `store`: log, vote and snapshots on disk, in a `file`; `restored`: detects a store that was restored from an older
 //!   copy
 //! * `net`, `frame`: messages between nodes, over connections that `unibody_dataplane::wire::handshake` has
-//!   authenticated; `names`: addresses
+//!   authenticated; `client`: Raft's use of them; `names`: addresses
+//! * `links`: which links are bad, and which nodes are sick; `probe`: measures the links, and acts on that
 //! * `membership`: which nodes should vote; `lease`: until when a node may rely on its state
 //! * `recorder`: proposes this node's events in batches
 //!
@@ -25,6 +26,7 @@
 //! Not here: anything about volumes, disks or VMs (`state` has the rules, the agent carries them out), and encryption.
 
 mod answers;
+mod client;
 mod cluster;
 #[cfg(test)]
 pub(crate) mod cluster_tests;
@@ -36,6 +38,9 @@ mod follow;
 mod frame;
 mod join;
 mod lease;
+mod links;
+#[cfg(test)]
+mod links_tests;
 mod machine;
 #[cfg(test)]
 mod machine_tests;
@@ -43,6 +48,7 @@ mod membership;
 mod names;
 mod net;
 mod options;
+mod probe;
 pub(crate) mod proposals;
 mod recorder;
 mod restored;

@@ -14,14 +14,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use openraft::error::{
-    Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable,
-};
-use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
-};
-use openraft::{OptionalSend, Snapshot, SnapshotMeta, Vote};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
+use openraft::{SnapshotMeta, Vote};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -30,10 +24,10 @@ use unibody_dataplane::wire::handshake::{
 };
 
 use super::frame::{End, Link};
+use super::links::Report;
 use super::machine::{Receipt, Request};
 use super::names::Names;
 use super::restored::Known;
-use super::store::format_of;
 use super::{Contact, Types};
 use crate::address::Address;
 use crate::state::{ADDRESSES_MAX, Command, FORMAT_OLDEST, NODES_MAX, NodeId, hex_u128};
@@ -41,8 +35,6 @@ use crate::state::{ADDRESSES_MAX, Command, FORMAT_OLDEST, NODES_MAX, NodeId, hex
 /// Longest snapshot, in bytes: enough for the largest volume with three replicas. Memory is allocated as the bytes
 /// arrive.
 pub(super) const SNAPSHOT_MAX: u64 = 16 << 30;
-/// The slowest rate at which a snapshot may be sent, in bytes per millisecond. The timeout allows for it.
-const SNAPSHOT_PACE: u64 = 16 << 10;
 /// Bytes of a snapshot in one frame.
 const PIECE: usize = 1 << 20;
 /// Limit on simultaneous connections to one peer.
@@ -114,6 +106,11 @@ pub(super) enum Call {
     /// To any node: what is known about the caller's progress? Released versions close the connection when they get
     /// this call.
     Known,
+    /// To any node, since format 13: a probe of the link. The reply has the same padding.
+    Probe {
+        report: Report,
+        padding: String,
+    },
 }
 
 /// The newest format of a caller that does not send the field.
@@ -141,6 +138,10 @@ pub(super) enum Reply {
     Removed,
     /// What is known about the caller.
     Known(Known),
+    Probe {
+        report: Report,
+        padding: String,
+    },
     /// The addresses of all nodes, as far as this node knows them.
     Nodes(BTreeMap<NodeId, Vec<String>>),
     /// This node does not lead. It names the leader, if it knows it.
@@ -170,7 +171,7 @@ pub(super) enum CallError {
 
 /// Why there is no connection.
 #[derive(Debug, thiserror::Error)]
-enum DialError {
+pub(super) enum DialError {
     #[error("the connection was not made in time")]
     TimedOut,
     #[error(transparent)]
@@ -366,11 +367,31 @@ impl Peers {
         self.with(node, |entry| entry.last_answer)
     }
 
-    fn is_open(&self, from: NodeId, to: NodeId) -> bool {
+    /// The address at which a node is called next, if its name can be resolved within `limit`.
+    pub(super) async fn resolved_address(&self, node: NodeId, limit: Duration) -> Option<String> {
+        let address = self.with(node, |entry| entry.all_addresses().into_iter().nth(entry.next))?;
+        if let Ok(Ok(_)) = tokio::time::timeout(limit, self.names.find(&address)).await {
+            return Some(address);
+        }
+        self.skip_address(node, &address);
+        None
+    }
+
+    /// Lets the next call try another address of the node.
+    pub(super) fn skip_address(&self, node: NodeId, address: &str) {
+        self.with(node, |entry| {
+            let all = entry.all_addresses();
+            if all.get(entry.next).is_some_and(|next| next == address) {
+                entry.next = (entry.next + 1) % all.len();
+            }
+        });
+    }
+
+    pub(super) fn is_open(&self, from: NodeId, to: NodeId) -> bool {
         self.gate.as_ref().is_none_or(|gate| gate(from, to))
     }
 
-    async fn dial(
+    pub(super) async fn dial(
         &self,
         address: &str,
         expect: Option<NodeId>,
@@ -521,7 +542,7 @@ impl Peers {
     }
 }
 
-async fn exchange(link: &mut Link<TcpStream>, call: &Call, tail: &[u8]) -> io::Result<Reply> {
+pub(super) async fn exchange(link: &mut Link<TcpStream>, call: &Call, tail: &[u8]) -> io::Result<Reply> {
     link.send(&serde_json::to_vec(call)?).await?;
     for piece in tail.chunks(PIECE) {
         link.send(piece).await?;
@@ -578,106 +599,5 @@ pub(super) async fn serve(
         }
         let reply = server.serve(from, call, tail).await;
         link.send(&serde_json::to_vec(&reply)?).await?;
-    }
-}
-
-/// Raft's network: makes a [`Client`] for each peer.
-pub(super) struct Network(pub(super) Arc<Peers>);
-
-impl RaftNetworkFactory<Types> for Network {
-    type Network = Client;
-
-    async fn new_client(&mut self, target: NodeId, contact: &Contact) -> Client {
-        self.0.set_missing_addresses(target, &contact.addresses);
-        Client {
-            peers: Arc::clone(&self.0),
-            target,
-        }
-    }
-}
-
-/// Raft's connection to one peer.
-pub(super) struct Client {
-    peers: Arc<Peers>,
-    target: NodeId,
-}
-
-type Rpc<T> = Result<T, RPCError<NodeId, Contact, RaftError<NodeId>>>;
-
-impl Client {
-    async fn rpc<T>(
-        &self,
-        call: &Call,
-        option: RPCOption,
-        expect_reply: impl FnOnce(Reply) -> Option<T>,
-    ) -> Rpc<T> {
-        match self.peers.call(self.target, call, &[], option.hard_ttl()).await {
-            Ok(Reply::Busy(why) | Reply::Unknown(why)) => {
-                Err(RPCError::Network(NetworkError::new(&io::Error::other(why))))
-            }
-            Ok(reply) => expect_reply(reply).ok_or_else(|| {
-                RPCError::Network(NetworkError::new(&io::Error::other(
-                    "the reply does not match the call",
-                )))
-            }),
-            Err(error @ CallError::Unreached(..)) => Err(RPCError::Unreachable(Unreachable::new(&error))),
-            Err(error) => Err(RPCError::Network(NetworkError::new(&error))),
-        }
-    }
-}
-
-impl RaftNetwork<Types> for Client {
-    async fn append_entries(
-        &mut self,
-        rpc: AppendEntriesRequest<Types>,
-        option: RPCOption,
-    ) -> Rpc<AppendEntriesResponse<NodeId>> {
-        let expect_reply = |reply| match reply {
-            Reply::Append(response) => Some(response),
-            _ => None,
-        };
-        let format = rpc.entries.iter().map(format_of).max().unwrap_or(FORMAT_OLDEST);
-        self.rpc(&Call::Append { format, rpc }, option, expect_reply)
-            .await
-    }
-
-    async fn vote(&mut self, rpc: VoteRequest<NodeId>, option: RPCOption) -> Rpc<VoteResponse<NodeId>> {
-        let expect_reply = |reply| match reply {
-            Reply::Vote(response) => Some(response),
-            _ => None,
-        };
-        self.rpc(&Call::Vote(rpc), option, expect_reply).await
-    }
-
-    async fn full_snapshot(
-        &mut self,
-        vote: Vote<NodeId>,
-        snapshot: Snapshot<Types>,
-        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
-        option: RPCOption,
-    ) -> Result<SnapshotResponse<NodeId>, StreamingError<Types, Fatal<NodeId>>> {
-        let bytes = snapshot.snapshot.len() as u64;
-        let call = Call::Snapshot {
-            vote,
-            meta: snapshot.meta,
-            bytes,
-        };
-        let limit = option.hard_ttl() + Duration::from_millis(bytes / SNAPSHOT_PACE);
-        let sending = self.peers.call(self.target, &call, &snapshot.snapshot, limit);
-        let reply = tokio::select! {
-            closed = cancel => return Err(StreamingError::Closed(closed)),
-            reply = sending => reply,
-        };
-        match reply {
-            Ok(Reply::Snapshot { vote }) => Ok(SnapshotResponse { vote }),
-            Ok(_) => Err(StreamingError::Network(NetworkError::new(&io::Error::other(
-                "the peer did not accept the snapshot",
-            )))),
-            Err(error) => Err(StreamingError::Unreachable(Unreachable::new(&error))),
-        }
-    }
-
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(Duration::from_millis(200)))
     }
 }

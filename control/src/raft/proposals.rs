@@ -26,6 +26,9 @@ pub(crate) const COMMAND_MAX: usize = 16 << 20;
 pub(super) const CATCHING_UP: &str = "the disks of this node may have newer records than its control state, as after a restore from a backup: until that is \
     settled, nothing can be created and no node can join. `unibody status` shows which disk the node is waiting for, if any";
 
+/// The refusal of a vote or a lease to a node with bad links.
+pub(super) const SHUNNED: &str = "the links of the node are bad: see `unibody status`";
+
 /// The outcome of a proposal at the leader.
 pub(super) enum Written {
     Receipt(u64, Receipt),
@@ -196,9 +199,11 @@ impl Core {
 
     // Leadership, reads, leases.
 
-    /// The term in which this node leads and can do a leader's work, as far as it knows. `None` while its store fails.
+    /// The term in which this node leads and can do a leader's work, as far as it knows. `None` while its store fails
+    /// or it is sick.
     pub(super) fn term_led(&self) -> Option<u64> {
-        self.term().filter(|_| self.store.trouble().is_none())
+        let is_able = self.store.trouble().is_none() && !*self.is_sick.borrow();
+        self.term().filter(|_| is_able)
     }
 
     /// The term in which this node leads, as far as it knows, even while its store fails.
@@ -358,6 +363,9 @@ impl Core {
     /// index.
     pub(super) async fn grant_lease(&self, node: NodeId, incarnation: u128) -> Result<u64, ProposeError> {
         let term = self.term_led().ok_or(ProposeError::NotLeader)?;
+        if self.shuns(node) {
+            return Err(ProposeError::Unavailable(SHUNNED.into()));
+        }
         let ticket = self.leases().ticket();
         let index = self.confirm_read().await?;
         let view = self.wait_applied(index).await?;

@@ -35,6 +35,8 @@ pub enum EventKind {
     Snapshot,
     /// The replicas of a volume have diverged.
     Diverged,
+    /// The link between two nodes is bad, or works again.
+    Link,
     /// A user has asked for a change.
     Request,
     /// A node could not record some events.
@@ -56,6 +58,7 @@ impl EventKind {
             EventKind::Network => "network",
             EventKind::Snapshot => "snapshot",
             EventKind::Diverged => "diverged",
+            EventKind::Link => "link",
             EventKind::Request => "request",
             EventKind::Dropped => "dropped",
         }

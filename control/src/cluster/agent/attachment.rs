@@ -1,6 +1,6 @@
 //! The attachment of a volume to this node, and the export at which its guest connects.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,6 +10,7 @@ use unibody_dataplane::ids::VolumeId;
 use unibody_dataplane::mirror::MirrorStatus;
 use unibody_dataplane::plane::{Rehearsal, VolumeIndex};
 
+use super::avoid::spare_disks;
 use super::context::Context;
 use crate::admin::VolumeStatus;
 use crate::exports::{self, Sessions};
@@ -19,7 +20,7 @@ use crate::text::chain;
 
 /// Queues offered to a guest.
 const QUEUES: u16 = 4;
-/// The cuts of a drill end by themselves after this time without a renewal, as when there is no leader to end them.
+/// Cuts end by themselves after this time without a renewal, as when there is no leader to end a drill.
 const CUT_LASTS: Duration = Duration::from_secs(60);
 
 /// What this node proposes after a volume was detached from it.
@@ -91,6 +92,10 @@ pub(super) struct Attachment {
     pub(super) access: Access,
     /// The renewal of the drill that the data plane was last told of, if the volume takes part in one.
     pub(super) drill: Option<(u32, u64)>,
+    /// The volume is cut off from disks behind a bad link.
+    pub(super) is_avoiding: bool,
+    /// It has lacked a replica, so it uses those disks all the same.
+    pub(super) needs_all_disks: bool,
     /// The numbers and configurations of the bases that the data plane was told of.
     pub(super) bases: Vec<(u32, u32)>,
     /// Whether a failure to serve the volume was logged already.
@@ -131,14 +136,26 @@ impl Attachment {
         !self.access.is_outdated || self.export.as_ref().is_none_or(Export::connected) || running().is_some()
     }
 
-    /// Tells the data plane what the running drill does to the volume, each time that is renewed, and when it has ended.
-    pub(super) fn follow_drill(&mut self, context: &Context, state: &State, record: &Volume) {
+    /// Tells the data plane which disks the volume is cut off from, by the running drill or because their nodes are
+    /// `avoided`. Each call renews the cuts of the second kind.
+    pub(super) fn follow_cuts(
+        &mut self,
+        context: &Context,
+        state: &State,
+        record: &Volume,
+        avoided: &BTreeSet<NodeId>,
+    ) {
+        let spare = match self.needs_all_disks {
+            true => Vec::new(),
+            false => spare_disks(state, record, avoided),
+        };
+        let was_avoiding = std::mem::replace(&mut self.is_avoiding, !spare.is_empty());
         let drill = state.running_drill().filter(|drill| drill.includes(record));
         let renewal = drill.map(|drill| (drill.volume, drill.renewals));
-        if std::mem::replace(&mut self.drill, renewal) == renewal {
+        if std::mem::replace(&mut self.drill, renewal) == renewal && !was_avoiding && !self.is_avoiding {
             return;
         }
-        let rehearsal = drill.map_or_else(Rehearsal::default, |Drill { step, .. }| Rehearsal {
+        let mut rehearsal = drill.map_or_else(Rehearsal::default, |Drill { step, .. }| Rehearsal {
             cut: step
                 .disks
                 .iter()
@@ -149,6 +166,10 @@ impl Attachment {
             lasts: CUT_LASTS,
             hash_pass: step.hash_pass,
         });
+        if self.is_avoiding {
+            rehearsal.cut.extend(spare);
+            rehearsal.lasts = CUT_LASTS;
+        }
         context.plane.rehearse(self.index, rehearsal);
     }
 

@@ -8,7 +8,7 @@
 //! * `input`: the inputs, and the handle with which other threads send requests; `watch`: turns events, changes and
 //!   leases into inputs
 //! * `listener`: the node's port; `reach`: checks that the node can be reached at its address; `peers`: links to the
-//!   disks of other nodes
+//!   disks of other nodes; `avoid`: does without those behind a bad link
 //! * `disks`, `volumes`, `vm_controller`: the controllers of disks, volumes and VMs; `vm_host`: the interface for
 //!   running VMs; `vm_nics`: their taps; `lacks`: what the node lacks for them
 //! * `seek`, `older`, `standing`, `restored`: parts of `disks`, for disks that were moved, for older copies of disks,
@@ -24,6 +24,7 @@
 //! * An owner is told the outcome of each of its proposals exactly once, and only when the outcome is committed.
 
 mod attachment;
+mod avoid;
 mod context;
 mod disks;
 mod input;
@@ -176,6 +177,7 @@ impl Agent {
         reach::watch_address(&me, &config.address, &config.listen, &notices)?;
         let member = cluster.wait_member(JOIN_TIMEOUT);
         member.map_err(|error| config.explain_refusal(dir, start, error))?;
+        cluster.watch_links();
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .thread_name("agent-io")
@@ -461,10 +463,12 @@ impl Agent {
     fn tick(&mut self) {
         self.disks.tick(&self.context, &self.view.state);
         self.vms.tick(&self.context);
+        self.volumes.avoid(self.context.cluster.avoided());
         let now = Instant::now();
         if self.heal_eta.due(now) {
             let shards = self.context.plane.status();
             self.heal_eta.add_sample(now, &self.volumes.healing(&shards));
+            self.volumes.spare_unavailable(&shards);
         }
         self.reconcile(Cause::Tick);
     }

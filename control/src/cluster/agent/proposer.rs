@@ -12,10 +12,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::mpsc;
+use unibody_dataplane::config::Change;
 
 use crate::cluster::COMMANDS_PER_ENTRY;
 use crate::raft::{Cluster, ProposeError, RequestId};
-use crate::state::{Applied, Command, Refused};
+use crate::state::{Applied, Command, Disk, NodeId, Refused, State};
 
 /// Pause before a proposal is repeated.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -67,10 +68,37 @@ async fn run(cluster: Arc<Cluster>, mut proposals: mpsc::UnboundedReceiver<(Comm
             batch.push(more);
         }
         let (commands, answers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+        wait_until_in_touch(&cluster, &commands).await;
         for (answer, outcome) in answers.into_iter().zip(propose_all(&cluster, commands).await) {
             answer(outcome);
         }
     }
+}
+
+/// Holds commands back that give up replicas on other nodes, while the fault may be this node's own. Small packets may
+/// carry the proposal of a node that cannot send a write. The only copy in sync would then be on the sick node, and no
+/// other node could take the volume over.
+async fn wait_until_in_touch(cluster: &Cluster, commands: &[Command]) {
+    let me = cluster.identity().node;
+    let gives_up = || {
+        let view = cluster.view();
+        (commands.iter()).any(|command| gives_up_other_node(&view.state, me, command))
+    };
+    while gives_up() && !cluster.is_in_touch().await {
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// Whether the command would mark replicas on another node as stale.
+fn gives_up_other_node(state: &State, me: NodeId, command: &Command) -> bool {
+    let Command::Propose { name, proposal } = command.unbound() else {
+        return false;
+    };
+    let Change::MarkStale { disk, .. } = proposal.change else {
+        return false;
+    };
+    let is_owner = (state.volumes.get(name)).is_some_and(|volume| volume.generation == proposal.generation.0);
+    is_owner && state.disks.get(&Disk(disk)).is_some_and(|disk| disk.node != me)
 }
 
 /// Proposes commands as one batch, and returns the outcome of each.

@@ -55,6 +55,8 @@ pub(crate) struct Volumes {
     last_compared: (String, String),
     /// The record of the last drill, as it was last seen.
     drill: Option<Drill>,
+    /// The nodes with a bad link to this one.
+    pub(super) avoided: BTreeSet<NodeId>,
 }
 
 /// Number of ticks in which every volume is compared with the state once, even without a change.
@@ -74,11 +76,12 @@ impl Volumes {
             is_full: false,
             last_compared: Default::default(),
             drill: None,
+            avoided: BTreeSet::new(),
         }
     }
 
     /// Returns an attachment that is about to change, and marks its volume for the next reconciliation.
-    fn attachment_to_change(&mut self, index: VolumeIndex) -> Option<&mut Attachment> {
+    pub(super) fn attachment_to_change(&mut self, index: VolumeIndex) -> Option<&mut Attachment> {
         let attachment = self.attachments.get_mut(index)?;
         if !self.changed.contains(&attachment.name) {
             self.changed.insert(attachment.name.clone());
@@ -283,7 +286,7 @@ impl Volumes {
             attachment.config = record.config;
             context.plane.reconfigured(attachment.index, record.to_config());
         }
-        attachment.follow_drill(context, state, record);
+        attachment.follow_cuts(context, state, record, &self.avoided);
         attachment.follow_bases(context, state, record);
         if attachment.stage != Stage::Attached {
             return false;
@@ -378,6 +381,8 @@ impl Volumes {
             export: None,
             access: Access::default(),
             drill: None,
+            is_avoiding: false,
+            needs_all_disks: false,
             bases: Vec::new(),
             failure_logged: false,
         };

@@ -206,7 +206,7 @@ fn run_round(
     let me = cluster.identity().node;
     let (mut health, mut waited) = (BTreeMap::new(), BTreeMap::new());
     for &node in state.nodes.keys() {
-        let heard = cluster.last_answer(node);
+        let heard = cluster.last_answer(node).filter(|_| !cluster.shuns(node));
         if node == me || heard.is_some_and(|heard| now.duration_since(heard) < SUSPECT_AFTER) {
             memory.silent_since.remove(&node);
             health.insert(node, NodeHealth::Up);

@@ -1,0 +1,359 @@
+//! Judges the links to the other nodes from the outcomes of probes, and finds the nodes that are sick.
+//!
+//! Each node judges its own links, and reports its verdicts with every probe. A pair of nodes is bad if either of them
+//! says so. A node is sick if it has good links to no majority of the voters, while a majority without it is well
+//! connected. So nobody is sick when the whole network fails, and acting against a sick node never costs the majority.
+//!
+//! The verdicts decide only who takes part. Safety never rests on them: that is the job of terms, leases and
+//! generations. Not here: sockets and clocks (`probe`); the caller passes the times.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+use crate::state::{NodeId, hex_u128};
+
+/// The number of outcomes that are kept for each link.
+const WINDOW: usize = 20;
+/// A link is out once so many probes in a row have failed, for so long.
+const OUTAGE: (usize, Duration) = (3, Duration::from_secs(3));
+/// A link loses large packets if that happens to so many probes in a row.
+const LARGE_LOST: usize = 2;
+/// A link is unsteady if it has begun to fail so often within the window.
+const BURSTS: usize = 4;
+/// A link is slow if so many probes in a row take longer than this, and [`SLOW_FACTOR`] times as long as to another node.
+const SLOW: (usize, Duration) = (10, Duration::from_millis(200));
+const SLOW_FACTOR: u32 = 8;
+/// How long a link must work before it is used again. The time doubles with each failure, up to [`PAUSE_MAX`].
+const PAUSE: Duration = Duration::from_secs(5);
+const PAUSE_MAX: Duration = Duration::from_secs(600);
+/// Earlier failures are forgotten after this time without one.
+const FORGET_AFTER: Duration = Duration::from_secs(1800);
+/// How long the report of a node counts, at the shortest interval between probes.
+const FRESH: Duration = Duration::from_secs(4);
+
+/// The outcome of a probe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// The large message and its reply took this time.
+    Answered(Duration),
+    /// The connection was refused or reset.
+    Refused,
+    /// Not even the small message was answered.
+    Silent,
+    /// The small message was answered, and the large one was not.
+    LargeLost,
+}
+
+impl Outcome {
+    fn time(self) -> Option<Duration> {
+        match self {
+            Outcome::Answered(time) => Some(time),
+            _ => None,
+        }
+    }
+}
+
+/// What is wrong with a link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Trouble {
+    Refused,
+    Silent,
+    LargePackets,
+    Slow,
+    Unsteady,
+}
+
+impl Trouble {
+    /// Whether a node that is switched off looks the same.
+    fn is_outage(self) -> bool {
+        matches!(self, Trouble::Refused | Trouble::Silent)
+    }
+}
+
+/// A node's verdict on one of its links.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Verdict {
+    pub(super) trouble: Trouble,
+    /// The seconds for which the link must work before it is used again. 0 for the first outage.
+    pub(super) pause_s: u64,
+    /// The link works again, and its pause is running.
+    pub(super) is_proving: bool,
+}
+
+/// What a node says with every probe, and with every reply to one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Report {
+    #[serde(with = "hex_u128")]
+    pub(super) incarnation: u128,
+    /// Its links that are not good.
+    pub(super) verdicts: BTreeMap<NodeId, Verdict>,
+}
+
+/// The link to one node.
+#[derive(Debug, Default)]
+struct Link {
+    /// The latest outcomes with their times, the newest last.
+    outcomes: VecDeque<(Instant, Outcome)>,
+    /// The verdict, and since when the link has been failing or proving itself.
+    verdict: Option<(Verdict, Instant)>,
+    /// How often the link has failed, and when it was last failing.
+    failures: Option<(u32, Instant)>,
+    /// The node's last report, and when it came.
+    report: Option<(Report, Instant)>,
+}
+
+impl Link {
+    /// What the latest outcomes show. `quickest`: the shortest time of the last probes of all links.
+    fn diagnose(&self, quickest: Option<Duration>, now: Instant) -> Option<Trouble> {
+        let newest = || self.outcomes.iter().rev().map(|(_, outcome)| *outcome);
+        let pairs = newest().zip(newest().skip(1));
+        let bursts = pairs.filter(|(later, earlier)| later.time().is_none() && earlier.time().is_some());
+        if bursts.count() >= BURSTS {
+            return Some(Trouble::Unsteady);
+        }
+        if newest().take_while(|outcome| *outcome == Outcome::LargeLost).count() >= LARGE_LOST {
+            return Some(Trouble::LargePackets);
+        }
+        let failed = newest().take_while(|outcome| outcome.time().is_none()).count();
+        if failed >= OUTAGE.0 && now.duration_since(self.outcomes[self.outcomes.len() - failed].0) >= OUTAGE.1 {
+            return Some(match newest().next()? {
+                Outcome::Refused => Trouble::Refused,
+                _ => Trouble::Silent,
+            });
+        }
+        let limit = SLOW.1.max(quickest? * SLOW_FACTOR);
+        let slow = newest().take_while(|outcome| outcome.time().is_some_and(|time| time > limit));
+        (slow.count() >= SLOW.0).then_some(Trouble::Slow)
+    }
+
+    fn fail(&mut self, trouble: Trouble, now: Instant) {
+        let earlier = self.failures.filter(|(_, last)| now.duration_since(*last) < FORGET_AFTER);
+        let earlier = earlier.map_or(0, |(count, _)| count);
+        let (count, since) = match self.verdict {
+            Some((verdict, since)) if !verdict.is_proving => (earlier.max(1), since),
+            _ => (earlier + 1, now),
+        };
+        self.failures = Some((count, now));
+        let has_pause = self.verdict.is_some_and(|(verdict, _)| verdict.pause_s > 0);
+        let pause = match count == 1 && trouble.is_outage() && !has_pause {
+            true => Duration::ZERO,
+            false => PAUSE.saturating_mul(2u32.saturating_pow(count - 1)).min(PAUSE_MAX),
+        };
+        let verdict = Verdict {
+            trouble,
+            pause_s: pause.as_secs(),
+            is_proving: false,
+        };
+        self.verdict = Some((verdict, since));
+    }
+
+    /// Takes an outcome that shows no trouble by itself. The pause begins anew with each probe that fails.
+    fn recover(&mut self, is_answered: bool, now: Instant) {
+        let Some((verdict, since)) = &mut self.verdict else {
+            return;
+        };
+        if verdict.is_proving != is_answered {
+            (verdict.is_proving, *since) = (true, now);
+        }
+        if is_answered && now.duration_since(*since).as_secs() >= verdict.pause_s {
+            self.verdict = None;
+        }
+    }
+}
+
+/// Whether links that are proving themselves count as good.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Proving {
+    Good,
+    Bad,
+}
+
+/// The links of one node.
+#[derive(Debug)]
+pub(super) struct Links {
+    me: NodeId,
+    links: BTreeMap<NodeId, Link>,
+}
+
+impl Links {
+    pub(super) fn new(me: NodeId) -> Self {
+        Links {
+            me,
+            links: BTreeMap::new(),
+        }
+    }
+
+    /// The interval between two probes of a link. It grows in large clusters, so that a node makes at most 16 probes a
+    /// second.
+    pub(super) fn interval(&self) -> Duration {
+        Duration::from_millis(500) * self.scale()
+    }
+
+    fn scale(&self) -> u32 {
+        self.links.len().div_ceil(8).max(1) as u32
+    }
+
+    /// Sets the nodes of the cluster.
+    pub(super) fn set_nodes(&mut self, nodes: &BTreeSet<NodeId>) {
+        self.links.retain(|node, _| nodes.contains(node));
+        for node in nodes.iter().filter(|node| **node != self.me) {
+            self.links.entry(*node).or_default();
+        }
+    }
+
+    /// Takes the report of a node. A new process of the node starts without a past: that it was down is no fault of the
+    /// link.
+    pub(super) fn heard(&mut self, from: NodeId, report: Report, now: Instant) {
+        let Some(link) = self.links.get_mut(&from) else {
+            return;
+        };
+        if (link.report.as_ref()).is_none_or(|(last, _)| last.incarnation != report.incarnation) {
+            *link = Link::default();
+        }
+        link.report = Some((report, now));
+    }
+
+    /// Takes the outcome of a probe.
+    pub(super) fn probed(&mut self, to: NodeId, outcome: Outcome, now: Instant) {
+        let last_times = (self.links.values()).filter_map(|link| link.outcomes.back()?.1.time());
+        let quickest = last_times.min();
+        let Some(link) = self.links.get_mut(&to) else {
+            return;
+        };
+        if link.outcomes.len() == WINDOW {
+            link.outcomes.pop_front();
+        }
+        link.outcomes.push_back((now, outcome));
+        match link.diagnose(quickest, now) {
+            Some(trouble) => link.fail(trouble, now),
+            None => link.recover(outcome.time().is_some(), now),
+        }
+    }
+
+    /// This node's verdicts.
+    pub(super) fn verdicts(&self) -> BTreeMap<NodeId, Verdict> {
+        let links = self.links.iter();
+        links
+            .filter_map(|(node, link)| Some((*node, link.verdict?.0)))
+            .collect()
+    }
+
+    fn fresh(&self) -> Duration {
+        FRESH * self.scale()
+    }
+
+    /// The verdicts of the other nodes whose reports are recent.
+    fn reports(&self, now: Instant) -> impl Iterator<Item = (NodeId, &BTreeMap<NodeId, Verdict>)> {
+        self.links.iter().filter_map(move |(node, link)| {
+            let (report, at) = link.report.as_ref()?;
+            (now.duration_since(*at) < self.fresh()).then_some((*node, &report.verdicts))
+        })
+    }
+
+    /// The nodes whose disks this node should do without. The data plane deals with a first outage by itself. The other
+    /// faults would let it connect again and again, and each time it would wait for a timeout.
+    pub(super) fn avoided(&self, voters: &BTreeSet<NodeId>, now: Instant) -> BTreeSet<NodeId> {
+        let mut avoided = BTreeSet::new();
+        if self.map(voters, Proving::Bad, now).has_majority(self.me) {
+            let theirs = (self.reports(now)).filter_map(|(node, all)| Some((node, *all.get(&self.me)?)));
+            let all = self.verdicts().into_iter().chain(theirs);
+            avoided.extend(all.filter_map(|(node, verdict)| (verdict.pause_s > 0).then_some(node)));
+        }
+        avoided
+    }
+
+    /// The verdicts that the operator should see. A node that is simply down is not among them, and a fault that both
+    /// ends see is left to the one with the lower id.
+    pub(super) fn findings(&self, now: Instant) -> BTreeMap<NodeId, Verdict> {
+        let mut findings = BTreeMap::new();
+        for (&node, link) in &self.links {
+            let Some((verdict, since)) = link.verdict else {
+                continue;
+            };
+            // The reports of a node that has died, and those of the others about it, need time to show that.
+            let is_alive = now.duration_since(since) > self.fresh()
+                && (self.reports(now)).any(|(from, all)| from == node || !all.contains_key(&node));
+            let theirs = self.reports(now).find(|(from, _)| *from == node);
+            let theirs = theirs.and_then(|(_, all)| all.get(&self.me));
+            let is_theirs = node < self.me && theirs.is_some_and(|theirs| theirs.trouble == verdict.trouble);
+            if !is_theirs && (is_alive || verdict.is_proving || !verdict.trouble.is_outage()) {
+                findings.insert(node, verdict);
+            }
+        }
+        findings
+    }
+
+    /// The links between all nodes, as far as this node knows them.
+    pub(super) fn map<'a>(&self, voters: &'a BTreeSet<NodeId>, proving: Proving, now: Instant) -> Map<'a> {
+        let own = self.verdicts();
+        let mut map = Map {
+            me: self.me,
+            voters,
+            known: BTreeSet::new(),
+            bad: BTreeSet::new(),
+        };
+        for (node, verdicts) in self.reports(now).chain([(self.me, &own)]) {
+            map.known.insert(node);
+            for (&other, verdict) in verdicts {
+                if !verdict.is_proving || proving == Proving::Bad {
+                    map.bad.extend([(node, other), (other, node)]);
+                }
+            }
+        }
+        map
+    }
+}
+
+/// The links between all nodes, as one of them knows them.
+pub(super) struct Map<'a> {
+    me: NodeId,
+    voters: &'a BTreeSet<NodeId>,
+    /// The nodes whose verdicts are known.
+    known: BTreeSet<NodeId>,
+    /// The bad pairs, in both orders.
+    bad: BTreeSet<(NodeId, NodeId)>,
+}
+
+impl Map<'_> {
+    fn is_good(&self, one: NodeId, other: NodeId) -> bool {
+        !self.bad.contains(&(one, other))
+    }
+
+    /// Whether a node has good links to a majority of the voters. If it is one of them, it counts itself.
+    fn has_majority(&self, node: NodeId) -> bool {
+        let good = self.voters.iter().filter(|voter| self.is_good(node, **voter));
+        good.count() > self.voters.len() / 2
+    }
+
+    /// Whether a majority of the voters is known to be well connected without a node. Each two of them must have a good
+    /// link, since only the one with the newest log may be able to win an election.
+    pub(super) fn can_do_without(&self, node: NodeId) -> bool {
+        let others = self.voters.intersection(&self.known).copied();
+        let others: Vec<NodeId> = others.filter(|other| *other != node).collect();
+        self.are_connected(&others, self.voters.len() / 2 + 1)
+    }
+
+    /// Whether `count` of the nodes have good links among each other.
+    fn are_connected(&self, nodes: &[NodeId], count: usize) -> bool {
+        let with_first = |at: usize| {
+            let rest = nodes[at + 1..].iter().copied();
+            let rest: Vec<NodeId> = rest.filter(|other| self.is_good(nodes[at], *other)).collect();
+            self.are_connected(&rest, count - 1)
+        };
+        count == 0 || (0..nodes.len()).any(with_first)
+    }
+
+    /// Whether this node is sick.
+    pub(super) fn is_sick(&self) -> bool {
+        !self.has_majority(self.me) && self.can_do_without(self.me)
+    }
+
+    /// Whether this node should treat another one as absent: that node is sick, or the link to it is bad.
+    pub(super) fn shuns(&self, node: NodeId) -> bool {
+        let is_bad = !self.is_good(self.me, node) || !self.has_majority(node);
+        is_bad && self.has_majority(self.me) && self.can_do_without(node)
+    }
+}

@@ -1,0 +1,233 @@
+//! Probes the links to the other nodes, and acts on what `links` concludes from that.
+//!
+//! A probe opens a new connection, as a node must after any fault. It exchanges a small message and then a large one.
+//! Both carry the sender's verdicts. A sick node does not lead or ask for votes, and gets no votes and no lease.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::sync::{Arc, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::{sleep, timeout};
+
+use super::core::Core;
+use super::frame::Link;
+use super::lease::LEASE;
+use super::links::{Links, Map, Outcome, Proving, Report, Trouble, Verdict};
+use super::net::{Call, DialError, Reply, exchange};
+use crate::state::{EventKind, FORMAT_WITH_VERIFICATION, NodeId, State};
+
+/// The first format of the control state whose nodes all answer probes.
+const FORMAT_WITH_PROBES: u32 = FORMAT_WITH_VERIFICATION;
+/// Bytes of a large message: more than two jumbo frames.
+const LARGE: usize = 20_000;
+/// Timeout for each half of a probe. It allows for the loss of one SYN, which is sent again after a second.
+const TIMEOUT: Duration = Duration::from_millis(1500);
+/// Pause between two looks at the verdicts.
+const TICK: Duration = Duration::from_millis(200);
+
+impl Core {
+    fn links(&self) -> MutexGuard<'_, Links> {
+        // A panic leaves at worst a wrong verdict, which the next probes correct.
+        self.links.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn voters(&self) -> BTreeSet<NodeId> {
+        self.raft.metrics().borrow().membership_config.voter_ids().collect()
+    }
+
+    fn ask<T>(&self, proving: Proving, question: impl FnOnce(&Map<'_>) -> T) -> T {
+        let voters = self.voters();
+        question(&self.links().map(&voters, proving, Instant::now()))
+    }
+
+    /// Whether this node treats another one as absent. A link that is proving itself keeps a node out whose lease is
+    /// over. It does not end a lease: that would move VMs although the fault has passed.
+    pub(super) fn shuns(&self, node: NodeId) -> bool {
+        let age = self.leases().age(node, Instant::now());
+        let proving = match age.is_ok_and(|age| age >= LEASE) {
+            true => Proving::Bad,
+            false => Proving::Good,
+        };
+        self.ask(proving, |map| map.shuns(node))
+    }
+
+    pub(super) fn avoided(&self) -> BTreeSet<NodeId> {
+        let voters = self.voters();
+        self.links().avoided(&voters, Instant::now())
+    }
+
+    /// See [`super::Cluster::is_in_touch`].
+    pub(super) async fn is_in_touch(self: Arc<Self>) -> bool {
+        let (me, voters) = (self.identity.node, self.voters());
+        match self.ask(Proving::Good, |map| (map.can_do_without(me), map.is_sick())) {
+            (false, _) => return true,
+            (_, true) => return false,
+            _ => {}
+        }
+        // The verdicts lag behind a fault by some seconds, so this needs probes of its own.
+        let mut probes = JoinSet::new();
+        for &voter in &voters {
+            let core = Arc::clone(&self);
+            probes.spawn(async move {
+                voter == me || matches!(core.probe(voter).await, Some(Outcome::Answered(_)))
+            });
+        }
+        let mut reached = 0;
+        while reached <= voters.len() / 2 {
+            match probes.join_next().await {
+                Some(is_reached) => reached += usize::from(is_reached.unwrap_or(false)),
+                None => return false,
+            }
+        }
+        true
+    }
+
+    /// Keeps a task for each link, and publishes what they find.
+    pub(super) async fn watch_links(self: Arc<Self>) {
+        let mut tasks: BTreeMap<NodeId, JoinHandle<()>> = BTreeMap::new();
+        let mut told = BTreeSet::new();
+        loop {
+            let state = Arc::clone(&self.view().state);
+            let mut nodes: BTreeSet<NodeId> = state.nodes.keys().copied().collect();
+            nodes.retain(|node| *node != self.identity.node && state.format >= FORMAT_WITH_PROBES);
+            self.links().set_nodes(&nodes);
+            for (_, task) in tasks.extract_if(.., |node, _| !nodes.contains(node)) {
+                task.abort();
+            }
+            for &node in &nodes {
+                (tasks.entry(node)).or_insert_with(|| tokio::spawn(Arc::clone(&self).watch_link(node)));
+            }
+            let is_sick = self.ask(Proving::Bad, |map| map.is_sick());
+            (self.is_sick).send_if_modified(|known| std::mem::replace(known, is_sick) != is_sick);
+            told.retain(|node| nodes.contains(node));
+            self.record_changes(&state, &mut told);
+            sleep(TICK).await;
+        }
+    }
+
+    /// Records an event when a link is found bad, and when it is good again. `told`: the links with only the first.
+    fn record_changes(&self, state: &State, told: &mut BTreeSet<NodeId>) {
+        let (findings, verdicts) = {
+            let links = self.links();
+            (links.findings(Instant::now()), links.verdicts())
+        };
+        let me = &self.options.name;
+        for (node, record) in &state.nodes {
+            let text = match findings.get(node) {
+                Some(verdict) if told.insert(*node) => describe(me, &record.name, *verdict),
+                _ if !verdicts.contains_key(node) && told.remove(node) => {
+                    format!("the link between {me} and {} works again", record.name)
+                }
+                _ => continue,
+            };
+            tracing::warn!("{text}");
+            self.record(EventKind::Link, &record.name, text);
+        }
+    }
+
+    /// The notices about this node's links.
+    pub(super) fn link_notices(&self) -> Vec<String> {
+        let (state, me) = (&self.view().state, &self.options.name);
+        let findings = self.links().findings(Instant::now()).into_iter();
+        let links = findings.filter_map(|(node, verdict)| Some(describe(me, &state.nodes.get(&node)?.name, verdict)));
+        let sick = self.is_sick.borrow().then(|| {
+            format!("{me} has good links to too few nodes: the others go on without it, and take over its volumes and VMs as if it were down")
+        });
+        links.chain(sick).collect()
+    }
+
+    async fn watch_link(self: Arc<Self>, node: NodeId) {
+        loop {
+            let next = tokio::time::Instant::now() + self.links().interval();
+            if let Some(outcome) = self.probe(node).await {
+                self.links().probed(node, outcome, Instant::now());
+            }
+            tokio::time::sleep_until(next).await;
+        }
+    }
+
+    /// Probes a link once. `None` if the node's address is not known: a name server that fails is no fault of the link.
+    async fn probe(&self, node: NodeId) -> Option<Outcome> {
+        let (me, peers) = (self.identity.node, &self.peers);
+        if !peers.is_open(me, node) || !peers.is_open(node, me) {
+            return Some(Outcome::Silent);
+        }
+        let address = peers.resolved_address(node, TIMEOUT).await?;
+        let small = async {
+            let (_, mut link) = peers.dial(&address, Some(node)).await?;
+            self.exchange_reports(node, &mut link, 0).await?;
+            Ok(link)
+        };
+        let mut link = match timeout(TIMEOUT, small).await.unwrap_or(Err(DialError::TimedOut)) {
+            Ok(link) => link,
+            Err(error) => {
+                peers.skip_address(node, &address);
+                return Some(match error {
+                    DialError::System(error) if error.kind() == ErrorKind::ConnectionRefused => Outcome::Refused,
+                    _ => Outcome::Silent,
+                });
+            }
+        };
+        let began = Instant::now();
+        Some(match timeout(TIMEOUT, self.exchange_reports(node, &mut link, LARGE)).await {
+            Ok(Ok(())) => Outcome::Answered(began.elapsed()),
+            Ok(Err(_)) => Outcome::Refused,
+            Err(_) => Outcome::LargeLost,
+        })
+    }
+
+    async fn exchange_reports(
+        &self,
+        node: NodeId,
+        link: &mut Link<tokio::net::TcpStream>,
+        bytes: usize,
+    ) -> std::io::Result<()> {
+        let call = Call::Probe {
+            report: self.report(),
+            padding: "0".repeat(bytes),
+        };
+        let Reply::Probe { report, .. } = exchange(link, &call, &[]).await? else {
+            return Err(ErrorKind::InvalidData.into());
+        };
+        self.links().heard(node, report, Instant::now());
+        Ok(())
+    }
+
+    pub(super) fn answer_probe(&self, from: NodeId, report: Report, padding: String) -> Reply {
+        self.links().heard(from, report, Instant::now());
+        Reply::Probe {
+            report: self.report(),
+            padding,
+        }
+    }
+
+    fn report(&self) -> Report {
+        Report {
+            incarnation: self.me.incarnation,
+            verdicts: self.links().verdicts(),
+        }
+    }
+}
+
+/// Names the pair and the likely cause.
+fn describe(me: &str, other: &str, verdict: Verdict) -> String {
+    let text = match verdict.trouble {
+        Trouble::Refused => format!("{other} runs, but refuses connections from {me}: check the firewall of {other}"),
+        Trouble::Silent => format!("{other} runs, but {me} does not reach it: check firewalls and routes between them"),
+        Trouble::LargePackets => format!(
+            "large packets are lost between {me} and {other}, and small ones arrive: check that the MTU is the same on both, and on the switch"
+        ),
+        Trouble::Slow => format!(
+            "the link between {me} and {other} is many times slower than others: check its speed, and the load of both nodes"
+        ),
+        Trouble::Unsteady => {
+            format!("the link between {me} and {other} fails again and again: check cables, ports and bonds")
+        }
+    };
+    match (verdict.is_proving, verdict.pause_s) {
+        (true, pause) => format!("the link between {me} and {other} had failed: it is used again once it has worked for {pause} s"),
+        (false, _) => text,
+    }
+}
