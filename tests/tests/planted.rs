@@ -33,6 +33,8 @@ const FOUND: &[(Bug, u64, u64)] = &[
     (Bug::ForgetFailedFlush, 500, 27),
     (Bug::OldCopyOpened, 800, 381),
     (Bug::OlderStaysInSync, 500, 13),
+    (Bug::KeepByChecksum, 200, 34),
+    (Bug::SettleByChecksum, 200, 5),
 ];
 
 /// Bugs that the exhaustive mode must find within its first [`DRAWS`] seeds.

@@ -28,6 +28,8 @@ const FOUND: &[(Bug, u64, u64)] = &[
     (Bug::AnswerBadBlock, 120, 18),
     (Bug::AckBeforeCommit, 120, 17),
     (Bug::AckAtFirst, 120, 7),
+    (Bug::KeepByChecksum, 120, 7),
+    (Bug::SettleByChecksum, 400, 37),
     (Bug::SkipSeal, 120, 9),
     (Bug::WritesIgnoreConflicts, 120, 1),
     (Bug::SkipReconcile, 120, 17),

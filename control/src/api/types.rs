@@ -300,7 +300,7 @@ pub struct EventRecord {
     /// The node that recorded the event.
     pub node: String,
     /// `node-lost`, `node-back`, `disk-failed`, `disk-back`, `vm-moved`, `vm`, `cut-off`, `reconnected`, `network`,
-    /// `request` or `dropped`. Later versions may add kinds.
+    /// `snapshot`, `diverged`, `link`, `request` or `dropped`. Later versions may add kinds.
     pub kind: String,
     /// The node, disk, VM or network that the event is about, or the address from which a request came.
     pub subject: String,

@@ -114,11 +114,16 @@ impl Link {
         if bursts.count() >= BURSTS {
             return Some(Trouble::Unsteady);
         }
-        if newest().take_while(|outcome| *outcome == Outcome::LargeLost).count() >= LARGE_LOST {
+        if newest()
+            .take_while(|outcome| *outcome == Outcome::LargeLost)
+            .count()
+            >= LARGE_LOST
+        {
             return Some(Trouble::LargePackets);
         }
         let failed = newest().take_while(|outcome| outcome.time().is_none()).count();
-        if failed >= OUTAGE.0 && now.duration_since(self.outcomes[self.outcomes.len() - failed].0) >= OUTAGE.1 {
+        if failed >= OUTAGE.0 && now.duration_since(self.outcomes[self.outcomes.len() - failed].0) >= OUTAGE.1
+        {
             return Some(match newest().next()? {
                 Outcome::Refused => Trouble::Refused,
                 _ => Trouble::Silent,
@@ -130,7 +135,9 @@ impl Link {
     }
 
     fn fail(&mut self, trouble: Trouble, now: Instant) {
-        let earlier = self.failures.filter(|(_, last)| now.duration_since(*last) < FORGET_AFTER);
+        let earlier = self
+            .failures
+            .filter(|(_, last)| now.duration_since(*last) < FORGET_AFTER);
         let earlier = earlier.map_or(0, |(count, _)| count);
         let (count, since) = match self.verdict {
             Some((verdict, since)) if !verdict.is_proving => (earlier.max(1), since),
@@ -140,7 +147,9 @@ impl Link {
         let has_pause = self.verdict.is_some_and(|(verdict, _)| verdict.pause_s > 0);
         let pause = match count == 1 && trouble.is_outage() && !has_pause {
             true => Duration::ZERO,
-            false => PAUSE.saturating_mul(2u32.saturating_pow(count - 1)).min(PAUSE_MAX),
+            false => PAUSE
+                .saturating_mul(2u32.saturating_pow(count - 1))
+                .min(PAUSE_MAX),
         };
         let verdict = Verdict {
             trouble,

@@ -70,7 +70,8 @@ impl Net {
                 }
                 self.nodes.get_mut(&from).unwrap().probed(to, outcome, now);
                 let is_timeout = matches!(outcome, Outcome::Silent | Outcome::LargeLost);
-                self.due.insert((from, to), now + STEP * if is_timeout { 15 } else { 5 });
+                self.due
+                    .insert((from, to), now + STEP * if is_timeout { 15 } else { 5 });
             }
         }
     }
@@ -119,7 +120,13 @@ impl Net {
 
 /// A fault of all links of one node.
 fn around(node: u64, outcome: Outcome) -> impl Fn(u64, u64, u64) -> Outcome {
-    move |from, to, _| if from == node || to == node { outcome } else { QUICK }
+    move |from, to, _| {
+        if from == node || to == node {
+            outcome
+        } else {
+            QUICK
+        }
+    }
 }
 
 #[test]
@@ -157,8 +164,14 @@ fn every_kind_of_sickness_is_held_against_the_sick_node_alone() {
         assert!(healthy().all(|me| net.shuns(me, sick)), "seed {seed}");
         assert_eq!(net.avoided(sick), [0; 0], "seed {seed}");
         let findings = net.findings();
-        assert!(findings.iter().all(|(a, b, _)| [*a, *b].contains(&sick)), "seed {seed}");
-        assert!(findings.iter().any(|found| found.2 == trouble), "seed {seed}: {findings:?}");
+        assert!(
+            findings.iter().all(|(a, b, _)| [*a, *b].contains(&sick)),
+            "seed {seed}"
+        );
+        assert!(
+            findings.iter().any(|found| found.2 == trouble),
+            "seed {seed}: {findings:?}"
+        );
         net.heal(620);
         assert!(!net.is_sick(sick) && net.findings().is_empty(), "seed {seed}");
     }
@@ -207,7 +220,11 @@ fn a_node_that_is_restarted_is_taken_back_at_once_and_is_no_finding() {
 
 #[test]
 fn nobody_is_sick_if_no_majority_is_well() {
-    for (count, outcome) in [(2, Outcome::LargeLost), (3, Outcome::LargeLost), (5, Outcome::Silent)] {
+    for (count, outcome) in [
+        (2, Outcome::LargeLost),
+        (3, Outcome::LargeLost),
+        (5, Outcome::Silent),
+    ] {
         let mut net = Net::new(count, 1);
         net.run(30, &|_, _, _| outcome);
         for me in 1..=count {

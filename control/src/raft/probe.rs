@@ -34,7 +34,12 @@ impl Core {
     }
 
     fn voters(&self) -> BTreeSet<NodeId> {
-        self.raft.metrics().borrow().membership_config.voter_ids().collect()
+        self.raft
+            .metrics()
+            .borrow()
+            .membership_config
+            .voter_ids()
+            .collect()
     }
 
     fn ask<T>(&self, proving: Proving, question: impl FnOnce(&Map<'_>) -> T) -> T {
@@ -131,7 +136,8 @@ impl Core {
     pub(super) fn link_notices(&self) -> Vec<String> {
         let (state, me) = (&self.view().state, &self.options.name);
         let findings = self.links().findings(Instant::now()).into_iter();
-        let links = findings.filter_map(|(node, verdict)| Some(describe(me, &state.nodes.get(&node)?.name, verdict)));
+        let links =
+            findings.filter_map(|(node, verdict)| Some(describe(me, &state.nodes.get(&node)?.name, verdict)));
         let sick = self.is_sick.borrow().then(|| {
             format!("{me} has good links to too few nodes: the others go on without it, and take over its volumes and VMs as if it were down")
         });
@@ -165,17 +171,21 @@ impl Core {
             Err(error) => {
                 peers.skip_address(node, &address);
                 return Some(match error {
-                    DialError::System(error) if error.kind() == ErrorKind::ConnectionRefused => Outcome::Refused,
+                    DialError::System(error) if error.kind() == ErrorKind::ConnectionRefused => {
+                        Outcome::Refused
+                    }
                     _ => Outcome::Silent,
                 });
             }
         };
         let began = Instant::now();
-        Some(match timeout(TIMEOUT, self.exchange_reports(node, &mut link, LARGE)).await {
-            Ok(Ok(())) => Outcome::Answered(began.elapsed()),
-            Ok(Err(_)) => Outcome::Refused,
-            Err(_) => Outcome::LargeLost,
-        })
+        Some(
+            match timeout(TIMEOUT, self.exchange_reports(node, &mut link, LARGE)).await {
+                Ok(Ok(())) => Outcome::Answered(began.elapsed()),
+                Ok(Err(_)) => Outcome::Refused,
+                Err(_) => Outcome::LargeLost,
+            },
+        )
     }
 
     async fn exchange_reports(
@@ -214,8 +224,12 @@ impl Core {
 /// Names the pair and the likely cause.
 fn describe(me: &str, other: &str, verdict: Verdict) -> String {
     let text = match verdict.trouble {
-        Trouble::Refused => format!("{other} runs, but refuses connections from {me}: check the firewall of {other}"),
-        Trouble::Silent => format!("{other} runs, but {me} does not reach it: check firewalls and routes between them"),
+        Trouble::Refused => {
+            format!("{other} runs, but refuses connections from {me}: check the firewall of {other}")
+        }
+        Trouble::Silent => {
+            format!("{other} runs, but {me} does not reach it: check firewalls and routes between them")
+        }
         Trouble::LargePackets => format!(
             "large packets are lost between {me} and {other}, and small ones arrive: check that the MTU is the same on both, and on the switch"
         ),
@@ -227,7 +241,9 @@ fn describe(me: &str, other: &str, verdict: Verdict) -> String {
         }
     };
     match (verdict.is_proving, verdict.pause_s) {
-        (true, pause) => format!("the link between {me} and {other} had failed: it is used again once it has worked for {pause} s"),
+        (true, pause) => format!(
+            "the link between {me} and {other} had failed: it is used again once it has worked for {pause} s"
+        ),
         (false, _) => text,
     }
 }

@@ -136,11 +136,10 @@ impl Keeper {
                         "volume {name}: blocks differ between its copies, and stay so until they can be saved in {}: {error}",
                         dir.display()
                     );
-                    return recorded
-                        .problem
-                        .is_none()
-                        .then(|| commit(VerifyCommand::Stuck(why)))
-                        .unwrap_or(Ok(()));
+                    return match recorded.problem {
+                        None => commit(VerifyCommand::Stuck(why)),
+                        Some(_) => Ok(()),
+                    };
                 }
             };
             finding

@@ -5,6 +5,7 @@ use super::tests_disk::*;
 use super::*;
 use crate::disk::IoError;
 use crate::ids::*;
+use crate::planted::{Bug, holds_without};
 use crate::replica::Status;
 
 const FAILED: Reply = Reply::Refused(Status::DiskFailed);
@@ -291,4 +292,25 @@ fn only_a_crash_makes_a_bad_block_one_that_may_be_adopted() {
             "{closes} closes, crash: {crash}"
         );
     }
+}
+
+/// Each record ends with its own CRC-32C, so the old page has the checksum of the new one.
+#[test]
+fn a_lost_write_of_a_record_page_is_noticed() {
+    holds_without(Bug::ReadBackByChecksum, || {
+        let mut rig = holding(1);
+        let page = rig.store.layout.page_at(0);
+        let old = rig.disk.live[page as usize..][..BLOCK].to_vec();
+        rig.ask(header(2, 0), Request::Seal);
+        let write = rig.stamped(0, span(chunk(0, 1), 0, 0, 1), 9);
+        assert_eq!(rig.ask(header(2, 0), write), Reply::Done);
+        rig.close();
+        rig.batch();
+        while !rig.flying.is_empty() {
+            rig.complete(0);
+            rig.disk.apply(page, &old);
+            rig.batch();
+        }
+        rig.failed
+    });
 }

@@ -1,6 +1,5 @@
 //! The faults of a cluster: disks, processes and power fail and return, connections are cut, and processes pause.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 
 use unibody_control::state::{Command, Disk, ReplicaState};
@@ -8,6 +7,7 @@ use unibody_dataplane::ids::{BLOCK, BootId, PowerId};
 use unibody_dataplane::mirror::Phase;
 use unibody_dataplane::store::{OpenError, OpenOptions, Store, layout::Layout};
 
+use super::network::Ailment;
 use super::world::{Cluster, Event, NAME};
 use crate::sim::world::{Checked, note};
 
@@ -201,50 +201,6 @@ impl Cluster {
         self.after(delay, Event::Resume { node, pause });
     }
 
-    /// Ends a partition.
-    pub(super) fn end_partition(&mut self, cut: u64) -> Checked {
-        let Some(pairs) = self.cuts.remove(&cut) else {
-            return Ok(());
-        };
-        let mut both: BTreeSet<(usize, usize)> = pairs.clone();
-        both.extend(pairs.iter().map(|&(a, b)| (b, a)));
-        for (from, to) in both {
-            self.unstall(from, to)?;
-        }
-        Ok(())
-    }
-
-    /// Starts a partition, in one or both directions, between a node and one or all others.
-    fn start_partition(&mut self) {
-        let nodes = self.sites.len();
-        let a = self.random.below(nodes as u64) as usize;
-        let b = (a + 1 + self.random.below(nodes as u64 - 1) as usize) % nodes;
-        let others: Vec<usize> = match self.random.one_in(2) {
-            true => vec![b],
-            false => (0..nodes).filter(|&n| n != a).collect(),
-        };
-        let way = self.random.below(3);
-        let mut pairs = BTreeSet::new();
-        for other in others {
-            if way != 1 {
-                pairs.insert((a, other));
-            }
-            if way != 2 {
-                pairs.insert((other, a));
-            }
-        }
-        self.count(if way == 0 {
-            "partition"
-        } else {
-            "one-way partition"
-        });
-        let cut = self.fresh();
-        self.cuts.insert(cut, pairs);
-        let most = self.random.pick(&[500_000, 4_000_000, 12_000_000]);
-        let delay = self.random.range(50_000, most);
-        self.after(delay, Event::Mend { cut });
-    }
-
     /// Whether the cluster can do without the disks `lost`. Every chunk must have another in-sync replica that is online, and
     /// all nodes must agree on that. No disk may be slow or about to fail: it could be given up soon, which would be a second loss at the same
     /// time.
@@ -308,7 +264,8 @@ impl Cluster {
         }
         for other in (0..self.sites.len()).filter(|&other| other != owner) {
             let cut = self.fresh();
-            self.cuts.insert(cut, [(owner, other), (other, owner)].into());
+            self.cuts
+                .insert(cut, (Ailment::Cut, [(owner, other), (other, owner)].into()));
             let delay = most + self.random.below(6_000_000);
             self.after(delay, Event::Mend { cut });
         }
@@ -417,6 +374,7 @@ impl Cluster {
         }
         if expand {
             self.expand(node)?;
+            self.change_copies();
         }
         if drain {
             self.drain(node)?;

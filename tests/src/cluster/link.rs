@@ -16,6 +16,7 @@ use unibody_dataplane::mirror::RequestId;
 use unibody_dataplane::planted::{self, Bug};
 use unibody_dataplane::replica::{Header, Reply, Request, Status};
 
+use super::network::Ailment;
 use super::world::{Cluster, Event, Job};
 use crate::sim::buffer::Buffer;
 use crate::sim::disk::{gather, scatter};
@@ -50,6 +51,20 @@ impl Message {
     /// Whether the message goes from the replica's node to the owner's.
     pub(super) fn is_answer(&self) -> bool {
         !matches!(self, Message::Request { .. })
+    }
+
+    /// The sender and the receiver, on the link from the owner's node `from` to the node `to`.
+    fn ends(&self, from: usize, to: usize) -> (usize, usize) {
+        if self.is_answer() { (to, from) } else { (from, to) }
+    }
+
+    /// Whether the message carries blocks.
+    fn has_data(&self) -> bool {
+        match self {
+            Message::Request { request, .. } => request_data(request).2 != 0,
+            Message::Answer { reply, .. } => matches!(reply, Reply::Read { .. }),
+            Message::Welcome { .. } | Message::Notice { .. } => false,
+        }
     }
 }
 
@@ -232,7 +247,8 @@ impl Cluster {
 
     /// Sends a message on the current connection.
     pub(super) fn transmit(&mut self, from: usize, to: usize, message: Message) {
-        let delay = self.delay(self.profile.message);
+        let (sender, receiver) = message.ends(from, to);
+        let delay = self.delay(self.profile.message) + self.lateness(sender, receiver);
         let now = self.now;
         let link = self.link(from, to);
         let (session, last) = match message.is_answer() {
@@ -254,11 +270,9 @@ impl Cluster {
 
     pub(super) fn wire(&mut self, from: usize, to: usize, session: u64, message: Message) -> Checked {
         let back = message.is_answer();
-        let blocked = if back {
-            self.blocked(to, from)
-        } else {
-            self.blocked(from, to)
-        };
+        let (sender, receiver) = message.ends(from, to);
+        let blocked = self.blocked(sender, receiver)
+            || message.has_data() && self.ails(Ailment::SmallOnly, sender, receiver);
         let link = self.link(from, to);
         let stalled = if back {
             &mut link.stalled_answers

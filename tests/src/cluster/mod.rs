@@ -6,7 +6,7 @@
 //! owner, and its answers to its guest are checked like all others. The phases of a run are those of [`crate::sim`].
 //!
 //! * `profile`: the parameters that a seed draws. `world`: events and nodes. `stores`: disks.
-//! * `link`, `connect`: requests from an owner to disks of other nodes, and the connections for them.
+//! * `link`, `connect`: requests from an owner to disks of other nodes, and the connections for them. `network`: their faults.
 //! * `consensus`: the log, its leader, and leases. `agent`: how a node follows the committed state, and the owner's mirror.
 //!   `renew`: the next generation of the same owner.
 //! * `work`: guests. `faults`: failures and returns. `older`: disks that are replaced by older copies. `operator`: changes by an
@@ -21,6 +21,7 @@ mod connect;
 mod consensus;
 mod faults;
 mod link;
+mod network;
 mod older;
 mod operator;
 mod oracle;

@@ -1,7 +1,7 @@
-//! Changes by an operator under load: disks are removed and added, the volume grows, nodes are drained.
+//! Changes by an operator under load: disks are removed and added, the volume grows or gets another copy, nodes are drained.
 
 use unibody_control::planner;
-use unibody_control::state::{Command, Disk};
+use unibody_control::state::{Command, Disk, FORMAT};
 use unibody_dataplane::ids::CHUNK;
 
 use super::world::{Cluster, NAME};
@@ -46,6 +46,35 @@ impl Cluster {
             size,
             chunks,
         });
+    }
+
+    /// Gives the volume one copy more than its profile has, or takes that one away again.
+    pub(super) fn change_copies(&mut self) {
+        let (state, least) = (&self.raft.state, self.profile.base.mirror);
+        let volume = &state.volumes[NAME];
+        let mirror = if volume.mirror == least { least + 1 } else { least };
+        let in_service = self.drives.iter().filter(|drive| drive.store.is_some());
+        let fills = in_service.map(|drive| (Disk(drive.uuid), 0)).collect();
+        let Ok(chunks) = planner::copies::plan(state, volume, mirror, &fills) else {
+            return;
+        };
+        // Each node holds at most one copy, and the profile counts on a spare node for one that is destroyed.
+        if mirror > 3 || self.profile.gone != 0 || mirror == least && !self.can_lose(&[]) {
+            return;
+        }
+        self.commit_now(Command::UseFormat { format: FORMAT });
+        let name = NAME.into();
+        let command = Command::SetMirror { name, mirror, chunks };
+        // It is refused while a replica is moving.
+        if self.raft.state.clone().apply(&command).is_ok() {
+            note!(self, "{mirror} copies");
+            self.count(if mirror == least {
+                "copy dropped"
+            } else {
+                "copy added"
+            });
+            self.commit_now(command);
+        }
     }
 
     /// Adds another disk to a node.

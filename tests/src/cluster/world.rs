@@ -3,7 +3,7 @@
 //! An event carries the number of the boot, process or connection that it belongs to, and is dropped if that has ended.
 //! Events of a paused process wait until it resumes.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use unibody_control::planner;
@@ -18,6 +18,7 @@ use unibody_dataplane::store::{Position, Store};
 use super::agent::Owner;
 use super::consensus::Consensus;
 use super::link::Link;
+use super::network::{Ailment, Pairs};
 use super::profile::Profile;
 use super::work::Op;
 use crate::checker::Checker;
@@ -249,7 +250,7 @@ pub(super) struct Cluster {
     pub(super) raft: Consensus,
     pub(super) owners: BTreeMap<u64, Owner>,
     /// Current partitions, by number: the pairs (from, to) of nodes between which no message passes.
-    pub(super) cuts: BTreeMap<u64, BTreeSet<(usize, usize)>>,
+    pub(super) cuts: BTreeMap<u64, (Ailment, Pairs)>,
     /// The last number that [`Cluster::fresh`] has returned.
     pub(super) number: u64,
     /// Draws the load.
@@ -457,11 +458,6 @@ impl Cluster {
 
     pub(super) fn drive(&self, uuid: DiskUuid) -> Option<usize> {
         self.drives.iter().position(|drive| drive.uuid == uuid)
-    }
-
-    /// Whether a partition stops messages from one node to another.
-    pub(super) fn blocked(&self, from: usize, to: usize) -> bool {
-        self.cuts.values().any(|cut| cut.contains(&(from, to)))
     }
 
     /// Handles the next event.

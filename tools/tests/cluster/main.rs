@@ -13,6 +13,7 @@ mod guest;
 mod load;
 mod net;
 mod networks;
+mod sick;
 mod vm;
 
 use std::path::Path;
@@ -141,6 +142,33 @@ fn partitions_lose_no_data() {
         load.answers(1000);
     }
     load.end();
+    end(cluster);
+}
+
+#[test]
+fn a_volume_gains_a_copy_under_load_and_any_node_has_it_verified() {
+    let Some(cluster) = begin(
+        "a_volume_gains_a_copy_under_load_and_any_node_has_it_verified",
+        3,
+        3,
+    ) else {
+        return;
+    };
+    let load = Load::start(&cluster);
+    load.answers(1000);
+    let all = || cluster.lock().unwrap();
+    let other = all().owner().unwrap() % 3 + 1;
+    for copies in [3, 1] {
+        all().run(other, &["volume", "set", "v", "--mirror", &copies.to_string()]);
+        wait_until("the owner has the new number of copies", || {
+            all().volume().is_some_and(|volume| volume["mirror"] == copies)
+        });
+        all().wait_until_healthy();
+        let verdict = all().run(other, &["volume", "verify", "v"]);
+        assert_eq!(verdict.contains("no copies differ"), copies > 1, "{verdict}");
+        load.answers(1000);
+    }
+    assert_eq!(load.end().errors, 0);
     end(cluster);
 }
 

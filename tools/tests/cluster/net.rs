@@ -74,12 +74,13 @@ impl Net {
 
     /// Drops everything that one machine sends to another.
     pub(crate) fn cut(&self, from: usize, to: usize) {
-        let nft = format!("ip netns exec {} nft", self.space(to));
-        run(&format!(
-            "{nft} add rule inet cut in ip saddr {} drop",
-            address(from)
-        ))
-        .unwrap();
+        self.filter(to, &format!("ip saddr {} drop", address(from)));
+    }
+
+    /// Adds a rule of nftables for the packets that a machine receives.
+    pub(crate) fn filter(&self, machine: usize, rule: &str) {
+        let space = self.space(machine);
+        run(&format!("ip netns exec {space} nft add rule inet cut in {rule}")).unwrap();
     }
 
     /// Connects all machines again.

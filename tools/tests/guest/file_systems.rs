@@ -55,12 +55,12 @@ fn work(dir: &Path) -> Result<()> {
             json!({"command": "volume-create", "name": name, "size": 320 << 20, "socket": socket(name)});
         node.ask(&serde_json::from_value(create)?)?;
     }
-    let volume = |(name, ..)| GuestVolume {
+    let volumes = FILE_SYSTEMS.map(|(name, ..)| GuestVolume {
         socket: socket(name),
         queues: 1,
-    };
+    });
     let mut guest = LinuxGuest::start(&LinuxOptions {
-        volumes: FILE_SYSTEMS.map(volume).into(),
+        volumes: volumes.into(),
         workdir: dir.to_path_buf(),
         cache: cache(),
         vcpus: 1,

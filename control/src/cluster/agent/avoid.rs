@@ -40,7 +40,11 @@ impl Volumes {
     pub(super) fn avoid(&mut self, nodes: BTreeSet<NodeId>) {
         if self.avoided != nodes {
             self.avoided = nodes;
-            let indexes: Vec<_> = self.attachments.iter().map(|attachment| attachment.index).collect();
+            let indexes: Vec<_> = self
+                .attachments
+                .iter()
+                .map(|attachment| attachment.index)
+                .collect();
             for index in indexes {
                 if let Some(attachment) = self.attachment_to_change(index) {
                     attachment.needs_all_disks = false;

@@ -3,6 +3,7 @@
 use super::*;
 use crate::config::{Change, Slot};
 use crate::ids::{BootId, PowerId};
+use crate::planted::{Bug, holds_without};
 
 impl Scene {
     /// Power-cycles the disks before the control state commits any proposal.
@@ -669,4 +670,20 @@ fn a_successor_that_lost_its_chunk_is_not_recreated_empty() {
     scene.pass(2_100, 3_000);
     let states = scene.config.chunks[0].iter().map(|slot| slot.state);
     assert_eq!(states.filter(|&state| state == SlotState::InSync).count(), 1);
+}
+
+/// The replica that is away may have other bytes under the same record. Only a new version makes it get the block later.
+#[test]
+fn an_extent_in_doubt_takes_a_new_version_if_a_replica_is_away() {
+    holds_without(Bug::AbsentKeepsVersion, || {
+        let mut scene = Scene::settled(&Arena::new(1).unwrap());
+        (scene.in_doubt, scene.dirty) = (true, 1);
+        scene.openings[0] += 1;
+        scene.config.generation.0 += 1;
+        scene.mirror = Mirror::new(scene.config.clone(), Limits::default());
+        scene.disk_comes(1);
+        scene.mirror.attach(&mut scene.out);
+        scene.pass(0, 60_000);
+        scene.first[0].version > scene.first[1].version
+    });
 }

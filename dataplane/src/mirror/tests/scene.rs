@@ -34,6 +34,8 @@ pub(super) struct Scene {
     pub(super) flicker: std::cell::Cell<bool>,
     /// The first disk has newer data in the first block than its record says, and the region in doubt.
     pub(super) torn: bool,
+    /// The first disk has the region in doubt, and all its blocks match their checksums.
+    pub(super) in_doubt: bool,
     /// Disks with a bad block.
     pub(super) rotten: Vec<VolumeDisk>,
     /// Regions that every disk reports as dirty.
@@ -124,6 +126,7 @@ impl Scene {
             base_reads_lost: Vec::new(),
             unreadable: false,
             torn: false,
+            in_doubt: false,
             bad: [0; 3],
             flicker: std::cell::Cell::new(false),
             no_room: Vec::new(),
@@ -227,7 +230,7 @@ impl Scene {
                         let reply = match request {
                             Request::Seal => continue,
                             Request::Digest { chunk, region, .. } => Reply::Digest {
-                                in_doubt: self.torn && d == 0,
+                                in_doubt: (self.torn || self.in_doubt) && d == 0,
                                 given_up: self.given_up[d] >> region & 1 != 0,
                                 suspect: self.suspect.contains(&(disk, chunk.key.chunk)),
                                 extents: Box::new(self.digests(d, &request)),

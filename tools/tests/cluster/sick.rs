@@ -1,0 +1,104 @@
+//! One node has bad links. The others go on, take over its volume, name the cause, and take it back afterwards.
+
+use std::sync::{Arc, Mutex};
+
+use serde_json::Value;
+
+use crate::common::{Cluster, wait_until};
+use crate::load::Load;
+use crate::{begin, end, pause};
+
+fn leader(status: &Value) -> Option<usize> {
+    let mut nodes = status["nodes"].as_array()?.iter();
+    let leader = nodes.find(|node| node["role"] == "leader")?;
+    leader["name"].as_str()?.strip_prefix('n')?.parse().ok()
+}
+
+/// Makes the leader the owner of the volume, and gives it a fault under load. `cause`: words of the notice and the event.
+fn drill(cluster: Arc<Mutex<Cluster>>, rule: &str, cause: &str) {
+    let all = || cluster.lock().unwrap();
+    let sick = leader(&all().status(1).unwrap()).unwrap();
+    let (name, healthy) = (format!("n{sick}"), sick % 3 + 1);
+    all().run(1, &["volume", "attach", "v", "--on", &name]);
+    all().wait_until_healthy();
+    let load = Load::start(&cluster);
+    load.answers(1000);
+
+    all().net.filter(sick, rule);
+    let volume = || Some(all().status(healthy)?["volumes"][0].clone());
+    wait_until("a healthy node serves the volume", || {
+        volume().is_some_and(|volume| volume["owner"] != *name && volume["socket"].is_string())
+    });
+    load.answers(2000);
+    let is_named = |text: &str| text.contains(cause) && text.contains(&name);
+    wait_until("the status and the events name the cause", || {
+        let status = all().status(healthy).unwrap_or_default();
+        let events = all().run(healthy, &["events"]);
+        is_named(&status.to_string()) && events.lines().any(is_named)
+    });
+    // An owner that tries the sick node again makes its replicas stale again, and that takes entries of the log.
+    let applied = || Some(all().status(healthy)?["applied"].as_u64().unwrap());
+    wait_until("the owner leaves the sick node alone", || {
+        let before = applied();
+        pause(7.0);
+        before.is_some() && applied() == before
+    });
+    assert_ne!(leader(&all().status(healthy).unwrap()), Some(sick));
+
+    all().net.reconnect();
+    all().wait_until_healthy();
+    wait_until("the link is reported as good", || {
+        let status = all().status(healthy);
+        status.is_some_and(|status| !status.to_string().contains(cause))
+            && all().run(healthy, &["events"]).contains("works again")
+    });
+    load.answers(1000);
+    assert_eq!(load.end().moves, 1);
+    end(cluster);
+}
+
+#[test]
+fn a_leader_that_refuses_connections_is_replaced() {
+    if let Some(cluster) = begin("a_leader_that_refuses_connections_is_replaced", 3, 3) {
+        let rule = "iifname eth0 tcp dport 7400 reject with tcp reset";
+        drill(cluster, rule, "check the firewall");
+    }
+}
+
+#[test]
+fn a_node_that_gets_no_large_packets_is_left_out() {
+    if let Some(cluster) = begin("a_node_that_gets_no_large_packets_is_left_out", 3, 3) {
+        drill(
+            cluster,
+            "iifname eth0 meta length gt 1400 drop",
+            "check that the MTU",
+        );
+    }
+}
+
+#[test]
+fn a_node_that_sends_no_large_packets_leaves_the_other_copies_in_sync() {
+    let test = "a_node_that_sends_no_large_packets_leaves_the_other_copies_in_sync";
+    let Some(cluster) = begin(test, 3, 3) else {
+        return;
+    };
+    let all = || cluster.lock().unwrap();
+    let sick = leader(&all().status(1).unwrap()).unwrap() % 3 + 1;
+    all().run(1, &["volume", "attach", "v", "--on", &format!("n{sick}")]);
+    all().wait_until_healthy();
+    let load = Load::start(&cluster);
+    load.answers(1000);
+    let rule = format!("ip saddr {} meta length gt 1400 drop", crate::net::address(sick));
+    (1..=3)
+        .filter(|node| *node != sick)
+        .for_each(|node| all().net.filter(node, &rule));
+    wait_until("another node owns the volume", || {
+        all().owner().is_some_and(|owner| owner != sick)
+    });
+    all().kill(sick);
+    load.answers(2000);
+    all().net.reconnect();
+    all().restart(sick);
+    load.end();
+    end(cluster);
+}
