@@ -8,7 +8,7 @@ use unibody_dataplane::store::layout::chunk_capacity;
 
 use crate::planner::copies::plan;
 use crate::snapshots::{Failed, Site};
-use crate::state::{Command, Disk, FORMAT_WITH_VERIFICATION, MIRROR_MAX, Refused, State};
+use crate::state::{Command, Disk, FORMAT_WITH_VERIFICATION, MIRROR_MAX, Refused, State, Volume};
 
 /// A new number of copies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -52,6 +52,29 @@ fn affected(state: &State, name: &str, new: &Copies) -> Result<Vec<String>, Refu
     Ok(affected)
 }
 
+/// Checks that a volume can do with this number of copies.
+fn check_fewer(state: &State, name: &str, mirror: u32) -> Result<(), Refused> {
+    let volume = &state.volumes[name];
+    if mirror >= volume.mirror {
+        return Ok(());
+    }
+    let needs_more = |clone: &Volume| {
+        clone.mirror > mirror && (clone.past.base.as_ref()).is_some_and(|origin| origin.volume == name)
+    };
+    if let Some((clone, _)) = state.volumes.iter().find(|(_, clone)| needs_more(clone)) {
+        return Err(Refused::Conflict(format!(
+            "volume {clone} reads from {name}, and has more copies than {mirror}: lower its number first"
+        )));
+    }
+    // A pass waits for replicas that are not in sync, so it must not hold up a degraded volume.
+    if volume.verification.next.is_some() && !state.volumes.counts().unhealthy.contains_key(name) {
+        return Err(Refused::Conflict(format!(
+            "the copies of volume {name} are being compared, and the one to drop may be the right one: wait for `unibody volume verify {name}`"
+        )));
+    }
+    Ok(())
+}
+
 /// Sets the number of copies. Returns the volumes that have changed. New copies are filled in the background.
 pub(crate) fn set(site: &dyn Site, name: &str, new: &Copies) -> Result<Vec<String>, Failed> {
     let state = site.state()?;
@@ -69,6 +92,7 @@ pub(crate) fn set(site: &dyn Site, name: &str, new: &Copies) -> Result<Vec<Strin
     let (mut after, mut commands) = (State::clone(&state), Vec::new());
     for name in &names {
         let volume = &after.volumes[name];
+        check_fewer(&after, name, new.mirror)?;
         let chunks = plan(&after, volume, new.mirror, &fills);
         let command = Command::SetMirror {
             name: name.clone(),
@@ -104,6 +128,7 @@ pub(crate) fn set(site: &dyn Site, name: &str, new: &Copies) -> Result<Vec<Strin
 mod tests {
     use super::*;
     use crate::state::snapshots_tests::Fixture;
+    use crate::state::{FORMAT, Named, VerifyCommand};
 
     #[test]
     fn a_base_gains_copies_with_its_clone_and_loses_none() {
@@ -115,5 +140,25 @@ mod tests {
         assert_eq!(changed(present + 1), ["clone", "v"]);
         assert_eq!(changed(present - 1), ["clone"]);
         assert!(changed(present).is_empty());
+        let refusal = check_fewer(&fixture.state, "v", present - 1).unwrap_err();
+        assert!(refusal.to_string().contains("clone reads from v"), "{refusal}");
+    }
+
+    #[test]
+    fn no_copy_is_dropped_before_it_is_compared() {
+        let mut state = Fixture::new().state;
+        state.apply(&Command::UseFormat { format: FORMAT }).unwrap();
+        let (id, fewer) = (state.volumes["v"].id, state.volumes["v"].mirror - 1);
+        let mut is_allowed_after = |command: &dyn Fn(u32) -> VerifyCommand| {
+            let command = command(state.volumes["v"].verification.pass);
+            let volume = Named { name: "v".into(), id };
+            state.apply(&Command::Verify(volume, command)).unwrap();
+            check_fewer(&state, "v", fewer).is_ok()
+        };
+        assert!(!is_allowed_after(&|_| VerifyCommand::Begin));
+        assert!(is_allowed_after(&|pass| VerifyCommand::Progress {
+            pass,
+            next: None
+        }));
     }
 }

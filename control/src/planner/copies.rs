@@ -11,7 +11,7 @@ use crate::state::{Disk, Replica, ReplicaState, State, Volume};
 /// The disks of each chunk, for `copies` copies. `fills`: how full each disk in service is, in percent.
 ///
 /// New replicas go where those of new chunks would. Of too many, those stay that are on the owner's node, or else on the
-/// emptiest disks.
+/// emptiest disks. A single copy stays on few nodes, since the volume stops with each of them.
 ///
 /// # Errors
 /// If there are too few failure domains with room, or too few replicas that can be read.
@@ -28,6 +28,7 @@ pub fn plan(
     let domains = table.domains();
     let is_near = |disk: Disk| state.disks.get(&disk).map(|record| record.node) == volume.owner;
     let mut plan = Vec::with_capacity(volume.chunks.len());
+    let mut used = BTreeSet::new();
     for slots in &volume.chunks {
         let mut disks: Vec<Disk> = slots.iter().map(|slot| slot.disk).collect();
         if copies < volume.mirror {
@@ -38,7 +39,8 @@ pub fn plan(
                 let load = table
                     .find(disk)
                     .map(|at| table.disks[at].chunks * (1 << 40) / (table.disks[at].bytes >> 20).max(1));
-                (state.leaves(disk), !is_near(disk), load)
+                let spreads = copies == 1 && !used.contains(&state.disks[&disk].node);
+                (state.leaves(disk), !is_near(disk), spreads, load)
             });
             if disks.len() < copies as usize {
                 return Err(PlanError::Degraded { copies });
@@ -68,6 +70,7 @@ pub fn plan(
             table.place(&chosen, best);
             disks.push(Disk(table.disks[best].uuid));
         }
+        used.extend(disks.iter().filter_map(|disk| Some(state.disks.get(disk)?.node)));
         plan.push(disks.into_iter().map(|disk| disk.0).collect());
     }
     Ok(plan)

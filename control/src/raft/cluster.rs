@@ -300,7 +300,7 @@ impl Cluster {
     }
 
     /// Whether this node may conclude that a node which does not answer is at fault. It may not while the others have
-    /// a majority, and it cannot exchange full-sized messages with one.
+    /// a majority, and it cannot exchange full-sized messages with the leader and a majority.
     pub fn is_in_touch(&self) -> impl Future<Output = bool> + Send + 'static {
         Arc::clone(&self.core).is_in_touch()
     }

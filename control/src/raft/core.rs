@@ -4,7 +4,7 @@
 //!
 //! * `follow_addresses` and `find_peers` keep the addresses of the other nodes up to date.
 //! * `watch_leadership` records whether this node leads; `lead_only_while_able` keeps it from leading while its store
-//!   fails or it is sick.
+//!   fails or its links are bad.
 //! * `watch_links` probes the links to the other nodes.
 //! * `watch_free_space` checks the file system.
 //! * `announce` makes the node a member and keeps it one; `ask_whether_removed` finds out whether it was removed.
@@ -55,8 +55,8 @@ pub(super) struct Core {
     pub(super) views: watch::Receiver<Arc<View>>,
     pub(super) leases: Mutex<Leases>,
     pub(super) links: Mutex<Links>,
-    /// Whether this node has good links to too few others.
-    pub(super) is_sick: watch::Sender<bool>,
+    /// Whether this node leaves the lead to others because of its links.
+    pub(super) steps_back: watch::Sender<bool>,
     /// By node, as learnt from its requests for a lease: its process, and the newest format that its program supports.
     formats: Mutex<BTreeMap<NodeId, (u128, u32)>>,
     /// Why this node cannot become or stay a member, once that is final.
@@ -130,7 +130,7 @@ impl Core {
             peers,
             me,
             links: Mutex::new(Links::new(identity.node)),
-            is_sick: watch::Sender::default(),
+            steps_back: watch::Sender::default(),
             identity,
             options,
             views,
@@ -210,15 +210,15 @@ impl Core {
     /// either: its heartbeats may arrive although the others cannot reach it.
     async fn lead_only_while_able(self: Arc<Self>) {
         let mut troubles = self.store.troubles();
-        let mut is_sick = self.is_sick.subscribe();
+        let mut steps_back = self.steps_back.subscribe();
         loop {
-            let is_able = troubles.borrow_and_update().is_none() & !*is_sick.borrow_and_update();
+            let is_able = troubles.borrow_and_update().is_none() & !*steps_back.borrow_and_update();
             let raft = self.raft.runtime_config();
             raft.heartbeat(is_able);
             raft.elect(is_able);
             let changed = tokio::select! {
                 changed = troubles.changed() => changed,
-                changed = is_sick.changed() => changed,
+                changed = steps_back.changed() => changed,
             };
             if changed.is_err() {
                 return;

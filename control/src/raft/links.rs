@@ -1,8 +1,9 @@
 //! Judges the links to the other nodes from the outcomes of probes, and finds the nodes that are sick.
 //!
 //! Each node judges its own links, and reports its verdicts with every probe. A pair of nodes is bad if either of them
-//! says so. A node is sick if it has good links to no majority of the voters, while a majority without it is well
+//! says so. A node is sick if it lacks good links to a majority of the voters, while a majority without it is well
 //! connected. So nobody is sick when the whole network fails, and acting against a sick node never costs the majority.
+//! If only a pair is bad, both leave the lead to a voter that reaches them all.
 //!
 //! The verdicts decide only who takes part. Safety never rests on them: that is the job of terms, leases and
 //! generations. Not here: sockets and clocks (`probe`); the caller passes the times.
@@ -32,6 +33,12 @@ const PAUSE_MAX: Duration = Duration::from_secs(600);
 const FORGET_AFTER: Duration = Duration::from_secs(1800);
 /// How long the report of a node counts, at the shortest interval between probes.
 const FRESH: Duration = Duration::from_secs(4);
+
+/// A node leaves the lead to a better connected voter after this time: until then that voter may not have noticed a node
+/// that has died.
+const YIELD_AFTER: Duration = Duration::from_secs(2);
+/// It does so for 10 of every 30 seconds. The other voter may need this node's log before it can win.
+const YIELD_SECONDS: (u64, u64) = (10, 30);
 
 /// The outcome of a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,6 +95,8 @@ pub(super) struct Verdict {
 pub(super) struct Report {
     #[serde(with = "hex_u128")]
     pub(super) incarnation: u128,
+    /// Its store works, so it can vote and lead.
+    pub(super) is_able: bool,
     /// Its links that are not good.
     pub(super) verdicts: BTreeMap<NodeId, Verdict>,
 }
@@ -185,6 +194,8 @@ pub(super) enum Proving {
 pub(super) struct Links {
     me: NodeId,
     links: BTreeMap<NodeId, Link>,
+    /// Since when another voter has been better connected.
+    second_since: Option<Instant>,
 }
 
 impl Links {
@@ -192,6 +203,7 @@ impl Links {
         Links {
             me,
             links: BTreeMap::new(),
+            second_since: None,
         }
     }
 
@@ -262,6 +274,14 @@ impl Links {
         })
     }
 
+    /// Whether this node should neither lead nor ask for votes now. Call it regularly.
+    pub(super) fn steps_back(&mut self, voters: &BTreeSet<NodeId>, now: Instant) -> bool {
+        let map = self.map(voters, Proving::Bad, now);
+        self.second_since = map.has_better_leader().then(|| self.second_since.unwrap_or(now));
+        let due = (self.second_since).and_then(|since| now.checked_duration_since(since + YIELD_AFTER));
+        map.is_sick() || due.is_some_and(|time| time.as_secs() % YIELD_SECONDS.1 < YIELD_SECONDS.0)
+    }
+
     /// The nodes whose disks this node should do without. The data plane deals with a first outage by itself. The other
     /// faults would let it connect again and again, and each time it would wait for a timeout.
     pub(super) fn avoided(&self, voters: &BTreeSet<NodeId>, now: Instant) -> BTreeSet<NodeId> {
@@ -301,11 +321,14 @@ impl Links {
         let mut map = Map {
             me: self.me,
             voters,
-            known: BTreeSet::new(),
+            able: BTreeSet::new(),
             bad: BTreeSet::new(),
         };
         for (node, verdicts) in self.reports(now).chain([(self.me, &own)]) {
-            map.known.insert(node);
+            let report = self.links.get(&node).and_then(|link| link.report.as_ref());
+            if report.is_none_or(|(report, _)| report.is_able) {
+                map.able.insert(node);
+            }
             for (&other, verdict) in verdicts {
                 if !verdict.is_proving || proving == Proving::Bad {
                     map.bad.extend([(node, other), (other, node)]);
@@ -320,8 +343,8 @@ impl Links {
 pub(super) struct Map<'a> {
     me: NodeId,
     voters: &'a BTreeSet<NodeId>,
-    /// The nodes whose verdicts are known.
-    known: BTreeSet<NodeId>,
+    /// The nodes whose verdicts are known, and whose stores work.
+    able: BTreeSet<NodeId>,
     /// The bad pairs, in both orders.
     bad: BTreeSet<(NodeId, NodeId)>,
 }
@@ -340,7 +363,7 @@ impl Map<'_> {
     /// Whether a majority of the voters is known to be well connected without a node. Each two of them must have a good
     /// link, since only the one with the newest log may be able to win an election.
     pub(super) fn can_do_without(&self, node: NodeId) -> bool {
-        let others = self.voters.intersection(&self.known).copied();
+        let others = self.voters.intersection(&self.able).copied();
         let others: Vec<NodeId> = others.filter(|other| *other != node).collect();
         self.are_connected(&others, self.voters.len() / 2 + 1)
     }
@@ -360,9 +383,23 @@ impl Map<'_> {
         !self.has_majority(self.me) && self.can_do_without(self.me)
     }
 
-    /// Whether this node should treat another one as absent: that node is sick, or the link to it is bad.
+    /// Whether this node has a bad link to a node that is not sick, and another voter has none.
+    fn has_better_leader(&self) -> bool {
+        let reaches_all = |node: NodeId| {
+            let mut bad = self.bad.iter().filter(|(one, _)| *one == node);
+            self.has_majority(node) && !bad.any(|(_, other)| self.has_majority(*other))
+        };
+        !reaches_all(self.me)
+            && self
+                .voters
+                .intersection(&self.able)
+                .any(|voter| reaches_all(*voter))
+    }
+
+    /// Whether this node should treat another one as absent: that node is sick, or the link to it is bad and no other
+    /// leader would do better.
     pub(super) fn shuns(&self, node: NodeId) -> bool {
-        let is_bad = !self.is_good(self.me, node) || !self.has_majority(node);
+        let is_bad = !self.has_majority(node) || !self.is_good(self.me, node) && !self.has_better_leader();
         is_bad && self.has_majority(self.me) && self.can_do_without(node)
     }
 }

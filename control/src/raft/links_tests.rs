@@ -15,6 +15,8 @@ struct Net {
     incarnations: BTreeMap<NodeId, u128>,
     /// When each probe that is under way ends.
     due: BTreeMap<(NodeId, NodeId), Instant>,
+    /// The node whose store fails.
+    unable: Option<NodeId>,
     now: Instant,
     random: u64,
 }
@@ -35,6 +37,7 @@ impl Net {
             incarnations: voters.iter().map(|node| (*node, 1)).collect(),
             voters,
             due: BTreeMap::new(),
+            unable: None,
             now: Instant::now(),
             random: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
         };
@@ -63,6 +66,7 @@ impl Net {
                     for (sender, receiver) in [(from, to), (to, from)] {
                         let report = Report {
                             incarnation: self.incarnations[&sender],
+                            is_able: self.unable != Some(sender),
                             verdicts: self.nodes[&sender].verdicts(),
                         };
                         self.nodes.get_mut(&receiver).unwrap().heard(sender, report, now);
@@ -257,4 +261,45 @@ fn single_lost_probes_and_a_network_that_is_slow_everywhere_are_no_fault() {
         let has_verdict = |links: &Links| !links.verdicts().is_empty();
         assert!(net.nodes.values().filter(|links| has_verdict(links)).count() == 0);
     }
+}
+
+#[test]
+fn a_bad_pair_leaves_the_lead_to_a_third_node_for_a_while() {
+    let mut net = Net::new(3, 1);
+    let pair = |from: u64, to: u64, _| if from + to == 5 { Outcome::LargeLost } else { QUICK };
+    net.run(5, &pair);
+    assert!(!net.shuns(2, 3) && !net.shuns(3, 2));
+    let mut steps = [0; 3];
+    for _ in 0..600 {
+        net.step(&pair);
+        for (count, links) in steps.iter_mut().zip(net.nodes.values_mut()) {
+            *count += u32::from(links.steps_back(&net.voters, net.now));
+        }
+    }
+    assert_eq!(steps, [0, 200, 200]);
+}
+
+#[test]
+fn a_node_that_dies_makes_no_other_step_back() {
+    for seed in 0..100 {
+        let mut net = Net::new(3, seed);
+        for _ in 0..150 {
+            net.step(&around(3, Outcome::Silent));
+            let mut others = net.nodes.values_mut().take(2);
+            assert!(
+                !others.any(|links| links.steps_back(&net.voters, net.now)),
+                "seed {seed}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_voter_whose_store_fails_makes_no_majority() {
+    let mut net = Net::new(3, 1);
+    net.run(10, &around(3, Outcome::LargeLost));
+    assert!(net.is_sick(3));
+    net.unable = Some(NodeId(2));
+    net.run(3, &around(3, Outcome::LargeLost));
+    assert!(!net.is_sick(3) && !net.shuns(1, 3));
 }

@@ -71,22 +71,31 @@ impl Core {
             (_, true) => return false,
             _ => {}
         }
+        let Some(leader) = self.leader() else {
+            return false;
+        };
         // The verdicts lag behind a fault by some seconds, so this needs probes of its own.
         let mut probes = JoinSet::new();
         for &voter in &voters {
             let core = Arc::clone(&self);
             probes.spawn(async move {
-                voter == me || matches!(core.probe(voter).await, Some(Outcome::Answered(_)))
+                let is_reached =
+                    voter == me || matches!(core.probe(voter).await, None | Some(Outcome::Answered(_)));
+                is_reached.then_some(voter)
             });
         }
-        let mut reached = 0;
-        while reached <= voters.len() / 2 {
-            match probes.join_next().await {
-                Some(is_reached) => reached += usize::from(is_reached.unwrap_or(false)),
-                None => return false,
+        let reaches_enough = async {
+            let mut reached = BTreeSet::new();
+            while reached.len() <= voters.len() / 2 || voters.contains(&leader) && !reached.contains(&leader)
+            {
+                reached.extend(probes.join_next().await?.ok()?);
             }
-        }
-        true
+            Some(())
+        };
+        self.while_leader_unchanged(reaches_enough)
+            .await
+            .flatten()
+            .is_some()
     }
 
     /// Keeps a task for each link, and publishes what they find.
@@ -104,8 +113,9 @@ impl Core {
             for &node in &nodes {
                 (tasks.entry(node)).or_insert_with(|| tokio::spawn(Arc::clone(&self).watch_link(node)));
             }
-            let is_sick = self.ask(Proving::Bad, |map| map.is_sick());
-            (self.is_sick).send_if_modified(|known| std::mem::replace(known, is_sick) != is_sick);
+            let voters = self.voters();
+            let steps_back = self.links().steps_back(&voters, Instant::now());
+            (self.steps_back).send_if_modified(|known| std::mem::replace(known, steps_back) != steps_back);
             told.retain(|node| nodes.contains(node));
             self.record_changes(&state, &mut told);
             sleep(TICK).await;
@@ -138,7 +148,7 @@ impl Core {
         let findings = self.links().findings(Instant::now()).into_iter();
         let links =
             findings.filter_map(|(node, verdict)| Some(describe(me, &state.nodes.get(&node)?.name, verdict)));
-        let sick = self.is_sick.borrow().then(|| {
+        let sick = self.ask(Proving::Bad, |map| map.is_sick()).then(|| {
             format!("{me} has good links to too few nodes: the others go on without it, and take over its volumes and VMs as if it were down")
         });
         links.chain(sick).collect()
@@ -216,6 +226,7 @@ impl Core {
     fn report(&self) -> Report {
         Report {
             incarnation: self.me.incarnation,
+            is_able: self.store.trouble().is_none(),
             verdicts: self.links().verdicts(),
         }
     }

@@ -121,7 +121,7 @@ impl Core {
 
     /// Waits for a call to the leader. Gives up if this node meanwhile learns of another leader, or that there is none:
     /// a leader that lost power does not close its connections, and the call would last until its timeout.
-    async fn while_leader_unchanged<T>(&self, call: impl Future<Output = T>) -> Option<T> {
+    pub(super) async fn while_leader_unchanged<T>(&self, call: impl Future<Output = T>) -> Option<T> {
         let mut metrics = self.raft.metrics();
         let before = metrics.borrow().current_leader;
         tokio::select! {
@@ -200,9 +200,9 @@ impl Core {
     // Leadership, reads, leases.
 
     /// The term in which this node leads and can do a leader's work, as far as it knows. `None` while its store fails
-    /// or it is sick.
+    /// or its links are bad.
     pub(super) fn term_led(&self) -> Option<u64> {
-        let is_able = self.store.trouble().is_none() && !*self.is_sick.borrow();
+        let is_able = self.store.trouble().is_none() && !*self.steps_back.borrow();
         self.term().filter(|_| is_able)
     }
 

@@ -102,3 +102,29 @@ fn a_node_that_sends_no_large_packets_leaves_the_other_copies_in_sync() {
     load.end();
     end(cluster);
 }
+
+#[test]
+fn a_bad_link_between_leader_and_owner_moves_the_lead() {
+    let test = "a_bad_link_between_leader_and_owner_moves_the_lead";
+    let Some(cluster) = begin(test, 3, 3) else {
+        return;
+    };
+    let all = || cluster.lock().unwrap();
+    let first = leader(&all().status(1).unwrap()).unwrap();
+    let (owner, third) = (first % 3 + 1, (first + 1) % 3 + 1);
+    all().run(1, &["volume", "attach", "v", "--on", &format!("n{owner}")]);
+    all().wait_until_healthy();
+    let load = Load::start(&cluster);
+    load.answers(1000);
+    for (from, to) in [(first, owner), (owner, first)] {
+        let rule = format!("ip saddr {} meta length gt 1400 drop", crate::net::address(from));
+        all().net.filter(to, &rule);
+    }
+    wait_until("the third node leads", || {
+        all().status(third).and_then(|status| leader(&status)) == Some(third)
+    });
+    load.answers(2000);
+    all().net.reconnect();
+    load.end();
+    end(cluster);
+}

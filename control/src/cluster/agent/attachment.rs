@@ -94,8 +94,8 @@ pub(super) struct Attachment {
     pub(super) drill: Option<(u32, u64)>,
     /// The volume is cut off from disks behind a bad link.
     pub(super) is_avoiding: bool,
-    /// It has lacked a replica, so it uses those disks all the same.
-    pub(super) needs_all_disks: bool,
+    /// The number of looks in a row at which it has lacked a replica. After two it uses those disks all the same.
+    pub(super) lacking: u8,
     /// The numbers and configurations of the bases that the data plane was told of.
     pub(super) bases: Vec<(u32, u32)>,
     /// Whether a failure to serve the volume was logged already.
@@ -145,7 +145,7 @@ impl Attachment {
         record: &Volume,
         avoided: &BTreeSet<NodeId>,
     ) {
-        let spare = match self.needs_all_disks {
+        let spare = match self.lacking >= 2 {
             true => Vec::new(),
             false => spare_disks(state, record, avoided),
         };

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use unibody_dataplane::ids::DiskUuid;
+use unibody_dataplane::mirror::Phase;
 use unibody_dataplane::plane::ShardStatus;
 
 use super::volumes::Volumes;
@@ -47,22 +48,28 @@ impl Volumes {
                 .collect();
             for index in indexes {
                 if let Some(attachment) = self.attachment_to_change(index) {
-                    attachment.needs_all_disks = false;
+                    attachment.lacking = 0;
                 }
             }
         }
     }
 
-    /// Gives a volume its avoided disks back if it lacks a replica, as when another disk has failed.
+    /// Gives a volume its avoided disks back while it lacks a replica, as when another disk has failed.
     pub(super) fn spare_unavailable(&mut self, shards: &[ShardStatus]) {
         if self.avoided.is_empty() {
             return;
         }
         for (index, mirror) in status::mirrors(shards) {
-            if mirror.unavailable > 0
+            let lacks = mirror.phase == Phase::Serving && mirror.unavailable > 0;
+            let has_lacked = self.attachments.get(index).is_some_and(|known| known.lacking > 0);
+            if (lacks || has_lacked)
                 && let Some(attachment) = self.attachment_to_change(index)
             {
-                attachment.needs_all_disks = true;
+                attachment.lacking = if lacks {
+                    attachment.lacking.saturating_add(1)
+                } else {
+                    0
+                };
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Passes the proposals of a node on to Raft, in order. Waiting proposals are batched, and each is repeated until its
+//! Passes the proposals of a node on to Raft, in order for each volume. Waiting proposals are batched, and each is repeated until its
 //! outcome is known.
 //!
 //! Every proposal is answered exactly once, with its outcome. A proposal that may have been committed is proposed again
@@ -7,6 +7,7 @@
 //! configuration or placement that it is for, or has no effect when it is repeated. A batch is one entry of the log, so
 //! the failure of a disk with replicas of a thousand volumes costs only a few entries.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -60,33 +61,44 @@ impl Proposer {
 }
 
 async fn run(cluster: Arc<Cluster>, mut proposals: mpsc::UnboundedReceiver<(Command, Answer)>) {
-    while let Some(first) = proposals.recv().await {
-        let mut batch = vec![first];
-        while batch.len() < COMMANDS_PER_ENTRY
-            && let Ok(more) = proposals.try_recv()
-        {
-            batch.push(more);
+    let mut waiting = Vec::new();
+    loop {
+        if !waiting.is_empty() {
+            tokio::time::sleep(PAUSE).await;
+        } else if let Some(first) = proposals.recv().await {
+            waiting.push(first);
+        } else {
+            return;
         }
-        let (commands, answers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-        wait_until_in_touch(&cluster, &commands).await;
-        for (answer, outcome) in answers.into_iter().zip(propose_all(&cluster, commands).await) {
-            answer(outcome);
+        waiting.extend(std::iter::from_fn(|| proposals.try_recv().ok()));
+        let mut ready = take_ready(&cluster, &mut waiting).await.into_iter();
+        while ready.len() > 0 {
+            let (commands, answers): (Vec<_>, Vec<_>) = ready.by_ref().take(COMMANDS_PER_ENTRY).unzip();
+            for (answer, outcome) in answers.into_iter().zip(propose_all(&cluster, commands).await) {
+                answer(outcome);
+            }
         }
     }
 }
 
-/// Holds commands back that give up replicas on other nodes, while the fault may be this node's own. Small packets may
-/// carry the proposal of a node that cannot send a write. The only copy in sync would then be on the sick node, and no
-/// other node could take the volume over.
-async fn wait_until_in_touch(cluster: &Cluster, commands: &[Command]) {
-    let me = cluster.identity().node;
-    let gives_up = || {
-        let view = cluster.view();
-        (commands.iter()).any(|command| gives_up_other_node(&view.state, me, command))
-    };
-    while gives_up() && !cluster.is_in_touch().await {
-        tokio::time::sleep(PAUSE).await;
+/// Takes the commands that can be proposed now. One that gives up replicas on another node waits while the fault may be
+/// this node's own, and so do later ones for the same volume. Small packets may carry the proposal of a node that cannot
+/// send a write. The only copy in sync would then be on the sick node, and no other node could take the volume over.
+async fn take_ready(cluster: &Cluster, waiting: &mut Vec<(Command, Answer)>) -> Vec<(Command, Answer)> {
+    let (me, view) = (cluster.identity().node, cluster.view());
+    let gives_up = |command: &Command| gives_up_other_node(&view.state, me, command);
+    let has_any = waiting.iter().any(|(command, _)| gives_up(command));
+    if !has_any || cluster.is_in_touch().await {
+        return std::mem::take(waiting);
     }
+    let mut held = BTreeSet::new();
+    let is_ready = |(command, _): &mut (Command, Answer)| {
+        if gives_up(command) {
+            held.extend(command.volume().map(str::to_owned));
+        }
+        command.volume().is_none_or(|name| !held.contains(name))
+    };
+    waiting.extract_if(.., is_ready).collect()
 }
 
 /// Whether the command would mark replicas on another node as stale.

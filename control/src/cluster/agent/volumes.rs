@@ -382,7 +382,7 @@ impl Volumes {
             access: Access::default(),
             drill: None,
             is_avoiding: false,
-            needs_all_disks: false,
+            lacking: 0,
             bases: Vec::new(),
             failure_logged: false,
         };
