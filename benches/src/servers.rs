@@ -212,6 +212,7 @@ pub(crate) fn start(args: &Args, contender: &Contender) -> Result<Server> {
                 std::fs::write(&config, spdk::config(&[spdk::on_file(&disk)], &[]))?;
                 flags.extend([
                     "--disk=spdk:bdev=b".into(),
+                    "--spdk-durable=b".into(),
                     format!("--spdk-config={}", config.display()),
                 ]);
             } else {

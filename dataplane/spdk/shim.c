@@ -366,6 +366,12 @@ int ub_open_bdev(const char *name, struct ub_device **opened, struct ub_info *in
 	return problem;
 }
 
+/* The name of the module that has made an open bdev. */
+const char *ub_bdev_module(struct ub_device *device)
+{
+	return spdk_bdev_get_module_name(spdk_bdev_desc_get_bdev(device->bdev));
+}
+
 /* ---- both ---- */
 
 static int submit_nvme(struct ub_device *d, int op, void *buffer, uint64_t first, uint32_t count, void *command)

@@ -20,6 +20,17 @@ pub(crate) struct SpdkArgs {
     #[arg(long, global = true, value_name = "MIB", env = "UNIBODY_SPDK_MEMORY", default_value_t = 512, hide_short_help = true,
         value_parser = clap::value_parser!(u32).range(64..=1 << 20))]
     spdk_memory: u32,
+    /// Bdevs whose drives have no volatile write cache. They are used even if they may drop flushes.
+    #[cfg(feature = "spdk")]
+    #[arg(
+        long,
+        global = true,
+        value_name = "BDEV",
+        env = "UNIBODY_SPDK_DURABLE",
+        value_delimiter = ',',
+        hide_short_help = true
+    )]
+    spdk_durable: Vec<String>,
 }
 
 impl SpdkArgs {
@@ -29,6 +40,7 @@ impl SpdkArgs {
         unibody_dataplane::disk::driver::install(Box::new(unibody_spdk::Spdk {
             config: self.spdk_config,
             memory_mib: self.spdk_memory,
+            durable: self.spdk_durable,
         }));
     }
 }

@@ -3,10 +3,11 @@
 //!
 //! * `name`: what follows `spdk:`. `machine`: what a PCI device needs of the machine.
 //! * `queue`: the interface of a device. `real` implements it with SPDK (`shim.c`), `double` on a file, for tests.
-//! * `disk`: the data plane's `Disk` and `BlockIo` on a queue.
+//! * `disk`: the data plane's `Disk` and `BlockIo` on a queue. `durable`: which bdevs keep what was flushed.
 
 pub mod disk;
 pub mod double;
+pub mod durable;
 pub mod machine;
 pub mod name;
 pub mod queue;
@@ -27,6 +28,8 @@ pub struct Spdk {
     pub config: PathBuf,
     /// The memory that SPDK takes when the first disk is opened, MiB.
     pub memory_mib: u32,
+    /// The bdevs of which the operator says that a loss of power takes nothing that they have flushed.
+    pub durable: Vec<String>,
 }
 
 /// SPDK's version, or `None` if this build has only the test double.

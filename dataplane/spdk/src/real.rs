@@ -17,10 +17,10 @@ use std::time::{Duration, Instant};
 use unibody_dataplane::disk::IoError;
 use unibody_dataplane::disk::driver::Refusal;
 
-use crate::Spdk;
 use crate::machine::Machine;
 use crate::name::Address;
 use crate::queue::{BUFFER, DEPTH, Info, Op, Queue, Rejected};
+use crate::{Spdk, durable};
 
 /// Pause between two polls of a controller's admin queue, and of the bdev subsystem.
 const TEND: Duration = Duration::from_millis(100);
@@ -51,6 +51,7 @@ unsafe extern "C" {
     fn ub_poll_bdevs();
     fn ub_open_nvme(address: *const c_char, device: *mut *mut c_void, info: *mut Info) -> c_int;
     fn ub_open_bdev(name: *const c_char, device: *mut *mut c_void, info: *mut Info) -> c_int;
+    fn ub_bdev_module(device: *mut c_void) -> *const c_char;
     fn ub_tend(device: *mut c_void);
     fn ub_submit(
         device: *mut c_void,
@@ -98,6 +99,9 @@ fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> Result<(), String>
         .map(drop)
         .map_err(|error| format!("a thread can not be started: {error}"))
 }
+
+/// Whether the configuration that SPDK has got makes its NVMe bdev send flushes.
+static ENABLES_FLUSH: OnceLock<bool> = OnceLock::new();
 
 /// SPDK's environment.
 struct Environment {
@@ -190,6 +194,7 @@ impl Environment {
                 std::mem::forget(file);
                 let (answer, result) = mpsc::channel();
                 let text = json.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&json);
+                ENABLES_FLUSH.get_or_init(|| durable::enables_flush(text));
                 self.bdevs.send((text.to_vec(), answer)).is_ok() && result.recv() == Ok(0)
             });
         }
@@ -256,8 +261,8 @@ impl Drop for Claim {
     }
 }
 
-/// Opens a device on its management thread.
-fn connect(claim: &mut Claim) -> Result<(*mut c_void, Info), Refusal> {
+/// Opens a device on its management thread. `vouched` is [`Spdk::durable`].
+fn connect(claim: &mut Claim, vouched: &[String]) -> Result<(*mut c_void, Info), Refusal> {
     let (mut device, mut info) = (std::ptr::null_mut(), Info::default());
     let (open, text): (unsafe extern "C" fn(_, _, _) -> _, _) = match &claim.0 {
         Address::Pci(address) => (ub_open_nvme, format!("trtype:PCIe traddr:{address}")),
@@ -282,6 +287,17 @@ fn connect(claim: &mut Claim) -> Result<(*mut c_void, Info), Refusal> {
         }
         std::thread::sleep(CLOSING / 100);
     };
+    if let (0, Address::Bdev(name)) = (problem, &claim.0)
+        && !vouched.contains(name)
+    {
+        // SAFETY: the device is an open bdev, and the name of its module is a string literal.
+        let module = unsafe { CStr::from_ptr(ub_bdev_module(device)) }.to_string_lossy();
+        if let Err(why) = durable::check(name, &module, info.has_cache, ENABLES_FLUSH.get() == Some(&true)) {
+            // SAFETY: the device is open, and nobody else knows it.
+            unsafe { ub_close(device) };
+            return Err(Refusal::Other(why));
+        }
+    }
     if problem == 0 && claim.1 == 0 {
         // SAFETY: the environment runs.
         claim.1 = unsafe { ub_allocate(DEPTH * BUFFER) }.expose_provenance();
@@ -335,8 +351,9 @@ pub(crate) fn open(options: &Spdk, address: Address) -> Result<Real, Refusal> {
     prepare(options, &address)?;
     let mut claim = Claim::take(address)?;
     let (opened, result) = mpsc::channel();
+    let vouched = options.durable.clone();
     let manage = move || {
-        let (device, info) = match connect(&mut claim) {
+        let (device, info) = match connect(&mut claim, &vouched) {
             Ok(connected) => connected,
             Err(refusal) => return drop((claim, opened.send(Err(refusal)))),
         };

@@ -37,6 +37,7 @@ fn spdk(dir: &Path) -> Spdk {
     Spdk {
         config: dir.join("spdk.json"),
         memory_mib: 512,
+        durable: Vec::new(),
     }
 }
 
@@ -146,7 +147,12 @@ fn real_bdevs_match_the_model_or_are_refused() {
     for name in ["bdev=small", "bdev=large", "bdev=file"] {
         random_run(&mut Rig::new(spdk.open(name).unwrap().into_disk()), 1, 2000);
     }
-    let mut failing = spdk.open("bdev=EE_base").unwrap();
+    assert!(refusal("bdev=EE_base").contains("--spdk-durable EE_base"));
+    let vouching = Spdk {
+        durable: vec!["EE_base".into()],
+        ..spdk.clone()
+    };
+    let mut failing = vouching.open("bdev=EE_base").unwrap();
     assert_eq!(
         [0, 1].map(|_| failing.write(0, &[1; 4096])),
         [Err(IoError::Media), Ok(())]

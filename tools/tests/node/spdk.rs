@@ -90,7 +90,7 @@ fn a_node_on_a_real_bdev_survives_crashes() {
     let place = Place::new();
     blank(&place, "disk");
     let bdev = format!(
-        r#""bdev_uring_create", "params": {{"name": "b", "filename": {:?}, "block_size": 4096}}"#,
+        r#""bdev_aio_create", "params": {{"name": "b", "filename": {:?}, "block_size": 4096}}"#,
         place.path("disk")
     );
     std::fs::write(place.path("spdk.json"), controller::config(&[("bdev", &[bdev])])).unwrap();
