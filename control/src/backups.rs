@@ -24,6 +24,12 @@ use crate::state::{
 const RETRY_SECONDS: u64 = 1800;
 /// A run that takes so long is reported, since all others wait for it. Seconds.
 const LONG_SECONDS: u64 = 24 * 3600;
+/// Most schedules that `status` names.
+const WARNINGS_MAX: usize = 10;
+/// The beginning of the names of the snapshots of runs. A backup is needed most when disks are full, so these are taken at
+/// any fill, and get [`BACKUP_GRACE_SECONDS`] to be opened. The run ends if a guest needs their space.
+pub const BACKUP_PREFIX: &str = "backup-";
+pub(crate) const BACKUP_GRACE_SECONDS: u64 = 60;
 
 static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
 
@@ -99,6 +105,48 @@ fn due(backups: &Backups, now: u64) -> Option<&BackupSchedule> {
     };
     let due = backups.schedules.iter().filter(is_due);
     due.min_by_key(|schedule| schedule.last.as_ref().map(|last| last.time))
+}
+
+impl BackupSchedule {
+    /// Whether its last run has failed.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.last.as_ref().is_some_and(|last| last.error.is_some())
+    }
+
+    /// Whether a whole period has passed in which no run has begun or failed.
+    pub(crate) fn is_overdue(&self, now: u64) -> bool {
+        let periods = self.keep.periods();
+        let shortest = periods.iter().find(|(_, count)| *count > 0);
+        let both = self.last.as_ref().zip(shortest);
+        both.is_some_and(|(last, (period, _))| period.number(now) > period.number(last.time) + 1)
+    }
+}
+
+/// What `status` says about schedules that have no backup of their last period.
+pub(crate) fn warnings(backups: &Backups, now: u64) -> Vec<String> {
+    let warning = |schedule: &BackupSchedule| {
+        let what = match &schedule.last {
+            None => "has not ended its first run yet".into(),
+            Some(BackupRun { error: Some(why), .. }) => format!("has failed: {why}"),
+            Some(last) if schedule.is_overdue(now) => format!(
+                "is overdue: its last run began {} hours ago. Another run may hang, or a clock is wrong",
+                now.saturating_sub(last.time) / 3600
+            ),
+            Some(_) => return None,
+        };
+        let BackupJob { name, location, .. } = &schedule.job;
+        Some(format!("the scheduled backup of {name} to {location} {what}"))
+    };
+    let mut schedules: Vec<_> = backups.schedules.iter().collect();
+    schedules.sort_by_key(|schedule| schedule.last.is_none());
+    let mut all: Vec<_> = schedules.into_iter().filter_map(warning).collect();
+    if all.len() > WARNINGS_MAX {
+        let more = all.drain(WARNINGS_MAX..).count();
+        all.push(format!(
+            "{more} more scheduled backups are behind: see `unibody backup schedule`"
+        ));
+    }
+    all
 }
 
 struct Running {
@@ -239,6 +287,24 @@ mod tests {
 
     /// 2026-12-28, a Monday, at midnight.
     const MONDAY: u64 = 1_798_416_000;
+
+    #[test]
+    fn a_schedule_that_fails_or_misses_a_period_is_named() {
+        let warned = |count: usize, error: Option<&str>, now| {
+            let schedule = json!({
+                "job": { "name": "v", "vm": false, "location": "/nas" },
+                "keep": { "daily": 1, "weekly": 1 },
+                "last": { "time": MONDAY, "error": error },
+            });
+            let backups = json!({ "schedules": vec![schedule; count] });
+            warnings(&serde_json::from_value(backups).unwrap(), now)
+        };
+        assert!(warned(1, None, MONDAY + 2 * 86_400 - 1).is_empty());
+        assert!(warned(1, None, MONDAY + 2 * 86_400)[0].contains("overdue: its last run began 48 hours ago"));
+        let failed = warned(WARNINGS_MAX + 2, Some("no room"), MONDAY);
+        assert_eq!(failed[0], "the scheduled backup of v to /nas has failed: no room");
+        assert!(failed[WARNINGS_MAX].starts_with("2 more"));
+    }
 
     #[test]
     fn a_schedule_runs_once_in_its_shortest_period_and_again_after_a_failure() {

@@ -20,14 +20,28 @@ const INTERVAL: Duration = Duration::from_secs(15 * 60);
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest output of `smartctl`, bytes.
 const OUTPUT_MAX: usize = 1 << 20;
-/// The ATA attributes that count reallocated and pending sectors.
-const ATA_BAD_SECTORS: [u64; 2] = [5, 197];
+/// The ATA attributes that count reallocated and pending sectors, with words of which their names have one. Some SSDs give
+/// the numbers other meanings, and `smartctl` then gives them other names.
+const ATA_BAD_SECTORS: [(u64, &[&str]); 2] = [(5, &["Realloc", "Retired", "Bad"]), (197, &["Pending"])];
+/// The bit of an NVMe device's critical warning that says only that it is too hot or too cold.
+const NVME_TEMPERATURE: u64 = 2;
+/// What the other bits say.
+const NVME_FAILURES: [(u64, &str); 5] = [
+    (1, "few spare blocks are left"),
+    (4, "its reliability is degraded"),
+    (8, "it has become read-only"),
+    (16, "the backup of its cache has failed"),
+    (32, "its persistent memory is unreliable"),
+];
 
 /// What a device reports about itself. Values that it does not have are null.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DiskHealth {
     /// False if the device expects to fail.
     pub passed: bool,
+    /// NVMe: the bits of its critical warning, if any is set. That for temperature (2) alone leaves `passed` true.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub critical_warning: Option<u64>,
     /// Temperature, degrees Celsius.
     pub celsius: Option<u64>,
     /// Used part of the rated write endurance, percent. It can exceed 100.
@@ -40,11 +54,19 @@ pub struct DiskHealth {
 
 impl DiskHealth {
     /// What the operator should do, if anything.
-    pub fn warning(&self) -> Option<&'static str> {
+    pub fn warning(&self) -> Option<String> {
+        let bits = self.critical_warning.unwrap_or_default();
+        let reasons = NVME_FAILURES.iter().filter(|(bit, _)| bits & bit != 0);
+        let reasons: String = reasons.map(|(_, why)| format!(", and {why}")).collect();
         match self.passed {
-            false => Some("the device reports that it is failing: replace it"),
+            false => Some(format!(
+                "the device reports that it is failing{reasons}: replace it"
+            )),
+            true if bits & NVME_TEMPERATURE != 0 => {
+                Some("the device reports that it is too hot or too cold: check its cooling".into())
+            }
             true if self.wear_percent >= Some(100) => {
-                Some("the device has used up its rated endurance: plan to replace it")
+                Some("the device has used up its rated endurance: plan to replace it".into())
             }
             true => None,
         }
@@ -118,7 +140,7 @@ impl Monitor {
         let warning = health.warning();
         let before = last.health.replace(health).and_then(|health| health.warning());
         drop(last);
-        if let Some(warning) = warning.filter(|_| warning != before) {
+        if let Some(warning) = warning.filter(|warning| Some(warning) != before.as_ref()) {
             tracing::warn!("disk {}: {warning}", device.display());
         }
     }
@@ -161,13 +183,27 @@ fn parse(output: &[u8]) -> Option<DiskHealth> {
         .as_array()
         .into_iter()
         .flatten();
+    let counts_bad_sectors = |attribute: &&Value| {
+        let name = attribute["name"].as_str().unwrap_or_default();
+        let mut known = ATA_BAD_SECTORS.iter();
+        known.any(|(id, words)| attribute["id"] == *id && words.iter().any(|word| name.contains(word)))
+    };
+    // `raw.value` may hold several numbers in its 48 bits. The text has the count first.
+    let count = |attribute: &Value| {
+        let text = attribute["raw"]["string"].as_str()?;
+        text.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
+    };
     let bad_sectors = attributes
-        .filter(|attribute| ATA_BAD_SECTORS.iter().any(|id| attribute["id"] == *id))
-        .filter_map(|attribute| attribute["raw"]["value"].as_u64())
+        .filter(counts_bad_sectors)
+        .filter_map(count)
         .reduce(u64::saturating_add);
+    let critical_warning = all["smart_status"]["nvme"]["value"]
+        .as_u64()
+        .filter(|bits| *bits != 0);
     let scsi = |key: &str| all[key].as_u64();
     Some(DiskHealth {
-        passed: all["smart_status"]["passed"].as_bool()?,
+        passed: all["smart_status"]["passed"].as_bool()? || critical_warning == Some(NVME_TEMPERATURE),
+        critical_warning,
         celsius: all["temperature"]["current"].as_u64(),
         wear_percent: nvme["percentage_used"]
             .as_u64()
@@ -194,9 +230,20 @@ mod tests {
         let nvme = r#""temperature": {"current": 41},
             "nvme_smart_health_information_log": {"percentage_used": 3, "media_errors": 0}"#;
         assert_eq!(read(true, nvme), ("ok, 41 °C, 3 % worn".into(), false));
-        let ata = r#""ata_smart_attributes": {"table": [{"id": 5, "raw": {"value": 8}},
-            {"id": 9, "raw": {"value": 1000}}, {"id": 197, "raw": {"value": 2}}]}"#;
+        let ata = r#""ata_smart_attributes": {"table": [
+            {"id": 5, "name": "Reallocated_Sector_Ct", "raw": {"value": 65544, "string": "8 (0 1)"}},
+            {"id": 9, "name": "Power_On_Hours", "raw": {"value": 1000, "string": "1000"}},
+            {"id": 197, "name": "Current_Pending_Sector", "raw": {"value": 2, "string": "2"}}]}"#;
         assert_eq!(read(false, ata), ("FAILING, 10 media errors".into(), true));
+        let other = ata.replace("Current_Pending_Sector", "Not_In_Use");
+        assert_eq!(read(true, &other), ("ok, 8 media errors".into(), false));
+        let critical = |bits: u8| {
+            let status = format!(r#"{{"smart_status": {{"passed": false, "nvme": {{"value": {bits}}}}}}}"#);
+            let health = parse(status.as_bytes()).unwrap();
+            (health.passed, health.warning().unwrap())
+        };
+        assert!(matches!(critical(2), (true, why) if why.contains("cooling")));
+        assert!(matches!(critical(10), (false, why) if why.contains("read-only: replace it")));
         let scsi = r#""scsi_grown_defect_list": 4, "scsi_percentage_used_endurance_indicator": 100"#;
         assert_eq!(read(true, scsi), ("ok, 100 % worn, 4 media errors".into(), true));
         for none in ["", "[]", "usage: smartctl", r#"{"smartctl": {"exit_status": 2}}"#] {

@@ -23,9 +23,24 @@ use Kind::{Counter, Gauge};
 /// description. Sorted by name. The prefix `unibody_` is left out.
 pub(super) const METRICS: &[(&str, Kind, &str)] = &[
     (
+        "backup_failed",
+        Gauge,
+        "1 if the last run of the schedule has failed.",
+    ),
+    (
+        "backup_last_run_timestamp_seconds",
+        Gauge,
+        "When the last run of the schedule began, or failed; 0 until the first has ended.",
+    ),
+    (
+        "backup_overdue",
+        Gauge,
+        "1 if a whole period of the schedule has passed without a run.",
+    ),
+    (
         "cluster_usable_bytes",
         Gauge,
-        "Space for volumes with two copies, with room to copy everything again after the loss of a node.",
+        "Space for volumes with two copies, with room to copy everything again after the loss of a node if enough nodes would be left.",
     ),
     (
         "disk_cache_hits",

@@ -13,6 +13,8 @@ use super::{Api, room, usage};
 use crate::admin::NodeStatus;
 use crate::counters::Counters;
 use crate::raft;
+use crate::snapshots::now;
+use crate::state::Backups;
 use crate::usage::{VmUsage, traffic_counters};
 
 /// Counters and states of this node, in Prometheus's text format (version 0.0.4).
@@ -24,9 +26,10 @@ pub(super) async fn metrics(State(api): State<Api>) -> Result<Response, Failure>
     let usable = room::space(&view.state).usable;
     let cluster = api.0.cluster.status();
     // Formatting thousands of volumes would delay the other requests of this thread.
-    let text =
-        tokio::task::spawn_blocking(move || text(&status, &usage::vms(&api, &status.vms), &cluster, usable))
-            .await;
+    let text = tokio::task::spawn_blocking(move || {
+        text(&status, &usage::vms(&api, &status.vms), &cluster, usable) + &backups(&view.state.backups, now())
+    })
+    .await;
     let text = text.map_err(|error| unavailable(error.to_string()))?;
     let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4")];
     Ok((kind, text).into_response())
@@ -155,6 +158,26 @@ pub(super) fn text(
     subject.add("leads", u64::from(raft.leader == Some(raft.node)));
     subject.add("proposals_answered", raft.proposals.0);
     subject.add("proposals_unknown", raft.proposals.1);
+    samples.write()
+}
+
+/// The metrics of the cluster's schedules of backups. All nodes serve the same.
+fn backups(backups: &Backups, now: u64) -> String {
+    let mut samples = Samples::default();
+    for schedule in &backups.schedules {
+        let job = &schedule.job;
+        let kind = if job.vm { "vm" } else { "volume" };
+        let mut subject = samples.begin(
+            "backup",
+            &[("name", &job.name), ("kind", kind), ("repository", &job.location)],
+        );
+        subject.add("failed", schedule.has_failed().into());
+        subject.add("overdue", schedule.is_overdue(now).into());
+        subject.add(
+            "last_run_timestamp_seconds",
+            schedule.last.as_ref().map_or(0, |last| last.time),
+        );
+    }
     samples.write()
 }
 

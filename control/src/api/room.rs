@@ -79,20 +79,30 @@ fn check_capacity(state: &Control, planned: &[Vec<DiskUuid>]) -> Option<String> 
     ))
 }
 
+/// The space for data with two copies on the disks of all nodes but `lost`. The copies are in different failure domains.
+fn for_two_copies(state: &Control, lost: Option<NodeId>) -> u64 {
+    let mut domains: BTreeMap<Option<&str>, u64> = BTreeMap::new();
+    for (disk, record) in &state.disks {
+        if !record.out && Some(record.node) != lost {
+            *domains.entry(state.domain_of(*disk)).or_default() += record.bytes;
+        }
+    }
+    let all: u64 = domains.values().sum();
+    (all / 2).min(all - domains.values().max().unwrap_or(&0))
+}
+
 /// The space of all disks that are not being removed, and how much of it volumes can use.
 pub(super) fn space(state: &Control) -> Space {
-    let mut nodes: BTreeMap<NodeId, u64> = BTreeMap::new();
-    for record in state.disks.values().filter(|record| !record.out) {
-        *nodes.entry(record.node).or_default() += record.bytes;
-    }
-    let disks: u64 = nodes.values().sum();
-    // The space of the largest node is reserved, so that the replicas of a lost node have room on the others. A cluster
-    // of one node needs no reserve.
-    let reserve = nodes.values().max().filter(|_| nodes.len() > 1).unwrap_or(&0);
+    let records = || state.disks.values().filter(|record| !record.out);
+    let nodes: BTreeSet<NodeId> = records().map(|record| record.node).collect();
+    let after_loss = nodes.iter().map(|node| for_two_copies(state, Some(*node))).min();
+    // Where the replicas of a lost node could not be made again anyway, no room is kept for them.
+    let spared = after_loss.filter(|bytes| *bytes > 0);
     let promised = state.volumes.counts().promised;
     Space {
-        disks,
-        usable: (disks - reserve) / 10 * USABLE_TENTHS / 2,
+        disks: records().map(|record| record.bytes).sum(),
+        usable: spared.unwrap_or_else(|| for_two_copies(state, None)) / 10 * USABLE_TENTHS,
+        spare: Some(spared.is_some()),
         promised: promised.try_into().unwrap_or(u64::MAX),
     }
 }
@@ -106,8 +116,8 @@ mod tests {
     #[test]
     fn usable_space_leaves_room_for_the_loss_of_a_node() {
         let mut state = Control::default();
-        assert_eq!(space(&state), Space::default());
-        for (node, gigabytes) in [(1, 10), (2, 20), (3, 30)] {
+        assert_eq!(space(&state).usable, 0);
+        for (node, gigabytes) in [(1, 10), (2, 20), (3, 30), (4, 30)] {
             let name = format!("n{node}");
             state
                 .apply(&add_node(NodeId(node), &name, &format!("{name}:1")))
@@ -119,14 +129,17 @@ mod tests {
                 bytes: gigabytes * 1_000_000_000,
             };
             state.apply(&add).unwrap();
-            let usable = [4_500_000_000, 4_500_000_000, 13_500_000_000][node as usize - 1];
-            assert_eq!(space(&state).usable, usable);
+            let usable = [0, 9, 9, 27][node as usize - 1] * 1_000_000_000;
+            assert_eq!(
+                (space(&state).usable, space(&state).spare),
+                (usable, Some(node > 2))
+            );
         }
         let create = create_volume("v", vec![vec![DiskUuid(1), DiskUuid(2)]]);
         state.apply(&create).unwrap();
         assert_eq!(
             (space(&state).disks, space(&state).promised),
-            (60_000_000_000, 2 << 26)
+            (90_000_000_000, 2 << 26)
         );
     }
 

@@ -1,5 +1,7 @@
 //! The status of the whole cluster: the control state, combined with the reports of the nodes.
 
+mod warnings;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -46,6 +48,7 @@ pub(super) async fn status(State(api): State<Api>) -> Json<ClusterStatus> {
         space: room::space(state),
         networks: networks::summaries(state, &reported),
         format: state.format,
+        warnings: warnings::all(state, &raft),
     })
 }
 

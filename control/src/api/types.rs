@@ -40,6 +40,9 @@ pub struct ClusterStatus {
     /// The format of the control state. It rises once all nodes run a program that supports a newer one.
     #[serde(default)]
     pub format: u32,
+    /// What concerns the whole cluster: backups that fail or are overdue, and failures that it would not survive.
+    #[serde(default)]
+    pub warnings: Vec<String>,
 }
 
 /// The space of all disks, bytes.
@@ -47,8 +50,12 @@ pub struct ClusterStatus {
 pub struct Space {
     /// Size of all disks that are not being removed.
     pub disks: u64,
-    /// Space for volumes with two copies, with room to copy everything again after the loss of a node.
+    /// Space for volumes with two copies. Zero if all disks are in one failure domain.
     pub usable: u64,
+    /// Whether `usable` leaves room to copy everything again after the loss of any node. That needs two failure domains
+    /// to be left. Older nodes do not say.
+    #[serde(default)]
+    pub spare: Option<bool>,
     /// Space that all copies of the volumes would take if the volumes were full.
     pub promised: u64,
 }

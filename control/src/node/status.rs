@@ -14,6 +14,7 @@ impl Node {
         let shards = self.plane.status();
         let mut volumes = self.volume_status(&shards);
         self.heal_eta.set_estimates(&mut volumes);
+        let backups = crate::backups::warnings(&self.control.state().backups, crate::snapshots::now());
         NodeStatus {
             disks: self
                 .disks
@@ -28,6 +29,7 @@ impl Node {
                     self.control.state(),
                     crate::state::NodeId::LOCAL,
                 ))
+                .chain(backups)
                 .collect(),
             ..NodeStatus::default()
         }

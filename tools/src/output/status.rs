@@ -119,7 +119,10 @@ fn cluster_status(text: &mut Text, status: &ClusterStatus) {
     if let Some(line) = healing(status.volumes.iter().map(|volume| &volume.volume)) {
         text.line(format_args!("\n{line}"));
     }
-    text.line(format_args!("\n{}", space(&status.space)));
+    text.line(format_args!("\n{}", space(status)));
+    for warning in &status.warnings {
+        text.line(format_args!("Warning: {warning}"));
+    }
     let Balance { moving, left } = status.balance;
     if moving + left > 0 {
         text.line(format_args!(
@@ -129,17 +132,29 @@ fn cluster_status(text: &mut Text, status: &ClusterStatus) {
 }
 
 /// The space of the cluster.
-fn space(space: &Space) -> String {
-    let Space {
-        disks,
-        usable,
-        promised,
-    } = space;
+fn space(status: &ClusterStatus) -> String {
+    let (space, usable) = (&status.space, size(status.space.usable));
+    let mut nodes = status
+        .disks
+        .iter()
+        .filter(|disk| !disk.leaving)
+        .map(|disk| &disk.node);
+    let is_one_node = nodes.next().is_none_or(|first| nodes.all(|node| node == first));
+    let copies = match space.spare {
+        _ if space.usable == 0 => {
+            "none for volumes with two copies, which need disks in two failure domains".into()
+        }
+        Some(true) => format!("{usable} for volumes with two copies, with room for the loss of a node"),
+        Some(false) if is_one_node => format!("{usable} for volumes with two copies, both on one node"),
+        Some(false) => {
+            format!("{usable} for volumes with two copies, of which a lost node's could not be made again")
+        }
+        None => format!("about {usable} for volumes with two copies"),
+    };
     format!(
-        "Space: {} for volumes with two copies, with room for the loss of a node. The disks hold {}, full volumes would take {}.",
-        size(*usable),
-        size(*disks),
-        size(*promised)
+        "Space: {copies}. The disks hold {}, full volumes would take {}.",
+        size(space.disks),
+        size(space.promised)
     )
 }
 
@@ -423,12 +438,7 @@ fn disks_of_cluster(text: &mut Text, disks: &[DiskSummary]) {
             (false, _) => None,
         };
         let health = disk.disk.health.as_ref().and_then(|health| health.warning());
-        let all = [
-            disk.disk.reason.clone(),
-            moves,
-            disk.warning.clone(),
-            health.map(String::from),
-        ];
+        let all = [disk.disk.reason.clone(), moves, disk.warning.clone(), health];
         let name = format!("{} {}", disk.node, disk.disk.name);
         all.into_iter()
             .flatten()

@@ -15,6 +15,7 @@ mod jobs;
 mod lost;
 mod older;
 mod places;
+mod promises;
 mod queues;
 mod released;
 mod replicas;

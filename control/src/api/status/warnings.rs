@@ -1,0 +1,51 @@
+//! Warnings about the whole cluster: what it would not survive, and backups that are behind.
+
+use std::collections::BTreeSet;
+
+use super::super::names::name_of;
+use super::super::room;
+use crate::raft;
+use crate::state::{NodeId, State as Control};
+
+/// Most volumes that a warning names.
+const NAMES_MAX: usize = 5;
+
+pub(super) fn all(state: &Control, raft: &raft::Status) -> Vec<String> {
+    let mut all = Vec::from_iter(two_nodes(state, &Vec::from_iter(raft.voters.iter().copied())));
+    all.extend(one_copy(state));
+    all.extend(crate::backups::warnings(&state.backups, crate::snapshots::now()));
+    all
+}
+
+fn two_nodes(state: &Control, voters: &[NodeId]) -> Option<String> {
+    let voters: Vec<_> = voters.iter().map(|voter| name_of(state, *voter)).collect();
+    (state.nodes.len() == 2 && !voters.is_empty()).then(|| {
+        format!(
+            "two nodes do not survive the loss of {}: the other has no majority then, so nothing fails over, and writes to mirrored volumes wait. VMs with a network never fail over by themselves. Add a third node",
+            voters.join(" or ")
+        )
+    })
+}
+
+/// Names the volumes with one copy for whose second copies there is room, even if all volumes were full.
+fn one_copy(state: &Control) -> Option<String> {
+    let space = room::space(state);
+    let mut left = (2 * space.usable).saturating_sub(space.promised);
+    // A temporary clone has no data of its own.
+    let single = state
+        .volumes
+        .iter()
+        .filter(|(_, volume)| volume.mirror == 1 && volume.past.until.is_none());
+    let fitting =
+        single.filter(|(_, volume)| left.checked_sub(volume.size).map(|rest| left = rest).is_some());
+    let names: BTreeSet<_> = fitting.map(|(name, _)| name.as_str()).collect();
+    let mut shown = Vec::from_iter(names.iter().copied().take(NAMES_MAX)).join(", ");
+    if names.len() > NAMES_MAX {
+        shown += &format!(" and {} more", names.len() - NAMES_MAX);
+    }
+    (!names.is_empty()).then(|| {
+        format!(
+            "volumes with one copy are lost with a disk, and there is room for a second copy of {shown}: `unibody volume set NAME --mirror 2` adds it"
+        )
+    })
+}
