@@ -10,6 +10,7 @@ use std::time::Duration;
 use super::requests::{delete, resolve, take};
 use super::space::{CRITICAL, FULL, fullest};
 use super::{Kind, Site};
+use crate::backups::{BACKUP_GRACE_SECONDS, BACKUP_PREFIX};
 use crate::state::{BEFORE_RESTORE, Disk, Keep, Named, Period, State, Volume};
 
 /// How often the chores are done.
@@ -66,7 +67,10 @@ fn to_delete<'a>(
     // A version with clones would free nothing.
     let expiring = past
         .snapshots()
-        .filter(|(_, retained)| retained.keep != Keep::Forever && retained.clones == 0);
+        .filter(|(_, retained)| retained.keep != Keep::Forever && retained.clones == 0)
+        .filter(|(name, retained)| {
+            !name.starts_with(BACKUP_PREFIX) || now.abs_diff(retained.time) >= BACKUP_GRACE_SECONDS
+        });
     let last = expiring.clone().next()?;
     let (disk, fill) = fullest(fills, volume, CRITICAL)?;
     // What a restore has left is in no other snapshot, so it goes last.

@@ -12,6 +12,7 @@ use super::{
     Action, Changes, Failed, Kind, NOT_SERVED, NewClones, Site, SnapshotList, SnapshotRequest,
     SnapshotSummary, now,
 };
+use crate::backups::BACKUP_PREFIX;
 use crate::random::random;
 use crate::state::{
     BEFORE_RESTORE, Command, FORMAT_WITH_SNAPSHOTS, IMAGE_SNAPSHOT, Keep, Named, Point, Purpose, Refused,
@@ -232,6 +233,9 @@ pub(super) fn take(
         keep,
     };
     state.check_purpose(&purpose, volumes)?;
+    if name.starts_with(BACKUP_PREFIX) && keep != Keep::Forever {
+        return cut(site, volumes, &purpose);
+    }
     let fills = site.fills(state);
     for Named { name, .. } in volumes {
         check_fill(&fills, name, &state.volumes[name], CRITICAL, "snapshots")?;

@@ -11,7 +11,7 @@ use unibody_control::backups::{BackupRequest, BackupSettings};
 use unibody_control::state::BackupRepository;
 
 use super::location::Location;
-use super::rclone::{KNOWN_HOSTS, S3_VARIABLES, SSH_KEY};
+use super::rclone::{KNOWN_HOSTS, REGION, S3_VARIABLES, SSH_KEY};
 use super::repository::Repository;
 use crate::target::{Target, segment};
 
@@ -109,6 +109,9 @@ impl RepositoryArgs {
             access.clear();
             for (name, _) in S3_VARIABLES {
                 access.extend(variable(name)?.map(|value| (name.to_owned(), value.trim().to_owned())));
+            }
+            if let Some(region) = variable("AWS_REGION")? {
+                access.entry(REGION.into()).or_insert(region.trim().into());
             }
         }
         for (key, file) in [(SSH_KEY, &self.ssh_key), (KNOWN_HOSTS, &self.known_hosts)] {

@@ -41,7 +41,7 @@ pub(super) struct Disk {
 }
 
 /// The snapshot that a disk was read from.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Source {
     /// The number of its volume.
     pub(super) volume: u64,
@@ -87,6 +87,38 @@ impl Manifest {
             "its manifest is impossible"
         );
         Ok(manifest)
+    }
+
+    /// What the files say if the manifest is lost. Each volume ends with its last data, and has one copy.
+    pub(super) fn guess(files: &Files) -> Result<Self> {
+        let mut disks: Vec<Disk> = Vec::new();
+        for path in files.paths() {
+            let ["disks", name, _, piece] = path.split('/').collect::<Vec<_>>()[..] else {
+                continue;
+            };
+            if disks.last().is_none_or(|last| last.name != name) {
+                disks.push(Disk {
+                    name: name.to_owned(),
+                    size: 0,
+                    mirror: 1,
+                    source: Source::default(),
+                    pieces: Vec::new(),
+                });
+            }
+            if let (Some(disk), Ok(piece)) = (disks.last_mut(), piece.parse::<u32>()) {
+                disk.size = (u64::from(piece) * PIECE).saturating_add(files.size(path).unwrap_or_default());
+                disk.pieces.push(piece.into());
+            }
+        }
+        ensure!(
+            files.lost.is_empty() && !disks.is_empty() && disks.iter().all(Disk::is_valid),
+            "its manifest and its directories are lost"
+        );
+        Ok(Manifest {
+            format: FORMAT,
+            definition: files.size(DEFINITION).map(|size| size as usize),
+            disks,
+        })
     }
 
     /// Checks that the repository has all files, without reading them.

@@ -1,6 +1,7 @@
 //! `unibody backup`: backups of VMs and volumes in restic repositories.
 //!
 //! * `store`, `restore`: from volumes to a backup, and back; `manifest`: the files of a backup
+//! * `verify`: reads backups; `watch`: ends a run whose snapshot takes a guest's last space
 //! * `choose`: which backups are meant, and which a schedule keeps
 //! * `access`: which repository is meant, and its secrets; `location`: how its place is written
 //! * `repository`: restic's format; `storage`, `rclone`: where its files are
@@ -14,6 +15,8 @@ mod repository;
 mod restore;
 mod storage;
 mod store;
+mod verify;
+mod watch;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
@@ -32,6 +35,8 @@ use repository::{Backup, Repository};
 
 /// The niceness of a scheduled run. Guests come first.
 const NICENESS: i32 = 10;
+/// How far the clocks of two machines may differ without a warning.
+const CLOCK_SLACK_SECONDS: u64 = 600;
 
 #[derive(Args)]
 pub(crate) struct BackupArgs {
@@ -74,11 +79,13 @@ enum BackupCommand {
     Restore(restore::RestoreArgs),
     /// Back up regularly, and keep so many backups of each kind. Without a number, show schedules and their last runs.
     Schedule(ScheduleArgs),
-    /// Remove a backup from its repository.
+    /// Remove a backup from its repository, and free its space.
     Forget {
         /// NAME@WHEN, as for restore. It must name only one.
         backup: String,
     },
+    /// Free the space of data that no backup needs, such as that of a run that has failed.
+    Prune,
     /// Have the node drop the password and the schedules of a repository. Its backups stay.
     Disconnect,
     /// One run of a schedule, which a node starts.
@@ -157,22 +164,42 @@ pub(crate) fn run(args: BackupArgs, out: Out) -> Result<()> {
         }
         BackupCommand::Verify { backup, sample } => {
             let (choice, repository) = (backup.as_deref().map(choice).transpose()?, open()?);
+            image::heed_signals()?;
+            let _lock = repository.lock_to_read()?;
             let backups = repository.backups()?;
+            let (chosen, unlisted) = match choice {
+                Some(choice) => (choice.among(&backups)?, Vec::new()),
+                None => (backups.iter().collect(), repository.damaged_files()),
+            };
             ensure!(
-                !backups.is_empty(),
+                chosen.len() + unlisted.len() > 0,
                 "the repository has no backups: make one with `unibody backup run`"
             );
-            let chosen = choice.map_or(Ok(backups.iter().collect()), |choice| choice.among(&backups))?;
-            restore::verify(&repository.index()?, &chosen, *sample, out)
+            verify::verify(&repository, (&chosen, unlisted), *sample, out)
         }
         BackupCommand::Restore(restore) => {
             let (target, choice) = (target?, choice(&restore.backup)?);
             restore.check(&target)?;
             let repository = args.repository.open(Ok(&target))?;
+            image::heed_signals()?;
+            let _lock = repository.lock_to_read()?;
             let backups = repository.backups()?;
             let backup = choice.among(&backups)?.pop().context("a choice names a backup")?;
-            image::heed_signals()?;
+            if backup.label.time > now() + CLOCK_SLACK_SECONDS {
+                eprintln!(
+                    "unibody: this backup is dated {}, which is in the future, so a clock is or was wrong. Another backup may be newer: see `unibody backup list`",
+                    local_time(backup.label.time)
+                );
+            }
             restore::restore(&target, &repository.index()?, backup, restore, out)
+        }
+        BackupCommand::Prune => {
+            let repository = open()?;
+            image::heed_signals()?;
+            if let Some(other) = repository.prune()? {
+                bail!("{other} uses the repository: try again when it has ended");
+            }
+            out.done("", &json!({ "pruned": true }))
         }
         BackupCommand::Forget { backup } => {
             let choice = choice(backup)?;
@@ -188,7 +215,8 @@ pub(crate) fn run(args: BackupArgs, out: Out) -> Result<()> {
                 "{backup} names {} backups: use an ID from `unibody backup list`",
                 chosen.len()
             );
-            repository.forget(&chosen)?;
+            image::heed_signals()?;
+            forget(&repository, &chosen)?;
             out.done("", &json!({ "forgotten": chosen }))
         }
         BackupCommand::Schedule(new) => schedule(&target?, &args, new, out),
@@ -344,7 +372,7 @@ fn run_scheduled(target: &Target, out: Out) -> Result<()> {
     let settings: BackupSettings = ask(target, BackupRequest::Settings)?;
     match settings.schedules.iter().find(|now| now.job == *job) {
         Some(schedule) => forget_old(&repository, schedule, &stored.backup)
-            .context("the backup was made, but old ones stay"),
+            .context("the backup was made, but old ones keep their space"),
         None => Ok(()),
     }
 }
@@ -361,6 +389,18 @@ fn forget_old(repository: &Repository, schedule: &BackupSchedule, new: &Backup) 
         .collect();
     match old.is_empty() {
         true => Ok(()),
-        false => repository.forget(&old),
+        false => forget(repository, &old),
     }
+}
+
+/// Removes backups, and frees their space unless another program uses the repository.
+fn forget(repository: &Repository, backups: &[&Backup]) -> Result<()> {
+    repository.forget(backups)?;
+    let pruned = repository.prune();
+    if let Some(other) = pruned.context("the space of forgotten backups was not freed")? {
+        eprintln!(
+            "unibody: {other} uses the repository, so the space is freed by the next `forget`, or by `unibody backup prune`"
+        );
+    }
+    Ok(())
 }

@@ -1,7 +1,7 @@
-//! Restores a backup to new volumes, and verifies backups.
+//! Restores a backup to new volumes.
 
 use std::collections::BTreeSet;
-use std::hash::{BuildHasher, RandomState};
+use std::ops::Range;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -12,7 +12,7 @@ use unibody_control::api::types::{NetworkSummary, NewVolume, VmDefinition};
 use unibody_control::state::is_name;
 use unibody_vmm_adapter::spec::VmSpec;
 
-use super::manifest::{DEFINITION, Disk, Manifest, PIECE};
+use super::manifest::{DEFINITION, Disk, MANIFEST, Manifest, PIECE};
 use super::repository::{Backup, Files, Index};
 use crate::given::whole_path;
 use crate::output::{self, Out, size};
@@ -20,6 +20,10 @@ use crate::progress::Bar;
 use crate::snapshot::{clones, local_time};
 use crate::target::{Client, Target, segment};
 use crate::{image, volume};
+
+/// Most lost ranges that are named in the text. The JSON has all.
+const RANGES_SHOWN: usize = 50;
+const SALVAGE: &str = "--salvage restores what is intact";
 
 #[derive(Args)]
 pub(super) struct RestoreArgs {
@@ -37,6 +41,9 @@ pub(super) struct RestoreArgs {
     /// On a node by itself: serve the volume at this vhost-user socket.
     #[arg(long)]
     socket: Option<PathBuf>,
+    /// Restore what is intact of a damaged backup. What is lost reads as zeros, and is named.
+    #[arg(long)]
+    salvage: bool,
 }
 
 impl RestoreArgs {
@@ -133,17 +140,41 @@ fn create(target: &Target, args: &RestoreArgs, disk: &Disk, name: &str) -> Resul
     }
 }
 
-/// Writes a disk to a new volume, flushes that, and compares it with the backup's hashes.
-fn fill(target: &Target, (index, files): (&Index, &Files), disk: &Disk, name: &str, out: Out) -> Result<()> {
+/// Writes a disk to a new volume, flushes that, and compares it with the backup's hashes. Returns the ranges that are lost,
+/// which only a salvage has.
+fn fill(
+    target: &Target,
+    (index, files): (&Index, &Files),
+    (disk, name): (&Disk, &str),
+    salvages: bool,
+    out: Out,
+) -> Result<Vec<Range<u64>>> {
     let mut volume = image::connect(&image::socket(target, name)?)?;
     let (mut bar, count) = (Bar::new(name, out), disk.pieces.len() as u64);
+    let (mut lost, mut damaged) = (Vec::<Range<u64>>::new(), BTreeSet::new());
+    let salvage = |piece| index.salvage(files, &disk.path(piece), disk.len(piece));
     for (&piece, done) in disk.pieces.iter().zip(1..) {
-        let bytes = index.read(files, &disk.path(piece))?;
+        image::check_signals()?;
+        let (bytes, gaps) = match salvages {
+            true => salvage(piece)?,
+            false => (
+                index.read(files, &disk.path(piece)).map_err(with_advice)?,
+                Vec::new(),
+            ),
+        };
         ensure!(
             bytes.len() == disk.len(piece),
             "{} has a wrong size",
             disk.path(piece)
         );
+        for gap in gaps {
+            let gap = piece * PIECE + gap.start as u64..piece * PIECE + gap.end as u64;
+            match lost.last_mut() {
+                Some(last) if last.end == gap.start => last.end = gap.end,
+                _ => lost.push(gap),
+            }
+            damaged.insert(piece);
+        }
         image::write_range(&mut volume, piece * PIECE, &bytes)?;
         bar.show(done, 2 * count);
     }
@@ -152,15 +183,61 @@ fn fill(target: &Target, (index, files): (&Index, &Files), disk: &Disk, name: &s
     for (&piece, done) in disk.pieces.iter().zip(count + 1..) {
         image::check_signals()?;
         let bytes = image::read_range(&mut volume, piece * PIECE, disk.len(piece))?;
+        let is_equal = match damaged.contains(&piece) {
+            true => salvage(piece)?.0 == bytes,
+            false => index.has_content(files, &disk.path(piece), bytes)?,
+        };
         ensure!(
-            index.has_content(files, &disk.path(piece), bytes)?,
+            is_equal,
             "volume {name} does not return what was written at {}: see `unibody status`",
             size(piece * PIECE)
         );
         bar.show(done, 2 * count);
     }
     bar.end();
-    Ok(())
+    Ok(lost)
+}
+
+fn with_advice(error: anyhow::Error) -> anyhow::Error {
+    match image::check_signals() {
+        Ok(()) => anyhow::anyhow!("{error:#}. {SALVAGE}"),
+        Err(interrupted) => interrupted,
+    }
+}
+
+/// The manifest of a backup, and whether it had to be guessed.
+fn manifest(index: &Index, files: &Files, salvages: bool) -> Result<(Manifest, bool)> {
+    match index.read(files, MANIFEST) {
+        Ok(_) => Ok((Manifest::read(index, files)?, false)),
+        Err(error) if !salvages => Err(with_advice(error)),
+        Err(_) => {
+            index.check_reachable()?;
+            Ok((Manifest::guess(files)?, true))
+        }
+    }
+}
+
+/// Names what a salvage has not saved.
+fn tell_losses(lost: &[(&String, Range<u64>)], is_guessed: bool) {
+    if is_guessed {
+        eprintln!(
+            "unibody: the manifest is lost, so each volume ends with its last data: give it its size with `unibody volume resize`"
+        );
+    }
+    for (name, range) in lost.iter().take(RANGES_SHOWN) {
+        let (len, at) = (range.end - range.start, range.start);
+        eprintln!(
+            "unibody: LOST in {name}: {len} bytes at byte {at} ({} at {})",
+            size(len),
+            size(at)
+        );
+    }
+    if lost.len() > RANGES_SHOWN {
+        eprintln!(
+            "unibody: and {} more ranges, which --json lists",
+            lost.len() - RANGES_SHOWN
+        );
+    }
 }
 
 /// `unibody backup restore`.
@@ -173,7 +250,7 @@ pub(super) fn restore(
 ) -> Result<()> {
     let damaged = || format!("the backup {} can not be restored", backup.short_id());
     let files = index.files(backup).with_context(damaged)?;
-    let mut manifest = Manifest::read(index, &files).with_context(damaged)?;
+    let (mut manifest, is_guessed) = manifest(index, &files, args.salvage).with_context(damaged)?;
     let names: Vec<_> = manifest.disks.iter().map(|disk| disk.name.clone()).collect();
     if let Some(only) = &args.only {
         ensure!(
@@ -184,7 +261,12 @@ pub(super) fn restore(
         manifest.disks.retain(|disk| disk.name == *only);
         manifest.definition = None;
     }
-    manifest.check(index, &files).with_context(damaged)?;
+    if !args.salvage {
+        manifest
+            .check(index, &files)
+            .map_err(with_advice)
+            .with_context(damaged)?;
+    }
     let name = args
         .name
         .as_ref()
@@ -193,7 +275,10 @@ pub(super) fn restore(
     let (vm, disks) = match (manifest.definition, target) {
         (None, _) => (None, vec![(&manifest.disks[0], name.clone())]),
         (Some(_), Target::Cluster(client)) => {
-            let text = String::from_utf8(index.read(&files, DEFINITION)?)?;
+            let text = index
+                .read(&files, DEFINITION)
+                .with_context(|| format!("restore the volumes one by one with --only: {}", names.join(", ")));
+            let text = String::from_utf8(text?)?;
             let (spec, disks) = plan_vm(client, &text, &manifest.disks, name)?;
             (Some((client, spec)), disks)
         }
@@ -220,6 +305,7 @@ pub(super) fn restore(
                 .map(|there| there.number),
         )
     };
+    let mut lost = Vec::new();
     let mut make = || {
         for (disk, name) in &disks {
             create(target, args, disk, name).with_context(|| {
@@ -237,7 +323,8 @@ pub(super) fn restore(
                 number(name)? == numbers[name],
                 "volume {name} was deleted meanwhile"
             );
-            fill(target, (index, &files), disk, name, out)?;
+            let gaps = fill(target, (index, &files), (disk, name), args.salvage, out)?;
+            lost.extend(gaps.into_iter().map(|gap| (name, gap)));
         }
         image::check_signals()?;
         if let Some((client, spec)) = &vm {
@@ -269,61 +356,24 @@ pub(super) fn restore(
         return Err(error);
     }
     let (of, when) = (&backup.label.name, local_time(backup.label.time));
-    let mut text = format!("{name} is restored from the backup of {of} at {when}, and verified");
+    tell_losses(&lost, is_guessed);
+    let mut text = match lost.iter().map(|(_, range)| range.end - range.start).sum() {
+        0 if !is_guessed => format!("{name} is restored from the backup of {of} at {when}, and verified"),
+        bytes => format!(
+            "{name} is salvaged from the backup of {of} at {when}. {} are lost and read as zeros: check its file systems",
+            size(bytes)
+        ),
+    };
     if vm.is_some() {
         text += &format!("; `unibody vm start {name}` starts it");
     }
     let vm = vm.map(|_| name);
-    out.done(&text, &json!({ "backup": backup, "vm": vm, "volumes": created }))
-}
-
-/// `unibody backup verify`: checks that backups are complete, and reads a percentage of their pieces.
-pub(super) fn verify(index: &Index, backups: &[&Backup], percent: u8, out: Out) -> Result<()> {
-    let (mut bar, random) = (Bar::new("verify", out), RandomState::new());
-    let (mut good, mut read, mut damaged) = (BTreeSet::new(), 0, Vec::new());
-    for (backup, number) in backups.iter().zip(0..) {
-        let mut check = || {
-            let files = index.files(backup)?;
-            let manifest = Manifest::read(index, &files)?;
-            manifest.check(index, &files)?;
-            if manifest.definition.is_some() {
-                index.read(&files, DEFINITION)?;
-            }
-            let disks = manifest.disks.iter();
-            let mut paths: Vec<_> = disks
-                .flat_map(|disk| disk.pieces.iter().map(|&piece| disk.path(piece)))
-                .collect();
-            // The same order for all backups, so that their samples overlap.
-            paths.sort_by_cached_key(|path| random.hash_one(path));
-            paths.truncate((paths.len() * usize::from(percent)).div_ceil(100));
-            for (path, done) in paths.iter().zip(0..) {
-                let fingerprint = files.fingerprint(path)?;
-                if !good.contains(&fingerprint) {
-                    read += index.read(&files, path)?.len() as u64;
-                    good.insert(fingerprint);
-                }
-                bar.show(
-                    number * 1000 + done * 1000 / paths.len() as u64,
-                    backups.len() as u64 * 1000,
-                );
-            }
-            anyhow::Ok(())
-        };
-        if let Err(error) = check() {
-            image::check_signals()?;
-            damaged.push(format!("{}@{}: {error:#}", backup.label.name, backup.short_id()));
-        }
-    }
-    bar.end();
-    ensure!(
-        damaged.is_empty(),
-        "{} of {} backups can not be restored. Make a new one in another repository; `restic check --read-data` says more.\n{}",
-        damaged.len(),
-        backups.len(),
-        damaged.join("\n")
+    let lost = lost.iter().map(
+        |(name, range)| json!({ "volume": name, "offset": range.start, "bytes": range.end - range.start }),
     );
+    let lost: Vec<_> = lost.collect();
     out.done(
-        &format!("backups verified: {}; {} read", backups.len(), size(read)),
-        &json!({ "backups": backups.len(), "read": read }),
+        &text,
+        &json!({ "backup": backup, "vm": vm, "volumes": created, "lost": lost }),
     )
 }

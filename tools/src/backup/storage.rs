@@ -14,7 +14,9 @@ use super::rclone::Rclone;
 /// The name of the file that makes a repository. It has no directory.
 pub(super) const CONFIG: &str = "config";
 /// The directory of packs.
-const DATA: &str = "data";
+pub(super) const DATA: &str = "data";
+/// While a file is written, it has its name, this and a random word. restic ignores such files.
+pub(super) const PARTIAL: &str = "-unibody-";
 
 /// A file of a repository: its kind, which is a directory, and its name. The configuration is `("", CONFIG)`.
 pub(super) type Name<'a> = (&'a str, &'a str);
@@ -29,7 +31,9 @@ pub(super) trait Storage: Send + Sync {
     fn size(&self, file: Name<'_>) -> Result<Option<u64>>;
     /// Reads a file, or the range with this offset and length.
     fn read(&self, file: Name<'_>, range: Option<(u64, usize)>) -> Result<Vec<u8>>;
+    /// Writes a file. It appears whole or not at all.
     fn write(&self, file: Name<'_>, content: &[u8]) -> Result<()>;
+    /// Removes a file, if it is there.
     fn remove(&self, file: Name<'_>) -> Result<()>;
 }
 
@@ -131,7 +135,8 @@ impl Storage for Directory {
             make_directory(dir)?;
         }
         let write = || {
-            let mut part = tempfile::Builder::new().prefix(".unibody-").tempfile_in(dir)?;
+            let prefix = format!("{}{PARTIAL}", file.1);
+            let mut part = tempfile::Builder::new().prefix(&prefix).tempfile_in(dir)?;
             part.write_all(content)?;
             part.as_file().sync_all()?;
             // Other files are named by their content. Two first runs must not both make the repository.
@@ -146,9 +151,9 @@ impl Storage for Directory {
 
     fn remove(&self, file: Name<'_>) -> Result<()> {
         let path = self.path(file);
-        let remove = || {
-            std::fs::remove_file(&path)?;
-            flush_directory(path.parent().unwrap_or(&self.0))
+        let remove = || match std::fs::remove_file(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            removed => removed.and_then(|()| flush_directory(path.parent().unwrap_or(&self.0))),
         };
         remove().with_context(|| format!("{} can not be removed", path.display()))
     }

@@ -5,16 +5,18 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::{BuildHasher, RandomState};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context, Result, bail, ensure};
 use unibody_control::api::types::VmDetail;
+use unibody_control::backups::BACKUP_PREFIX;
 use unibody_control::snapshots::{Action, Changes, Kind, NewSnapshot, SnapshotList};
 use unibody_control::state::{BackupJob, IMAGE_SNAPSHOT, Keep};
 
 use super::manifest::{DEFINITION, Disk, FORMAT, MANIFEST, Manifest, PIECE, Source};
-use super::repository::{Backup, Content, Files, Label, NewFile, Repository};
+use super::repository::{Backup, Content, Files, Label, NewBackup, NewFile, Repository};
+use super::watch;
 use crate::bench::client::Client;
 use crate::output::Out;
 use crate::progress::Bar;
@@ -41,6 +43,8 @@ struct Snapshots<'a> {
     name: String,
     /// The VM or volumes that may have it. It is deleted on them when this is dropped.
     taken: Vec<(Kind, String)>,
+    /// The snapshots that earlier runs have left on these.
+    earlier: Vec<(Kind, String, String)>,
 }
 
 impl Snapshots<'_> {
@@ -49,19 +53,36 @@ impl Snapshots<'_> {
             name: self.name.clone(),
             seconds: Some(SNAPSHOT_SECONDS),
         };
+        let list: SnapshotList = ask(self.target, kind, of, Action::List)?;
+        // Deleted snapshots with clones count too, and are not listed. So only the refusal tells.
+        let is_at_limit = |error: &anyhow::Error| format!("{error:#}").contains("snapshots of a volume");
+        let earlier = list.snapshots.iter();
+        let earlier = earlier.filter(|old| old.name.starts_with(&self.prefix) && old.keep != Keep::Forever);
+        self.earlier
+            .extend(earlier.map(|old| (kind, of.to_owned(), old.name.clone())));
         self.taken.push((kind, of.to_owned()));
-        ask(self.target, kind, of, Action::Take(new))
+        let (target, take) = (self.target, Action::Take(new));
+        match ask(target, kind, of, take.clone()) {
+            // The run then reads all data.
+            Err(error) if is_at_limit(&error) && !self.earlier.is_empty() => {
+                self.delete_earlier();
+                ask(target, kind, of, take)
+            }
+            taken => taken,
+        }
     }
 
-    /// Keeps the snapshot, and deletes those of earlier runs. What is not deleted expires.
-    fn replace_earlier(mut self) {
-        for (kind, of) in std::mem::take(&mut self.taken) {
-            let list: SnapshotList = ask(self.target, kind, &of, Action::List).unwrap_or_default();
-            let earlier = list.snapshots.into_iter().take_while(|old| old.name != self.name);
-            for old in earlier.filter(|old| old.name.starts_with(&self.prefix) && old.keep != Keep::Forever) {
-                ask::<()>(self.target, kind, &of, Action::Delete(old.name)).ok();
-            }
+    /// What is not deleted expires.
+    fn delete_earlier(&mut self) {
+        for (kind, of, name) in self.earlier.drain(..) {
+            ask::<()>(self.target, kind, &of, Action::Delete(name)).ok();
         }
+    }
+
+    /// Keeps the snapshot, and deletes those of earlier runs.
+    fn replace_earlier(mut self) {
+        self.taken.clear();
+        self.delete_earlier();
     }
 }
 
@@ -164,11 +185,17 @@ struct Pieces {
     client: Arc<Mutex<Option<Client>>>,
     /// The bytes that the whole run has read.
     read: Arc<AtomicU64>,
+    /// See [`watch`].
+    is_tight: Arc<AtomicBool>,
 }
 
 impl Pieces {
     fn read(&self, piece: u64, len: usize) -> Result<Vec<u8>> {
         image::check_signals()?;
+        ensure!(
+            !self.is_tight.load(Ordering::Relaxed),
+            "a disk is full, and the guest needs the space that the snapshot of this run holds: make room, or stop the guest, and run it again"
+        );
         let mut guard = self.client.lock().unwrap_or_else(PoisonError::into_inner);
         let mut client = guard
             .take()
@@ -244,11 +271,12 @@ pub(super) fn store(
     (scheduled, is_full): (bool, bool),
     out: Out,
 ) -> Result<Stored> {
+    let lock = repository.lock()?;
     let mut earlier = repository.backups()?;
-    earlier.retain(|backup| (&backup.label.name, backup.label.vm) == (&job.name, job.vm) && !is_full);
-    let index = repository.index()?;
+    earlier.retain(|backup| (&backup.label.name, backup.label.vm) == (&job.name, job.vm));
+    let index = repository.mended_index()?;
     let prefix = format!(
-        "backup-{:.8}-{}-",
+        "{BACKUP_PREFIX}{:.8}-{}-",
         repository.id(),
         if job.vm { "vm" } else { "volume" }
     );
@@ -260,6 +288,7 @@ pub(super) fn store(
         ),
         prefix,
         taken: Vec::new(),
+        earlier: Vec::new(),
     };
     let (definition, names) = match job.vm {
         true => {
@@ -281,13 +310,17 @@ pub(super) fn store(
     };
     // A random name proves that the backup is from this cluster. The snapshots of all images have the same name.
     let is_proof = |old: &Disk| old.source.snapshot.starts_with(&snapshots.prefix) && has_source(old);
-    // A backup that can not be read is no parent. Two are tried, since the clock may have been set back.
-    let parent = earlier.iter().rev().take(2).find_map(|backup| {
-        let files = index.files(backup).ok()?;
-        let mut old = Manifest::read(&index, &files).ok()?.disks;
-        old.retain(has_source);
-        old.iter().any(is_proof).then(|| (old, Arc::new(files)))
-    });
+    // A backup that can not be read is no parent. Two are tried, since runs may have overlapped.
+    let parent = earlier
+        .iter()
+        .rev()
+        .take(if is_full { 0 } else { 2 })
+        .find_map(|backup| {
+            let files = index.files(backup).ok().filter(|files| files.lost.is_empty())?;
+            let mut old = Manifest::read(&index, &files).ok()?.disks;
+            old.retain(has_source);
+            old.iter().any(is_proof).then(|| (old, Arc::new(files)))
+        });
 
     let is_fresh = |disk: &&Disk| disk.source.snapshot == snapshots.name;
     let taken = disks.iter().map(|(disk, _)| disk).filter(is_fresh);
@@ -302,6 +335,7 @@ pub(super) fn store(
     };
     // The clones outlive the connections to them.
     let (mut clones, read) = (Vec::new(), Arc::<AtomicU64>::default());
+    let is_tight = Arc::<AtomicBool>::default();
     let (mut planned, mut readers, mut left) = (Vec::new(), Vec::new(), VecDeque::new());
     for (number, (mut disk, _)) in disks.into_iter().enumerate() {
         image::check_signals()?;
@@ -324,6 +358,7 @@ pub(super) fn store(
         readers.push(Pieces {
             client: Arc::new(Mutex::new(Some(client))),
             read: Arc::clone(&read),
+            is_tight: Arc::clone(&is_tight),
         });
         planned.push(disk);
     }
@@ -339,13 +374,19 @@ pub(super) fn store(
         left,
         bar: Some(Bar::new("backup", out)),
     };
-    let backup = repository.store(
-        index,
-        &label,
-        parent.map(|(_, files)| files),
-        std::iter::from_fn(move || files.next_file().transpose()),
-        |index, files| Manifest::read(index, files)?.check(index, files),
-    )?;
+    let new = NewBackup {
+        label,
+        after: earlier.last(),
+        parent: parent.map(|(_, files)| files),
+    };
+    let backup = watch::beside(target, &names, &is_tight, || {
+        repository.store(
+            (lock, index),
+            new,
+            std::iter::from_fn(move || files.next_file().transpose()),
+            |index, files| Manifest::read(index, files)?.check(index, files),
+        )
+    })?;
     drop(clones);
     snapshots.replace_earlier();
     let read = read.load(Ordering::Relaxed);

@@ -1,7 +1,9 @@
 //! Backs up volumes and VMs, and restores them. The original `restic` checks the repositories.
 
+mod servers;
+mod trouble;
+
 use std::fs::File;
-use std::io::{BufRead, BufReader};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -97,15 +99,22 @@ impl Scene {
     }
 
     /// Writes 8 KiB that do not compress. The seed 0 gives zeros.
-    fn write(&self, at: u64, mut seed: u64) {
-        let mut client = Client::connect(&self.place.path("v.sock"), 1, 8192).unwrap();
-        client.memory(0, 8192).fill_with(|| {
-            seed = seed.wrapping_mul(0x5851_f42d_4c95_7f2d);
-            (seed >> 56) as u8
-        });
-        self.model.write_all_at(client.memory(0, 8192), at).unwrap();
-        client.write(at, 0, 8192, 0);
-        client.finish(1).unwrap();
+    fn write(&self, at: u64, seed: u64) {
+        self.write_bytes(at, 8192, seed);
+    }
+
+    fn write_bytes(&self, at: u64, len: usize, mut seed: u64) {
+        let piece = len.min(1 << 20);
+        let mut client = Client::connect(&self.place.path("v.sock"), 1, piece).unwrap();
+        for at in (at..at + len as u64).step_by(piece) {
+            for word in client.memory(0, piece).as_chunks_mut::<8>().0 {
+                seed = seed.wrapping_mul(0x5851_f42d_4c95_7f2d);
+                *word = (seed ^ seed >> 32).to_le_bytes();
+            }
+            self.model.write_all_at(client.memory(0, piece), at).unwrap();
+            client.write(at, 0, piece, 0);
+            client.finish(1).unwrap();
+        }
     }
 
     /// The arguments that name the repository and its password.
@@ -303,7 +312,6 @@ fn damage_and_mistakes_are_reported_and_leave_nothing_behind() {
     refuses(&["verify"], "damaged");
     refuses(&["restore", "v", "--as", "new", "--socket", &socket], "damaged");
     assert_eq!(scene.volumes(), 1);
-    pack.set_len(pack.metadata().unwrap().len() / 2).unwrap();
     refuses(&["verify", "--sample", "0"], "damaged");
     std::fs::write(
         scene.place.path("repository/snapshots").join("1".repeat(64)),
@@ -336,6 +344,13 @@ fn a_schedule_runs_by_itself_and_forgets_only_its_own_backups() {
     assert_ne!(ids[0], ids[1]);
     scene.restic(&["check", "--read-data"]);
     scene.restore(&scene.node, "v", "new", "model");
+    assert!(!scene.node.run(&["status"]).contains("backup"));
+    // No lock can be written.
+    std::fs::remove_dir(scene.place.path("repository/locks")).unwrap();
+    std::fs::write(scene.place.path("repository/locks"), "").unwrap();
+    scene.node.run(&["backup", "schedule", "v", "--weekly", "1"]);
+    last_run(&scene.node);
+    assert!(scene.node.run(&["status"]).contains("has failed"));
     scene
         .node
         .run(&["backup", "disconnect", "--from", &scene.repository]);
@@ -345,61 +360,6 @@ fn a_schedule_runs_by_itself_and_forgets_only_its_own_backups() {
             .fails(&["backup", "list", "--from", &scene.repository])
             .contains("--password-file")
     );
-}
-
-#[test]
-fn a_repository_is_reached_by_sftp_only_on_the_known_server() {
-    let mut scene = Scene::new();
-    let [key, host, hosts] = ["key", "host", "hosts"].map(|name| scene.place.str(name));
-    for file in [&key, &host] {
-        tool(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f", file]));
-    }
-    let mut server = Command::new("rclone");
-    server.args([
-        "serve",
-        "sftp",
-        &scene.place.str(""),
-        "--addr",
-        "127.0.0.1:0",
-        "--config",
-        "",
-    ]);
-    server.args(["--key", &host, "--authorized-keys", &format!("{key}.pub")]);
-    let mut server = Server(server.stderr(Stdio::piped()).spawn().unwrap());
-    let mut log = BufReader::new(server.0.stderr.take().unwrap())
-        .lines()
-        .map_while(Result::ok);
-    let port = log
-        .find_map(|line| Some(line.split_once("listening on 127.0.0.1:")?.1.to_owned()))
-        .unwrap();
-    std::thread::spawn(move || log.count());
-    let trust = |file: &str| {
-        let public = std::fs::read_to_string(format!("{file}.pub")).unwrap();
-        std::fs::write(&hosts, format!("[127.0.0.1]:{port} {public}")).unwrap();
-    };
-    scene.repository = format!("sftp://me@127.0.0.1:{port}/repository");
-    let first = scene.with(&["backup", "run", "v", "--ssh-key", &key, "--known-hosts", &hosts]);
-    trust(&key);
-    let error = scene.node.fails(&first);
-    assert!(error.contains("key mismatch"), "{error}");
-    trust(&host);
-    scene.node.run(&first);
-    // The node has copies.
-    for file in [&key, &hosts] {
-        std::fs::remove_file(file).unwrap();
-    }
-    scene.restore(&scene.node, "v", "new", "model");
-    scene.restic(&["check", "--read-data"]);
-}
-
-/// It is killed when this is dropped.
-struct Server(std::process::Child);
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.0.kill().ok();
-        self.0.wait().ok();
-    }
 }
 
 /// A cluster of one node.
@@ -478,6 +438,10 @@ fn a_vm_survives_the_loss_of_its_cluster() {
         &serde_json::json!({ "job": job, "keep": { "daily": 1 } }),
     );
     assert!(last_run(&node)["error"].as_str().unwrap().contains("mount it"));
+    let warning = format!("the scheduled backup of web to {repository} has failed");
+    assert!(node.run(&["status"]).contains(&warning));
+    let metric = format!("unibody_backup_failed{{name=\"web\",kind=\"vm\",repository=\"{repository}\"}} 1");
+    assert!(api("GET", "/metrics", &Value::Null).contains(&metric));
     wait("the failure is an event", || {
         node.run(&["events"]).contains("mount it").then_some(())
     });

@@ -1,27 +1,56 @@
 //! A [`Storage`] as a back end of `rustic_core`.
+//!
+//! The library does not see files that are known to be damaged. It sees changes of the index that are not written yet, so
+//! that a repository which is full or read-only can be worked on.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use anyhow::Result;
+use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
+use rustic_core::repofile::PackId;
 use rustic_core::{BytesList, ErrorKind, FileType, Id, ReadBackend, RusticError, RusticResult, WriteBackend};
+use unibody_control::state::BackupRepository;
 
-use super::super::storage::{CONFIG, Name, Storage};
+use super::super::storage::{self, CONFIG, Name, Storage};
 use crate::image::check_signals;
 
-/// What has happened in a run.
+/// The directory of locks.
+pub(super) const LOCKS: &str = "locks";
+
+/// What has happened in a backup or a prune.
 #[derive(Default)]
 pub(super) struct Run {
     /// The first failure to read the source or to write. The library only logs some of them, and goes on.
     pub(super) failure: Option<String>,
     /// The file that would make the backup visible. It is held back until the backup is checked.
     pub(super) snapshot: Option<(Id, Vec<u8>)>,
+    /// The packs that the library has written.
+    pub(super) packs: BTreeSet<PackId>,
+    /// The library's changes of the index become [`Pending`].
+    pub(super) defers_index: bool,
+}
+
+/// Changes of the index that are not written yet.
+#[derive(Default)]
+pub(super) struct Pending {
+    pub(super) added: BTreeMap<Id, Bytes>,
+    pub(super) removed: BTreeSet<Id>,
 }
 
 pub(super) struct Backend {
     pub(super) storage: Box<dyn Storage>,
-    pub(super) location: String,
-    pub(super) run: Mutex<Run>,
+    location: String,
+    run: Mutex<Run>,
+    pending: Mutex<Pending>,
+    /// The index files that were read. A file never changes, and each is needed several times.
+    indexes: Mutex<BTreeMap<Id, Bytes>>,
+    pub(super) damaged_snapshots: Mutex<BTreeSet<Id>>,
+    lock_name: Mutex<Option<String>>,
+}
+
+pub(super) fn guard<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn wrap<T>(result: Result<T>) -> RusticResult<T> {
@@ -29,8 +58,48 @@ fn wrap<T>(result: Result<T>) -> RusticResult<T> {
 }
 
 impl Backend {
+    pub(super) fn open(secrets: &BackupRepository) -> Result<Self> {
+        Ok(Backend {
+            storage: storage::open(secrets)?,
+            location: secrets.location.clone(),
+            run: Mutex::default(),
+            pending: Mutex::default(),
+            indexes: Mutex::default(),
+            damaged_snapshots: Mutex::default(),
+            lock_name: Mutex::default(),
+        })
+    }
+
     pub(super) fn run(&self) -> MutexGuard<'_, Run> {
-        self.run.lock().unwrap_or_else(PoisonError::into_inner)
+        guard(&self.run)
+    }
+
+    pub(super) fn pending(&self) -> MutexGuard<'_, Pending> {
+        guard(&self.pending)
+    }
+
+    /// The name of our lock file.
+    pub(super) fn lock_name(&self) -> MutexGuard<'_, Option<String>> {
+        guard(&self.lock_name)
+    }
+
+    /// Fails unless our lock is still there.
+    pub(super) fn confirm_lock(&self) -> Result<()> {
+        let name = self.lock_name();
+        let name = name.as_ref().context("the repository is not locked")?;
+        ensure!(
+            self.storage.size((LOCKS, name))?.is_some(),
+            "another program has taken the lock of the repository for stale: check the clocks, and try again"
+        );
+        Ok(())
+    }
+
+    /// Fails if the repository is out of reach, or a signal has arrived. Otherwise a failed read means damage.
+    pub(super) fn check_reachable(&self) -> Result<()> {
+        check_signals()?;
+        let size = self.storage.size(("", CONFIG))?;
+        size.map(drop)
+            .context("the repository is out of reach: try again")
     }
 
     /// Notes a failure that has to end the run.
@@ -49,8 +118,88 @@ impl Backend {
         }
     }
 
+    pub(super) fn list(&self, kind: FileType) -> Result<Vec<(Id, u32)>> {
+        if kind == FileType::Config {
+            let size = self.storage.size(("", CONFIG))?;
+            return Ok(Vec::from_iter(size.map(|size| (Id::default(), size as u32))));
+        }
+        let files = self.storage.list(kind.dirname())?.into_iter();
+        let files = files.filter_map(|(name, size)| Some((name.parse().ok()?, size as u32)));
+        let mut files: Vec<(Id, u32)> = files.collect();
+        if kind == FileType::Index {
+            let pending = self.pending();
+            files.retain(|(id, _)| !pending.removed.contains(id) && !pending.added.contains_key(id));
+            files.extend(pending.added.iter().map(|(id, bytes)| (*id, bytes.len() as u32)));
+        } else if kind == FileType::Snapshot {
+            let damaged = guard(&self.damaged_snapshots);
+            files.retain(|(id, _)| !damaged.contains(id));
+        }
+        Ok(files)
+    }
+
+    /// The size of each pack.
+    pub(super) fn packs(&self) -> Result<BTreeMap<PackId, u32>> {
+        let packs = self.list(FileType::Pack)?.into_iter();
+        Ok(packs.map(|(id, size)| (id.into(), size)).collect())
+    }
+
+    pub(super) fn read(&self, kind: FileType, id: &Id) -> Result<Bytes> {
+        let read = || {
+            self.with(kind, id, |file| self.storage.read(file, None))
+                .map(Bytes::from)
+        };
+        if kind != FileType::Index {
+            return read();
+        }
+        let pending = self.pending().added.get(id).cloned();
+        let known = pending.or_else(|| guard(&self.indexes).get(id).cloned());
+        let bytes = known.map_or_else(read, Ok)?;
+        guard(&self.indexes).insert(*id, bytes.clone());
+        Ok(bytes)
+    }
+
+    pub(super) fn read_range(&self, pack: &Id, offset: u32, len: u32) -> Result<Vec<u8>> {
+        let range = Some((offset.into(), len as usize));
+        self.with(FileType::Pack, pack, |file| self.storage.read(file, range))
+    }
+
     pub(super) fn write(&self, kind: FileType, id: &Id, content: &[u8]) -> Result<()> {
         self.with(kind, id, |file| self.storage.write(file, content))
+    }
+
+    /// Removes a file that others might need if they had taken our lock away.
+    pub(super) fn remove_locked(&self, kind: FileType, id: &Id) -> Result<()> {
+        self.confirm_lock()?;
+        self.with(kind, id, |file| self.storage.remove(file))
+    }
+
+    /// Writes the pending changes of the index, the new files first.
+    pub(super) fn commit(&self) -> Result<()> {
+        let mut pending = self.pending();
+        while let Some(file) = pending.added.first_entry() {
+            self.write(FileType::Index, file.key(), file.get())?;
+            file.remove();
+        }
+        while let Some(id) = pending.removed.first() {
+            self.remove_locked(FileType::Index, id)?;
+            pending.removed.pop_first();
+        }
+        Ok(())
+    }
+
+    fn remove_for_library(&self, kind: FileType, id: &Id) -> Result<()> {
+        // The data may have been copied to a pack that could not be written.
+        if let Some(failure) = &self.run().failure {
+            bail!(failure.clone());
+        }
+        if kind != FileType::Index || !self.run().defers_index {
+            return self.remove_locked(kind, id);
+        }
+        let mut pending = self.pending();
+        if pending.added.remove(id).is_none() {
+            pending.removed.insert(*id);
+        }
+        Ok(())
     }
 }
 
@@ -60,26 +209,15 @@ impl ReadBackend for Backend {
     }
 
     fn list_with_size(&self, kind: FileType) -> RusticResult<Vec<(Id, u32)>> {
-        if kind == FileType::Config {
-            let size = wrap(self.storage.size(("", CONFIG)))?;
-            return Ok(size
-                .map(|size| (Id::default(), size as u32))
-                .into_iter()
-                .collect());
-        }
-        let files = wrap(self.storage.list(kind.dirname()))?.into_iter();
-        Ok(files
-            .filter_map(|(name, size)| Some((name.parse().ok()?, size as u32)))
-            .collect())
+        wrap(Backend::list(self, kind))
     }
 
     fn read_full(&self, kind: FileType, id: &Id) -> RusticResult<Bytes> {
-        wrap(self.with(kind, id, |file| self.storage.read(file, None))).map(Bytes::from)
+        wrap(self.read(kind, id))
     }
 
-    fn read_partial(&self, kind: FileType, id: &Id, _: bool, offset: u32, len: u32) -> RusticResult<Bytes> {
-        let range = Some((offset.into(), len as usize));
-        wrap(self.with(kind, id, |file| self.storage.read(file, range))).map(Bytes::from)
+    fn read_partial(&self, _: FileType, id: &Id, _: bool, offset: u32, len: u32) -> RusticResult<Bytes> {
+        wrap(self.read_range(id, offset, len)).map(Bytes::from)
     }
 
     fn warmup_path(&self, kind: FileType, id: &Id) -> String {
@@ -93,15 +231,19 @@ impl WriteBackend for Backend {
     }
 
     fn write_bytes(&self, kind: FileType, id: &Id, _: bool, content: BytesList) -> RusticResult<()> {
-        let content = content.slice().concat();
-        if kind == FileType::Snapshot {
-            self.run().snapshot = Some((*id, content));
-            return Ok(());
+        let (content, defers_index) = (content.slice().concat(), self.run().defers_index);
+        match kind {
+            FileType::Snapshot => self.run().snapshot = Some((*id, content)),
+            FileType::Index if defers_index => drop(self.pending().added.insert(*id, content.into())),
+            _ => self.note(self.write(kind, id, &content))?,
         }
-        self.note(self.write(kind, id, &content))
+        if kind == FileType::Pack {
+            self.run().packs.insert((*id).into());
+        }
+        Ok(())
     }
 
     fn remove(&self, kind: FileType, id: &Id, _: bool) -> RusticResult<()> {
-        wrap(self.with(kind, id, |file| self.storage.remove(file)))
+        wrap(self.remove_for_library(kind, id))
     }
 }

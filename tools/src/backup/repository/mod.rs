@@ -2,33 +2,44 @@
 //!
 //! A backup is one of restic's snapshots. It has the tags `unibody` and `vm` or `volume`, and one directory with the name
 //! of its VM or volume. Paths in this module are relative to that directory.
+//!
+//! * `backend`: the files as the library sees them; `source`: what it stores; `index`: what it reads
+//! * `lock`, `mend`, `prune`: sharing a repository, getting over damage, and freeing space; `cipher`: what these write with
 
 mod backend;
+mod cipher;
+mod index;
+mod lock;
+mod mend;
+mod prune;
 mod source;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail};
 use rustic_core::jiff::Timestamp;
-use rustic_core::repofile::{BlobType, Chunker, Node, PackId, SnapshotFile, SnapshotId};
+use rustic_core::repofile::{Chunker, PackId, SnapshotFile};
 use rustic_core::{
-    BackupOptions, ConfigOptions, Credentials, DataId, FileType, IndexedFullStatus, KeyOptions, OpenStatus,
-    PruneOptions, ReadBackend, RepositoryBackends, RepositoryOptions, RusticError, TreeId,
+    BackupOptions, ConfigOptions, Credentials, FileType, KeyOptions, OpenStatus, RepositoryBackends,
+    RepositoryOptions, RusticError, TreeId,
 };
 use serde::Serialize;
 use unibody_control::state::BackupRepository;
 
-use super::storage::{self, CONFIG};
+use super::storage::CONFIG;
 use crate::image::check_signals;
-use backend::Backend;
+use backend::{Backend, guard};
+use cipher::Cipher;
+pub(super) use index::{Files, Index};
+pub(super) use lock::Lock;
 pub(super) use source::{Content, NewFile};
 
 const TAG: &str = "unibody";
 const SCHEDULED: &str = "scheduled";
-/// How many parts of a file are fetched at a time.
-const READERS: usize = 8;
+/// The beginning of the tag with [`Backup::order`]. A backup has it only if that is not its time.
+const ORDER: &str = "order=";
 
 /// The library's error as one line.
 #[expect(clippy::boxed_local, reason = "the library boxes its errors")]
@@ -70,6 +81,9 @@ pub(super) struct Backup {
     pub(super) added: u64,
     #[serde(skip)]
     tree: TreeId,
+    /// Its time in nanoseconds, or more if an earlier backup claims a later one. So no clock can make an old one the newest.
+    #[serde(skip)]
+    order: i128,
 }
 
 impl Backup {
@@ -80,7 +94,12 @@ impl Backup {
             .next()
             .filter(|_| snapshot.tags.contains(TAG))?;
         let summary = snapshot.summary.as_ref();
+        let order = snapshot
+            .tags
+            .iter()
+            .find_map(|tag| tag.strip_prefix(ORDER)?.parse().ok());
         Some(Backup {
+            order: order.unwrap_or(snapshot.time.timestamp().as_nanosecond()),
             id: snapshot.id.to_hex().to_string(),
             label: Label {
                 name: path.strip_prefix('/')?.to_owned(),
@@ -100,37 +119,20 @@ impl Backup {
     }
 }
 
-/// The files of a backup.
-pub(super) struct Files {
-    id: String,
-    nodes: BTreeMap<String, Node>,
-}
-
-impl Files {
-    /// The size of a file, if the backup has it.
-    pub(super) fn size(&self, path: &str) -> Option<u64> {
-        self.nodes.get(path).map(|node| node.meta.size)
-    }
-
-    /// The hashes of the parts of a file.
-    fn parts(&self, path: &str) -> Result<&[DataId]> {
-        let node = self
-            .nodes
-            .get(path)
-            .with_context(|| format!("{path} is missing"))?;
-        Ok(node.content.as_deref().unwrap_or_default())
-    }
-
-    /// A value that is equal only for files with equal content.
-    pub(super) fn fingerprint(&self, path: &str) -> Result<impl Ord + use<>> {
-        Ok(self.parts(path)?.to_vec())
-    }
+/// A backup that is about to be made.
+pub(super) struct NewBackup<'a> {
+    pub(super) label: Label,
+    /// The newest backup of its VM or volume.
+    pub(super) after: Option<&'a Backup>,
+    /// The backup from which unchanged files are taken.
+    pub(super) parent: Option<Arc<Files>>,
 }
 
 /// An open repository.
 pub(super) struct Repository {
     backend: Arc<Backend>,
     key: Credentials,
+    cipher: Cipher,
     id: String,
 }
 
@@ -142,11 +144,7 @@ fn closed(backend: &Arc<Backend>) -> Result<rustic_core::Repository<()>> {
 impl Repository {
     /// Opens a repository. If there is none, it is made if `may_create` says so, and otherwise the result is `None`.
     pub(super) fn open(secrets: &BackupRepository, may_create: bool) -> Result<Option<Self>> {
-        let backend = Arc::new(Backend {
-            storage: storage::open(secrets)?,
-            location: secrets.location.clone(),
-            run: Mutex::default(),
-        });
+        let backend = Arc::new(Backend::open(secrets)?);
         let password = Credentials::Password(secrets.password.clone());
         let opened = if backend.storage.size(("", CONFIG))?.is_some() {
             closed(&backend)?.open(&password)
@@ -169,6 +167,7 @@ impl Repository {
             Err(error) => Err(explain(error)),
             Ok(opened) => Ok(Some(Repository {
                 backend,
+                cipher: Cipher::new(&opened.key()),
                 key: Credentials::Masterkey(opened.key()),
                 id: opened.config().id.to_hex().to_string(),
             })),
@@ -184,44 +183,117 @@ impl Repository {
         closed(&self.backend)?.open(&self.key).map_err(explain)
     }
 
-    /// The backups, oldest first. Snapshots that other programs have made are left out.
-    pub(super) fn backups(&self) -> Result<Vec<Backup>> {
-        let (opened, mut snapshots) = (self.opened()?, Vec::new());
-        for id in opened.list::<SnapshotId>().map_err(explain)? {
-            match opened.get_file::<SnapshotFile>(&id) {
-                Ok(snapshot) => snapshots.push(SnapshotFile { id, ..snapshot }),
-                Err(error) => {
-                    // Only a damaged file is skipped. After a failed read, an older backup must not pass for the newest.
-                    self.backend.read_full(FileType::Snapshot, &id).map_err(explain)?;
-                    let (id, why) = (id.to_hex(), explain(error));
-                    eprintln!(
-                        "unibody: the file snapshots/{} is damaged, and its backup is left out: {why}",
-                        id.as_str()
-                    );
-                }
-            }
-        }
-        snapshots.sort_by_key(|snapshot| snapshot.time.timestamp());
-        Ok(snapshots.iter().filter_map(Backup::of).collect())
+    /// Keeps others from removing data.
+    pub(super) fn lock(&self) -> Result<Lock> {
+        Lock::shared(&self.backend, &self.cipher)?.context(
+            "the repository can not be locked: if it is full, use `unibody backup forget` or `unibody backup prune`",
+        )
     }
 
-    /// Reads the index as it is now. It has all data of the backups that were listed before.
+    /// The same for a reader. It goes on without a lock if the repository is read-only or full, or has a lock that was left.
+    pub(super) fn lock_to_read(&self) -> Result<Option<Lock>> {
+        let lock = Lock::shared(&self.backend, &self.cipher);
+        check_signals()?;
+        let lock = lock.inspect_err(|why| eprintln!("unibody: going on without a lock: {why:#}"));
+        Ok(lock.ok().and_then(Result::ok))
+    }
+
+    /// The backups, oldest first. Snapshots that other programs have made are left out.
+    pub(super) fn backups(&self) -> Result<Vec<Backup>> {
+        let mut backups = Vec::new();
+        for (id, _) in self.backend.list(FileType::Snapshot)? {
+            let name = id.to_hex();
+            let sealed = match self.backend.read(FileType::Snapshot, &id) {
+                Ok(sealed) => sealed,
+                // After a failed read an older backup must not pass for the newest, unless this one was just forgotten.
+                Err(error) => match self.backend.list(FileType::Snapshot)? {
+                    now if now.iter().any(|(there, _)| *there == id) => return Err(error),
+                    _ => continue,
+                },
+            };
+            match self.cipher.open_json::<SnapshotFile>(&sealed) {
+                Ok(Some(snapshot)) => backups.extend(Backup::of(&SnapshotFile {
+                    id: id.into(),
+                    ..snapshot
+                })),
+                Ok(None) => {
+                    eprintln!(
+                        "unibody: the file snapshots/{} is damaged, and its backup is left out",
+                        name.as_str()
+                    );
+                    guard(&self.backend.damaged_snapshots).insert(id);
+                }
+                Err(why) => eprintln!(
+                    "unibody: the file snapshots/{} is left out: {why:#}",
+                    name.as_str()
+                ),
+            }
+        }
+        backups.sort_by_key(|backup| backup.order);
+        Ok(backups)
+    }
+
+    /// The files of the backups that [`Repository::backups`] has left out as damaged.
+    pub(super) fn damaged_files(&self) -> Vec<String> {
+        let damaged = guard(&self.backend.damaged_snapshots);
+        damaged
+            .iter()
+            .map(|id| format!("snapshots/{}", id.to_hex().as_str()))
+            .collect()
+    }
+
+    fn load_index(&self) -> Result<Index> {
+        // Another run may mend the index between its listing and its reading.
+        let load = || self.opened()?.to_indexed().map_err(explain);
+        Ok(Index {
+            indexed: load().or_else(|_| self.index_files().and_then(|_| load()))?,
+            packs: self.backend.packs()?,
+            backend: Arc::clone(&self.backend),
+            suspects: Mutex::default(),
+        })
+    }
+
+    /// Reads the index as it is now. It has all data of the backups that were listed before. Nothing is written.
     pub(super) fn index(&self) -> Result<Index> {
-        let indexed = self.opened()?.to_indexed().map_err(explain)?;
-        let packs = self.backend.list_with_size(FileType::Pack).map_err(explain)?;
-        let packs = packs.into_iter().map(|(id, size)| (id.into(), size)).collect();
-        Ok(Index { indexed, packs })
+        self.adopt()?;
+        self.load_index()
+    }
+
+    /// The index for a new backup: it has no data that is known to be lost.
+    pub(super) fn mended_index(&self) -> Result<Index> {
+        self.mend(&BTreeSet::new())?;
+        self.load_index()
+    }
+
+    /// Takes the damaged data that reads have met out of the index.
+    pub(super) fn disown_damage(&self, index: &Index) -> Result<()> {
+        self.backend.confirm_lock()?;
+        self.mend(&guard(&index.suspects))
     }
 
     /// Makes a backup of files, which come in the order of their paths. It becomes visible only if it has all of them, a
-    /// new index has all their data, and `check` accepts it.
+    /// new index has all their data, and `check` accepts it. A run that fails frees its space if it can.
     pub(super) fn store(
         &self,
-        index: Index,
-        label: &Label,
-        parent: Option<Arc<Files>>,
+        (lock, index): (Lock, Index),
+        new: NewBackup<'_>,
         files: impl Iterator<Item = Result<NewFile>> + Send + 'static,
         check: impl FnOnce(&Index, &Files) -> Result<()>,
+    ) -> Result<Backup> {
+        let mut written = BTreeSet::new();
+        let stored = self.store_locked(index, new, files, check, &mut written);
+        drop(lock);
+        // What stays is used by the next run, or pruned.
+        stored.inspect_err(|_| drop(self.discard(&written)))
+    }
+
+    fn store_locked(
+        &self,
+        index: Index,
+        NewBackup { label, after, parent }: NewBackup<'_>,
+        files: impl Iterator<Item = Result<NewFile>> + Send + 'static,
+        check: impl FnOnce(&Index, &Files) -> Result<()>,
+        written: &mut BTreeSet<PackId>,
     ) -> Result<Backup> {
         let mut snapshot = SnapshotFile {
             hostname: TAG.into(),
@@ -239,6 +311,11 @@ impl Repository {
         for tag in tags.chain(label.scheduled.then_some(SCHEDULED)) {
             snapshot.tags.add(tag.to_owned());
         }
+        if let Some(last) = after.filter(|last| last.order >= time.as_nanosecond()) {
+            snapshot
+                .tags
+                .add(format!("{ORDER}{}", last.order.saturating_add(1)));
+        }
         let mut options = BackupOptions::default();
         options.parent_opts.force = parent.is_none();
         options
@@ -250,133 +327,36 @@ impl Repository {
         let stored = index.indexed.archive(&options, &source, snapshot, &[root]);
         drop((source, index));
         let run = std::mem::take(&mut *self.backend.run());
+        *written = run.packs;
         check_signals()?;
         if let Some(failure) = run.failure {
             bail!(failure);
         }
         let backup = Backup::of(&stored.map_err(explain)?).context("the backup has lost its tags")?;
-        let index = self.index()?;
-        let checked = index.files(&backup).and_then(|files| check(&index, &files));
-        checked.context("the new backup is not complete, and was dropped: was the repository pruned meanwhile? If this happens again, run `restic rebuild-index`")?;
+        let index = self.load_index()?;
+        if let Err(why) = index.files(&backup).and_then(|files| check(&index, &files)) {
+            self.disown_damage(&index)?;
+            return Err(
+                why.context("the new backup has met damage in the repository, and was dropped: run it again")
+            );
+        }
         let (id, content) = run.snapshot.context("the backup was not finished")?;
         self.backend.write(FileType::Snapshot, &id, &content)?;
+        // Whoever takes the lock away later sees the backup, and keeps its data.
+        if let Err(lost) = self.backend.confirm_lock() {
+            self.forget(&[&backup])?;
+            return Err(lost);
+        }
         Ok(backup)
     }
 
-    /// Removes backups. Data that no other has is set aside, and removed by a call at least 23 hours later: a run that is
-    /// under way may have counted on it.
+    /// Removes backups. Their data stays until [`Repository::prune`], so this disturbs nobody and needs no lock.
     pub(super) fn forget(&self, backups: &[&Backup]) -> Result<()> {
-        let ids = backups.iter().map(|backup| backup.id.parse::<SnapshotId>());
-        let ids = ids.collect::<Result<Vec<_>, _>>().map_err(explain)?;
-        let (opened, options) = (self.opened()?, PruneOptions::default());
-        opened.delete_snapshots(&ids).map_err(explain)?;
-        let listed = || {
-            anyhow::Ok(
-                opened
-                    .list::<SnapshotId>()
-                    .map_err(explain)?
-                    .collect::<BTreeSet<_>>(),
-            )
+        let remove = |backup: &&Backup| {
+            self.backend
+                .storage
+                .remove((FileType::Snapshot.dirname(), &backup.id))
         };
-        loop {
-            let before = listed()?;
-            let pruned = opened
-                .prune_plan(&options)
-                .and_then(|plan| opened.prune(&options, plan));
-            pruned
-                .map_err(explain)
-                .context("the space of forgotten backups was not freed")?;
-            // A backup that has ended meanwhile may need data that was just set aside. The next round brings that back.
-            if listed()?.is_subset(&before) {
-                return Ok(());
-            }
-        }
+        backups.iter().try_for_each(remove)
     }
-}
-
-/// What a repository had at one time.
-pub(super) struct Index {
-    indexed: rustic_core::Repository<IndexedFullStatus>,
-    /// The size of each pack.
-    packs: BTreeMap<PackId, u32>,
-}
-
-impl Index {
-    pub(super) fn files(&self, backup: &Backup) -> Result<Files> {
-        let root = self.indexed.get_tree(&backup.tree).map_err(explain)?.nodes;
-        let root = root.iter().find(|node| node.name == backup.label.name);
-        let root = root
-            .and_then(|node| node.subtree)
-            .context("its directory is missing")?;
-        let (mut nodes, mut dirs) = (BTreeMap::new(), vec![(String::new(), root)]);
-        while let Some((dir, tree)) = dirs.pop() {
-            for node in self.indexed.get_tree(&tree).map_err(explain)?.nodes {
-                let path = format!("{dir}{}", node.name);
-                match node.subtree {
-                    Some(tree) => dirs.push((path + "/", tree)),
-                    None => drop(nodes.insert(path, node)),
-                }
-            }
-        }
-        let id = backup.id.clone();
-        Ok(Files { id, nodes })
-    }
-
-    /// The lengths of the parts of a file. Fails unless each is in the index, and its pack is there and long enough.
-    fn lengths(&self, files: &Files, path: &str) -> Result<Vec<usize>> {
-        let length = |id: &DataId| {
-            let entry = self.indexed.get_index_entry(id).ok();
-            let entry = entry.filter(|entry| {
-                let end = entry.location.offset.saturating_add(entry.location.length);
-                self.packs.get(&entry.pack).is_some_and(|&size| size >= end)
-            });
-            let entry = entry.with_context(|| format!("data of {path} is missing"))?;
-            Ok(entry.data_length() as usize)
-        };
-        files.parts(path)?.iter().map(length).collect()
-    }
-
-    /// Checks that a file has this size and that its data is there, without reading that.
-    pub(super) fn check(&self, files: &Files, path: &str, size: usize) -> Result<()> {
-        let found: usize = self.lengths(files, path)?.iter().sum();
-        ensure!(found == size, "{path} has {found} bytes, not {size}");
-        Ok(())
-    }
-
-    /// Reads a file, and checks its hashes.
-    pub(super) fn read(&self, files: &Files, path: &str) -> Result<Vec<u8>> {
-        let read = |ids: &[DataId]| {
-            let mut bytes = Vec::new();
-            for id in ids {
-                let part = self.indexed.get_blob_cached(&(*id).into(), BlobType::Data);
-                let part = part.map_err(explain)?;
-                ensure!(has_hash(id, &part), "a hash is wrong");
-                bytes.extend_from_slice(&part);
-            }
-            Ok(bytes)
-        };
-        let parts = files.parts(path)?;
-        let shares = std::thread::scope(|scope| {
-            let shares = parts.chunks(parts.len().div_ceil(READERS).max(1));
-            let threads: Vec<_> = shares.map(|ids| scope.spawn(move || read(ids))).collect();
-            let joined = threads.into_iter().map(|thread| thread.join());
-            let joined = joined.map(|share| share.unwrap_or_else(|_| bail!("a thread has ended")));
-            joined.collect::<Result<Vec<_>>>()
-        });
-        check_signals()?;
-        Ok(shares
-            .with_context(|| format!("{path} is damaged or can not be read"))?
-            .concat())
-    }
-
-    /// Whether a file has this content, by its hashes.
-    pub(super) fn has_content(&self, files: &Files, path: &str, mut content: &[u8]) -> Result<bool> {
-        let mut parts = files.parts(path)?.iter().zip(self.lengths(files, path)?);
-        let is_equal = parts.all(|(id, len)| content.split_off(..len).is_some_and(|part| has_hash(id, part)));
-        Ok(is_equal && content.is_empty())
-    }
-}
-
-fn has_hash(id: &DataId, mut bytes: &[u8]) -> bool {
-    id.blob_matches_reader(bytes.len() as u64, &mut bytes)
 }

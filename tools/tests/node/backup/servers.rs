@@ -1,0 +1,181 @@
+//! Repositories on real servers for SFTP and S3, on the loopback.
+
+use std::io::{BufRead, BufReader};
+use std::net::TcpListener;
+use std::process::{Command, Stdio};
+
+use super::{Scene, tool, wait};
+use crate::common::program;
+
+#[test]
+fn a_repository_is_reached_by_sftp_only_on_the_known_server() {
+    let mut scene = Scene::new();
+    let [key, host, hosts] = ["key", "host", "hosts"].map(|name| scene.place.str(name));
+    for file in [&key, &host] {
+        tool(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f", file]));
+    }
+    let mut server = Command::new("rclone");
+    server.args([
+        "serve",
+        "sftp",
+        &scene.place.str(""),
+        "--addr",
+        "127.0.0.1:0",
+        "-vv",
+        "--dir-cache-time=200ms",
+        "--config",
+        "",
+    ]);
+    server.args(["--key", &host, "--authorized-keys", &format!("{key}.pub")]);
+    let mut server = Server(server.stderr(Stdio::piped()).spawn().unwrap());
+    let mut log = BufReader::new(server.0.stderr.take().unwrap())
+        .lines()
+        .map_while(Result::ok);
+    let port = log
+        .find_map(|line| Some(line.split_once("listening on 127.0.0.1:")?.1.to_owned()))
+        .unwrap();
+    let (sender, lines) = std::sync::mpsc::channel();
+    std::thread::spawn(move || log.try_for_each(|line| sender.send(line)));
+    let trust = |file: &str| {
+        let public = std::fs::read_to_string(format!("{file}.pub")).unwrap();
+        std::fs::write(&hosts, format!("[127.0.0.1]:{port} {public}")).unwrap();
+    };
+    scene.repository = format!("sftp://me@127.0.0.1:{port}/repository");
+    let first = scene.with(&["backup", "run", "v", "--ssh-key", &key, "--known-hosts", &hosts]);
+    trust(&key);
+    let error = scene.node.fails(&first);
+    assert!(error.contains("key mismatch"), "{error}");
+    trust(&host);
+    scene.node.run(&first);
+    // The node has copies.
+    for file in [&key, &hosts] {
+        std::fs::remove_file(file).unwrap();
+    }
+    // A file that a killed run has left is no part of the repository, and goes with the next prune.
+    let partial = scene
+        .place
+        .path("repository/index")
+        .join("1".repeat(64) + "-unibody-0");
+    std::fs::write(&partial, "torn").unwrap();
+    forget_one_and_restore(&scene);
+    assert!(!partial.exists());
+    let written: Vec<_> = lines
+        .try_iter()
+        .filter(|line| line.contains("OpenFile: flags=") && line.contains("O_CREATE"))
+        .collect();
+    assert!(
+        written.len() > 5 && written.iter().all(|line| line.contains("-unibody-")),
+        "{written:#?}"
+    );
+    scene.restic(&["check", "--read-data"]);
+}
+
+/// It is killed when this is dropped.
+struct Server(std::process::Child);
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.0.kill().ok();
+        self.0.wait().ok();
+    }
+}
+
+#[test]
+fn a_repository_is_reached_by_s3_in_the_region_of_its_server() {
+    let minio = std::env::var_os("UNIBODY_MINIO").unwrap_or_else(|| "minio".into());
+    let mut scene = Scene::new();
+    let address = TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .to_string();
+    let mut server = Command::new(minio);
+    server.args([
+        "server",
+        "--quiet",
+        "--address",
+        &address,
+        "--console-address",
+        "127.0.0.1:0",
+    ]);
+    server.args([
+        "--certs-dir",
+        &scene.place.str("certificates"),
+        &scene.place.str("s3"),
+    ]);
+    server.envs([
+        ("MINIO_ROOT_USER", "tester"),
+        ("MINIO_ROOT_PASSWORD", "open-sesame"),
+        ("MINIO_SITE_REGION", "eu-attic-1"),
+        ("MINIO_BROWSER", "off"),
+        ("MINIO_UPDATE", "off"),
+        // It then accepts a directory on the root file system.
+        ("MINIO_CI_CD", "on"),
+    ]);
+    let Ok(_server) = server
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .map(Server)
+    else {
+        return eprintln!(
+            "SKIPPED a_repository_is_reached_by_s3_in_the_region_of_its_server: it needs minio on the PATH or in UNIBODY_MINIO"
+        );
+    };
+    wait("the server is ready", || {
+        let mut curl = Command::new("curl");
+        curl.args([
+            "-sf",
+            "--noproxy",
+            "*",
+            &format!("http://{address}/minio/health/cluster"),
+        ]);
+        curl.status().unwrap().success().then_some(())
+    });
+    scene.repository = format!("s3:http://{address}/backups/first");
+    let with_keys = |mut command: Command, secret: &str| {
+        command.env_clear().env("PATH", std::env::var_os("PATH").unwrap());
+        command.envs([("AWS_ACCESS_KEY_ID", "tester"), ("AWS_SECRET_ACCESS_KEY", secret)]);
+        command
+    };
+    let run = |secret| {
+        let mut command = with_keys(program(), secret);
+        command.args(scene.with(&[
+            "backup",
+            "run",
+            "v",
+            "--control",
+            &scene.place.str("state/control.sock"),
+        ]));
+        command.output().unwrap()
+    };
+    let refused = run("a-wrong-secret");
+    assert!(
+        String::from_utf8_lossy(&refused.stderr).contains("SignatureDoesNotMatch"),
+        "{refused:?}"
+    );
+    let stored = run("open-sesame");
+    assert!(stored.status.success(), "{stored:?}");
+    // The node has the keys.
+    forget_one_and_restore(&scene);
+    let mut restic = with_keys(Command::new("restic"), "open-sesame");
+    restic.args([
+        "--no-cache",
+        "-r",
+        &scene.repository,
+        "--password-file",
+        &scene.password,
+    ]);
+    tool(restic.args(["check", "--read-data"]));
+}
+
+fn forget_one_and_restore(scene: &Scene) {
+    let first = super::json(&scene.node, &["backup", "list"])[0]["id"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    scene.write(0, 7);
+    scene.back_up();
+    scene.node.run(&["backup", "forget", &format!("v@{first}")]);
+    scene.restore(&scene.node, "v", "new", "model");
+}

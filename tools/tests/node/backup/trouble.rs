@@ -1,0 +1,358 @@
+//! Backups beside other programs, damage, wrong clocks, and repositories and disks that are full.
+
+#[allow(dead_code)]
+#[path = "../../../src/backup/repository/cipher.rs"]
+mod cipher;
+
+use std::io::Write;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::{PIECE, Scene, json, tool, wait};
+use crate::common::{Node, Place, program, runs};
+
+const MIB: u64 = 1 << 20;
+
+impl Scene {
+    /// Writes so many MiB that do not compress.
+    fn write_much(&self, mebibytes: u64, seed: u64) {
+        self.write_bytes(0, (mebibytes * MIB) as usize, seed);
+    }
+
+    fn files(&self, kind: &str) -> Vec<PathBuf> {
+        let found = tool(
+            Command::new("find")
+                .arg(Path::new(&self.repository).join(kind))
+                .args(["-type", "f"]),
+        );
+        found.lines().map(PathBuf::from).collect()
+    }
+
+    fn data_bytes(&self) -> u64 {
+        self.files("data")
+            .iter()
+            .map(|pack| pack.metadata().unwrap().len())
+            .sum()
+    }
+
+    fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = program();
+        command
+            .args(arguments)
+            .args(["--control", &self.place.str("state/control.sock")]);
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+    }
+
+    /// Runs a command that has to succeed. Returns its warnings.
+    fn warnings(&self, arguments: &[&str]) -> String {
+        let output = self.command(arguments).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stderr).unwrap()
+    }
+
+    /// Starts a run, and stops its process while it has its lock and has not made its backup yet.
+    fn stopped_run(&self) -> Child {
+        wait("a run is caught", || {
+            let before = self.files("snapshots").len();
+            let mut run = self.command(&["backup", "run", "v", "--full"]).spawn().unwrap();
+            let has_lock = || {
+                let mut locks = self.place.path("repository/locks").read_dir().unwrap();
+                locks.any(|lock| lock.unwrap().file_name().len() == 64)
+            };
+            while !has_lock() {
+                if run.try_wait().unwrap().is_some() {
+                    run.wait().unwrap();
+                    return None;
+                }
+                std::thread::sleep(std::time::Duration::from_millis(2));
+            }
+            signal(&run, Signal::STOP);
+            if has_lock() && self.files("snapshots").len() == before {
+                return Some(run);
+            }
+            signal(&run, Signal::CONT);
+            run.wait().unwrap();
+            None
+        })
+    }
+
+    fn restic_command(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new("restic");
+        command.args([
+            "--no-cache",
+            "-r",
+            &self.repository,
+            "--password-file",
+            &self.password,
+        ]);
+        command.args(arguments);
+        command
+    }
+}
+
+fn signal(child: &Child, signal: Signal) {
+    kill_process(Pid::from_child(child), signal).unwrap();
+}
+
+#[test]
+fn nothing_is_removed_while_another_program_has_a_lock() {
+    let scene = Scene::new();
+    let (first, _) = scene.back_up();
+    let run = scene.stopped_run();
+    let refused = scene.restic_command(&["prune"]).output().unwrap();
+    assert!(
+        String::from_utf8_lossy(&refused.stderr).contains("already locked"),
+        "{refused:?}"
+    );
+    // The run counts on the data of the backup that is forgotten.
+    assert!(
+        scene
+            .warnings(&["backup", "forget", &first])
+            .contains("uses the repository")
+    );
+    signal(&run, Signal::CONT);
+    assert!(run.wait_with_output().unwrap().status.success());
+    scene.restore(&scene.node, "v", "new", "model");
+
+    let (run, backups) = (scene.stopped_run(), scene.files("snapshots"));
+    scene
+        .files("locks")
+        .into_iter()
+        .for_each(|lock| std::fs::remove_file(lock).unwrap());
+    signal(&run, Signal::CONT);
+    let lost = run.wait_with_output().unwrap();
+    assert!(
+        String::from_utf8_lossy(&lost.stderr).contains("taken the lock"),
+        "{lost:?}"
+    );
+    assert_eq!(scene.files("snapshots"), backups);
+
+    let mut run = scene.stopped_run();
+    assert!(
+        scene
+            .node
+            .fails(&["backup", "prune"])
+            .contains("uses the repository")
+    );
+    run.kill().unwrap();
+    run.wait().unwrap();
+    scene.node.run(&["backup", "prune"]);
+    assert!(scene.files("locks").is_empty());
+
+    // restic counts on data that only a forgotten backup has.
+    scene.write(0, 9);
+    let (last, _) = scene.back_up();
+    let mut restic = scene.restic_command(&["backup", "--stdin", "--quiet"]);
+    let mut restic = restic.stdin(Stdio::piped()).spawn().unwrap();
+    wait("restic has its lock", || {
+        scene
+            .files("locks")
+            .into_iter()
+            .find(|lock| lock.file_name().unwrap().len() == 64)
+    });
+    let before = scene.data_bytes();
+    assert!(
+        scene
+            .warnings(&["backup", "forget", &last])
+            .contains("uses the repository")
+    );
+    assert_eq!(scene.data_bytes(), before);
+    restic.stdin.take().unwrap().write_all(b"its own").unwrap();
+    assert!(restic.wait().unwrap().success());
+    let before = scene.data_bytes();
+    scene.node.run(&["backup", "prune"]);
+    assert!(scene.data_bytes() + 8192 < before);
+    scene.restic(&["check", "--read-data"]);
+}
+
+#[test]
+fn damage_is_salvaged_and_the_next_run_heals_it() {
+    let scene = Scene::new();
+    scene.write_much(4, 11);
+    let (first, _) = scene.back_up();
+    let pack = std::fs::File::options().write(true).open(scene.pack()).unwrap();
+    pack.write_all_at(b"rot", 2 * MIB + MIB / 2).unwrap();
+    let (socket, out) = (scene.place.str("saved.sock"), scene.place.str("out"));
+    let restore = ["backup", "restore", "v", "--as", "saved", "--socket", &socket];
+    assert!(scene.node.fails(&restore).contains("--salvage"));
+    assert!(scene.node.fails(&["backup", "verify"]).contains("stores again"));
+
+    let lost = json(&scene.node, &[&restore[..], &["--salvage"]].concat())["lost"].clone();
+    assert_eq!(
+        (lost.as_array().unwrap().len(), &lost[0]["bytes"]),
+        (1, &MIB.into())
+    );
+    let mut expected = std::fs::read(scene.place.path("model")).unwrap();
+    expected[lost[0]["offset"].as_u64().unwrap() as usize..][..MIB as usize].fill(0);
+    scene.node.run(&["volume", "export", "saved", &out]);
+    assert!(std::fs::read(&out).unwrap() == expected);
+
+    assert_eq!(scene.back_up().1, PIECE, "only the piece with the damage is read");
+    scene.restore(&scene.node, &first, "healed", "model");
+    scene.node.run(&["backup", "prune"]);
+    assert!(scene.data_bytes() < 5 * MIB);
+    scene.restic(&["check", "--read-data"]);
+
+    // Files that are cut short, and a pack that is gone, need no `verify`.
+    for file in scene.files("index") {
+        std::fs::write(file, "").unwrap();
+    }
+    let torn = scene.place.path("repository/snapshots").join("1".repeat(64));
+    std::fs::write(&torn, "torn").unwrap();
+    scene.restore(&scene.node, "v", "unindexed", "model");
+    std::fs::remove_file(scene.pack()).unwrap();
+    let restore = [
+        "backup",
+        "restore",
+        &first,
+        "--as",
+        "rest",
+        "--salvage",
+        "--socket",
+        &scene.place.str("rest.sock"),
+    ];
+    assert!(scene.warnings(&restore).contains("the manifest is lost"));
+    scene.back_up();
+    scene.restore(&scene.node, "v", "again", "model");
+    let verified = scene.node.fails(&["backup", "verify"]);
+    assert!(
+        verified.contains("snapshots/1111") && verified.contains(&first[..10]),
+        "{verified}"
+    );
+    // The older backups lack their manifests.
+    assert!(scene.node.fails(&["backup", "prune"]).contains("lacks data"));
+    for line in verified.lines().filter(|line| line.starts_with("v@")) {
+        scene
+            .command(&["backup", "forget", &line[..10]])
+            .output()
+            .unwrap();
+    }
+    scene.node.run(&["backup", "prune"]);
+    std::fs::remove_file(torn).unwrap();
+    scene.restic(&["check", "--read-data"]);
+}
+
+#[test]
+fn a_backup_from_the_future_is_older_than_those_that_follow_it() {
+    let scene = Scene::new();
+    scene.back_up();
+    let cipher =
+        cipher::Cipher::new(&serde_json::from_str(&scene.restic(&["--quiet", "cat", "masterkey"])).unwrap());
+    let file = scene.files("snapshots").remove(0);
+    let mut snapshot: serde_json::Value = cipher.open_json(&std::fs::read(&file).unwrap()).unwrap().unwrap();
+    snapshot["time"] = "2100-01-01T00:00:00Z".into();
+    let sealed = cipher.seal_json(&snapshot).unwrap();
+    std::fs::write(
+        file.with_file_name(cipher::hash(&sealed).to_hex().as_str()),
+        sealed,
+    )
+    .unwrap();
+    std::fs::remove_file(file).unwrap();
+    let restore = [
+        "backup",
+        "restore",
+        "v",
+        "--as",
+        "old",
+        "--socket",
+        &scene.place.str("old.sock"),
+    ];
+    assert!(scene.warnings(&restore).contains("in the future"));
+    for seed in [5, 6] {
+        scene.write(0, seed);
+        scene.back_up();
+    }
+    scene.restore(&scene.node, "v", "new", "model");
+}
+
+/// A small file system in memory.
+struct Mount(PathBuf);
+
+impl Drop for Mount {
+    fn drop(&mut self) {
+        Command::new("umount").arg(&self.0).status().ok();
+    }
+}
+
+#[test]
+fn a_full_repository_can_be_emptied() {
+    let mut scene = Scene::new();
+    let dir = scene.place.path("nas");
+    std::fs::create_dir(&dir).unwrap();
+    let mounted = Command::new("mount")
+        .args(["-t", "tmpfs", "-o", "size=50M", "nas"])
+        .arg(&dir)
+        .output();
+    if !mounted.is_ok_and(|mounted| mounted.status.success()) {
+        return eprintln!("SKIPPED a_full_repository_can_be_emptied: it needs the right to mount");
+    }
+    let _mount = Mount(dir);
+    scene.repository = scene.place.str("nas/repository");
+    scene.write_much(8, 21);
+    let (first, _) = scene.back_up();
+    let before = scene.data_bytes();
+    scene.write_much(64, 23);
+    assert!(scene.node.fails(&["backup", "run", "v"]).contains("No space"));
+    assert!(
+        scene.data_bytes() < before + MIB,
+        "the run has freed what it took"
+    );
+
+    scene.write_much(64, 0);
+    scene.write_much(4, 25);
+    scene.back_up();
+    // Not a block is left.
+    std::fs::write(scene.place.path("nas/other"), vec![1; 50 << 20]).unwrap_err();
+    scene.restore(&scene.node, "v", "read", "model");
+    scene.node.run(&["backup", "forget", &first]);
+    assert!(scene.data_bytes() < 5 * MIB);
+    scene.write_much(6, 27);
+    scene.back_up();
+    scene.restore(&scene.node, "v", "new", "model");
+    tool(&mut scene.restic_command(&["check", "--read-data"]));
+}
+
+#[test]
+fn a_volume_with_all_the_snapshots_it_can_have_is_backed_up() {
+    let scene = Scene::new();
+    scene.back_up();
+    for number in 1..unibody_control::state::SNAPSHOTS_MAX {
+        scene.node.run(&["snapshot", "take", "v", &format!("s{number}")]);
+    }
+    scene.node.fails(&["snapshot", "take", "v", "more"]);
+    scene.write(0, 4);
+    scene.back_up();
+    scene.restore(&scene.node, "v", "new", "model");
+}
+
+#[test]
+fn a_nearly_full_disk_is_backed_up() {
+    let place = Place::new();
+    let (password, socket) = (super::password_file(&place), place.str("v.sock"));
+    let node = Node::start(&[
+        "--disk",
+        &place.disk("disk", "96M"),
+        "--state",
+        &place.str("state"),
+    ]);
+    node.run(&[
+        "volume", "create", "v", "--size", "96M", "--mirror", "1", "--socket", &socket,
+    ]);
+    let size = (node.status()["disks"][0]["capacity"].as_u64().unwrap() / 100 * 96 / MIB * MIB).to_string();
+    runs(&["bench", &socket, "--fill", "--bs", "64K", "--size", &size]);
+    assert!(node.fails(&["snapshot", "take", "v", "mine"]).contains("% full"));
+    node.run(&[
+        "backup",
+        "run",
+        "v",
+        "--to",
+        &place.str("repository"),
+        "--password-file",
+        &password,
+    ]);
+    assert_eq!(json(&node, &["backup", "verify"])["backups"], 1);
+}
