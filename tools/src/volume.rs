@@ -49,9 +49,9 @@ pub(crate) enum VolumeCommand {
     Resize {
         /// Its name.
         name: String,
-        /// New size, for example 20G.
-        #[arg(long, value_parser = parse_size)]
-        size: u64,
+        /// New size, for example 20G, or +5G for so much more.
+        #[arg(long, value_parser = parse_new_size)]
+        size: NewSize,
         #[command(flatten)]
         node: NodeArgs,
     },
@@ -78,6 +78,34 @@ pub(crate) enum VolumeCommand {
         #[command(flatten)]
         node: NodeArgs,
     },
+}
+
+/// The size that a volume is to get.
+#[derive(Clone, Copy)]
+pub(crate) enum NewSize {
+    Exactly(u64),
+    More(u64),
+}
+
+fn parse_new_size(text: &str) -> Result<NewSize, String> {
+    match text.strip_prefix('+') {
+        Some(more) => parse_size(more).map(NewSize::More),
+        None => parse_size(text).map(NewSize::Exactly),
+    }
+}
+
+impl NewSize {
+    fn of(self, target: &Target, name: &str) -> Result<u64> {
+        match self {
+            NewSize::Exactly(size) => Ok(size),
+            NewSize::More(more) => {
+                let volume = statuses(target)?.into_iter().find(|volume| volume.name == name);
+                let volume = volume
+                    .with_context(|| format!("there is no volume {name}: see `unibody volume list`"))?;
+                Ok(volume.size.saturating_add(more))
+            }
+        }
+    }
 }
 
 /// How a node by itself serves a volume. It remembers that over restarts.
@@ -115,7 +143,8 @@ pub(crate) struct CreateArgs {
     /// Size, for example 10G [default, with --from: that of the disk in the image].
     #[arg(long, value_parser = parse_size, required_unless_present = "from")]
     size: Option<u64>,
-    /// Fill it with a disk image: a file, an http or https URL, or - for the standard input; gz, xz, zst and bz2 are unpacked.
+    /// Fill it with a disk image: a file, a block device, an http or https URL, or - for the standard input; gz, xz, zst and
+    /// bz2 are unpacked. FILE.ova#2 is the second disk of an OVA.
     #[arg(long, value_name = "IMAGE")]
     from: Option<String>,
     /// The image's format [default: what its name says].
@@ -185,7 +214,9 @@ pub(crate) fn run(command: VolumeCommand, out: Out) -> Result<ExitCode> {
             }
         },
         VolumeCommand::Resize { name, size, node } => {
-            match node.target()? {
+            let target = node.target()?;
+            let size = size.of(&target, &name)?;
+            match target {
                 Target::Alone(control) => {
                     let name = name.clone();
                     warn(&call(&control, &Request::VolumeResize { name, size })?);

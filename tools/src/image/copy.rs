@@ -1,5 +1,6 @@
 //! Copies raw images to and from volumes. Zeros are skipped, so they take no space in a volume or file.
 
+use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::os::unix::fs::FileExt;
@@ -8,6 +9,7 @@ use anyhow::{Result, bail};
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
+use super::allocation::Allocation;
 use super::input::fill;
 use super::{stop, zeros};
 use crate::bench::client::Client;
@@ -151,45 +153,66 @@ fn complete(volume: &mut Client, left: &mut [usize; PIECES]) -> Result<()> {
     Ok(())
 }
 
-/// Reads a whole volume and passes its data to `take` in order.
-pub(super) fn export(volume: &mut Client, mut take: impl FnMut(u64, &[u8]) -> Result<()>) -> Result<()> {
+/// Reads the parts of a volume that may have data, and passes them to `take` in order.
+fn export(
+    volume: &mut Client,
+    allocation: &Allocation,
+    mut take: impl FnMut(u64, &[u8]) -> Result<()>,
+) -> Result<()> {
     let size = volume.capacity();
-    let mut left = [0; PIECES];
     let len = |at: u64| (size - at).min(PIECE as u64) as usize;
-    let (mut asked, mut at, mut slot) = (0, 0, 0);
-    while at < size {
+    let (mut left, mut asked) = ([0; PIECES], VecDeque::new());
+    let (mut next, mut free) = (0, 0);
+    loop {
         stop::check()?;
-        while asked < size && asked - at < (PIECES * PIECE) as u64 {
-            let slot = (asked / PIECE as u64) as usize % PIECES;
-            volume.read(asked, slot * PIECE, len(asked), slot);
-            left[slot] += 1;
-            asked += len(asked) as u64;
+        while next < size && asked.len() < PIECES {
+            if let (false, hole) = allocation.run(next, size) {
+                next += hole;
+                continue;
+            }
+            volume.read(next, free * PIECE, len(next), free);
+            left[free] += 1;
+            asked.push_back((next, free));
+            (next, free) = (next + len(next) as u64, (free + 1) % PIECES);
         }
+        let Some((at, slot)) = asked.pop_front() else {
+            return Ok(());
+        };
         while left[slot] > 0 {
             complete(volume, &mut left)?;
         }
         take(at, volume.memory(slot * PIECE, len(at)))?;
-        at += len(at) as u64;
-        slot = (slot + 1) % PIECES;
     }
-    Ok(())
 }
 
 /// Exports a volume to a raw file that has holes where the volume has zeros.
-pub(super) fn to_file(volume: &mut Client, file: &File, mut progress: impl FnMut(u64)) -> Result<()> {
-    export(volume, |at, piece| {
+pub(super) fn to_file(
+    volume: &mut Client,
+    allocation: &Allocation,
+    file: &File,
+    mut progress: impl FnMut(u64),
+) -> Result<()> {
+    export(volume, allocation, |at, piece| {
         for (number, unit) in piece.chunks(UNIT).enumerate().filter(|(_, unit)| !zeros(unit)) {
             file.write_all_at(unit, at + (number * UNIT) as u64)?;
         }
         progress(at + piece.len() as u64);
         Ok(())
     })?;
-    file.set_len(volume.capacity())?;
-    Ok(file.sync_all()?)
+    Ok(file.set_len(volume.capacity())?)
 }
 
 /// Exports a volume to a pipe, including its zeros.
-pub(super) fn to_pipe(volume: &mut Client, pipe: &mut impl Write) -> Result<()> {
-    export(volume, |_, piece| Ok(pipe.write_all(piece)?))?;
+pub(super) fn to_pipe(volume: &mut Client, allocation: &Allocation, pipe: &mut impl Write) -> Result<()> {
+    let (zeros, mut done) = (vec![0; PIECE], 0);
+    let mut write = |at: u64, piece: &[u8]| {
+        for from in (done..at).step_by(PIECE) {
+            pipe.write_all(&zeros[..(at - from).min(PIECE as u64) as usize])?;
+        }
+        done = at + piece.len() as u64;
+        Ok(pipe.write_all(piece)?)
+    };
+    export(volume, allocation, &mut write)?;
+    write(volume.capacity(), &[])?;
     Ok(pipe.flush()?)
 }

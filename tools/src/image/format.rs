@@ -2,13 +2,13 @@
 //!
 //! Images are untrusted. The file name or the operator determines the format. The content is used only to refuse a
 //! mismatch, because a guest can write the header of another format to its raw disk. An image that refers to other
-//! files is refused, because `qemu-img` would read them too.
+//! files is refused, because `qemu-img` would read them too. Only [`super::vmdk`] follows such references.
 
 use std::fs::File;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::Path;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use clap::ValueEnum;
 use serde_json::{Value, json};
 
@@ -23,19 +23,55 @@ pub(crate) enum Format {
     Vmdk,
     /// Hyper-V's older one, and Azure.
     Vhd,
+    /// A VHD without holes, as Azure takes it.
+    VhdFixed,
+    /// VirtualBox.
+    Vdi,
     /// Hyper-V.
     Vhdx,
-    /// An archive with a VMDK; only read.
+    /// An OVA, or another tar archive with disks; only read.
     Ova,
 }
 
-/// The magic bytes at the start of an image, for the formats that have them.
-const MARKS: [(&[u8], Format); 5] = [
-    (b"QFI\xfb", Format::Qcow2),
-    (b"KDMV", Format::Vmdk),
-    (b"# Disk DescriptorFile", Format::Vmdk),
-    (b"vhdxfile", Format::Vhdx),
-    (b"conectix", Format::Vhd),
+/// The bytes at the beginning of an image that [`choose`] looks at.
+pub(super) const HEAD: usize = 4096;
+const DESCRIPTOR: &[u8] = b"# Disk DescriptorFile";
+pub(super) const GZIP: &[u8] = b"\x1f\x8b\x08";
+/// The magic bytes of the formats that have them, with their offset.
+const MARKS: [(usize, &[u8], Format); 8] = [
+    (0, b"QFI\xfb", Format::Qcow2),
+    (0, b"KDMV", Format::Vmdk),
+    (0, DESCRIPTOR, Format::Vmdk),
+    // After a byte order mark.
+    (3, DESCRIPTOR, Format::Vmdk),
+    (0, b"vhdxfile", Format::Vhdx),
+    (0, b"conectix", Format::Vhd),
+    (64, b"\x7f\x10\xda\xbe", Format::Vdi),
+    (257, b"ustar", Format::Ova),
+];
+/// The beginnings of files that are no image, with what they are and what to do.
+const OTHERS: [(&[u8], &str); 12] = [
+    (GZIP, "a file of gzip: unpack it, or end its name in .gz"),
+    (b"\xfd7zXZ\0", "a file of xz: unpack it, or end its name in .xz"),
+    (
+        b"\x28\xb5\x2f\xfd",
+        "a file of zstd: unpack it, or end its name in .zst",
+    ),
+    (b"BZh", "a file of bzip2: unpack it, or end its name in .bz2"),
+    (b"PK\x03\x04", "a zip archive: unpack it"),
+    (b"7z\xbc\xaf\x27\x1c", "a 7z archive: unpack it"),
+    (b"VMA\0", "a backup of Proxmox: unpack it with `vma extract`"),
+    (b"QED\0", "a QED image: convert it with `qemu-img convert`"),
+    (b"<!doctype html", "a web page: fetch the image again"),
+    (b"<html", "a web page: fetch the image again"),
+    (
+        b"<?xml",
+        "XML, such as an OVF or a server's error: name the file of the disk",
+    ),
+    (
+        b"version https://git-lfs",
+        "a pointer of Git LFS: fetch the image itself",
+    ),
 ];
 /// The byte range in which QEMU looks for the descriptor of a VMDK.
 const VMDK_TEXT: std::ops::Range<usize> = 512..512 + 20 * 512;
@@ -47,9 +83,24 @@ impl Format {
             Format::Raw => "raw",
             Format::Qcow2 => "qcow2",
             Format::Vmdk | Format::Ova => "vmdk",
-            Format::Vhd => "vpc",
+            Format::Vhd | Format::VhdFixed => "vpc",
+            Format::Vdi => "vdi",
             Format::Vhdx => "vhdx",
         }
+    }
+
+    /// The options with which `qemu-img` writes a disk of exactly the volume's size.
+    pub(super) fn options(self) -> &'static [&'static str] {
+        match self {
+            Format::Vhd => &["-o", "force_size=on"],
+            Format::VhdFixed => &["-o", "force_size=on,subformat=fixed"],
+            _ => &[],
+        }
+    }
+
+    fn word(self) -> String {
+        let value = self.to_possible_value();
+        value.map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 
     /// The format that the extension of a file name indicates.
@@ -61,37 +112,82 @@ impl Format {
             "vmdk" => Format::Vmdk,
             "vhd" | "vpc" => Format::Vhd,
             "vhdx" => Format::Vhdx,
-            "ova" => Format::Ova,
+            "vdi" => Format::Vdi,
+            "ova" | "tar" => Format::Ova,
             _ => return None,
         })
     }
+
+    /// The same for an image that is read. VMware keeps a raw disk in `NAME-flat.vmdk`.
+    pub(super) fn of_input(name: &str) -> Option<Self> {
+        let is_flat = name.to_ascii_lowercase().ends_with("-flat.vmdk");
+        if is_flat {
+            Some(Format::Raw)
+        } else {
+            Format::of_name(name)
+        }
+    }
 }
 
-/// Chooses the format of an image with the file name `name` and the first bytes `head`.
-pub(super) fn choose(asked: Option<Format>, name: &str, head: &[u8]) -> Result<Format> {
-    let mark = MARKS.iter().find(|(mark, _)| head.starts_with(mark));
-    let found = mark.map(|(_, format)| *format);
-    let word = |format: Format| {
-        format
-            .to_possible_value()
-            .map(|value| value.get_name().to_owned())
-    };
-    match (asked.or_else(|| Format::of_name(name)), found) {
-        (Some(format), _) if asked.is_some() => Ok(format),
-        (Some(Format::Raw), Some(found)) => {
-            let found = word(found).unwrap_or_default();
+/// Whether a file with this beginning only describes the files of a VMDK.
+pub(super) fn is_descriptor(head: &[u8]) -> bool {
+    head.strip_prefix(b"\xef\xbb\xbf")
+        .unwrap_or(head)
+        .starts_with(DESCRIPTOR)
+}
+
+/// Chooses the format of an image with the first bytes `head`. `named` is what its name says.
+pub(super) fn choose(
+    asked: Option<Format>,
+    named: Option<Format>,
+    name: &str,
+    head: &[u8],
+) -> Result<Format> {
+    let has = |at: usize, mark: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(mark));
+    let found = MARKS
+        .iter()
+        .find(|(at, mark, _)| has(*at, mark))
+        .map(|(.., format)| *format);
+    let text = head.trim_ascii_start().to_ascii_lowercase();
+    let is_other = |mark: &[u8]| has(0, mark) || mark[0] == b'<' && text.starts_with(mark);
+    let other = OTHERS
+        .iter()
+        .find(|(mark, _)| found.is_none() && is_other(mark))
+        .map(|(_, what)| *what);
+    let said = asked.or(named);
+    if asked == Some(Format::Raw) {
+        if let Some(what) = found
+            .map(Format::word)
+            .as_deref()
+            .or(other.and_then(|what| what.split(':').next()))
+        {
+            eprintln!("unibody: {name} begins like {what}, and is imported byte for byte all the same");
+        }
+        return Ok(Format::Raw);
+    }
+    match (said, found, other) {
+        // A VHD may be any raw disk with a footer.
+        (Some(format @ (Format::Vhd | Format::VhdFixed)), ..) if asked.is_some() => Ok(format),
+        (.., Some(what)) => bail!("{name} begins like {what}. Say --format raw if it is a disk as it is"),
+        (Some(Format::Raw), Some(found), _) => {
+            let found = found.word();
             bail!(
                 "{name} begins like {found}: say --format {found}, or --format raw if it is a disk as it is"
             )
         }
-        (Some(format), _) => Ok(format),
-        (None, Some(found)) => {
+        (Some(format), Some(found), _) if asked.is_none() && format != found => {
             bail!(
-                "the format of {name} is not in its name: say --format {}",
-                word(found).unwrap_or_default()
+                "{name} begins like {0}: say --format {0}, or --format {1}",
+                found.word(),
+                format.word()
             )
         }
-        (None, None) => {
+        (Some(format), ..) => Ok(format),
+        (None, Some(found), _) => bail!(
+            "the format of {name} is not in its name: say --format {}",
+            found.word()
+        ),
+        (None, None, _) => {
             bail!("the format of {name} is not in its name: say --format raw, or which other one it is")
         }
     }
@@ -104,21 +200,27 @@ pub(super) struct Place {
     pub(super) size: u64,
 }
 
-/// Refuses an image that does not match `format` or refers to other files. Returns its position in the file.
-pub(super) fn check(file: &File, format: Format, name: &str) -> Result<Place> {
-    let whole = Place {
-        offset: 0,
-        size: file.metadata()?.len(),
-    };
-    let place = match format {
-        Format::Ova => super::ova::disk(file, name)?,
-        _ => whole,
-    };
+/// The last sector of an image, if that is the footer of a VHD.
+fn footer(file: &File, place: &Place) -> Result<Option<[u8; 512]>> {
+    let mut foot = [0; 512];
+    if let Some(at) = place.size.checked_sub(512) {
+        read_at(file, &mut foot, place.offset + at)?;
+    }
+    Ok(foot.starts_with(b"conectix").then_some(foot))
+}
+
+/// Refuses an image that does not match `format` or refers to other files.
+pub(super) fn check(file: &File, format: Format, place: &Place, name: &str) -> Result<()> {
     let mut head = vec![0; VMDK_TEXT.end];
     let got = read_at(file, &mut head, place.offset)?;
     let is = |mark: &[u8]| head[..got].starts_with(mark);
     let wrong = || format!("{name} is not a {} image", format.driver());
     match format {
+        Format::Raw if footer(file, place)?.is_some() => {
+            eprintln!(
+                "unibody: {name} ends like a VHD, and is imported with that footer: --format vhd leaves it out"
+            );
+        }
         Format::Raw => {}
         Format::Qcow2 => {
             if !is(b"QFI\xfb") {
@@ -138,9 +240,9 @@ pub(super) fn check(file: &File, format: Format, name: &str) -> Result<Place> {
             }
         }
         Format::Vmdk | Format::Ova => {
-            if is(b"# Disk DescriptorFile") {
+            if is_descriptor(&head) {
                 bail!(
-                    "{name} only describes other files: give the one that holds the data, a `-flat.vmdk` with --format raw"
+                    "{name} only describes other files: put them all, unpacked, into one directory, and name it there"
                 );
             }
             if !is(b"KDMV") {
@@ -150,20 +252,29 @@ pub(super) fn check(file: &File, format: Format, name: &str) -> Result<Place> {
             if head[12..20] == [0; 8] || text.contains("parentFileNameHint") {
                 bail!("{name} needs other files: export it from VMware as a whole, for example as an OVA");
             }
+            if !text.contains("CID") {
+                bail!("{name} is one part of a disk: name the .vmdk file that lists all parts");
+            }
         }
         Format::Vhdx if !is(b"vhdxfile") => bail!(wrong()),
-        Format::Vhd => {
-            let mut foot = [0; 512];
-            let at = place.size.checked_sub(512).with_context(wrong)?;
-            read_at(file, &mut foot, at)?;
-            // Byte 60 starts the disk type. Unlike fixed and dynamic images, type 4 (differencing) needs a parent.
-            if !foot.starts_with(b"conectix") || foot[60..64] == [0, 0, 0, 4] {
+        Format::Vhd | Format::VhdFixed => {
+            // The kinds are fixed (2), dynamic (3) and differencing (4), which needs a parent.
+            let is_whole = |foot: [u8; 512]| match foot[60..64] {
+                [0, 0, 0, 2] => {
+                    u64::from_be_bytes(foot[48..56].try_into().expect("8 bytes")) <= place.size - 512
+                }
+                [0, 0, 0, 3] => true,
+                _ => false,
+            };
+            if !footer(file, place)?.is_some_and(is_whole) {
                 bail!("{name} is not a whole VHD image");
             }
         }
-        Format::Vhdx => {}
+        // QEMU compares its tables with the length of the file, but rounds that up.
+        Format::Vhdx if !place.size.is_multiple_of(512) => bail!("{name} is incomplete: fetch it again"),
+        Format::Vhdx | Format::Vdi => {}
     }
-    Ok(place)
+    Ok(())
 }
 
 /// Reads at `at` until `to` is full or the file ends. Returns the number of bytes read.
@@ -183,11 +294,18 @@ pub(super) fn read_at(file: &File, to: &mut [u8], at: u64) -> std::io::Result<us
 /// Builds the source argument for `qemu-img`, so that it takes the path literally and opens no other file.
 pub(super) fn source(path: &Path, format: Format, place: &Place) -> Result<String> {
     let path = crate::given::whole_path(path)?;
-    let mut file = json!({ "driver": "file", "filename": path });
-    if format == Format::Ova {
-        file = json!({ "driver": "raw", "offset": place.offset, "size": place.size, "file": file });
+    let opened = File::open(&path)?;
+    let is_device = opened.metadata()?.file_type().is_block_device();
+    let mut file = json!({ "driver": if is_device { "host_device" } else { "file" }, "filename": path });
+    if place.offset > 0 {
+        file = json!({ "driver": "raw", "offset": place.offset, "size": place.size.next_multiple_of(512), "file": file });
     }
-    let image = json!({ "driver": format.driver(), "file": file, "backing": Value::Null });
+    let mut image = json!({ "driver": format.driver(), "file": file, "backing": Value::Null });
+    // Only Virtual PC and QEMU mean the geometry as the size. QEMU 7.2 takes it for that also in Azure's disks.
+    let by_geometry = |foot: [u8; 512]| matches!(&foot[28..32], b"vpc " | b"qemu");
+    if format.driver() == "vpc" && !footer(&opened, place)?.is_some_and(by_geometry) {
+        image["force_size_calc"] = "current_size".into();
+    }
     Ok(format!("json:{image}"))
 }
 
@@ -197,8 +315,9 @@ mod tests {
 
     #[test]
     fn the_format_is_chosen_by_name_and_never_by_content() {
-        let choose =
-            |asked, name: &str, head: &[u8]| choose(asked, name, head).map_err(|error| error.to_string());
+        let choose = |asked, name: &str, head: &[u8]| {
+            choose(asked, Format::of_input(name), name, head).map_err(|error| error.to_string())
+        };
         assert_eq!(choose(None, "a.QCOW2", b"QFI\xfb"), Ok(Format::Qcow2));
         assert_eq!(choose(None, "debian.iso", b""), Ok(Format::Raw));
         assert_eq!(choose(Some(Format::Raw), "a.img", b"QFI\xfb"), Ok(Format::Raw));
@@ -210,12 +329,22 @@ mod tests {
         );
         assert!(choose(None, "-", b"KDMV").unwrap_err().contains("--format vmdk"));
         assert!(choose(None, "disk", b"").unwrap_err().contains("--format raw"));
+        assert_eq!(choose(None, "a-flat.vmdk", b""), Ok(Format::Raw));
+        for (name, head, advice) in [
+            ("a.img", GZIP, ".gz"),
+            ("a.qcow2", b"\xfd7zXZ\0", ".xz"),
+            ("a.iso", b"\r\n<!DOCTYPE HTML>", "web page"),
+            ("a.vmdk", b"QFI\xfb", "--format qcow2"),
+        ] {
+            assert!(choose(None, name, head).unwrap_err().contains(advice), "{name}");
+        }
     }
 
-    fn checked(format: Format, bytes: &[u8]) -> Result<Place, String> {
+    fn checked(format: Format, bytes: &[u8]) -> Result<(), String> {
         let file = tempfile::tempfile().unwrap();
         file.write_all_at(bytes, 0).unwrap();
-        check(&file, format, "x").map_err(|error| error.to_string())
+        let size = bytes.len() as u64;
+        check(&file, format, &Place { offset: 0, size }, "x").map_err(|error| error.to_string())
     }
 
     #[test]
@@ -238,14 +367,19 @@ mod tests {
         let mut vmdk = [
             b"KDMV".as_slice(),
             &[1; 508],
-            b"createType=\"monolithicSparse\"\n",
+            b"CID=1\ncreateType=\"monolithicSparse\"\n",
         ]
         .concat();
         assert!(checked(Format::Vmdk, &vmdk).is_ok());
         vmdk.extend_from_slice(b"parentFileNameHint=\"/etc/shadow\"");
         assert!(checked(Format::Vmdk, &vmdk).unwrap_err().contains("other files"));
         let text = b"# Disk DescriptorFile\nRW 1 FLAT \"/etc/shadow\" 0";
-        assert!(checked(Format::Vmdk, text).unwrap_err().contains("flat"));
+        assert!(checked(Format::Vmdk, text).unwrap_err().contains("other files"));
+        assert!(
+            checked(Format::Vmdk, &vmdk[..512])
+                .unwrap_err()
+                .contains("one part")
+        );
         for format in [
             Format::Qcow2,
             Format::Vmdk,

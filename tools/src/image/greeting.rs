@@ -4,6 +4,7 @@
 
 use std::io::{self, Read, Write};
 
+use super::allocation::Allocation;
 use super::reply::ALLOCATION_CONTEXT;
 
 /// The minimum block size: offsets and lengths of requests must be multiples of it.
@@ -21,8 +22,9 @@ pub(super) struct Offer {
     pub(super) name: String,
     pub(super) size: u64,
     pub(super) writable: bool,
-    /// Whether block status is offered. It costs a read, so it only slows down a client that reads everything anyway.
-    pub(super) block_status: bool,
+    /// Whether block status is found by reading where there may be data. That only slows down a client that reads it anyway.
+    pub(super) probes: bool,
+    pub(super) allocation: Allocation,
 }
 
 /// The extensions that a client has chosen.
@@ -117,20 +119,18 @@ pub(super) fn greet(client: &mut (impl Read + Write), offer: &Offer) -> io::Resu
             }
             option::INFO | option::GO => match asked(&data) {
                 None => answer(client, option, reply::INVALID, &[])?,
-                Some((name, _)) if !offer.is_called(name) => answer(client, option, reply::UNKNOWN, &[])?,
-                Some((_, wants_sizes)) => {
+                Some(name) if !offer.is_called(name) => answer(client, option, reply::UNKNOWN, &[])?,
+                Some(_) => {
                     let export = [
                         &info::EXPORT.to_be_bytes()[..],
                         &offer.size.to_be_bytes(),
                         &offer.flags().to_be_bytes(),
                     ];
                     answer(client, option, reply::INFO, &export.concat())?;
-                    if wants_sizes {
-                        let sizes =
-                            [BLOCK as u32, PREFERRED, super::nbd::DATA_MAX as u32].map(u32::to_be_bytes);
-                        let sizes = [&info::BLOCK_SIZE.to_be_bytes()[..], sizes.as_flattened()];
-                        answer(client, option, reply::INFO, &sizes.concat())?;
-                    }
+                    // Also unasked: a client that is not told may use any offset.
+                    let sizes = [BLOCK as u32, PREFERRED, super::nbd::DATA_MAX as u32].map(u32::to_be_bytes);
+                    let sizes = [&info::BLOCK_SIZE.to_be_bytes()[..], sizes.as_flattened()];
+                    answer(client, option, reply::INFO, &sizes.concat())?;
                     answer(client, option, reply::ACK, &[])?;
                     if option == option::GO {
                         return Ok(Some(negotiated));
@@ -166,7 +166,10 @@ fn answer_contexts(client: &mut impl Write, offer: &Offer, option: u32, mut data
         Some((_, queries)) => {
             let wants_all = queries.is_empty() || queries.contains(&&b"base:"[..]);
             let is_asked = queries.contains(&NAME) || option == option::LIST_META_CONTEXT && wants_all;
-            (reply::ACK, offer.block_status && is_asked)
+            (
+                reply::ACK,
+                (offer.probes || offer.allocation.is_known()) && is_asked,
+            )
         }
     };
     if matched {
@@ -219,15 +222,11 @@ fn answer(client: &mut impl Write, option: u32, reply: u32, data: &[u8]) -> io::
     client.write_all(&[&ANSWER.to_be_bytes()[..], head.as_flattened(), data].concat())
 }
 
-/// Parses `NBD_OPT_INFO` or `NBD_OPT_GO`. Returns the export name, and whether the client asks for block sizes.
-fn asked(mut data: &[u8]) -> Option<(&[u8], bool)> {
+/// Parses `NBD_OPT_INFO` or `NBD_OPT_GO`. Returns the export name.
+fn asked(mut data: &[u8]) -> Option<&[u8]> {
     let name = string(&mut data)?;
     let count = u16(&mut data).ok()?;
-    let (kinds, []) = data.as_chunks::<2>() else {
-        return None;
-    };
-    let sizes = kinds.contains(&info::BLOCK_SIZE.to_be_bytes());
-    (kinds.len() == usize::from(count)).then_some((name, sizes))
+    (data.len() == 2 * usize::from(count)).then_some(name)
 }
 
 #[cfg(test)]
@@ -263,7 +262,8 @@ mod tests {
             name: "web1".into(),
             size: 1 << 30,
             writable: false,
-            block_status: true,
+            probes: true,
+            allocation: Allocation::default(),
         };
         let mut wire = Wire(sent, Vec::new());
         let outcome = greet(&mut wire, &offer);
@@ -272,7 +272,7 @@ mod tests {
 
     fn go(name: &str) -> Vec<u8> {
         let len = (name.len() as u32).to_be_bytes();
-        option(option::GO, &[&len[..], name.as_bytes(), &[0, 1, 0, 3]].concat())
+        option(option::GO, &[&len[..], name.as_bytes(), &[0, 0]].concat())
     }
 
     #[test]
@@ -285,6 +285,10 @@ mod tests {
             assert!(has(&reply::UNSUPPORTED.to_be_bytes()), "TLS");
             // The reply has the size and the flags `HAS_FLAGS`, `READ_ONLY` and `FLUSH`.
             assert!(has(&[0, 0, 0, 0, 0x40, 0, 0, 0, 0, 7]), "{said:x?}");
+            assert!(
+                has(&[0, 3, 0, 0, 2, 0, 0, 1, 0, 0]),
+                "block sizes are told unasked"
+            );
         }
         let (outcome, said) = with(&[go("web2"), option(option::ABORT, &[])]);
         assert_eq!(outcome.unwrap(), None);

@@ -3,7 +3,9 @@
 //! `qemu-img` converts the formats, and accesses the volume through a small NBD server, [`nbd`]. Raw images are copied
 //! directly.
 
+mod allocation;
 mod copy;
+mod export;
 mod format;
 mod greeting;
 mod input;
@@ -11,31 +13,34 @@ mod nbd;
 mod ova;
 mod reply;
 mod stop;
+mod vmdk;
+mod whole;
 
-use std::fs::{File, Permissions};
+use std::fs::File;
 use std::io::Read;
-use std::os::unix::fs::PermissionsExt;
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
-use serde_json::{Value, json};
+use serde_json::Value;
 use unibody_control::api::types::{Attached, OnNode};
 use unibody_dataplane::ids::BLOCK;
 
+use allocation::Allocation;
 pub(crate) use copy::{RANGE_MAX, connect, read_range, write_range};
+pub(crate) use export::{ExportArgs, export, serve_read_only};
 pub(crate) use format::Format;
 use greeting::Offer;
-use input::Image;
+use input::{Image, Stored};
 pub(crate) use stop::{
     await_input, check as check_signals, heed as heed_signals, no_more as heed_signals_no_more,
 };
 
+use crate::bench::client::Client;
 use crate::output::{self, Out};
 use crate::progress::Bar;
-use crate::snapshot::Reader;
 use crate::target::{Target, segment};
 
 /// The options with which `qemu-img` opens the volume: an NBD connection on its standard input.
@@ -50,6 +55,8 @@ pub(crate) fn zeros(bytes: &[u8]) -> bool {
 /// A validated image that is ready to be imported.
 pub(crate) struct Import {
     image: Image,
+    /// What the operator has called it.
+    from: String,
     /// Size of the disk in the image.
     own: u64,
     /// Size of the volume.
@@ -64,31 +71,8 @@ impl Import {
         let image = input::open(from, format, size)?;
         let own = match &image {
             Image::Stream(_) => size.unwrap_or_default(),
-            Image::File {
-                place,
-                format: Format::Raw,
-                ..
-            } => place.size,
-            Image::File {
-                path, format, place, ..
-            } => {
-                let source = format::source(path, *format, place)?;
-                // Without this check, the missing part of an incomplete download would read as zeros.
-                if inspect(&["check", &source])?.status.code() == Some(DAMAGED) {
-                    bail!("{from} is damaged or incomplete: fetch it again");
-                }
-                let info = inspect(&["info", "--output=json", &source])?;
-                if !info.status.success() {
-                    bail!(
-                        "{from} can not be read: {}",
-                        String::from_utf8_lossy(&info.stderr).trim()
-                    );
-                }
-                let info: Value = serde_json::from_slice(&info.stdout)?;
-                info["virtual-size"]
-                    .as_u64()
-                    .context("qemu-img did not say how large the disk is")?
-            }
+            Image::File(file) if file.format == Format::Raw => file.place.size,
+            Image::File(file) => checked_size(file, from)?,
         };
         if own == 0 {
             bail!("{from} is empty");
@@ -101,45 +85,53 @@ impl Import {
             );
         }
         let size = size.unwrap_or(own.next_multiple_of(BLOCK as u64));
-        Ok(Import { image, own, size })
+        let from = from.to_owned();
+        Ok(Import {
+            image,
+            from,
+            own,
+            size,
+        })
     }
 
     /// Writes the image to a new volume, which is served on `socket`.
     pub(crate) fn write(self, socket: &Path, out: Out) -> Result<()> {
-        let (begun, size, own) = (Instant::now(), self.size, self.own);
+        let (begun, size, mut own) = (Instant::now(), self.size, self.own);
         let mut bar = Bar::new("import", out);
+        let mut volume = match &self.image {
+            Image::File(file) if file.format != Format::Raw => nbd::connect(socket)?,
+            _ => copy::connect(socket)?,
+        };
         match self.image {
             Image::Stream(mut stream) => {
-                let mut volume = copy::connect(socket)?;
-                copy::import(&mut volume, &mut stream, |at| bar.show(at, size))?;
+                own = 0;
+                copy::import(&mut volume, &mut stream, |at| {
+                    own = at;
+                    bar.show(at, size);
+                })?;
                 stream.end()?;
+                if own == 0 {
+                    bail!("{} is empty", self.from);
+                }
             }
-            Image::File {
-                path,
-                format: Format::Raw,
-                ..
-            } => {
-                let mut file = File::open(path)?;
-                copy::import(&mut copy::connect(socket)?, &mut file, |at| bar.show(at, size))?;
+            Image::File(file) if file.format == Format::Raw => {
+                copy::import(&mut volume, &mut File::open(&file.path)?, |at| bar.show(at, size))?;
             }
-            Image::File {
-                path,
-                format,
-                place,
-                _spool,
-            } => {
-                let source = format::source(&path, format, &place)?;
-                let target = ["--target-image-opts", "-n", "--target-is-zero"];
-                convert(
-                    socket,
-                    true,
-                    &[&target[..], &[&source, VOLUME]].concat(),
-                    &mut bar,
-                )?;
+            Image::File(file) => {
+                let source = format::source(&file.path, file.format, &file.place)?;
+                let args = ["--target-image-opts", "-n", "--target-is-zero", &source, VOLUME];
+                volume = convert(volume, None, &args, &mut bar)?;
             }
         }
         bar.end();
         stop::check()?;
+        let head = copy::read_range(&mut volume, 0, size.min(whole::HEAD as u64) as usize)?;
+        if let Some(why) = whole::warning(head, own) {
+            eprintln!(
+                "unibody: {} seems to be cut off, and is imported all the same: {why}",
+                self.from
+            );
+        }
         let seconds = begun.elapsed().as_secs_f64();
         if !out.json {
             let rate = output::size((own as f64 / seconds) as u64);
@@ -147,6 +139,34 @@ impl Import {
         }
         Ok(())
     }
+}
+
+/// The size of the disk in an image that is not raw. Refuses one that is damaged.
+fn checked_size(file: &Stored, from: &str) -> Result<u64> {
+    let source = format::source(&file.path, file.format, &file.place)?;
+    let info = inspect(&["info", "--output=json", &source])?;
+    if !info.status.success() {
+        let said = String::from_utf8_lossy(&info.stderr).replace(&format!("Could not open '{source}': "), "");
+        bail!(
+            "{from} can not be read, and may be damaged or incomplete: {}",
+            said.trim()
+        );
+    }
+    let has_its_data = whole::has_its_data(&source, &file.spans)?;
+    // The check of qcow2 finds all but a last cluster that is cut short, which the format allows.
+    if inspect(&["check", &source])?.status.code() == Some(DAMAGED)
+        || !has_its_data && file.format != Format::Qcow2
+    {
+        bail!("{from} is damaged or incomplete: fetch it again");
+    }
+    if !has_its_data {
+        eprintln!(
+            "unibody: {from} seems to be cut off, and is imported all the same: it ends within its data"
+        );
+    }
+    let info: Value = serde_json::from_slice(&info.stdout)?;
+    let size = info["virtual-size"].as_u64();
+    size.context("qemu-img did not say how large the disk is")
 }
 
 const NO_QEMU_IMG: &str = "this format needs qemu-img: on Debian, `apt install qemu-utils`";
@@ -164,15 +184,15 @@ fn qemu_img() -> Command {
     command
 }
 
-/// Runs `qemu-img convert` with a volume as its source or target.
-fn convert(socket: &Path, writable: bool, args: &[&str], bar: &mut Bar) -> Result<()> {
+/// Runs `qemu-img convert` with a volume as its source, which has this allocation, or else as its target.
+fn convert(mut volume: Client, source: Option<Allocation>, args: &[&str], bar: &mut Bar) -> Result<Client> {
     let (ours, theirs) = UnixStream::pair()?;
-    let mut volume = nbd::connect(socket)?;
     let offer = Offer {
         name: String::new(),
         size: volume.capacity(),
-        writable,
-        block_status: false,
+        writable: source.is_none(),
+        probes: false,
+        allocation: source.unwrap_or_default(),
     };
     let mut command = qemu_img();
     command.args(["convert", "-p", "-W"]).args(args);
@@ -190,7 +210,7 @@ fn convert(socket: &Path, writable: bool, args: &[&str], bar: &mut Bar) -> Resul
                 volume.flush(0);
                 volume.finish(1)?;
             }
-            anyhow::Ok(())
+            anyhow::Ok(volume)
         });
         let mut text = [0; 64];
         while let Ok(got @ 1..) = said.read(&mut text) {
@@ -245,147 +265,4 @@ pub(crate) fn socket(target: &Target, name: &str) -> Result<PathBuf> {
         );
     }
     Ok(socket)
-}
-
-/// What becomes of a volume's content.
-#[derive(clap::Args)]
-pub(crate) struct ExportArgs {
-    /// The volume.
-    name: String,
-    /// The file to write; - is the standard output. Its name says the format, unless --format does.
-    #[arg(required_unless_present = "nbd")]
-    to: Option<String>,
-    /// The format [default: what the name says, else raw].
-    #[arg(long, value_enum)]
-    format: Option<Format>,
-    /// Overwrite an existing file.
-    #[arg(long)]
-    force: bool,
-    /// Serve the volume on this socket for programs that speak NBD, until the command is interrupted.
-    #[arg(long, value_name = "SOCKET", conflicts_with_all = ["to", "format", "force"])]
-    nbd: Option<PathBuf>,
-    /// Read this snapshot of the volume. The volume may be in use.
-    #[arg(long, conflicts_with = "writable")]
-    snapshot: Option<String>,
-    /// Let NBD clients write to the volume.
-    #[arg(long, requires = "nbd")]
-    writable: bool,
-    #[command(flatten)]
-    node: crate::target::NodeArgs,
-}
-
-/// `unibody volume export`.
-pub(crate) fn export(args: &ExportArgs, out: Out) -> Result<()> {
-    let format = args
-        .format
-        .or_else(|| Format::of_name(args.to.as_deref()?))
-        .unwrap_or(Format::Raw);
-    if format == Format::Ova {
-        bail!("an OVA describes a whole VM: choose another format, for example vmdk");
-    }
-    // An export to a pipe needs no cleanup, and its reader may stall. So signals keep their default action.
-    if args.to.as_deref() != Some("-") {
-        stop::heed()?;
-    }
-    let target = args.node.target()?;
-    let reader = args
-        .snapshot
-        .as_ref()
-        .map(|snapshot| Reader::open(&target, &args.name, snapshot))
-        .transpose()?;
-    let socket = match &reader {
-        Some(reader) => reader.socket().to_owned(),
-        None => socket(&target, &args.name)?,
-    };
-    if let Some(path) = &args.nbd {
-        return serve_nbd(&socket, path, args, out);
-    }
-    let to = args.to.as_deref().unwrap_or("-");
-    if to == "-" {
-        if format != Format::Raw {
-            bail!("only raw goes to a pipe: name a file for other formats");
-        }
-        return copy::to_pipe(&mut copy::connect(&socket)?, &mut std::io::stdout().lock());
-    }
-    let to = crate::given::whole_path(Path::new(to))?;
-    if to.exists() && !args.force {
-        bail!("{} is there already: --force replaces it", to.display());
-    }
-    if to.metadata().is_ok_and(|there| !there.is_file()) {
-        bail!(
-            "{} is no file, and would be replaced by one: export to - and write that to it",
-            to.display()
-        );
-    }
-    // Write a temporary file and rename it, so that the target file is never incomplete.
-    let dir = to.parent().context("a file has to be named")?;
-    let part = tempfile::Builder::new().prefix(".unibody-").tempfile_in(dir);
-    let part = part.with_context(|| format!("nothing can be written into {}", dir.display()))?;
-    let mut bar = Bar::new("export", out);
-    if format == Format::Raw {
-        let mut volume = copy::connect(&socket)?;
-        let size = volume.capacity();
-        copy::to_file(&mut volume, part.as_file(), |at| bar.show(at, size))?;
-    } else {
-        let path = part.path().to_str().context("the path is UTF-8")?;
-        let from = ["--image-opts", "-O", format.driver(), VOLUME, path];
-        convert(&socket, false, &from, &mut bar)?;
-        // `qemu-img` does not flush its output.
-        part.as_file().sync_all()?;
-    }
-    bar.end();
-    part.persist(&to)
-        .with_context(|| format!("{} can not be written", to.display()))?;
-    out.done("", &json!({ "volume": args.name, "file": to }))
-}
-
-fn serve_nbd(socket: &Path, path: &Path, args: &ExportArgs, out: Out) -> Result<()> {
-    let mut volume = nbd::connect(socket)?;
-    let offer = Offer {
-        name: args.name.clone(),
-        size: volume.capacity(),
-        writable: args.writable,
-        block_status: true,
-    };
-    let listener = UnixListener::bind(path).with_context(|| format!("{} can not be made", path.display()))?;
-    let _gone = Gone(path);
-    std::fs::set_permissions(path, Permissions::from_mode(0o600))?;
-    let uri = format!(
-        "nbd+unix:///{}?socket={}",
-        args.name,
-        crate::given::whole_path(path)?.display()
-    );
-    out.done(&uri, &json!({ "uri": uri }))?;
-    while !stop::asked() {
-        if stop::is_readable(&listener, stop::NOTICED)? {
-            let (client, _) = listener.accept()?;
-            match nbd::serve(&client, &mut volume, &offer) {
-                // After an error of one client, the server accepts the next.
-                Err(error) if nbd::is_of_client(&error) => eprintln!("unibody: {error:#}"),
-                served => served?,
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Serves the volume at `socket` to one NBD client, read-only, until the client hangs up.
-pub(crate) fn serve_read_only(client: &UnixStream, socket: &Path) -> Result<()> {
-    let mut volume = nbd::connect(socket)?;
-    let offer = Offer {
-        name: String::new(),
-        size: volume.capacity(),
-        writable: false,
-        block_status: false,
-    };
-    nbd::serve(client, &mut volume, &offer)
-}
-
-/// Removes a socket file when dropped.
-struct Gone<'a>(&'a Path);
-
-impl Drop for Gone<'_> {
-    fn drop(&mut self) {
-        std::fs::remove_file(self.0).ok();
-    }
 }

@@ -4,7 +4,8 @@
 //! It serves one connection at a time. Requests run concurrently, and are answered as they complete. A request that is
 //! longer than a slot runs alone.
 //!
-//! vhost-user does not report which blocks are allocated. So block status is found by reading, one slot at a time.
+//! vhost-user does not report which blocks are allocated. So block status comes from the offer's allocation, or is found
+//! by reading, one slot at a time.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -236,6 +237,16 @@ impl Session<'_> {
             return Ok(self.reply(slot, request, error)?);
         }
         let range = u64::from(request.len);
+        if request.kind == Kind::BlockStatus {
+            let (has_data, len) = self.offer.allocation.run(request.at, request.at + range);
+            if !has_data || !self.offer.probes {
+                let reply = Reply {
+                    cookie: request.cookie,
+                    structured: true,
+                };
+                return Ok(reply.range(&mut self.stream, len as u32, has_data)?);
+            }
+        }
         match request.kind {
             Kind::Read | Kind::Write if len > SLOT => return self.alone(request),
             Kind::Trim | Kind::Zero if range > self.volume.range_max() => return self.alone(request),

@@ -69,6 +69,17 @@ impl Reply {
         )
     }
 
+    /// Sends the status of one range.
+    pub(super) fn range(&self, to: &mut impl Write, len: u32, has_data: bool) -> io::Result<()> {
+        let range = [len, if has_data { 0 } else { HOLE_AND_ZERO }].map(u32::to_be_bytes);
+        self.chunk(
+            to,
+            BLOCK_STATUS,
+            &ALLOCATION_CONTEXT.to_be_bytes(),
+            range.as_flattened(),
+        )
+    }
+
     fn chunk(&self, to: &mut impl Write, kind: u16, prefix: &[u8], data: &[u8]) -> io::Result<()> {
         let len = (prefix.len() + data.len()) as u32;
         let head = [

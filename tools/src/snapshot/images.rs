@@ -26,7 +26,8 @@ enum ImageCommand {
     Create {
         /// Its name.
         name: String,
-        /// A file, an http or https URL, or - for the standard input; gz, xz, zst and bz2 are unpacked.
+        /// A file, a block device, an http or https URL, or - for the standard input; gz, xz, zst and bz2 are unpacked.
+        /// FILE.ova#2 is the second disk of an OVA.
         #[arg(long, value_name = "IMAGE")]
         from: String,
         /// The format of that [default: what its name says].

@@ -1,5 +1,7 @@
 //! Imports disk images to volumes and exports them. `qemu-img` and the programs of libnbd check the results.
 
+mod forms;
+
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{Read, Write};
@@ -295,6 +297,10 @@ fn a_failed_import_leaves_no_volume() {
             "1M",
         ],
     );
+    let outside = std::fs::read_to_string(&vmdk)
+        .unwrap()
+        .replace("a-flat.vmdk", &secret);
+    std::fs::write(&vmdk, outside).unwrap();
     for descriptor in [ova(&place, "a.vmdk"), vmdk] {
         let said = refused(&descriptor, &[]);
         assert!(said.contains("other file"), "{said}");
