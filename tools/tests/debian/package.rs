@@ -89,6 +89,7 @@ fn install(machine: &mut Machine) {
     machine.run("tar -xmf /dev/vdb; install -m 644 *.net* /etc/systemd/network; networkctl reload");
     assert!(machine.run(&documented("apt install")).contains("unibody setup"));
     machine.run("zgrep ssh /usr/share/man/man1/unibody-vm-create.1.gz");
+    machine.run("zgrep maintainers /usr/share/doc/unibody/changelog.Debian.gz");
     machine.run("bash -ec '. /usr/share/bash-completion/completions/unibody; complete -p unibody'");
     machine.run("echo UNIBODY_SHUTDOWN_TIMEOUT=40 >>/etc/unibody/environment");
     retry(|| machine.0.must("ip address show eth1 | grep 10.0.0.1", TIMEOUT));

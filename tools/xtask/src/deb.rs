@@ -75,10 +75,10 @@ impl Package<'_> {
         let version = format!("{}-{}", version.replace('-', "~"), self.revision);
         fs::copy(self.source.join("contrib/debian/control"), debian.join("control"))?;
         // dpkg-gencontrol takes the version from here.
-        fs::write(
-            debian.join("changelog"),
-            format!("unibody ({version}) stable; urgency=medium\n"),
-        )?;
+        fs::write(debian.join("changelog"), self.changelog(&version)?)?;
+        let shipped = root.join("usr/share/doc/unibody/changelog.Debian");
+        fs::copy(debian.join("changelog"), &shipped)?;
+        run(Command::new("gzip").arg("-9n").arg(&shipped))?;
         run(Command::new("dpkg-shlibdeps").arg(&program).current_dir(&out))?;
         run(Command::new("dpkg-gencontrol").current_dir(&out))?;
         // The modes must not depend on the umask.
@@ -89,6 +89,19 @@ impl Package<'_> {
         run(Command::new("dpkg-deb").args(options).args([&root, &package]))?;
         fs::remove_dir_all(&debian)?;
         Ok(package)
+    }
+
+    /// The changelog that Debian's policy asks for. It has the date of the project's own.
+    fn changelog(&self, version: &str) -> Result<String> {
+        let control = fs::read_to_string(self.source.join("contrib/debian/control"))?;
+        let maintainer = control.lines().find_map(|line| line.strip_prefix("Maintainer: "));
+        let maintainer = maintainer.context("the package has no maintainer")?;
+        let date = run(Command::new("date")
+            .arg("-uRr")
+            .arg(self.source.join("CHANGELOG.md")))?;
+        Ok(format!(
+            "unibody ({version}) stable; urgency=medium\n\n  * See CHANGELOG.md in this directory.\n\n -- {maintainer}  {date}\n"
+        ))
     }
 
     /// Puts all files of the package below `root`. Returns the path of the program there.
