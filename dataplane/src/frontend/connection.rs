@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 use vhost::vhost_user::{BackendReqHandler, Error};
 
 use super::device::Device;
+use super::last::ClosesLast;
 use super::session::Session;
 use super::{Queue, count, lock};
 
@@ -50,11 +51,18 @@ pub(super) struct Connection {
     session: Arc<Mutex<Session>>,
     /// The connection will be closed as soon as all queues have been returned.
     over: bool,
+    _last: Option<ClosesLast>,
 }
 
 impl Connection {
     pub(super) fn new(stream: UnixStream, device: &Arc<Device>) -> Self {
+        let last = ClosesLast::new(&stream).inspect_err(|error| {
+            device.report(&format!(
+                "if the node is killed, Cloud Hypervisor may not reconnect to this volume: {error}"
+            ));
+        });
         Connection {
+            _last: last.ok(),
             socket: Socket::New(stream),
             session: Arc::new(Mutex::new(Session::new(device))),
             over: false,

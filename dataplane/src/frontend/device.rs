@@ -60,10 +60,19 @@ type Then = Box<dyn FnOnce() + Send>;
 /// The mutable state that a step works on.
 struct Work {
     path: PathBuf,
-    /// `None`: the device has ended.
+    /// `None`: the device is ending.
     listener: Option<UnixListener>,
     connection: Option<Connection>,
     then: Vec<Then>,
+}
+
+impl Work {
+    fn stop_listening(&mut self) {
+        if self.listener.is_some() {
+            let _ = std::fs::remove_file(&self.path);
+            self.listener = None;
+        }
+    }
 }
 
 /// An exported device: its listening socket and its current connection.
@@ -239,6 +248,10 @@ impl Device {
                 return false;
             }
             *lock(&self.back) = BackChannel::default();
+            if self.stopping() {
+                // A front end that reconnects at once must be refused, or it may not try again.
+                work.stop_listening();
+            }
             work.connection = None;
             self.connected.store(false, Ordering::Release);
             return true;
@@ -246,12 +259,9 @@ impl Device {
         if !self.stopping() {
             return self.accept(&mut work);
         }
-        if work.listener.is_some() {
-            let _ = std::fs::remove_file(&work.path);
-            work.listener = None;
-            self.threads.forget(self.number);
-            lock(&self.plane).take();
-        }
+        work.stop_listening();
+        self.threads.forget(self.number);
+        lock(&self.plane).take();
         let then = std::mem::take(&mut work.then);
         drop(work);
         then.into_iter().for_each(|then| then());

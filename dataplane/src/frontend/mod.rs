@@ -17,6 +17,7 @@ mod device;
 mod fuzz;
 mod guest;
 mod inflight;
+mod last;
 mod queue;
 mod request;
 mod ring;

@@ -1,6 +1,9 @@
 //! Changes by commands must survive a restart of the node.
 
+use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::symlink;
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
 
 use super::common::{Node, Place, Scene, fails, fill, runs, runs_in, verify};
 
@@ -300,4 +303,61 @@ fn a_volume_is_served_as_soon_as_its_owner_can_be_recorded() {
     });
     verify(&socket, "1");
     assert_eq!(node.terminate(), Some(0));
+}
+
+/// Sends GET_FEATURES, and reads the answer.
+fn greet(stream: &mut UnixStream) -> std::io::Result<()> {
+    stream.write_all(&[1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0])?;
+    stream.read_exact(&mut [0; 20])
+}
+
+/// Does what Cloud Hypervisor 53 does when its connection ends: it connects at once and until that is not refused, and
+/// then has one attempt.
+fn reconnect_once(mut stream: UnixStream, socket: &str) -> std::io::Result<UnixStream> {
+    stream.read_to_end(&mut Vec::new())?;
+    for _ in 0..6000 {
+        match UnixStream::connect(socket) {
+            Ok(mut stream) => return greet(&mut stream).map(|()| stream),
+            Err(_) => std::thread::sleep(Duration::from_millis(10)),
+        }
+    }
+    Err(ErrorKind::TimedOut.into())
+}
+
+#[test]
+fn a_front_end_that_reconnects_once_and_at_once_finds_the_next_process() {
+    let place = Place::new();
+    let (disk, state) = (place.disk("a.img", "256M"), place.str("state"));
+    // With many sockets the kernel takes longer from the first that it closes to the last.
+    let names: Vec<_> = (0..32).map(|number| format!("v{number}")).collect();
+    let volumes: Vec<_> = names
+        .iter()
+        .map(|name| place.volume(name, "size=4M,mirror=1"))
+        .collect();
+    let mut flags = vec!["--disk", &disk, "--state", &state];
+    flags.extend(volumes.iter().flat_map(|volume| ["--volume", volume]));
+    let mut node = Node::start(&flags);
+    let sockets: Vec<_> = names
+        .iter()
+        .map(|name| place.str(&format!("{name}.sock")))
+        .collect();
+    let mut streams: Vec<_> = sockets
+        .iter()
+        .map(|socket| UnixStream::connect(socket).unwrap())
+        .collect();
+    streams.iter_mut().for_each(|stream| greet(stream).unwrap());
+    for round in 0..20 {
+        let reconnect =
+            |(stream, socket): (_, String)| std::thread::spawn(move || reconnect_once(stream, &socket));
+        let front_ends: Vec<_> = streams.into_iter().zip(sockets.clone()).map(reconnect).collect();
+        match round % 2 {
+            0 => node.kill(),
+            _ => assert_eq!(node.terminate(), Some(0)),
+        }
+        node = Node::start(&flags);
+        let outcomes = front_ends.into_iter().map(|front_end| front_end.join().unwrap());
+        streams = outcomes
+            .collect::<Result<_, _>>()
+            .unwrap_or_else(|error| panic!("round {round}: {error}"));
+    }
 }
