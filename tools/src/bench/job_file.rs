@@ -1,37 +1,29 @@
-//! Reads fio's job files. An option means what it means to fio, or is known to have no effect here, or is refused with its line.
-//! All refusals are reported at once.
+//! Reads fio's job files. All refusals are reported at once, each with its line.
 
 use std::collections::BTreeMap;
-use std::io::Read;
 use std::path::Path;
-use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail};
 
-use super::work::{DEPTH_MAX, Length, Pattern, REQUEST_MAX, Size, Work};
+use super::details::Details;
+use super::options::{Section, has_no_effect};
+use super::work::{Pattern, Work};
 
-const FILE_MAX: u64 = 1 << 20;
 /// Most jobs of a file, with their copies.
-const JOBS_MAX: usize = 256;
-/// Options that concern fio's own way to the device.
-const NO_EFFECT: [&str; 8] = [
-    "ioengine",
-    "thread",
-    "filename",
-    "directory",
-    "norandommap",
-    "randrepeat",
-    "invalidate",
-    "description",
-];
+pub(super) const JOBS_MAX: usize = 256;
 
 /// A job of a file.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Job {
     pub(crate) name: String,
-    pub(crate) work: Work,
+    pub(super) work: Work,
+    pub(super) details: Details,
+    /// Its `iodepth`, even if its engine has less in flight.
+    pub(super) depth_written: usize,
     pub(crate) copies: u16,
-    /// Jobs of one group run at the same time, and groups in turn.
+    /// Jobs of one stage run at the same time, and stages in turn.
+    pub(super) stage: usize,
+    /// Its group in the report. Each stage begins one.
     pub(crate) group: usize,
     /// Its group is reported as one job.
     pub(crate) is_merged: bool,
@@ -45,87 +37,46 @@ pub(crate) struct JobFile {
     pub(crate) jobs: Vec<Job>,
     pub(crate) global: BTreeMap<String, String>,
     /// The options that have no effect.
-    pub(crate) ignored: Vec<String>,
+    ignored: Vec<String>,
+    /// What else differs from fio, or from what the file seems to say.
+    notices: Vec<&'static str>,
 }
 
-/// The options of a section so far.
-#[derive(Clone)]
-struct Section {
-    job: Job,
-    runtime: Option<Duration>,
-    is_time_based: bool,
-    waits: bool,
-    rate_iops: Option<u64>,
-}
-
-fn number(text: &str, range: std::ops::RangeInclusive<u64>) -> Result<u64, String> {
-    let found = text.parse().ok().filter(|number| range.contains(number));
-    found.ok_or_else(|| format!("write one whole number from {} to {}", range.start(), range.end()))
-}
-
-/// Splits `4k` into 4 and `k`.
-fn with_unit(text: &str) -> (Option<u64>, String) {
-    let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    (digits.parse().ok(), unit.to_ascii_lowercase())
-}
-
-fn bytes(text: &str) -> Result<u64, String> {
-    let (count, unit) = with_unit(text);
-    let shift = match unit.strip_suffix('b').unwrap_or(&unit) {
-        "" => 0,
-        "k" => 10,
-        "m" => 20,
-        "g" => 30,
-        "t" => 40,
-        "ki" | "mi" | "gi" | "ti" => {
-            return Err("fio takes KiB for 1,000 bytes: write k, m, g or t for powers of 1,024".into());
+impl JobFile {
+    /// Says on stderr which options have no effect, and what else a user of fio might not expect.
+    pub(super) fn tell_differences(&self) {
+        if !self.ignored.is_empty() {
+            eprintln!(
+                "unibody: these options have no effect here: {}",
+                self.ignored.join(", ")
+            );
         }
-        _ => return Err("write one size, such as 4k or 10g".into()),
-    };
-    count
-        .and_then(|count| count.checked_mul(1 << shift))
-        .ok_or_else(|| "write one size, such as 4k or 10g".into())
-}
-
-fn size(text: &str) -> Result<Size, String> {
-    match text.strip_suffix('%') {
-        Some(percent) => number(percent, 0..=100).map(Size::Percent),
-        None => bytes(text).map(Size::Bytes),
+        for notice in &self.notices {
+            eprintln!("unibody: {notice}");
+        }
     }
 }
 
-fn time(text: &str) -> Result<Duration, String> {
-    let (count, unit) = with_unit(text);
-    let ms = match &*unit {
-        "ms" | "msec" => Some(1),
-        "" | "s" | "sec" => Some(1_000),
-        "m" => Some(60_000),
-        "h" => Some(3_600_000),
-        "d" => Some(86_400_000),
-        _ => None,
-    };
-    let ms = count
-        .zip(ms)
-        .and_then(|(count, ms)| count.checked_mul(ms))
-        .filter(|&ms| ms <= 1_000_000_000_000);
-    ms.map(Duration::from_millis)
-        .ok_or_else(|| "write a time, such as 30, 500ms or 2m".into())
-}
-
-fn flag(text: &str) -> Result<bool, String> {
-    Ok(text.is_empty() || number(text, 0..=1)? == 1)
+/// Replaces each `${NAME}` by that variable of the environment.
+fn expand(mut line: &str) -> Result<String, String> {
+    let mut expanded = String::new();
+    while let Some((before, rest)) = line.split_once("${") {
+        let (name, after) = rest.split_once('}').ok_or("a variable is written ${NAME}")?;
+        let value = std::env::vars_os().find(|(key, _)| key == name);
+        let (_, value) = value.ok_or_else(|| format!("the variable {name} is not set"))?;
+        expanded += &format!("{before}{}", value.to_string_lossy());
+        line = after;
+    }
+    Ok(expanded + line)
 }
 
 /// The way of typing that has spoilt a refused option, if there is one. fio refuses these too.
 fn typing_error(section: &Section, key: &str, value: &str) -> Option<&'static str> {
-    let is_known =
-        |key: &str, value: &str| NO_EFFECT.contains(&key) || section.clone().set(key, value).is_ok();
+    let is_known = |key: &str, value: &str| section.clone().set(key, value).is_ok();
     if !key.is_ascii() || !value.is_ascii() {
         Some("it has a character that is not ASCII: type it again")
     } else if key.starts_with('[') {
         Some("a section is [NAME], alone in its line")
-    } else if value.contains("${") {
-        Some("variables are not replaced: write the value")
     } else if is_known(key, value.trim_matches(['"', '\''])) {
         Some("remove the quotes")
     } else if is_known(&key.to_ascii_lowercase(), &value.to_ascii_lowercase()) {
@@ -135,102 +86,12 @@ fn typing_error(section: &Section, key: &str, value: &str) -> Option<&'static st
     }
 }
 
-impl Section {
-    fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
-        let work = &mut self.job.work;
-        match key {
-            "name" => self.job.name = value.into(),
-            "rw" | "readwrite" => {
-                (work.pattern, work.is_random) = match value.strip_prefix("rand").unwrap_or(value) {
-                    "read" => (Pattern::Read, value != "read"),
-                    "write" => (Pattern::Write, value != "write"),
-                    "trim" => (Pattern::Trim, value != "trim"),
-                    "rw" | "readwrite" => (Pattern::Mixed, value.starts_with("rand")),
-                    _ => {
-                        return Err(
-                            "use read, write, rw, trim, randread, randwrite, randrw or randtrim".into(),
-                        );
-                    }
-                }
-            }
-            "bs" | "blocksize" => match bytes(value)? {
-                bs @ 1..=REQUEST_MAX if bs.is_multiple_of(512) => work.bs = bs,
-                _ => return Err("a request is a multiple of 512 bytes, up to 1g".into()),
-            },
-            "iodepth" => work.depth = number(value, 1..=DEPTH_MAX as u64)? as usize,
-            "numjobs" => self.job.copies = number(value, 1..=JOBS_MAX as u64)? as u16,
-            "size" => work.size = Some(size(value)?),
-            "offset" => work.offset = size(value)?,
-            "runtime" => self.runtime = Some(time(value)?).filter(|time| !time.is_zero()),
-            "ramp_time" => work.ramp = time(value)?,
-            "time_based" => self.is_time_based = flag(value)?,
-            "rwmixread" => work.read_percent = number(value, 0..=100)?,
-            "rwmixwrite" => work.read_percent = 100 - number(value, 0..=100)?,
-            "rate_iops" => {
-                self.rate_iops = Some(number(value, 0..=u32::MAX.into())?).filter(|&rate| rate > 0)
-            }
-            "fsync" | "fdatasync" => work.flush_every = number(value, 0..=u32::MAX.into())?,
-            "randseed" => work.seed = number(value, 0..=u64::MAX)?,
-            "stonewall" | "wait_for_previous" => self.waits = flag(value)?,
-            "group_reporting" => self.job.is_merged = flag(value)?,
-            "verify" if value == "crc32c" => work.is_verified = true,
-            "verify" => {
-                return Err("only crc32c is known, and stands for the blocks of `bench --verify`".into());
-            }
-            "direct" if flag(value)? => {}
-            "direct" => return Err("there is no page cache to measure here: use direct=1".into()),
-            "random_distribution" if value == "random" => {}
-            "random_distribution" => return Err("only `random` is known".into()),
-            _ => {
-                return Err(
-                    "this option is not known: remove it, or run the file with fio in a guest".into(),
-                );
-            }
-        }
-        Ok(())
-    }
-
-    /// The job, once all its options are known.
-    fn finish(mut self) -> Result<Job, String> {
-        let work = &mut self.job.work;
-        work.length = match (self.runtime, self.is_time_based) {
-            (Some(time), true) => Length::Time(time),
-            (None, true) => return Err("time_based needs a runtime".into()),
-            (limit, false) => Length::Size(limit),
-        };
-        // fio limits each direction, so the more frequent one limits the mix.
-        let share = if work.pattern == Pattern::Mixed {
-            work.read_percent.max(100 - work.read_percent)
-        } else {
-            100
-        };
-        work.rate = self.rate_iops.map(|rate| rate * 100 / share);
-        if work.is_verified && work.pattern == Pattern::Trim {
-            return Err("a trim can not be verified".into());
-        }
-        Ok(self.job)
-    }
-}
-
-/// Reads a job file. Says on stderr which options have no effect.
+/// Reads a job file.
 pub(crate) fn read(path: &Path) -> Result<JobFile> {
-    let mut bytes = Vec::new();
-    let read = std::fs::File::open(path).and_then(|file| file.take(FILE_MAX + 1).read_to_end(&mut bytes));
-    read.with_context(|| format!("{} can not be read", path.display()))?;
-    if bytes.len() as u64 > FILE_MAX {
-        bail!("{} is not a job file: it is longer than 1 MiB", path.display());
-    }
-    let text = unibody_control::text::decode(bytes).map_err(|why| anyhow!("{}: {why}", path.display()))?;
+    let text =
+        unibody_control::text::read(path).with_context(|| format!("{} can not be read", path.display()))?;
     match parse(&text) {
-        Ok(file) => {
-            if !file.ignored.is_empty() {
-                eprintln!(
-                    "unibody: these options have no effect here: {}",
-                    file.ignored.join(", ")
-                );
-            }
-            Ok(file)
-        }
+        Ok(file) => Ok(file),
         Err(errors) => {
             let lines: Vec<_> = errors
                 .iter()
@@ -244,20 +105,8 @@ pub(crate) fn read(path: &Path) -> Result<JobFile> {
 /// Returns the errors with their lines, if there are any.
 fn parse(text: &str) -> Result<JobFile, Vec<(usize, String)>> {
     let (mut file, mut errors) = (JobFile::default(), Vec::new());
-    let mut global = Section {
-        job: Job {
-            name: String::new(),
-            work: Work::default(),
-            copies: 1,
-            group: 0,
-            is_merged: false,
-            options: BTreeMap::new(),
-        },
-        runtime: None,
-        is_time_based: false,
-        waits: false,
-        rate_iops: None,
-    };
+    let mut global = Section::default();
+    global.job.copies = 1;
     let mut sections: Vec<(usize, Section)> = Vec::new();
     let mut is_global = None;
     for (number, line) in (1..).zip(text.replace("\r\n", "\n").split(['\n', '\r'])) {
@@ -279,6 +128,14 @@ fn parse(text: &str) -> Result<JobFile, Vec<(usize, String)>> {
             let (key, value) = line
                 .split_once('=')
                 .map_or((line, ""), |(key, value)| (key.trim(), value.trim()));
+            let value = match expand(value) {
+                Ok(value) => value,
+                Err(why) => {
+                    errors.push((number, format!("{line}: {why}")));
+                    continue;
+                }
+            };
+            let value = &*value;
             let (section, options) = match (is_global, sections.last_mut()) {
                 (Some(false), Some((_, section))) => (section, None),
                 (Some(_), _) => (&mut global, Some(&mut file.global)),
@@ -293,39 +150,54 @@ fn parse(text: &str) -> Result<JobFile, Vec<(usize, String)>> {
             options
                 .unwrap_or(&mut section.job.options)
                 .insert(key.into(), value.into());
-            if NO_EFFECT.contains(&key) {
+            if has_no_effect(key) || key == "filename" {
                 file.ignored.push(key.into());
-            } else if let Err(why) = section.set(key, value) {
+            }
+            if let Err(why) = section.set(key, value) {
                 let why = typing_error(section, key, value).unwrap_or(&why);
                 errors.push((number, format!("{line}: {why}")));
             }
         }
     }
-    let mut group = 0;
+    let (mut stage, mut group) = (0, 0);
     for (number, section) in sections {
-        group += usize::from(section.waits && !file.jobs.is_empty());
-        match section.finish() {
-            Ok(job) => file.jobs.push(Job { group, ..job }),
-            Err(why) => errors.push((number, why)),
+        stage += usize::from(section.waits && !file.jobs.is_empty());
+        group += usize::from((section.waits || section.begins_group) && !file.jobs.is_empty());
+        let mut job = match section.finish(&mut file.notices) {
+            Ok(job) => Job { stage, group, ..job },
+            Err(why) => {
+                errors.push((number, why));
+                continue;
+            }
+        };
+        if let Some(name) = &job.details.after
+            && !file.jobs.iter().any(|other| other.name == *name)
+        {
+            errors.push((
+                number,
+                format!("wait_for={name}: no job before this one has that name"),
+            ));
         }
-    }
-    let reads = |job: &Job| job.work.is_verified && job.work.pattern != Pattern::Write;
-    if file.jobs.iter().any(|job| job.work.is_verified) && !file.jobs.iter().any(reads) {
-        errors.push((
-            1,
-            "verify checks what is read: add a job with stonewall, rw=read and verify=crc32c".into(),
-        ));
-    }
-    let verified = || file.jobs.iter().filter(|job| job.work.is_verified);
-    let fills = |job: &&Job| job.work.pattern == Pattern::Write && !job.work.is_random;
-    let filled = verified().find(fills).map_or(usize::MAX, |job| job.group);
-    if verified().any(|job| job.work.pattern != Pattern::Read && !fills(&job) && job.group <= filled) {
-        errors.push((
-            1,
-            "random or mixed requests leave blocks unwritten, which verify would take for lost: begin with a job with \
-             rw=write and verify=crc32c, and put stonewall after it"
-                .into(),
-        ));
+        // The reads of a mix can be checked only where an earlier job has written every block.
+        let fills = |other: &Job| {
+            let (theirs, ours) = (&other.work, &job.work);
+            let plain = Details {
+                read_back: other.details.read_back,
+                ..Details::default()
+            };
+            theirs.is_verified
+                && theirs.pattern == Pattern::Write
+                && !theirs.is_random
+                && other.stage < stage
+                && other.details == plain
+                && job.details.increment.is_none()
+                && (theirs.offset, theirs.size) == (ours.offset, ours.size)
+        };
+        job.details.reads_blindly = job.work.pattern == Pattern::Mixed && !file.jobs.iter().any(fills);
+        file.jobs.push(job);
+        if file.jobs.len() > JOBS_MAX {
+            break;
+        }
     }
     match file.jobs.iter().map(|job| usize::from(job.copies)).sum() {
         0 if errors.is_empty() => errors.push((1, "there is no job: add a section such as [job1]".into())),
@@ -334,16 +206,21 @@ fn parse(text: &str) -> Result<JobFile, Vec<(usize, String)>> {
     }
     file.ignored.sort();
     file.ignored.dedup();
+    file.notices.sort_unstable();
+    file.notices.dedup();
     errors.is_empty().then_some(file).ok_or(errors)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
+    use crate::bench::work::{Length, Size};
 
     const FILE: &str = "; a comment\n[global]\nioengine=libaio\ndirect=1\nbs = 8K # eight\nruntime=2m\ntime_based\n\n[mixed]\n\
                         rw=randrw\nrwmixwrite=20\nrate_iops=800\niodepth=4\nnumjobs=2\n[whole]\nstonewall\ntime_based=0\n\
-                        rw=write\nsize=50%\noffset=1mb\nfsync=8\n";
+                        rw=write\nsize=50%\noffset=1mb\nfsync=8\nthread\n";
 
     #[test]
     fn options_mean_what_they_mean_to_fio_however_the_file_was_saved() {
@@ -373,7 +250,12 @@ mod tests {
                 ..Work::default()
             };
             assert_eq!(
-                (&*mixed.name, mixed.copies, mixed.group, &mixed.work),
+                (
+                    &*mixed.name,
+                    mixed.copies,
+                    mixed.group,
+                    &mixed.plain_work().unwrap()
+                ),
                 ("mixed", 2, 0, &expected)
             );
             let expected = Work {
@@ -388,22 +270,22 @@ mod tests {
             assert_eq!((whole.copies, whole.group, &whole.work), (1, 1, &expected));
             assert_eq!(
                 (&file.ignored[..], &*file.global["bs"]),
-                (&["ioengine".to_owned()][..], "8K")
+                (&["thread".to_owned()][..], "8K")
             );
         }
     }
 
     #[test]
     fn all_errors_are_named_with_their_lines() {
-        let text = "bs=4k\n[a]\nbs=4KiB\nbs=4k-16k\ndirect=0\nzonemode=zbd\niodepth=0\nverify=md5\ntime_based\nrw=trimwrite\n";
+        let text = "bs=4k\n[a]\nbs=4KiB\nbs=4k-16k\nioengine=cpuio\nnrfiles=2\niodepth=0\nverify=pattern\ntime_based\nrw=trimwrite\n";
         let errors = parse(text).unwrap_err();
         let expected = [
             (1, "before the first section"),
             (3, "1,000 bytes"),
             (4, "one size"),
-            (5, "direct=1"),
-            (6, "zonemode=zbd: this option is not known"),
-            (7, "1 to 128"),
+            (5, "use libaio"),
+            (6, "nrfiles=2: this option is not known"),
+            (7, "1 to 4096"),
             (8, "crc32c"),
             (10, "randtrim"),
             (2, "needs a runtime"),
@@ -414,8 +296,11 @@ mod tests {
         }
         for (text, words) in [
             ("", "no job"),
-            ("[a]\nrw=write\nverify=crc32c", "rw=read"),
-            ("[a]\nrw=randrw\nverify=crc32c", "begin with a job with rw=write"),
+            ("[a]\nrw=write\nbs=512\nverify=crc32c", "4k"),
+            ("[a]\nwait_for=b\n[b]", "no job before"),
+            ("[a]\nbssplit=4k/60:8k/60", "add up to 100"),
+            ("[a]\nrate=1m\nrate_iops=5", "exclude"),
+            ("[a]\nioengine=null", "needs a size"),
             ("[a]\nnumjobs=256\n[b]", "more than"),
         ] {
             assert!(parse(text).unwrap_err()[0].1.contains(words), "{text}");
@@ -430,7 +315,7 @@ mod tests {
             ("bs=\"8k\"", "quotes"),
             ("direct='1'", "quotes"),
             ("rw=ｗｒｉｔｅ", "not ASCII"),
-            ("size=${SIZE}", "variables"),
+            ("size=${NO_SUCH_SIZE}", "not set"),
             ("[b", "[NAME]"),
             ("[Global]", "write [global]"),
             ("rw=write.", "use read, write"),
@@ -460,8 +345,12 @@ mod tests {
             "",
         ];
         let mut random = crate::bench::work::Random::new(1);
-        for _ in 0..20_000 {
-            let mut text = FILE.to_owned();
+        let more = "bssplit=4k/50:8k/,16k\nrw=rw:-8k\n[c]\nrw=randread:4\nbsrange=4k-16k\nba=512\nss=bw:1%\nss_dur=3\n\
+                    random_distribution=zoned:50/5:50/\nrate=1m,2m\nrate_iops=0\nwait_for=whole\nloops=2\n";
+        let whole = format!("{FILE}{more}");
+        parse(&whole).unwrap();
+        for _ in 0..5_000 {
+            let mut text = whole.clone();
             for _ in 0..3 {
                 let from = text.floor_char_boundary(random.below(text.len() as u64) as usize);
                 let to = text.ceil_char_boundary((from + random.below(3) as usize).min(text.len()));
@@ -471,7 +360,7 @@ mod tests {
                 assert!(
                     file.jobs
                         .iter()
-                        .all(|job| job.work.bs > 0 && job.work.depth > 0 && job.work.rate != Some(0))
+                        .all(|job| job.details.bounds(&job.work).all(|bs| bs > 0) && job.work.depth > 0)
                 );
             }
         }

@@ -1,19 +1,24 @@
 //! Runs loads at the same time, on one polling thread, and measures each.
-//!
-//! A *stream* is a load with its own rate and report. It has a *lane* on each volume, or several. A lane has its own addresses,
-//! and its part of the tags and the memory of a queue.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
+use super::addresses::Range;
 use super::client::{self, Client};
+use super::details::Kind;
+use super::lane::{Lane, Load, Phase, Request, Stream};
 use super::report::{Report, Usage};
 use super::stamp;
-use super::work::{DEPTH_MAX, Length, Pattern, Random, Work, due};
+use super::turns::Turns;
+use super::work::{Pattern, Size};
 use crate::progress::Bar;
 
+/// Most requests in flight on a queue. Each takes three of its 1024 entries.
+const QUEUE_DEPTH_MAX: usize = 341;
+/// Pause between two rounds while no load makes requests.
+const IDLE_PAUSE: Duration = Duration::from_millis(1);
 /// The clock is read once in so many rounds without an answer.
 const ROUNDS_PER_CLOCK: u32 = 16;
 /// The time of which the least and the most IOPS are reported.
@@ -22,7 +27,7 @@ const SAMPLE: Duration = Duration::from_millis(500);
 /// What is run.
 pub(super) struct Plan<'a> {
     pub(super) sockets: &'a [PathBuf],
-    pub(super) works: Vec<Work>,
+    pub(super) loads: Vec<Load>,
     /// Each load has so many lanes on each volume, each on a queue of its own. They share its range. `None`: one lane, and
     /// loads share queues as far as they fit.
     pub(super) queues: Option<u16>,
@@ -33,22 +38,11 @@ pub(super) struct Plan<'a> {
     pub(super) server_pid: Option<u32>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    Read,
-    Write,
-    Trim,
-    Flush,
-}
-
-#[derive(Clone, Copy)]
 struct Flight {
     lane: usize,
     /// Its place in the queue's memory.
     memory: usize,
-    at: u64,
-    kind: Kind,
-    began: Instant,
+    request: Request,
 }
 
 struct Queue {
@@ -58,131 +52,107 @@ struct Queue {
     in_flight: usize,
 }
 
-struct Stream {
-    work: Work,
-    report: Report,
-    issued: u64,
-    /// When the measurement begins and ends at the latest.
-    from: Instant,
-    until: Option<Instant>,
-    last_answer: Instant,
-}
-
-struct Lane {
-    stream: usize,
-    queue: usize,
-    idle: Vec<usize>,
-    random: Random,
-    offset: u64,
-    /// The range has `slots` requests. The lane's next one in order, and how many lanes take turns.
-    slots: u64,
-    next: u64,
-    step: u64,
-    /// Requests that are left, if the load ends with its size.
-    left: u64,
-    writes: u64,
-    owes_flush: bool,
-}
-
-/// For each queue of a volume, the loads that have a lane on it.
+/// For each queue of a volume, the load that each of its tags belongs to.
 fn share_queues(plan: &Plan<'_>) -> Vec<Vec<usize>> {
-    if let Some(queues) = plan.queues {
-        return vec![vec![0]; queues.into()];
+    let loads = plan
+        .loads
+        .iter()
+        .enumerate()
+        .filter(|(_, load)| !load.details.is_null);
+    let tags: Vec<_> = loads
+        .flat_map(|(number, load)| vec![number; load.work.depth])
+        .collect();
+    match plan.queues {
+        Some(queues) => vec![tags; queues.into()],
+        None => tags.chunks(QUEUE_DEPTH_MAX).map(<[usize]>::to_vec).collect(),
     }
-    let mut queues: Vec<Vec<usize>> = Vec::new();
-    for (number, work) in plan.works.iter().enumerate() {
-        let has_room = |queue: &&mut Vec<usize>| {
-            queue.iter().map(|&n| plan.works[n].depth).sum::<usize>() + work.depth <= DEPTH_MAX
-        };
-        match queues.iter_mut().find(has_room) {
-            Some(queue) => queue.push(number),
-            None => queues.push(vec![number]),
-        }
-    }
-    queues
 }
 
-/// The first byte of a load's range on a volume, and the number of requests that fit into it.
-fn range(work: &Work, client: &Client) -> Result<(u64, u64)> {
-    let (path, capacity) = (client.path().display(), client.capacity());
-    let offset = work.offset.bytes(capacity);
+/// The size of a load's largest request.
+fn largest(load: &Load) -> u64 {
+    load.details.bounds(&load.work).max().unwrap_or_default()
+}
+
+/// The range of a load on a volume. `is_job`: errors name options, not flags.
+fn range(Load { work, details, .. }: &Load, client: &Client, is_job: bool) -> Result<Range> {
+    let (path, capacity, flag) = (
+        client.path().display(),
+        client.capacity(),
+        if is_job { "" } else { "--" },
+    );
+    let increment = details.increment.map_or(0, |increment| increment.bytes(capacity));
+    let offset = work.offset.bytes(capacity) + details.copy * increment;
     let unit = if work.is_verified {
         stamp::BLOCK as u64
     } else {
         512
     };
     if !work.bs.is_multiple_of(unit) || !offset.is_multiple_of(unit) {
-        bail!(
-            "--bs and --offset must be multiples of 512, and of 4096 with --fill, --verify and --verify-only"
-        );
+        let checks = if is_job {
+            "verify"
+        } else {
+            "--fill, --verify and --verify-only"
+        };
+        bail!("{flag}bs and {flag}offset must be multiples of 512, and of 4096 with {checks}");
     }
     if client.is_read_only() && work.pattern != Pattern::Read {
-        bail!("{path} is read-only: use --rw read or --rw randread");
+        bail!("{path} is read-only: use {flag}rw read or {flag}rw randread");
     }
     let size = work
         .size
         .map_or(capacity.saturating_sub(offset), |size| size.bytes(capacity));
-    if size < work.bs || offset.saturating_add(size) > capacity {
+    if details.bounds(work).any(|bs| bs > size) || offset.saturating_add(size) > capacity {
         bail!(
-            "{path} has {capacity} bytes, and the requested range does not fit: change --offset and --size"
+            "{path} has {capacity} bytes, and the requested range does not fit: change {flag}offset and {flag}size"
         );
     }
-    Ok((offset, size / work.bs))
+    Ok(Range {
+        offset,
+        size: size / unit * unit,
+        is_last: offset + size == capacity,
+    })
+}
+
+/// Checks that the loads fit their volumes, and makes no request.
+pub(super) fn check(plan: &Plan<'_>) -> Result<()> {
+    connect(plan).map(drop)
 }
 
 fn connect(plan: &Plan<'_>) -> Result<(Vec<Queue>, Vec<Lane>)> {
     let shares = share_queues(plan);
-    let most = |of: fn(&Work) -> usize| {
-        let sums = shares
-            .iter()
-            .map(|share| share.iter().map(|&n| of(&plan.works[n])).sum());
-        sums.max().unwrap_or(0)
-    };
-    let (depth, bytes) = (
-        most(|work| work.depth),
-        most(|work| work.depth * work.bs as usize),
-    );
-    let (mut queues, mut lanes) = (Vec::new(), Vec::new());
-    for socket in plan.sockets {
+    let lens: Vec<_> = plan.loads.iter().map(|load| largest(load) as usize).collect();
+    let depth = shares.iter().map(Vec::len).max().unwrap_or(0);
+    let bytes = shares
+        .iter()
+        .map(|tags| tags.iter().map(|&load| lens[load]).sum())
+        .max()
+        .unwrap_or(0);
+    let (mut queues, mut lanes) = (Vec::new(), Vec::<Lane>::new());
+    for socket in plan.sockets.iter().filter(|_| depth > 0) {
         let clients = Client::connect_queues(socket, shares.len() as u16, depth, bytes)?;
-        for (number, (mut client, share)) in (0..).zip(clients.into_iter().zip(&shares)) {
+        let mut last = None;
+        for (number, (mut client, tags)) in (0..).zip(clients.into_iter().zip(&shares)) {
+            let turn = plan.queues.map_or((0, 1), |queues| (number, queues.into()));
             let (mut flights, mut memory) = (Vec::new(), 0);
-            for &stream in share {
-                let work = &plan.works[stream];
-                let (offset, slots) = range(work, &client)?;
-                let (next, step) = plan.queues.map_or((0, 1), |queues| (number, queues.into()));
-                let first = flights.len();
-                for tag in first..first + work.depth {
-                    // Different contents make sure that the measurement does not run on shared zero pages.
-                    let bytes = client.memory(memory, work.bs as usize).iter_mut();
-                    bytes
-                        .enumerate()
-                        .for_each(|(i, byte)| *byte = (i * 31 + tag) as u8);
-                    flights.push(Flight {
-                        lane: lanes.len(),
-                        memory,
-                        at: 0,
-                        kind: Kind::Read,
-                        began: Instant::now(),
-                    });
-                    memory += work.bs as usize;
+            for (tag, &stream) in tags.iter().enumerate() {
+                if last.replace((stream, turn)) != Some((stream, turn)) {
+                    let load = &plan.loads[stream];
+                    let range = range(load, &client, plan.queues.is_none())?;
+                    lanes.push(Lane::new(stream, load, range, turn, lanes.len() as u64));
                 }
-                lanes.push(Lane {
-                    stream,
-                    queue: queues.len(),
-                    idle: (first..flights.len()).rev().collect(),
-                    random: Random::new(work.seed.wrapping_add(lanes.len() as u64)),
-                    offset,
-                    slots,
-                    next,
-                    step,
-                    left: match work.length {
-                        Length::Size(_) => slots.saturating_sub(next).div_ceil(step),
-                        Length::Time(_) => u64::MAX,
-                    },
-                    writes: 0,
-                    owes_flush: false,
+                // Different contents make sure that the measurement does not run on shared zero pages.
+                let bytes = client.memory(memory, lens[stream]).iter_mut();
+                bytes
+                    .enumerate()
+                    .for_each(|(i, byte)| *byte = (i * 31 + tag) as u8);
+                let lane = lanes.len() - 1;
+                lanes[lane].idle.insert(0, (queues.len(), tag));
+                flights.push(Flight {
+                    lane,
+                    memory,
+                    request: Request::flush(Instant::now()),
                 });
+                memory += lens[stream];
             }
             queues.push(Queue {
                 client,
@@ -191,81 +161,74 @@ fn connect(plan: &Plan<'_>) -> Result<(Vec<Queue>, Vec<Lane>)> {
             });
         }
     }
+    for (stream, load) in plan
+        .loads
+        .iter()
+        .enumerate()
+        .filter(|(_, load)| load.details.is_null)
+    {
+        let size = load.work.size.unwrap_or(Size::Bytes(0)).bytes(0);
+        if size < largest(load) {
+            bail!("size is less than one request");
+        }
+        let range = Range {
+            offset: 0,
+            size,
+            is_last: true,
+        };
+        let mut lane = Lane::new(stream, load, range, (0, 1), lanes.len() as u64);
+        // Its requests are never in flight, so the tags are not used.
+        lane.idle = vec![(0, 0); load.work.depth];
+        lanes.push(lane);
+    }
     Ok((queues, lanes))
 }
 
-impl Lane {
-    /// Queues the next request, if one is due and there is room. Returns whether it did.
-    fn start(
-        &mut self,
-        stream: &mut Stream,
-        queue: &mut Queue,
-        seed: u64,
-        (start, now): (Instant, Instant),
-    ) -> bool {
-        let work = &stream.work;
-        let began = work
-            .rate
-            .filter(|_| !self.owes_flush)
-            .map_or(now, |rate| start + due(stream.issued, rate));
-        if began > now || self.left == 0 && !self.owes_flush {
-            return false;
-        }
-        let Some(tag) = self.idle.pop() else { return false };
-        let Queue {
-            client,
-            flights,
-            in_flight,
-        } = queue;
-        let flight = &mut flights[tag];
-        *in_flight += 1;
-        if std::mem::take(&mut self.owes_flush) {
-            (flight.kind, flight.began) = (Kind::Flush, now);
-            client.flush(tag);
-            return true;
-        }
-        let kind = match work.pattern {
-            Pattern::Read => Kind::Read,
-            Pattern::Mixed if self.random.below(100) < work.read_percent => Kind::Read,
-            Pattern::Write | Pattern::Mixed => Kind::Write,
-            Pattern::Trim => Kind::Trim,
-        };
-        let slot = if work.is_random {
-            self.random.below(self.slots)
-        } else {
-            self.next % self.slots
-        };
-        let (at, len) = (self.offset + slot * work.bs, work.bs as usize);
-        (flight.at, flight.kind, flight.began) = (at, kind, began);
-        self.next += self.step;
-        // As in fio, the ramp does not count towards the size.
-        self.left -= u64::from(now >= stream.from);
-        stream.issued += 1;
-        match kind {
-            Kind::Read => client.read(at, flight.memory, len, tag),
-            Kind::Write => {
-                self.writes += 1;
-                self.owes_flush = work.flush_every != 0 && self.writes.is_multiple_of(work.flush_every);
-                if work.is_verified {
-                    let blocks = client.memory(flight.memory, len).chunks_exact_mut(stamp::BLOCK);
-                    for (block, address) in blocks.zip((at..).step_by(stamp::BLOCK)) {
-                        stamp::fill(block, address, self.writes, seed);
-                    }
-                }
-                client.write(at, flight.memory, len, tag);
-            }
-            Kind::Trim | Kind::Flush => client.discard(at, work.bs, tag),
-        }
-        true
+/// Queues the next request of a lane, if one is due and there is room. Returns whether there may be another.
+fn start(lane: &mut Lane, stream: &mut Stream, queues: &mut [Queue], seed: u64, now: Instant) -> bool {
+    let Some(&(queue, tag)) = lane.idle.last() else {
+        return false;
+    };
+    let Some(request) = lane.next(stream, now) else {
+        return false;
+    };
+    if stream.load.details.is_null {
+        stream.count(&request, Instant::now());
+        return false;
     }
+    let Queue {
+        client,
+        flights,
+        in_flight,
+    } = &mut queues[queue];
+    lane.idle.pop();
+    *in_flight += 1;
+    stream.in_flight += 1;
+    flights[tag].request = request;
+    let (at, memory, len) = (request.at, flights[tag].memory, request.len as usize);
+    match request.kind {
+        Kind::Read => client.read(at, memory, len, tag),
+        Kind::Write => {
+            if stream.load.work.is_verified {
+                let blocks = client.memory(memory, len).chunks_exact_mut(stamp::BLOCK);
+                for (block, address) in blocks.zip((at..).step_by(stamp::BLOCK)) {
+                    stamp::fill(block, address, lane.writes, seed);
+                }
+            }
+            client.write(at, memory, len, tag);
+        }
+        Kind::Trim => client.discard(at, request.len, tag),
+        Kind::Flush => client.flush(tag),
+    }
+    true
 }
 
 /// Checks the data of a read.
-fn verify(client: &mut Client, flight: &Flight, len: u64, seed: u64) -> Result<()> {
+fn verify(client: &mut Client, flight: &Flight, seed: u64) -> Result<()> {
     let blocks = client
-        .memory(flight.memory, len as usize)
+        .memory(flight.memory, flight.request.len as usize)
         .chunks_exact(stamp::BLOCK);
-    let mut blocks = blocks.zip((flight.at..).step_by(stamp::BLOCK));
+    let mut blocks = blocks.zip((flight.request.at..).step_by(stamp::BLOCK));
     let Some((block, address)) =
         blocks.find(|(block, address)| stamp::check(block, *address, seed).is_none())
     else {
@@ -282,56 +245,56 @@ fn verify(client: &mut Client, flight: &Flight, len: u64, seed: u64) -> Result<(
     bail!("wrong data at byte {address} of {path}")
 }
 
-impl Stream {
-    fn new(work: &Work, start: Instant) -> Self {
-        let from = start + work.ramp;
-        let limit = match work.length {
-            Length::Time(time) => Some(time),
-            Length::Size(limit) => limit,
-        };
-        Stream {
-            work: work.clone(),
-            report: Report::default(),
-            issued: 0,
-            from,
-            until: limit.map(|time| from + time),
-            last_answer: from,
-        }
-    }
-
-    fn is_over(&self, now: Instant) -> bool {
-        self.until.is_some_and(|until| now >= until)
-    }
-}
-
 /// Runs the loads, and returns a report for each.
-pub(super) fn measure(plan: &Plan<'_>, mut bar: Bar) -> Result<Vec<Report>> {
+pub(super) fn measure(plan: &Plan<'_>, turns: &mut Turns, mut bar: Bar) -> Result<Vec<Report>> {
     let pid = plan.server_pid.or_else(|| peer_pid(&plan.sockets[0]).ok());
     let (mut queues, mut lanes) = connect(plan)?;
     let start = Instant::now();
-    let mut streams: Vec<Stream> = plan.works.iter().map(|work| Stream::new(work, start)).collect();
-    let from = streams.iter().map(|stream| stream.from).min().unwrap_or(start);
-    let all: u64 = lanes.iter().fold(0, |all, lane| lane.left.saturating_add(all));
-    let has_rate = plan.works.iter().any(|work| work.rate.is_some());
+    let stream = |(number, load)| {
+        Stream::new(
+            load,
+            lanes.iter().filter(|lane| lane.stream == number).count(),
+            start,
+        )
+    };
+    let mut streams: Vec<Stream> = plan.loads.iter().enumerate().map(stream).collect();
+    let from = start
+        + plan
+            .loads
+            .iter()
+            .map(|load| load.work.ramp)
+            .min()
+            .unwrap_or_default();
+    let all: u64 = lanes
+        .iter()
+        .fold(0, |all, lane| lane.planned().saturating_add(all));
+    let is_timed = |Load { work, details, .. }: &Load| {
+        work.rate.is_some() || details.rates != [0; 3] || details.think.is_some() || details.is_null
+    };
+    let has_rate = plan.loads.iter().any(is_timed);
     // That of the server and that of this process.
     let usages = || [pid, Some(std::process::id())].map(|pid| pid.and_then(Usage::of));
     let (mut before, mut sampled) = (None, from);
     let (mut polls, mut polls_empty) = (0, 0);
     let mut done = Vec::with_capacity(client::TAKE);
     let (mut now, mut last_answer, mut rounds_without) = (start, start, 0u32);
-    loop {
+    while turns.advance(&mut streams, now) {
         if before.is_none() && now >= from {
             before = Some(usages());
         }
-        let (mut has_more, mut active, mut answered) = (false, false, false);
+        let (mut is_idle, mut active, mut answered) = (true, false, false);
         for lane in &mut lanes {
             let stream = &mut streams[lane.stream];
-            if !stream.is_over(now) {
-                while lane.start(stream, &mut queues[lane.queue], plan.stamp, (start, now)) {}
-                has_more |= lane.left > 0;
+            if stream.phase == Phase::Running && !stream.is_over(now) {
+                while self::start(lane, stream, &mut queues, plan.stamp, now) {}
+                is_idle &= stream.load.work.rate == Some(0);
             }
         }
-        for queue in queues.iter_mut().filter(|queue| queue.in_flight > 0) {
+        for (number, queue) in queues
+            .iter_mut()
+            .enumerate()
+            .filter(|(_, queue)| queue.in_flight > 0)
+        {
             active = true;
             done.clear();
             queue.in_flight -= queue.client.poll(|tag, result| done.push((tag, result)))?;
@@ -347,32 +310,26 @@ pub(super) fn measure(plan: &Plan<'_>, mut bar: Bar) -> Result<Vec<Report>> {
                 let flight = &queue.flights[tag];
                 let lane = &mut lanes[flight.lane];
                 let stream = &mut streams[lane.stream];
-                lane.idle.push(tag);
+                lane.idle.push((number, tag));
+                stream.in_flight -= 1;
                 if result < 0 {
                     stream.report.errors += 1;
                     continue;
                 }
-                if flight.kind == Kind::Read && stream.work.is_verified {
-                    verify(&mut queue.client, flight, stream.work.bs, plan.stamp)?;
-                    stream.report.verified += stream.work.bs / stamp::BLOCK as u64;
+                if flight.request.is_checked {
+                    verify(&mut queue.client, flight, plan.stamp)?;
+                    stream.report.verified += flight.request.len / stamp::BLOCK as u64;
                 }
-                if now >= stream.from && !stream.is_over(now) {
-                    let (side, bytes) = match flight.kind {
-                        Kind::Read => (&mut stream.report.read, stream.work.bs),
-                        Kind::Write => (&mut stream.report.write, stream.work.bs),
-                        Kind::Trim => (&mut stream.report.trim, stream.work.bs),
-                        Kind::Flush => (&mut stream.report.sync, 0),
-                    };
-                    side.bytes += bytes;
-                    side.latency.record((now - flight.began).as_nanos() as u64);
-                    stream.last_answer = now;
-                }
+                stream.count(&flight.request, now);
             }
         }
         if answered || !active {
             last_answer = now;
         }
-        if !answered {
+        if is_idle && !active {
+            std::thread::sleep(IDLE_PAUSE);
+            now = Instant::now();
+        } else if !answered {
             // Reading the clock takes longer than polling.
             rounds_without += 1;
             if has_rate || rounds_without.is_multiple_of(ROUNDS_PER_CLOCK) {
@@ -380,16 +337,18 @@ pub(super) fn measure(plan: &Plan<'_>, mut bar: Bar) -> Result<Vec<Report>> {
             }
         }
         if now >= sampled + SAMPLE {
-            let whole = streams
-                .iter_mut()
-                .filter(|stream| stream.from <= sampled && !stream.is_over(sampled + SAMPLE / 2));
+            let whole = streams.iter_mut().filter(|stream| {
+                stream.phase != Phase::Waiting
+                    && stream.from <= sampled
+                    && !stream.is_over(sampled + SAMPLE / 2)
+            });
             whole.for_each(|stream| stream.report.sample(now - sampled));
             sampled = now;
         }
         if bar.due(now) {
             match streams.iter().filter_map(|stream| stream.until).max() {
                 Some(end) => bar.show((now - start).as_millis() as u64, (end - start).as_millis() as u64),
-                None => bar.show(all - lanes.iter().map(|lane| lane.left).sum::<u64>(), all),
+                None => bar.show(all.min(lanes.iter().map(|lane| lane.moved).sum()), all),
             }
         }
         if now.duration_since(last_answer) > client::TIMEOUT {
@@ -397,9 +356,6 @@ pub(super) fn measure(plan: &Plan<'_>, mut bar: Bar) -> Result<Vec<Report>> {
                 "no request was answered for {} s: check whether the node is running",
                 client::TIMEOUT.as_secs()
             );
-        }
-        if !active && !has_more {
-            break;
         }
     }
     bar.end();
@@ -414,11 +370,10 @@ pub(super) fn measure(plan: &Plan<'_>, mut bar: Bar) -> Result<Vec<Report>> {
             .zip(after[of])
             .map(|(before, after)| after.since(before))
     });
-    let reports = streams.into_iter().enumerate().map(|(number, stream)| {
-        let is_cut_short = lanes.iter().any(|lane| lane.stream == number && lane.left > 0);
+    let reports = streams.into_iter().map(|stream| {
         let end = stream
             .until
-            .filter(|_| is_cut_short)
+            .filter(|_| stream.open_lanes > 0)
             .unwrap_or(stream.last_answer);
         Report {
             elapsed: end - stream.from,

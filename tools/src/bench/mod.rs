@@ -1,17 +1,26 @@
 //! `unibody bench`: a polled vhost-user-blk load generator.
 //!
-//! * `work`: the description of a load, from the flags or from a `job_file`; `measure` runs it, `report` prints the results
+//! * `work` and `details`: the description of a load, from the flags or from a `job_file` with its `options` and `values`
+//! * `measure` runs loads: `turns` begins and ends them, a `lane` makes their requests at `addresses`; `report` prints
 //! * `client`: the connection to a volume; `stamp`: blocks that can be verified
 
+mod addresses;
 pub(crate) mod client;
+mod details;
 pub(crate) mod job_file;
+mod lane;
 mod measure;
+mod options;
 pub(crate) mod report;
+mod search;
 pub(crate) mod stamp;
+mod steady;
+mod turns;
+mod values;
 pub(crate) mod work;
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, ValueEnum};
@@ -19,8 +28,12 @@ use serde_json::{Value, json};
 
 use crate::output::{self, Out, parse_size};
 use crate::progress::Bar;
+use details::{Details, Kind};
+use job_file::Job;
+use lane::Load;
 use measure::{Plan, measure};
 use report::Report;
+use turns::Turns;
 use work::{Length, Pattern, REQUEST_MAX, Size, Work};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -65,7 +78,8 @@ pub(crate) struct BenchArgs {
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
     queues: u16,
     /// Limit for all requests together, requests per second. Latencies then count from when a request was due.
-    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    /// With 0 the volumes are only held open.
+    #[arg(long)]
     rate: Option<u64>,
     /// Seconds to measure. Ignored with --fill and --verify-only.
     #[arg(long, default_value_t = 5.0, value_parser = seconds)]
@@ -154,10 +168,10 @@ impl BenchArgs {
         }
     }
 
-    fn plan(&self, works: Vec<Work>) -> Plan<'_> {
+    fn plan(&self, loads: Vec<Load>) -> Plan<'_> {
         Plan {
             sockets: &self.sockets,
-            works,
+            loads,
             queues: self.job.is_none().then_some(self.queues),
             stamp: self.seed,
             ends_with_flush: self.fill,
@@ -174,18 +188,56 @@ struct Finished {
     report: Report,
 }
 
-/// Runs the groups of a job file in turn. Also returns the global options.
+/// The copies of the jobs of a stage.
+fn copies(stage: &[Job]) -> impl Iterator<Item = (&Job, Load)> {
+    stage.iter().flat_map(|job| {
+        (0..job.copies.into()).map(move |copy| {
+            let load = Load {
+                work: job.work.clone(),
+                details: Details {
+                    copy,
+                    ..job.details.clone()
+                },
+                name: job.name.clone(),
+                group: job.group,
+                is_merged: job.is_merged,
+            };
+            (job, load)
+        })
+    })
+}
+
+/// Whether a job was slower than it had to be.
+fn is_too_slow(job: &Job, report: &Report) -> bool {
+    Kind::of(job.work.pattern).iter().any(|&kind| {
+        let bytes = [&report.read, &report.write, &report.trim][kind as usize].bytes;
+        (bytes as f64) < job.details.rates_min[kind as usize] as f64 * report.elapsed.as_secs_f64()
+    })
+}
+
+/// Runs the stages of a job file in turn. Also returns the global options.
 fn run_file(args: &BenchArgs, path: &Path, out: Out) -> Result<(Vec<Finished>, Value)> {
     let (file, mut finished) = (job_file::read(path)?, Vec::<Finished>::new());
-    for group in file.jobs.chunk_by(|one, next| one.group == next.group) {
-        let jobs: Vec<_> = group
-            .iter()
-            .flat_map(|job| std::iter::repeat_n(job, job.copies.into()))
-            .collect();
-        let plan = args.plan(jobs.iter().map(|job| job.work.clone()).collect());
-        let reports = measure(&plan, Bar::new(&group[0].name, out))
-            .with_context(|| format!("job {}", group[0].name))?;
-        for (job, report) in jobs.into_iter().zip(reports) {
+    file.tell_differences();
+    let stages = || file.jobs.chunk_by(|one, next| one.stage == next.stage);
+    let plan = |stage| args.plan(copies(stage).map(|(_, load)| load).collect());
+    for stage in stages().skip(1) {
+        measure::check(&plan(stage)).with_context(|| format!("nothing was run: job {}", stage[0].name))?;
+    }
+    let (start, mut has_ended) = (Instant::now(), false);
+    for stage in stages() {
+        let mut turns = Turns::new(start);
+        let reports = match has_ended {
+            true => copies(stage).map(|_| Report::default()).collect(),
+            false => measure(&plan(stage), &mut turns, Bar::new(&stage[0].name, out))
+                .with_context(|| format!("job {}", stage[0].name))?,
+        };
+        has_ended |= turns.has_ended_all;
+        for ((job, _), mut report) in copies(stage).zip(reports) {
+            if is_too_slow(job, &report) {
+                eprintln!("unibody: job {} was slower than its rate_min", job.name);
+                report.errors += 1;
+            }
             match finished
                 .last_mut()
                 .filter(|last| last.group == job.group && job.is_merged)
@@ -212,7 +264,15 @@ pub(crate) fn run(args: BenchArgs, out: Out) -> Result<()> {
     let (finished, global) = match &args.job {
         Some(path) => run_file(&args, path, out)?,
         None => {
-            let report = measure(&args.plan(vec![args.work()]), Bar::new("bench", out))?.remove(0);
+            if args.rate == Some(0) && (args.fill || args.verify_only) {
+                bail!("at --rate 0 no request is made, so --fill and --verify-only would never end");
+            }
+            let load = Load {
+                work: args.work(),
+                ..Load::default()
+            };
+            let mut turns = Turns::new(Instant::now());
+            let report = measure(&args.plan(vec![load]), &mut turns, Bar::new("bench", out))?.remove(0);
             (
                 vec![Finished {
                     name: "bench".into(),

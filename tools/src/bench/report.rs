@@ -229,6 +229,8 @@ pub(crate) struct Report {
     pub(crate) sync: Side,
     pub(crate) errors: u64,
     pub(crate) verified: u64,
+    /// The depth that a search for a latency has come to.
+    pub(crate) depth: Option<usize>,
     pub(crate) server: Option<Usage>,
     /// CPU usage of the load generator.
     pub(crate) own: Option<Usage>,
@@ -240,6 +242,15 @@ pub(crate) struct Report {
 
 impl Report {
     /// Adds a load that ran at the same time.
+    pub(super) fn totals(&self) -> super::steady::Totals {
+        let sum = |of: fn(&Side) -> f64| of(&self.read) + of(&self.write) + of(&self.trim);
+        [
+            sum(|side| side.latency.count as f64),
+            sum(|side| side.bytes as f64),
+            sum(|side| side.latency.sum as f64),
+        ]
+    }
+
     pub(crate) fn merge(&mut self, other: &Report) {
         self.elapsed = self.elapsed.max(other.elapsed);
         self.read.merge(&other.read);
@@ -268,6 +279,7 @@ impl Report {
         let sync = self.sync.json(seconds);
         json!({
             "jobname": name,
+            "latency_depth": self.depth.unwrap_or(0),
             "groupid": group,
             "job options": options,
             "elapsed": seconds.ceil() as u64,
@@ -299,6 +311,9 @@ impl Report {
             .filter_map(|(name, side)| side.line(name, seconds))
         {
             println!("{line}");
+        }
+        if let Some(depth) = self.depth {
+            println!("at a depth of {depth}");
         }
         if let Some(usage) = self.server {
             println!(

@@ -4,8 +4,6 @@ use std::time::Duration;
 
 /// Size of the largest request, bytes.
 pub(crate) const REQUEST_MAX: u64 = 1 << 30;
-/// Most requests in flight on a queue.
-pub(crate) const DEPTH_MAX: usize = super::client::TAKE;
 
 /// What the requests do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,7 +50,7 @@ pub(crate) struct Work {
     pub(crate) read_percent: u64,
     pub(crate) bs: u64,
     pub(crate) depth: usize,
-    /// Requests per second.
+    /// Requests per second. At zero there are none.
     pub(crate) rate: Option<u64>,
     pub(crate) length: Length,
     pub(crate) ramp: Duration,
@@ -116,5 +114,20 @@ impl Random {
         self.0 ^= self.0 << 25;
         self.0 ^= self.0 >> 27;
         ((u128::from(self.0.wrapping_mul(0x2545_f491_4f6c_dd1d)) * u128::from(end)) >> 64) as u64
+    }
+
+    /// A number from 0 up to 1, which is left out.
+    pub(super) fn fraction(&mut self) -> f64 {
+        self.below(1 << 53) as f64 / (1u64 << 53) as f64
+    }
+
+    /// The index of one of the weights, each as likely as it is heavy.
+    pub(super) fn weighted(&mut self, mut weights: impl Iterator<Item = u64> + Clone) -> usize {
+        let (point, mut sum) = (self.below(weights.clone().sum()), 0);
+        let is_beyond = |weight| {
+            sum += weight;
+            sum > point
+        };
+        weights.position(is_beyond).unwrap_or(0)
     }
 }

@@ -58,7 +58,11 @@ pub(super) fn work(args: &DrillArgs) -> Result<Work> {
     let [job] = &file.jobs[..] else {
         bail!("{path} has {} jobs: a drill takes one", file.jobs.len())
     };
-    let (work, copies) = (&job.work, usize::from(job.copies));
+    let (Some(work), copies) = (job.plain_work(), usize::from(job.copies)) else {
+        bail!(
+            "the job in {path} says more than a drill can do: keep to rw, rwmixread, bs, iodepth, rate_iops and fsync"
+        )
+    };
     let writes = work.pattern == Pattern::Write || work.pattern == Pattern::Mixed && work.read_percent < 100;
     ensure!(
         writes,
@@ -75,7 +79,7 @@ pub(super) fn work(args: &DrillArgs) -> Result<Work> {
     Ok(Work {
         depth: work.depth * copies,
         rate: work.rate.map(|rate| rate * copies as u64),
-        ..work.clone()
+        ..work
     })
 }
 

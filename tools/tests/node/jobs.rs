@@ -2,9 +2,10 @@
 
 use serde_json::Value;
 
+use crate::client::Client;
 use crate::common::{Node, Place, fails, runs};
 
-const FILE: &str = "[global]\nbs=8k\nsize=2m\nverify=crc32c\n[fill]\nrw=write\nfsync=16\n[mix]\nstonewall\nrw=randrw\niodepth=4\n\
+const FILE: &str = "[global]\nbs=8k\nsize=2m\nverify=crc32c\ndo_verify=0\nioengine=libaio\n[fill]\nrw=write\nfsync=16\n[mix]\nstonewall\nrw=randrw\niodepth=4\n\
                     numjobs=3\ngroup_reporting\n";
 
 fn node(place: &Place, options: &[&str]) -> (Node, String) {
@@ -70,7 +71,6 @@ fn a_job_file_gives_the_jobs_and_amounts_that_fio_gives() {
     let (_node, socket) = node(&place, &[]);
     std::fs::write(place.path("job.fio"), FILE).unwrap();
     let ours = run_job(&place, &socket);
-    // fio would add a pass that reads back what it wrote.
     std::fs::write(
         place.path("plain.fio"),
         FILE.replace("verify=crc32c", "filename=data"),
@@ -130,6 +130,116 @@ fn a_job_file_gives_the_jobs_and_amounts_that_fio_gives() {
         fails(&["bench", &socket, "--job", &place.str("job.fio"), "--bs", "4K"])
             .contains("cannot be used with")
     );
+}
+
+/// The size of the volume, and of fio's file, on which both run the same jobs.
+const SMALL: usize = 4 << 20;
+
+/// For each job: its group, and the bytes and requests of its reads and writes.
+fn amounts(report: &Value) -> Vec<String> {
+    let amount = |job: &Value| {
+        let sides =
+            ["read", "write"].map(|side| format!("{} in {}", job[side]["io_bytes"], job[side]["total_ios"]));
+        format!("{} {}: {sides:?}", job["groupid"], job["jobname"])
+    };
+    report["jobs"].as_array().unwrap().iter().map(amount).collect()
+}
+
+/// The numbers of the sectors that are not zero.
+fn written(disk: &[u8]) -> Vec<usize> {
+    let is_written = |sector: &usize| disk[sector * 512..][..512] != [0; 512];
+    (0..disk.len() / 512).filter(is_written).collect()
+}
+
+#[test]
+fn jobs_make_as_many_requests_as_those_of_fio_and_write_the_same_sectors() {
+    let place = Place::new();
+    let (volume, control) = (place.volume("v", "size=4M,mirror=1"), place.str("control.sock"));
+    let _node = Node::start(&["--disk", "mem:64M", "--volume", &volume, "--control", &control]);
+    let socket = place.str("v.sock");
+    for job in [
+        "rw=randwrite size=1m offset=12k iodepth=256 ioengine=libaio",
+        "rw=randwrite size=1m verify=md5",
+        "rw=write size=256k verify=crc32c verify_backlog=8 loops=2",
+        "rw=write size=1m ioengine=null",
+        "rw=write bs=4k,32k size=1m loops=3 timeout=60",
+        "rw=write size=1m io_size=100k loops=2 end_fsync=1",
+        "rw=write size=64k io_size=1m",
+        "rw=write filesize=128k size=256k",
+        "rw=write number_ios=10 loops=2 thinktime=100",
+        "rw=write:12k io_size=1m",
+        "rw=write:12k",
+        "rw=write:4k size=1m",
+        "rw=write:-8k io_size=64k",
+        "rw=write bssplit=16k/30:16k/ size=1m rate=100m",
+        "rw=write bsrange=8k-8k size=25%",
+        "rw=write numjobs=3 size=64k offset_increment=1m",
+        "rw=write zonemode=strided zonesize=64k zoneskip=192k",
+        "rw=write size=8k [b] new_group wait_for=a rw=read size=16k [c] stonewall rw=randread size=32k",
+    ] {
+        let text = format!("[global]\nfilename=data\n[a]\n{}\n", job.replace(' ', "\n"));
+        std::fs::write(place.path("job.fio"), text).unwrap();
+        std::fs::write(place.path("data"), vec![0; SMALL]).unwrap();
+        let mut fio = std::process::Command::new("fio");
+        fio.args(["--output-format=json", "--eta=never", "job.fio"]);
+        let text = String::from_utf8(fio.current_dir(place.path("")).output().unwrap().stdout).unwrap();
+        let theirs: Value = serde_json::from_str(&text[text.find('{').expect(job)..]).unwrap();
+        assert_eq!(amounts(&run_job(&place, &socket)), amounts(&theirs), "{job}");
+        let mut client = Client::connect(socket.as_ref(), 1, SMALL).unwrap();
+        client.read(0, 0, SMALL, 0);
+        client.finish(1).unwrap();
+        let file = std::fs::read(place.path("data")).unwrap();
+        assert_eq!(written(client.memory(0, SMALL)), written(&file), "{job}");
+        client.zero(0, SMALL as u64, 0);
+        client.finish(1).unwrap();
+    }
+}
+
+#[test]
+fn jobs_have_the_depth_of_their_engine_and_wait_for_and_end_each_other() {
+    let place = Place::new();
+    let (_node, socket) = node(&place, &[]);
+    let run = |job: &str| {
+        std::fs::write(place.path("job.fio"), job.replace(' ', "\n")).unwrap();
+        run_job(&place, &socket)["jobs"].take()
+    };
+    // The latencies of all requests add up to the time of the job, times the requests in flight.
+    let in_flight = |engine: &str| {
+        let reads = run(&format!("[a] rw=randread iodepth=32 size=8m {engine}"))[0]["read"].take();
+        reads["iops"].as_f64().unwrap() * reads["lat_ns"]["mean"].as_f64().unwrap() / 1e9
+    };
+    assert!(in_flight("") <= 1.001 && in_flight("ioengine=libaio") > 1.001);
+    let jobs = run(
+        "[global] exitall exit_what=all [a] size=32m flow=8 [b] time_based runtime=1h flow=1 [c] stonewall rw=write",
+    );
+    let requests = |job: usize, side: &str| jobs[job][side]["total_ios"].as_u64().unwrap();
+    assert_eq!([requests(0, "read"), requests(2, "write")], [8192, 0]);
+    assert!(
+        requests(1, "read").abs_diff(1024) <= 34,
+        "{}",
+        requests(1, "read")
+    );
+
+    let search = "[a] ioengine=libaio iodepth=6 time_based runtime=1h latency_target=1m latency_window=200ms";
+    assert_eq!(run(search)[0]["latency_depth"], 6);
+
+    let idle = runs(&[
+        "bench",
+        &socket,
+        "--rate",
+        "0",
+        "--runtime",
+        "0.1",
+        "--ramp",
+        "0",
+        "--json",
+    ]);
+    assert_eq!(
+        serde_json::from_str::<Value>(&idle).unwrap()["jobs"][0]["read"]["total_ios"],
+        0
+    );
+    std::fs::write(place.path("job.fio"), "[a]\nrw=write\n[b]\nstonewall\nsize=1t\n").unwrap();
+    assert!(fails(&["bench", &socket, "--job", &place.str("job.fio")]).contains("nothing was run"));
 }
 
 /// Each request takes 20 ms or more, so the 50th is answered 950 ms or more after it was due. A slower machine only adds to that.
