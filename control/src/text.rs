@@ -1,19 +1,37 @@
 //! Reads and writes texts for people: text files in the encodings of common editors, JSON input, and errors with their
 //! causes.
 
-use std::io;
+use std::io::{self, Read};
 use std::path::Path;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+/// Longest file that is read as a text, bytes.
+const FILE_BYTES_MAX: u64 = 4 << 20;
+
+/// Reads the bytes of a text. It stops early at what is far too long for one, such as a disk image or `/dev/zero`.
+///
+/// # Errors
+/// When the input cannot be read, or is too long.
+pub fn read_bytes(input: impl Read) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    match input.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 {
+        ..=FILE_BYTES_MAX => Ok(bytes),
+        _ => Err(io::Error::other(format!(
+            "it has more than {} MiB: check that it is the right file",
+            FILE_BYTES_MAX >> 20
+        ))),
+    }
+}
+
 /// Reads a text file that a person has written.
 ///
 /// # Errors
 /// When the file cannot be read, or is not text. The error says what to do.
 pub fn read(path: &Path) -> io::Result<String> {
-    decode(std::fs::read(path)?).map_err(io::Error::other)
+    decode(read_bytes(std::fs::File::open(path)?)?).map_err(io::Error::other)
 }
 
 /// Decodes UTF-8, with or without a byte order mark, and UTF-16 with one, which Windows calls "Unicode".
@@ -147,6 +165,12 @@ mod tests {
                 "{bytes:?}: {error}"
             );
         }
+    }
+
+    #[test]
+    fn an_endless_file_is_refused() {
+        let error = read(Path::new("/dev/zero")).unwrap_err().to_string();
+        assert!(error.contains("more than 4 MiB"), "{error}");
     }
 
     #[derive(Debug, PartialEq, Serialize, serde::Deserialize)]

@@ -1,6 +1,7 @@
 //! `unibody node`: founds and joins clusters, runs nodes, and lists, drains and removes them.
 
-use std::io::Read;
+mod ready;
+
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -16,7 +17,9 @@ use unibody_control::cluster::{Agent, AgentHandle, JoinToken, NodeConfig, NodeSe
 use unibody_control::raft::Start;
 use unibody_control::state::{Refused, is_name};
 use unibody_control::text;
+use unibody_dataplane::disk::open::OpenDisk;
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
+use unibody_dataplane::store::Store;
 use unibody_vmm_adapter::RuntimeRoot;
 
 use crate::drain::wait_empty;
@@ -171,9 +174,7 @@ pub(crate) struct SetupArgs {
 fn read_token(given: &str) -> Result<JoinToken> {
     let text = match given {
         "-" => {
-            let mut bytes = Vec::new();
-            let read = std::io::stdin().read_to_end(&mut bytes);
-            read.context("the standard input can not be read")?;
+            let bytes = text::read_bytes(std::io::stdin()).context("the standard input can not be read")?;
             text::decode(bytes).map_err(anyhow::Error::msg)?
         }
         path if given.parse::<JoinToken>().is_err() && Path::new(path).is_file() => {
@@ -272,6 +273,14 @@ pub(crate) fn absolute(text: &str) -> Result<String> {
     Ok(spec.to_string())
 }
 
+/// Refuses a file or device that `disk format` has not prepared, or that another process uses.
+pub(crate) fn check_formatted(path: &Path) -> Result<()> {
+    let mut disk = OpenDisk::open(&Backend::Path(path.to_owned()))?;
+    let blocks = disk.blocks().context("it is not a file or block device")?;
+    Store::identify(blocks).with_context(|| format!("{} can not be used", path.display()))?;
+    Ok(())
+}
+
 /// The default directory of a node that exists.
 fn existing_dir() -> &'static str {
     let has_node = |dir: &&str| Path::new(dir).join("node.json").exists();
@@ -314,6 +323,7 @@ impl SetupArgs {
             .parse::<Address>()
             .with_context(|| format!("--listen {listen}"))?;
         let address = self.address.unwrap_or_else(|| listen.clone());
+        (address.parse::<Address>()).with_context(|| format!("--address {address}"))?;
         check_directory(&whole_path(&dir)?)?;
         check_address(&listen, &address, seeds)?;
         let name = self.name.unwrap_or_else(host_name);
@@ -332,6 +342,14 @@ impl SetupArgs {
             faults: self.faults,
             out_after: Duration::from_secs(self.out_after),
         };
+        if self.setup_only {
+            // A node that keeps running tries a disk again, and says what is wrong with it. This one would end silently.
+            for text in &setup.disks {
+                if let Backend::Path(path) = text.parse::<DiskSpec>()?.backend {
+                    check_formatted(&path).with_context(|| format!("nothing was set up: --disk {text}"))?;
+                }
+            }
+        }
         NodeConfig::make(&dir, setup, token)?;
         if self.disks.is_empty() {
             eprintln!(
@@ -477,20 +495,27 @@ fn run_node(dir: &Path, start: &Start, setup_only: bool, shutdown_seconds: u64, 
     api::serve(&mut agent, host);
     tracing::info!("node {} listens at {}", agent.config().name, agent.address());
     running.get_or_init(|| agent.handle());
-    match out.json {
-        // One line, as in the other case, for programs that wait for it.
-        true => output::tell(json!({
+    // One line in either form, for programs that wait for it.
+    let line = match out.json {
+        true => json!({
             "ready": true,
             "node": agent.config().name,
             "address": agent.address().to_string(),
             "join": join_token(&dir)?.to_string(),
-        })),
-        false => output::tell("ready"),
-    }
-    service::is_ready();
-    if setup_only {
-        agent.handle().stop();
-    }
+        })
+        .to_string(),
+        false => "ready".to_owned(),
+    };
+    let (watch, handle) = (ready::Watch::new(&agent, start), agent.handle());
+    std::thread::Builder::new().name("ready".into()).spawn(move || {
+        if watch.wait().is_some() {
+            output::tell(line);
+            service::is_ready();
+        }
+        if setup_only {
+            handle.stop();
+        }
+    })?;
     agent.run()?;
     Ok(())
 }

@@ -41,6 +41,11 @@ fn ask_systemd(command: &mut Command) -> std::io::Result<Output> {
     command.env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).output()
 }
 
+/// Asks systemd to wait longer for the start or the stop that is in progress.
+pub(crate) fn needs_time(time: Duration) {
+    notify(&format!("EXTEND_TIMEOUT_USEC={}", time.as_micros()));
+}
+
 /// To be called once the node serves.
 pub(crate) fn is_ready() {
     notify("READY=1");
@@ -107,10 +112,7 @@ pub(crate) fn before_stop(host: &dyn VmHost, timeout: Duration) {
 }
 
 fn stop_vms(host: &dyn VmHost, timeout: Duration) {
-    notify(&format!(
-        "EXTEND_TIMEOUT_USEC={}",
-        (timeout + STOP_RESERVE).as_micros()
-    ));
+    needs_time(timeout + STOP_RESERVE);
     std::mem::forget(STARTS.write());
     let names = host.running().unwrap_or_else(|error| {
         tracing::error!("the VMs can not be listed, so their guests are not shut down: {error}");

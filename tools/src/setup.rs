@@ -150,7 +150,7 @@ fn ask_disks() -> Result<Vec<Disk>> {
             format!("{path}: `erase` all data on it, `keep` what `unibody disk format` made, or `skip` it");
         let erase = ask(&question, "skip", |answer| match answer {
             "erase" => Ok(Some(true)),
-            "keep" => Ok(Some(false)),
+            "keep" => node::check_formatted(Path::new(&path)).map(|()| Some(false)),
             "skip" => Ok(None),
             _ => bail!("answer erase, keep or skip"),
         })?;

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
 
-use super::common::{Place, output, program, runs};
+use super::common::{Node, Place, fails, output, program, runs};
 
 /// Runs the wizard. Returns its JSON and its questions.
 fn setup(place: &Place, answers: &str) -> (serde_json::Value, String) {
@@ -103,4 +103,49 @@ fn init_says_that_a_node_needs_a_disk() {
         said.contains("no --disk was given") && said.contains("add `--disk DISK`"),
         "{said}"
     );
+}
+
+#[test]
+fn a_setup_with_a_disk_that_can_not_be_used_makes_nothing() {
+    let place = Place::new();
+    let (dir, address, blank) = (place.str("node"), free_address(), empty_disk(&place, "blank"));
+    for disk in [&place.str("missing"), &blank] {
+        let error = fails(&[
+            "node",
+            "init",
+            "--setup-only",
+            "--dir",
+            &dir,
+            "--listen",
+            &address,
+            "--disk",
+            disk,
+        ]);
+        assert!(error.contains(disk) && error.contains("format"), "{error}");
+        assert!(!place.path("node").exists());
+    }
+    let (_, asked) = setup(&place, &format!("\nn1\n{address}\n{blank}\nkeep\n"));
+    assert!(asked.contains("can not be used"), "{asked}");
+}
+
+#[test]
+fn a_node_that_is_ready_has_its_disk_and_its_volumes() {
+    let place = Place::new();
+    // A large disk takes a while to open.
+    let (dir, address, disk) = (place.str("node"), free_address(), place.disk("a.img", "100G"));
+    let start = |arguments: &[&str]| {
+        let (node, line) = Node::spawn(
+            &[arguments, &["--dir", &dir, "--json"]].concat(),
+            ["--node-dir", &dir],
+        );
+        assert!(line.contains("\"ready\":true"), "{line}");
+        node
+    };
+    let node = start(&["node", "init", "--listen", &address, "--disk", &disk]);
+    node.run(&["volume", "create", "v", "--size", "4M", "--mirror", "1"]);
+    let socket = node.run(&["volume", "attach", "v"]);
+    node.kill();
+    let node = start(&["node", "run"]);
+    std::os::unix::net::UnixStream::connect(socket.trim()).unwrap();
+    assert_eq!(node.status()["disks"][0]["state"], "online");
 }

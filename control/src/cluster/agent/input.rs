@@ -95,6 +95,18 @@ impl AgentHandle {
         receiver.await.unwrap_or_else(|_| shutting_down())
     }
 
+    /// [`AgentHandle::ask`] for a thread outside of a runtime.
+    ///
+    /// # Errors
+    /// The request has failed, or the node is shutting down.
+    pub fn ask_blocking(&self, request: LocalRequest) -> LocalAnswer {
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        // If the agent has ended, the sender is dropped here.
+        self.0.send(Input::Request(request, sender)).ok();
+        let answer = receiver.blocking_recv();
+        answer.unwrap_or_else(|_| Err("the node is shutting down".to_owned()))
+    }
+
     /// The status of the node. `None` if the node is shutting down.
     pub async fn status(&self) -> Option<NodeStatus> {
         let (sender, receiver) = tokio::sync::oneshot::channel();
