@@ -106,11 +106,12 @@ struct Pending {
 impl Drop for Pending {
     fn drop(&mut self) {
         let outcome = match self.status {
-            Some(status) if status.as_u16() < 400 => "done".into(),
-            Some(status) => format!("failed with {status}"),
-            None => "the client did not wait for the answer".into(),
+            Some(status) if status.as_u16() < 400 => "done",
+            Some(status) if status.is_client_error() => "refused",
+            Some(_) => "failed",
+            None => "the client did not wait for the answer",
         };
-        let text = format!("{} from {}: {outcome}", self.text, self.from);
+        let text = format!("{}, asked from {}: {outcome}", self.text, self.from);
         self.api.0.cluster.record(EventKind::Request, &self.from, text);
     }
 }
@@ -139,7 +140,7 @@ pub(super) async fn record_request(State(api): State<Api>, request: Request, nex
         from: peer.map_or("an unknown address".into(), |peer| {
             peer.ip().to_canonical().to_string()
         }),
-        text: format!("{} {}{arguments}", head.method, head.uri.path()),
+        text: wording(head.method.as_str(), head.uri.path()) + &arguments,
         status: None,
     });
     let response = next.run(Request::from_parts(head, bytes.into())).await;
@@ -149,7 +150,7 @@ pub(super) async fn record_request(State(api): State<Api>, request: Request, nex
     response
 }
 
-/// The recorded part of a body, as ` key=value` for each key. `None` for a command that changes nothing.
+/// The recorded part of a body, as ` (key value, key value)`. `None` for a command that changes nothing.
 fn arguments(path: &str, body: &[u8]) -> Option<String> {
     let body: Value = serde_json::from_slice(body).unwrap_or_default();
     let only_reads = READING_COMMANDS.iter().any(|command| body["command"] == *command)
@@ -158,9 +159,66 @@ fn arguments(path: &str, body: &[u8]) -> Option<String> {
         return None;
     }
     let argument = |key| match &body[key] {
-        Value::String(text) => Some(format!(" {key}={text}")),
-        value @ (Value::Bool(_) | Value::Number(_)) => Some(format!(" {key}={value}")),
+        Value::String(text) => Some(format!("{key} {text}")),
+        Value::Number(bytes) if matches!(key, "size" | "memory") => {
+            Some(format!("{key} {}", size(bytes.as_u64()?)))
+        }
+        Value::Number(number) => Some(format!("{key} {number}")),
+        Value::Bool(is_on) => Some(if *is_on { key } else { "off" }.to_owned()),
         _ => None,
     };
-    Some(RECORDED_KEYS.into_iter().filter_map(argument).collect())
+    let arguments: Vec<_> = RECORDED_KEYS.into_iter().filter_map(argument).collect();
+    Some(match arguments.is_empty() {
+        true => String::new(),
+        false => format!(" ({})", arguments.join(", ")),
+    })
+}
+
+/// A size in the largest unit of which it is a multiple.
+fn size(bytes: u64) -> String {
+    let power = (bytes.trailing_zeros() / 10).min(4) * u32::from(bytes > 0);
+    let unit = ["bytes", "KiB", "MiB", "GiB", "TiB"][power as usize];
+    format!("{} {unit}", bytes >> (10 * power))
+}
+
+/// What a request asks for, in the words of the commands.
+fn wording(method: &str, path: &str) -> String {
+    let parts: Vec<_> = path.split('/').skip(2).collect();
+    let subject = |kind: &str, name: &str| match kind {
+        "vms" | "vm" => format!("VM {name}"),
+        "any" => name.to_owned(),
+        _ => format!("{} {name}", kind.trim_end_matches('s')),
+    };
+    match (method, &parts[..]) {
+        (_, ["settings"]) => "change the cluster's settings".into(),
+        ("PUT", ["backups", "repositories"]) => "set up a backup repository".into(),
+        ("DELETE", ["backups", "repositories", name]) => format!("remove the backup repository {name}"),
+        (_, ["backups", "schedules"]) => "schedule backups".into(),
+        (_, ["schedules", kind, name]) => format!("schedule snapshots of {}", subject(kind, name)),
+        (_, ["snapshots", kind, name]) => format!("take a snapshot of {}", subject(kind, name)),
+        (_, ["snapshots", kind, name, snapshot]) => {
+            format!("delete the snapshot {snapshot} of {}", subject(kind, name))
+        }
+        (_, ["snapshots", kind, name, snapshot, "restore"]) => {
+            format!("restore {} to {snapshot}", subject(kind, name))
+        }
+        ("PUT", ["vms", name]) => format!("define VM {name}"),
+        (_, ["vms", name, "volumes"]) => format!("add a volume to VM {name}"),
+        (_, ["vms", name, "volumes", "remove"]) => format!("remove a volume from VM {name}"),
+        (_, ["vms", name, "console"]) => format!("open the console of VM {name}"),
+        (_, ["vms", name, "vnc"]) => format!("open the screen of VM {name}"),
+        (_, ["vms", name, "port", port]) => format!("connect to port {port} of VM {name}"),
+        (_, ["volumes", name, "image"]) => format!("make an image of volume {name}"),
+        (_, ["volumes", name, "with-snapshots"]) => format!("delete volume {name} with its snapshots"),
+        (_, ["nodes", name, "command"]) => format!("act on node {name}"),
+        (_, ["nodes", name, what @ ("maintenance" | "memory")]) => format!("set the {what} of node {name}"),
+        (_, ["disks", name, "accept-older"]) => format!("accept the older copy of disk {name}"),
+        ("PUT", ["drills", name]) => format!("begin drill {name}"),
+        ("DELETE", ["drills", name]) => format!("end drill {name}"),
+        ("DELETE", [kind @ ("nodes" | "disks"), name]) => format!("remove {}", subject(kind, name)),
+        ("DELETE", [kind, name]) => format!("delete {}", subject(kind, name)),
+        (_, [kind]) => format!("create a {}", kind.trim_end_matches('s')),
+        (_, [kind, name, verb]) => format!("{} {}", verb.replace('-', " "), subject(kind, name)),
+        _ => format!("change {}", parts.join(" ")),
+    }
 }

@@ -121,7 +121,7 @@ fn a_vm_without_ha_moves_only_for_maintenance_or_on_request() {
     assert_eq!(cluster.json(2, &["cluster", "show"])["vm_timeout"], 20);
     cluster.run(2, &["cluster", "set", "--vm-timeout", "45"]);
     assert_eq!(cluster.run(2, &["cluster", "show"]), "vm-timeout: 45 s\n");
-    printed("PUT /v1/settings vm_timeout=45 from 127.0.0.1: done");
+    printed("change the cluster's settings (vm_timeout 45), asked from 127.0.0.1: done");
 
     start_without_ha(&cluster, "n1");
 

@@ -254,9 +254,12 @@ fn changes_and_failed_disks_are_recorded_without_secrets() {
         "/v1/volumes?secret",
         &json!({ "name": "v", "size": 4096 }),
     );
-    let all = wait_for_event(&node, "POST /v1/volumes name=v size=4096 from 127.0.0.1: done");
+    let all = wait_for_event(
+        &node,
+        "create a volume (name v, size 4 KiB), asked from 127.0.0.1: done",
+    );
     assert!(
-        all.contains("PUT /v1/vms/m from 127.0.0.1: failed with 404"),
+        all.contains("define VM m, asked from 127.0.0.1: refused"),
         "{all}"
     );
     assert!(
