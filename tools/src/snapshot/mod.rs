@@ -8,6 +8,7 @@ pub(crate) mod clones;
 pub(crate) mod images;
 mod reader;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -54,8 +55,8 @@ enum SnapshotCommand {
     /// List the snapshots: when they were taken, what they hold, and what deleting each would free.
     #[command(visible_alias = "ls")]
     List {
-        /// The VM or volume.
-        name: String,
+        /// The VM or volume [default: all that have snapshots].
+        name: Option<String>,
     },
     /// Go back to a snapshot. The VM must be stopped. The present state is kept for 7 days as before-restore.
     Restore {
@@ -179,7 +180,8 @@ pub(crate) fn run(args: SnapshotArgs, out: Out) -> Result<()> {
             )?;
             out.done(&snapshot, &json!({ "of": name, "snapshot": snapshot }))
         }
-        SnapshotCommand::List { name } => {
+        SnapshotCommand::List { name: None } => list_all(&target, args.volume, out),
+        SnapshotCommand::List { name: Some(name) } => {
             let list = list(&name)?;
             out.done(list_text(&name, &list).trim_end(), &json!(list))
         }
@@ -235,6 +237,59 @@ pub(crate) fn run(args: SnapshotArgs, out: Out) -> Result<()> {
             )
         }
     }
+}
+
+/// Lists the snapshots of all VMs, and of the volumes that belong to none. With `by_volume`, of each volume by itself.
+fn list_all(target: &Target, by_volume: bool, out: Out) -> Result<()> {
+    let vms = match target {
+        Target::Cluster(client) if !by_volume => client.status()?.vms,
+        _ => Vec::new(),
+    };
+    let owners: BTreeMap<_, _> = vms
+        .iter()
+        .flat_map(|vm| vm.volumes.iter().map(|volume| (volume, &vm.name)))
+        .collect();
+    let (mut found, mut listed) = (BTreeMap::new(), BTreeSet::new());
+    for volume in crate::volume::statuses(target)? {
+        let has_snapshots = volume.past.is_some_and(|past| past.snapshots > 0 && !past.image);
+        if !has_snapshots || listed.contains(&volume.name) {
+            continue;
+        }
+        let of_vm = owners.get(&volume.name).and_then(|&vm| {
+            let list: SnapshotList = ask(target, Kind::Vm, vm, Action::List).ok()?;
+            // Read-only volumes are in no snapshot of a VM.
+            list.volumes
+                .contains(&volume.name)
+                .then(|| ((vm.clone(), true), list))
+        });
+        let (subject, list) = match of_vm {
+            Some(of_vm) => of_vm,
+            None => (
+                (volume.name.clone(), false),
+                ask(target, Kind::Volume, &volume.name, Action::List)?,
+            ),
+        };
+        listed.extend(list.volumes.iter().cloned());
+        found.insert(subject, list);
+    }
+    let (mut texts, mut lists) = (Vec::new(), Vec::new());
+    for ((name, is_vm), list) in found {
+        let (kind, word) = if is_vm {
+            (Kind::Vm, "VM")
+        } else {
+            (Kind::Volume, "volume")
+        };
+        texts.push(format!("{word} {name}\n{}", list_text(&name, &list)));
+        let mut value = json!(list);
+        (value["of"], value["kind"]) = (json!(name), json!(kind));
+        lists.push(value);
+    }
+    let text = if texts.is_empty() {
+        "there are no snapshots".into()
+    } else {
+        texts.join("\n")
+    };
+    out.done(text.trim_end(), &json!(lists))
 }
 
 fn schedule_text(
