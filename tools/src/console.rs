@@ -6,15 +6,14 @@ use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::net::{SendFlags, send};
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
-use unibody_control::api::types::VmDetail;
 use unibody_vmm_adapter::RuntimeRoot;
 
-use crate::target::{Client, segment};
+use crate::target::Client;
 
 /// Ctrl-], as with `virsh console` and telnet.
 const END: u8 = 0x1d;
@@ -78,7 +77,6 @@ fn keys() -> std::io::Result<File> {
 
 /// Opens the console of a cluster's VM. Reconnects until the user presses Ctrl-] or the VM is stopped.
 pub(crate) fn in_cluster(client: &Client, name: &str) -> Result<()> {
-    let vm = format!("/v1/vms/{}", segment(name));
     let mut line = client.stream(name, "console")?.socket;
     loop {
         eprintln!("{HINT}");
@@ -96,9 +94,16 @@ pub(crate) fn in_cluster(client: &Client, name: &str) -> Result<()> {
         let mut reported = String::new();
         line = loop {
             std::thread::sleep(RETRY);
-            if client.get::<VmDetail>(&vm)?.summary.state == "stopped" {
-                eprintln!("unibody: VM {name} is stopped");
-                return Ok(());
+            // The node that is asked may be the one that restarts, so its errors end nothing.
+            if let Ok(status) = client.status() {
+                match status.vms.iter().find(|vm| vm.name == name) {
+                    Some(vm) if vm.state == "stopped" => {
+                        eprintln!("unibody: VM {name} is stopped");
+                        return Ok(());
+                    }
+                    None => bail!("VM {name} was deleted"),
+                    Some(_) => {}
+                }
             }
             match client.stream(name, "console").map_err(|error| error.to_string()) {
                 Ok(stream) => break stream.socket,

@@ -1,6 +1,9 @@
 //! `unibody vm create`: makes the volumes and the definition of a VM, from a disk image or for an installer.
 
-use std::io::{BufRead, IsTerminal, Write};
+pub(crate) mod keys;
+mod user_data;
+
+use std::io::{BufRead, IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -14,7 +17,8 @@ use unibody_control::cluster::vm_host::VmHost;
 use unibody_control::snapshots::{Action, Kind, NewClones};
 use unibody_control::state::{DEFAULT_NETWORK, DEFINITION_MAX, FORMAT_WITH_NETWORKS};
 use unibody_vmm_adapter::spec::{
-    Accelerator, Boot, Memory, NAME_BYTES_MAX, NetworkSpec, Publish, VmSpec, VolumeSpec,
+    Accelerator, Boot, CDROMS_MAX, Machine, Memory, NAME_BYTES_MAX, NETWORKS_MAX, NetworkSpec, Publish,
+    SpecError, VmSpec, VolumeSpec,
 };
 use unibody_vmm_adapter::{CloudInit, RuntimeRoot, VmmKind};
 
@@ -22,14 +26,19 @@ use crate::host::{Host, VARIABLES_BYTES};
 use crate::image::{self, Format, Import};
 use crate::output::{self, Out, parse_size};
 use crate::target::{Client, Target, segment};
-use crate::{snapshot, volume};
+use crate::{given, snapshot, volume};
 
 /// The value of `--network` for a VM without a network.
 const NO_NETWORK: &str = "none";
+/// Room in a definition for the UUID that the cluster adds, bytes.
+const MACHINE_BYTES: usize = 64;
+/// Longest password, bytes: that of crypt(3).
+const PASSWORD_BYTES_MAX: usize = 511;
 
 #[derive(Args)]
 pub(crate) struct CreateArgs {
     /// Its name, and that of its disk.
+    #[arg(value_parser = given::name)]
     pub(crate) name: String,
     /// The image of its disk: one of `unibody image list`, which is cloned, or a file, an http or https URL, or - for the standard input.
     #[arg(long)]
@@ -47,29 +56,32 @@ pub(crate) struct CreateArgs {
     #[arg(long, default_value_t = 2)]
     mirror: u32,
     /// Virtual CPUs.
-    #[arg(long, default_value_t = 1)]
+    #[arg(long, default_value_t = 1, value_parser = given::vm_cpus())]
     cpus: u32,
     /// Memory, for example 4G.
-    #[arg(long, default_value = "2G")]
+    #[arg(long, default_value = "2G", value_parser = given::vm_memory)]
     memory: Memory,
-    /// A file with a public ssh key for the login. Several can be given.
+    /// A file with public ssh keys for the login. Several can be given.
     #[arg(long, value_name = "FILE")]
     ssh_key: Vec<PathBuf>,
     /// Set a login password: the first line of FILE. Without FILE the command asks for it.
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
     password: Option<PathBuf>,
     /// The user who may log in, and become root.
-    #[arg(long, default_value = unibody_vmm_adapter::USER)]
+    #[arg(long, default_value = unibody_vmm_adapter::USER, value_parser = given::name)]
     user: String,
     /// The guest's name [default: that of the VM].
-    #[arg(long)]
+    #[arg(long, value_parser = given::name)]
     hostname: Option<String>,
-    /// User data for cloud-init: a script, or a file that begins with #cloud-config.
+    /// User data for cloud-init: a script, a file that begins with #cloud-config, or a MIME message of several.
     #[arg(long, value_name = "FILE")]
     user_data: Option<PathBuf>,
     /// Boot by UEFI.
     #[arg(long)]
     uefi: bool,
+    /// The guest is Windows: give it a clock in local time, and the interfaces of Hyper-V.
+    #[arg(long)]
+    windows: bool,
     /// Connect it to this network of the cluster, or to none. Several can be given [default: default, unless there is --tap].
     #[arg(long, value_name = "NAME|none")]
     network: Vec<String>,
@@ -134,16 +146,31 @@ impl CreateArgs {
         if needs_qemu && self.vmm == Some(VmmKind::CloudHypervisor) {
             bail!("--iso and --accelerator tcg need QEMU: leave out --vmm cloud-hypervisor");
         }
+        if self.iso.len() > CDROMS_MAX {
+            bail!("--iso can be given {CDROMS_MAX} times at most");
+        }
+        let networks = self.networks()?;
+        if networks.len() > NETWORKS_MAX {
+            bail!("--network and --tap can be given {NETWORKS_MAX} times in all");
+        }
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let password = self.password.as_deref().map(password).transpose()?;
-        let user_data = self.user_data.as_deref().map(read).transpose()?;
-        let keys: Result<Vec<_>> = self.ssh_key.iter().map(|path| public_key(path)).collect();
+        let user_data = self.user_data.as_deref().map(user_data::read).transpose()?;
+        let mut ssh_keys = Vec::new();
+        for path in &self.ssh_key {
+            ssh_keys.extend(keys::read(path).context("--ssh-key")?);
+        }
+        let password = self
+            .password
+            .as_deref()
+            .map(password)
+            .transpose()
+            .context("--password")?;
         let cloud_init = CloudInit {
             // The id does not include the VM's name: together they could exceed the length limit.
             instance: format!("{:x}", now.as_nanos()),
             hostname: self.hostname.clone(),
             user: Some(self.user.clone()),
-            ssh_keys: keys?,
+            ssh_keys,
             password,
             user_data,
         };
@@ -158,7 +185,8 @@ impl CreateArgs {
             vcpus: self.cpus,
             memory: self.memory,
             accelerator: self.accelerator,
-            vmm: self.vmm,
+            // The installed system may need the BIOS or the display after its CD-ROMs are ejected.
+            vmm: self.vmm.or((!self.iso.is_empty()).then_some(VmmKind::Qemu)),
             serial_log: None,
             ha: !self.no_ha,
             display: true,
@@ -171,10 +199,14 @@ impl CreateArgs {
                 variables: self.uefi.then(|| self.volume_name(".uefi")),
                 ..Boot::default()
             },
+            machine: Machine {
+                windows: self.windows,
+                ..Machine::default()
+            },
             cloud_init: (self.image.is_some() || self.has_login() || self.hostname.is_some())
                 .then_some(cloud_init),
             volumes: vec![volume],
-            networks: self.networks()?,
+            networks,
         })
     }
 }
@@ -358,10 +390,21 @@ fn check_cluster(status: &ClusterStatus, spec: &VmSpec) -> Result<()> {
 
 /// Refuses what the cluster would refuse: it sees the definition only after the import, which may take hours.
 fn check(definition: &str) -> Result<()> {
+    if let Err(SpecError::Invalid { field, problem, .. }) = VmSpec::parse_unplaced(definition) {
+        // The user has given flags, and has never seen the definition with its keys and lines.
+        let flag = match &*field {
+            "cloud_init.ssh_keys" => "--ssh-key",
+            "networks.tap" | "networks" => "--tap",
+            "networks.network" => "--network",
+            "publish" => "--publish",
+            other => other,
+        };
+        bail!("{flag}: {problem}");
+    }
     let (_, kept) = Host::new(RuntimeRoot::from_env())
         .check(definition)
         .map_err(anyhow::Error::msg)?;
-    if kept.len() > DEFINITION_MAX {
+    if kept.len() + MACHINE_BYTES > DEFINITION_MAX {
         bail!(
             "the keys and the user data are too long: a VM's definition has {} KiB at most",
             DEFINITION_MAX >> 10
@@ -374,17 +417,6 @@ fn read(path: &Path) -> Result<String> {
     unibody_control::text::read(path).with_context(|| format!("{} can not be read", path.display()))
 }
 
-/// Reads a public key. If `path` is a private key, reads `path.pub` instead.
-fn public_key(path: &Path) -> Result<String> {
-    let mut text = read(path)?;
-    if text.starts_with("-----BEGIN") {
-        let mut public = path.as_os_str().to_owned();
-        public.push(".pub");
-        text = read(Path::new(&public))?;
-    }
-    Ok(text.trim().to_owned())
-}
-
 /// The hash of a password that is asked for, or read from a file.
 fn password(path: &Path) -> Result<String> {
     let text = match path == Path::new("-") {
@@ -394,6 +426,9 @@ fn password(path: &Path) -> Result<String> {
     let first = text.lines().next().unwrap_or_default();
     if first.is_empty() {
         bail!("the password is empty");
+    }
+    if first.len() > PASSWORD_BYTES_MAX {
+        bail!("the password has more than {PASSWORD_BYTES_MAX} bytes");
     }
     // 12 bytes become 16 characters. crypt(3) cuts a longer salt, and then no password matches the hash.
     let salt = &sha_crypt::password_hash::generate_salt()[..12];
@@ -407,7 +442,10 @@ fn ask(prompt: &str) -> Result<String> {
     let input = std::io::stdin();
     let mut text = String::new();
     if !input.is_terminal() {
-        input.lock().read_line(&mut text)?;
+        input
+            .lock()
+            .take(2 * PASSWORD_BYTES_MAX as u64)
+            .read_line(&mut text)?;
         return Ok(text);
     }
     // Signals are caught so that echo is turned on again after Ctrl-C.
@@ -429,18 +467,6 @@ fn ask(prompt: &str) -> Result<String> {
 mod tests {
     use super::*;
 
-    #[test]
-    fn the_path_of_a_private_key_selects_its_pub_file() {
-        let dir = tempfile::tempdir().unwrap();
-        let (private, public) = (dir.path().join("id"), dir.path().join("id.pub"));
-        std::fs::write(&private, "-----BEGIN OPENSSH PRIVATE KEY-----\nsecret\n").unwrap();
-        assert!(public_key(&private).is_err());
-        std::fs::write(&public, "ssh-ed25519 AAAA me\n").unwrap();
-        for path in [&private, &public] {
-            assert_eq!(public_key(path).unwrap(), "ssh-ed25519 AAAA me");
-        }
-    }
-
     fn spec(line: &str) -> Result<VmSpec> {
         #[derive(clap::Parser)]
         struct Command {
@@ -457,6 +483,11 @@ mod tests {
         let volumes: Vec<_> = spec.volume_names().collect();
         assert_eq!(volumes, ["win1", "win1.iso1", "win1.iso2", "win1.uefi"]);
         assert!(spec.display && spec.ha && spec.cloud_init.is_none());
+        assert_eq!(
+            spec.vmm,
+            Some(VmmKind::Qemu),
+            "also after the CD-ROMs are ejected"
+        );
     }
 
     #[test]
@@ -474,6 +505,29 @@ mod tests {
         assert_eq!(links(" --tap t").unwrap(), "t");
         assert_eq!(links(" --network lan --network default").unwrap(), "lan default");
         assert_eq!(links(" --network lan --network none"), None);
+    }
+
+    #[test]
+    fn an_error_names_the_flag() {
+        for flags in [
+            "--cpus 0",
+            "--memory 512",
+            "--hostname a/b",
+            "--user a:b",
+            "--tap a/b",
+            "--network a/b",
+            "--publish 80 --publish 80:81",
+            "--ssh-key /dev/zero",
+            "--user-data /dev/zero",
+            "--password /dev/zero",
+        ] {
+            let checked = spec(&format!("a --disk 1G {flags}")).and_then(|spec| check(&spec.to_toml()?));
+            let error = format!("{:#}", checked.unwrap_err());
+            assert!(
+                error.contains(flags.split(' ').next().unwrap()) && !error.contains("line"),
+                "{error}"
+            );
+        }
     }
 
     #[test]

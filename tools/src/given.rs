@@ -1,12 +1,37 @@
-//! Checks values of the command line that several commands take: paths and times.
+//! Checks values of the command line that several commands take: paths, times, and the size of a VM.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use clap::builder::{PathBufValueParser, TypedValueParser};
+use unibody_vmm_adapter::spec::{MEMORY_BYTES_MAX, MEMORY_BYTES_MIN, Memory, VCPUS_MAX};
 
 /// The longest time that can be given, seconds. It can be added to any clock time without an overflow.
 pub(crate) const SECONDS_MAX: u64 = u32::MAX as u64;
+
+/// A parser for the virtual CPUs of a VM.
+pub(crate) fn vm_cpus() -> impl TypedValueParser<Value = u32> {
+    clap::value_parser!(u32).range(1..=i64::from(VCPUS_MAX))
+}
+
+/// Reads the memory of a VM.
+pub(crate) fn vm_memory(text: &str) -> Result<Memory, String> {
+    let memory = text.parse::<Memory>().map_err(|error| error.to_string())?;
+    match (MEMORY_BYTES_MIN..=MEMORY_BYTES_MAX).contains(&memory.0)
+        && memory.0.is_multiple_of(MEMORY_BYTES_MIN)
+    {
+        true => Ok(memory),
+        false => Err("give whole MiB from 1M to 16T, with the unit, as in 512M".into()),
+    }
+}
+
+/// Reads the name of a VM, or of its guest or user.
+pub(crate) fn name(text: &str) -> Result<String, String> {
+    match unibody_control::state::is_name(text) {
+        true => Ok(text.to_owned()),
+        false => Err(unibody_control::state::Refused::Name(text.to_owned()).to_string()),
+    }
+}
 
 /// A parser for paths that have to be UTF-8, because they are kept or printed as JSON.
 pub(crate) fn text_path() -> impl TypedValueParser<Value = PathBuf> {

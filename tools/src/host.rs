@@ -3,28 +3,29 @@
 //! A definition has what `unibody vm start` reads from a file, except for the sockets of volumes: they differ from node
 //! to node. `vmm` chooses the VMM; without it the first installed one is used.
 
+mod boot;
+mod definition;
 mod services;
 mod variables;
 pub(crate) mod worker;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use serde::{Deserialize, Serialize};
-use unibody_control::cluster::vm_host::{
-    NicLink, NicNeed, VmAct, VmChange, VmConsole, VmHost, VmNeeds, VmNic, not_served,
-};
-use unibody_control::text::{self, chain};
-use unibody_vmm_adapter::spec::NetworkSpec;
+use unibody_control::cluster::vm_host::{VmAct, VmChange, VmConsole, VmHost, VmNeeds, VmNic, not_served};
+use unibody_control::text::chain;
+use unibody_vmm_adapter::spec::Machine;
 use unibody_vmm_adapter::{
     Phase, RuntimeRoot, Timeout, VmSpec, Vmm, VmmError, VmmKind, VolumeSpec, choose, find,
 };
 
 use crate::service;
+use definition::Definition;
+pub(crate) use definition::{definition, spec_of};
 use services::Services;
 pub(crate) use variables::VOLUME_BYTES as VARIABLES_BYTES;
 
@@ -32,19 +33,18 @@ pub(crate) use variables::VOLUME_BYTES as VARIABLES_BYTES;
 const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 const SAVE_PAUSE: Duration = Duration::from_millis(20);
 
-/// The definition of a VM, as the cluster keeps it.
-#[derive(Serialize, Deserialize)]
-struct Definition {
-    vmm: Option<VmmKind>,
-    spec: VmSpec,
-}
-
 /// Runs VMs in a runtime directory.
 pub(crate) struct Host {
     root: RuntimeRoot,
     services: Services,
     /// The VMs that were paused when they were last seen.
     paused: Mutex<BTreeSet<String>>,
+    /// The VMs that had a directory at the last listing.
+    kept: Mutex<Vec<String>>,
+    /// What is wrong with the VMs that ran at the last listing.
+    troubles: Mutex<BTreeMap<String, String>>,
+    /// Events that are not recorded yet, by VM.
+    events: Mutex<BTreeMap<String, String>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -57,6 +57,9 @@ impl Host {
             services: Services::new(root.clone()),
             root,
             paused: Mutex::default(),
+            kept: Mutex::default(),
+            troubles: Mutex::default(),
+            events: Mutex::default(),
         }
     }
 
@@ -82,6 +85,27 @@ impl Host {
         self.root.spec(name).map_err(|error| chain(&error))
     }
 
+    /// Kills a highly available VM that has lost a disk, so that it is started again. Of any other VM that has, it
+    /// returns the trouble.
+    fn check_disks(&self, vmm: &dyn Vmm, name: &str, is_paused: bool) -> Option<String> {
+        let pid = self.pid(name);
+        let lost = lost_disks(vmm, name)?;
+        // The search takes time, in which the VM may have been restarted.
+        if self.services.is_starting(name) || self.pid(name) != pid {
+            return None;
+        }
+        let is_killed = !is_paused && self.spec(name).is_ok_and(|spec| spec.ha) && vmm.kill(name).is_ok();
+        let text = match is_killed {
+            true => format!("{lost}; it is restarted"),
+            false => format!("{lost}: restart it with `unibody vm reboot {name} --timeout 0`"),
+        };
+        if lock(&self.troubles).get(name) != Some(&text) {
+            tracing::error!(vm = name, "{text}");
+            lock(&self.events).insert(name.to_owned(), text.clone());
+        }
+        (!is_killed).then_some(text)
+    }
+
     fn try_stop(&self, name: &str, patience: Duration, off: &AtomicBool) -> Result<(), VmmError> {
         match find(&self.root, name)? {
             Some(vmm) if patience.is_zero() => vmm.kill(name).map(drop),
@@ -100,53 +124,16 @@ pub(crate) fn vmms(root: &RuntimeRoot) -> serde_json::Value {
     VmmKind::ALL.into_iter().map(say).collect()
 }
 
+/// Says which disks a running VM has lost, if any.
+pub(crate) fn lost_disks(vmm: &dyn Vmm, name: &str) -> Option<String> {
+    let (kind, lost) = (vmm.kind(), vmm.lost_volumes(name).join(", "));
+    (!lost.is_empty())
+        .then(|| format!("VM {name} has lost its disk {lost}, to which {kind} does not connect again"))
+}
+
 /// The state of a VM's process.
 pub(crate) fn process(vmm: &dyn Vmm, name: &str) -> Result<serde_json::Value, VmmError> {
     Ok(serde_json::json!({ "vmm": vmm.kind(), "status": vmm.status(name)? }))
-}
-
-impl Definition {
-    fn parse(json: &str) -> Result<Self, String> {
-        serde_json::from_str(json).map_err(|error| format!("the VM's definition can not be read: {error}"))
-    }
-
-    /// What the VM needs, and the definition as JSON.
-    fn to_json(&self) -> Result<(VmNeeds, String), String> {
-        let spec = &self.spec;
-        let nic = |nic: &NetworkSpec| NicNeed {
-            link: match &nic.network {
-                Some(network) => NicLink::Network(network.clone()),
-                None => NicLink::Tap(nic.tap.clone()),
-            },
-            mac: nic.mac.as_deref().map(str::to_ascii_lowercase),
-        };
-        let has_mtu = spec.networks.iter().any(|nic| nic.mtu.is_some());
-        // Nodes with format 6 have no cloud-init, and boot only a kernel or a firmware that the definition names.
-        let has_new_boot =
-            spec.cloud_init.is_some() || spec.boot.kernel.is_none() && spec.boot.firmware.is_none();
-        let needs = VmNeeds {
-            name: spec.name.clone(),
-            memory: spec.memory.0,
-            volumes: spec.volume_names().cloned().collect(),
-            nics: spec.networks.iter().map(nic).collect(),
-            publish: spec.publish.iter().map(|port| (port.node, port.guest)).collect(),
-            ha: spec.ha,
-            needs_format_9: spec.cluster_key().is_some()
-                || !spec.ha
-                || spec.display
-                || has_mtu
-                || has_new_boot,
-        };
-        let text = serde_json::to_string(self).map_err(|error| error.to_string())?;
-        Ok((needs, text))
-    }
-}
-
-/// The specification in a definition as the API returns it.
-pub(crate) fn spec_of(definition: &serde_json::Value) -> anyhow::Result<VmSpec> {
-    let Definition { vmm, spec } = Definition::deserialize(definition)
-        .context("the VM's definition can not be read: use the version of the program that the nodes run")?;
-    Ok(VmSpec { vmm, ..spec })
 }
 
 /// Whether a disk of a VM is read-only, if the VM has it.
@@ -167,8 +154,34 @@ impl VmHost for Host {
         Definition { vmm, spec }.to_json()
     }
 
+    fn identify(
+        &self,
+        definition: String,
+        before: Option<&str>,
+        random: u128,
+        is_taken: &dyn Fn(&str) -> bool,
+    ) -> Result<String, String> {
+        let mut definition = Definition::parse(&definition)?;
+        // A file that was copied from another VM has its UUID.
+        definition.spec.machine.uuid.take_if(|uuid| is_taken(uuid));
+        match before {
+            // A definition that can not be read must not stand in the way of its replacement.
+            Some(before) => {
+                if let Ok(before) = Definition::parse(before) {
+                    definition.spec.follow(&before.spec);
+                }
+            }
+            None if definition.spec.machine.uuid.is_none() => {
+                definition.spec.machine.uuid = Some(Machine::uuid_of(random))
+            }
+            None => {}
+        }
+        Ok(definition.to_json()?.1)
+    }
+
     fn amend(&self, definition: &str, change: &VmChange) -> Result<(VmNeeds, String), String> {
         let mut definition = Definition::parse(definition)?;
+        let before = definition.spec.clone();
         let like_others = queues(None, &definition.spec);
         let volumes = &mut definition.spec.volumes;
         match change {
@@ -189,6 +202,7 @@ impl VmHost for Host {
                 definition.spec.cdroms.retain(|cdrom| cdrom != name);
             }
         }
+        definition.spec.follow(&before);
         definition.spec.unplace();
         definition.spec.check().map_err(|error| chain(&error))?;
         definition.to_json()
@@ -216,7 +230,7 @@ impl VmHost for Host {
             .map_err(|error| chain(&error))?;
         let (adapter, notice) = match vmm {
             Some(kind) => (kind.adapter(self.root.clone()), None),
-            None => choose(&self.root, &spec)
+            None => choose(&self.root, &spec, worker::needs_bios)
                 .ok_or("neither Cloud Hypervisor nor QEMU can be used on this node: see `unibody vm vmms`")?,
         };
         let start = || {
@@ -388,13 +402,33 @@ impl VmHost for Host {
         lock(&self.paused).iter().cloned().collect()
     }
 
+    fn troubles(&self) -> BTreeMap<String, String> {
+        lock(&self.troubles).clone()
+    }
+
+    fn take_events(&self) -> Vec<(String, String)> {
+        std::mem::take(&mut *lock(&self.events)).into_iter().collect()
+    }
+
+    fn kept(&self) -> Vec<String> {
+        lock(&self.kept).clone()
+    }
+
+    fn forget(&self, name: &str) -> Result<(), String> {
+        // The guest has ended, but its VMM may still be there.
+        self.stop(name, Duration::ZERO, &AtomicBool::new(false))?;
+        self.root.remove(name).map_err(|error| chain(&error))
+    }
+
     fn vmms(&self) -> serde_json::Value {
         vmms(&self.root)
     }
 
     fn running(&self) -> Result<Vec<String>, String> {
-        let mut running = Vec::new();
-        for name in self.root.names().map_err(|error| chain(&error))? {
+        let (mut running, mut troubles) = (Vec::new(), BTreeMap::new());
+        let names = self.root.names().map_err(|error| chain(&error))?;
+        lock(&self.kept).clone_from(&names);
+        for name in names {
             let vmm = match self.find(&name) {
                 Ok(Some(vmm)) => vmm,
                 Ok(None) if self.services.end(&name) => continue,
@@ -408,257 +442,21 @@ impl VmHost for Host {
             self.services.resume(&name);
             // A VM whose VMM does not answer may still run.
             let phase = vmm.status(&name).map(|status| status.phase);
-            self.set_paused(&name, matches!(phase, Ok(Phase::Paused)));
+            let is_paused = matches!(phase, Ok(Phase::Paused));
+            self.set_paused(&name, is_paused);
             if !matches!(phase, Ok(Phase::Ended(_))) {
+                troubles.extend(
+                    self.check_disks(&*vmm, &name, is_paused)
+                        .map(|text| (name.clone(), text)),
+                );
                 running.push(name);
             }
         }
         lock(&self.paused).retain(|name| running.contains(name));
+        *lock(&self.troubles) = troubles;
         Ok(running)
     }
 }
 
-/// Reads a definition from a file. Returns the VM's name, and the text with the chosen VMM in it, which nodes of all
-/// versions understand. Errors name the file and the line.
-pub(crate) fn definition(path: &Path, vmm: Option<VmmKind>) -> anyhow::Result<(String, String)> {
-    let text = text::read(path).with_context(|| format!("{} can not be read", path.display()))?;
-    let spec = VmSpec::parse_unplaced(&text)
-        .with_context(|| format!("{} is not the specification of a VM in a cluster", path.display()))?;
-    let Some(vmm) = vmm else {
-        return Ok((spec.name, text));
-    };
-    let mut table: toml::Table = toml::from_str(&text)?;
-    table.insert("vmm".into(), vmm.to_string().into());
-    Ok((spec.name, toml::to_string(&table)?))
-}
-
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const TEXT: &str = r#"
-        name = "web1"
-        memory = "1G"
-        [boot]
-        kernel = "/boot/vmlinuz"
-        [[volumes]]
-        name = "root"
-    "#;
-
-    /// The code block of a document that starts with this line.
-    fn example(document: &str, first: &str) -> String {
-        let lines = document.lines().skip_while(|line| line.trim() != first);
-        let block = lines.take_while(|line| line.is_empty() || line.starts_with("    "));
-        block.collect::<Vec<_>>().join("\n")
-    }
-
-    #[test]
-    fn the_documented_example_is_a_vm_and_has_every_field() {
-        let text = example(include_str!("../../docs/vms.md"), "name = \"web1\"");
-        let spec = |text: &str| {
-            let (_, definition) = host().check(text).unwrap();
-            serde_json::from_str::<Definition>(&definition).unwrap()
-        };
-        let Definition { vmm, spec: one } = spec(&text);
-        assert!(vmm.is_some() && one.serial_log.is_some() && one.networks[0].mac.is_some());
-        assert!(one.boot.initramfs.is_some() && one.boot.cmdline.is_some());
-        let other = text.replace("# firmware", "firmware");
-        let is_kernel = |line: &&str| {
-            ["kernel", "initramfs", "cmdline"]
-                .iter()
-                .any(|key| line.trim().starts_with(key))
-        };
-        let other: Vec<_> = other.lines().filter(|line| !is_kernel(line)).collect();
-        let firmware = spec(&other.join("\n")).spec.boot.firmware.unwrap();
-        assert!(firmware.qemu.is_some() && firmware.cloud_hypervisor.is_some());
-        // On a node by itself the same file needs the socket.
-        let alone = VmSpec::parse(&text.replace("# socket", "socket")).unwrap();
-        assert_eq!(alone.vmm, vmm);
-        // This fails to compile when a field is added: the example needs it too.
-        let VmSpec {
-            name: _,
-            vcpus: _,
-            memory: _,
-            accelerator: _,
-            vmm: _,
-            serial_log: _,
-            ha,
-            display,
-            cdroms,
-            publish,
-            boot: _,
-            cloud_init,
-            volumes: _,
-            networks: _,
-        } = one;
-        assert!(!ha && display && !cdroms.is_empty() && !publish.is_empty());
-        let cloud_init = cloud_init.unwrap();
-        assert!(cloud_init.password.is_some() && cloud_init.user_data.is_some());
-    }
-
-    fn host() -> Host {
-        Host::new(RuntimeRoot::new("/nonexistent"))
-    }
-
-    #[test]
-    fn a_definition_says_what_a_vm_needs() {
-        let (needs, definition) = host().check(&format!("vmm = \"qemu\"\n{TEXT}")).unwrap();
-        assert_eq!(
-            (needs.name.as_str(), needs.memory, needs.volumes),
-            ("web1", 1 << 30, vec!["root".to_owned()])
-        );
-        let Definition { vmm, .. } = serde_json::from_str(&definition).unwrap();
-        assert_eq!(vmm, Some(VmmKind::Qemu));
-    }
-
-    #[test]
-    fn the_vmm_of_choice_goes_before_the_one_in_the_file() {
-        let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("vm.toml");
-        std::fs::write(&file, format!("vmm = \"cloud-hypervisor\"\n{TEXT}")).unwrap();
-        for (chosen, wanted) in [
-            (None, VmmKind::CloudHypervisor),
-            (Some(VmmKind::Qemu), VmmKind::Qemu),
-        ] {
-            let (name, text) = definition(&file, chosen).unwrap();
-            let (needs, kept) = host().check(&text).unwrap();
-            let Definition { vmm, .. } = serde_json::from_str(&kept).unwrap();
-            assert_eq!((name, vmm), (needs.name, Some(wanted)));
-        }
-    }
-
-    #[test]
-    fn vms_and_volumes_are_called_by_one_rule() {
-        use unibody_control::state::{NAME_BYTES_MAX, is_name};
-        let long = ["n".repeat(NAME_BYTES_MAX), "n".repeat(NAME_BYTES_MAX + 1)];
-        let names = [
-            "a", "9", "a.b_c-D", &long[0], &long[1], "", "-a", ".a", "a b", "ä", "a/b",
-        ];
-        for name in names {
-            for known in ["web1", "root"] {
-                let text = TEXT.replace(&format!("\"{known}\""), &format!("\"{name}\""));
-                assert_ne!(text, TEXT);
-                assert_eq!(host().check(&text).is_ok(), is_name(name), "{text}");
-            }
-        }
-    }
-
-    #[test]
-    fn what_only_one_node_would_understand_is_refused() {
-        let socket = format!("{TEXT}socket = \"/run/x.sock\"");
-        assert!(
-            host()
-                .check(&socket)
-                .unwrap_err()
-                .contains("leave out the socket")
-        );
-        let relative = TEXT.replace("/boot", "boot");
-        let error = host().check(&relative).unwrap_err();
-        assert!(error.contains("absolute path"), "{error}");
-        assert!(host().check("vmm = 7").unwrap_err().contains("vmm"));
-        assert!(host().check(&format!("{TEXT}speed = 3")).is_err());
-    }
-
-    #[test]
-    fn a_definition_keeps_what_is_changed_about_a_vm() {
-        let (_, definition) = host().check(TEXT).unwrap();
-        let volume = unibody_control::cluster::vm_host::VmVolume {
-            volume: "data".into(),
-            readonly: true,
-            queues: None,
-        };
-        let add = VmChange::AddVolume(volume);
-        let (needs, definition) = host().amend(&definition, &add).unwrap();
-        assert_eq!(needs.volumes, ["root", "data"]);
-        let twice = host().amend(&definition, &add).unwrap_err();
-        assert!(twice.contains("two volumes"), "{twice}");
-        let (_, definition) = host().amend(&definition, &VmChange::Vmm("qemu".into())).unwrap();
-        let (needs, definition) = host()
-            .amend(&definition, &VmChange::RemoveVolume("root".into()))
-            .unwrap();
-        assert_eq!(needs.volumes, ["data"]);
-        let Definition { vmm, spec } = serde_json::from_str(&definition).unwrap();
-        assert_eq!((vmm, spec.volumes[0].readonly), (Some(VmmKind::Qemu), true));
-        assert!(host().amend(&definition, &VmChange::Vmm("xen".into())).is_err());
-    }
-
-    #[test]
-    fn a_volume_that_is_added_has_as_many_queues_as_the_others() {
-        let queues_of = |text: &str, asked| {
-            let (_, definition) = host().check(text).unwrap();
-            let volume = unibody_control::cluster::vm_host::VmVolume {
-                volume: "data".into(),
-                readonly: false,
-                queues: asked,
-            };
-            let (_, definition) = host().amend(&definition, &VmChange::AddVolume(volume))?;
-            let Definition { spec, .. } = serde_json::from_str(&definition).unwrap();
-            Ok::<_, String>(spec.volumes.last().unwrap().queues)
-        };
-        let four = format!("vcpus = 4{TEXT}queues = 4");
-        assert_eq!(queues_of(TEXT, None), Ok(1));
-        assert_eq!(queues_of(&four, None), Ok(4));
-        assert_eq!(queues_of(&four, Some(2)), Ok(2));
-        assert!(queues_of(TEXT, Some(2)).is_err(), "more than it has virtual CPUs");
-    }
-
-    #[test]
-    fn a_vm_whose_state_can_not_be_read_is_in_nobody_elses_way() {
-        let dir = tempfile::tempdir().unwrap();
-        let host = Host::new(RuntimeRoot::new(dir.path()));
-        // A directory in place of the file.
-        std::fs::create_dir_all(dir.path().join("m/state")).unwrap();
-        std::fs::write(dir.path().join("m/vm.toml"), "").unwrap();
-        assert!(host.find("m").is_err());
-        std::fs::create_dir_all(dir.path().join("n")).unwrap();
-        std::fs::write(dir.path().join("n/vm.toml"), "").unwrap();
-        assert_eq!(host.running(), Ok(vec!["m".to_owned()]), "it may run");
-    }
-
-    /// Nodes of earlier versions refuse unknown keys.
-    #[test]
-    fn a_definition_without_new_keys_is_stored_as_before() {
-        let text = format!("{TEXT}[[networks]]\ntap = 't'\n");
-        let (needs, definition) = host().check(&text).unwrap();
-        let released = concat!(
-            r#"{"vmm":null,"spec":{"name":"web1","vcpus":1,"memory":"1G","accelerator":"auto","#,
-            r#""boot":{"kernel":"/boot/vmlinuz"},"volumes":[{"name":"root","socket":"/0","queues":1}],"#,
-            r#""networks":[{"tap":"t"}]}}"#
-        );
-        assert_eq!((definition.as_str(), needs.needs_format_9), (released, false));
-        let newer = ["display = true", "ha = false", "cdroms = ['c']"].map(|key| format!("{key}{text}"));
-        let boots = ["", "uefi = true"].map(|key| text.replace("kernel = \"/boot/vmlinuz\"", key));
-        let tables = ["mtu = 1400", "[cloud_init]\ninstance = 'i'"].map(|end| format!("{text}{end}"));
-        for text in newer.into_iter().chain(boots).chain(tables) {
-            assert!(host().check(&text).unwrap().0.needs_format_9, "{text}");
-        }
-    }
-
-    #[test]
-    fn a_machine_says_what_it_lacks() {
-        if VmmKind::Qemu.adapter(host().root).probe().is_err() {
-            return eprintln!("SKIPPED a_machine_says_what_it_lacks: it needs qemu");
-        }
-        let lacks = |text: &str| host().lacks(&host().check(text).unwrap().1).join("; ");
-        let fit = TEXT.replace("/boot/vmlinuz", "/dev/null");
-        assert_eq!(lacks(&fit), "");
-        for (text, missing) in [
-            (fit.replace("/dev/null", "/no/kernel"), "/no/kernel"),
-            (format!("serial_log = '/no/dir/log'{fit}"), "/no/dir"),
-            (format!("{fit}[[networks]]\ntap = 'no-such-tap'"), "no-such-tap"),
-            (
-                format!("vmm = 'cloud-hypervisor'\ncdroms = ['c']{fit}"),
-                "cloud-hypervisor",
-            ),
-        ] {
-            assert!(lacks(&text).contains(missing), "{text}: {}", lacks(&text));
-        }
-    }
-
-    #[test]
-    fn a_vm_does_not_start_without_its_volumes() {
-        let (_, definition) = host().check(TEXT).unwrap();
-        let error = host().start(&definition, &[], &[]).unwrap_err();
-        assert!(error.contains("volume root"), "{error}");
-    }
-}
+mod tests;

@@ -74,7 +74,7 @@ enum VmCommand {
         /// In a cluster: the node that is to run it [default: one that has room].
         #[arg(long, value_name = "NODE")]
         on: Option<String>,
-        /// In a cluster: replace the definition even if the VM loses volumes by that.
+        /// In a cluster: do not ask if the VM loses volumes by the new definition.
         #[arg(long)]
         force: bool,
     },
@@ -86,7 +86,7 @@ enum VmCommand {
         /// on its node].
         #[arg(long)]
         vmm: Option<VmmKind>,
-        /// Replace the definition even if the VM loses volumes by that.
+        /// Do not ask if the VM loses volumes by the new definition.
         #[arg(long)]
         force: bool,
     },
@@ -103,6 +103,8 @@ enum VmCommand {
         /// Its name.
         name: String,
     },
+    /// Change the memory or the virtual CPUs of a cluster's VM. A running VM gets them at its next start.
+    Set(definition::SetArgs),
     /// Delete a stopped VM of a cluster. Its volumes stay, unless --volumes is given.
     Delete {
         /// Its name.
@@ -270,6 +272,7 @@ fn here(here: &Here, command: VmCommand, out: Out) -> Result<()> {
         | VmCommand::Connect(_)
         | VmCommand::Define { .. }
         | VmCommand::Edit { .. }
+        | VmCommand::Set(_)
         | VmCommand::Delete { .. } => {
             bail!("this command needs a cluster: name one of its nodes with --node-dir or --api")
         }
@@ -314,8 +317,14 @@ fn here(here: &Here, command: VmCommand, out: Out) -> Result<()> {
             out.done("", &json!({ "vm": name, "stopped": "killed" }))?;
         }
         VmCommand::Status { name } => {
-            let process = host::process(&*here.vmm(&name)?, &name)?;
-            out.done(&process_text(&name, &process), &process)?;
+            let vmm = here.vmm(&name)?;
+            let mut process = host::process(&*vmm, &name)?;
+            let mut text = process_text(&name, &process);
+            if let Some(lost) = host::lost_disks(&*vmm, &name) {
+                text += &format!("\n{lost}: restart it with `unibody vm reboot {name} --timeout 0`");
+                process["error"] = lost.into();
+            }
+            out.done(&text, &process)?;
         }
         VmCommand::Console { name } => console::here(root, &name)?,
         VmCommand::Vnc(args) => remote::vnc_here(root, &args, out)?,
@@ -398,6 +407,7 @@ fn in_cluster(client: Client, command: VmCommand, out: Out) -> Result<()> {
         }
         VmCommand::Show { name, toml } => definition::show(&definition::fetch(&client, &name)?.0, toml, out)?,
         VmCommand::Edit { name } => definition::edit(&client, &name, out)?,
+        VmCommand::Set(args) => definition::set(&client, &args, out)?,
         VmCommand::Define { spec, vmm, force } => {
             let name = definition::define(&client, &spec, vmm, force)?;
             out.done("", &json!({ "vm": name }))?;
@@ -589,13 +599,14 @@ fn start(root: &RuntimeRoot, mut spec: VmSpec, vmm: Option<VmmKind>, out: Out) -
     }
     let (adapter, notice) = match vmm.or(named) {
         Some(kind) => (kind.adapter(root.clone()), None),
-        None => choose(root, &spec).context(
+        None => choose(root, &spec, host::worker::needs_bios).context(
             "neither Cloud Hypervisor nor QEMU can be used: install one, or name one with --vmm to see why it can not be used",
         )?,
     };
     if find(root, &spec.name)?.is_some() {
         bail!("{} is running already", spec.name);
     }
+    definition::warn_of_first_boot(&spec);
     let mut started = adapter.start(&spec)?;
     started.notices.extend(notice);
     tell_notices(&started);

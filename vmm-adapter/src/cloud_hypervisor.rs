@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use cloud_hypervisor_client::apis::{DefaultApi, Error as ApiError};
 use cloud_hypervisor_client::models::{
-    ConsoleConfig, ConsoleMode, CpusConfig, DiskConfig, MemoryConfig, NetConfig, PayloadConfig, SerialConfig,
-    VmConfig, VmInfo, VmRemoveDevice, VmState,
+    ConsoleConfig, ConsoleMode, CpusConfig, DiskConfig, MemoryConfig, NetConfig, PayloadConfig,
+    PlatformConfig, RngConfig, SerialConfig, VmConfig, VmInfo, VmRemoveDevice, VmState,
 };
 use cloud_hypervisor_client::{SocketBasedApiClient, socket_based_api_client};
 
@@ -24,10 +24,10 @@ use crate::binary::Binary;
 use crate::lifecycle::{self, Launch};
 use crate::process::{POLL, Process};
 use crate::runtime::{RuntimeRoot, VmDir};
-use crate::spec::Accelerator;
+use crate::spec::{Accelerator, Layout, Slot};
 use crate::{
     Accel, Phase, Probe, Started, Stopped, Timeout, VmSpec, VmStatus, Vmm, VmmError, VmmKind, VolumeSpec,
-    backend,
+    backend, lost,
 };
 
 const KIND: VmmKind = VmmKind::CloudHypervisor;
@@ -40,13 +40,19 @@ const BINARY: Binary = Binary {
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time from the start of the VMM until its API answers.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// The smallest MTU that Cloud Hypervisor takes.
+const MTU_MIN: u16 = 1280;
+/// The PCI slot of the random number generator: the last, so that it is in the way of no disk that is added.
+const RNG_ADDRESS: u8 = 31;
 
 /// Paths of the firmware that boots a disk, tried in this order. Cloud Hypervisor does not include one.
-const FIRMWARE: [&str; 4] = [
+const FIRMWARE: [&str; 5] = [
     "/usr/local/share/cloud-hypervisor/CLOUDHV.fd",
     "/usr/share/cloud-hypervisor/CLOUDHV.fd",
     "/usr/local/share/cloud-hypervisor/hypervisor-fw",
     "/usr/share/cloud-hypervisor/hypervisor-fw",
+    // Debian's package cloudhv-efi-x86-64.
+    "/usr/share/cloudhv-efi-x86-64/CLOUDHV.fd",
 ];
 
 /// The adapter for Cloud Hypervisor.
@@ -90,6 +96,7 @@ impl Vmm for CloudHypervisor {
 
     fn check(&self, spec: &VmSpec) -> Result<(), VmmError> {
         BINARY.find()?;
+        check_mtu(spec)?;
         if spec.accelerator == Accelerator::Tcg {
             return Err(unsupported(
                 "accelerator = \"tcg\" asks for emulation, which it does not have; run this VM under qemu, or use \"auto\"",
@@ -161,6 +168,11 @@ impl Vmm for CloudHypervisor {
         lifecycle::status(&self.root, KIND, name, |dir| Api::new(dir)?.phase())
     }
 
+    fn lost_volumes(&self, name: &str) -> Vec<String> {
+        let volumes = self.root.spec(name).map(|spec| spec.volumes).unwrap_or_default();
+        lost::volumes(&self.root.vm(name), &volumes, device_id)
+    }
+
     fn pause(&self, name: &str) -> Result<(), VmmError> {
         self.with(name, |api| api.call("vm.pause", |client| client.pause_vm()))
     }
@@ -172,11 +184,19 @@ impl Vmm for CloudHypervisor {
     fn add_volume(&self, name: &str, volume: &VolumeSpec) -> Result<(), VmmError> {
         let _lock = self.root.vm(name).lock()?;
         self.with(name, |api| {
-            let mut spec = self.root.spec(name)?;
-            spec.volumes.push(volume.clone());
+            let spec = self
+                .root
+                .spec(name)?
+                .changed(|spec| spec.volumes.push(volume.clone()));
             spec.check()?;
             backend::check(volume)?;
-            api.call("vm.add-disk", |client| client.vm_add_disk_put(disk(volume)))?;
+            let add = |at| api.call("vm.add-disk", |client| client.vm_add_disk_put(disk(volume, at)));
+            let layout = spec.layout();
+            match add(layout.disks.last().map(|&index| address(&layout, index))) {
+                // A VMM that an earlier version has started has another device there.
+                Err(VmmError::Refused { .. }) => add(None)?,
+                added => added?,
+            };
             api.dir.write_spec(&spec)
         })
     }
@@ -184,9 +204,9 @@ impl Vmm for CloudHypervisor {
     fn remove_volume(&self, name: &str, volume: &str, timeout: Timeout<'_>) -> Result<(), VmmError> {
         let _lock = self.root.vm(name).lock()?;
         self.with(name, |api| {
-            let mut spec = self.root.spec(name)?;
+            let spec = self.root.spec(name)?;
             let before = spec.volumes.len();
-            spec.volumes.retain(|candidate| candidate.name != volume);
+            let spec = spec.changed(|spec| spec.volumes.retain(|candidate| candidate.name != volume));
             if spec.volumes.len() == before {
                 let problem = format!("VM {name} has no such volume");
                 return Err(VmmError::Volume {
@@ -307,6 +327,20 @@ fn unsupported(problem: &str) -> VmmError {
     VmmError::Unsupported { kind: KIND, problem }
 }
 
+fn check_mtu(spec: &VmSpec) -> Result<(), VmmError> {
+    match spec
+        .networks
+        .iter()
+        .filter_map(|nic| nic.mtu)
+        .find(|mtu| *mtu < MTU_MIN)
+    {
+        Some(mtu) => Err(unsupported(&format!(
+            "it takes no MTU below {MTU_MIN}, and an interface has {mtu}; run this VM under qemu"
+        ))),
+        None => Ok(()),
+    }
+}
+
 fn no_kvm(error: &str) -> VmmError {
     let problem = format!(
         "it needs KVM, and /dev/kvm does not open ({error}); load the kvm module or give this user access"
@@ -338,8 +372,17 @@ fn text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
-fn disk(volume: &VolumeSpec) -> DiskConfig {
+/// The PCI slot for the entry of a layout with this index.
+fn address(layout: &Layout, index: usize) -> u8 {
+    layout.slots[..=index]
+        .iter()
+        .filter(|slot| **slot != Slot::Spare)
+        .count() as u8
+}
+
+fn disk(volume: &VolumeSpec, pci_device_id: Option<u8>) -> DiskConfig {
     DiskConfig {
+        pci_device_id,
         vhost_user: Some(true),
         vhost_socket: Some(text(&volume.socket)),
         num_queues: Some(i32::from(volume.queues)),
@@ -358,7 +401,7 @@ fn firmware(spec: &VmSpec) -> Result<Option<&Path>, VmmError> {
             let problem = || {
                 let place = FIRMWARE[0];
                 format!(
-                    "it needs a firmware to boot a disk, and there is none at {place}; install one there, or use qemu"
+                    "it needs a firmware to boot a disk, and there is none at {place}; install one there or the package cloudhv-efi-x86-64, or use qemu"
                 )
             };
             found.map(Some).ok_or_else(|| VmmError::Unsupported {
@@ -388,7 +431,10 @@ fn config(spec: &VmSpec, firmware: Option<&Path>, dir: &VmDir) -> VmConfig {
             ..SerialConfig::new(ConsoleMode::Socket)
         },
     };
-    let seed = spec.cloud_init.as_ref().map(|_| DiskConfig {
+    let layout = spec.layout();
+    let at = |index: usize| Some(address(&layout, index));
+    let seed = layout.seed.map(|index| DiskConfig {
+        pci_device_id: at(index),
         path: Some(text(&dir.seed())),
         readonly: Some(true),
         ..DiskConfig::new()
@@ -396,17 +442,37 @@ fn config(spec: &VmSpec, firmware: Option<&Path>, dir: &VmDir) -> VmConfig {
     let networks: Vec<NetConfig> = spec
         .networks
         .iter()
-        .map(|network| NetConfig {
+        .zip(&layout.nics)
+        .map(|(network, &index)| NetConfig {
+            pci_device_id: at(index),
             tap: Some(network.tap.clone()),
             mac: network.mac.clone(),
             mtu: network.mtu.map(i32::from),
             ..NetConfig::new()
         })
         .collect();
+    let volumes = spec.volumes.iter().zip(&layout.disks);
+    let mut disks: Vec<_> = volumes
+        .map(|(volume, &index)| disk(volume, at(index)))
+        .chain(seed)
+        .collect();
+    // Before version 52, only the order decides.
+    disks.sort_by_key(|disk| disk.pci_device_id);
     VmConfig {
-        cpus: Some(CpusConfig::new(vcpus, vcpus)),
+        cpus: Some(CpusConfig {
+            kvm_hyperv: spec.machine.windows.then_some(true),
+            ..CpusConfig::new(vcpus, vcpus)
+        }),
+        platform: spec.machine.uuid.clone().map(|uuid| PlatformConfig {
+            uuid: Some(uuid),
+            ..PlatformConfig::new()
+        }),
+        rng: Some(RngConfig {
+            pci_device_id: Some(RNG_ADDRESS),
+            ..RngConfig::new("/dev/urandom".into())
+        }),
         memory: Some(memory),
-        disks: Some(spec.volumes.iter().map(disk).chain(seed).collect()),
+        disks: Some(disks),
         net: (!networks.is_empty()).then_some(networks),
         serial: Some(serial),
         console: Some(ConsoleConfig::new(ConsoleMode::Off)),
@@ -542,5 +608,38 @@ mod tests {
         expect("/serial/mode", "Tty".into());
         expect("/net/0/mtu", 1400.into());
         expect("/console/mode", "Off".into());
+    }
+
+    #[test]
+    fn an_added_disk_moves_no_other_device() {
+        let uuid = crate::spec::Machine::uuid_of(7);
+        let mut spec = VmSpec::parse(&format!(
+            "name='v'\nmemory='1G'\n[machine]\nuuid='{uuid}'\n[cloud_init]\ninstance='i'\n\
+             [[volumes]]\nname='a'\nsocket='/a'\n[[networks]]\ntap='t'\nmtu=1280"
+        ))
+        .unwrap();
+        let added = VolumeSpec {
+            name: "b".into(),
+            ..spec.volumes[0].clone()
+        };
+        spec = spec.changed(|spec| spec.volumes.push(added));
+        let config = config(&spec, None, &RuntimeRoot::new("/r").vm("v"));
+        let disks = config.disks.iter().flatten();
+        let disks: Vec<_> = disks
+            .map(|disk| (disk.id.as_deref(), disk.pci_device_id))
+            .collect();
+        assert_eq!(
+            disks,
+            [
+                (Some("vol-a"), Some(1)),
+                (None, Some(2)),
+                (Some("vol-b"), Some(4))
+            ]
+        );
+        assert_eq!(config.net.unwrap()[0].pci_device_id, Some(3));
+        assert_eq!(config.platform.unwrap().uuid, Some(uuid));
+        check_mtu(&spec).unwrap();
+        spec.networks[0].mtu = Some(1279);
+        assert!(check_mtu(&spec).unwrap_err().to_string().contains("1280"));
     }
 }

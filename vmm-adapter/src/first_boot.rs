@@ -9,13 +9,16 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::spec::{NetworkSpec, SpecError, check_name, invalid};
+use crate::user_data::is_mime;
 
 /// Maximum size of the user data, in bytes.
-const USER_DATA_MAX: usize = 32 << 10;
+pub const USER_DATA_MAX: usize = 32 << 10;
 /// Maximum number of ssh keys.
 const KEYS_MAX: usize = 64;
 /// Default name of the guest's login user.
 pub const USER: &str = "vm";
+/// The DNS domain of the guests in NAT networks.
+const DOMAIN: &str = "vm.internal";
 /// Size of the seed disk in bytes, with room for the file system's metadata.
 const DISK: usize = 1 << 20;
 
@@ -98,7 +101,9 @@ impl CloudInit {
     fn meta_data(&self, vm: &str) -> String {
         let name = self.hostname.as_deref().unwrap_or(vm);
         // JSON is valid YAML, and its quoting keeps user input from being read as YAML syntax.
-        json!({ "instance-id": self.instance, "local-hostname": name }).to_string()
+        // The keys are here as well as in the user data, where a `#cloud-config` of the user would replace them.
+        json!({ "instance-id": self.instance, "local-hostname": name, "public-keys": self.ssh_keys })
+            .to_string()
     }
 
     fn user_data_file(&self) -> String {
@@ -107,23 +112,29 @@ impl CloudInit {
             "ssh_authorized_keys": self.ssh_keys,
         });
         if let Some(hash) = &self.password {
-            config["password"] = json!(hash);
+            // `password` would take a hash of a kind that cloud-init does not know for the password itself.
+            config["user"]["hashed_passwd"] = json!(hash);
+            config["user"]["lock_passwd"] = json!(false);
             config["chpasswd"] = json!({ "expire": false });
         }
         let ours = format!("#cloud-config\n{config}\n");
         let Some(theirs) = &self.user_data else {
             return ours;
         };
-        // cloud-init detects the type of a text/plain part from its first line.
         let end = boundary(&ours, theirs);
         let part = |kind: &str, text: &str| {
             let text = quoted(text);
             format!("--{end}\nContent-Type: {kind}\nContent-Transfer-Encoding: quoted-printable\n\n{text}\n")
         };
+        let theirs = match is_mime(theirs) {
+            // With its own headers it is a part, and cloud-init walks through the parts in it.
+            true => format!("--{end}\n{}\n", theirs.trim_start()),
+            // cloud-init detects the type of a text/plain part from its first line.
+            false => part("text/plain", theirs),
+        };
         format!(
-            "MIME-Version: 1.0\nContent-Type: multipart/mixed; boundary=\"{end}\"\n\n{}{}--{end}--\n",
+            "MIME-Version: 1.0\nContent-Type: multipart/mixed; boundary=\"{end}\"\n\n{}{theirs}--{end}--\n",
             part("text/cloud-config", &ours),
-            part("text/plain", theirs)
         )
     }
 }
@@ -143,6 +154,10 @@ fn network_config(nics: &[NetworkSpec]) -> Option<String> {
             // Copies of one image have one machine id, and would get one address.
             "dhcp-identifier": "mac",
         });
+        if nic.is_nat() {
+            // systemd-networkd ignores the domain that DHCP gives.
+            config["nameservers"] = json!({ "search": [DOMAIN] });
+        }
         if nics.len() > 1 {
             // The first interface has the default route, and the boot waits for no other.
             config["dhcp4-overrides"] = json!({ "route-metric": 100 * (index + 1) });
@@ -206,13 +221,18 @@ mod tests {
     fn the_seed_disk_has_meta_data_and_user_data() {
         let disk = cloud_init().disk("web1", &[]).unwrap();
         let meta: serde_json::Value = serde_json::from_str(&read(&disk, "meta-data")).unwrap();
-        assert_eq!(meta, json!({ "instance-id": "i-1", "local-hostname": "web1" }));
+        assert_eq!(
+            meta,
+            json!({ "instance-id": "i-1", "local-hostname": "web1", "public-keys": cloud_init().ssh_keys })
+        );
         let text = read(&disk, "user-data");
         let config = text.strip_prefix("#cloud-config\n").unwrap();
         let config: serde_json::Value = serde_json::from_str(config).unwrap();
         assert_eq!(config["user"]["name"], "vm");
         assert_eq!(config["ssh_authorized_keys"][0], cloud_init().ssh_keys[0]);
-        assert_eq!(config["password"], "$6$a$b");
+        assert_eq!(config["user"]["hashed_passwd"], "$6$a$b");
+        assert_eq!(config["user"]["lock_passwd"], false);
+        assert!(config.get("password").is_none());
     }
 
     #[test]
@@ -220,6 +240,7 @@ mod tests {
         let nic = |network: Option<&str>, mac: &str| NetworkSpec {
             network: network.map(str::to_owned),
             mac: Some(mac.into()),
+            mtu: Some(1450),
             ..NetworkSpec::default()
         };
         let nics = [
@@ -231,6 +252,8 @@ mod tests {
         let (first, second) = (&config["ethernets"]["eth0"], &config["ethernets"]["eth1"]);
         assert_eq!(first["match"]["macaddress"], "52:00:00:00:00:0a");
         assert_eq!(first["dhcp-identifier"], "mac");
+        assert_eq!(first["nameservers"]["search"][0], "vm.internal");
+        assert!(second.get("nameservers").is_none());
         assert_eq!(second["dhcp4-overrides"]["route-metric"], 200);
         assert_eq!(network_config(&nics[1..]), None);
     }
@@ -249,6 +272,22 @@ mod tests {
             "{text}"
         );
         assert!(text.contains("quoted-printable\n\n#cloud-config\n"), "{text}");
+    }
+
+    #[test]
+    fn multipart_user_data_keeps_its_headers() {
+        let theirs =
+            "Content-Type: multipart/mixed;\n boundary=B\nMIME-Version: 1.0\n\n--B\n\n#!/bin/sh\n--B--\n";
+        let more = CloudInit {
+            user_data: Some(theirs.into()),
+            ..cloud_init()
+        };
+        let text = more.user_data_file();
+        assert!(
+            text.ends_with(&format!("\n--part-0\n{theirs}\n--part-0--\n")),
+            "{text}"
+        );
+        assert!(!is_mime("#!/bin/sh\nContent-Type: text/html\n"));
     }
 
     #[test]

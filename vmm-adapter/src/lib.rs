@@ -19,6 +19,7 @@ mod first_boot;
 pub mod guest;
 mod lifecycle;
 mod lines;
+mod lost;
 mod process;
 mod qemu;
 mod qemu_arguments;
@@ -26,6 +27,7 @@ mod runtime;
 pub mod spec;
 mod timeout;
 mod uefi;
+mod user_data;
 
 use std::fmt;
 use std::path::PathBuf;
@@ -37,12 +39,13 @@ pub use accel::Accel;
 pub use backend::{BackendError, VIRTIO_BLK_F_RO, offered_features};
 pub use cloud_hypervisor::CloudHypervisor;
 pub use error::VmmError;
-pub use first_boot::{CloudInit, USER};
+pub use first_boot::{CloudInit, USER, USER_DATA_MAX};
 pub use process::Process;
 pub use qemu::Qemu;
 pub use runtime::{RUNTIME_ENV, RuntimeRoot, VmState, boot as boot_id};
 pub use spec::{VmSpec, VolumeSpec, fuzz_spec};
 pub use timeout::Timeout;
+pub use user_data::check_user_data;
 
 /// The supported virtual machine monitors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -199,6 +202,12 @@ pub trait Vmm: Send + Sync {
     /// The VM runs under another VMM, or the VMM does not answer.
     fn status(&self, name: &str) -> Result<VmStatus, VmmError>;
 
+    /// The volumes of the running VM that are served, and to which the VMM will not connect again. This takes some
+    /// seconds if there is a suspicion.
+    fn lost_volumes(&self, _name: &str) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Stops the VM's virtual CPUs.
     ///
     /// # Errors
@@ -227,7 +236,15 @@ pub trait Vmm: Send + Sync {
 
 /// The first VMM that is installed and can run the VM, and a notice if an installed one was passed over. If none can, the last
 /// that is installed: its start fails with the reason.
-pub fn choose(root: &RuntimeRoot, spec: &VmSpec) -> Option<(Box<dyn Vmm>, Option<String>)> {
+///
+/// `needs_bios` tells whether a disk boots only by a BIOS, which only QEMU has. It is asked only if that decides.
+pub fn choose(
+    root: &RuntimeRoot,
+    spec: &VmSpec,
+    needs_bios: impl Fn(&VolumeSpec) -> bool,
+) -> Option<(Box<dyn Vmm>, Option<String>)> {
+    let boot = &spec.boot;
+    let leaves_firmware_open = boot.kernel.is_none() && boot.firmware.is_none() && !boot.uefi;
     let mut kinds = VmmKind::ALL;
     if spec.boot.variables.is_some() {
         // Only QEMU has UEFI variables.
@@ -236,7 +253,18 @@ pub fn choose(root: &RuntimeRoot, spec: &VmSpec) -> Option<(Box<dyn Vmm>, Option
     let adapters = kinds.into_iter().map(|kind| kind.adapter(root.clone()));
     let (mut last, mut reason) = (None, None);
     for vmm in adapters.filter(|vmm| vmm.probe().is_ok()) {
-        match vmm.check(spec) {
+        let checked = vmm.check(spec).and_then(|()| match spec.volumes.first() {
+            Some(disk)
+                if vmm.kind() == VmmKind::CloudHypervisor && leaves_firmware_open && needs_bios(disk) =>
+            {
+                Err(VmmError::Unsupported {
+                    kind: vmm.kind(),
+                    problem: format!("it has no BIOS, and volume {} has no EFI partition", disk.name),
+                })
+            }
+            _ => Ok(()),
+        });
+        match checked {
             Ok(()) => {
                 let notice = reason.map(|reason| format!("{} is used, because {reason}", vmm.kind()));
                 return Some((vmm, notice));

@@ -54,6 +54,7 @@ impl Launch<'_> {
         let log = self.dir.open_log()?;
         // The log still has the output of earlier starts.
         let log_begin = log.metadata().map_or(0, |meta| meta.len());
+        self.dir.set_log_mark(log_begin);
         let state = self.dir.create_state(self.kind, self.accel)?;
         let program = Path::new(command.get_program()).to_path_buf();
         let process =

@@ -3,7 +3,14 @@
 use toml::de::{DeTable, DeValue};
 
 /// The only keys of a specification whose values are lists.
-const LISTS: [&str; 5] = ["volumes", "cdroms", "publish", "networks", "cloud_init.ssh_keys"];
+const LISTS: [&str; 6] = [
+    "volumes",
+    "cdroms",
+    "publish",
+    "networks",
+    "cloud_init.ssh_keys",
+    "machine.slots",
+];
 
 /// The number of the line that contains the byte at `offset`, counted from 1.
 fn line(text: &str, offset: usize) -> usize {

@@ -21,7 +21,7 @@ use crate::binary::Binary;
 use crate::lifecycle::{self, Launch};
 use crate::process::{POLL, Process};
 use crate::qemu_arguments::{
-    SPARE_PORTS, arguments, cdrom_id, chardev_id, device_id, parse_version, reconnect,
+    SPARE_PORTS, arguments, cdrom_id, chardev_id, device_id, last_port, parse_version, reconnect,
 };
 use crate::runtime::{RuntimeRoot, VmDir};
 use crate::spec::Accelerator;
@@ -167,11 +167,13 @@ impl Vmm for Qemu {
     fn add_volume(&self, name: &str, volume: &VolumeSpec) -> Result<(), VmmError> {
         let _lock = self.root.vm(name).lock()?;
         self.with(name, |monitor| {
-            let mut spec = self.root.spec(name)?;
-            spec.volumes.push(volume.clone());
+            let spec = self
+                .root
+                .spec(name)?
+                .changed(|spec| spec.volumes.push(volume.clone()));
             spec.check()?;
             backend::check(volume)?;
-            monitor.add_volume(volume)?;
+            monitor.add_volume(volume, last_port(&spec))?;
             monitor.dir.write_spec(&spec)
         })
     }
@@ -189,7 +191,7 @@ impl Vmm for Qemu {
             return dir.write_spec(&spec);
         }
         let before = spec.volumes.len();
-        spec.volumes.retain(|candidate| candidate.name != volume);
+        let spec = spec.changed(|spec| spec.volumes.retain(|candidate| candidate.name != volume));
         if spec.volumes.len() == before {
             let problem = format!("VM {name} has no such volume");
             return Err(VmmError::Volume {
@@ -285,7 +287,8 @@ impl<'a> Monitor<'a> {
         Ok(list.into_iter().map(|property| property.name).collect())
     }
 
-    fn free_port(&mut self) -> Result<Option<String>, VmmError> {
+    /// The root port `wanted` if it is there and empty, otherwise any empty one.
+    fn free_port(&mut self, wanted: Option<String>) -> Result<Option<String>, VmmError> {
         let devices = self.devices()?;
         let mut taken = Vec::new();
         for device in devices.iter().filter(|name| name.starts_with("vol-")) {
@@ -301,17 +304,17 @@ impl<'a> Monitor<'a> {
             );
         }
         let free = |port: &&String| !taken.iter().any(|bus| bus.rsplit('/').next() == Some(port));
-        Ok(devices
-            .iter()
-            .filter(|name| name.starts_with("port"))
-            .find(free)
-            .cloned())
+        let ports = devices.iter().filter(|name| name.starts_with("port"));
+        let best = ports
+            .filter(free)
+            .min_by_key(|port| Some(*port) != wanted.as_ref());
+        Ok(best.cloned())
     }
 
-    fn add_volume(&mut self, volume: &VolumeSpec) -> Result<(), VmmError> {
-        let Some(bus) = self.free_port()? else {
+    fn add_volume(&mut self, volume: &VolumeSpec, port: Option<String>) -> Result<(), VmmError> {
+        let Some(bus) = self.free_port(port)? else {
             let problem = format!(
-                "no free slot: QEMU keeps {SPARE_PORTS} for volumes added later; stop and start the VM to get new ones"
+                "no free slot: QEMU keeps at least {SPARE_PORTS} for volumes added later; stop and start the VM to get new ones"
             );
             return Err(VmmError::Volume {
                 volume: volume.name.clone(),

@@ -3,12 +3,17 @@
 use std::path::Path;
 
 use crate::runtime::VmDir;
-use crate::spec::VOLUMES_MAX;
+use crate::spec::{Layout, Slot, VOLUMES_MAX};
 use crate::uefi::Flash;
 use crate::{Accel, VmSpec};
 
 /// Number of PCIe root ports that are left empty for volumes added later.
 pub(crate) const SPARE_PORTS: usize = 4;
+/// The last PCI slot for root ports and interfaces. The display and the chipset follow.
+const ADDRESS_MAX: usize = 0x1d;
+/// The interfaces of Hyper-V that every KVM offers. Windows needs fewer exits with them.
+const HYPER_V: &str =
+    "hv-relaxed,hv-vapic,hv-spinlocks=0x1fff,hv-vpindex,hv-runtime,hv-time,hv-synic,hv-stimer";
 /// Seconds between attempts to reconnect to a data plane.
 const RECONNECT_SECONDS: u32 = 1;
 /// Seconds for which reads of a CD-ROM wait for its server to return. Then they fail until it does.
@@ -49,6 +54,58 @@ fn escaped(path: &Path) -> String {
     path.to_string_lossy().replace(',', ",,")
 }
 
+/// The number of the first disks, and of the empty root ports that follow them.
+fn first_ports(layout: &Layout) -> (usize, usize) {
+    let disks = layout
+        .slots
+        .iter()
+        .take_while(|slot| **slot != Slot::Spare)
+        .count();
+    (disks, SPARE_PORTS.min(VOLUMES_MAX - disks))
+}
+
+/// The PCI slot for the entry of a layout with this index.
+fn address(layout: &Layout, index: usize) -> usize {
+    let (disks, spare) = first_ports(layout);
+    match index + spare {
+        _ if index < disks => index + 1,
+        address @ ..=ADDRESS_MAX => address,
+        // A machine that is nearly full uses the first empty ports.
+        beyond => disks + beyond - ADDRESS_MAX,
+    }
+}
+
+fn port_id(address: usize) -> String {
+    format!("port{}", address - 1)
+}
+
+/// The root port of the last volume of a VM.
+pub(crate) fn last_port(spec: &VmSpec) -> Option<String> {
+    let layout = spec.layout();
+    Some(port_id(address(&layout, *layout.disks.last()?)))
+}
+
+/// The root ports, by their PCI slots. The firmware numbers their buses in this order, so no slot is left out.
+fn root_ports(layout: &Layout) -> Vec<String> {
+    let (disks, spare) = first_ports(layout);
+    let seed = layout.seed.map(|index| address(layout, index));
+    let is_nic = |at: usize| {
+        let mut slots = layout.slots.iter().enumerate();
+        slots.any(|(index, slot)| matches!(slot, Slot::Nic(_)) && address(layout, index) == at)
+    };
+    let end = (layout.slots.len() - 1 + spare + SPARE_PORTS).min(ADDRESS_MAX);
+    let port = |at: usize| {
+        let (id, number) = match at {
+            _ if seed == Some(at) => ("seed-port".to_owned(), VOLUMES_MAX),
+            _ if at <= disks + spare => (port_id(at), at - 1),
+            _ => (port_id(at), VOLUMES_MAX + at),
+        };
+        // Root ports reserve no I/O ports: virtio does not need them, and there are too few for many root ports.
+        format!("pcie-root-port,id={id},chassis={number},slot={number},io-reserve=0,addr={at:x}")
+    };
+    (1..=end).filter(|&at| !is_nic(at)).map(port).collect()
+}
+
 pub(crate) fn arguments(
     spec: &VmSpec,
     accel: Accel,
@@ -59,12 +116,19 @@ pub(crate) fn arguments(
     let mut args: Vec<String> = Vec::new();
     let mut option = |name: &str, value: String| args.extend([format!("-{name}"), value]);
     let (accel, cpu) = match accel {
-        Accel::Kvm => ("kvm", "host"),
-        Accel::Tcg => ("tcg", "max"),
+        Accel::Kvm if spec.machine.windows => ("kvm", format!("host,{HYPER_V}")),
+        Accel::Kvm => ("kvm", "host".to_owned()),
+        Accel::Tcg => ("tcg", "max".to_owned()),
     };
     option("name", spec.name.clone());
     option("machine", format!("q35,accel={accel},memory-backend=mem0"));
-    option("cpu", cpu.to_owned());
+    option("cpu", cpu);
+    if let Some(uuid) = &spec.machine.uuid {
+        option("uuid", uuid.clone());
+    }
+    if spec.machine.windows {
+        option("rtc", "base=localtime,driftfix=slew".to_owned());
+    }
     option("smp", spec.vcpus.to_string());
     option("m", format!("{}M", spec.memory.0 >> 20));
     option(
@@ -108,15 +172,13 @@ pub(crate) fn arguments(
         option("drive", flash(0, code) + ",readonly=on");
         option("drive", flash(1, &dir.uefi_variables()));
     }
-    // Root ports reserve no I/O ports: virtio does not need them, and there are too few for many root ports.
-    for port in 0..(spec.volumes.len() + SPARE_PORTS).min(VOLUMES_MAX) {
-        option(
-            "device",
-            format!("pcie-root-port,id=port{port},chassis={port},slot={port},io-reserve=0"),
-        );
+    let layout = spec.layout();
+    for port in root_ports(&layout) {
+        option("device", port);
     }
     let (key, value) = reconnect(version);
-    for (port, volume) in spec.volumes.iter().enumerate() {
+    for (index, volume) in spec.volumes.iter().enumerate() {
+        let port = port_id(address(&layout, layout.disks[index]));
         let (id, chardev) = (device_id(&volume.name), chardev_id(&volume.name));
         option(
             "chardev",
@@ -128,19 +190,14 @@ pub(crate) fn arguments(
         option(
             "device",
             format!(
-                "vhost-user-blk-pci,id={id},chardev={chardev},num-queues={},bus=port{port},bootindex={}",
+                "vhost-user-blk-pci,id={id},chardev={chardev},num-queues={},bus={port},bootindex={}",
                 volume.queues,
                 // A kernel that is given has 0, and QEMU refuses a number that is there twice.
-                port + 1
+                index + 1
             ),
         );
     }
     if spec.cloud_init.is_some() {
-        // After the volumes, so that the first volume is the guest's first disk.
-        option(
-            "device",
-            format!("pcie-root-port,id=seed-port,chassis={VOLUMES_MAX},slot={VOLUMES_MAX},io-reserve=0"),
-        );
         let seed = escaped(&dir.seed());
         option(
             "drive",
@@ -165,7 +222,11 @@ pub(crate) fn arguments(
             .mtu
             .map(|mtu| format!(",host_mtu={mtu}"))
             .unwrap_or_default();
-        option("device", format!("virtio-net-pci,netdev=net{index}{mac}{mtu}"));
+        let at = address(&layout, layout.nics[index]);
+        option(
+            "device",
+            format!("virtio-net-pci,netdev=net{index}{mac}{mtu},addr={at:x}"),
+        );
     }
     for (index, volume) in spec.cdroms.iter().enumerate() {
         let socket = escaped(&dir.cdrom_socket(index));
@@ -229,7 +290,7 @@ mod tests {
         ] {
             assert!(line.contains(part), "{part} is missing in {line}");
         }
-        assert_eq!(line.matches("pcie-root-port").count(), 1 + SPARE_PORTS);
+        assert_eq!(line.matches("pcie-root-port").count(), 1 + 2 * SPARE_PORTS);
         let line = arguments(&spec(), Accel::Kvm, &dir, None, (9, 2)).join(" ");
         assert!(
             line.contains("accel=kvm") && line.contains("-cpu host") && line.contains(",reconnect-ms=1000"),
@@ -254,6 +315,51 @@ mod tests {
             "readonly=on,file=/r/v/seed.img",
         ] {
             assert!(line.contains(part), "{part} is missing in {line}");
+        }
+    }
+
+    #[test]
+    fn windows_gets_local_time_and_hyper_v() {
+        let mut spec = spec();
+        let line = |spec: &VmSpec| {
+            arguments(spec, Accel::Kvm, &RuntimeRoot::new("/r").vm("v"), None, (7, 2)).join(" ")
+        };
+        assert!(
+            ["-uuid", "-rtc", "hv-"]
+                .iter()
+                .all(|part| !line(&spec).contains(part))
+        );
+        spec.machine.windows = true;
+        assert!(line(&spec).contains("-cpu host,hv-relaxed,") && line(&spec).contains("-rtc base=localtime"));
+    }
+
+    #[test]
+    fn a_machine_that_is_filled_one_by_one_has_a_slot_for_every_device() {
+        for first in 1..=VOLUMES_MAX {
+            let volume = |number: usize| crate::VolumeSpec {
+                name: format!("v{number}"),
+                ..spec().volumes[0].clone()
+            };
+            let mut spec = spec();
+            spec.volumes = (0..first).map(volume).collect();
+            spec.cloud_init = toml::from_str("instance = 'i'").ok();
+            let places = |spec: &VmSpec| {
+                let layout = spec.layout();
+                let all = layout.seed.iter().chain(&layout.nics[..1]).chain(&layout.disks);
+                all.map(|&index| address(&layout, index)).collect::<Vec<_>>()
+            };
+            for number in first..VOLUMES_MAX {
+                let before = places(&spec);
+                let ports = root_ports(&spec.layout()).join(" ");
+                spec = spec.changed(|spec| spec.volumes.push(volume(number)));
+                assert!(places(&spec).starts_with(&before));
+                assert!(ports.contains(&format!("id={},", last_port(&spec).unwrap())));
+            }
+            spec = spec.changed(|spec| spec.networks = vec![spec.networks[0].clone(); 4]);
+            let (layout, mut all) = (spec.layout(), places(&spec));
+            all.extend(layout.nics[1..].iter().map(|&index| address(&layout, index)));
+            all.sort_unstable();
+            assert_eq!(all, (1..=ADDRESS_MAX).collect::<Vec<_>>());
         }
     }
 

@@ -3,9 +3,11 @@
 //! ```text
 //! <root>/<name>/lock        held (flock) by a command that changes the VM
 //! <root>/<name>/vm.toml     the specification, kept up to date when volumes are added and removed
+//! <root>/<name>/machine     its table `machine`, which earlier versions would refuse in vm.toml
 //! <root>/<name>/state       which VMM, and the boot of the machine; then the VMM's process, as that process wrote it
 //! <root>/<name>/api.sock    the VMM's API
 //! <root>/<name>/vmm.log     the output of the VMM, appended
+//! <root>/<name>/vmm.mark    how many bytes of that are known to report no lost volume
 //! <root>/<name>/tty.sock    the guest's first serial port
 //! <root>/<name>/tty.log     what the guest has written there, without `serial_log` under QEMU
 //! <root>/<name>/seed.img    the disk from which cloud-init reads
@@ -32,7 +34,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::process::{Process, parse_stat};
-use crate::spec::{VmSpec, check_socket};
+use crate::spec::{Machine, VmSpec, VolumeSpec, check_socket};
 use crate::{Accel, VmmError, VmmKind};
 
 /// Environment variable that sets the root of the runtime directories.
@@ -174,7 +176,36 @@ impl RuntimeRoot {
     /// # Errors
     /// No VM of this name was ever started here, or its directory is damaged.
     pub fn spec(&self, name: &str) -> Result<VmSpec, VmmError> {
-        Ok(VmSpec::load(&self.vm(name).path.join("vm.toml"))?)
+        let path = self.vm(name).path;
+        let mut spec = VmSpec::load(&path.join("vm.toml"))?;
+        // The file is missing, or belongs to another vm.toml, if an earlier version has written that.
+        let kept = fs::read(path.join("machine")).unwrap_or_default();
+        if let Ok((volumes, machine)) = serde_json::from_slice::<(Vec<VolumeSpec>, Machine)>(&kept)
+            && volumes == spec.volumes
+        {
+            spec.machine = machine;
+        }
+        Ok(spec)
+    }
+
+    /// Removes all that is kept of a VM that does not run, such as its user data and what it wrote to its console.
+    ///
+    /// # Errors
+    /// The VM runs, or a file cannot be removed.
+    pub fn remove(&self, name: &str) -> Result<(), VmmError> {
+        let dir = self.vm(name);
+        dir.create_lock()?;
+        let _lock = dir.lock()?;
+        if let Some(state) = dir.running()? {
+            return Err(VmmError::AlreadyRunning {
+                name: name.to_owned(),
+                kind: state.vmm,
+                pid: state.process.pid,
+            });
+        }
+        // Without vm.toml the directory is not listed, so after a crash nobody would remove the seed.
+        fs::remove_file(dir.seed()).ok();
+        fs::remove_dir_all(&dir.path).map_err(VmmError::io("removing", &dir.path))
     }
 
     pub(crate) fn vm(&self, name: &str) -> VmDir {
@@ -277,6 +308,17 @@ impl VmDir {
         self.path.join("vmm.log")
     }
 
+    /// How many bytes of the VMM's log need not be searched for lost volumes.
+    pub(crate) fn log_mark(&self) -> u64 {
+        let text = fs::read_to_string(self.path.join("vmm.mark"));
+        text.ok().and_then(|text| text.parse().ok()).unwrap_or(0)
+    }
+
+    pub(crate) fn set_log_mark(&self, bytes: u64) {
+        // Without the mark, more of the log is searched.
+        fs::write(self.path.join("vmm.mark"), bytes.to_string()).ok();
+    }
+
     /// Opens the VMM's log to append to it.
     pub(crate) fn open_log(&self) -> Result<File, VmmError> {
         let path = self.log();
@@ -342,10 +384,15 @@ impl VmDir {
     }
 
     pub(crate) fn write_spec(&self, spec: &VmSpec) -> Result<(), VmmError> {
-        let (path, new) = (self.path.join("vm.toml"), self.path.join("vm.toml.new"));
-        // The rename is atomic, so a reader sees the old file or the new one.
-        fs::write(&new, spec.to_toml()?).map_err(VmmError::io("writing", &new))?;
-        fs::rename(&new, &path).map_err(VmmError::io("renaming into place", path))
+        let mut plain = spec.clone();
+        let machine = serde_json::json!([spec.volumes, std::mem::take(&mut plain.machine)]);
+        for (name, text) in [("machine", machine.to_string()), ("vm.toml", plain.to_toml()?)] {
+            let (path, new) = (self.path.join(name), self.path.join(format!("{name}.new")));
+            // The rename is atomic, so a reader sees the old file or the new one.
+            fs::write(&new, text).map_err(VmmError::io("writing", &new))?;
+            fs::rename(&new, &path).map_err(VmmError::io("renaming into place", path))?;
+        }
+        Ok(())
     }
 
     /// Removes the files of a process that has ended. Log and specification stay. The caller must hold the lock: otherwise this

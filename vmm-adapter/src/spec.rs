@@ -9,6 +9,7 @@
 //!
 //! A key that is added must not be written while it has its default value: nodes of earlier versions refuse unknown keys.
 
+mod machine;
 mod memory;
 mod network;
 
@@ -21,6 +22,8 @@ use crate::VmmKind;
 use crate::first_boot::CloudInit;
 use crate::lines::{line_of, stray_array};
 
+pub(crate) use machine::Layout;
+pub use machine::{Machine, Slot};
 pub use memory::Memory;
 pub use network::{NETWORKS_MAX, NetworkSpec, PUBLISH_MAX, Publish};
 
@@ -137,6 +140,9 @@ pub struct VmSpec {
     /// What the VM boots.
     #[serde(default)]
     pub boot: Boot,
+    /// The VM's identity, and where its devices are.
+    #[serde(default, skip_serializing_if = "Machine::is_default")]
+    pub machine: Machine,
     /// Settings that a cloud image reads at its first boot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cloud_init: Option<CloudInit>,
@@ -365,6 +371,7 @@ impl VmSpec {
         }
         self.boot
             .check(!self.volumes.is_empty() || !self.cdroms.is_empty())?;
+        self.machine.check()?;
         if let Some(cloud_init) = &self.cloud_init {
             cloud_init.check()?;
         }

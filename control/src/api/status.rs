@@ -252,6 +252,9 @@ pub(super) fn vms(state: &Control, reported: Option<&Reported>) -> Vec<VmSummary
                 if summary.state == "running" && status.paused.contains(name) {
                     summary.state = "paused".into();
                 }
+                if matches!(&*summary.state, "running" | "paused") {
+                    summary.error = status.vm_errors.get(name).cloned();
+                }
                 summary.cut_off = status.cut_off.get(name).cloned();
             }
             Some((node, None)) => {

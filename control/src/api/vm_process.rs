@@ -13,7 +13,7 @@ use super::extract::{JsonBody, OptionalBody, Path};
 use super::failure::{Failure, bad_request, conflict, unavailable};
 use super::names::name_of;
 use super::types::{Swap, VmDetail, VmStop, VolumeOff};
-use super::vms::{check_names, check_seconds, stop};
+use super::vms::{check_names, check_seconds, extend_schedule, stop};
 use super::volumes::attach;
 use super::{Api, Done, status};
 use crate::cluster::LocalRequest;
@@ -284,6 +284,14 @@ pub(super) async fn add_volume(
     Path(name): Path<String>,
     JsonBody(volume): JsonBody<VmVolume>,
 ) -> Done {
+    let (before, _) = api.view().await;
+    let added = [volume.volume.clone()];
+    let done = add_to_vm(api.clone(), name.clone(), volume).await?;
+    extend_schedule(&api, &before.state, &name, &added).await?;
+    Ok(done)
+}
+
+async fn add_to_vm(api: Api, name: String, volume: VmVolume) -> Done {
     // The definition is changed first, so that every later start has the volume, on any node.
     amend(&api, &name, &VmChange::AddVolume(volume.clone())).await?;
     let Err(failure) = apply_to_process(&api, &name, &VmAct::AddVolume(volume.clone())).await else {

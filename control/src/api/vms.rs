@@ -11,8 +11,8 @@ use super::types::{OnNode, VmDefinition, VmStop};
 use super::{Api, Done};
 use crate::cluster::vm_host::{NicLink, SECONDS_MAX, VmNeeds};
 use crate::state::{
-    Applied, Command, DefineVm, DefinitionDigest, FORMAT_WITH_NETWORKS, Link, NicSpec, Publish, Refused,
-    Replaces, State as Control, VmOptions, VmSpec,
+    Applied, Command, DefineVm, DefinitionDigest, EventKind, FORMAT_WITH_NETWORKS, Link, Named, NicSpec,
+    Publish, Refused, Replaces, Schedule, SnapshotCommand, State as Control, VmOptions, VmSpec,
 };
 
 /// Longest name in a VM's definition that every released version accepts, bytes.
@@ -117,6 +117,78 @@ pub(super) async fn define_vm(
     let state = &*view.state;
     check_names(state, &needs)?;
     let replaces = replaces(state, &name, &request)?;
+    let before = state.vms.get(&name).map(|vm| &vm.spec);
+    let is_taken = |text: &str| {
+        let mut others = state.vms.iter().filter(|(other, _)| **other != name);
+        others.any(|(_, vm)| vm.spec.definition.contains(text))
+    };
+    let definition = (api.0.host)
+        .identify(
+            definition,
+            before.map(|spec| &*spec.definition),
+            crate::raft::random(),
+            &is_taken,
+        )
+        .map_err(bad_request)?;
+    let mut dropped = before.map(|spec| spec.volumes.clone()).unwrap_or_default();
+    dropped.retain(|volume| !needs.volumes.contains(volume));
+    let volumes = needs.volumes.clone();
+    let done = define(&api, state, (needs, definition), replaces).await?;
+    extend_schedule(&api, state, &name, &volumes).await?;
+    if !dropped.is_empty() {
+        let text = format!(
+            "the new definition of VM {name} lacks volumes that it had; their data stays: {}",
+            dropped.join(", ")
+        );
+        api.0.cluster.record(EventKind::Vm, &name, text);
+    }
+    Ok(done)
+}
+
+/// Gives the VM's schedule of snapshots to those of `volumes` that it did not have in the state `before`.
+pub(super) async fn extend_schedule(
+    api: &Api,
+    before: &Control,
+    vm: &str,
+    volumes: &[String],
+) -> Result<(), Failure> {
+    let had = before.vms.get(vm).map_or(&[][..], |vm| &vm.spec.volumes);
+    let mut schedules = had
+        .iter()
+        .filter_map(|name| Some(before.volumes.get(name)?.past.schedule));
+    let Some(schedule) = schedules.find(|schedule| *schedule != Schedule::default()) else {
+        return Ok(());
+    };
+    let added = volumes
+        .iter()
+        .filter(|name| !had.contains(name))
+        .filter_map(|name| {
+            let volume = before.volumes.get(name).filter(|volume| !volume.read_only)?;
+            Some(Named {
+                name: name.clone(),
+                id: volume.id,
+            })
+        });
+    let volumes: Vec<_> = added.collect();
+    if !volumes.is_empty() {
+        let command = Command::Snapshots(SnapshotCommand::Schedule { volumes, schedule });
+        api.propose(command).await.map_err(|failure| {
+            failure.with_consequence(&format!(
+                "VM {vm} has its new volumes, but its schedule does not cover them: repeat `unibody snapshot schedule {vm}`"
+            ))
+        })?;
+    }
+    Ok(())
+}
+
+/// Proposes a definition, by the command that the format of the state has for it.
+async fn define(
+    api: &Api,
+    state: &Control,
+    (needs, definition): (VmNeeds, String),
+    replaces: Replaces,
+) -> Done {
+    let name = needs.name.clone();
     if state.format >= FORMAT_WITH_NETWORKS {
         let define = DefineVm {
             name,

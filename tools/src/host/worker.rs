@@ -12,6 +12,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
+use unibody_vmm_adapter::VolumeSpec;
 
 use super::variables::{self, Job};
 use crate::image;
@@ -23,19 +24,27 @@ pub(crate) enum Task {
     Cdrom { volume: PathBuf },
     /// Copy UEFI variables between a file and a volume.
     Variables { job: String },
+    /// Print whether a volume can be booted only by a BIOS.
+    NeedsBios { volume: PathBuf },
 }
 
 /// Serves one connection of QEMU to a CD-ROM, and returns when it has ended.
 pub(super) fn serve_cdrom(volume: &Path, client: UnixStream) -> Result<()> {
-    call("cdrom", volume.as_os_str(), OwnedFd::from(client).into())
+    call("cdrom", volume.as_os_str(), OwnedFd::from(client).into()).map(drop)
 }
 
 /// Carries out a job on UEFI variables.
 pub(super) fn copy_variables(job: &Job) -> Result<()> {
-    call("variables", serde_json::to_string(job)?.as_ref(), Stdio::null())
+    call("variables", serde_json::to_string(job)?.as_ref(), Stdio::null()).map(drop)
 }
 
-fn call(task: &str, argument: &OsStr, output: Stdio) -> Result<()> {
+/// Whether a disk can be booted only by a BIOS. One that can not be read is left to the start of the VM.
+pub(crate) fn needs_bios(disk: &VolumeSpec) -> bool {
+    call("needs-bios", disk.socket.as_os_str(), Stdio::piped()).is_ok_and(|said| said == b"true\n")
+}
+
+/// Runs a worker. Returns what it has printed, if `output` is a pipe.
+fn call(task: &str, argument: &OsStr, output: Stdio) -> Result<Vec<u8>> {
     // This path names the node's own version of the program, also after an upgrade has replaced the file.
     let mut child = Command::new("/proc/self/exe")
         .arg0("unibody")
@@ -50,7 +59,7 @@ fn call(task: &str, argument: &OsStr, output: Stdio) -> Result<()> {
     let _input = child.stdin.take();
     let ended = child.wait_with_output()?;
     match String::from_utf8_lossy(&ended.stderr).trim() {
-        _ if ended.status.success() => Ok(()),
+        _ if ended.status.success() => Ok(ended.stdout),
         "" => bail!("a worker process ended with {}", ended.status),
         error => bail!("{}", error.trim_start_matches("unibody: ")),
     }
@@ -67,6 +76,7 @@ pub(crate) fn run(task: Task) -> Result<()> {
             let client = UnixStream::from(std::io::stdout().as_fd().try_clone_to_owned()?);
             image::serve_read_only(&client, &volume)
         }
+        Task::NeedsBios { volume } => super::boot::needs_bios(&volume).map(|needs| println!("{needs}")),
         Task::Variables { job } => variables::run(&serde_json::from_str(&job)?),
     }
 }

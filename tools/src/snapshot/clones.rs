@@ -181,17 +181,14 @@ pub(crate) fn renamed(original: &VmSpec, name: &str) -> Result<VmSpec> {
         publish: Vec::new(),
         ..original.clone()
     };
-    let disks = spec.volumes.iter_mut().map(|volume| &mut volume.name);
-    for volume in disks.chain(&mut spec.cdroms).chain(&mut spec.boot.variables) {
-        *volume = volume_name(&original.name, volume, name);
-        if volume.len() > NAME_BYTES_MAX {
-            bail!(
-                "the volume {volume} would have a name of more than {NAME_BYTES_MAX} bytes: choose a shorter name than {name}"
-            );
-        }
+    spec.become_other(|volume| volume_name(&original.name, volume, name));
+    if let Some(volume) = spec.volume_names().find(|volume| volume.len() > NAME_BYTES_MAX) {
+        bail!(
+            "the volume {volume} would have a name of more than {NAME_BYTES_MAX} bytes: choose a shorter name than {name}"
+        );
     }
     // A tap belongs to one VM.
-    spec.networks.retain(|nic| nic.network.is_some());
+    let mut spec = spec.changed(|spec| spec.networks.retain(|nic| nic.network.is_some()));
     spec.networks.iter_mut().for_each(|nic| nic.mac = None);
     if let Some(cloud_init) = &mut spec.cloud_init {
         (cloud_init.instance, cloud_init.hostname) = (unique(), None);

@@ -1,4 +1,4 @@
-//! `vm define`, `vm edit` and `vm show`: the commands that read and replace the definition of a VM.
+//! `vm define`, `vm edit`, `vm set` and `vm show`: the commands that read and replace the definition of a VM.
 
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
@@ -7,12 +7,13 @@ use std::process::Command;
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 use unibody_control::api::types::{VmDefinition, VmDetail};
-use unibody_vmm_adapter::{USER, VmSpec, VmmKind};
+use unibody_vmm_adapter::spec::Memory;
+use unibody_vmm_adapter::{USER, VmSpec, VmmKind, check_user_data};
 
 use super::path;
-use crate::host;
 use crate::output::{self, Out};
 use crate::target::Client;
+use crate::{given, host};
 
 /// The specification of a cluster's VM as a file that `vm define` reads.
 fn to_file(spec: &VmSpec) -> Result<String> {
@@ -35,7 +36,8 @@ pub(super) fn fetch(client: &Client, name: &str) -> Result<(VmSpec, Value)> {
     ))
 }
 
-/// Defines the VM of a file, and returns its name. Unless `force` is set, the VM loses no volume without consent.
+/// Defines the VM of a file, and returns its name. If the VM loses volumes, a user at a terminal is asked and a
+/// script is warned, unless `force` is set.
 pub(super) fn define(client: &Client, file: &Path, vmm: Option<VmmKind>, force: bool) -> Result<String> {
     let (name, definition) = host::definition(file, vmm)?;
     let new = VmSpec::parse_unplaced(&definition)?;
@@ -47,11 +49,14 @@ pub(super) fn define(client: &Client, file: &Path, vmm: Option<VmmKind>, force: 
         let difference = similar::TextDiff::from_lines(&before, &after);
         let file = file.display().to_string();
         eprintln!("{}", difference.unified_diff().header("the cluster", &file));
-        let loss = format!(
-            "{file} would remove these volumes from VM {name}: {}",
-            dropped.join(", ")
-        );
-        if !confirm(&format!("{loss}. Go on?"))? {
+        let dropped = dropped.join(", ");
+        let loss = format!("{file} would remove these volumes from VM {name}: {dropped}");
+        if !std::io::stdin().is_terminal() {
+            eprintln!(
+                "unibody: warning: {file} removes these volumes from VM {name}: {dropped}. Their data stays, and `unibody vm \
+                 add-volume` gives them back"
+            );
+        } else if !confirm(&format!("{loss}. Go on?"))? {
             bail!("{loss}. Nothing was changed: add --force, or start from `unibody vm show {name} --toml`");
         }
     }
@@ -63,7 +68,67 @@ pub(super) fn define(client: &Client, file: &Path, vmm: Option<VmmKind>, force: 
         },
     )?;
     warn_of_local_variables(&new);
+    warn_of_first_boot(&new);
     Ok(name)
+}
+
+#[derive(clap::Args)]
+#[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
+pub(super) struct SetArgs {
+    /// Its name.
+    name: String,
+    /// Memory, for example 4G.
+    #[arg(long, group = "change", value_parser = given::vm_memory)]
+    memory: Option<Memory>,
+    /// Virtual CPUs.
+    #[arg(long, group = "change", value_parser = given::vm_cpus())]
+    cpus: Option<u32>,
+}
+
+/// `vm set`.
+pub(super) fn set(client: &Client, args: &SetArgs, out: Out) -> Result<()> {
+    let name = &args.name;
+    let (old, stored) = fetch(client, name)?;
+    let mut new = old.clone();
+    new.memory = args.memory.unwrap_or(old.memory);
+    new.vcpus = args.cpus.unwrap_or(old.vcpus);
+    for volume in &mut new.volumes {
+        // A volume has at most one queue for each virtual CPU.
+        volume.queues = volume.queues.min(new.vcpus.try_into()?);
+    }
+    let mut text = format!(
+        "{name}: cpus {}, memory {}",
+        new.vcpus,
+        output::size(new.memory.0)
+    );
+    if new != old {
+        let definition = VmDefinition {
+            definition: new.to_toml()?,
+            replaces: Some(stored),
+            only_new: false,
+        };
+        client.put::<()>(&path(name), &definition)?;
+        text += &format!("; if it runs, `unibody vm reboot {name}` applies that");
+    }
+    out.done(
+        &text,
+        &json!({ "vm": name, "changed": new != old, "cpus": new.vcpus, "memory": new.memory.0 }),
+    )
+}
+
+/// Warns of keys and user data that the guest would ignore. They are not refused, since VMs have run with them.
+pub(super) fn warn_of_first_boot(spec: &VmSpec) {
+    let Some(cloud_init) = &spec.cloud_init else {
+        return;
+    };
+    for (number, key) in (1..).zip(&cloud_init.ssh_keys) {
+        if let Err(why) = crate::create::keys::check(key) {
+            eprintln!("unibody: warning: entry {number} of cloud_init.ssh_keys {why}");
+        }
+    }
+    if let Some(Err(why)) = cloud_init.user_data.as_deref().map(check_user_data) {
+        eprintln!("unibody: warning: cloud_init.user_data: {why}");
+    }
 }
 
 fn warn_of_local_variables(spec: &VmSpec) {
@@ -115,6 +180,7 @@ pub(super) fn edit(client: &Client, name: &str, out: Out) -> Result<()> {
                 },
             )?;
             warn_of_local_variables(&new);
+            warn_of_first_boot(&new);
         }
         Ok(new != old)
     };
@@ -181,6 +247,9 @@ fn summary(spec: &VmSpec) -> String {
         _ if spec.boot.uefi => row("boot", "UEFI"),
         _ if spec.boot.firmware.is_some() => row("boot", "own firmware"),
         _ => row("boot", "BIOS"),
+    }
+    if let Some(uuid) = &spec.machine.uuid {
+        row("uuid", uuid);
     }
     row("display", yes(spec.display));
     row("ha", yes(spec.ha));

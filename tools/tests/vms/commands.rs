@@ -65,17 +65,24 @@ fn a_definition_is_shown_and_edited() {
 }
 
 #[test]
-fn a_file_drops_volumes_only_with_consent() {
+fn a_file_drops_volumes_after_a_question_or_with_a_warning() {
     let (cluster, file) = one_node();
     let has_data = || vm(&cluster.status(1), "web")["volumes"] == json!(["web", "data"]);
     cluster.run(1, &["vm", "add-volume", "web", "data"]);
-    for command in ["define", "start"] {
-        let error = cluster.fails(1, &["vm", command, &file]);
-        assert!(
-            error.contains("-name = \"data\"") && error.contains("--force"),
-            "{error}"
-        );
-    }
+    let script = cluster.command(1, &["vm", "define", &file]).output().unwrap();
+    let said = String::from_utf8(script.stderr).unwrap();
+    assert!(script.status.success() && !has_data(), "{said}");
+    assert!(
+        said.contains("-name = \"data\"") && said.contains("warning"),
+        "{said}"
+    );
+    wait("an event names the volume", || {
+        cluster
+            .run(1, &["events"])
+            .contains("their data stays: data")
+            .then_some(())
+    });
+    cluster.run(1, &["vm", "add-volume", "web", "data"]);
     for (answer, agrees) in [("\n", false), ("y\n", true)] {
         let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
         let mut keyboard = std::fs::File::from(openpt(flags).unwrap());

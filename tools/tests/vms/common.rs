@@ -11,6 +11,9 @@ use serde_json::Value;
 use unibody_vmm_adapter::{Process, RuntimeRoot, VmmKind, find, guest};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_unibody");
+/// A public ssh key.
+pub(crate) const KEY: &str =
+    "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAABAgMEBQYHCAkKCwwNDg8QERITFBUWFxgZGhscHR4f somebody";
 const PATIENCE: Duration = Duration::from_secs(180);
 const LOOK: Duration = Duration::from_millis(50);
 

@@ -31,7 +31,7 @@ fn a_disk_image_becomes_a_vm_that_boots_and_that_its_owner_can_log_in_to() {
     let cluster = Cluster::start(2, "256M");
     let (image, key) = (cluster.str("disk.raw"), cluster.str("id.pub"));
     std::fs::write(&image, boot_disk::sectors().repeat(64)).unwrap();
-    std::fs::write(&key, "ssh-ed25519 AAAA somebody\n").unwrap();
+    std::fs::write(&key, super::common::KEY).unwrap();
     let locked = cluster.fails(1, &create(&image, &[]));
     assert!(locked.contains("--ssh-key"), "{locked}");
     let wrong = cluster.fails(1, &create(&image, &["--ssh-key", &image]));
@@ -50,7 +50,7 @@ fn a_disk_image_becomes_a_vm_that_boots_and_that_its_owner_can_log_in_to() {
     let detail = cluster.run(2, &["vm", "status", "web", "--json"]);
     let detail: serde_json::Value = serde_json::from_str(&detail).unwrap();
     let cloud_init = &detail["definition"]["spec"]["cloud_init"];
-    assert_eq!(cloud_init["ssh_keys"][0], "ssh-ed25519 AAAA somebody");
+    assert_eq!(cloud_init["ssh_keys"][0], super::common::KEY);
 
     let twice = cluster.fails(1, &create(&image, &["--ssh-key", &key]));
     assert!(twice.contains("already"), "{twice}");
@@ -104,9 +104,13 @@ fn a_new_vm_has_an_address_and_a_refused_one_leaves_no_volume() {
 fn cloud_hypervisor_without_its_firmware_is_passed_over() {
     let test = "cloud_hypervisor_without_its_firmware_is_passed_over";
     let has_kvm = std::fs::File::options().write(true).open("/dev/kvm").is_ok();
-    let has_firmware = ["/usr/share/cloud-hypervisor", "/usr/local/share/cloud-hypervisor"]
-        .iter()
-        .any(|dir| std::path::Path::new(dir).exists());
+    let has_firmware = [
+        "/usr/share/cloud-hypervisor",
+        "/usr/local/share/cloud-hypervisor",
+        "/usr/share/cloudhv-efi-x86-64",
+    ]
+    .iter()
+    .any(|dir| std::path::Path::new(dir).exists());
     if !can_run(test, VmmKind::Qemu) || !has_kvm || has_firmware {
         return eprintln!("SKIPPED {test}: it needs qemu, /dev/kvm, and no firmware for Cloud Hypervisor");
     }

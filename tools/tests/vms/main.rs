@@ -6,6 +6,7 @@ mod common;
 mod create;
 mod files;
 mod hosting;
+mod machine;
 mod operator;
 mod remote;
 mod snapshots;

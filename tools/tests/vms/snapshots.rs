@@ -157,7 +157,7 @@ fn vms_boot_from_an_image_and_from_a_clone_of_a_running_vm() {
     let cluster = Cluster::start(2, "256M");
     let (image, key) = (cluster.str("disk.raw"), cluster.str("id.pub"));
     std::fs::write(&image, boot_disk::sectors().repeat(64)).unwrap();
-    std::fs::write(&key, "ssh-ed25519 AAAA somebody\n").unwrap();
+    std::fs::write(&key, super::common::KEY).unwrap();
     cluster.run(1, &["image", "create", "base", "--from", &image]);
     let create = format!(
         "vm create web --image base --disk 8M --memory 64M --vmm qemu --network none --ssh-key {key}"

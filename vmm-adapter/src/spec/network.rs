@@ -108,6 +108,11 @@ pub(super) fn check_unplaced(networks: &[NetworkSpec]) -> Result<(), SpecError> 
 }
 
 impl NetworkSpec {
+    /// Whether a node has placed the interface in a NAT network: only of those does it know the MTU.
+    pub(crate) fn is_nat(&self) -> bool {
+        self.network.is_some() && self.mtu.is_some()
+    }
+
     fn check(&self) -> Result<(), SpecError> {
         match &self.network {
             Some(name) => check_name("networks.network", name)?,

@@ -29,7 +29,7 @@ use super::vm_nics;
 use super::volumes::Volumes;
 use crate::cluster::LocalAnswer;
 use crate::random::random;
-use crate::state::{Command, FORMAT_WITH_NETWORKS, NodeId, State};
+use crate::state::{Command, EventKind, FORMAT_WITH_NETWORKS, NodeId, State};
 
 /// How long a guest may take to shut down by default.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -144,6 +144,9 @@ impl VmController {
     }
 
     pub(crate) fn tick(&mut self, context: &Context) {
+        for (name, text) in self.host.take_events() {
+            context.cluster.record(EventKind::Vm, &name, text);
+        }
         let due = self.next_listing.is_none_or(|at| Instant::now() >= at);
         if due && !self.is_listing {
             self.is_listing = true;
@@ -183,11 +186,11 @@ impl VmController {
         self.names.clone()
     }
 
-    /// The last error of each VM that failed on this node recently.
+    /// The last error of each VM that failed on this node recently, or that runs and is in trouble.
     pub(crate) fn errors(&self) -> BTreeMap<String, String> {
         let vms = self.vms.iter();
         let error = |(name, vm): (&String, &ManagedVm)| Some((name.clone(), vm.last_failure.clone()?.1));
-        vms.filter_map(error).collect()
+        vms.filter_map(error).chain(self.host.troubles()).collect()
     }
 
     /// The names of the paused VMs.
@@ -295,10 +298,21 @@ impl VmController {
                 });
             }
         }
+        let mut deleted = self.host.kept();
+        deleted.retain(|name| !state.vms.contains_key(name) && !running.contains_key(name));
+        for name in &deleted {
+            let dir = context.state_dir.clone();
+            self.work(context, name, None, move |host, name, _| {
+                forget_placement(&dir, name)?;
+                host.forget(name)
+            });
+        }
         let is_old = |vm: &ManagedVm| matches!(vm.last_failure, Some((at, _)) if at.elapsed() > REMEMBERED);
         let forgotten = self.vms.values_mut().filter(|vm| is_old(vm));
         forgotten.for_each(ManagedVm::clear_failures);
-        let known = |name: &String| state.vms.contains_key(name) || running.contains_key(name);
+        let known = |name: &String| {
+            state.vms.contains_key(name) || running.contains_key(name) || deleted.contains(name)
+        };
         self.vms
             .retain(|name, vm| vm.work.is_some() || !vm.requests.is_empty() || known(name));
         // User requests are started after the work that the control state requires.

@@ -7,6 +7,7 @@
 //! A VM that was moved away may keep running here for a while, because it may be ended late. That is harmless: its
 //! volumes have another owner, so their replicas refuse every write of the old process.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -180,6 +181,21 @@ pub trait VmHost: Send + Sync {
     /// If the text is not a valid definition: what is wrong, and what to write instead.
     fn check(&self, text: &str) -> Result<(VmNeeds, String), String>;
 
+    /// Completes a definition from [`VmHost::check`] with what makes the VM the same machine as under its definition
+    /// `before`, or else a new machine, whose identity is made of `random`. `is_taken` tells whether the definition of another VM contains a text.
+    ///
+    /// # Errors
+    /// If a definition can not be read.
+    fn identify(
+        &self,
+        definition: String,
+        _before: Option<&str>,
+        _random: u128,
+        _is_taken: &dyn Fn(&str) -> bool,
+    ) -> Result<String, String> {
+        Ok(definition)
+    }
+
     /// Starts a VM whose volumes are served at these sockets. Succeeds if the VM already runs. `nics` has one
     /// entry for each of [`VmNeeds::nics`]. It may be empty if the definition names only tap devices.
     ///
@@ -251,6 +267,30 @@ pub trait VmHost: Send + Sync {
     /// The names of the paused VMs, as of the last [`VmHost::running`] or [`VmHost::act`]. The call does not block.
     fn paused(&self) -> Vec<String> {
         Vec::new()
+    }
+
+    /// What is wrong with VMs that run, as of the last [`VmHost::running`]. The call does not block.
+    fn troubles(&self) -> BTreeMap<String, String> {
+        BTreeMap::new()
+    }
+
+    /// What has happened to VMs since the last call: the name of each, and the text of an event. The call does not
+    /// block.
+    fn take_events(&self) -> Vec<(String, String)> {
+        Vec::new()
+    }
+
+    /// The VMs of which this machine has files, as of the last [`VmHost::running`]. The call does not block.
+    fn kept(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Removes the files of a VM that was deleted.
+    ///
+    /// # Errors
+    /// If some are left.
+    fn forget(&self, _name: &str) -> Result<(), String> {
+        Ok(())
     }
 
     /// The VMMs on this machine. For those that can not be used, the reason is included.
