@@ -16,13 +16,17 @@ use unibody_dataplane::planted::{self, Bug};
 use super::ids::{hex_u128, placement};
 use super::owners::GENERATIONS_END;
 use super::{
-    Applied, Command, Keep, Origin, Past, Point, Refused, Retained, Schedule, State, Volume, is_name,
+    Applied, Command, FORMAT_WITH_VERIFICATION, Keep, Origin, Past, Point, Refused, Retained, Schedule,
+    State, Volume, is_name,
 };
+use crate::backups::BACKUP_PREFIX;
 
 /// The first format with snapshots and clones.
 pub const FORMAT_WITH_SNAPSHOTS: u32 = 12;
 /// Limit on the retained versions of a volume.
 pub const SNAPSHOTS_MAX: usize = 250;
+/// So many more are allowed for backups, which must be possible whatever the operator keeps. Since format 13.
+const BACKUPS_SPARE: usize = 8;
 /// Limit on the snapshots that a schedule keeps.
 pub const SCHEDULED_MAX: u32 = 200;
 /// Limit on the bases of a clone: its base, the base of that one, and so on.
@@ -323,6 +327,16 @@ impl State {
                     return Err(Refused::Conflict(format!(
                         "volume {volume} has a snapshot {name} already: choose another name, or delete that one"
                     )));
+                }
+                Purpose::Take {
+                    name,
+                    keep: Keep::Until(_),
+                } if self.format >= FORMAT_WITH_VERIFICATION && name.starts_with(BACKUP_PREFIX) => {
+                    super::check_limit(
+                        past.retained.len(),
+                        SNAPSHOTS_MAX + BACKUPS_SPARE,
+                        "snapshots of a volume, counting those of backups",
+                    )?
                 }
                 Purpose::Take { .. } => super::check_limit(
                     past.retained.len(),

@@ -54,7 +54,8 @@ impl Snapshots<'_> {
             seconds: Some(SNAPSHOT_SECONDS),
         };
         let list: SnapshotList = ask(self.target, kind, of, Action::List)?;
-        // Deleted snapshots with clones count too, and are not listed. So only the refusal tells.
+        // Before control format 13, the limit has no room for backups. Deleted snapshots with clones count too, and are not
+        // listed. So only the refusal tells.
         let is_at_limit = |error: &anyhow::Error| format!("{error:#}").contains("snapshots of a volume");
         let earlier = list.snapshots.iter();
         let earlier = earlier.filter(|old| old.name.starts_with(&self.prefix) && old.keep != Keep::Forever);

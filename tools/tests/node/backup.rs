@@ -480,3 +480,35 @@ fn a_vm_survives_the_loss_of_its_cluster() {
         assert_equal(&out, &place.str(model));
     }
 }
+
+/// The steps of `docs/snapshots.md`, for a file system that begins at 1 MiB, as a first partition does.
+#[test]
+fn one_file_is_got_out_of_a_snapshot_and_out_of_a_backup() {
+    let scene = Scene::new();
+    let path = |name: &str| scene.place.str(name);
+    std::fs::create_dir(path("root")).unwrap();
+    std::fs::write(path("root/hosts"), "as it was").unwrap();
+    File::create(path("disk.raw")).unwrap().set_len(9 << 20).unwrap();
+    let (root, image) = (path("root"), path("disk.raw"));
+    tool(Command::new("/sbin/mkfs.ext4").args(["-q", "-d", &root, "-E", "offset=1048576", &image, "8M"]));
+    let bytes = std::fs::read(image).unwrap();
+    let mut client = Client::connect(&scene.place.path("v.sock"), 1, 1 << 20).unwrap();
+    for (at, piece) in (0..).step_by(1 << 20).zip(bytes.chunks(1 << 20)) {
+        client.memory(0, piece.len()).copy_from_slice(piece);
+        client.write(at, 0, piece.len(), 0);
+        client.finish(1).unwrap();
+    }
+    drop(client);
+    scene.node.run(&["snapshot", "take", "v", "before"]);
+    let (backup, _) = scene.back_up();
+    scene.write_bytes(1 << 20, 8 << 20, 1);
+    let socket = path("old.sock");
+    (scene.node).run(&scene.with(&["backup", "restore", &backup, "--as", "old", "--socket", &socket]));
+    for source in [&["v", "--snapshot", "before"][..], &["old"]] {
+        let (raw, file) = (path(&format!("{}.raw", source[0])), path(source[0]));
+        scene.node.run(&[&["volume", "export"], source, &[&raw]].concat());
+        let (request, device) = (format!("dump /hosts {file}"), format!("{raw}?offset=1048576"));
+        tool(Command::new("/sbin/debugfs").args(["-c", "-R", &request, &device]));
+        assert_eq!(std::fs::read_to_string(file).unwrap(), "as it was");
+    }
+}

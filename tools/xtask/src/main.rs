@@ -215,7 +215,7 @@ fn install(missing: &[&str]) -> Result<()> {
 fn dependencies() -> Result<()> {
     let check = ["--log-level", "error", "check", "bans", "licenses", "sources"];
     if !works("cargo-deny", "--version") {
-        if let Some(program) = prebuilt("cargo-deny") {
+        if let Some(program) = prebuilt("cargo-deny", "cargo-deny") {
             return run(Command::new(program).args(check));
         }
         // Unoptimised: it runs for a second, and takes minutes to build.
@@ -224,12 +224,12 @@ fn dependencies() -> Result<()> {
     run(Command::new("cargo-deny").args(check))
 }
 
-/// Installs conda-forge's build of a program beside this one, if micromamba is there and has it.
-fn prebuilt(name: &str) -> Option<PathBuf> {
+/// Installs conda-forge's package `name` beside this program, if micromamba is there and has it. Returns its `program`.
+fn prebuilt(name: &str, program: &str) -> Option<PathBuf> {
     let prefix = std::env::current_exe()
         .ok()?
         .with_file_name(format!("{name}.prefix"));
-    let program = prefix.join("bin").join(name);
+    let program = prefix.join("bin").join(program);
     if !program.exists() {
         let create = [
             "create",
@@ -262,6 +262,9 @@ fn tests(amount: Amount) -> Result<()> {
         "--all-features",
         "--no-fail-fast",
     ]);
+    if let Some(minio) = prebuilt("minio-server", "minio") {
+        command.env("UNIBODY_MINIO", minio);
+    }
     match amount {
         Amount::Quick => {
             command
