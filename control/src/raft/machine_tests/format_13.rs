@@ -58,14 +58,6 @@ fn commands() -> Vec<Command> {
 
 #[test]
 fn format_13_is_unchanged() {
-    if std::env::var_os("WRITE_GOLDEN").is_some() {
-        let entries = super::entries(commands());
-        let log: Vec<u8> = entries.iter().flat_map(super::encode_entry).collect();
-        let machine = super::replayed(&entries, std::str::from_utf8(&log).unwrap());
-        std::fs::write("golden/log-13.json", log).unwrap();
-        std::fs::write("golden/snapshot-13.json", machine.encode()).unwrap();
-        return;
-    }
     check_golden_files(
         commands(),
         include_str!("../../../golden/log-13.json"),
