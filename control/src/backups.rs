@@ -27,7 +27,7 @@ const LONG_SECONDS: u64 = 24 * 3600;
 /// Most schedules that `status` names.
 const WARNINGS_MAX: usize = 10;
 /// The beginning of the names of the snapshots of runs. A backup is needed most when disks are full, so these are taken at
-/// any fill, and get [`BACKUP_GRACE_SECONDS`] to be opened. The run ends if a guest needs their space.
+/// any fill, and get a minute to be opened. The run ends if a guest needs their space.
 pub const BACKUP_PREFIX: &str = "backup-";
 pub(crate) const BACKUP_GRACE_SECONDS: u64 = 60;
 

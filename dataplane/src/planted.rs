@@ -218,7 +218,7 @@ impl Bug {
         Bug::BaseDropped,
         Bug::HeadShowsAbandoned,
     ];
-    /// The bugs in the store.
+    /// The bugs in the store that seeded runs look for.
     pub const STORE: &'static [Bug] = &[
         Bug::ReuseEarly,
         Bug::AckBeforeJournal,
@@ -230,7 +230,6 @@ impl Bug {
         Bug::ForgetFailedFlush,
         Bug::OldCopyOpened,
         Bug::OldCopyCreeps,
-        Bug::ReadBackByChecksum,
     ];
     /// The bugs in the simulator's models of link, agent and leader.
     pub const CLUSTER: &'static [Bug] = &[

@@ -174,7 +174,10 @@ pub(crate) fn verify(args: VerifyArgs, out: Out) -> Result<ExitCode> {
     for (name, summary) in summaries.iter_mut().filter(|_| !args.no_wait) {
         *summary = wait(&target, name, out)?;
         if !out.json && summary.findings.is_empty() {
-            println!("volume {name}: no copies differ");
+            match summary.mirror {
+                1 => println!("volume {name} has one copy: there is nothing to compare"),
+                _ => println!("volume {name}: no copies differ"),
+            }
         }
         summary
             .findings

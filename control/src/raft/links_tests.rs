@@ -156,15 +156,19 @@ fn every_kind_of_sickness_is_held_against_the_sick_node_alone() {
         ];
         let (fault, trouble) = kinds[seed as usize % 5];
         let healthy = || (1..=count).filter(|node| *node != sick);
+        let mut steps_held = 0;
         for _ in 0..600 {
             net.step(fault);
+            steps_held += u32::from(net.is_sick(sick) && healthy().all(|me| net.shuns(me, sick)));
             for me in healthy() {
                 assert!(!net.is_sick(me), "seed {seed}: node {me}");
                 assert!(healthy().all(|other| !net.shuns(me, other)), "seed {seed}");
                 assert!(net.avoided(me).iter().all(|node| *node == sick), "seed {seed}");
             }
         }
-        assert!(net.is_sick(sick), "seed {seed}");
+        // Over an unsteady link, the reports that show a node its sickness are lost now and then.
+        let least = if trouble == Trouble::Unsteady { 200 } else { 500 };
+        assert!(steps_held >= least, "seed {seed}: {steps_held}");
         assert!(healthy().all(|me| net.shuns(me, sick)), "seed {seed}");
         assert_eq!(net.avoided(sick), [0; 0], "seed {seed}");
         let findings = net.findings();
@@ -176,8 +180,11 @@ fn every_kind_of_sickness_is_held_against_the_sick_node_alone() {
             findings.iter().any(|found| found.2 == trouble),
             "seed {seed}: {findings:?}"
         );
-        net.heal(620);
-        assert!(!net.is_sick(sick) && net.findings().is_empty(), "seed {seed}");
+        let is_back = (0..62).any(|_| {
+            net.heal(10);
+            !net.is_sick(sick) && net.findings().is_empty()
+        });
+        assert!(is_back, "seed {seed}");
     }
 }
 

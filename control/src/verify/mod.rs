@@ -43,6 +43,8 @@ pub struct VerifyRequest {
 /// Where the verification of a volume stands.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VerifySummary {
+    /// The number of copies that the volume has. With one, there is nothing to compare.
+    pub mirror: u32,
     /// Regions of 1 MiB in a pass.
     pub regions: u64,
     /// How many of them the present pass has yet to compare. Zero if none is running.
@@ -148,6 +150,7 @@ pub(crate) fn perform(
             let regions = (volume.chunks.len() * REGIONS_PER_CHUNK) as u64;
             let findings = verification.findings.iter();
             return Ok(VerifySummary {
+                mirror: volume.mirror,
                 regions,
                 regions_left: verification
                     .next

@@ -379,9 +379,13 @@ impl Rig {
     }
 
     pub(super) fn close(&mut self) {
+        self.begin_close();
+        self.drain();
+    }
+
+    pub(super) fn begin_close(&mut self) {
         self.store.close(&mut self.out);
         self.take();
-        self.drain();
     }
 
     /// Executes and completes one I/O in flight. Returns false if the power failed.

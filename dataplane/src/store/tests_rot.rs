@@ -304,8 +304,7 @@ fn a_lost_write_of_a_record_page_is_noticed() {
         rig.ask(header(2, 0), Request::Seal);
         let write = rig.stamped(0, span(chunk(0, 1), 0, 0, 1), 9);
         assert_eq!(rig.ask(header(2, 0), write), Reply::Done);
-        rig.close();
-        rig.batch();
+        rig.begin_close();
         while !rig.flying.is_empty() {
             rig.complete(0);
             rig.disk.apply(page, &old);
