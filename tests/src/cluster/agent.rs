@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use unibody_control::state::{Applied, Command, Disk, Replica, ReplicaState};
+use unibody_control::state::{Applied, Command, Disk, Replica, ReplicaState, Volume};
 use unibody_dataplane::config::Outcome;
 use unibody_dataplane::config::VolumeConfig;
 use unibody_dataplane::mirror::{self, Limits, Mirror, OpId, Phase, RequestId};
@@ -13,16 +13,20 @@ use unibody_dataplane::store::Position;
 
 use super::consensus::Purpose;
 use super::renew::Renewal;
-use super::world::{Answer, Cluster, Event, NAME};
+use super::world::{Answer, Cluster, Event};
 use crate::sim::world::{Checked, note};
 
 /// The owner of the volume as its node sees it. Another node may have become the owner already.
 pub(super) struct Owner {
     pub(super) node: usize,
+    pub(super) tenant: usize,
+    pub(super) seat: usize,
     pub(super) generation: u32,
     pub(super) mirror: Mirror,
     /// Size of the volume, as far as the owner knows.
     pub(super) size: u64,
+    /// The numbers and configurations of the bases that the mirror knows.
+    bases: Vec<(u32, u32)>,
     /// Disks that the mirror considers up.
     up: BTreeSet<usize>,
     pub(super) attached: bool,
@@ -49,12 +53,10 @@ enum Ending {
 impl Cluster {
     /// Reconciles a node with the committed state.
     pub(super) fn reconcile(&mut self, node: usize) -> Checked {
-        let now_ms = self.sites[node].clock(self.now) / 1000;
-        let Some((volume, config)) = self.sites[node].volume.clone() else {
+        if self.seats[self.seat(0, node)].volume.is_none() {
             return Ok(());
-        };
+        }
         self.open_accepted(node)?;
-        let me = self.sites[node].id;
         for drive in 0..self.drives.len() {
             let entry = &self.drives[drive];
             let known = || self.sites[node].state.disks.get(&Disk(entry.uuid));
@@ -70,7 +72,17 @@ impl Cluster {
                 self.report_boot(drive);
             }
         }
-        if let Some(id) = self.sites[node].owner {
+        self.seats_of(node)
+            .try_for_each(|seat| self.reconcile_volume(seat))
+    }
+
+    fn reconcile_volume(&mut self, seat: usize) -> Checked {
+        let Some((volume, config)) = self.seats[seat].volume.clone() else {
+            return Ok(());
+        };
+        let node = self.seats[seat].node;
+        let (me, now_ms) = (self.sites[node].id, self.sites[node].clock(self.now) / 1000);
+        if let Some(id) = self.seats[seat].owner {
             if self.is_of(&volume, &self.owners[&id]) {
                 self.renewed(id, config.clone())?;
             }
@@ -95,36 +107,54 @@ impl Cluster {
                 }
                 self.mirror(id, |mirror, out| mirror.reconfigured(config, out))?;
             }
+            self.follow_bases(id, &volume)?;
             return self.mirror(id, |mirror, out| mirror.tick(now_ms, out));
         }
-        if self.sites[node]
+        if self.seats[seat]
             .attaching
             .is_some_and(|token| self.raft.proposals.contains_key(&token))
         {
             return Ok(());
         }
-        if volume.owner != Some(me) && self.sites[node].guest {
-            self.guest_dies(node);
+        if volume.owner != Some(me) && self.seats[seat].guest {
+            self.guest_dies(seat);
         }
         let wanted = volume.owner == Some(me) || volume.owner.is_none() && self.random.one_in(5);
         if wanted {
             let command = Command::Attach {
-                name: NAME.into(),
+                name: self.tenants[self.seats[seat].tenant].name.clone(),
                 node: me,
                 generation: volume.generation,
             };
-            let token = self.propose(node, command, Purpose::Attach);
-            self.sites[node].attaching = Some(token);
+            let token = self.propose(node, command, Purpose::Attach(seat));
+            self.seats[seat].attaching = Some(token);
         }
         Ok(())
     }
 
+    /// Tells the owner of a clone where its bases are, if that has changed in the state of its node.
+    fn follow_bases(&mut self, id: u64, volume: &Volume) -> Checked {
+        let Some(owner) = self.owners.get_mut(&id) else {
+            return Ok(());
+        };
+        let state = &self.sites[owner.node].state;
+        let numbers = state.base_numbers(volume);
+        if owner.bases == numbers {
+            return Ok(());
+        }
+        let bases = state.base_configs(volume);
+        if !std::mem::replace(&mut owner.bases, numbers).is_empty() {
+            self.count("owner of a clone noticed a change of its base");
+        }
+        self.mirror(id, |mirror, out| mirror.set_bases(bases, out))
+    }
+
     /// Handles the answer to a node's request to become the owner.
-    pub(super) fn attached(&mut self, node: usize, answer: Answer) -> Checked {
-        self.sites[node].attaching = None;
+    pub(super) fn attached(&mut self, seat: usize, answer: Answer) -> Checked {
+        self.seats[seat].attaching = None;
         match answer {
-            Ok(Applied::Volume(config)) if self.sites[node].owner.is_none() => {
-                self.start_owner(node, *config)
+            Ok(Applied::Volume(config)) if self.seats[seat].owner.is_none() => {
+                self.start_owner(seat, *config)
             }
             Ok(_) => Ok(()),
             Err(_) => {
@@ -134,7 +164,8 @@ impl Cluster {
         }
     }
 
-    fn start_owner(&mut self, node: usize, config: VolumeConfig) -> Checked {
+    fn start_owner(&mut self, seat: usize, config: VolumeConfig) -> Checked {
+        let (node, tenant) = (self.seats[seat].node, self.seats[seat].tenant);
         let base = self.profile.base;
         let limits = Limits {
             ops: base.depth + 1,
@@ -151,14 +182,14 @@ impl Cluster {
         let id = self.fresh();
         note!(
             self,
-            "owner {id} on node {node} generation {}",
+            "owner {id} of volume {tenant} on node {node} generation {}",
             config.generation.0
         );
         self.mark(&[7, self.now, id, node as u64, u64::from(config.generation.0)]);
         if self
             .owners
             .values()
-            .any(|owner| owner.generation < config.generation.0)
+            .any(|owner| owner.tenant == tenant && owner.generation < config.generation.0)
         {
             self.count("new owner beside an old one");
         }
@@ -170,19 +201,22 @@ impl Cluster {
             id,
             Owner {
                 node,
+                tenant,
+                seat,
                 generation,
                 mirror,
                 size,
+                bases: Vec::new(),
                 up,
                 attached: false,
                 detaching: None,
                 ending: None,
                 proposing: false,
                 renewal: Renewal::No,
-                old_guest: self.sites[node].guest,
+                old_guest: self.seats[seat].guest,
             },
         );
-        self.sites[node].owner = Some(id);
+        self.seats[seat].owner = Some(id);
         let now_ms = self.sites[node].clock(self.now) / 1000;
         self.mirror(id, |mirror, out| mirror.tick(now_ms, out))?;
         let near: Vec<usize> = (0..self.drives.len())
@@ -201,11 +235,11 @@ impl Cluster {
             self.disk_up(id, drive, false)?;
         }
         self.mirror(id, |mirror, out| mirror.attach(out))?;
-        if self.sites[node].guest {
+        if self.seats[seat].guest {
             self.count("guest outlived the data plane");
-            return self.resubmit(node);
+            return self.resubmit(seat);
         }
-        self.guest_starts(node);
+        self.guest_starts(seat);
         Ok(())
     }
 
@@ -228,16 +262,16 @@ impl Cluster {
             ));
         }
         self.add("answers that matched no request", status.answers_odd);
-        let node = owner.node;
-        if self.sites[node].owner == Some(id) {
-            self.sites[node].owner = None;
+        let (node, seat) = (owner.node, owner.seat);
+        if self.seats[seat].owner == Some(id) {
+            self.seats[seat].owner = None;
         }
         self.drop_requests(id, node);
         // Disks of the same node may still use the mirror's memory.
         self.old_mirrors.push(owner.mirror);
         match guest {
-            true => self.guest_dies(node),
-            false => self.remove_answered(node),
+            true => self.guest_dies(seat),
+            false => self.remove_answered(seat),
         }
         Ok(())
     }
@@ -275,7 +309,7 @@ impl Cluster {
             return Ok(());
         };
         if reply == Reply::Refused(Status::StaleGeneration) {
-            let newest = self.raft.state.volumes[NAME].generation;
+            let newest = self.record(owner.tenant).generation;
             if newest == owner.generation {
                 return Err(format!("disk {drive} refuses the newest owner as an old one"));
             }
@@ -317,8 +351,7 @@ impl Cluster {
     /// the volume.
     pub(super) fn may_read_from_one(&self, id: u64) -> bool {
         let owner = &self.owners[&id];
-        let site = &self.sites[owner.node];
-        let volume = site.volume.as_ref().map(|(volume, _)| volume);
+        let volume = self.seats[owner.seat].volume.as_ref().map(|(volume, _)| volume);
         let mine = volume.is_some_and(|v| v.generation < owner.generation || self.is_of(v, owner));
         mine && self.leased(owner.node) || planted::on(Bug::LeaseIgnored)
     }
@@ -350,7 +383,7 @@ impl Cluster {
         let Some(owner) = self.owners.get_mut(&id) else {
             return Ok(());
         };
-        let node = owner.node;
+        let (node, tenant, seat) = (owner.node, owner.tenant, owner.seat);
         match effect {
             mirror::Effect::Cut(version) => self.propose_cut(id, version),
             mirror::Effect::Send {
@@ -388,13 +421,13 @@ impl Cluster {
                 result,
                 released,
             } => self.op_done(id, op, result, released)?,
-            mirror::Effect::Release { op } => self.op_released(node, op.0)?,
+            mirror::Effect::Release { op } => self.op_released(seat, op.0)?,
             mirror::Effect::Propose(proposal) => {
                 owner.proposing = true;
                 self.propose(
                     node,
                     Command::Propose {
-                        name: NAME.into(),
+                        name: self.tenants[tenant].name.clone(),
                         proposal,
                     },
                     Purpose::Owner(id),
@@ -406,7 +439,7 @@ impl Cluster {
                 self.mark(&[8, self.now, id, u64::from(power_lost)]);
                 note!(self, "attached {id} power lost: {power_lost}");
                 if power_lost {
-                    self.report_lost_writes("at attach")?;
+                    self.report_lost_writes(tenant, "at attach")?;
                     let owner = self
                         .owners
                         .get_mut(&id)
@@ -469,17 +502,17 @@ impl Cluster {
         let Some(owner) = self.owners.get(&id) else {
             return Ok(());
         };
-        let (node, generation) = (owner.node, owner.generation);
+        let (node, tenant, seat, generation) = (owner.node, owner.tenant, owner.seat, owner.generation);
         let Some(ending) = owner.ending else { return Ok(()) };
-        if ending == Ending::Fenced && self.is_of(&self.raft.state.volumes[NAME], owner) {
+        if ending == Ending::Fenced && self.is_of(self.record(tenant), owner) {
             return Err("the owner was fenced although no other node owns the volume".into());
         }
         if ending == Ending::Failed {
-            self.report_lost_writes("in service")?;
+            self.report_lost_writes(tenant, "in service")?;
         }
         self.end_owner(id, true)?;
         if ending == Ending::Detached {
-            let (name, me) = (NAME.into(), self.sites[node].id);
+            let (name, me) = (self.tenants[tenant].name.clone(), self.sites[node].id);
             let to = self.random.below(self.sites.len() as u64) as usize;
             let command = if self.random.one_in(2) && self.sites[to].gone.is_none() {
                 self.count("handed over");
@@ -497,15 +530,15 @@ impl Cluster {
                 }
             };
             let token = self.propose(node, command, Purpose::Nothing);
-            self.sites[node].attaching = Some(token);
+            self.seats[seat].attaching = Some(token);
         }
         Ok(())
     }
 
     /// Handles an owner's report that acknowledged writes may be lost. That is a violation unless all in-sync replicas of a
     /// chunk lost power.
-    fn report_lost_writes(&mut self, when: &str) -> Checked {
-        let lost = self.raft.chunk_lost_power || self.chunk_lost_power();
+    fn report_lost_writes(&mut self, tenant: usize, when: &str) -> Checked {
+        let lost = self.tenants[tenant].chunk_lost_power || self.chunk_lost_power(tenant);
         if !lost {
             return Err(format!(
                 "acknowledged writes were reported lost {when}, although an in-sync replica kept its power"
@@ -514,22 +547,19 @@ impl Cluster {
         self.count("all in-sync replicas of a chunk lost power");
         if self.profile.base.volatile {
             self.clock += 1;
-            self.checker.power_lost(self.clock);
+            self.tenants[tenant].checker.power_lost(self.clock);
         }
         Ok(())
     }
 
     /// Whether some chunk has lost power: all of its in-sync replicas, since their power cycle was recorded.
-    pub(super) fn chunk_lost_power(&self) -> bool {
-        let Some(volume) = self.raft.state.volumes.get(NAME) else {
-            return false;
-        };
+    pub(super) fn chunk_lost_power(&self, tenant: usize) -> bool {
         let lost = |slot: &Replica| {
             let drive = self.drive(slot.disk.0);
             drive.is_none_or(|d| self.drives[d].span.0 != slot.power)
         };
         let in_sync = |slot: &&Replica| slot.state == ReplicaState::InSync;
-        let mut lists = volume.chunks.lists();
+        let mut lists = self.record(tenant).chunks.lists();
         lists.any(|(slots, _)| slots.iter().filter(in_sync).all(lost))
     }
 
@@ -548,11 +578,12 @@ impl Cluster {
     }
 
     /// The owner of the newest generation, if it serves the volume.
-    pub(super) fn serving(&self) -> Option<u64> {
-        let volume = &self.raft.state.volumes[NAME];
+    pub(super) fn serving(&self, tenant: usize) -> Option<u64> {
+        let volume = self.record(tenant);
         let found = self
             .owners
             .iter()
+            .filter(|(_, owner)| owner.tenant == tenant)
             .find(|(_, owner)| owner.generation == volume.generation || self.is_of(volume, owner))?;
         (found.1.mirror.phase() == Phase::Serving).then_some(*found.0)
     }

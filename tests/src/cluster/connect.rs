@@ -115,7 +115,7 @@ impl Cluster {
         }
         for (drive, turn) in now {
             self.link(from, to).up.insert(drive, turn);
-            if let Some(owner) = self.sites[from].owner {
+            for owner in self.owners_on(from) {
                 self.disk_up(owner, drive, false)?;
             }
         }
@@ -131,10 +131,7 @@ impl Cluster {
                 *pending = None;
             }
         }
-        match self.sites[from].owner {
-            Some(owner) => self.disk_down(owner, drive),
-            None => Ok(()),
-        }
+        (self.owners_on(from).into_iter()).try_for_each(|owner| self.disk_down(owner, drive))
     }
 
     /// Drops an owner's requests to a disk of another node.

@@ -21,7 +21,7 @@ use unibody_dataplane::config::Outcome;
 use unibody_dataplane::planted::{self, Bug};
 
 use super::agent::Owner;
-use super::world::{Answer, Cluster, Drive, Event, NAME};
+use super::world::{Answer, Cluster, Drive, Event};
 use crate::sim::world::{Checked, note};
 
 /// Length of a lease, the margin that the leader adds, and the time between renewals, microseconds.
@@ -42,8 +42,8 @@ pub(super) enum Purpose {
     Renewal(u64),
     /// An owner has cut the volume.
     Cut(u64, unibody_dataplane::ids::Version),
-    /// A node wants to be the owner.
-    Attach,
+    /// The node of a seat wants to be the owner.
+    Attach(usize),
     /// A disk was opened.
     Boot(usize),
     /// No one needs the outcome.
@@ -86,8 +86,6 @@ pub(super) struct Consensus {
     idle: Option<(usize, ObservedState)>,
     /// There is no quorum before this time.
     pub(super) stalled_until: u64,
-    /// Whether a chunk has lost power (all its in-sync replicas) while the current owner had the volume.
-    pub(super) chunk_lost_power: bool,
 }
 
 impl Consensus {
@@ -165,8 +163,9 @@ impl Cluster {
             self.after(PROPOSAL_TIMEOUT, Event::RepeatProposal { token });
             return Ok(());
         }
-        if let (true, Purpose::Owner(_)) = (planted::on(Bug::UndecidedIsRefused), purpose) {
-            let config = self.sites[node].state.volumes[NAME].to_config();
+        if let (true, Purpose::Owner(owner)) = (planted::on(Bug::UndecidedIsRefused), purpose) {
+            let name = &self.tenants[self.owners[&owner].tenant].name;
+            let config = self.sites[node].state.volumes[name].to_config();
             return self.outcome(token, Ok(Applied::Outcome(Outcome::Moved(config))));
         }
         self.count("proposed again");
@@ -209,14 +208,18 @@ impl Cluster {
     }
 
     fn commit(&mut self, entry: Entry) -> Checked {
-        self.raft.chunk_lost_power |= self.chunk_lost_power();
-        let generation = self.raft.state.volumes[NAME].generation;
+        let mut generations = Vec::new();
+        for tenant in 0..self.tenants.len() {
+            self.tenants[tenant].chunk_lost_power |= self.chunk_lost_power(tenant);
+            generations.push(self.record(tenant).generation);
+        }
         let answer = self.raft.state.apply(&entry.command);
         self.raft.log.push(entry.command.clone());
-        if matches!(*entry.command, Command::Snapshots(_))
-            && self.raft.state.volumes[NAME].generation != generation
-        {
-            self.restored()?;
+        for (tenant, generation) in generations.into_iter().enumerate() {
+            if matches!(*entry.command, Command::Snapshots(_)) && self.record(tenant).generation != generation
+            {
+                self.restored(tenant)?;
+            }
         }
         note!(
             self,
@@ -269,15 +272,19 @@ impl Cluster {
 
     /// Checks that a committed command revokes no node under its lease.
     fn check_commit(&mut self, command: &Command, barred: Option<usize>) -> Checked {
-        if matches!(command, Command::Attach { .. } | Command::Handover { .. }) {
-            let volume = &self.raft.state.volumes[NAME];
-            let renewed = |owner: &Owner| owner.generation < volume.generation && self.is_of(volume, owner);
-            self.raft.chunk_lost_power &= self.owners.values().any(renewed);
+        if let Command::Attach { name, .. } | Command::Handover { name, .. } = command {
+            let tenant = self.tenant(name);
+            let volume = self.record(tenant);
+            let renewed = |owner: &Owner| {
+                owner.tenant == tenant && owner.generation < volume.generation && self.is_of(volume, owner)
+            };
+            self.tenants[tenant].chunk_lost_power &= self.owners.values().any(renewed);
         }
-        if !matches!(command, Command::Revoke { .. }) {
+        let Command::Revoke { name, .. } = command else {
             return Ok(());
-        }
-        let Some(node) = barred.filter(|&node| self.sites[node].owner.is_some()) else {
+        };
+        let is_owner = |node: &usize| self.seats[self.seat(self.tenant(name), *node)].owner.is_some();
+        let Some(node) = barred.filter(is_owner) else {
             self.count("dead owner revoked");
             return Ok(());
         };
@@ -311,7 +318,7 @@ impl Cluster {
                 Ok(Applied::Volume(config)) => self.renewed(owner, *config),
                 _ => Ok(()),
             },
-            Purpose::Attach => self.attached(proposal.node, answer),
+            Purpose::Attach(seat) => self.attached(seat, answer),
             Purpose::Cut(owner, version) if answer.is_err() => self.cut_refused(owner, version),
             Purpose::Boot(_) | Purpose::Cut(..) | Purpose::Nothing => Ok(()),
         }
@@ -322,17 +329,19 @@ impl Cluster {
         if self.sites[node].life != life || !self.sites[node].up {
             return Ok(());
         }
+        let seats = self.seats_of(node);
         let site = &mut self.sites[node];
         let before = site.applied;
         while site.applied < upto {
             let _ = site.state.apply(&self.raft.log[site.applied]);
             site.applied += 1;
         }
-        if site.applied > before {
-            let volume = site.state.volumes.get(NAME);
-            let known = site.volume.take();
+        for seat in seats.filter(|_| site.applied > before) {
+            let seat = &mut self.seats[seat];
+            let volume = site.state.volumes.get(&self.tenants[seat.tenant].name);
+            let known = seat.volume.take();
             let known = known.filter(|(known, _)| volume.is_some_and(|volume| Arc::ptr_eq(known, volume)));
-            site.volume = known.or_else(|| volume.map(|volume| (Arc::clone(volume), volume.to_config())));
+            seat.volume = known.or_else(|| volume.map(|volume| (Arc::clone(volume), volume.to_config())));
         }
         let caught_up = site.applied > before && site.applied == self.raft.log.len();
         if caught_up && site.state != self.raft.state {
@@ -456,36 +465,41 @@ impl Cluster {
         Ok(())
     }
 
-    fn lead(&mut self, leader: usize, clock: u64) {
-        let Some((volume, _)) = &self.sites[leader].volume else {
-            return;
+    /// Revokes the owner of a volume, as the leader's seat shows it, if its lease has expired. Returns whether it did.
+    fn revoke_if_due(&mut self, seat: usize, clock: u64) -> bool {
+        let volume = self.seats[seat].volume.as_ref();
+        let Some((generation, Some(owner))) = volume.map(|(volume, _)| (volume.generation, volume.owner))
+        else {
+            return false;
         };
-        let (generation, owner) = (volume.generation, volume.owner);
-        if let Some(owner) = owner {
-            let owner = owner.0 as usize - 1;
-            let last = self
-                .raft
-                .grants
-                .get(&owner)
-                .map_or(self.raft.since, |&at| at.max(self.raft.since));
-            let wait = if planted::on(Bug::RevokeEarly) {
-                LEASE / 3
-            } else {
-                LEASE + MARGIN
-            };
-            if clock >= last + wait && !self.raft.barred.contains(&owner) {
-                self.raft.barred.insert(owner);
-                let command = Command::Revoke {
-                    name: NAME.into(),
-                    generation,
-                };
-                self.append(Entry {
-                    token: None,
-                    command: Arc::new(command),
-                    bars: Some(owner),
-                });
-                return;
-            }
+        let owner = owner.0 as usize - 1;
+        let last = self
+            .raft
+            .grants
+            .get(&owner)
+            .map_or(self.raft.since, |&at| at.max(self.raft.since));
+        let wait = if planted::on(Bug::RevokeEarly) {
+            LEASE / 3
+        } else {
+            LEASE + MARGIN
+        };
+        let is_due = clock >= last + wait && self.raft.barred.insert(owner);
+        if is_due {
+            let name = self.tenants[self.seats[seat].tenant].name.clone();
+            self.append(Entry {
+                token: None,
+                command: Arc::new(Command::Revoke { name, generation }),
+                bars: Some(owner),
+            });
+        }
+        is_due
+    }
+
+    fn lead(&mut self, leader: usize, clock: u64) {
+        if self.seats[self.seat(0, leader)].volume.is_none()
+            || self.seats_of(leader).any(|seat| self.revoke_if_due(seat, clock))
+        {
+            return;
         }
         if !self.raft.pending.is_empty() {
             return;
@@ -515,12 +529,12 @@ impl Cluster {
             let is_ready =
                 |slot: &Replica| slot.state == ReplicaState::InSync && observed.online.contains(&slot.disk);
             let finished = balance::finished(state, &observed.usage, is_ready);
-            if let Some(&(_, _, disk)) = finished.first() {
-                let on_it = finished.iter().filter(|(_, _, on)| *on == disk);
+            if let Some((name, _, disk)) = finished.first() {
+                let on_it = finished.iter().filter(|(of, _, on)| (of, on) == (name, disk));
                 commands.push(Command::RemoveReplicas {
-                    name: NAME.into(),
-                    generation: state.volumes[NAME].generation,
-                    config: state.volumes[NAME].config,
+                    name: name.clone(),
+                    generation: state.volumes[name].generation,
+                    config: state.volumes[name].config,
                     disk: disk.0,
                     chunks: on_it.map(|(_, chunk, _)| *chunk).collect(),
                 });
@@ -546,14 +560,14 @@ impl Cluster {
 
     /// Whether all replicas of a destroyed node were marked stale, so that writes do not wait for them any more.
     pub(super) fn is_declared_lost(&self, node: usize) -> bool {
-        let state = &self.raft.state;
         let mut drives = self
             .drives
             .iter()
             .filter(|drive| drive.node == node && !drive.gone);
         drives.all(|drive| {
             let disk = Disk(drive.uuid);
-            let mut slots = state.volumes[NAME].chunks.iter().flatten();
+            let mut slots =
+                (self.raft.state.volumes.values()).flat_map(|volume| volume.chunks.iter().flatten());
             !slots.any(|slot| slot.disk == disk && slot.state != ReplicaState::Stale)
         })
     }

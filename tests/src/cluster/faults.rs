@@ -8,7 +8,7 @@ use unibody_dataplane::mirror::Phase;
 use unibody_dataplane::store::{OpenError, OpenOptions, Store, layout::Layout};
 
 use super::network::Ailment;
-use super::world::{Cluster, Event, NAME};
+use super::world::{Cluster, Event};
 use crate::sim::world::{Checked, note};
 
 impl Cluster {
@@ -22,7 +22,10 @@ impl Cluster {
         let site = &mut self.sites[node];
         site.up = true;
         site.life += 1;
-        (site.lease_until, site.renew_at, site.grant, site.attaching) = (0, 0, None, None);
+        (site.lease_until, site.renew_at, site.grant) = (0, 0, None);
+        for seat in self.seats_of(node) {
+            self.seats[seat].attaching = None;
+        }
         for drive in 0..self.drives.len() {
             if self.drives[drive].node == node {
                 self.open_drive(drive)?;
@@ -80,10 +83,7 @@ impl Cluster {
         self.add("journal blocks replayed", report.replayed_blocks);
         self.report_boot(drive);
         self.notify_peers(drive);
-        match self.sites[node].owner {
-            Some(owner) => self.disk_up(owner, drive, true),
-            None => Ok(()),
-        }
+        (self.owners_on(node).into_iter()).try_for_each(|owner| self.disk_up(owner, drive, true))
     }
 
     pub(super) fn open(&mut self, drive: usize, turn: u64) -> Checked {
@@ -121,10 +121,8 @@ impl Cluster {
         let turn = self.drives[drive].turn;
         let delay = self.random.range(1_000, 4_000_000);
         self.after(delay, Event::Open { drive, turn });
-        match self.sites[self.drives[drive].node].owner {
-            Some(owner) => self.disk_down(owner, drive),
-            None => Ok(()),
-        }
+        let mut owners = self.owners_on(self.drives[drive].node).into_iter();
+        owners.try_for_each(|owner| self.disk_down(owner, drive))
     }
 
     /// Kills the process of a node, or with `power` cuts the node's power.
@@ -152,11 +150,11 @@ impl Cluster {
         if was_up {
             self.drop_links(node, !power);
         }
-        if let Some(owner) = self.sites[node].owner {
+        for owner in self.owners_on(node) {
             self.end_owner(owner, power)?;
         }
         if power {
-            self.guest_dies(node);
+            self.seats_of(node).for_each(|seat| self.guest_dies(seat));
         }
         let life = self.sites[node].life;
         let most = self.random.pick(&[300_000, 3_000_000, 12_000_000]);
@@ -222,13 +220,15 @@ impl Cluster {
                 .sites
                 .iter()
                 .all(|site| site.running() || site.gone.is_some())
-            && self.raft.state.volumes[NAME].chunks.iter().all(|slots| {
-                slots.iter().any(|slot| {
-                    // The owner may not have noticed yet that the disk has lost power.
-                    let has_all = |d: usize| slot.power == self.drives[d].span.0;
-                    slot.state == ReplicaState::InSync && online(slot.disk.0).is_some_and(has_all)
+            && (self.raft.state.volumes.values())
+                .flat_map(|volume| volume.chunks.iter())
+                .all(|slots| {
+                    slots.iter().any(|slot| {
+                        // The owner may not have noticed yet that the disk has lost power.
+                        let has_all = |d: usize| slot.power == self.drives[d].span.0;
+                        slot.state == ReplicaState::InSync && online(slot.disk.0).is_some_and(has_all)
+                    })
                 })
-            })
     }
 
     /// Destroys a disk, marks it out, and adds an empty one.
@@ -254,7 +254,9 @@ impl Cluster {
     /// Cuts the owner off from all other nodes, which later become reachable one after the other. The owner may be paused for
     /// most of that time.
     fn cut_off_owner(&mut self) {
-        let Some(id) = self.serving() else { return };
+        let Some(id) = self.serving(self.aim()) else {
+            return;
+        };
         let owner = self.owners[&id].node;
         self.count("owner cut off from all");
         let mut most = self.random.range(12_000_000, 20_000_000);
@@ -326,7 +328,7 @@ impl Cluster {
         let p = self.profile;
         let node = self.random.below(self.sites.len() as u64) as usize;
         let drive = self.random.below(self.drives.len() as u64) as usize;
-        let owner = self.serving().map(|id| self.owners[&id].node);
+        let owner = self.serving(self.aim()).map(|id| self.owners[&id].node);
         // Half of the faults hit the owner's node.
         let node = if self.random.one_in(2) {
             owner.unwrap_or(node)
@@ -409,7 +411,7 @@ impl Cluster {
             self.raft.stalled_until = self.now + self.random.range(500_000, 20_000_000);
         }
         if leave
-            && let Some(id) = self.serving()
+            && let Some(id) = self.serving(self.aim())
             && self.sites[self.owners[&id].node].running()
         {
             self.count("detach requested");

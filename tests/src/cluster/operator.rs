@@ -24,15 +24,8 @@ impl Cluster {
 
     /// Grows the volume.
     pub(super) fn resize(&mut self) {
-        let state = &self.raft.state;
-        let (volume, width) = (&state.volumes[NAME], self.profile.base.width);
-        // New replicas avoid the disks of destroyed nodes.
-        let gone = self
-            .drives
-            .iter()
-            .filter(|drive| self.sites[drive.node].gone.is_some());
-        let gone = gone.map(|drive| Disk(drive.uuid)).collect();
-        let Ok(chunks) = planner::plan_chunks_near(state, width, volume.mirror, None, &gone) else {
+        let (volume, width) = (&self.raft.state.volumes[NAME], self.profile.base.width);
+        let Some(chunks) = self.plan(width, volume.mirror) else {
             return;
         };
         if volume.chunks.len() >= 4 * width as usize {

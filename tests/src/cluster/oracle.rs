@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use unibody_control::state::{Replica, ReplicaState};
+use unibody_control::state::{Replica, ReplicaState, Volume};
 use unibody_dataplane::config::SlotState;
 use unibody_dataplane::ids::{ChunkKey, Version};
 use unibody_dataplane::mirror::{OpKind, Phase};
@@ -18,7 +18,7 @@ use crate::sim::world::Checked;
 
 /// Virtual time for the cluster to heal.
 const HEAL_MS: u64 = 180_000;
-/// Further time for each chunk by which the volume has grown.
+/// Further time for each chunk that was added.
 const ADDED_CHUNK_MS: u64 = 20_000;
 /// Virtual time for the load.
 const LOAD_MS: u64 = 120_000;
@@ -46,8 +46,14 @@ impl Cluster {
             self.step()?;
         }
         self.heal()?;
-        // The operator may have added chunks.
-        let added = self.raft.state.volumes[NAME].chunks.len() as u64 - u64::from(self.profile.base.chunks());
+        // The operator may have added chunks and volumes.
+        let chunks = self
+            .raft
+            .state
+            .volumes
+            .values()
+            .map(|volume| volume.chunks.len() as u64);
+        let added = chunks.sum::<u64>() - u64::from(self.profile.base.chunks());
         let until = self.now + (HEAL_MS + self.profile.base.rebuild_ms() + added * ADDED_CHUNK_MS) * 1000;
         let mut quiet = 0;
         while quiet < 2 {
@@ -60,65 +66,66 @@ impl Cluster {
                 return Err(self.unhealed());
             }
         }
-        self.read_everything()?;
-        self.wait_for_scrub()?;
-        self.compare()?;
-        self.check_snapshots()?;
+        for tenant in 0..self.tenants.len() {
+            self.read_everything(tenant)?;
+            self.wait_for_scrub()?;
+            self.compare(tenant)?;
+            self.check_snapshots(tenant)?;
+        }
         self.close_and_check()
     }
 
     fn healed(&self) -> bool {
-        let Some(id) = self.serving() else { return false };
-        let status = self.owners[&id].mirror.status();
         let alive = self.sites.iter().filter(|site| site.gone.is_none());
-        self.owners.len() == 1
+        self.owners.len() == self.tenants.len()
             && self.raft.proposals.is_empty()
             && self.raft.revokes_none()
             // A disk that is still slow may yet be given up.
             && self.drives.iter().all(|drive| !drive.failed && drive.slow_until <= self.now)
-            && self.sites.iter().all(|site| site.ops.is_empty())
+            && self.seats.iter().all(|seat| seat.ops.is_empty())
             && alive
                 .clone()
                 .all(|site| site.up && site.applied == self.raft.log.len())
-            && status.unavailable == 0
+            && (0..self.tenants.len()).all(|tenant| self.is_well(tenant))
+    }
+
+    fn is_well(&self, tenant: usize) -> bool {
+        let Some(id) = self.serving(tenant) else {
+            return false;
+        };
+        let (status, volume) = (self.owners[&id].mirror.status(), self.record(tenant));
+        status.unavailable == 0
             && status.unready == 0
             && !status.degraded
             && status.regions_unsettled == 0
-            && self.raft.state.volumes[NAME]
-                .chunks
-                .iter()
-                .all(|slots| self.is_redundant(slots))
+            && volume.chunks.iter().all(|slots| self.is_redundant(volume, slots))
     }
 
     /// Whether a chunk has all its replicas, in sync and on disks in service.
-    fn is_redundant(&self, slots: &[Replica]) -> bool {
+    fn is_redundant(&self, volume: &Volume, slots: &[Replica]) -> bool {
         let state = &self.raft.state;
         let is_well = |slot: &Replica| slot.state == ReplicaState::InSync && !state.disks[&slot.disk].out;
-        slots.len() == state.volumes[NAME].mirror as usize && slots.iter().all(is_well)
+        slots.len() == volume.mirror as usize && slots.iter().all(is_well)
     }
 
     fn unhealed(&self) -> String {
         let owners: Vec<_> = self
             .owners
             .values()
-            .map(|o| (o.node, o.generation, o.mirror.status()))
+            .map(|o| (o.tenant, o.node, o.generation, o.mirror.status()))
             .collect();
-        let sites: Vec<_> = self
-            .sites
-            .iter()
-            .map(|s| (s.up, s.gone, s.applied, s.ops.len()))
-            .collect();
+        let sites: Vec<_> = self.sites.iter().map(|s| (s.up, s.gone, s.applied)).collect();
         format!(
-            "not healed {HEAL_MS} ms after the faults ended: owners {owners:?}, nodes {sites:?} of {}, proposals {:?}, volume {:?}",
+            "not healed {HEAL_MS} ms after the faults ended: owners {owners:?}, nodes {sites:?} of {}, proposals {:?}, volumes {:?}",
             self.raft.log.len(),
             self.raft.proposals,
-            self.raft.state.volumes[NAME]
+            self.raft.state.volumes.values().collect::<Vec<_>>()
         )
     }
 
     /// Reads every block that was ever used. The checker compares the data with the block's history.
-    fn read_everything(&mut self) -> Checked {
-        let mut blocks: Vec<u64> = self
+    fn read_everything(&mut self, tenant: usize) -> Checked {
+        let mut blocks: Vec<u64> = self.tenants[tenant]
             .checker
             .touched()
             .iter()
@@ -132,18 +139,18 @@ impl Cluster {
                 end += 1;
             }
             let owner = self
-                .serving()
+                .serving(tenant)
                 .ok_or("the owner ended during the reads after healing")?;
-            let node = self.owners[&owner].node;
+            let seat = self.owners[&owner].seat;
             self.begin(
-                node,
+                seat,
                 0,
                 OpKind::Read,
                 blocks[at] * SECTORS,
                 (blocks[end - 1] + 1) * SECTORS,
             )?;
             let until = self.now + 60_000_000;
-            while self.sites[node].ops.contains_key(&0) {
+            while self.seats[seat].ops.contains_key(&0) {
                 self.step()?;
                 if self.now > until {
                     return Err("a read after healing was not answered".into());
@@ -186,10 +193,15 @@ impl Cluster {
 
     /// Asks a store directly. A store that has not learned the owner's new generation yet refuses the request, so this
     /// repeats it.
-    pub(super) fn ask_directly(&mut self, drive: usize, request: Request) -> Result<Reply, String> {
+    pub(super) fn ask_directly(
+        &mut self,
+        tenant: usize,
+        drive: usize,
+        request: Request,
+    ) -> Result<Reply, String> {
         let until = self.now + 60_000_000;
         loop {
-            let reply = self.answer_of(drive, request)?;
+            let reply = self.answer_of(tenant, drive, request)?;
             if reply != Reply::Refused(Status::StaleGeneration) || self.now > until {
                 return Ok(reply);
             }
@@ -200,8 +212,8 @@ impl Cluster {
         }
     }
 
-    fn answer_of(&mut self, drive: usize, request: Request) -> Result<Reply, String> {
-        let config = self.raft.state.volumes[NAME].to_config();
+    fn answer_of(&mut self, tenant: usize, drive: usize, request: Request) -> Result<Reply, String> {
+        let config = self.record(tenant).to_config();
         let header = Header {
             volume: config.id,
             generation: config.generation,
@@ -222,9 +234,9 @@ impl Cluster {
     }
 
     /// Checks that the replicas are equal and have no bad blocks.
-    fn compare(&mut self) -> Checked {
-        let config = self.raft.state.volumes[NAME].to_config();
-        let touched = self.checker.touched();
+    fn compare(&mut self, tenant: usize) -> Checked {
+        let config = self.record(tenant).to_config();
+        let touched = self.tenants[tenant].checker.touched();
         let places = touched.iter().map(|sector| config.geometry.locate(sector * 512));
         let mut regions: Vec<(u32, u8)> = places.map(|(chunk, at)| (chunk, (at >> 20) as u8)).collect();
         regions.sort_unstable();
@@ -247,6 +259,7 @@ impl Cluster {
                     incarnation: slot.incarnation,
                 };
                 let reply = self.ask_directly(
+                    tenant,
                     drive,
                     Request::Digest {
                         chunk,
@@ -280,30 +293,31 @@ impl Cluster {
         mirrors.try_for_each(has_no_divergence)?;
         compare_bytes(&config, &touched, |disk, request| {
             let drive = self.drive(disk).ok_or("a replica on an unknown disk")?;
-            self.ask_directly(drive, request)
+            self.ask_directly(tenant, drive, request)
         })
     }
 
-    /// Detaches the volume, closes all disks, and checks each of them offline.
+    /// Detaches the volumes, closes all disks, and checks each of them offline.
     fn close_and_check(&mut self) -> Checked {
-        let id = self
-            .serving()
-            .ok_or("the owner ended before the volume was detached")?;
-        let owner = self
-            .owners
-            .get_mut(&id)
-            .expect("the owner that `serving` returned should exist");
-        owner.detaching = Some(self.now);
-        self.mirror(id, |mirror, out| mirror.detach(out))?;
+        let ids: Option<Vec<u64>> = (0..self.tenants.len())
+            .map(|tenant| self.serving(tenant))
+            .collect();
+        let ids = ids.ok_or("the owner ended before the volume was detached")?;
+        for &id in &ids {
+            let owner = self
+                .owners
+                .get_mut(&id)
+                .expect("the owner that `serving` returned should exist");
+            owner.detaching = Some(self.now);
+            self.mirror(id, |mirror, out| mirror.detach(out))?;
+        }
         let until = self.now + 60_000_000;
-        while self
-            .owners
-            .get(&id)
-            .is_some_and(|owner| owner.mirror.phase() != Phase::Detached)
+        while (ids.iter().filter_map(|id| self.owners.get(id)))
+            .any(|owner| owner.mirror.phase() != Phase::Detached)
         {
             self.step()?;
             if self.now > until {
-                return Err("the volume does not detach".into());
+                return Err("a volume does not detach".into());
             }
         }
         let mut closed = BTreeSet::new();

@@ -63,6 +63,10 @@ pub struct Profile {
     pub zombie: u64,
     /// A disk is replaced by an older copy of itself, while its node or all nodes are down.
     pub older: u64,
+    /// Whether owners take snapshots.
+    pub snapshots: bool,
+    /// Snapshots are cloned until there are so many volumes.
+    pub volumes: usize,
 }
 
 /// The special kinds of runs repeat after this many seeds. [`Profile::draw`] maps seeds to kinds.
@@ -134,6 +138,8 @@ impl Profile {
             expand: 0,
             drain: 0,
             older: 0,
+            snapshots: false,
+            volumes: 1,
         };
         if OLDER.contains(&(seed % (4 * KINDS))) {
             return drawn.with_older_copies();

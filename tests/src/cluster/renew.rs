@@ -9,7 +9,7 @@ use unibody_dataplane::config::{Outcome, VolumeConfig};
 
 use super::agent::Owner;
 use super::consensus::Purpose;
-use super::world::{Cluster, NAME};
+use super::world::Cluster;
 use crate::sim::world::{Checked, note};
 
 /// Whether an owner is waiting for its next generation.
@@ -32,9 +32,9 @@ impl Cluster {
             return;
         }
         owner.renewal = Renewal::Asked;
-        let (node, generation) = (owner.node, owner.generation);
+        let (node, tenant, generation) = (owner.node, owner.tenant, owner.generation);
         let command = Command::Attach {
-            name: NAME.into(),
+            name: self.tenants[tenant].name.clone(),
             node: self.sites[node].id,
             generation,
         };

@@ -1,19 +1,18 @@
 //! Snapshots in a cluster. Every owner cuts now and then, also one that has been replaced, and proposes its cuts through the
 //! consensus. At the end, each in-sync replica must show every snapshot as the volume was at its cut.
 //!
-//! Some cuts become restores. Clones are simulated on one node only.
+//! Some cuts become restores. In some runs snapshots are cloned.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
-use unibody_control::state::{Command, Keep, Named, Part, Point, Purpose, SnapshotCommand};
+use unibody_control::state::{Command, Keep, Part, Point, Purpose, SnapshotCommand};
 use unibody_dataplane::config::SlotState;
-use unibody_dataplane::ids::{ChunkKey, Generation, Version};
+use unibody_dataplane::ids::{BlockMask, ChunkKey, Generation, Version};
 use unibody_dataplane::replica::{ChunkRef, Reply, Request, Span, View};
 
 use super::consensus;
 use super::profile::Profile;
-use super::world::{Cluster, NAME};
+use super::world::Cluster;
 use crate::checker::Checker;
 use crate::sim::buffer::Buffer;
 use crate::sim::content::{SECTORS, writer_of};
@@ -27,15 +26,13 @@ const CUTS_MAX: u64 = 20;
 /// The operator keeps so many snapshots.
 const KEPT: usize = 2;
 
-/// What the volume showed at each cut. `None` in a run without snapshots.
-pub(super) type Cuts = Option<BTreeMap<Version, Checker>>;
-
-/// The profile of a seed, with room for snapshots.
-pub(super) fn profile(seed: u64) -> Profile {
+/// The profile of a seed, with snapshots, and with room and load for so many volumes.
+pub(super) fn profile(seed: u64, volumes: u64) -> Profile {
     let profile = Profile::draw(seed);
-    let room = ((profile.base.spread + 1) * (CUTS_MAX + 2) * 2) << 16;
+    let room = ((profile.base.spread + 1) * (CUTS_MAX + 2) * 2 * volumes) << 16;
     let base = Base {
         disk_bytes: profile.base.disk_bytes.max(room),
+        ops: profile.base.ops * volumes,
         damage: Damage::None,
         content: profile.base.content.with_snapshots(),
         ..profile.base
@@ -43,53 +40,56 @@ pub(super) fn profile(seed: u64) -> Profile {
     Profile {
         base,
         older: 0,
+        snapshots: true,
+        volumes: volumes as usize,
         ..profile
     }
 }
 
 impl Cluster {
-    fn named(&self) -> Named {
-        Named {
-            name: NAME.into(),
-            id: self.raft.state.volumes[NAME].id,
-        }
-    }
-
-    /// Perhaps deletes a snapshot, or has the node's owner cut the volume.
-    pub(super) fn operate_snapshots(&mut self, node: usize) -> Checked {
-        let (Some(cuts), Some(id)) = (&self.cuts_made, self.sites[node].owner) else {
+    /// Perhaps deletes or clones a snapshot, or has the seat's owner cut the volume.
+    pub(super) fn operate_snapshots(&mut self, seat: usize) -> Checked {
+        let (true, Some(id)) = (self.profile.snapshots, self.seats[seat].owner) else {
             return Ok(());
         };
-        if !self.faulty || cuts.len() as u64 >= CUTS_MAX || !self.random.one_in(1 + self.profile.seed % 5) {
+        let tenant = self.seats[seat].tenant;
+        let is_full = self.tenants[tenant].cuts.len() as u64 >= CUTS_MAX;
+        if !self.faulty || is_full || !self.random.one_in(1 + self.profile.seed % 5) {
             return Ok(());
         }
-        let retained = &self.raft.state.volumes[NAME].past.retained;
-        if retained.len() > KEPT {
-            let version = retained[self.random.below(retained.len() as u64) as usize].version;
+        if self.tenants.len() < self.profile.volumes && self.random.one_in(8) {
+            self.clone_volume(tenant)?;
+        }
+        let snapshots = self.record(tenant).past.snapshots();
+        let versions: Vec<_> = snapshots.map(|(_, retained)| retained.version).collect();
+        if versions.len() > KEPT {
+            let version = self.random.pick(&versions);
             self.count("snapshot deleted");
             self.commit_now(Command::Snapshots(SnapshotCommand::Delete {
-                volume: self.named(),
+                volume: self.named(tenant),
                 version,
             }));
         }
         self.clock += 1;
-        let (checker, mut made) = (self.checker.frozen(self.clock), None);
+        let (checker, mut made) = (self.tenants[tenant].checker.frozen(self.clock), None);
         self.mirror(id, |mirror, out| made = mirror.cut(false, out))?;
         note!(self, "owner {id} cuts {made:x?} at {}", self.clock);
-        self.cuts_made
-            .get_or_insert_default()
-            .extend(made.map(|version| (version, checker)));
+        (self.tenants[tenant].cuts).extend(made.map(|version| (version, checker)));
         Ok(())
     }
 
     /// A replaced owner may still reach a disk that the new one has not sealed. Such a write is never acknowledged. It comes
     /// before all writes of the new owner, so it may be in the cuts that are not stable yet.
-    pub(super) fn allow_in_newer_cuts(&mut self, node: usize, sectors: Range<u64>, id: u64) {
-        let (Some(cuts), Some(owner)) = (&mut self.cuts_made, self.sites[node].owner) else {
+    pub(super) fn allow_in_newer_cuts(&mut self, seat: usize, sectors: Range<u64>, id: u64) {
+        let Some(owner) = self.seats[seat].owner else {
             return;
         };
+        let tenant = &mut self.tenants[self.seats[seat].tenant];
         let newer = Version::new(Generation(self.owners[&owner].generation + 1), 0);
-        for (_, checker) in cuts.range_mut(newer.max(Version(self.stable_cut.0 + 1))..) {
+        for (_, checker) in tenant
+            .cuts
+            .range_mut(newer.max(Version(tenant.stable_cut.0 + 1))..)
+        {
             for sector in sectors.clone() {
                 checker.begin(sector, id, self.clock);
                 checker.failed(sector, id, self.clock, self.clock);
@@ -99,8 +99,9 @@ impl Cluster {
 
     /// Proposes a cut that has become stable.
     pub(super) fn propose_cut(&mut self, owner: u64, version: Version) {
-        self.stable_cut = self.stable_cut.max(version);
-        let names: Vec<_> = self.raft.state.volumes[NAME]
+        let tenant = self.owners[&owner].tenant;
+        self.tenants[tenant].stable_cut = self.tenants[tenant].stable_cut.max(version);
+        let names: Vec<_> = self.raft.state.volumes[&self.tenants[tenant].name]
             .past
             .snapshots()
             .map(|(name, _)| name)
@@ -118,7 +119,7 @@ impl Cluster {
         let command = SnapshotCommand::Cut {
             purpose,
             parts: vec![Part {
-                volume: self.named(),
+                volume: self.named(tenant),
                 version: Point(version.0),
             }],
             time: 0,
@@ -132,17 +133,22 @@ impl Cluster {
     }
 
     /// Follows a restore that was committed just now. Its guest is gone, but its last requests may still be on their way.
-    pub(super) fn restored(&mut self) -> Checked {
+    pub(super) fn restored(&mut self, tenant: usize) -> Checked {
         self.count("snapshot restored");
-        for id in self.owners.keys().copied().collect::<Vec<_>>() {
+        let owners = self.owners.iter().filter(|(_, owner)| owner.tenant == tenant);
+        for id in owners.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.end_owner(id, true)?;
         }
-        (0..self.sites.len()).for_each(|node| self.guest_dies(node));
-        let branches = &self.raft.state.volumes[NAME].past.branches;
-        let (_, from) = branches.last().ok_or("a restore has left no branch")?;
-        let cut = self.cuts_made.as_ref().and_then(|cuts| cuts.get(&from.version()));
+        (0..self.sites.len()).for_each(|node| self.guest_dies(self.seat(tenant, node)));
+        let branches = &self.record(tenant).past.branches;
+        let from = branches.last().ok_or("a restore has left no branch")?.1.version();
         self.clock += 1;
-        self.checker = cut.ok_or("a snapshot has no cut")?.frozen(self.clock);
+        let tenant = &mut self.tenants[tenant];
+        tenant.checker = tenant
+            .cuts
+            .get(&from)
+            .ok_or("a snapshot has no cut")?
+            .frozen(self.clock);
         Ok(())
     }
 
@@ -151,35 +157,34 @@ impl Cluster {
         self.mirror(owner, |mirror, out| mirror.withdraw_cut(version, out))
     }
 
-    /// Reads every snapshot from every in-sync replica.
-    pub(super) fn check_snapshots(&mut self) -> Checked {
-        let Some(mut cuts) = self.cuts_made.take() else {
-            return Ok(());
-        };
-        let memory = Buffer::new(16);
-        for version in self.raft.state.volumes[NAME].to_config().history.retained.clone() {
+    /// Reads every retained version of a volume from every in-sync replica.
+    pub(super) fn check_snapshots(&mut self, tenant: usize) -> Checked {
+        let mut cuts = std::mem::take(&mut self.tenants[tenant].cuts);
+        for version in self.record(tenant).to_config().history.retained.clone() {
             let checker = cuts.get_mut(&version).ok_or("a snapshot has no cut")?;
-            let mut touched = [self.checker.touched(), checker.touched()].concat();
+            let mut touched = [self.tenants[tenant].checker.touched(), checker.touched()].concat();
             touched.sort_unstable();
             let mut blocks: Vec<_> = touched.iter().map(|sector| sector / SECTORS / 16 * 16).collect();
             blocks.dedup();
             for block in blocks {
-                self.check_extent(version, checker, block, &memory)
-                    .map_err(|why| format!("snapshot {version:x?}: {why}"))?;
+                self.check_extent((tenant, version), checker, block, !0)
+                    .map_err(|why| format!("snapshot {version:x?} of volume {tenant}: {why}"))?;
             }
             self.count("snapshot checked");
         }
         Ok(())
     }
 
+    /// Checks the `wanted` blocks of an extent in a view. Those that a clone does not have are read from its base.
     fn check_extent(
         &mut self,
-        version: Version,
+        (tenant, version): (usize, Version),
         checker: &mut Checker,
         block: u64,
-        memory: &Buffer,
+        wanted: BlockMask,
     ) -> Checked {
-        let config = self.raft.state.volumes[NAME].to_config();
+        let (config, origin) = (self.record(tenant).to_config(), &self.record(tenant).past.base);
+        let base = (origin.as_ref()).map(|origin| (self.tenant(&origin.volume), origin.version.version()));
         let piece = config.geometry.piece(block, 16);
         let key = ChunkKey {
             volume: config.id,
@@ -195,6 +200,7 @@ impl Cluster {
                 key,
                 incarnation: slot.incarnation,
             };
+            let memory = Buffer::new(16);
             let request = Request::Read {
                 span: Span {
                     chunk,
@@ -206,11 +212,19 @@ impl Cluster {
                 view: View::Own(config.history.epochs(version)),
                 data: memory.payload(),
             };
-            let reply = self.ask_directly(drive, request)?;
-            let Reply::Read { holes, bad: 0, .. } = reply else {
+            let reply = self.ask_directly(tenant, drive, request)?;
+            let Reply::Read {
+                holes,
+                absent,
+                bad: 0,
+                ..
+            } = reply
+            else {
                 return Err(format!("disk {drive} answers a read with {}", brief(&reply)));
             };
-            for (bytes, n) in memory.bytes(0, 16).chunks(SECTOR).zip(0..) {
+            let below = base.map_or(0, |_| wanted & absent);
+            let sectors = memory.bytes(0, 16).chunks(SECTOR).zip(0..);
+            for (bytes, n) in sectors.filter(|(_, n)| (wanted & !below) >> (n / SECTORS) & 1 != 0) {
                 let sector = block * SECTORS + n;
                 let id = if holes >> (n / SECTORS) & 1 == 0 {
                     writer_of(bytes, sector)?
@@ -219,6 +233,9 @@ impl Cluster {
                 };
                 self.clock += 2;
                 checker.read(sector, id, self.clock - 1, self.clock)?;
+            }
+            if let Some(base) = base.filter(|_| below != 0) {
+                self.check_extent(base, checker, block, below)?;
             }
         }
         Ok(())

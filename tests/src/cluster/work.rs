@@ -1,5 +1,5 @@
-//! Guests. Each node that considers itself the owner has one. Operations are drawn and stamped as in `sim`, and one
-//! checker checks the reads of all guests.
+//! Guests. Each node that considers itself the owner of a volume has one for it. Operations are drawn and stamped as in `sim`,
+//! and one checker checks the reads of all guests of a volume.
 //!
 //! If the data plane's process dies and the same node becomes the owner again, operations in flight are submitted again. If
 //! another node has become the owner, the guest is killed.
@@ -41,49 +41,57 @@ impl Op {
 
 impl Cluster {
     /// Submits the next operation of a guest's slot, if the slot is free.
-    pub(super) fn submit(&mut self, node: usize, slot: u32, life: u64) -> Checked {
-        if life != self.sites[node].guest_life || self.left == 0 {
+    pub(super) fn submit(&mut self, seat: usize, slot: u32, life: u64) -> Checked {
+        if life != self.seats[seat].guest_life || self.left == 0 {
             return Ok(());
         }
         let delay = self.random.below(self.profile.base.think) + 1;
-        self.after(delay, Event::Submit { node, slot, life });
-        let not_serving = self.sites[node]
+        self.after(delay, Event::Submit { seat, slot, life });
+        let not_serving = self.seats[seat]
             .owner
             .is_none_or(|id| self.owners[&id].detaching.is_some());
-        if not_serving || !self.sites[node].running() || self.sites[node].ops.contains_key(&slot) {
+        if not_serving
+            || !self.sites[self.seats[seat].node].running()
+            || self.seats[seat].ops.contains_key(&slot)
+        {
             return Ok(());
         }
         self.left -= 1;
-        if let Some(id) = self.sites[node].owner {
+        if let Some(id) = self.seats[seat].owner {
             self.load.resized(self.owners[&id].size);
         }
         let (kind, first, end) = self.load.draw(&self.profile.base, &mut self.random);
         if end > u64::from(self.profile.base.width) * CHUNK / SECTOR as u64 {
             self.count("operation on added space");
         }
-        self.begin(node, slot, kind, first, end)
+        self.begin(seat, slot, kind, first, end)
     }
 
-    fn read_directly(&mut self, node: usize, block: u64) -> Checked {
-        let Some(id) = self.sites[node].owner.filter(|&id| self.may_read_from_one(id)) else {
+    fn read_directly(&mut self, seat: usize, block: u64) -> Checked {
+        let Some(id) = self.seats[seat].owner.filter(|&id| self.may_read_from_one(id)) else {
             return Ok(());
         };
         let disk = |uuid| {
             let drive = self
                 .drives
                 .iter()
-                .find(|drive| drive.uuid == uuid && drive.node == node)?;
+                .find(|drive| drive.uuid == uuid && drive.node == self.seats[seat].node)?;
             Some((drive.store.as_ref()?, &drive.disk))
         };
-        let mirror = &self.owners[&id].mirror;
-        let reads = read_directly(mirror, block, disk, (&mut self.checker, &mut self.clock))?;
+        let (mirror, tenant) = (&self.owners[&id].mirror, self.seats[seat].tenant);
+        let reads = read_directly(
+            mirror,
+            block,
+            disk,
+            (&mut self.tenants[tenant].checker, &mut self.clock),
+        )?;
         self.add("direct read", reads);
         Ok(())
     }
 
     /// Begins an operation on sectors `first..end`.
-    pub(super) fn begin(&mut self, node: usize, slot: u32, kind: OpKind, first: u64, end: u64) -> Checked {
-        self.read_directly(node, first / SECTORS)?;
+    pub(super) fn begin(&mut self, seat: usize, slot: u32, kind: OpKind, first: u64, end: u64) -> Checked {
+        self.read_directly(seat, first / SECTORS)?;
         self.clock += 1;
         self.stats.ops += 1;
         self.ids += 1;
@@ -102,24 +110,25 @@ impl Cluster {
             answered: false,
         };
         if let Some(id) = op.new_id() {
-            (first..end).for_each(|sector| self.checker.begin(sector, id, begun));
-            self.allow_in_newer_cuts(node, first..end, id);
+            let tenant = self.seats[seat].tenant;
+            (first..end).for_each(|sector| self.tenants[tenant].checker.begin(sector, id, begun));
+            self.allow_in_newer_cuts(seat, first..end, id);
         }
         note!(
             self,
-            "node {node} op {slot} {kind:?} {first}..{end} id {id:x} begun {begun}"
+            "seat {seat} op {slot} {kind:?} {first}..{end} id {id:x} begun {begun}"
         );
-        self.mark(&[10, self.now, node as u64, first, end, id]);
-        self.sites[node].ops.insert(slot, op);
-        self.send(node, slot)
+        self.mark(&[10, self.now, seat as u64, first, end, id]);
+        self.seats[seat].ops.insert(slot, op);
+        self.send(seat, slot)
     }
 
     /// Fills the operation's memory and submits it to the mirror.
-    fn send(&mut self, node: usize, slot: u32) -> Checked {
-        let Some(owner) = self.sites[node].owner else {
+    fn send(&mut self, seat: usize, slot: u32) -> Checked {
+        let Some(owner) = self.seats[seat].owner else {
             return Ok(());
         };
-        let op = self.sites[node]
+        let op = self.seats[seat]
             .ops
             .get_mut(&slot)
             .expect("the slot should have an operation");
@@ -147,38 +156,39 @@ impl Cluster {
     }
 
     /// Submits the operations again that were in flight when the data plane died.
-    pub(super) fn resubmit(&mut self, node: usize) -> Checked {
-        let slots: Vec<u32> = self.sites[node].ops.keys().copied().collect();
+    pub(super) fn resubmit(&mut self, seat: usize) -> Checked {
+        let slots: Vec<u32> = self.seats[seat].ops.keys().copied().collect();
         for slot in slots {
-            if self.sites[node].ops.contains_key(&slot) {
-                self.send(node, slot)?;
+            if self.seats[seat].ops.contains_key(&slot) {
+                self.send(seat, slot)?;
             }
         }
         Ok(())
     }
 
     /// Starts a guest.
-    pub(super) fn guest_starts(&mut self, node: usize) {
-        let site = &mut self.sites[node];
-        site.guest = true;
-        site.guest_life += 1;
-        let life = site.guest_life;
+    pub(super) fn guest_starts(&mut self, seat: usize) {
+        let at = &mut self.seats[seat];
+        at.guest = true;
+        at.guest_life += 1;
+        let life = at.guest_life;
         for slot in 0..self.profile.base.depth {
             let delay = self.random.below(self.profile.base.think) + 1;
-            self.after(delay, Event::Submit { node, slot, life });
+            self.after(delay, Event::Submit { seat, slot, life });
         }
     }
 
     /// Kills a guest. Its operations in flight may have changed data or not.
-    pub(super) fn guest_dies(&mut self, node: usize) {
+    pub(super) fn guest_dies(&mut self, seat: usize) {
         self.clock += 1;
-        let now = self.clock;
-        let site = &mut self.sites[node];
-        site.guest = false;
-        site.guest_life += 1;
-        for (_, op) in std::mem::take(&mut site.ops) {
+        let (now, tenant) = (self.clock, self.seats[seat].tenant);
+        let at = &mut self.seats[seat];
+        at.guest = false;
+        at.guest_life += 1;
+        for (_, op) in std::mem::take(&mut at.ops) {
             if let (Some(id), false) = (op.new_id(), op.answered) {
-                (op.first..op.end).for_each(|sector| self.checker.failed(sector, id, op.begun, now));
+                (op.first..op.end)
+                    .for_each(|sector| self.tenants[tenant].checker.failed(sector, id, op.begun, now));
             }
             self.buried.push(op);
         }
@@ -186,11 +196,11 @@ impl Cluster {
 
     /// After the data plane has died and its guest has not: removes the answered operations whose memory was not
     /// released. That memory stays unchanged.
-    pub(super) fn remove_answered(&mut self, node: usize) {
-        for (slot, op) in std::mem::take(&mut self.sites[node].ops) {
+    pub(super) fn remove_answered(&mut self, seat: usize) {
+        for (slot, op) in std::mem::take(&mut self.seats[seat].ops) {
             match op.answered {
                 true => self.buried.push(op),
-                false => drop(self.sites[node].ops.insert(slot, op)),
+                false => drop(self.seats[seat].ops.insert(slot, op)),
             }
         }
     }
@@ -204,26 +214,26 @@ impl Cluster {
     ) -> Checked {
         self.clock += 1;
         let now = self.clock;
-        let node = self.owners[&owner].node;
-        note!(self, "node {node} op {slot} done {result:?} at {now}");
+        let (seat, tenant) = (self.owners[&owner].seat, self.owners[&owner].tenant);
+        note!(self, "seat {seat} op {slot} done {result:?} at {now}");
         self.mark(&[
             11,
             self.now,
-            node as u64,
+            seat as u64,
             u64::from(slot),
             u64::from(result.is_ok()),
         ]);
         let open = self
-            .sites
+            .seats
             .iter()
-            .flat_map(|site| site.ops.values())
+            .flat_map(|seat| seat.ops.values())
             .filter(|op| !op.answered);
         let horizon = open.map(|op| op.begun).min().unwrap_or(now);
-        let (volume, by) = (&self.raft.state.volumes[super::world::NAME], &self.owners[&owner]);
+        let (volume, by) = (self.record(tenant), &self.owners[&owner]);
         if result.is_ok() && by.generation < volume.generation && !self.is_of(volume, by) {
             self.count("answered by an old owner");
         }
-        let op = self.sites[node]
+        let op = self.seats[seat]
             .ops
             .get_mut(&slot)
             .ok_or("an answer to no operation")?;
@@ -250,38 +260,41 @@ impl Cluster {
         }
         match (kind, result) {
             (OpKind::Read, Ok(())) => {
-                let op = &self.sites[node].ops[&slot];
+                let op = &self.seats[seat].ops[&slot];
                 let bytes = op.memory.bytes(0, op.memory.pages());
                 for sector in first..end {
                     let at = (sector - first) as usize * SECTOR;
                     let id = writer_of(&bytes[at..at + SECTOR], sector)?;
-                    self.checker
+                    self.tenants[tenant]
+                        .checker
                         .read(sector, id, begun, now)
-                        .map_err(|e| format!("node {node}: {e}"))?;
+                        .map_err(|e| format!("seat {seat}: {e}"))?;
                 }
-                self.stats.sectors_judged = self.checker.judged;
+                self.stats.sectors_judged += end - first;
             }
             (OpKind::Write | OpKind::Zero { .. } | OpKind::Discard, _) => {
                 let id = op.new_id().expect("writes and zeroing should have an id");
                 for sector in first..end {
                     match result {
-                        Ok(()) => self.checker.acked(sector, id, begun, now, horizon),
-                        Err(_) => self.checker.failed(sector, id, begun, now),
+                        Ok(()) => self.tenants[tenant]
+                            .checker
+                            .acked(sector, id, begun, now, horizon),
+                        Err(_) => self.tenants[tenant].checker.failed(sector, id, begun, now),
                     }
                 }
             }
-            (OpKind::Flush, Ok(())) => self.checker.flushed(begun),
+            (OpKind::Flush, Ok(())) => self.tenants[tenant].checker.flushed(begun),
             (OpKind::Read | OpKind::Flush, Err(_)) => {}
         }
         if released {
-            self.op_released(node, slot)
+            self.op_released(seat, slot)
         } else {
             Ok(())
         }
     }
 
-    pub(super) fn op_released(&mut self, node: usize, slot: u32) -> Checked {
-        let mut op = self.sites[node]
+    pub(super) fn op_released(&mut self, seat: usize, slot: u32) -> Checked {
+        let mut op = self.seats[seat]
             .ops
             .remove(&slot)
             .ok_or("a release of no operation")?;
@@ -302,10 +315,10 @@ impl Cluster {
         head: Option<Payload>,
         tail: Option<Payload>,
     ) -> Checked {
-        let Some(node) = self.owners.get(&owner).map(|owner| owner.node) else {
+        let Some(seat) = self.owners.get(&owner).map(|owner| owner.seat) else {
             return Ok(());
         };
-        let Some(op) = self.sites[node].ops.get_mut(&slot) else {
+        let Some(op) = self.seats[seat].ops.get_mut(&slot) else {
             return Ok(());
         };
         let (first, end) = (op.first, op.end);

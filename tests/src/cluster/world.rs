@@ -6,10 +6,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use unibody_control::planner;
-use unibody_control::state::{Applied, Command, FORMAT, NodeId, OlderDisk, Refused, State, Volume};
-use unibody_dataplane::config::VolumeConfig;
-use unibody_dataplane::ids::{BootId, DiskUuid, PowerId, Version};
+use unibody_control::state::{Applied, Command, FORMAT, NodeId, OlderDisk, Refused, State};
+use unibody_dataplane::ids::{BootId, DiskUuid, PowerId};
 use unibody_dataplane::memory::Payload;
 use unibody_dataplane::mirror::{Mirror, RequestId};
 use unibody_dataplane::replica::{Header, Reply, Request};
@@ -20,8 +18,8 @@ use super::consensus::Consensus;
 use super::link::Link;
 use super::network::{Ailment, Pairs};
 use super::profile::Profile;
+use super::tenants::{Seat, Tenant};
 use super::work::Op;
-use crate::checker::Checker;
 use crate::sim::buffer::Buffer;
 use crate::sim::disk::{Image, VirtualDisk};
 use crate::sim::events::Events;
@@ -31,7 +29,7 @@ use crate::sim::trace::mix;
 use crate::sim::work::Guest;
 use crate::sim::world::{Checked, Stats};
 
-/// The volume's name.
+/// The name of the first volume. Only that one is resized, gets more copies, or has damaged data.
 pub(super) const NAME: &str = "v";
 /// Time between two runs of the agent of a node.
 const TICK: u64 = 100_000;
@@ -113,7 +111,7 @@ pub(super) enum Event {
         tail: Option<Payload>,
     },
     /// A guest's slot submits its next operation.
-    Submit { node: usize, slot: u32, life: u64 },
+    Submit { seat: usize, slot: u32, life: u64 },
     /// A disk is opened.
     Open { drive: usize, turn: u64 },
     /// A node's process starts.
@@ -202,22 +200,12 @@ pub(super) struct Site {
     /// The control state on this node, and the number of commands that it has applied.
     pub(super) state: State,
     pub(super) applied: usize,
-    /// The volume in that state, and its configuration.
-    pub(super) volume: Option<(Arc<Volume>, VolumeConfig)>,
     /// Whether it is cut off from the consensus.
     pub(super) isolated: bool,
     /// The end of its lease, by its own clock.
     pub(super) lease_until: u64,
     pub(super) renew_at: u64,
     pub(super) grant: Option<(u64, usize)>,
-    pub(super) owner: Option<u64>,
-    /// The number of its pending proposal to become the owner, or to stop being it.
-    pub(super) attaching: Option<u64>,
-    /// Whether a guest runs on it.
-    pub(super) guest: bool,
-    /// Counts guests.
-    pub(super) guest_life: u64,
-    pub(super) ops: BTreeMap<u32, Op>,
 }
 
 impl Site {
@@ -259,10 +247,9 @@ pub(super) struct Cluster {
     pub(super) ids: u64,
     pub(super) buried: Vec<Op>,
     pub(super) old_mirrors: Vec<Mirror>,
-    pub(super) checker: Checker,
-    pub(super) cuts_made: super::snapshots::Cuts,
-    /// The newest of them that was reported as stable.
-    pub(super) stable_cut: Version,
+    pub(super) tenants: Vec<Tenant>,
+    /// For each volume, one for each node.
+    pub(super) seats: Vec<Seat>,
     /// Whether faults happen.
     pub(super) faulty: bool,
     /// A node was destroyed, and its disks have not been declared lost yet. Until then no other fault may happen.
@@ -304,9 +291,8 @@ impl Cluster {
             ids: 0,
             buried: Vec::new(),
             old_mirrors: Vec::new(),
-            checker: Checker::default(),
-            cuts_made: None,
-            stable_cut: Version::ZERO,
+            tenants: Vec::new(),
+            seats: Vec::new(),
             faulty: true,
             loss_pending: false,
             victim: None,
@@ -322,19 +308,7 @@ impl Cluster {
         for node in 0..profile.nodes {
             cluster.add_site(node);
         }
-        let width = profile.base.width;
-        let chunks = planner::plan_chunks(&cluster.raft.state, profile.base.chunks(), profile.base.mirror)
-            .expect("there should be enough nodes for a plan");
-        cluster.commit_now(Command::CreateVolume {
-            name: NAME.into(),
-            size,
-            mirror: profile.base.mirror,
-            stripe_unit: profile.base.unit,
-            stripe_width: width,
-            read_only: false,
-            instance: 1,
-            chunks: chunks.clone(),
-        });
+        let chunks = cluster.create_volume(NAME);
         if profile.base.damage == Damage::Within {
             let disks = chunks.concat();
             let victim = cluster.random.pick(&disks);
@@ -366,16 +340,10 @@ impl Cluster {
             power: PowerId(self.random.name()),
             state: State::default(),
             applied: 0,
-            volume: None,
             isolated: false,
             lease_until: 0,
             renew_at: 0,
             grant: None,
-            owner: None,
-            attaching: None,
-            guest: false,
-            guest_life: 0,
-            ops: BTreeMap::new(),
         });
         for other in 0..self.profile.nodes {
             if other != node {
@@ -580,7 +548,7 @@ impl Cluster {
                 head,
                 tail,
             } => self.merge(owner, op, head, tail),
-            Event::Submit { node, slot, life } => self.submit(node, slot, life),
+            Event::Submit { seat, slot, life } => self.submit(seat, slot, life),
             Event::Open { drive, turn } => self.open(drive, turn),
             Event::Start { node, life } => self.start(node, life),
             Event::Resume { node, pause } => self.resume(node, pause),
@@ -607,7 +575,9 @@ impl Cluster {
         }
         self.check_links(node)?;
         self.keep(node)?;
-        self.operate_snapshots(node)?;
+        for seat in self.seats_of(node) {
+            self.operate_snapshots(seat)?;
+        }
         self.reconcile(node)
     }
 }

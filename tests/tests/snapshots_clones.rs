@@ -1,0 +1,38 @@
+//! Runs the simulator of a cluster with several volumes and clones. `tests/src/seeds.rs` says how to run other seeds.
+
+use unibody_tests::cluster;
+use unibody_tests::seeds::Simulator;
+
+const CLUSTER: Simulator = Simulator {
+    test: "snapshots_clones",
+    run: cluster::run_with_clones,
+};
+
+#[test]
+fn seeds() {
+    CLUSTER.all(
+        0..200,
+        20,
+        &[
+            "clone cloned",
+            "owner of a clone noticed a change of its base",
+            "snapshot restored",
+            "volume cloned",
+        ],
+    );
+}
+
+#[test]
+fn replay() {
+    CLUSTER.replay();
+}
+
+/// The planted bugs that need a clone whose base has another owner. The numbers are those of `snapshots_sim`.
+#[cfg(feature = "planted")]
+#[test]
+fn each_planted_bug_is_found() {
+    use unibody_dataplane::planted::Bug;
+
+    const FOUND: &[(Bug, u64, u64)] = &[(Bug::BaseDropped, 100, 0), (Bug::ZeroIsAbsent, 100, 0)];
+    CLUSTER.finds(FOUND, &[Bug::SNAPSHOTS]);
+}
