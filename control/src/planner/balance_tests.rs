@@ -212,7 +212,9 @@ proptest! {
         // A node whose share is larger than one copy of all data cannot be filled like the others.
         let of_node = of_new + if target == 0 { 0 } else { 2 * size };
         let total = nodes * 2 * size + of_new;
-        if (of_node * u64::from(copies)) as f64 <= total as f64 * 0.9 {
+        if copies == 1 && target == 0 {
+            prop_assert_eq!(counts(&state)[&new], 0, "a volume with one copy was spread over another node");
+        } else if (of_node * u64::from(copies)) as f64 <= total as f64 * 0.9 {
             // The difference is at most a twentieth, or, if that is more, what whole chunks make unavoidable.
             let (min, max, _) = uses(&state);
             let step = 2.0 / size.min(of_new) as f64;
