@@ -191,7 +191,11 @@ pub(crate) fn run(args: BackupArgs, out: Out) -> Result<()> {
                     local_time(backup.label.time)
                 );
             }
-            restore::restore(&target, &repository.index()?, backup, restore, out)
+            let index = match restore.salvage {
+                true => repository.salvaged_index()?,
+                false => repository.index()?,
+            };
+            restore::restore(&target, &index, backup, restore, out)
         }
         BackupCommand::Prune => {
             let repository = open()?;

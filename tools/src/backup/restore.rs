@@ -43,7 +43,7 @@ pub(super) struct RestoreArgs {
     socket: Option<PathBuf>,
     /// Restore what is intact of a damaged backup. What is lost reads as zeros, and is named.
     #[arg(long)]
-    salvage: bool,
+    pub(super) salvage: bool,
 }
 
 impl RestoreArgs {

@@ -19,6 +19,10 @@ pub(super) fn verify(
     percent: u8,
     out: Out,
 ) -> Result<()> {
+    if let Err(why) = repository.disown_damaged_duplicates() {
+        crate::image::check_signals()?;
+        eprintln!("unibody: data that is stored twice may have a damaged copy: {why:#}");
+    }
     let index = repository.index()?;
     let (mut bar, random) = (Bar::new("verify", out), RandomState::new());
     // For each content that was read: what is wrong with it.

@@ -68,11 +68,15 @@ impl LockFile {
         time.is_ok_and(|time| Timestamp::now().duration_since(time).unsigned_abs() > STALE)
     }
 
-    fn is_stale(&self) -> bool {
-        let Some(theirs) = &self.unibody else { return false };
+    /// Whether its process ran on this machine, and has ended.
+    fn is_dead(&self) -> bool {
         let process = rustix::process::Pid::from_raw(self.pid.max(0));
         let has_ended = process.map(rustix::process::test_kill_process) == Some(Err(rustix::io::Errno::SRCH));
-        self.is_old() || has_ended && !theirs.is_empty() && *theirs == boot()
+        has_ended && (self.unibody.as_ref()).is_some_and(|theirs| !theirs.is_empty() && *theirs == boot())
+    }
+
+    fn is_stale(&self) -> bool {
+        self.is_dead() || self.unibody.is_some() && self.is_old()
     }
 
     fn owner(&self) -> String {
@@ -99,7 +103,8 @@ pub(in super::super) struct Lock {
     renewal: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
 }
 
-/// Who else has a lock that conflicts. Removes stale locks.
+/// Who else has a lock that conflicts. Removes stale locks, but by their age only if they are in the way: a clock may be
+/// wrong.
 fn conflict(backend: &Backend, cipher: &Cipher, exclusive: bool) -> Result<Option<String>> {
     let (own, mut listings) = (backend.lock_name().clone(), 0);
     // Some servers allow no removal, and each attempt takes long.
@@ -124,7 +129,7 @@ fn conflict(backend: &Backend, cipher: &Cipher, exclusive: bool) -> Result<Optio
                 // Its owner must be able to find out before anything happens that conflicts with it.
                 if conflicts && own.is_some() {
                     backend.storage.remove((LOCKS, &name))?;
-                } else if may_remove {
+                } else if may_remove && (conflicts || other.is_dead()) {
                     may_remove = backend.storage.remove((LOCKS, &name)).is_ok();
                 }
             } else if conflicts {
@@ -264,6 +269,22 @@ mod tests {
         a.storage.remove((LOCKS, &name)).unwrap();
         renew(&c, &cipher, true).unwrap();
         assert!(c.confirm_lock().is_err() && a.storage.list(LOCKS).unwrap().is_empty());
+    }
+
+    #[test]
+    fn a_lock_that_looks_old_stays_unless_it_is_in_the_way() {
+        let (dir, cipher) = (tempfile::tempdir().unwrap(), Cipher::new(&MasterKey::new()));
+        let backend = backend(&dir);
+        let old = LockFile {
+            time: (Timestamp::now() - 2 * STALE).to_string(),
+            ..LockFile::new(false)
+        };
+        let (name, sealed) = ("1".repeat(64), cipher.seal_json(&old).unwrap());
+        backend.storage.write((LOCKS, &name), &sealed).unwrap();
+        for (exclusive, left) in [(false, 1), (true, 0)] {
+            drop(Lock::attempt(&backend, &cipher, exclusive).unwrap());
+            assert_eq!(backend.storage.list(LOCKS).unwrap().len(), left);
+        }
     }
 
     #[test]

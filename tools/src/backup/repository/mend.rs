@@ -157,6 +157,55 @@ impl Repository {
         Ok(parts)
     }
 
+    /// Adds what is intact of damaged packs that no index file has. Such an index is only for reading: never write it.
+    pub(super) fn adopt_remains(&self) -> Result<()> {
+        let (known, mut found) = (packs_in(&self.index_files()?), Vec::new());
+        for (id, size) in self
+            .backend
+            .packs()?
+            .into_iter()
+            .filter(|(id, _)| !known.contains(id))
+        {
+            let pack = self.backend.read(FileType::Pack, &id).ok();
+            check_signals()?;
+            if let Some(mut pack) = pack.and_then(|pack| entry(&self.cipher, *id, &pack)) {
+                pack.blobs = (self.intact_parts(&pack, size)?.into_iter())
+                    .map(|(blob, _)| blob)
+                    .collect();
+                found.push(pack);
+            }
+        }
+        self.add_to_index(&found)
+    }
+
+    /// Reads each copy of the parts that are stored twice, as after two runs at the same time. Mends the packs of those that
+    /// are damaged, so that no reader and no prune takes a bad copy for a good one.
+    pub(in super::super) fn disown_damaged_duplicates(&self) -> Result<()> {
+        let (files, sizes) = self.adopt()?;
+        let packs = || files.iter().flat_map(|(_, file)| &file.packs);
+        let mut homes = BTreeMap::new();
+        for pack in packs() {
+            for blob in &pack.blobs {
+                let (first, is_twice) = homes.entry(blob.id).or_insert((pack.id, false));
+                *is_twice |= *first != pack.id;
+            }
+        }
+        let mut suspects = BTreeSet::new();
+        for pack in packs() {
+            let mut twice = pack.clone();
+            twice.blobs.retain(|blob| homes[&blob.id].1);
+            let size = sizes.get(&pack.id).copied().unwrap_or_default();
+            if self.intact_parts(&twice, size)?.len() < twice.blobs.len() {
+                suspects.insert(pack.id);
+            }
+        }
+        if suspects.is_empty() {
+            return Ok(());
+        }
+        self.backend.confirm_lock()?;
+        self.mend(&suspects)
+    }
+
     /// Mends the index, and writes it. `suspects` are packs from which a read has failed.
     pub(super) fn mend(&self, suspects: &BTreeSet<PackId>) -> Result<()> {
         let (files, sizes) = self.adopt()?;

@@ -259,6 +259,16 @@ impl Repository {
         self.load_index()
     }
 
+    /// The index for a salvage: it has all that is intact. Nothing may be written afterwards.
+    pub(super) fn salvaged_index(&self) -> Result<Index> {
+        if let Err(why) = self.disown_damaged_duplicates() {
+            check_signals()?;
+            eprintln!("unibody: a damaged copy of some data may be read instead of a good one: {why:#}");
+        }
+        self.adopt_remains()?;
+        self.load_index()
+    }
+
     /// The index for a new backup: it has no data that is known to be lost.
     pub(super) fn mended_index(&self) -> Result<Index> {
         self.mend(&BTreeSet::new())?;

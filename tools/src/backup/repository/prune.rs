@@ -1,8 +1,9 @@
 //! Frees the space of data that no backup needs. All of this happens under the exclusive lock.
 
 use std::collections::BTreeSet;
+use std::sync::Once;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use rustic_core::repofile::PackId;
 use rustic_core::{FileType, LimitOption, PruneOptions};
 
@@ -10,6 +11,25 @@ use super::super::storage::PARTIAL;
 use super::lock::{Attempt, Lock};
 use super::mend::packs_in;
 use super::{Repository, explain};
+
+/// If `rustic_core` can not read a tree, it returns the error, and its other threads that load trees panic. That would abort
+/// the program. Nobody waits for these threads, so they are put to sleep instead.
+fn survive_tree_loaders() {
+    static ONCE: Once = Once::new();
+    ONCE.call_once(|| {
+        let usual = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            let is_loader = (panic.location()).is_some_and(|at| at.file().ends_with("src/blob/tree.rs"))
+                && (panic.payload_as_str()).is_some_and(|text| text.contains("SendError"));
+            if is_loader {
+                loop {
+                    std::thread::park();
+                }
+            }
+            usual(panic);
+        }));
+    });
+}
 
 impl Repository {
     /// Frees space. If another program uses the repository, it does nothing, and returns who that is.
@@ -31,6 +51,16 @@ impl Repository {
         // These two hide the files that are damaged.
         self.backups()?;
         self.index_files()?;
+        for (name, size) in self.backend.storage.list(FileType::Snapshot.dirname())? {
+            let file = format!("snapshots/{name}");
+            ensure!(
+                size == 0 || !self.damaged_files().contains(&file),
+                "no space is freed while {file} is damaged, since its backup would lose its data: put a good copy in its place, or remove it"
+            );
+        }
+        // Of data that is stored twice, the library keeps any copy.
+        self.disown_damaged_duplicates()?;
+        survive_tree_loaders();
         if self.prune_once(false).is_ok() {
             return Ok(None);
         }

@@ -223,6 +223,8 @@ fn damage_is_salvaged_and_the_next_run_heals_it() {
         verified.contains("snapshots/1111") && verified.contains(&first[..10]),
         "{verified}"
     );
+    assert!(scene.node.fails(&["backup", "prune"]).contains("put a good copy"));
+    std::fs::remove_file(torn).unwrap();
     // The older backups lack their manifests.
     assert!(scene.node.fails(&["backup", "prune"]).contains("lacks data"));
     for line in verified.lines().filter(|line| line.starts_with("v@")) {
@@ -232,8 +234,95 @@ fn damage_is_salvaged_and_the_next_run_heals_it() {
             .unwrap();
     }
     scene.node.run(&["backup", "prune"]);
-    std::fs::remove_file(torn).unwrap();
     scene.restic(&["check", "--read-data"]);
+}
+
+/// Changes a byte in the middle of a pack.
+fn rot(pack: &Path) {
+    let mut bytes = std::fs::read(pack).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    std::fs::write(pack, bytes).unwrap();
+}
+
+#[test]
+fn of_data_that_is_stored_twice_the_good_copy_is_kept() {
+    let scene = Scene::new();
+    scene.write_much(3, 13);
+    scene.back_up();
+    // A second run does not see the data of the first one.
+    let first = [
+        scene.files("index"),
+        scene.files("data"),
+        scene.files("snapshots"),
+    ]
+    .concat();
+    let first: Vec<_> = first
+        .iter()
+        .map(|file| (file, std::fs::read(file).unwrap()))
+        .collect();
+    first
+        .iter()
+        .for_each(|(file, _)| std::fs::remove_file(file).unwrap());
+    scene.back_up();
+    first
+        .iter()
+        .for_each(|(file, bytes)| std::fs::write(file, bytes).unwrap());
+    let mut packs = scene.files("data");
+    packs.retain(|pack| pack.metadata().unwrap().len() > MIB);
+    assert_eq!(packs.len(), 2);
+    let saved = scene.place.str("saved");
+    tool(Command::new("cp").args(["-a", &scene.repository, &saved]));
+    for pack in packs {
+        rot(&pack);
+        scene.node.run(&["backup", "prune"]);
+        scene.node.run(&["backup", "verify"]);
+        std::fs::remove_dir_all(&scene.repository).unwrap();
+        tool(Command::new("cp").args(["-a", &saved, &scene.repository]));
+    }
+}
+
+#[test]
+fn without_an_index_a_damaged_pack_is_salvaged_and_lost_trees_end_no_prune() {
+    let scene = Scene::new();
+    scene.write_much(3, 15);
+    scene.back_up();
+    rot(&scene.pack());
+    scene
+        .files("index")
+        .into_iter()
+        .for_each(|file| std::fs::write(file, "").unwrap());
+    let socket = scene.place.str("saved.sock");
+    let restore = [
+        "backup",
+        "restore",
+        "v",
+        "--as",
+        "saved",
+        "--salvage",
+        "--socket",
+        &socket,
+    ];
+    let lost = json(&scene.node, &restore)["lost"].clone();
+    assert_eq!(
+        (lost.as_array().unwrap().len(), &lost[0]["bytes"]),
+        (1, &MIB.into())
+    );
+
+    // A panic of a thread would abort a release build.
+    for seed in 1..7 {
+        scene.write(0, seed);
+        scene.back_up();
+    }
+    scene
+        .files("data")
+        .into_iter()
+        .for_each(|pack| std::fs::remove_file(pack).unwrap());
+    let said = scene.node.fails(&["backup", "prune"]);
+    assert!(
+        said.contains("lacks data") && !said.contains("panicked"),
+        "{said}"
+    );
 }
 
 #[test]
