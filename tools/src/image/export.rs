@@ -47,7 +47,13 @@ pub(crate) struct ExportArgs {
 pub(crate) fn export(args: &ExportArgs, out: Out) -> Result<()> {
     let format = args
         .format
-        .or_else(|| Format::of_name(args.to.as_deref()?))
+        .or_else(|| {
+            Format::of_name(
+                args.to
+                    .as_deref()
+                    .filter(|to| !to.to_ascii_lowercase().ends_with(".tar"))?,
+            )
+        })
         .unwrap_or(Format::Raw);
     if format == Format::Ova {
         bail!("an OVA describes a whole VM: choose another format, for example vmdk");

@@ -120,13 +120,16 @@ impl Format {
 
     /// The same for an image that is read. VMware keeps a raw disk in `NAME-flat.vmdk`.
     pub(super) fn of_input(name: &str) -> Option<Self> {
-        let is_flat = name.to_ascii_lowercase().ends_with("-flat.vmdk");
-        if is_flat {
+        if is_flat(name) {
             Some(Format::Raw)
         } else {
             Format::of_name(name)
         }
     }
+}
+
+fn is_flat(name: &str) -> bool {
+    name.to_ascii_lowercase().ends_with("-flat.vmdk")
 }
 
 /// Whether a file with this beginning only describes the files of a VMDK.
@@ -168,6 +171,12 @@ pub(super) fn choose(
     match (said, found, other) {
         // A VHD may be any raw disk with a footer.
         (Some(format @ (Format::Vhd | Format::VhdFixed)), ..) if asked.is_some() => Ok(format),
+        (Some(Format::Raw), Some(Format::Vmdk), _) if is_flat(name) && has(0, b"KDMV") => {
+            eprintln!(
+                "unibody: {name} begins like a VMDK, and is read as one: say --format raw if it is a disk as it is"
+            );
+            Ok(Format::Vmdk)
+        }
         (.., Some(what)) => bail!("{name} begins like {what}. Say --format raw if it is a disk as it is"),
         (Some(Format::Raw), Some(found), _) => {
             let found = found.word();
@@ -299,6 +308,19 @@ pub(super) fn source(path: &Path, format: Format, place: &Place) -> Result<Strin
     let mut file = json!({ "driver": if is_device { "host_device" } else { "file" }, "filename": path });
     if place.offset > 0 {
         file = json!({ "driver": "raw", "offset": place.offset, "size": place.size.next_multiple_of(512), "file": file });
+    }
+    // QEMU would take a header that the guest has written to a fixed VHD for that of the image.
+    let mut mark = [0; 8];
+    read_at(&opened, &mut mark, place.offset)?;
+    if format.driver() == "vpc"
+        && mark == *b"conectix"
+        && let Some(foot) = footer(&opened, place)?.filter(|foot| foot[63] == 2)
+    {
+        let size = u64::from_be_bytes(foot[48..56].try_into()?);
+        return Ok(format!(
+            "json:{}",
+            json!({ "driver": "raw", "size": size, "file": file })
+        ));
     }
     let mut image = json!({ "driver": format.driver(), "file": file, "backing": Value::Null });
     // Only Virtual PC and QEMU mean the geometry as the size. QEMU 7.2 takes it for that also in Azure's disks.

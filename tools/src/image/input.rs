@@ -271,7 +271,7 @@ fn stored(path: &Path, mut format: Format, name: &str, choice: Option<&str>) -> 
                     spool = Stream::new(pipe, children).spool()?;
                 }
                 if format == Format::Raw {
-                    format::choose(None, Some(format), &name, &head_of(spool.as_file(), 0)?)
+                    format = format::choose(None, Some(format), &name, &head_of(spool.as_file(), 0)?)
                         .context("unpack the archive with `tar -xf`")?;
                 }
                 return spooled(spool, format, &name, None);

@@ -3,7 +3,7 @@
 //! The description (OVF) says which files are disks, and in which order. Without one their names do. A disk may be packed
 //! with gzip, and cut into chunks whose names end in nine digits.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 
@@ -18,6 +18,8 @@ use super::stop;
 const FILES_MAX: usize = 10_000;
 /// Most bytes of all headers, descriptions and manifests together.
 const TEXT_BYTES_MAX: u64 = 64 << 20;
+/// A file of unknown kind that is no larger than this is no disk.
+const DISK_BYTES_MIN: u64 = 1 << 20;
 const CHUNK_DIGITS: usize = 9;
 
 /// A regular file of an archive.
@@ -179,7 +181,45 @@ fn listed(description: &str) -> Vec<Listed> {
             size: value(file, "size").and_then(|size| size.parse().ok()),
         })
     };
-    elements("Disk").take(FILES_MAX).filter_map(disk).collect()
+    let disks = elements("Disk").take(FILES_MAX).filter_map(disk);
+    disks.filter(|disk| !is_iso(&disk.name)).collect()
+}
+
+fn is_iso(name: &str) -> bool {
+    name.to_ascii_lowercase().ends_with(".iso")
+}
+
+/// The format of a file that is a disk by its name.
+fn named_format(name: &str) -> Option<Format> {
+    Format::of_input(name).filter(|format| *format != Format::Ova && !is_iso(name))
+}
+
+/// Checks that no disk is left out, as far as manifest and sizes tell.
+fn check_complete(contents: &Contents, disks: &[(Option<usize>, Disk)]) -> Result<()> {
+    let whole = |path| unpacked(last_part(split_chunk(path).0));
+    let names: BTreeSet<&str> = contents
+        .members
+        .iter()
+        .map(|member| whole(&member.path))
+        .collect();
+    for (name, _) in contents.manifest.lines().filter_map(manifest_line) {
+        let is_missing = named_format(whole(name)).is_some() && !names.contains(whole(name));
+        ensure!(!is_missing, "{} is missing", name.escape_debug());
+    }
+    // Firmware is named like a raw disk, and may lie beside a disk that is not.
+    let largest = contents.members.iter().filter(|member| !is_iso(&member.path));
+    if let Some(largest) = largest.max_by_key(|member| member.place.size)
+        && !disks.is_empty()
+        && largest.place.size > DISK_BYTES_MIN
+        && (disks.iter())
+            .all(|(at, disk)| at.is_none() && disk.format == Format::Raw && disk.name != whole(&largest.path))
+    {
+        bail!(
+            "its largest file, {}, is not named like a disk",
+            largest.path.escape_debug()
+        );
+    }
+    Ok(())
 }
 
 /// All disks of an archive, in the order of its description.
@@ -195,9 +235,7 @@ fn disks(contents: &Contents) -> Result<Vec<Disk>> {
     for (path, mut chunks) in files {
         let name = unpacked(last_part(path)).to_owned();
         let at = listed.iter().position(|disk| disk.name == name);
-        let by_name =
-            Format::of_input(&name).filter(|format| *format != Format::Ova && !name.ends_with(".iso"));
-        let Some(format) = by_name.or(at.and_then(|at| listed[at].format)) else {
+        let Some(format) = named_format(&name).or(at.and_then(|at| listed[at].format)) else {
             continue;
         };
         chunks.sort_by_key(|chunk| split_chunk(&chunk.path).1);
@@ -213,6 +251,16 @@ fn disks(contents: &Contents) -> Result<Vec<Disk>> {
         } else {
             // As for `tar -x`, the last file of a name counts.
             chunks.drain(..chunks.len() - 1);
+            // Some programs write the size of the disk there, or that of the file before it was packed.
+            let (size, said) = (chunks[0].place.size, at.and_then(|at| listed[at].size));
+            if let Some(said) =
+                said.filter(|said| size < *said && !chunks[0].is_sparse && path.ends_with(&name))
+            {
+                let name = name.escape_debug();
+                eprintln!(
+                    "unibody: {name} has {size} bytes, and its description says {said}: it may be cut off"
+                );
+            }
         }
         disks.push((at, Disk { name, format, chunks }));
     }
@@ -228,6 +276,7 @@ fn disks(contents: &Contents) -> Result<Vec<Disk>> {
         listed.len(),
         disks.len()
     );
+    check_complete(contents, &disks)?;
     disks.sort_by_key(|(at, disk)| (*at, disk.chunks[0].number));
     Ok(disks.into_iter().map(|(_, disk)| disk).collect())
 }
@@ -242,10 +291,17 @@ fn feed(mut file: &File, members: &[Member], mut take: impl FnMut(&[u8]) -> Resu
             .entries_with_seek()?
             .nth(member.number)
             .context("the archive has changed")??;
+        let mut fed = 0;
         while let got @ 1.. = fill(&mut entry, &mut piece)? {
             stop::check()?;
             take(&piece[..got])?;
+            fed += got as u64;
         }
+        let shown = member.path.escape_debug();
+        ensure!(
+            fed == entry.size(),
+            "the archive ends within {shown}: fetch it again"
+        );
     }
     Ok(())
 }
@@ -406,6 +462,16 @@ mod tests {
         ];
         assert_eq!(found(&archive(&without), None), "disk");
         assert!(found(&archive(&without[3..]), None).contains("no disk"));
+    }
+
+    #[test]
+    fn no_disk_is_left_out_in_silence_and_a_cd_is_none() {
+        let of = |files: &[(&str, &str)]| found(&archive(files), None);
+        let root = "r".repeat(2 << 20);
+        assert!(of(&[("rootfs.ext4", &root), ("u-boot.bin", "boot")]).contains("rootfs.ext4"));
+        assert!(of(&[("a.mf", "SHA1(b.vmdk)= 00"), ("a.vmdk", "a")]).contains("b.vmdk is missing"));
+        let ovf = r#"<E><File id="a" href="a.vmdk"/><File id="c" href="c.iso"/><Disk fileRef="a"/><Disk fileRef="c"/></E>"#;
+        assert_eq!(of(&[("a.ovf", ovf), ("a.vmdk", "a"), ("c.iso", &root)]), "a");
     }
 
     #[test]

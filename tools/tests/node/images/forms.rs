@@ -95,6 +95,22 @@ fn archives_are_read_in_all_forms_and_checked_against_their_manifests() {
     scene.refuses("gap.ova", "d.vmdk.gz.000000003 is missing");
     scene.refuses("short.ova", "ends within d.vmdk");
     scene.refuses("holed.ova", "does not match the checksum");
+    // The list of so many holes takes more room than the end that is cut off.
+    let sparse = File::create(scene.place.path("holes.raw")).unwrap();
+    (0..500).for_each(|at| sparse.write_all_at(&[1; 4096], at * 16384).unwrap());
+    scene.sh("tar --format=oldgnu -b 1 -Scf holes.tar holes.raw; truncate -s -8K holes.tar");
+    scene.refuses("holes.tar", "ends within holes.raw");
+}
+
+#[test]
+fn a_fixed_vhd_is_read_as_it_is_whatever_its_guest_has_written() {
+    let mut scene = Scene::new();
+    scene.sh(
+        "qemu-img create -f vpc inner.vhd 1M; dd if=inner.vhd of=d.raw conv=notrunc
+        qemu-img convert -f raw -O vpc -o subformat=fixed,force_size=on d.raw d.vhd",
+    );
+    scene.disk = std::fs::read(scene.place.path("d.raw")).unwrap();
+    scene.imports("d.vhd", &[]);
 }
 
 #[test]
