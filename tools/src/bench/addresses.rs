@@ -116,7 +116,8 @@ impl Addresses {
             gap: details.gap,
             wraps: is_long
                 || details.gap < 0
-                || range.is_last && (details.gap > 0 || details.zones.is_some()),
+                || details.zones.is_some()
+                || details.gap > 0 && range.offset == 0 && range.is_last,
             followers: details.followers,
             to_follow: 0,
             zones: details.zones,

@@ -207,7 +207,9 @@ pub(super) struct Lane {
     requests: u64,
     pub(super) writes: u64,
     owes_flush: bool,
-    owes_last_flush: bool,
+    pub(super) owes_last_flush: bool,
+    /// It reads back after so many writes.
+    backlog: Option<u64>,
     /// Writes that are not read back yet.
     written: VecDeque<(u64, u64)>,
     step: Step,
@@ -243,6 +245,11 @@ impl Lane {
             writes: 0,
             owes_flush: false,
             owes_last_flush: false,
+            // As in fio, a job that runs for a time reads back after each pass over its range.
+            backlog: match (details.read_back, work.length) {
+                (Some(u64::MAX), Length::Time(_)) => Some(own / least),
+                (backlog, _) => backlog,
+            },
             written: VecDeque::new(),
             step: Step::Go,
         }
@@ -345,7 +352,7 @@ impl Lane {
             self.writes += 1;
             self.owes_flush = work.flush_every != 0 && self.writes.is_multiple_of(work.flush_every);
             self.owes_last_flush = details.flushes_at_end;
-            if let Some(backlog) = details.read_back {
+            if let Some(backlog) = self.backlog {
                 self.written.push_back((at, len));
                 if self.written.len() as u64 >= backlog {
                     self.step = Step::Settle;

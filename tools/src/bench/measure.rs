@@ -359,10 +359,16 @@ pub(super) fn measure(plan: &Plan<'_>, turns: &mut Turns, mut bar: Bar) -> Resul
         }
     }
     bar.end();
-    for queue in queues.iter_mut().filter(|_| plan.ends_with_flush) {
+    // A job whose time has ended has not made its last flush yet.
+    let is_owed = lanes
+        .iter()
+        .any(|lane| lane.owes_last_flush && !streams[lane.stream].load.details.is_null);
+    for queue in queues.iter_mut().filter(|_| plan.ends_with_flush || is_owed) {
         queue.client.flush(0);
         queue.client.finish(1)?;
-        streams[0].last_answer = Instant::now();
+        if plan.ends_with_flush {
+            streams[0].last_answer = Instant::now();
+        }
     }
     let (before, after) = (before.unwrap_or_default(), usages());
     let [server, own] = [0, 1].map(|of| {

@@ -73,6 +73,9 @@ pub(super) struct Section {
     think: (Duration, u64),
     exits: bool,
     exit: Option<Exit>,
+    /// `fsync` and `fdatasync`; `end_fsync` and `fsync_on_close`.
+    flush_every: [u64; 2],
+    flushes_at_end: [bool; 2],
     skips_read_back: bool,
     backlog: u64,
     criterion: Option<Criterion>,
@@ -153,8 +156,10 @@ impl Section {
             "thinktime" => self.think.0 = time_in("us", value)?,
             "thinktime_blocks" => self.think.1 = count(value)?,
             "flow" => details.weight = number(value, 0..=1000)?,
-            "fsync" | "fdatasync" => work.flush_every = number(value, 0..=u32::MAX.into())?,
-            "end_fsync" | "fsync_on_close" => details.flushes_at_end = flag(value)?,
+            "fsync" => self.flush_every[0] = number(value, 0..=u32::MAX.into())?,
+            "fdatasync" => self.flush_every[1] = number(value, 0..=u32::MAX.into())?,
+            "end_fsync" => self.flushes_at_end[0] = flag(value)?,
+            "fsync_on_close" => self.flushes_at_end[1] = flag(value)?,
             "randseed" => work.seed = number(value, 0..=u64::MAX)?,
             "norandommap" => self.may_repeat = flag(value)?,
             "random_distribution" => self.distribution = distribution(value)?,
@@ -317,6 +322,14 @@ impl Section {
         self.job.depth_written = self.job.work.depth;
         let Job { work, details, .. } = &mut self.job;
         details.is_null |= self.has_no_device;
+        details.flushes_at_end = self.flushes_at_end.contains(&true);
+        work.flush_every = match self.flush_every {
+            [every, 0] | [0, every] => every,
+            [fsync, fdatasync] => {
+                notices.push("of fsync and fdatasync only the more frequent one is done");
+                fsync.min(fdatasync)
+            }
+        };
         if !self.is_asynchronous && std::mem::replace(&mut work.depth, 1) > 1 {
             notices.push(
                 "as in fio, iodepth is 1 with a synchronous engine such as the default: add ioengine=libaio",
@@ -334,16 +347,7 @@ impl Section {
         match work.pattern {
             Pattern::Trim if work.is_verified => return Err("a trim can not be verified".into()),
             Pattern::Write | Pattern::Mixed if work.is_verified && !self.skips_read_back => {
-                details.read_back = match (self.backlog, work.length) {
-                    (0, Length::Time(_)) => None,
-                    (0, Length::Size(_)) => Some(u64::MAX),
-                    (backlog, _) => Some(backlog),
-                };
-                if details.read_back.is_none() {
-                    notices.push(
-                        "as in fio, a time_based job does not read back what it wrote: add verify_backlog",
-                    );
-                }
+                details.read_back = Some(if self.backlog == 0 { u64::MAX } else { self.backlog });
             }
             _ => {}
         }

@@ -175,6 +175,8 @@ fn jobs_make_as_many_requests_as_those_of_fio_and_write_the_same_sectors() {
         "rw=write bsrange=8k-8k size=25%",
         "rw=write numjobs=3 size=64k offset_increment=1m",
         "rw=write zonemode=strided zonesize=64k zoneskip=192k",
+        "rw=read size=1m zonemode=strided zonesize=64k zoneskip=64k",
+        "rw=write:4k size=256k offset=3840k",
         "rw=write size=8k [b] new_group wait_for=a rw=read size=16k [c] stonewall rw=randread size=32k",
     ] {
         let text = format!("[global]\nfilename=data\n[a]\n{}\n", job.replace(' ', "\n"));
@@ -208,6 +210,8 @@ fn jobs_have_the_depth_of_their_engine_and_wait_for_and_end_each_other() {
         let reads = run(&format!("[a] rw=randread iodepth=32 size=8m {engine}"))[0]["read"].take();
         reads["iops"].as_f64().unwrap() * reads["lat_ns"]["mean"].as_f64().unwrap() / 1e9
     };
+    let job = run("[a] rw=write size=16k verify=md5 time_based runtime=1 fsync=2 fdatasync=0")[0].take();
+    assert!(job["read"]["total_ios"].as_u64() > Some(0) && job["sync"]["total_ios"].as_u64() > Some(0));
     assert!(in_flight("") <= 1.001 && in_flight("ioengine=libaio") > 1.001);
     let jobs = run(
         "[global] exitall exit_what=all [a] size=32m flow=8 [b] time_based runtime=1h flow=1 [c] stonewall rw=write",
