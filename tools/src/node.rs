@@ -507,16 +507,26 @@ fn run_node(dir: &Path, start: &Start, setup_only: bool, shutdown_seconds: u64, 
         false => "ready".to_owned(),
     };
     let (watch, handle) = (ready::Watch::new(&agent, start), agent.handle());
+    let (failed, failure) = std::sync::mpsc::channel();
     std::thread::Builder::new().name("ready".into()).spawn(move || {
         if watch.wait().is_some() {
-            output::tell(line);
-            service::is_ready();
+            if let Some(why) = setup_only.then(|| watch.unusable_disk()).flatten() {
+                failed.send(why).ok();
+            } else {
+                output::tell(line);
+                service::is_ready();
+            }
         }
         if setup_only {
             handle.stop();
         }
     })?;
     agent.run()?;
+    if let Ok(why) = failure.try_recv() {
+        bail!(
+            "the node is set up, but {why}. Start the node, and give it another disk with `unibody disk add`"
+        );
+    }
     Ok(())
 }
 

@@ -77,8 +77,15 @@ impl Watch {
                 .count()
     }
 
+    /// Why a disk is not in service, if one is not.
+    pub(super) fn unusable_disk(&self) -> Option<String> {
+        let disks = self.status(LocalRequest::Disks)?.disks;
+        let mut others = disks.into_iter().filter(|disk| disk.state != "online");
+        others.find_map(|disk| Some(format!("disk {} is not in service: {}", disk.name, disk.reason?)))
+    }
+
     /// Waits until the node is ready, or until more waiting is of no use. `None` if the node is stopped meanwhile.
-    pub(super) fn wait(self) -> Option<()> {
+    pub(super) fn wait(&self) -> Option<()> {
         if !self.has_majority() {
             tracing::warn!("the disks are put into service once a majority of the cluster answers");
             return self.status(LocalRequest::Disks).map(drop);

@@ -129,6 +129,38 @@ fn a_setup_with_a_disk_that_can_not_be_used_makes_nothing() {
 }
 
 #[test]
+fn a_setup_with_a_disk_that_has_the_data_of_another_node_fails() {
+    let place = Place::new();
+    let (address, disk) = (free_address(), empty_disk(&place, "disk"));
+    runs(&["disk", "format", &disk]);
+    let (volume, control) = (place.volume("v", "size=4M,mirror=1"), place.str("control.sock"));
+    let node = Node::start(&[
+        "--disk",
+        &disk,
+        "--volume",
+        &volume,
+        "--control",
+        &control,
+        "--state",
+        &place.str("state"),
+    ]);
+    runs(&["bench", &place.str("v.sock"), "--fill"]);
+    drop(node);
+    let error = fails(&[
+        "node",
+        "init",
+        "--setup-only",
+        "--listen",
+        &address,
+        "--disk",
+        &disk,
+        "--dir",
+        &place.str("node"),
+    ]);
+    assert!(error.contains("the node is set up, but disk"), "{error}");
+}
+
+#[test]
 fn a_node_that_is_ready_has_its_disk_and_its_volumes() {
     let place = Place::new();
     // A large disk takes a while to open.
