@@ -77,6 +77,17 @@ fn a_node_that_gets_no_large_packets_is_left_out() {
 }
 
 #[test]
+fn a_node_that_loses_many_packets_is_left_out() {
+    if let Some(cluster) = begin("a_node_that_loses_many_packets_is_left_out", 3, 3) {
+        drill(
+            cluster,
+            "iifname eth0 numgen random mod 100 lt 35 drop",
+            "the link between",
+        );
+    }
+}
+
+#[test]
 fn a_node_that_sends_no_large_packets_leaves_the_other_copies_in_sync() {
     let test = "a_node_that_sends_no_large_packets_leaves_the_other_copies_in_sync";
     let Some(cluster) = begin(test, 3, 3) else {
