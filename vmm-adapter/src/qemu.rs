@@ -287,7 +287,8 @@ impl<'a> Monitor<'a> {
         Ok(list.into_iter().map(|property| property.name).collect())
     }
 
-    /// The root port `wanted` if it is there and empty, otherwise any empty one.
+    /// The root port `wanted` if it is there and empty, otherwise the first one after all that are taken: so the guest finds
+    /// its disks in the same order when it boots.
     fn free_port(&mut self, wanted: Option<String>) -> Result<Option<String>, VmmError> {
         let devices = self.devices()?;
         let mut taken = Vec::new();
@@ -305,16 +306,20 @@ impl<'a> Monitor<'a> {
         }
         let free = |port: &&String| !taken.iter().any(|bus| bus.rsplit('/').next() == Some(port));
         let ports = devices.iter().filter(|name| name.starts_with("port"));
+        let mut ports: Vec<&String> = ports.collect();
+        ports.sort_by_key(|port| (port.len(), *port));
         let best = ports
+            .iter()
+            .copied()
             .filter(free)
-            .min_by_key(|port| Some(*port) != wanted.as_ref());
-        Ok(best.cloned())
+            .find(|port| Some(*port) == wanted.as_ref());
+        Ok(best.or(ports.into_iter().rev().take_while(free).last()).cloned())
     }
 
     fn add_volume(&mut self, volume: &VolumeSpec, port: Option<String>) -> Result<(), VmmError> {
         let Some(bus) = self.free_port(port)? else {
             let problem = format!(
-                "no free slot: QEMU keeps at least {SPARE_PORTS} for volumes added later; stop and start the VM to get new ones"
+                "no free slot: QEMU keeps {SPARE_PORTS} for volumes added later; stop and start the VM to get new ones"
             );
             return Err(VmmError::Volume {
                 volume: volume.name.clone(),

@@ -11,8 +11,9 @@ use super::types::{OnNode, VmDefinition, VmStop};
 use super::{Api, Done};
 use crate::cluster::vm_host::{NicLink, SECONDS_MAX, VmNeeds};
 use crate::state::{
-    Applied, Command, DefineVm, DefinitionDigest, EventKind, FORMAT_WITH_NETWORKS, Link, Named, NicSpec,
-    Publish, Refused, Replaces, Schedule, SnapshotCommand, State as Control, VmOptions, VmSpec,
+    Applied, Command, DefineVm, DefinitionDigest, EventKind, FORMAT_WITH_NETWORKS, Keep, Link, Named,
+    NicSpec, Publish, Refused, Replaces, Retained, Schedule, SnapshotCommand, State as Control, VmOptions,
+    VmSpec,
 };
 
 /// Longest name in a VM's definition that every released version accepts, bytes.
@@ -145,7 +146,8 @@ pub(super) async fn define_vm(
     Ok(done)
 }
 
-/// Gives the VM's schedule of snapshots to those of `volumes` that it did not have in the state `before`.
+/// Gives the VM's schedule of snapshots to those of `volumes` that it did not have in the state `before`. A volume
+/// with a schedule or scheduled snapshots of its own is left as it is, since another schedule could delete them.
 pub(super) async fn extend_schedule(
     api: &Api,
     before: &Control,
@@ -164,7 +166,16 @@ pub(super) async fn extend_schedule(
         .filter(|name| !had.contains(name))
         .filter_map(|name| {
             let volume = before.volumes.get(name).filter(|volume| !volume.read_only)?;
-            Some(Named {
+            let is_scheduled = |retained: &Retained| matches!(retained.keep, Keep::Scheduled(_));
+            let has_own = volume.past.schedule != Schedule::default()
+                || volume.past.snapshots().any(|(_, retained)| is_scheduled(retained));
+            if has_own && volume.past.schedule != schedule {
+                let text = format!(
+                    "volume {name} keeps its own schedule and snapshots; `unibody snapshot schedule {vm}` gives it that of VM {vm}"
+                );
+                api.0.cluster.record(EventKind::Vm, vm, text);
+            }
+            (!has_own).then(|| Named {
                 name: name.clone(),
                 id: volume.id,
             })

@@ -19,7 +19,7 @@ const TYPES: [(&str, usize); 8] = [
     ("sk-ecdsa-sha2-nistp256@openssh.com", 3),
 ];
 /// The beginnings of the options of `authorized_keys` that take no value.
-const FLAGS: [&str; 5] = ["no-", "restrict", "cert-authority", "verify-required", "pty"];
+const FLAGS: &str = "no- restrict cert-authority verify-required touch-required pty agent-forwarding port-forwarding x11-forwarding user-rc";
 
 /// The type of an encoded key, if the key is complete.
 fn type_of(encoded: &str) -> Option<&'static str> {
@@ -49,7 +49,8 @@ pub(crate) fn check(line: &str) -> Result<(), &'static str> {
     if words.get(at + 1).and_then(|encoded| type_of(encoded)) != Some(words[at]) {
         return Err("has a key that is cut short or damaged: copy it again, as one line");
     }
-    let is_options = words[0].contains("=\"") || FLAGS.iter().any(|flag| words[0].starts_with(flag));
+    let first = words[0].to_ascii_lowercase();
+    let is_options = first.contains("=\"") || FLAGS.split(' ').any(|flag| first.starts_with(flag));
     match at == 0 || is_options {
         true => Ok(()),
         false => Err("has something before the key that is no option of authorized_keys: remove it"),

@@ -49,7 +49,7 @@ fn decode(mut bytes: Vec<u8>) -> Result<String> {
     // The guest's kernel runs a script only if `#!` comes first, and takes a carriage return for a part of the path.
     let text = match text.trim_start() {
         script
-            if script.starts_with("#!")
+            if (script.starts_with("#!") || script.starts_with("#cloud-boothook"))
                 && script.split('\n').next().is_some_and(|line| line.ends_with('\r')) =>
         {
             script.replace("\r\n", "\n")
@@ -68,7 +68,23 @@ fn decode(mut bytes: Vec<u8>) -> Result<String> {
 pub(super) fn read(path: &Path) -> Result<String> {
     let bytes = std::fs::File::open(path).and_then(text::read_bytes);
     let text = bytes.map_err(anyhow::Error::from).and_then(decode);
-    text.with_context(|| format!("--user-data {}", path.display()))
+    let text = text.with_context(|| format!("--user-data {}", path.display()))?;
+    if let Some(why) = yaml_error(&text) {
+        let path = path.display();
+        eprintln!(
+            "unibody: --user-data {path} is no valid YAML, and cloud-init will probably ignore all of it: {why}"
+        );
+    }
+    Ok(text)
+}
+
+/// What is wrong with the syntax of a `#cloud-config`. The parser of cloud-init takes a little more than YAML 1.2 allows.
+fn yaml_error(text: &str) -> Option<String> {
+    let mut events = text
+        .starts_with("#cloud-config")
+        .then(|| saphyr_parser::Parser::new_from_str(text))?;
+    let error = events.find_map(Result::err)?;
+    Some(format!("line {}: {}", error.marker().line(), error.info()))
 }
 
 #[cfg(test)]
@@ -100,6 +116,14 @@ mod tests {
         ] {
             assert_eq!(decode(form).unwrap(), SCRIPT);
         }
+    }
+
+    #[test]
+    fn broken_yaml_is_found_with_its_line() {
+        assert_eq!(yaml_error("#cloud-config\r\nruncmd:\r\n- [ls, /]\r\n"), None);
+        assert_eq!(yaml_error("#!/bin/sh\na: b: c\n"), None);
+        let error = yaml_error("#cloud-config\na: 1\nb: c: d\n").unwrap();
+        assert!(error.starts_with("line 3:"), "{error}");
     }
 
     #[test]

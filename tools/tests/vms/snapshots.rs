@@ -144,6 +144,19 @@ fn the_leader_takes_scheduled_snapshots_of_a_whole_vm_and_deletes_expired_ones()
         1,
         &["snapshot", "restore", "web", snapshot["name"].as_str().unwrap()],
     );
+
+    for line in [
+        "volume create new --size 8M",
+        "volume create own --size 8M",
+        "snapshot schedule own --daily 30",
+        "vm add-volume web new",
+        "vm add-volume web own",
+    ] {
+        cluster.run(1, &words(line));
+    }
+    let schedule = |name| cluster.json(1, &["snapshot", "list", name])["schedule"].clone();
+    let [new, own] = ["new", "own"].map(schedule);
+    assert_eq!([&new["weekly"], &own["weekly"], &own["daily"]], [1, 0, 30]);
 }
 
 #[test]

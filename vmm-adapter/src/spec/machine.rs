@@ -99,8 +99,9 @@ impl Machine {
     }
 }
 
-/// Gives each device of one kind a slot, and returns their indices. `vacant` is a free slot of that kind.
-fn seat(slots: &mut Vec<Slot>, devices: &[Slot], vacant: &Slot) -> Vec<usize> {
+/// Gives each device of one kind a slot, and returns their indices. `vacant` is a free slot of that kind. With `appends` a
+/// new disk comes after all others and after the seed, as long as there are slots for that.
+fn seat(slots: &mut Vec<Slot>, devices: &[Slot], vacant: &Slot, appends: bool) -> Vec<usize> {
     let mut seats = vec![None; devices.len()];
     for (index, slot) in slots.iter_mut().enumerate() {
         if std::mem::discriminant(slot) == std::mem::discriminant(vacant) {
@@ -110,8 +111,14 @@ fn seat(slots: &mut Vec<Slot>, devices: &[Slot], vacant: &Slot) -> Vec<usize> {
             }
         }
     }
+    let appends = appends && seats.iter().any(Option::is_some);
     let mut take = |device: &Slot| {
-        let index = slots.iter().position(|slot| slot == vacant).unwrap_or_else(|| {
+        let is_disk = |slot: &Slot| matches!(slot, Slot::Disk(_));
+        let last = (slots.iter()).rposition(|slot| *slot == Slot::Seed || is_disk(slot) && slot != vacant);
+        let is_full = slots.iter().filter(|slot| is_disk(slot)).count() >= VOLUMES_MAX;
+        let free = |from: usize| (from..slots.len()).find(|&index| slots[index] == *vacant);
+        let index = free(last.filter(|_| appends).unwrap_or(0));
+        let index = index.or(free(0).filter(|_| is_full)).unwrap_or_else(|| {
             slots.push(vacant.clone());
             slots.len() - 1
         });
@@ -153,13 +160,18 @@ impl VmSpec {
     }
 
     /// Puts the devices into `slots`, which may be those of other devices, or none.
-    fn layout_in(&self, mut slots: Vec<Slot>) -> Layout {
-        let disks = seat(&mut slots, &self.disk_slots(), &Slot::Disk(String::new()));
+    fn layout_in(&self, mut slots: Vec<Slot>, appends: bool) -> Layout {
+        let disks = seat(
+            &mut slots,
+            &self.disk_slots(),
+            &Slot::Disk(String::new()),
+            appends,
+        );
         if !slots.contains(&Slot::Spare) {
             slots.push(Slot::Spare);
         }
-        let seed = (self.cloud_init.as_ref()).map(|_| seat(&mut slots, &[Slot::Seed], &Slot::Seed)[0]);
-        let nics = seat(&mut slots, &self.nic_slots(), &Slot::Nic(String::new()));
+        let seed = (self.cloud_init.as_ref()).map(|_| seat(&mut slots, &[Slot::Seed], &Slot::Seed, false)[0]);
+        let nics = seat(&mut slots, &self.nic_slots(), &Slot::Nic(String::new()), false);
         Layout {
             slots,
             disks,
@@ -169,17 +181,21 @@ impl VmSpec {
     }
 
     pub(crate) fn layout(&self) -> Layout {
-        self.layout_in(self.machine.slots.clone())
+        self.layout_in(self.machine.slots.clone(), false)
     }
 
     /// Makes this specification the successor of `before`: it is the same machine, and the devices that both have keep
     /// their slots, unless they are listed in another order.
     pub fn follow(&mut self, before: &VmSpec) {
+        self.machine.windows |= self.machine.is_default() && before.machine.windows;
         self.machine.uuid = self.machine.uuid.take().or(before.machine.uuid.clone());
         let is_given = !self.machine.slots.is_empty() && self.machine.slots != before.machine.slots;
         let mut layout = match is_given {
             true => self.layout(),
-            false => self.layout_in(before.layout().slots),
+            false => self.layout_in(
+                before.layout().slots,
+                keeps_order(&before.disk_slots(), &self.disk_slots()),
+            ),
         };
         for (old, new, mut seats) in [
             (before.disk_slots(), self.disk_slots(), layout.disks),
@@ -192,7 +208,7 @@ impl VmSpec {
                 }
             }
         }
-        let is_usual = layout.slots == self.layout_in(Vec::new()).slots;
+        let is_usual = layout.slots == self.layout_in(Vec::new(), false).slots;
         self.machine.slots = if is_usual { Vec::new() } else { layout.slots };
     }
 
@@ -244,11 +260,24 @@ mod tests {
             ("a", "x", ""),
             ("a b c", "x", "disk:a spare seed nic:x disk:b disk:c"),
             ("a c", "x y", "disk:a spare seed nic:x disk: disk:c nic:y"),
-            ("a c d", "y", "disk:a spare seed nic: disk:d disk:c nic:y"),
-            ("a c d", "y y", "disk:a spare seed nic:y disk:d disk:c nic:y"),
+            ("a c d", "y", "disk:a spare seed nic: disk: disk:c nic:y disk:d"),
+            (
+                "a c f",
+                "y y",
+                "disk:a spare seed nic:y disk: disk:c nic:y disk:f",
+            ),
             // Another order in the file is another order in the guest.
-            ("c a d", "y y", "disk:c spare seed nic:y disk:a disk:d nic:y"),
-            ("e a d", "y y", "disk:e spare seed nic:y disk:a disk:d nic:y"),
+            (
+                "c a f",
+                "y y",
+                "disk:c spare seed nic:y disk: disk:a nic:y disk:f",
+            ),
+            (
+                "e a f",
+                "y y",
+                "disk:e spare seed nic:y disk: disk:a nic:y disk:f",
+            ),
+            ("g", "y y", "disk:g spare seed nic:y disk: disk: nic:y disk:"),
         ] {
             let mut after = spec(volumes, networks);
             after.follow(&before);
@@ -256,6 +285,18 @@ mod tests {
             assert_eq!(written.join(" "), slots);
             before = VmSpec::parse(&after.to_toml().unwrap()).unwrap();
             assert_eq!(before, after);
+        }
+    }
+
+    #[test]
+    fn disks_come_and_go_without_end_and_a_file_without_a_machine_keeps_it() {
+        let mut before = spec("a d0", "x");
+        before.machine.windows = true;
+        for number in 0..3 * VOLUMES_MAX {
+            let mut after = spec(&format!("a d{number} d{}", number + 1), "x");
+            after.follow(&before);
+            before = VmSpec::parse(&after.to_toml().unwrap()).unwrap();
+            assert!(before.machine.windows);
         }
     }
 
