@@ -17,8 +17,6 @@ pub const USER_DATA_MAX: usize = 32 << 10;
 const KEYS_MAX: usize = 64;
 /// Default name of the guest's login user.
 pub const USER: &str = "vm";
-/// The DNS domain of the guests in NAT networks.
-const DOMAIN: &str = "vm.internal";
 /// Size of the seed disk in bytes, with room for the file system's metadata.
 const DISK: usize = 1 << 20;
 
@@ -155,12 +153,12 @@ fn network_config(nics: &[NetworkSpec]) -> Option<String> {
             "dhcp-identifier": "mac",
         });
         if nic.is_nat() {
-            // systemd-networkd ignores the domain that DHCP gives.
-            config["nameservers"] = json!({ "search": [DOMAIN] });
+            // Else systemd-networkd ignores the domain that DHCP gives. cloud-init 22 refuses a domain without a server.
+            config["dhcp4-overrides"]["use-domains"] = json!(true);
         }
         if nics.len() > 1 {
             // The first interface has the default route, and the boot waits for no other.
-            config["dhcp4-overrides"] = json!({ "route-metric": 100 * (index + 1) });
+            config["dhcp4-overrides"]["route-metric"] = json!(100 * (index + 1));
             config["optional"] = json!(index > 0);
         }
         ethernets[name] = config;
@@ -252,9 +250,9 @@ mod tests {
         let (first, second) = (&config["ethernets"]["eth0"], &config["ethernets"]["eth1"]);
         assert_eq!(first["match"]["macaddress"], "52:00:00:00:00:0a");
         assert_eq!(first["dhcp-identifier"], "mac");
-        assert_eq!(first["nameservers"]["search"][0], "vm.internal");
-        assert!(second.get("nameservers").is_none());
-        assert_eq!(second["dhcp4-overrides"]["route-metric"], 200);
+        let overrides = json!({ "use-domains": true, "route-metric": 100 });
+        assert_eq!(first["dhcp4-overrides"], overrides);
+        assert_eq!(second["dhcp4-overrides"], json!({ "route-metric": 200 }));
         assert_eq!(network_config(&nics[1..]), None);
     }
 

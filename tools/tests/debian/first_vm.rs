@@ -226,6 +226,8 @@ fn a_vm_from_a_cloud_image_survives_the_loss_of_its_node() {
         size > 1800,
         "the file system should have grown from 1.5 GiB: {size} MiB"
     );
+    let lease = machines.ssh(other, "cat /run/systemd/netif/links/2");
+    assert!(lease.contains("\nDOMAINS=vm.internal"), "{lease}");
     let ip = retry(|| {
         let status = machines.status(other)?;
         ensure!(status["volumes"][0]["state"] == "healthy", "{status}");
