@@ -60,13 +60,14 @@ impl Drop for Raw {
 
 /// Opens the console of a local VM that is not part of a cluster.
 pub(crate) fn here(root: &RuntimeRoot, name: &str) -> Result<()> {
-    let socket = root.serial_socket(name);
-    let line = UnixStream::connect(&socket).with_context(|| {
+    let line = unibody_vmm_adapter::console(root, name).with_context(|| {
         format!("the console of VM {name} can not be reached: check that the VM runs. Under Cloud Hypervisor, a VM with `serial_log` has no console")
     })?;
     eprintln!("{HINT}");
     let _raw = Raw::begin()?;
     talk(&line, &mut keys()?, &mut std::io::stdout())?;
+    // The session is over, so a broken connection is not an error.
+    deliver(&line).ok();
     Ok(())
 }
 
@@ -117,7 +118,7 @@ pub(crate) fn in_cluster(client: &Client, name: &str) -> Result<()> {
     }
 }
 
-/// Waits until the node closes the stream, which it does after it has received all keys.
+/// Waits until the other side closes the stream, which it does after it has received all keys.
 fn deliver(mut line: &UnixStream) -> std::io::Result<()> {
     line.shutdown(std::net::Shutdown::Write)?;
     line.set_read_timeout(Some(DELIVERY))?;

@@ -10,6 +10,7 @@ mod variables;
 pub(crate) mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -350,10 +351,13 @@ impl VmHost for Host {
     fn console(&self, name: &str) -> Option<VmConsole> {
         let named = self.root.spec(name).ok()?.serial_log;
         Some(VmConsole {
-            socket: self.root.serial_socket(name),
             is_log_ours: named.is_none(),
             log: named.unwrap_or_else(|| self.root.serial_log(name)),
         })
+    }
+
+    fn connect_console(&self, name: &str) -> Option<UnixStream> {
+        unibody_vmm_adapter::console(&self.root, name).ok()
     }
 
     fn lacks(&self, definition: &str) -> Vec<String> {

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use cloud_hypervisor_client::apis::{DefaultApi, Error as ApiError};
 use cloud_hypervisor_client::models::{
-    ConsoleConfig, ConsoleMode, CpusConfig, DiskConfig, MemoryConfig, NetConfig, PayloadConfig,
+    ConsoleConfig, ConsoleMode, CpusConfig, DiskConfig, ImageType, MemoryConfig, NetConfig, PayloadConfig,
     PlatformConfig, RngConfig, SerialConfig, VmConfig, VmInfo, VmRemoveDevice, VmState,
 };
 use cloud_hypervisor_client::{SocketBasedApiClient, socket_based_api_client};
@@ -27,7 +27,7 @@ use crate::runtime::{RuntimeRoot, VmDir};
 use crate::spec::{Accelerator, Layout, Slot};
 use crate::{
     Accel, Phase, Probe, Started, Stopped, Timeout, VmSpec, VmStatus, Vmm, VmmError, VmmKind, VolumeSpec,
-    backend, lost,
+    backend, lost, terminal,
 };
 
 const KIND: VmmKind = VmmKind::CloudHypervisor;
@@ -38,6 +38,8 @@ const BINARY: Binary = Binary {
 };
 /// Time for the VMM to answer one request. To boot, it has to map the guest's memory.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same for the question where the console is. The consoles of other VMs wait meanwhile.
+const CONSOLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time from the start of the VMM until its API answers.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// The smallest MTU that Cloud Hypervisor takes.
@@ -227,6 +229,7 @@ struct Api<'a> {
     dir: &'a VmDir,
     client: SocketBasedApiClient,
     runtime: tokio::runtime::Runtime,
+    timeout: Duration,
 }
 
 impl<'a> Api<'a> {
@@ -239,6 +242,7 @@ impl<'a> Api<'a> {
             dir,
             client: socket_based_api_client(dir.api_socket()),
             runtime,
+            timeout: ANSWER_TIMEOUT,
         })
     }
 
@@ -252,7 +256,7 @@ impl<'a> Api<'a> {
     {
         let outcome = self
             .runtime
-            .block_on(async { tokio::time::timeout(ANSWER_TIMEOUT, make(&self.client)).await });
+            .block_on(async { tokio::time::timeout(self.timeout, make(&self.client)).await });
         match outcome {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(ApiError::Api(error))) => Err(VmmError::Refused {
@@ -267,7 +271,7 @@ impl<'a> Api<'a> {
                 kind: KIND,
                 request,
                 socket: self.dir.api_socket(),
-                seconds: ANSWER_TIMEOUT.as_secs(),
+                seconds: self.timeout.as_secs(),
             }),
         }
     }
@@ -309,6 +313,26 @@ impl<'a> Api<'a> {
         }
         lifecycle::wait_for_release(volume, timeout, || Ok(holds(&info()?)))
     }
+}
+
+/// Connects to the guest's serial port. Each boot of the guest has another terminal.
+pub(crate) fn console(dir: &VmDir) -> Result<UnixStream, VmmError> {
+    let mut api = Api::new(dir)?;
+    api.timeout = CONSOLE_TIMEOUT;
+    let missing = |why| VmmError::io("finding the serial port", dir.api_socket())(std::io::Error::other(why));
+    let find = || {
+        let serial = api.call("vm.info", |client| client.vm_info_get())?.config.serial;
+        let path = serial.and_then(|serial| serial.file);
+        path.ok_or_else(|| missing("it has no terminal"))
+    };
+    let path = find()?;
+    let failed = || VmmError::io("opening the serial port", &path);
+    let opened = terminal::open(Path::new(&path)).map_err(failed())?;
+    // If the guest has rebooted since the answer, the path may be somebody else's.
+    if find()? != path {
+        return Err(missing("the guest is rebooting"));
+    }
+    terminal::connect(opened).map_err(failed())
 }
 
 /// The command that runs the VMM. Cloud Hypervisor empties a log file that it opens itself. So it writes the serial port to its
@@ -423,20 +447,21 @@ fn config(spec: &VmSpec, firmware: Option<&Path>, dir: &VmDir) -> VmConfig {
         cmdline: spec.boot.cmdline.clone(),
         ..PayloadConfig::new()
     };
-    // Cloud Hypervisor can not have both a log file and a socket for its serial port.
-    let serial = match &spec.serial_log {
-        Some(_) => SerialConfig::new(ConsoleMode::Tty),
-        None => SerialConfig {
-            socket: Some(text(&dir.serial_socket())),
-            ..SerialConfig::new(ConsoleMode::Socket)
-        },
-    };
+    // Cloud Hypervisor can not have both a log file and a terminal for its serial port.
+    let serial = SerialConfig::new(match &spec.serial_log {
+        Some(_) => ConsoleMode::Tty,
+        None => ConsoleMode::Pty,
+    });
     let layout = spec.layout();
     let at = |index: usize| Some(address(&layout, index));
     let seed = layout.seed.map(|index| DiskConfig {
         pci_device_id: at(index),
         path: Some(text(&dir.seed())),
         readonly: Some(true),
+        // As under QEMU. The default comes from the file's inode.
+        serial: Some("cidata".into()),
+        // Cloud Hypervisor has announced that it will not find this out by itself any more.
+        image_type: Some(ImageType::Raw),
         ..DiskConfig::new()
     });
     let networks: Vec<NetConfig> = spec
@@ -636,6 +661,10 @@ mod tests {
                 (Some("vol-b"), Some(4))
             ]
         );
+        let seed = config.disks.unwrap().remove(1);
+        assert_eq!(seed.image_type, Some(ImageType::Raw));
+        assert_eq!(seed.serial.unwrap(), "cidata");
+        assert_eq!(config.serial.unwrap().mode, ConsoleMode::Pty);
         assert_eq!(config.net.unwrap()[0].pci_device_id, Some(3));
         assert_eq!(config.platform.unwrap().uuid, Some(uuid));
         check_mtu(&spec).unwrap();

@@ -25,11 +25,13 @@ mod qemu;
 mod qemu_arguments;
 mod runtime;
 pub mod spec;
+mod terminal;
 mod timeout;
 mod uefi;
 mod user_data;
 
 use std::fmt;
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -281,6 +283,20 @@ pub fn choose(
 /// The runtime directory is damaged.
 pub fn find(root: &RuntimeRoot, name: &str) -> Result<Option<Box<dyn Vmm>>, VmmError> {
     Ok(root.running(name)?.map(|state| state.vmm.adapter(root.clone())))
+}
+
+/// Connects to the first serial port of a running VM. It serves one program at a time.
+///
+/// # Errors
+/// The VM does not run or is being started, or it has a `serial_log` under Cloud Hypervisor.
+pub fn console(root: &RuntimeRoot, name: &str) -> Result<UnixStream, VmmError> {
+    let dir = root.vm(name);
+    let socket = dir.serial_socket();
+    // Earlier versions have given Cloud Hypervisor a socket, too.
+    if !socket.exists() && dir.require(VmmKind::CloudHypervisor).is_ok() {
+        return cloud_hypervisor::console(&dir);
+    }
+    UnixStream::connect(&socket).map_err(VmmError::io("connecting to the serial port", socket))
 }
 
 /// Moves a VM to the other VMM: shuts it down under `from`, and starts it with the same volumes under `to`. If the start fails,

@@ -8,7 +8,7 @@
 //! <root>/<name>/api.sock    the VMM's API
 //! <root>/<name>/vmm.log     the output of the VMM, appended
 //! <root>/<name>/vmm.mark    how many bytes of that are known to report no lost volume
-//! <root>/<name>/tty.sock    the guest's first serial port
+//! <root>/<name>/tty.sock    the guest's first serial port, under QEMU
 //! <root>/<name>/tty.log     what the guest has written there, without `serial_log` under QEMU
 //! <root>/<name>/seed.img    the disk from which cloud-init reads
 //! <root>/<name>/uefi.vars   the guest's UEFI variables
@@ -132,12 +132,7 @@ impl RuntimeRoot {
         self.vm(name).running()
     }
 
-    /// The socket of the first serial port of the VM of this name. It serves one program at a time.
-    pub fn serial_socket(&self, name: &str) -> PathBuf {
-        self.vm(name).serial_socket()
-    }
-
-    /// The file with what the VM of this name has written to that port since its start, unless its specification names one.
+    /// The file with what the VM of this name has written to its serial port since its start, unless its specification names one.
     pub fn serial_log(&self, name: &str) -> PathBuf {
         self.vm(name).serial_log()
     }

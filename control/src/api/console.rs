@@ -70,12 +70,8 @@ impl Consoles {
         )))
     }
 
-    /// Connects to a VM's serial port, and stays connected until the VMM ends.
-    async fn open(self: &Arc<Self>, name: String, port: VmConsole) {
-        // A VM that is starting has no socket yet.
-        let Ok(stream) = UnixStream::connect(&port.socket).await else {
-            return;
-        };
+    /// Keeps a connection to a VM's serial port until the VMM ends.
+    async fn open(self: &Arc<Self>, name: String, port: VmConsole, stream: UnixStream) {
         // What the guest has written before this connection is in the log only.
         let history = tokio::task::spawn_blocking(move || read_log(&port)).await;
         let (input, typed) = mpsc::channel(16);
@@ -187,6 +183,14 @@ impl Console {
     }
 }
 
+async fn connect(api: &Api, name: String) -> Option<UnixStream> {
+    let host = Arc::clone(&api.0.host);
+    let connected = tokio::task::spawn_blocking(move || host.connect_console(&name));
+    let stream = connected.await.ok()??;
+    stream.set_nonblocking(true).ok()?;
+    UnixStream::from_std(stream).ok()
+}
+
 /// Opens the consoles of VMs that run here, for as long as the node runs, so that output is kept without a viewer.
 pub(super) async fn keep(api: Api) {
     let mut due = tokio::time::interval(OPEN_INTERVAL);
@@ -216,7 +220,12 @@ pub(super) async fn keep(api: Api) {
                     // This empties a log that is too long.
                     tokio::task::spawn_blocking(move || read_log(&port)).await.ok();
                 }
-                Ok(Some(port)) => api.0.relay.consoles.open(name, port).await,
+                Ok(Some(port)) => {
+                    // A VM that is starting has no port yet.
+                    if let Some(stream) = connect(&api, name.clone()).await {
+                        api.0.relay.consoles.open(name, port, stream).await;
+                    }
+                }
                 _ => {}
             }
         }
@@ -230,18 +239,15 @@ mod tests {
     #[tokio::test]
     async fn a_viewer_sees_what_was_written_before_and_all_may_type() {
         let dir = tempfile::tempdir().unwrap();
-        let socket = dir.path().join("serial.sock");
-        let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+        let (stream, mut guest) = UnixStream::pair().unwrap();
         let consoles = Arc::new(Consoles::default());
         let port = VmConsole {
-            socket,
             log: dir.path().join("log"),
             is_log_ours: true,
         };
         std::fs::write(&port.log, vec![b'x'; LOG_MAX as usize + 1]).unwrap();
-        consoles.open("web1".into(), port.clone()).await;
+        consoles.open("web1".into(), port.clone(), stream).await;
         assert_eq!(port.log.metadata().unwrap().len(), 0, "a long log is emptied");
-        let (mut guest, _) = listener.accept().await.unwrap();
         guest.write_all(b"login: ").await.unwrap();
         let console = Arc::clone(&consoles.lock()["web1"]);
         let has_prompt = || {

@@ -10,6 +10,7 @@ mod machine;
 mod operator;
 mod remote;
 mod snapshots;
+mod terminal;
 mod viewer;
 
 use common::{Cluster, can_run, vm, volume, wait};

@@ -161,11 +161,9 @@ impl VmAct {
     }
 }
 
-/// The first serial port of a VM.
+/// The log of a VM's first serial port.
 #[derive(Clone, Debug)]
 pub struct VmConsole {
-    /// A VMM accepts one connection here.
-    pub socket: PathBuf,
     /// What the guest has written. The file may be missing.
     pub log: PathBuf,
     /// The file only serves the console, and may be emptied.
@@ -246,8 +244,13 @@ pub trait VmHost: Send + Sync {
         cancelled: &AtomicBool,
     ) -> Result<serde_json::Value, String>;
 
-    /// Where the first serial port of a VM is, if it has one.
+    /// Where the log of a VM's first serial port is, if it has such a port.
     fn console(&self, _name: &str) -> Option<VmConsole> {
+        None
+    }
+
+    /// Connects to that port, if that is possible now. A VMM accepts one connection.
+    fn connect_console(&self, _name: &str) -> Option<std::os::unix::net::UnixStream> {
         None
     }
 
