@@ -1,6 +1,6 @@
 #!/bin/sh
 # Builds a Debian 12 cloud image in the current directory: debian.qcow2, and copies of its kernel and initramfs. It needs root,
-# and a mount namespace of its own. The image is made to boot fast under emulation.
+# and a mount namespace of its own. The image boots by BIOS and by UEFI, and is made to boot fast under emulation.
 set -eu
 export PATH=/usr/sbin:/usr/bin:/sbin:/bin LC_ALL=C
 umask 022
@@ -10,7 +10,7 @@ mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Origin: Debian' 'Label: De
 apt-config dump Acquire::http Acquire::https Acquire::Check-Date Acquire::Check-Valid-Until >apt.conf
 
 cloud=linux-image-cloud-amd64,tiny-initramfs,grub-pc-bin,systemd-sysv,udev,dbus,e2fsprogs,sudo,openssh-server
-cloud=$cloud,cloud-init,cloud-guest-utils,iputils-ping
+cloud=$cloud,cloud-init,cloud-guest-utils,iputils-ping,grub-efi-amd64-bin
 # The guest reaches no mirror, so the dependencies of our package are installed here.
 node=nftables,ethtool,iproute2,dnsmasq-base,qemu-utils,qemu-system-x86
 mmdebstrap --mode=root --variant=apt --include="$cloud,$node" --aptopt=apt.conf --aptopt='Acquire::Retries "5"' \
@@ -80,7 +80,14 @@ head -c 440 root/usr/lib/grub/i386-pc/boot.img | dd of=disk conv=notrunc status=
 chroot root grub-mkimage -O i386-pc -p '(hd0,msdos1)/boot/grub' -o /boot/grub/core.img \
     biosdisk part_msdos ext2 normal linux serial echo
 dd if=root/boot/grub/core.img of=disk seek=1 conv=notrunc status=none
-echo 'start=2048, type=83, bootable' | sfdisk --quiet --no-reread --no-tell-kernel disk
-mke2fs -q -F -t ext4 -d root -E offset=1048576,nodiscard,assume_storage_prezeroed=1 disk 1535M
+# The EFI partition lies before the root partition, which can then grow.
+printf '%s\n' 'start=4MiB, type=83, bootable' 'start=1MiB, size=3MiB, type=ef' |
+    sfdisk --quiet --no-reread --no-tell-kernel disk
+chroot root grub-mkimage -O x86_64-efi -p '(,msdos1)/boot/grub' -o /boot/grub/core.efi \
+    part_msdos ext2 normal linux serial echo
+mformat -i disk@@1M -T 6144 -h 2 -s 32 ::
+mmd -i disk@@1M ::EFI ::EFI/BOOT
+mcopy -i disk@@1M root/boot/grub/core.efi ::EFI/BOOT/BOOTX64.EFI
+mke2fs -q -F -t ext4 -d root -E offset=4194304,nodiscard,assume_storage_prezeroed=1 disk 1532M
 qemu-img convert -f raw -O qcow2 disk debian.qcow2
 rm -rf --one-file-system root disk apt.conf

@@ -1,6 +1,7 @@
 //! Project automation. `cargo xtask test` is everything CI runs, and installs what it needs for that.
 //!
-//! `--quick` leaves out what is slow (guests, most seeds), `--soak` runs many more seeds. `cargo xtask deb` builds the Debian package.
+//! `--quick` leaves out what is slow (guests, most seeds), `--soak` runs many more seeds. `--nested` runs only the test of a
+//! Debian under Cloud Hypervisor. `cargo xtask deb` builds the Debian package.
 
 mod deb;
 
@@ -45,6 +46,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("mmdebstrap", "/usr/bin/mmdebstrap"),
     ("time", "/usr/bin/time"),
     ("fdisk", "/sbin/sfdisk"),
+    ("libfaketime", "/usr/lib/x86_64-linux-gnu/faketime"),
     ("dpkg-dev", "/usr/bin/dpkg-shlibdeps"),
 ];
 
@@ -62,10 +64,13 @@ fn main() -> ExitCode {
         ["test"] => test(Amount::Normal),
         ["test", "--quick"] => test(Amount::Quick),
         ["test", "--soak"] => test(Amount::Soak),
+        ["test", "--nested"] => nested(),
         ["deb"] => package(None),
         ["deb", "--program", program] => package(Some(program)),
         _ => {
-            eprintln!("use: cargo xtask test [--quick | --soak]\n     cargo xtask deb [--program PATH]");
+            eprintln!(
+                "use: cargo xtask test [--quick | --soak | --nested]\n     cargo xtask deb [--program PATH]"
+            );
             return ExitCode::from(2);
         }
     };
@@ -124,6 +129,21 @@ fn test(amount: Amount) -> Result<()> {
         Amount::Quick => Ok(()),
         Amount::Normal | Amount::Soak => step("benchmark of volumes, small", small_benchmark),
     }
+}
+
+/// Runs a Debian under Cloud Hypervisor, in an emulated machine that has KVM.
+fn nested() -> Result<()> {
+    if std::env::var_os("UNIBODY_CLOUD_HYPERVISOR").is_none() {
+        bail!(
+            "set UNIBODY_CLOUD_HYPERVISOR to the path of Cloud Hypervisor; docs/vms.md says where to get it"
+        );
+    }
+    step("packages", install_packages)?;
+    step("Debian under Cloud Hypervisor", || {
+        run(Command::new("cargo")
+            .args(["test", "--workspace", "--all-features", "--test", "nested"])
+            .args(["--", "--ignored", "--nocapture", "--quiet"]))
+    })
 }
 
 /// Shows that the benchmark still works. It uses the program that the tests have built, so its figures mean nothing.

@@ -1,0 +1,157 @@
+//! Outside: builds the machine's disks, boots it, and shows what the test in it prints.
+
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use unibody_tests::guest::debian::Debian;
+use unibody_tests::guest::{Owned, tool};
+
+use crate::node::{TIMEOUT, output, tail};
+use crate::steps::FIRMWARE;
+
+/// The kernel's command line of the machine. Its second disk has the files of the test.
+const CMDLINE: &str = "root=/dev/vda1 rw console=ttyS0 panic=-1 loglevel=4 mitigations=off tsc=nowatchdog no_timer_check \
+                       cryptomgr.notests init_on_alloc=0 init=/bin/sh -- -c \"mount /dev/vdb /srv; exec sh /srv/init.sh\"";
+/// The machine's clock is so many times slower than the real one. At full speed timer interrupts take most of its time, and those
+/// of the guest's firmware make QEMU 7.2 to 11.1 abort. QEMU's own `-icount` does not do: with it the guest locks up now and then.
+const SLOWDOWN: u32 = 5;
+const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
+/// What `init.sh` prints last, before a number.
+const END: &str = "machine: exit code ";
+
+/// The file that an environment variable names, or else the default.
+fn named(variable: &str, default: Option<&Path>, what: &str) -> Result<PathBuf> {
+    let path = std::env::var_os(variable).map(PathBuf::from);
+    let path = path.as_deref().or(default);
+    let path = path.with_context(|| format!("set {variable} to {what}"))?;
+    path.canonicalize()
+        .with_context(|| format!("{}: set {variable} to {what}", path.display()))
+}
+
+/// Makes the disks `system.qcow2`, `files.raw` and `disk` in `dir`.
+fn prepare(dir: &Path, image: &Path, programs: &[(&str, &Path)], firmware: &Path) -> Result<()> {
+    let (files, command) = (dir.join("files"), |program: &str| {
+        let mut command = Command::new(program);
+        command.current_dir(dir);
+        command
+    });
+    fs::create_dir_all(files.join("bin"))?;
+    for (name, program) in programs {
+        let copy = files.join("bin").join(name);
+        output(command("strip").arg("-o").arg(copy).arg(program))?;
+    }
+    fs::copy(firmware, files.join("CLOUDHV.fd"))?;
+    fs::write(files.join("init.sh"), include_str!("init.sh"))?;
+    output(
+        command("unshare")
+            .args(["--mount", "--net", "--pid", "--fork", "--mount-proc"])
+            .args(["sh", "-c", include_str!("prepare.sh"), "prepare.sh", "files"])
+            .arg(image),
+    )?;
+    output(command("mke2fs").args(["-q", "-t", "ext4", "-d", "files", "files.raw", "1G"]))?;
+    output(
+        command("qemu-img")
+            .args(["create", "-f", "qcow2", "-F", "qcow2", "-b"])
+            .arg(image)
+            .arg("system.qcow2"),
+    )?;
+    Ok(fs::remove_dir_all(files)?)
+}
+
+fn boot(qemu: &Path, dir: &Path, image: &Path) -> Result<Owned> {
+    let mut command = Command::new(qemu);
+    command.args(["-machine", "q35,accel=tcg", "-cpu", "max,-la57", "-m", "3G"]);
+    command.env("LD_PRELOAD", FAKETIME);
+    command.env("FAKETIME", format!("+0 x{}", 1.0 / f64::from(SLOWDOWN)));
+    command.args(["-nodefaults", "-no-user-config", "-no-reboot", "-display", "none"]);
+    command.args(["-device", "virtio-rng-pci", "-append", CMDLINE]);
+    command.arg("-kernel").arg(image.with_file_name("vmlinuz"));
+    command.arg("-initrd").arg(image.with_file_name("initrd.img"));
+    for (format, file) in [("qcow2", "system.qcow2"), ("raw", "files.raw"), ("raw", "disk")] {
+        let drive = format!("if=virtio,cache=unsafe,format={format},file={file}");
+        command.args(["-drive", &drive]);
+    }
+    for port in [
+        "file:console.log",
+        "file:test.log",
+        "unix:shell.sock,server=on,wait=off",
+    ] {
+        command.args(["-serial", port]);
+    }
+    let qemu = command.current_dir(dir).stdin(Stdio::null()).spawn();
+    Ok(Owned::new(qemu.context("starting QEMU")?))
+}
+
+/// Prints the output of the test in the machine until that ends, with the real time.
+fn follow(mut qemu: Owned, log: File) -> Result<()> {
+    let (mut log, mut line) = (BufReader::new(log), Vec::new());
+    let (start, mut heard) = (Instant::now(), Instant::now());
+    loop {
+        log.read_until(b'\n', &mut line)?;
+        if !line.ends_with(b"\n") {
+            ensure!(
+                !qemu.wait(Duration::from_secs(1)),
+                "QEMU has ended before the test"
+            );
+            ensure!(heard.elapsed() < 2 * SLOWDOWN * TIMEOUT, "the machine is silent");
+            continue;
+        }
+        let text = String::from_utf8_lossy(&line).trim_end().to_owned();
+        if let Some(code) = text.strip_prefix(END) {
+            ensure!(code == "0", "the test in the machine has failed");
+            return Ok(());
+        }
+        println!("{:5} s  {text}", start.elapsed().as_secs());
+        line.clear();
+        heard = Instant::now();
+    }
+}
+
+pub(crate) fn run() -> Result<()> {
+    let vmm = named(
+        "UNIBODY_CLOUD_HYPERVISOR",
+        None,
+        "the path of Cloud Hypervisor; docs/vms.md says where to get it",
+    )?;
+    let firmware = named(
+        "UNIBODY_FIRMWARE",
+        Some(Path::new(FIRMWARE[1])),
+        "the path of CLOUDHV.fd; docs/vms.md says where to get it",
+    )?;
+    let qemu = tool("qemu-system-x86_64", "qemu-system-x86")?;
+    let built = Path::new(env!("CARGO_BIN_EXE_unibody"));
+    let program = named("UNIBODY", Some(built), "the program to test")?;
+    for program in [&qemu, &vmm] {
+        let version = output(Command::new(program).arg("--version"))?;
+        println!("{}", version.lines().next().unwrap_or_default());
+    }
+    ensure!(
+        Path::new(FAKETIME).exists(),
+        "install the Debian package libfaketime"
+    );
+    Debian::check_machine()?;
+    let cache = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let (image, dir) = (Debian::get(cache)?.image(), cache.join("nested"));
+    if dir.exists() {
+        fs::remove_dir_all(&dir)?;
+    }
+    let programs = [
+        ("unibody", &*program),
+        ("cloud-hypervisor", &vmm),
+        ("nested", &std::env::current_exe()?),
+    ];
+    prepare(&dir, &image, &programs, &firmware)?;
+    let log = File::create_new(dir.join("test.log"))?;
+    follow(boot(&qemu, &dir, &image)?, log).with_context(|| {
+        let console = tail(&dir.join("console.log"));
+        format!(
+            "the machine's disks are in {}; its console:\n{console}",
+            dir.display()
+        )
+    })?;
+    Ok(fs::remove_dir_all(dir)?)
+}
