@@ -415,7 +415,7 @@ impl Agent {
             Event::NewGeneration(index) => self.volumes.renew_generation(&self.context, index),
             Event::Fenced(index) => {
                 self.volumes
-                    .owner_failed(&self.context, index, "another node is the owner now");
+                    .owner_failed(&self.context, index, "another node is the owner now, or a snapshot was restored");
             }
             Event::Failed(index) => self.volumes.owner_failed(
                 &self.context,
