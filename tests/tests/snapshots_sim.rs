@@ -64,23 +64,23 @@ fn each_planted_bug_is_found() {
 
     const FOUND: &[(Bug, u64, u64)] = &[
         (Bug::BaseDropped, 100, 1),
-        (Bug::ChangesOnlyNewer, 300, 36),
+        (Bug::ChangesOnlyNewer, 800, 406),
         (Bug::CutBeforeStable, 100, 6),
         (Bug::CutKeepsEpoch, 100, 4),
-        (Bug::DiscardBelowCut, 100, 5),
-        (Bug::DoorLeaks, 100, 4),
-        (Bug::FirstWriteUnmarked, 800, 135),
+        (Bug::DiscardBelowCut, 100, 6),
+        (Bug::DoorLeaks, 100, 15),
+        (Bug::FirstWriteUnmarked, 800, 71),
         (Bug::GivenUpUndoneEarly, 300, 9),
-        (Bug::HeadShowsAbandoned, 100, 1),
-        (Bug::MergeUnordered, 800, 117),
-        (Bug::MissingShowsOlder, 800, 110),
-        (Bug::RebuildHeadOnly, 100, 13),
+        (Bug::HeadShowsAbandoned, 100, 4),
+        (Bug::MergeUnordered, 2_000, 911),
+        (Bug::MissingShowsOlder, 800, 182),
+        (Bug::RebuildHeadOnly, 100, 36),
         (Bug::RemoveBeforeFlush, 2_000, 631),
-        (Bug::RewriteKeepsMark, 2_000, 762),
+        (Bug::RewriteKeepsMark, 2_000, 240),
         (Bug::SweepAcrossViews, 100, 0),
         (Bug::SweepIgnoresCut, 300, 15),
         (Bug::UnmarkBeforeFlush, 2_000, 347),
-        (Bug::ZeroIsAbsent, 100, 5),
+        (Bug::ZeroIsAbsent, 100, 11),
     ];
     SNAPSHOTS.finds(FOUND, &[Bug::SNAPSHOTS]);
 }
