@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use unibody_control::planner::plan_chunks_near;
-use unibody_control::state::{Command, NodeId, State};
 use unibody_dataplane::ids::{CHUNK, DiskUuid};
+use unibody_state::planner::plan_chunks_near;
+use unibody_state::{Command, NodeId, State};
 
 const NODES: u64 = 10;
 const DISKS: u64 = 100;

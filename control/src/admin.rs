@@ -342,7 +342,7 @@ pub struct NodeStatus {
     /// Dead nodes: they do not answer, and their leases are over. Only the leader of a cluster reports them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<u64>)]
-    pub gone: Vec<crate::state::NodeId>,
+    pub gone: Vec<unibody_state::NodeId>,
 }
 
 /// Why a node is not a good place for a VM.

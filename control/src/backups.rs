@@ -12,13 +12,13 @@ use std::thread::JoinHandle;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use utoipa::ToSchema;
-
-use crate::snapshots::{Failed, Site};
-use crate::state::{
+use unibody_state::{
     BACKUP_ERROR_BYTES_MAX, BackupCommand, BackupJob, BackupRepository, BackupRun, BackupSchedule, Backups,
     Command, Schedule,
 };
+use utoipa::ToSchema;
+
+use crate::snapshots::{Failed, Site};
 
 /// How long a schedule waits after a failure, seconds.
 const RETRY_SECONDS: u64 = 1800;
@@ -26,9 +26,7 @@ const RETRY_SECONDS: u64 = 1800;
 const LONG_SECONDS: u64 = 24 * 3600;
 /// Most schedules that `status` names.
 const WARNINGS_MAX: usize = 10;
-/// The beginning of the names of the snapshots of runs. A backup is needed most when disks are full, so these are taken at
-/// any fill, and get a minute to be opened. The run ends if a guest needs their space.
-pub const BACKUP_PREFIX: &str = "backup-";
+/// The time that the snapshot of a run gets to be opened.
 pub(crate) const BACKUP_GRACE_SECONDS: u64 = 60;
 
 static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
@@ -105,21 +103,6 @@ fn due(backups: &Backups, now: u64) -> Option<&BackupSchedule> {
     };
     let due = backups.schedules.iter().filter(is_due);
     due.min_by_key(|schedule| schedule.last.as_ref().map(|last| last.time))
-}
-
-impl BackupSchedule {
-    /// Whether its last run has failed.
-    pub(crate) fn has_failed(&self) -> bool {
-        self.last.as_ref().is_some_and(|last| last.error.is_some())
-    }
-
-    /// Whether a whole period has passed in which no run has begun or failed.
-    pub(crate) fn is_overdue(&self, now: u64) -> bool {
-        let periods = self.keep.periods();
-        let shortest = periods.iter().find(|(_, count)| *count > 0);
-        let both = self.last.as_ref().zip(shortest);
-        both.is_some_and(|(last, (period, _))| period.number(now) > period.number(last.time) + 1)
-    }
 }
 
 /// What `status` says about schedules that have no backup of their last period.
@@ -266,19 +249,6 @@ fn error_of(output: &Output) -> Option<String> {
         .filter(|_| output.status.code().is_some());
     let error = last.map_or(format!("{} {said}", output.status), |(_, last)| last.to_owned());
     (!output.status.success()).then(|| error.split_whitespace().collect::<Vec<_>>().join(" "))
-}
-
-impl crate::state::Period {
-    /// The number of the hour, day or week that contains a time. Weeks begin on Monday, UTC.
-    pub fn number(self, seconds: u64) -> u64 {
-        const DAY: u64 = 24 * 3600;
-        match self {
-            Self::Hourly => seconds / 3600,
-            Self::Daily => seconds / DAY,
-            // 1970 began on a Thursday.
-            Self::Weekly => (seconds / DAY + 3) / 7,
-        }
-    }
 }
 
 #[cfg(test)]

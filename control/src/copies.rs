@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use unibody_dataplane::ids::VolumeId;
 use unibody_dataplane::store::layout::chunk_capacity;
+use unibody_state::planner::copies::plan;
+use unibody_state::{Command, Disk, FORMAT_WITH_VERIFICATION, MIRROR_MAX, Refused, State, Volume};
 
-use crate::planner::copies::plan;
 use crate::snapshots::{Failed, Site};
-use crate::state::{Command, Disk, FORMAT_WITH_VERIFICATION, MIRROR_MAX, Refused, State, Volume};
 
 /// A new number of copies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -126,9 +126,10 @@ pub(crate) fn set(site: &dyn Site, name: &str, new: &Copies) -> Result<Vec<Strin
 
 #[cfg(test)]
 mod tests {
+    use unibody_state::fixtures::Fixture;
+    use unibody_state::{FORMAT, Named, VerifyCommand};
+
     use super::*;
-    use crate::state::snapshots_tests::Fixture;
-    use crate::state::{FORMAT, Named, VerifyCommand};
 
     #[test]
     fn a_base_gains_copies_with_its_clone_and_loses_none() {

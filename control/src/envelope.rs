@@ -5,10 +5,10 @@
 //! share one format number, because states, log entries and snapshots have common parts. A document gets the oldest
 //! format that can hold it, so that older programs can read it if possible.
 
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-
-use crate::state::{FORMAT, FORMAT_OLDEST};
+use unibody_state::{FORMAT, FORMAT_OLDEST};
 
 /// The envelope itself, which is the same in all formats.
 #[derive(Serialize, Deserialize)]

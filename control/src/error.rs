@@ -2,11 +2,11 @@
 
 use unibody_dataplane::disk::spec::SpecError;
 use unibody_dataplane::frontend::ServeError;
+use unibody_state::Refused;
+use unibody_state::planner::PlanError;
 
 use crate::disks::DiskError;
 use crate::local::{ExecuteError, OpenError};
-use crate::planner::PlanError;
-use crate::state::Refused;
 
 /// Why a node cannot start, or cannot carry out a request.
 #[derive(Debug, thiserror::Error)]

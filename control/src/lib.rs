@@ -1,7 +1,6 @@
 //! The control plane: the state of disks, volumes and VMs, the rules for changing it, and the agents that carry out the
 //! changes.
 //!
-//! * `state`: the control state and its rules; `planner`: the placement of replicas
 //! * `local`, `raft`: the state stores, for a node by itself and for a cluster
 //! * `node`: the agent of a node by itself; `cluster`: the agent of a node in a cluster, and the leader
 //! * `network`: the taps, bridges and fencing of a node's VMs
@@ -29,14 +28,12 @@ pub mod health;
 pub mod local;
 mod network;
 pub mod node;
-pub mod planner;
 pub mod raft;
 mod random;
 mod size;
 mod slots;
 pub mod snapshots;
 mod spawn;
-pub mod state;
 mod status;
 pub mod text;
 pub mod usage;
@@ -44,5 +41,3 @@ pub mod verify;
 
 #[cfg(test)]
 mod fixtures;
-#[cfg(test)]
-mod rules;

@@ -6,11 +6,11 @@ use unibody_dataplane::disk::DiskKind;
 use unibody_dataplane::frontend::Export;
 use unibody_dataplane::mirror::{MirrorStatus, Phase};
 use unibody_dataplane::plane::{ShardStatus, VolumeIndex};
+use unibody_state::{Disk, State, Volume};
 
 use crate::admin::{DiskStatus, OlderStatus, ReactorStatus, VolumeStatus};
 use crate::counters::Counters;
 use crate::disks::{NodeDisk, Phase as DiskPhase, file_path};
-use crate::state::{Disk, State, Volume};
 
 /// The status of a disk of this node.
 pub(crate) fn disk_status(disk: &NodeDisk, state: &State, shards: &[ShardStatus]) -> DiskStatus {

@@ -45,8 +45,7 @@ const TOP: &[&str] = &[
 const CORES: &[&str] = &[
     "dataplane/src/store/",
     "dataplane/src/mirror/",
-    "control/src/state/",
-    "control/src/planner",
+    "control/state/src/",
 ];
 /// Names that this code must not use, because they can make it behave differently each time.
 const IMPURE: &[&str] = &[

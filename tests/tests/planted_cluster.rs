@@ -3,10 +3,10 @@
 //! This needs the feature `planted`. The test `cluster_sim` shows that the same seeds find nothing without a planted bug.
 #![cfg(feature = "planted")]
 
-use unibody_control::state::{Command, Disk, FORMAT, NodeId, State};
 use unibody_dataplane::ids::{BootId, DiskUuid, PowerId};
 use unibody_dataplane::planted::{self, Bug};
 use unibody_dataplane::store::{OpenError, OpenOptions, Position, Store};
+use unibody_state::{Command, Disk, FORMAT, NodeId, State};
 use unibody_tests::cluster;
 use unibody_tests::seeds::Simulator;
 use unibody_tests::sim::disk::VirtualDisk;

@@ -15,7 +15,7 @@ use unibody_control::admin::VolumeStatus;
 use unibody_control::api::types::{ClusterStatus, NewVolume, Resize, VmDefinition};
 use unibody_control::cluster::vm_host::VmHost;
 use unibody_control::snapshots::{Action, Kind, NewClones};
-use unibody_control::state::{DEFAULT_NETWORK, DEFINITION_MAX, FORMAT_WITH_NETWORKS};
+use unibody_state::{DEFAULT_NETWORK, DEFINITION_MAX, FORMAT_WITH_NETWORKS};
 use unibody_vmm_adapter::spec::{
     Accelerator, Boot, CDROMS_MAX, Machine, Memory, NAME_BYTES_MAX, NETWORKS_MAX, NetworkSpec, Publish,
     SpecError, VmSpec, VolumeSpec,

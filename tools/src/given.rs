@@ -27,9 +27,9 @@ pub(crate) fn vm_memory(text: &str) -> Result<Memory, String> {
 
 /// Reads the name of a VM, or of its guest or user.
 pub(crate) fn name(text: &str) -> Result<String, String> {
-    match unibody_control::state::is_name(text) {
+    match unibody_state::is_name(text) {
         true => Ok(text.to_owned()),
-        false => Err(unibody_control::state::Refused::Name(text.to_owned()).to_string()),
+        false => Err(unibody_state::Refused::Name(text.to_owned()).to_string()),
     }
 }
 

@@ -11,25 +11,23 @@ use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use unibody_control::address::Address;
-use unibody_control::api;
 use unibody_control::api::types::Drain;
 use unibody_control::cluster::{Agent, AgentHandle, JoinToken, NodeConfig, NodeSetup};
 use unibody_control::raft::Start;
-use unibody_control::state::{Refused, is_name};
-use unibody_control::text;
+use unibody_control::{api, text};
 use unibody_dataplane::disk::open::OpenDisk;
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
 use unibody_dataplane::store::Store;
+use unibody_state::{Refused, is_name};
 use unibody_vmm_adapter::RuntimeRoot;
 
 use crate::drain::wait_empty;
 use crate::given::{SECONDS_MAX, whole_disk_path, whole_path};
 use crate::host::Host;
-use crate::hosting;
 use crate::log::LogArgs;
 use crate::output::{self, Out, parse_size};
-use crate::service;
 use crate::target::{NODE_DIR, NodeArgs, SYSTEM_DIR, runtime, segment};
+use crate::{hosting, service};
 
 /// The default port of a node.
 pub(crate) const PORT: u16 = 7400;

@@ -8,8 +8,8 @@ use clap::Args;
 use serde_json::json;
 use unibody_control::admin::{self, DiskStatus, Request, call};
 use unibody_control::copies::Copies;
-use unibody_control::state::MIRROR_MAX;
 use unibody_control::verify::{VerifyAction, VerifyRequest, VerifySummary};
+use unibody_state::MIRROR_MAX;
 
 use crate::output::Out;
 use crate::progress::Bar;

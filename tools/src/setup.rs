@@ -11,8 +11,8 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail, ensure};
 use unibody_control::address::Address;
 use unibody_control::cluster::JoinToken;
-use unibody_control::state::{Refused, is_name};
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
+use unibody_state::{Refused, is_name};
 
 use crate::node::{self, PORT};
 use crate::output::Out;

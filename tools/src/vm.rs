@@ -10,23 +10,21 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
+use state::{Kills, process_text, until, until_started, until_under};
 use unibody_control::api::types::{OnNode, Swap, VmDetail, VmStop, VolumeOff};
 use unibody_control::cluster::LocalRequest;
 use unibody_control::cluster::vm_host::VmVolume;
-use unibody_control::state::is_name;
 use unibody_control::text;
+use unibody_state::is_name;
 use unibody_vmm_adapter::{
     RuntimeRoot, Started, Stopped, VmSpec, VmStatus, Vmm, VmmKind, VolumeSpec, choose, find, swap,
 };
 
-use crate::console;
 use crate::create::{CreateArgs, create};
 use crate::given::SECONDS_MAX;
-use crate::host;
 use crate::output::{self, Out};
-use crate::remote;
 use crate::target::{Client, NodeArgs, Target, segment};
-use state::{Kills, process_text, until, until_started, until_under};
+use crate::{console, host, remote};
 
 /// Time for a VM to start, or for a volume to be attached to its node.
 const START: Duration = Duration::from_secs(60);

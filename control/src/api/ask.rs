@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
+use unibody_state::{NodeId, State};
 
 use super::Api;
 use super::client::{Credentials, Security, describe};
@@ -13,7 +14,6 @@ use super::types::Problem;
 use crate::admin::{LINE_MAX, NodeStatus};
 use crate::cluster::vm_host::VmAct;
 use crate::cluster::{LocalAnswer, LocalRequest};
-use crate::state::{NodeId, State};
 
 /// How long another node may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

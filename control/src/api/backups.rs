@@ -4,6 +4,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use serde_json::Value;
+use unibody_state::BackupRepository;
 
 use super::extract::{JsonBody, Path};
 use super::failure::{Failure, conflict, explain, unavailable};
@@ -11,7 +12,6 @@ use super::site::ClusterSite;
 use super::{Api, Done};
 use crate::backups::{BackupRequest, BackupSettings, NewBackupSchedule, Runs, perform};
 use crate::snapshots::{CHORES_INTERVAL, Failed, now};
-use crate::state::BackupRepository;
 
 async fn answer(api: Api, request: BackupRequest) -> Result<Value, Failure> {
     let site = ClusterSite::new(api.clone());

@@ -11,6 +11,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use unibody_dataplane::ids::DiskUuid;
+use unibody_state::{AbsentDisk, Command, Disk, NodeId, State as Control, parts};
 
 use super::ask::Reported;
 use super::extract::Path;
@@ -19,9 +20,8 @@ use super::names::name_of;
 use super::types::GivenUp;
 use super::{Api, Done};
 use crate::admin::DiskStatus;
-use crate::cluster::{LocalRequest, older};
+use crate::cluster::{LocalRequest, older_copies};
 use crate::disks::last_copies;
-use crate::state::{AbsentDisk, Command, Disk, NodeId, State as Control, parts};
 
 /// Removes a disk for good: its replicas move to other disks, then the cluster forgets it. Refused if the only copies
 /// that can be read would be lost.
@@ -206,7 +206,7 @@ impl KnownDisk {
     /// service.
     fn accept_older(&self, name: &str, salt: u128) -> Result<Command, Failure> {
         let state = &*self.state;
-        let disks = older::found(state, &self.reported);
+        let disks = older_copies(state, &self.reported);
         if !disks.iter().any(|older| older.disk == self.disk.0) {
             return Err(conflict(format!(
                 "disk {name} is not an older copy of itself: leave out --older"
@@ -266,9 +266,10 @@ fn why_uncertain(state: &Control, reported: &Reported, disk: Disk) -> Option<Str
 
 #[cfg(test)]
 mod tests {
+    use unibody_state::fixtures::state_with;
+
     use super::*;
     use crate::admin::NodeStatus;
-    use crate::fixtures::state_with;
 
     #[test]
     fn a_disk_is_out_of_service_only_if_its_node_says_so_or_is_dead() {

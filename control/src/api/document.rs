@@ -9,6 +9,7 @@ use axum::response::IntoResponse;
 use unibody_dataplane::frontend::QUEUES_MAX;
 use unibody_dataplane::geometry::{UNIT_MAX, UNIT_MIN, WIDTH_MAX};
 use unibody_dataplane::ids::BLOCK;
+use unibody_state::{MIRROR_MAX, MTUS, NAME_BYTES_MAX, VLANS, VM_TIMEOUTS, VOLUME_BYTES_MAX};
 use utoipa::openapi::path::Operation;
 use utoipa::openapi::schema::{AdditionalProperties, Object, OneOfBuilder, Schema, Type};
 use utoipa::openapi::{ContentBuilder, Ref, RefOr, ResponseBuilder};
@@ -19,7 +20,6 @@ use super::{
     types, usage, vm_process, vms, volumes, watch,
 };
 use crate::cluster::vm_host::SECONDS_MAX;
-use crate::state::{MIRROR_MAX, MTUS, NAME_BYTES_MAX, VLANS, VM_TIMEOUTS, VOLUME_BYTES_MAX};
 
 #[derive(OpenApi)]
 #[openapi(

@@ -1,10 +1,10 @@
 //! The JSON of the requests and answers for drills.
 
 use serde::{Deserialize, Serialize};
+use unibody_state::Cut;
 use utoipa::ToSchema;
 
 use crate::admin::VolumeStatus;
-use crate::state::Cut;
 
 /// A new drill.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

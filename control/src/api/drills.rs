@@ -8,17 +8,16 @@ use axum::http::header;
 use axum::response::IntoResponse;
 use futures_util::future::join_all;
 use unibody_dataplane::geometry::Geometry;
+use unibody_state::{
+    Command, Disk, Drill, DrillCommand, DrillStep, FORMAT_WITH_DRILLS, MIRROR_MAX, Refused, State as Control,
+    Volume, planner,
+};
 
 use super::drill_types::{DrillStatus, DrillVolume, NewDrill, Renewal};
 use super::extract::{JsonBody, Path};
 use super::failure::{Failure, bad_request, conflict};
 use super::names::name_of;
 use super::{Api, Done, room, volumes};
-use crate::planner;
-use crate::state::{
-    Command, Disk, Drill, DrillCommand, DrillStep, FORMAT_WITH_DRILLS, MIRROR_MAX, Refused, State as Control,
-    Volume,
-};
 
 /// The largest volume of a drill. Its program keeps four bytes for each block.
 const BYTES_MAX: u64 = 256 << 30;

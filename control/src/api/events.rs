@@ -9,6 +9,7 @@ use axum::http::{StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::Response;
 use serde_json::Value;
+use unibody_state::EventKind;
 
 use super::Api;
 use super::ask::PASSED_ON;
@@ -16,7 +17,6 @@ use super::failure::{Failure, bad_request};
 use super::propose::check_upgraded;
 use super::server::BODY_MAX;
 use super::types::EventRecord;
-use crate::state::EventKind;
 
 /// Longest time that a request can wait for a new event, seconds.
 const WAIT_MAX: u64 = 60;

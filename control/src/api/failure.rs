@@ -3,12 +3,12 @@
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use unibody_state::planner::PlanError;
+use unibody_state::{Refused, State};
 
 use super::names::name_of;
 use super::types::Problem;
-use crate::planner::PlanError;
 use crate::raft::ProposeError;
-use crate::state::{Refused, State};
 
 /// An HTTP status, and a message that says what is wrong and what to do.
 #[derive(Debug)]

@@ -6,6 +6,7 @@ use std::fmt::Write;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use unibody_state::Backups;
 
 use super::failure::{Failure, unavailable};
 use super::metric_names::{Kind, METRICS, Unit, WITHOUT_ALIAS, standard};
@@ -14,7 +15,6 @@ use crate::admin::NodeStatus;
 use crate::counters::Counters;
 use crate::raft;
 use crate::snapshots::now;
-use crate::state::Backups;
 use crate::usage::{VmUsage, traffic_counters};
 
 /// Counters and states of this node, in Prometheus's text format (version 0.0.4).

@@ -68,16 +68,16 @@ use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::http::StatusCode;
 use axum::routing::{delete, get, post};
-
-use crate::cluster::vm_host::VmHost;
-use crate::cluster::{Agent, AgentHandle, LocalRequest, Reports};
-use crate::raft::Cluster;
-use crate::state::NodeId;
 pub use client::{Credentials, Security, Untrusted};
 pub use document::document;
 use failure::Failure;
 pub use stream::Stream;
 pub use tls::certificate;
+use unibody_state::NodeId;
+
+use crate::cluster::vm_host::VmHost;
+use crate::cluster::{Agent, AgentHandle, LocalRequest, Reports};
+use crate::raft::Cluster;
 
 /// How often the leader asks the nodes about their disks.
 const DISK_REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -133,8 +133,8 @@ pub fn fuzz_body(bytes: &[u8]) {
     body::<crate::snapshots::NewSnapshot>(bytes);
     body::<crate::snapshots::NewClones>(bytes);
     body::<crate::snapshots::Restore>(bytes);
-    body::<crate::state::Schedule>(bytes);
-    body::<crate::state::BackupRepository>(bytes);
+    body::<unibody_state::Schedule>(bytes);
+    body::<unibody_state::BackupRepository>(bytes);
     body::<crate::backups::NewBackupSchedule>(bytes);
     body::<crate::copies::Copies>(bytes);
     body::<crate::verify::VerifyRequest>(bytes);

@@ -1,9 +1,9 @@
 //! Translates between the names that users give to nodes and the numbers that the control state uses.
 
 use axum::http::StatusCode;
+use unibody_state::{NodeId, State};
 
 use super::failure::Failure;
-use crate::state::{NodeId, State};
 
 /// Finds a node by its name or number.
 pub(super) fn find_node(state: &State, name: &str) -> Result<NodeId, Failure> {

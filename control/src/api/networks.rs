@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::Json;
 use axum::extract::State;
+use unibody_state::{Command, NAT_MTU, Network, NetworkKind, NodeId, State as Control, Subnet, TUNNEL_PORT};
 
 use super::ask::Reported;
 use super::extract::{JsonBody, Path};
@@ -14,7 +15,6 @@ use super::types::{NetworkEdit, NetworkSummary, NewNetwork};
 use super::{Api, Done};
 use crate::cluster::LocalRequest;
 use crate::random::random;
-use crate::state::{Command, NAT_MTU, Network, NetworkKind, NodeId, State as Control, Subnet, TUNNEL_PORT};
 
 /// All networks, with their VMs and the nodes that can not provide them.
 #[utoipa::path(get, path = "/v1/networks", responses((status = 200, body = Vec<NetworkSummary>)))]

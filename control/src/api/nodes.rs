@@ -8,6 +8,7 @@ use axum::http::{HeaderMap, StatusCode};
 use serde_json::Value;
 use tokio::time::Instant;
 use unibody_dataplane::disk::spec::{DiskSpec, SpecError};
+use unibody_state::{BATCH_MAX, Command, NodeId, State as Control};
 
 use super::ask::{ACTION_TIMEOUT, PASSED_ON};
 use super::extract::{JsonBody, Path};
@@ -18,7 +19,6 @@ use super::{Api, Done, disks};
 use crate::admin::{Answer, NodeStatus};
 use crate::cluster::LocalRequest;
 use crate::disks::file_path;
-use crate::state::{BATCH_MAX, Command, NodeId, State as Control};
 
 /// Pause between two checks of whether a new disk is in service.
 const PAUSE: Duration = Duration::from_millis(100);

@@ -7,10 +7,10 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 use unibody_dataplane::pace::Counts;
+use unibody_state::{FORMAT_WITH_DRILLS, NodeId};
 
 use super::Api;
 use crate::cluster::LocalRequest;
-use crate::state::{FORMAT_WITH_DRILLS, NodeId};
 
 /// Pause between two questions to a node.
 const INTERVAL: Duration = Duration::from_millis(200);

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use unibody_state::{Applied, Command, FORMAT_WITH_NETWORKS, Refused, State};
 
 use super::failure::{Failure, bad_request, conflict, explain, explain_timeout, unavailable};
 use super::{Api, Done};
 use crate::raft::{ProposeError, View};
-use crate::state::{Applied, Command, FORMAT_WITH_NETWORKS, Refused, State};
 
 /// How long a request waits for its change to be committed.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(20);

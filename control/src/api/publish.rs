@@ -10,12 +10,12 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime::Runtime;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
+use unibody_state::State;
 
 use super::relay::Relay;
 use super::stream;
 use crate::address::Address;
 use crate::raft::Follower;
-use crate::state::State;
 
 /// Pause before another attempt to open a port.
 const RETRY: Duration = Duration::from_secs(2);

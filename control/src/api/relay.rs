@@ -21,6 +21,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpSocket, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
+use unibody_state::{Nic, NodeId, State as Control};
 
 use super::Api;
 use super::ask::PASSED_ON;
@@ -33,7 +34,6 @@ use super::stream::{self, Duplex};
 use super::vm_process::find;
 use crate::cluster::vm_host::VmHost;
 use crate::raft::View;
-use crate::state::{Nic, NodeId, State as Control};
 
 /// Most streams of users with the token, at each node.
 const STREAMS_MAX: usize = 256;

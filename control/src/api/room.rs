@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use unibody_dataplane::ids::{CHUNK, DiskUuid};
 use unibody_dataplane::store::layout::chunk_capacity;
+use unibody_state::planner::{self, PlanError};
+use unibody_state::{Disk, NodeId, State as Control};
 
 use super::Api;
 use super::ask::Reported;
 use super::failure::{Failure, conflict};
 use super::types::Space;
 use crate::cluster::DiskReport;
-use crate::planner::{self, PlanError};
-use crate::state::{Disk, NodeId, State as Control};
 
 /// Tenths of the disks' space that can be used before the cluster counts as full.
 const USABLE_TENTHS: u64 = 9;
@@ -109,9 +109,10 @@ pub(super) fn space(state: &Control) -> Space {
 
 #[cfg(test)]
 mod tests {
+    use unibody_state::Command;
+    use unibody_state::fixtures::{add_node, create_volume};
+
     use super::*;
-    use crate::fixtures::{add_node, create_volume};
-    use crate::state::Command;
 
     #[test]
     fn usable_space_leaves_room_for_the_loss_of_a_node() {

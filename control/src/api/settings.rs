@@ -2,11 +2,11 @@
 
 use axum::Json;
 use axum::extract::State;
+use unibody_state::Command;
 
 use super::extract::JsonBody;
 use super::types::Settings;
 use super::{Api, Done};
-use crate::state::Command;
 
 /// The settings of the cluster.
 #[utoipa::path(get, path = "/v1/settings", responses((status = 200, body = Settings)))]

@@ -6,6 +6,9 @@ use std::time::{Duration, Instant};
 
 use tokio::runtime::Handle;
 use unibody_dataplane::ids::DiskUuid;
+use unibody_state::{
+    Command, Disk, EventKind, FORMAT_WITH_SNAPSHOTS, Named, Purpose, SnapshotCommand, State,
+};
 
 use super::ask::Reported;
 use super::failure::{Failure, conflict, explain, unavailable};
@@ -13,7 +16,6 @@ use super::names::name_of;
 use super::{Api, room, volumes};
 use crate::cluster::LocalRequest;
 use crate::snapshots::{self, CHORES_INTERVAL, Chores, Failed, Site, Survey, Surveyed};
-use crate::state::{Command, Disk, EventKind, FORMAT_WITH_SNAPSHOTS, Named, Purpose, SnapshotCommand, State};
 
 /// How long one request goes by the same reports of disks.
 const REPORTS_KEPT: Duration = Duration::from_secs(30);

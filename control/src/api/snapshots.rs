@@ -4,6 +4,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use serde_json::Value;
+use unibody_state::Schedule;
 
 use super::extract::{JsonBody, OptionalBody, Path};
 use super::failure::Failure;
@@ -12,7 +13,6 @@ use super::{Api, Done};
 use crate::snapshots::{
     Action, Kind, NewClones, NewSnapshot, Restore, SnapshotList, SnapshotRequest, perform,
 };
-use crate::state::Schedule;
 
 async fn answer(api: Api, kind: Kind, name: String, action: Action) -> Result<Value, Failure> {
     let request = SnapshotRequest { kind, name, action };

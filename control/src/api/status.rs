@@ -7,20 +7,21 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
+use unibody_state::planner::balance::{self, DiskUsage};
+use unibody_state::planner::evacuate::can_evacuate;
+use unibody_state::{
+    Disk, DiskRecord, Fence, HA_NODES_MIN, Link, Nic, Node, NodeId, ReplicaState, State as Control, Vm,
+    Volume,
+};
 
 use super::ask::Reported;
 use super::names::name_of;
 use super::types::{Balance, ClusterStatus, DiskSummary, NicSummary, NodeSummary, VmSummary, VolumeSummary};
 use super::{Api, networks, placement, room};
 use crate::admin::{DiskStatus, NodeStatus, VolumeStatus};
+use crate::cluster::DiskReport;
 use crate::cluster::leader::fit;
-use crate::cluster::{self, DiskReport};
-use crate::planner::balance::{self, DiskUsage};
 use crate::raft;
-use crate::state::{
-    Disk, DiskRecord, Fence, HA_NODES_MIN, Link, Nic, Node, NodeId, ReplicaState, State as Control, Vm,
-    Volume,
-};
 
 /// Nodes, disks, volumes and VMs of the cluster, and the progress of healing and balancing.
 #[utoipa::path(get, path = "/v1/status", responses((status = 200, body = ClusterStatus)))]
@@ -129,8 +130,8 @@ fn with_warnings(state: &Control, reported: &Reported, mut disks: Vec<DiskSummar
     report.update(state, reported);
     let is_drained = |record: &DiskRecord| state.nodes.get(&record.node).is_some_and(|node| node.drain);
     for (disk, record) in &state.disks {
-        let is_stuck = (record.out || is_drained(record))
-            && !cluster::can_evacuate(state, *disk, &report.online, &report.usage);
+        let is_stuck =
+            (record.out || is_drained(record)) && !can_evacuate(state, *disk, &report.online, &report.usage);
         let uuid = disk.to_string();
         for summary in disks.iter_mut().filter(|summary| summary.disk.uuid == uuid) {
             summary.stuck |= is_stuck;

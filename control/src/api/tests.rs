@@ -16,15 +16,15 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
+use node::Node;
 use serde_json::{Value, json};
 use unibody_dataplane::store::Position;
+use unibody_state::fixtures::{add_disk, add_node};
+use unibody_state::{Command, Refused, ReplicaState, State as Control};
 
 use super::failure::{explain, explain_timeout};
 use super::*;
-use crate::fixtures::{add_disk, add_node};
 use crate::raft::ProposeError;
-use crate::state::{Command, Refused, ReplicaState, State as Control};
-use node::Node;
 
 /// An address of a node that does not answer.
 const DEAD_ADDRESS: &str = "127.0.0.1:1";
@@ -500,7 +500,7 @@ fn a_disk_that_another_node_has_opened_is_taken_out_of_service() {
         assert!(Instant::now() < end, "the disk stays in service: {answer}");
         std::thread::sleep(Duration::from_millis(20));
     }
-    let record = &node.cluster.view().state.disks[&crate::state::Disk(disk)];
+    let record = &node.cluster.view().state.disks[&unibody_state::Disk(disk)];
     assert_eq!(
         (record.node, record.boot),
         (other, 5),

@@ -8,6 +8,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use serde_json::Value;
+use unibody_state::{Command, DefinitionDigest, Refused, State as Control, Vm, VmSpec};
 
 use super::extract::{JsonBody, OptionalBody, Path};
 use super::failure::{Failure, bad_request, conflict, unavailable};
@@ -18,7 +19,6 @@ use super::volumes::attach;
 use super::{Api, Done, status};
 use crate::cluster::LocalRequest;
 use crate::cluster::vm_host::{VmAct, VmChange, VmVolume, not_served};
-use crate::state::{Command, DefinitionDigest, Refused, State as Control, Vm, VmSpec};
 
 /// Most attempts to change a definition. An attempt fails if another request changes the definition at the same time.
 const AMEND_ATTEMPTS_MAX: u32 = 50;

@@ -2,6 +2,11 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
+use unibody_state::{
+    Applied, Command, DefineVm, DefinitionDigest, EventKind, FORMAT_WITH_NETWORKS, Keep, Link, Named,
+    NicSpec, Publish, Refused, Replaces, Retained, Schedule, SnapshotCommand, State as Control, VmOptions,
+    VmSpec,
+};
 
 use super::extract::{JsonBody, OptionalBody, Path};
 use super::failure::{Failure, bad_request, conflict, explain};
@@ -10,11 +15,6 @@ use super::propose::check_upgraded;
 use super::types::{OnNode, VmDefinition, VmStop};
 use super::{Api, Done};
 use crate::cluster::vm_host::{NicLink, SECONDS_MAX, VmNeeds};
-use crate::state::{
-    Applied, Command, DefineVm, DefinitionDigest, EventKind, FORMAT_WITH_NETWORKS, Keep, Link, Named,
-    NicSpec, Publish, Refused, Replaces, Retained, Schedule, SnapshotCommand, State as Control, VmOptions,
-    VmSpec,
-};
 
 /// Longest name in a VM's definition that every released version accepts, bytes.
 const SHORT_NAME_BYTES: usize = 48;

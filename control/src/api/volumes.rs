@@ -8,6 +8,9 @@ use axum::http::StatusCode;
 use tokio::time::Instant;
 use unibody_dataplane::geometry::Geometry;
 use unibody_dataplane::ids::VolumeId;
+use unibody_state::{
+    Applied, Command, MIRROR_MAX, NodeId, Refused, State as Control, VOLUME_BYTES_MAX, Volume, planner,
+};
 
 use super::ask::{ACTION_TIMEOUT, FORMAT_WITH_VOLUME_REQUEST};
 use super::extract::{JsonBody, Path};
@@ -17,10 +20,6 @@ use super::types::{Attached, NewVolume, OnNode, Resize};
 use super::{Api, Done, room};
 use crate::admin::{NodeStatus, VolumeStatus};
 use crate::cluster::LocalRequest;
-use crate::planner;
-use crate::state::{
-    Applied, Command, MIRROR_MAX, NodeId, Refused, State as Control, VOLUME_BYTES_MAX, Volume,
-};
 
 /// Most attempts to plan a placement. An attempt fails if disks were added or removed in the meantime.
 const PLAN_ATTEMPTS_MAX: u32 = 5;

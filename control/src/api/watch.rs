@@ -10,13 +10,13 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use unibody_state::Changed;
 
 use super::Api;
 use super::ask::Reported;
 use super::status::{disks, nodes, vm, volume};
 use super::types::{Changes, DiskSummary, NodeSummary, VmSummary, VolumeSummary};
 use crate::raft::{self, Follower, View};
-use crate::state::Changed;
 
 /// Longest time without a line. The node notices that a client has disconnected only when it sends something.
 const QUIET_MAX: Duration = Duration::from_secs(30);

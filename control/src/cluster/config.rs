@@ -1,21 +1,19 @@
 //! The configuration of a node in a cluster, `node.json`, and the token with which new nodes join.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use unibody_dataplane::disk::spec::DiskSpec;
 use unibody_dataplane::wire::handshake::Token;
+use unibody_state::{NodeId, Refused, State, check_domain, is_name};
 
 use super::AgentError;
 use crate::address::Address;
-use crate::durable;
 use crate::error::NodeError;
 use crate::raft::{ClusterError, Start};
-use crate::state::{NodeId, Refused, State, check_domain, is_name};
-use crate::text;
+use crate::{durable, text};
 
 const FILE: &str = "node.json";
 const FORMAT: u32 = 1;
@@ -460,7 +458,7 @@ mod tests {
             (changed, config.seeds.join(" "))
         };
         let mut add = |node: u64, port: u16| {
-            let add = crate::state::Command::AddNode {
+            let add = unibody_state::Command::AddNode {
                 node: NodeId(node),
                 store: u128::from(node),
                 name: format!("n{node}"),

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use unibody_state::NodeId;
 
 use super::vm_host::VmAct;
 use crate::admin::Fault;
-use crate::state::NodeId;
 
 /// A request that only one particular node can fulfil. Any node accepts it and forwards it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -71,9 +71,9 @@ pub enum LocalRequest {
     /// Cut volumes that the node owns at one instant, and commit a snapshot or a restore. Nodes ask this.
     Cut {
         /// The volumes.
-        volumes: Vec<crate::state::Named>,
+        volumes: Vec<unibody_state::Named>,
         /// What to commit.
-        purpose: crate::state::Purpose,
+        purpose: unibody_state::Purpose,
     },
     /// Look at the records of a volume on the node's disks. Nodes ask this.
     Survey {

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use unibody_dataplane::plane::Plane;
+use unibody_state::planner::{NodeHealth, ObservedState, evacuate};
+use unibody_state::{Changed, Command, NodeId, ROWS_VISITED, State, planner};
 
 use super::agent::volumes::{TICKS_PER_ROUND, Volumes};
 use super::leader::failover::tests::cluster;
-use super::leader::{NodeHealth, ObservedState, balancing, evacuate, failover};
+use super::leader::{balancing, failover};
 use crate::exports::Sessions;
-use crate::planner;
-use crate::state::{Changed, Command, NodeId, ROWS_VISITED, State};
 
 const ME: NodeId = NodeId(1);
 

@@ -16,8 +16,7 @@ mod many_tests;
 pub use agent::{Agent, AgentHandle, vm_host};
 pub use config::{ConfigError, JoinToken, NodeConfig, NodeSetup};
 pub use error::AgentError;
-pub(crate) use leader::{DiskReport, Reports, can_evacuate, older};
-pub use leader::{NodeHealth, ObservedState, plan_evacuation};
+pub(crate) use leader::{DiskReport, Reports, older_copies};
 pub use local_request::{LocalAnswer, LocalRequest};
 
 /// Most commands in one entry of the log. Raft remembers the outcomes of a fixed number of commands, which is enough

@@ -11,12 +11,12 @@ use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::plane::{DiskIndex, DiskUp, Plane};
 use unibody_dataplane::replica::ChunkRef;
 use unibody_dataplane::store::Position;
+use unibody_state::{DiskRecord, Refused, State};
 
 use super::OlderCopy;
 use super::restored::DiskContents;
 use crate::health::Monitor;
 use crate::spawn::spawn_or_abort;
-use crate::state::{DiskRecord, Refused, State};
 
 /// Pause before the first retry of a disk that failed by itself. Each later pause is twice as long.
 const RETRY_FIRST: Duration = Duration::from_secs(5);

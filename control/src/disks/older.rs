@@ -3,11 +3,7 @@
 use std::collections::BTreeSet;
 
 use unibody_dataplane::ids::DiskUuid;
-
-use crate::state::{Disk, ReplicaState, State};
-
-/// The first format of the control state that records the positions of disks.
-pub(crate) const FORMAT_WITH_POSITIONS: u32 = 7;
+use unibody_state::{Disk, ReplicaState, State};
 
 /// The other disks with in-sync replicas of the chunks that are in sync on `disk`.
 pub(crate) fn partners(state: &State, disk: DiskUuid) -> Vec<Disk> {

@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 
 use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::replica::ChunkRef;
-
-use crate::state::{Disk, State, parts};
+use unibody_state::{Disk, State, parts};
 
 /// Whether the replicas on a disk belong to this control state: the state has a record of the disk, and has assigned
 /// the numbers of all volumes on it. If a node used the disk with an empty, foreign or older state, it would take
@@ -48,10 +47,11 @@ pub(crate) fn last_copies(state: &State, alone: BTreeMap<String, u64>) -> Option
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::fixtures::state_with;
-    use crate::state::Command;
     use unibody_dataplane::ids::{ChunkKey, LayerId, VolumeId};
+    use unibody_state::Command;
+    use unibody_state::fixtures::state_with;
+
+    use super::*;
 
     #[test]
     fn an_operator_is_told_to_wait_only_for_volumes_with_several_copies() {

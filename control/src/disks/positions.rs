@@ -20,10 +20,10 @@ use serde::{Deserialize, Serialize};
 use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::plane::ShardStatus;
 use unibody_dataplane::store::Position;
+use unibody_state::{Disk, FORMAT_OLDEST, State, Volume};
 
 use super::NodeDisk;
 use super::restored::DiskContents;
-use crate::state::{Disk, FORMAT_OLDEST, State, Volume};
 use crate::{durable, envelope};
 
 const FILE: &str = "positions.json";
@@ -71,7 +71,7 @@ type LastOwners = BTreeMap<u32, (u32, u32)>;
 impl Saved {
     /// What the node knows about all disks: the saved positions, combined with the control state.
     pub(crate) fn known(&self, state: &State) -> KnownDisks {
-        let known = |(disk, record): (&Disk, &crate::state::DiskRecord)| {
+        let known = |(disk, record): (&Disk, &unibody_state::DiskRecord)| {
             let saved = self
                 .disks
                 .get(disk)
@@ -311,10 +311,10 @@ fn write(file: &Path, bytes: &[u8]) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use unibody_dataplane::ids::{Generation, VolumeId};
+    use unibody_state::fixtures::{position as at, state_with};
+    use unibody_state::{Command, FORMAT, NodeId};
 
     use super::*;
-    use crate::fixtures::{position as at, state_with};
-    use crate::state::{Command, FORMAT, NodeId};
 
     #[test]
     fn an_absent_disk_may_know_later_configurations_of_the_adopted_owner() {

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use unibody_dataplane::ids::{Generation, LayerId, VolumeId};
 use unibody_dataplane::replica::ChunkRef;
 use unibody_dataplane::store::Store;
+use unibody_state::{Command, Disk, Found, State, Volume};
 
 use super::NodeDisk;
-use crate::state::{Command, Disk, Found, State, Volume};
 
 /// What a disk had recorded about volumes and replicas when it was opened.
 #[derive(Clone, Debug, Default)]

@@ -16,10 +16,10 @@ use std::collections::BTreeMap;
 use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::plane::Plane;
 use unibody_dataplane::replica::ChunkRef;
+use unibody_state::{Disk, ReplicaState, State, Volume};
 
 use super::NodeDisk;
 use super::restored::DiskContents;
-use crate::state::{Disk, ReplicaState, State, Volume};
 
 /// The disks of a chunk, and the state of its replica on each.
 pub(crate) type ReplicaStates = Vec<(Disk, ReplicaState)>;
@@ -145,8 +145,9 @@ fn of_chunks(volume: &Volume, chunks: &[u32], disk: DiskUuid) -> Vec<(ChunkRef, 
 
 #[cfg(test)]
 mod tests {
+    use unibody_state::fixtures::{create_volume, state_with};
+
     use super::*;
-    use crate::fixtures::{create_volume, state_with};
 
     #[test]
     fn only_chunks_with_other_replicas_are_checked() {

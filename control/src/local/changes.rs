@@ -2,7 +2,7 @@
 //! depends on its own size and not on that of the state.
 //!
 //! Each write adds one line, in the same envelope as all documents. A line has the commands, which
-//! [`State::apply`](crate::state::State::apply) applies again at the next start, and the BLAKE3 hash of its
+//! [`State::apply`](unibody_state::State::apply) applies again at the next start, and the BLAKE3 hash of its
 //! predecessor: the state's file or the line before. Lines that follow another version of the file are ignored: either
 //! the file already includes them, or it was restored from a backup. Each line is durable before the next one is
 //! written. So only the last one can be incomplete, and then its success was never reported. A last line that
@@ -14,10 +14,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use unibody_state::Command;
 
 use crate::durable;
 use crate::envelope::{self, Unreadable};
-use crate::state::Command;
 
 const MAGIC: &str = "unibody changes";
 

@@ -11,10 +11,11 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use changes::{Changes, Found};
+use unibody_state::{Applied, Command, FORMAT, FORMAT_OLDEST, Refused, State};
+
 use crate::durable;
 use crate::envelope::{self, Unreadable};
-use crate::state::{Applied, Command, FORMAT, FORMAT_OLDEST, Refused, State};
-use changes::{Changes, Found};
 
 const FILE: &str = "state.json";
 const CHANGES: &str = "changes.jsonl";
@@ -377,9 +378,10 @@ pub fn fuzz_state(bytes: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::state::NodeId;
     use unibody_dataplane::ids::DiskUuid;
+    use unibody_state::NodeId;
+
+    use super::*;
 
     fn add_disk(n: u128) -> Command {
         Command::AddDisk {

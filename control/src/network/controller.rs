@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Weak, mpsc};
 use std::time::{Duration, Instant};
 
+use unibody_state::State;
+
 use super::firewall::Firewalls;
 use super::machine::{Link, Links};
 use super::plan::{Key, Kind, Owner};
@@ -17,7 +19,6 @@ use super::tool::{IP, ip};
 use super::tunnel::Resolver;
 use super::{devices, fence};
 use crate::raft::{Cluster, Follower};
-use crate::state::State;
 
 /// Pause between two rounds.
 const INTERVAL: Duration = Duration::from_secs(2);

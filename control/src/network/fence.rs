@@ -17,13 +17,13 @@ use std::sync::{Weak, mpsc};
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
+use unibody_state::{Command, EventKind, NodeId, State};
 
 use super::records::Records;
 use super::report::SharedReport;
 use super::rules;
 use super::tool::{NFT, check_rights, nft};
 use crate::raft::Cluster;
-use crate::state::{Command, EventKind, NodeId, State};
 
 /// Longest pause between two writes of the rules. Leases come more often.
 const INTERVAL: Duration = Duration::from_secs(2);

@@ -1,11 +1,12 @@
 //! Checks whether this node can provide a network. The checks change nothing.
 
+use unibody_state::{Network, Subnet};
+
 use super::devices::check_interface;
 use super::firewall::Firewalls;
 use super::machine::{Links, Route};
 use super::plan::{Key, Kind, Owner};
 use super::tool::{BRIDGE, DNSMASQ, NFT, check_rights};
-use crate::state::{Network, Subnet};
 
 /// The facts about the machine that the checks need.
 pub(super) struct Survey {

@@ -5,9 +5,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use unibody_state::Subnet;
 
 use super::tool::IP;
-use crate::state::Subnet;
 
 /// A network device.
 #[derive(Debug, Default, Deserialize)]

@@ -2,8 +2,9 @@
 
 use std::net::Ipv4Addr;
 
+use unibody_state::{Mac, Network, NetworkKind, NodeId, State, Subnet};
+
 use super::machine::Link;
-use crate::state::{Mac, Network, NetworkKind, NodeId, State, Subnet};
 
 /// The port of the guests' DNS server on the gateway. Port 53 is redirected to it, since another server may have that.
 pub(crate) const DNS_PORT: u16 = 7353;

@@ -7,6 +7,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+use unibody_state::{EventKind, NodeId, State};
+
 use super::devices::{self, Bridge};
 use super::dnsmasq::Server;
 use super::firewall::Firewalls;
@@ -16,7 +18,6 @@ use super::rules::{self, Surroundings};
 use super::tool::{BRIDGE, ETHTOOL, NFT, NMCLI, ip, nft};
 use super::tunnel::{Addresses, Ends, Probe, guest_mtu};
 use crate::raft::Cluster;
-use crate::state::{EventKind, NodeId, State};
 
 /// The inputs of one round of the controller.
 pub(super) struct Round<'a> {

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use serde::{Deserialize, Serialize};
+use unibody_state::{Link, Vm, is_name, legacy_nics};
 
 use super::plan::Owner;
-use crate::state::{Link, Vm, is_name, legacy_nics};
 
 /// Identifies this boot of the machine.
 static BOOT: LazyLock<String> =

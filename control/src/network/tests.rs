@@ -4,6 +4,8 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use unibody_state::fixtures::add_node;
+use unibody_state::{Command, FORMAT, Mac, NodeId, State, VmSpec};
 
 use super::fence::Fenced;
 use super::firewall::Firewalls;
@@ -13,8 +15,6 @@ use super::records::{Record, RecordDir, Records};
 use super::rules::Surroundings;
 use super::tunnel::{Ends, Resolver, guest_mtu};
 use super::{devices, dnsmasq, rules};
-use crate::fixtures::add_node;
-use crate::state::{Command, FORMAT, Mac, NodeId, State, VmSpec};
 
 const KEY: Key = Key(0xabc);
 const ME: NodeId = NodeId(1);

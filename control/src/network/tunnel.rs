@@ -5,11 +5,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs, UdpSocket};
 use std::time::{Duration, Instant};
 
 use serde::Deserialize;
+use unibody_state::{NodeId, State};
 
 use super::machine::Links;
 use super::plan::{Key, Nat};
 use super::tool::BRIDGE;
-use crate::state::{NodeId, State};
 
 /// How long the addresses of a host name are kept.
 const RESOLVED_FOR: Duration = Duration::from_secs(60);

@@ -22,10 +22,10 @@ mod waiting;
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use shut_down::SHUTDOWN_TIMEOUT;
 use unibody_dataplane::config::{Change, Outcome, Proposal, VolumeConfig};
 use unibody_dataplane::disk::DiskKind;
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
@@ -33,24 +33,21 @@ use unibody_dataplane::frontend::{DeviceConfig, Export};
 use unibody_dataplane::ids::{DiskUuid, Generation, VolumeId};
 use unibody_dataplane::plane::{DISKS_MAX, DiskIndex, DiskUp, Event, Plane, VOLUMES_MAX, VolumeIndex};
 use unibody_dataplane::replica::ChunkRef;
+use unibody_state::{Applied, Command, Disk, NodeId, Refused, Replica, ReplicaState, parts, planner};
 
 use crate::admin::{Fault, Request, Response, VolumeSpec};
 use crate::disks::{
     self, NodeDisk, Opened, Phase, answer_when_released, file_path, positions, seek, standing,
 };
+pub use crate::disks::{DiskError, check_disk, format_disk, format_with_progress, space_warning};
+pub use crate::error::NodeError;
 use crate::exports::{self, Sessions};
 use crate::heal_eta::HealEta;
 use crate::local::{ExecuteError, LocalState};
-use crate::planner;
 use crate::random::random;
 use crate::slots::Slots;
 use crate::spawn::forward;
-use crate::state::{Applied, Command, Disk, NodeId, Refused, Replica, ReplicaState, parts};
 use crate::text::chain;
-use shut_down::SHUTDOWN_TIMEOUT;
-
-pub use crate::disks::{DiskError, check_disk, format_disk, format_with_progress, space_warning};
-pub use crate::error::NodeError;
 
 /// Interval of the agent's periodic work.
 const TICK: Duration = Duration::from_millis(500);

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use unibody_dataplane::plane::DiskIndex;
+use unibody_state::{AbsentDisk, Applied, Command, Disk, FORMAT_WITH_POSITIONS, OlderDisk, State, parts};
 
 use super::{Node, NodeError, SHUTDOWN_TIMEOUT};
-use crate::disks::older::{FORMAT_WITH_POSITIONS, partners};
+use crate::disks::older::partners;
 use crate::disks::{self, DiskError, NodeDisk, Phase};
 use crate::random::random;
-use crate::state::{AbsentDisk, Applied, Command, Disk, OlderDisk, State, parts};
 use crate::text::chain;
 
 /// How often the node checks whether such a disk can be rebuilt. The check reads nothing from the disk.
@@ -215,7 +215,7 @@ impl Node {
             other => unreachable!("an operator's command is done, not {other:?}"),
         }
         let state = self.control.state();
-        let has_older_data = |(name, record): (&String, &Arc<crate::state::Volume>)| {
+        let has_older_data = |(name, record): (&String, &Arc<unibody_state::Volume>)| {
             let now = state.volumes.get(name)?;
             (now.generation != record.generation).then(|| name.clone())
         };

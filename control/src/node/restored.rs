@@ -16,10 +16,11 @@
 
 use std::collections::BTreeMap;
 
+use unibody_state::Volume;
+
 use super::*;
 use crate::disks::restored::{DiskContents, Updates, has_all, is_restored, later_volumes, skip_numbers};
 use crate::disks::standing::{self, ReplicaStates, replica_states};
-use crate::state::Volume;
 
 impl Node {
     /// Updates the state to what the disks have recorded. Call this before any volume gets its owner.

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
 use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::plane::DiskIndex;
+use unibody_state::{Command, Disk, DiskRecord, FORMAT_OLDEST, State};
 
 use super::{Input, Node, NodeError};
 use crate::admin::{DiskStatus, VolumeSpec};
@@ -21,7 +22,6 @@ use crate::disks::seek::{self, Sighting};
 use crate::disks::{NodeDisk, file_path, same_path};
 use crate::local::{ExecuteError, OpenError, open_error};
 use crate::spawn::spawn_or_abort;
-use crate::state::{Command, Disk, DiskRecord, FORMAT_OLDEST, State};
 use crate::text::chain;
 use crate::{durable, envelope};
 
@@ -368,8 +368,9 @@ fn absolute(path: &Path) -> String {
 
 #[cfg(test)]
 mod tests {
+    use unibody_state::fixtures::state_with;
+
     use super::*;
-    use crate::fixtures::state_with;
 
     #[test]
     fn the_file_format_is_unchanged_and_unknown_entries_are_dropped() {

@@ -1,10 +1,11 @@
 //! Snapshots and clones on a node by itself. A request waits for disks, so it runs on a thread of its own, and sends each of
 //! its steps to the agent's thread.
 
+use unibody_state::{Named, Purpose, SnapshotCommand, State};
+
 use super::*;
 use crate::backups::Runs;
 use crate::snapshots::{self, CHORES_INTERVAL, Chores, Cutting, Failed, Site, Survey, Surveyed};
-use crate::state::{Named, Purpose, SnapshotCommand, State};
 use crate::verify;
 
 /// The node, as other threads see it.

@@ -1,11 +1,11 @@
 //! The status of a node by itself.
 
 use unibody_dataplane::plane::{DiskIndex, ShardStatus};
+use unibody_state::Disk;
 
 use super::{Node, settings};
 use crate::admin::{DiskStatus, NodeStatus, VolumeStatus};
 use crate::disks::NodeDisk;
-use crate::state::Disk;
 use crate::status::{disk_status, mirrors, reactor_status, volume_status};
 
 impl Node {
@@ -27,7 +27,7 @@ impl Node {
             notices: (self.later_volumes.iter().cloned())
                 .chain(crate::verify::notices(
                     self.control.state(),
-                    crate::state::NodeId::LOCAL,
+                    unibody_state::NodeId::LOCAL,
                 ))
                 .chain(backups)
                 .collect(),

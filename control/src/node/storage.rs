@@ -8,13 +8,13 @@ use unibody_dataplane::ids::{CHUNK, ChunkKey, EXTENT};
 use unibody_dataplane::mirror::Phase as MirrorPhase;
 use unibody_dataplane::plane::DiskService;
 use unibody_dataplane::store::layout::chunk_capacity;
+use unibody_state::Volume;
+use unibody_state::planner::Placer;
+use unibody_state::planner::balance::DiskUsage;
 
 use super::volumes::volume_config;
 use super::*;
 use crate::disks::positions::KnownDisks;
-use crate::planner::Placer;
-use crate::planner::balance::DiskUsage;
-use crate::state::Volume;
 
 /// How long a start waits for a disk of this node that is locked.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);

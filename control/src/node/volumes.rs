@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use unibody_dataplane::frontend::QUEUES_MAX;
 use unibody_dataplane::ids::{CHUNK, PowerId};
 use unibody_dataplane::store::layout::chunk_capacity;
+use unibody_state::Volume;
 
 use super::*;
-use crate::state::Volume;
 
 /// A random id of a volume's contents. It changes when acknowledged writes may have been lost.
 enum Instance {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use unibody_dataplane::wire::handshake::Peer;
+use unibody_state::{Command, NodeId};
 
 use super::Types;
 use super::core::Core;
@@ -12,7 +13,6 @@ use super::machine::{Machine, Request};
 use super::net::{self, Call, Reply};
 use super::proposals::{CATCHING_UP, SHUNNED, Written};
 use crate::envelope::check_format;
-use crate::state::{Command, NodeId};
 
 /// Limit on simultaneous connections from other nodes.
 const INBOUND_MAX: usize = 1024;

@@ -12,11 +12,11 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, Snapshot, Vote};
+use unibody_state::{FORMAT_OLDEST, NodeId};
 
 use super::net::{Call, CallError, Peers, Reply};
 use super::store::format_of;
 use super::{Contact, Types};
-use crate::state::{FORMAT_OLDEST, NodeId};
 
 /// The slowest rate at which a snapshot may be sent, in bytes per millisecond. The timeout allows for it.
 const SNAPSHOT_PACE: u64 = 16 << 10;

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Semaphore;
 use unibody_dataplane::wire::handshake::{Handshake, PARAMS, Peer, Purpose};
+use unibody_state::{Applied, Command, EventKind, NodeId};
 
 use super::core::{Core, PAUSE};
 use super::error::{ClusterError, ProposeError};
@@ -26,7 +27,6 @@ use super::net;
 use super::options::{Options, Start};
 use super::store::{Identity, Store, StoreError};
 use super::view::{Status, View};
-use crate::state::{Applied, Command, EventKind, NodeId};
 
 /// Limit on simultaneous connections that are not authenticated yet.
 const UNAUTHENTICATED_MAX: usize = 64;

@@ -21,12 +21,11 @@ use tempfile::TempDir;
 use unibody_dataplane::boot_time::BootTime;
 use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::wire::handshake::Token;
+use unibody_state::{Applied, Command, FORMAT, NodeId, Refused, State};
 
-use super::Gate;
 use super::lease::LEASE;
 use super::store::{FILE, Part, StoreError};
-use super::{Cluster, ClusterError, Options, ProposeError, Start, Timing};
-use crate::state::{Applied, Command, FORMAT, NodeId, Refused, State};
+use super::{Cluster, ClusterError, Gate, Options, ProposeError, Start, Timing};
 
 const LIMIT: Duration = Duration::from_secs(60);
 

@@ -22,6 +22,7 @@ use openraft::error::Fatal;
 use openraft::{Config, SnapshotPolicy};
 use tokio::sync::{Semaphore, watch};
 use unibody_dataplane::wire::handshake::Counts;
+use unibody_state::NodeId;
 
 use super::client::Network;
 use super::error::ClusterError;
@@ -36,7 +37,6 @@ use super::restored::{self, Process};
 use super::store::{FILE, Identity, LogStore, MachineStore, Store, Trouble};
 use super::view::{Status, View};
 use super::{Contact, Raft};
-use crate::state::NodeId;
 
 /// Limit on proposals that this node handles at once as the leader.
 const PROPOSALS_MAX: usize = 256;

@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use unibody_state::Refused;
+
 use super::store::StoreError;
-use crate::state::Refused;
 
 /// Why a node does not take part in the cluster.
 #[derive(Debug, thiserror::Error)]

@@ -6,8 +6,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use unibody_state::Changed;
+
 use super::View;
-use crate::state::Changed;
 
 /// The number of views for which lists are kept.
 const KEPT: usize = 256;

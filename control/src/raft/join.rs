@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use unibody_state::{Command, FORMAT_OLDEST, Node};
+
 use super::core::{Core, PAUSE};
 use super::error::{ClusterError, ProposeError};
 use super::machine::Receipt;
 use super::net::{Call, CallError, Reply};
-use crate::state::{Command, FORMAT_OLDEST, Node};
 
 /// Limit on nodes that are asked in one attempt.
 const NODES_ASKED: usize = 16;

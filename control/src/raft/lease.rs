@@ -16,8 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use unibody_dataplane::boot_time::BootTime;
-
-use crate::state::NodeId;
+use unibody_state::NodeId;
 
 /// How long a lease lasts, from the moment it was asked for.
 pub const LEASE: Duration = Duration::from_secs(6);

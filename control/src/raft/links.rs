@@ -12,8 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-
-use crate::state::{NodeId, hex_u128};
+use unibody_state::{NodeId, hex_u128};
 
 /// The number of outcomes that are kept for each link.
 const WINDOW: usize = 20;

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use unibody_state::NodeId;
+
 use super::links::{Links, Outcome, Proving, Report, Trouble};
-use crate::state::NodeId;
 
 const STEP: Duration = Duration::from_millis(100);
 const QUICK: Outcome = Outcome::Answered(Duration::from_millis(1));

@@ -15,10 +15,10 @@ use std::sync::Arc;
 use openraft::{LogId, StoredMembership};
 use serde::{Deserialize, Serialize};
 use unibody_dataplane::config::Outcome;
+use unibody_state::{Applied, Command, FORMAT, NodeId, Refused, State, hex_u128};
 
 use super::Contact;
 use crate::envelope::{self, Unreadable};
-use crate::state::{Applied, Command, FORMAT, NodeId, Refused, State, hex_u128};
 
 /// The number of answers that are kept.
 pub const REMEMBERED: u64 = 8192;

@@ -11,15 +11,15 @@ use proptest::prelude::*;
 use unibody_dataplane::config::{Change, Outcome, Proposal};
 use unibody_dataplane::ids::{BootId, CHUNK, DiskUuid, Generation, PowerId, VolumeId};
 use unibody_dataplane::store::Position;
+use unibody_state::{
+    AbsentDisk, Applied, Command, DefinitionDigest, Disk, Found, OlderDisk, Replica, ReplicaState, State,
+    VOLUME_BYTES_MAX, VmSpec,
+};
 
 use super::machine::*;
 use super::store::{decode_entry, encode_entry};
 use super::*;
 use crate::envelope::Unreadable;
-use crate::state::{
-    AbsentDisk, Applied, Command, DefinitionDigest, Disk, Found, OlderDisk, Replica, ReplicaState, State,
-    VOLUME_BYTES_MAX, VmSpec,
-};
 
 const TERM: u64 = 3;
 
@@ -456,7 +456,7 @@ fn newer_damaged_and_foreign_documents_are_refused_with_the_reason() {
     let text = String::from_utf8(snapshot.clone()).unwrap();
     let with_format = |format: u32| text.replacen("\"format\":6", &format!("\"format\":{format}"), 1);
     let refused = |format| Machine::decode(with_format(format).as_bytes()).err();
-    let newer = crate::state::FORMAT + 1;
+    let newer = unibody_state::FORMAT + 1;
     assert_eq!(refused(newer), Some(Unreadable::Newer(newer)));
     assert_eq!(refused(5), Some(Unreadable::Older(5)));
     let entry = encode_entry(&entries(all_commands())[5]);

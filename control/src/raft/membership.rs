@@ -13,7 +13,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::state::NodeId;
+use unibody_state::NodeId;
 
 /// Limit on the number of voters.
 pub(super) const VOTERS_MAX: usize = 5;
@@ -195,8 +195,9 @@ fn candidate(view: &MembershipView, without: Option<NodeId>) -> Option<NodeId> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn health(domain: u8, state: u8) -> NodeHealth {
         NodeHealth {

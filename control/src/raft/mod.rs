@@ -58,8 +58,6 @@ mod store_tests;
 mod upkeep;
 mod view;
 
-use serde::{Deserialize, Serialize};
-
 pub use cluster::Cluster;
 pub use error::{ClusterError, ProposeError};
 pub use follow::{Changes, Follower};
@@ -67,12 +65,13 @@ pub use lease::{LEASE, LEASE_MARGIN, Lease};
 pub use machine::{Machine, REMEMBERED, Receipt, Request, RequestId, fuzz_snapshot};
 pub use net::{Gate, fuzz_call};
 pub use options::{Options, Start, Timing};
+use serde::{Deserialize, Serialize};
 pub(crate) use store::FILE;
 pub use store::{Identity, Pace, Part, StoreError, fuzz_log};
+use unibody_state::NodeId;
 pub use view::{Status, View};
 
 pub(crate) use crate::random::{fill_random, random};
-use crate::state::NodeId;
 
 /// The addresses of a node, as Raft's membership has them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

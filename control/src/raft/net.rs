@@ -22,6 +22,7 @@ use tokio::net::TcpStream;
 use unibody_dataplane::wire::handshake::{
     Handshake, HandshakeError, Incarnation, Local, MESSAGE_MAX, PARAMS, Peer, Purpose, Refusal, Token,
 };
+use unibody_state::{ADDRESSES_MAX, Command, FORMAT_OLDEST, NODES_MAX, NodeId, hex_u128};
 
 use super::frame::{End, Link};
 use super::links::Report;
@@ -30,7 +31,6 @@ use super::names::Names;
 use super::restored::Known;
 use super::{Contact, Types};
 use crate::address::Address;
-use crate::state::{ADDRESSES_MAX, Command, FORMAT_OLDEST, NODES_MAX, NodeId, hex_u128};
 
 /// Longest snapshot, in bytes: enough for the largest volume with three replicas. Memory is allocated as the bytes
 /// arrive.

@@ -60,7 +60,7 @@ pub struct Options {
     pub incarnation: u128,
     /// Intervals, timeouts and limits.
     pub timing: Timing,
-    /// The newest format of the control state that this program supports: [`crate::state::FORMAT`], or an older one in
+    /// The newest format of the control state that this program supports: [`unibody_state::FORMAT`], or an older one in
     /// tests of upgrades.
     pub knows: u32,
     /// Lets tests cut the network; `None` in production.

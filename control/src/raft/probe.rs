@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{sleep, timeout};
+use unibody_state::{EventKind, FORMAT_WITH_VERIFICATION, NodeId, State};
 
 use super::core::Core;
 use super::frame::Link;
 use super::lease::LEASE;
 use super::links::{Links, Map, Outcome, Proving, Report, Trouble, Verdict};
 use super::net::{Call, DialError, Reply, exchange};
-use crate::state::{EventKind, FORMAT_WITH_VERIFICATION, NodeId, State};
 
 /// The first format of the control state whose nodes all answer probes.
 const FORMAT_WITH_PROBES: u32 = FORMAT_WITH_VERIFICATION;

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use openraft::ServerState;
 use openraft::error::{ClientWriteError, RaftError};
 use unibody_dataplane::boot_time::BootTime;
+use unibody_state::{Applied, COMMAND_MAX, Command, NodeId, Refused};
 
 use super::core::{Core, PAUSE};
 use super::error::ProposeError;
@@ -17,10 +18,6 @@ use super::lease::{LEASE, Lease, Leases};
 use super::machine::{Receipt, Request, RequestId};
 use super::net::{Call, CallError, Reply};
 use super::view::View;
-use crate::state::{Applied, Command, NodeId, Refused};
-
-/// Longest command, in bytes of JSON.
-pub(crate) const COMMAND_MAX: usize = 16 << 20;
 
 /// The refusal while the disks may have newer records than the state; see [`super::Cluster::set_catching_up`].
 pub(super) const CATCHING_UP: &str = "the disks of this node may have newer records than its control state, as after a restore from a backup: until that is \

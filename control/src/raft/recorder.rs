@@ -5,10 +5,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use tokio::sync::Notify;
+use unibody_state::{Command, EVENTS_KEPT, Event, EventKind, FORMAT_WITH_NETWORKS};
 
 use super::core::Core;
 use super::error::ProposeError;
-use crate::state::{Command, EVENTS_KEPT, Event, EventKind, FORMAT_WITH_NETWORKS};
 
 /// Pause after each proposal.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -113,7 +113,7 @@ mod tests {
     fn the_queue_is_bounded_and_requests_leave_room_for_failures() {
         let mut queue = Queue::default();
         for kind in [EventKind::Request, EventKind::NodeLost] {
-            (0..QUEUED_MAX).for_each(|_| queue.push(crate::fixtures::event(kind, "")));
+            (0..QUEUED_MAX).for_each(|_| queue.push(unibody_state::fixtures::event(kind, "")));
         }
         let failures = queue.events.iter().filter(|event| event.is(EventKind::NodeLost));
         assert_eq!(failures.count(), QUEUED_MAX / 2);

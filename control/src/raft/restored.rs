@@ -16,13 +16,13 @@ use std::time::Duration;
 use openraft::LogIdOptionExt;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
+use unibody_state::{NodeId, hex_u128};
 
 use super::Raft;
 use super::core::Core;
 use super::net::{Call, Peers, Reply};
 use super::store::Store;
 use super::view::View;
-use crate::state::{NodeId, hex_u128};
 
 /// Limit on nodes that are asked.
 const ASKED_MAX: usize = 32;

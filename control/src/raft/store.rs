@@ -29,18 +29,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
-use openraft::LogIdOptionExt;
-use openraft::{Entry, EntryPayload, LogId, SnapshotMeta, StorageError, StorageIOError};
+use openraft::{Entry, EntryPayload, LogId, LogIdOptionExt, SnapshotMeta, StorageError, StorageIOError};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+use unibody_state::{FORMAT, FORMAT_OLDEST, NodeId, hex_u128};
 
 use super::file::{Medium, StoreFile};
 use super::machine::Machine;
 use super::restored::{self, Process};
 use super::{Contact, Types};
 use crate::envelope::{self, Unreadable};
-use crate::state::{FORMAT, FORMAT_OLDEST, NodeId, hex_u128};
 
 mod adapter;
 #[cfg(test)]

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use openraft::ChangeMembers;
+use unibody_state::{Command, FORMAT_OLDEST, Node, NodeId};
 
 use super::Contact;
 use super::core::Core;
 use super::machine::Request;
 use super::membership::{self, Change, MembershipView, NodeHealth};
-use crate::state::{Command, FORMAT_OLDEST, Node, NodeId};
 
 /// The number of entries by which a node may lag and still become a voter.
 const LAG_MAX: u64 = 64;

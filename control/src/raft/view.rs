@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use unibody_dataplane::wire::handshake::CountsNow;
+use unibody_state::{NodeId, State};
 
 use super::follow::Changes;
 use super::machine::Machine;
-use crate::state::{NodeId, State};
 
 /// The control state as this node has applied it. It may lag behind the leader's.
 #[derive(Clone, Debug, Default)]

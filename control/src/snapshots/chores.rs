@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use unibody_state::{BACKUP_PREFIX, BEFORE_RESTORE, Disk, Keep, Named, Period, State, Volume};
+
 use super::requests::{delete, resolve, take};
 use super::space::{CRITICAL, FULL, fullest};
 use super::{Kind, Site};
-use crate::backups::{BACKUP_GRACE_SECONDS, BACKUP_PREFIX};
-use crate::state::{BEFORE_RESTORE, Disk, Keep, Named, Period, State, Volume};
+use crate::backups::BACKUP_GRACE_SECONDS;
 
 /// How often the chores are done.
 pub(crate) const CHORES_INTERVAL: Duration = Duration::from_secs(2);
@@ -215,10 +216,10 @@ impl Chores {
 #[cfg(test)]
 mod tests {
     use unibody_dataplane::ids::DiskUuid;
+    use unibody_state::fixtures::{Fixture, named};
+    use unibody_state::{Command, Schedule, SnapshotCommand, VmSpec};
 
     use super::*;
-    use crate::state::snapshots_tests::{Fixture, named};
-    use crate::state::{Command, Schedule, SnapshotCommand, VmSpec};
 
     /// 2026-12-28, a Monday, at midnight.
     const MONDAY: u64 = 1_798_416_000;

@@ -17,10 +17,6 @@ mod types;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use unibody_dataplane::ids::DiskUuid;
-
-use crate::state::{Command, Disk, EventKind, Named, Purpose, Refused, State};
-
 pub(crate) use chores::{CHORES_INTERVAL, Chores};
 pub(crate) use cut::{Cutting, NOT_SERVED};
 pub(crate) use requests::perform;
@@ -31,6 +27,8 @@ pub use types::{
     Action, CHANGE_BYTES, Changes, Kind, NewClones, NewSnapshot, Restore, SnapshotList, SnapshotRequest,
     SnapshotSummary, VolumePast,
 };
+use unibody_dataplane::ids::DiskUuid;
+use unibody_state::{Command, Disk, EventKind, Named, Purpose, Refused, State};
 
 /// Why a request has failed.
 #[derive(Debug, thiserror::Error)]

@@ -5,6 +5,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use unibody_dataplane::ids::DiskUuid;
+use unibody_state::{
+    BACKUP_PREFIX, BEFORE_RESTORE, Command, FORMAT_WITH_SNAPSHOTS, IMAGE_SNAPSHOT, Keep, Named, Point,
+    Purpose, Refused, Replica, ReplicaState, Retained, SnapshotCommand, State, Volume, is_name,
+};
 
 use super::space::{CRITICAL, TIGHT, check_fill, held};
 use super::survey::{changes, usage};
@@ -12,12 +16,7 @@ use super::{
     Action, Changes, Failed, Kind, NOT_SERVED, NewClones, Site, SnapshotList, SnapshotRequest,
     SnapshotSummary, now,
 };
-use crate::backups::BACKUP_PREFIX;
 use crate::random::random;
-use crate::state::{
-    BEFORE_RESTORE, Command, FORMAT_WITH_SNAPSHOTS, IMAGE_SNAPSHOT, Keep, Named, Point, Purpose, Refused,
-    Replica, ReplicaState, Retained, SnapshotCommand, State, Volume, is_name,
-};
 
 /// How long a cut is tried again while its volumes are being attached, and the pause between two attempts.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);

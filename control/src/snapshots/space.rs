@@ -3,10 +3,10 @@
 use unibody_dataplane::history::{Epochs, History};
 use unibody_dataplane::ids::{EXTENT, Version};
 use unibody_dataplane::store::EpochUsage;
+use unibody_state::{Disk, Refused, Volume};
 
 use super::Failed;
 use crate::admin::DiskStatus;
-use crate::state::{Disk, Refused, Volume};
 
 /// From this fill of a disk on, in percent, clones and snapshots that are kept for ever are refused.
 pub(super) const TIGHT: u64 = 85;

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use unibody_dataplane::ids::{REGION, REGIONS_PER_CHUNK, VolumeId};
 use unibody_dataplane::plane::Inspector;
 use unibody_dataplane::store::EpochUsage;
+use unibody_state::{Disk, Named, Point, ReplicaState, Retained, State, Volume};
 
 use super::{CHANGE_BYTES, Site};
-use crate::state::{Disk, Named, Point, ReplicaState, Retained, State, Volume};
 
 /// A question to a node about its disks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]

@@ -1,9 +1,8 @@
 //! The requests for snapshots and clones, and their answers. The control socket and the API use the same ones.
 
 use serde::{Deserialize, Serialize};
+use unibody_state::{Keep, Schedule};
 use utoipa::ToSchema;
-
-use crate::state::{Keep, Schedule};
 
 /// What a name stands for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -160,7 +159,7 @@ pub struct VolumePast {
 
 impl VolumePast {
     /// The summary of a past, unless there is nothing to say.
-    pub(crate) fn of(past: &crate::state::Past) -> Option<Self> {
+    pub(crate) fn of(past: &unibody_state::Past) -> Option<Self> {
         let summary = VolumePast {
             snapshots: past.snapshots().count() as u32,
             clones: past.retained.iter().map(|retained| retained.clones).sum(),

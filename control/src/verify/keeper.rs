@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use unibody_dataplane::ids::{DiskUuid, VolumeId};
 use unibody_dataplane::mirror::{Correction, Divergence};
 use unibody_dataplane::plane::{Pass, Verified, Verifier};
+use unibody_state::{
+    Command, Disk, EventKind, FORMAT_WITH_VERIFICATION, Finding, Named, NodeId, State, VerifyCommand, Volume,
+};
 
 use super::{describe, saved};
 use crate::snapshots::{Failed, Site};
-use crate::state::{
-    Command, Disk, EventKind, FORMAT_WITH_VERIFICATION, Finding, Named, NodeId, State, VerifyCommand, Volume,
-};
 
 /// Pause between two steps.
 pub(crate) const INTERVAL: Duration = Duration::from_millis(500);
@@ -211,10 +211,10 @@ impl Keeper {
 mod tests {
     use unibody_dataplane::ids::{BLOCK, Version};
     use unibody_dataplane::mirror::BlockPlace;
+    use unibody_state::Event;
+    use unibody_state::fixtures::Fixture;
 
     use super::*;
-    use crate::state::Event;
-    use crate::state::snapshots_tests::Fixture;
 
     #[test]
     fn a_disk_that_was_never_away_wins_then_the_majority_then_the_first() {

@@ -9,16 +9,15 @@ mod saved;
 
 use std::collections::BTreeSet;
 
+pub(crate) use keeper::{INTERVAL, Keeper};
 use serde::{Deserialize, Serialize};
 use unibody_dataplane::ids::REGIONS_PER_CHUNK;
+use unibody_state::{
+    Command, Disk, FORMAT_WITH_VERIFICATION, Finding, Named, NodeId, Refused, State, VerifyCommand,
+};
 use utoipa::ToSchema;
 
 use crate::snapshots::{Failed, Site};
-use crate::state::{
-    Command, Disk, FORMAT_WITH_VERIFICATION, Finding, Named, NodeId, Refused, State, VerifyCommand,
-};
-
-pub(crate) use keeper::{INTERVAL, Keeper};
 
 /// What to do about the verification of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

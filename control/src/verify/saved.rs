@@ -10,9 +10,9 @@ use std::path::Path;
 use unibody_dataplane::geometry::Geometry;
 use unibody_dataplane::ids::{BLOCK, DiskUuid, Version};
 use unibody_dataplane::mirror::{BlockPlace, Divergence};
+use unibody_state::Disk;
 
 use crate::durable;
-use crate::state::Disk;
 
 /// The byte of the volume at which a block is.
 pub(super) fn address(geometry: Geometry, place: BlockPlace) -> u64 {
@@ -41,7 +41,7 @@ fn parse(name: &str, geometry: Geometry) -> Option<(BlockPlace, DiskUuid)> {
     let address = address
         .parse()
         .ok()
-        .filter(|&at| at < crate::state::VOLUME_BYTES_MAX);
+        .filter(|&at| at < unibody_state::VOLUME_BYTES_MAX);
     let (chunk, offset) = geometry.locate(address?);
     let place = BlockPlace {
         chunk,

@@ -3,13 +3,12 @@
 
 use std::collections::BTreeSet;
 
-use unibody_control::state::{Applied, Command, Disk, Replica, ReplicaState, Volume};
-use unibody_dataplane::config::Outcome;
-use unibody_dataplane::config::VolumeConfig;
+use unibody_dataplane::config::{Outcome, VolumeConfig};
 use unibody_dataplane::mirror::{self, Limits, Mirror, OpId, Phase, RequestId};
 use unibody_dataplane::planted::{self, Bug};
 use unibody_dataplane::replica::{Reply, Status};
 use unibody_dataplane::store::Position;
+use unibody_state::{Applied, Command, Disk, Replica, ReplicaState, Volume};
 
 use super::consensus::Purpose;
 use super::renew::Renewal;

@@ -13,12 +13,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use unibody_control::cluster::{ObservedState, plan_evacuation};
-use unibody_control::planner::balance;
-use unibody_control::state::Applied;
-use unibody_control::state::{Command, Disk, Replica, ReplicaState, State};
 use unibody_dataplane::config::Outcome;
 use unibody_dataplane::planted::{self, Bug};
+use unibody_state::planner::{ObservedState, balance, evacuate};
+use unibody_state::{Applied, Command, Disk, Replica, ReplicaState, State};
 
 use super::agent::Owner;
 use super::world::{Answer, Cluster, Drive, Event};
@@ -521,7 +519,7 @@ impl Cluster {
         if matches!(&self.raft.idle, Some(idle) if idle.0 == applied && idle.1 == observed) {
             return;
         }
-        let mut commands = plan_evacuation(state, &observed);
+        let mut commands = evacuate::plan(state, &observed);
         // Disks are not forgotten here: the simulator still looks up their records.
         commands.retain(|command| !matches!(command, Command::ForgetDisk { .. }));
         if commands.is_empty() {

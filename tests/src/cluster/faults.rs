@@ -2,10 +2,11 @@
 
 use std::ops::Range;
 
-use unibody_control::state::{Command, Disk, ReplicaState};
 use unibody_dataplane::ids::{BLOCK, BootId, PowerId};
 use unibody_dataplane::mirror::Phase;
-use unibody_dataplane::store::{OpenError, OpenOptions, Store, layout::Layout};
+use unibody_dataplane::store::layout::Layout;
+use unibody_dataplane::store::{OpenError, OpenOptions, Store};
+use unibody_state::{Command, Disk, ReplicaState};
 
 use super::network::Ailment;
 use super::world::{Cluster, Event};

@@ -33,11 +33,11 @@ mod tenants;
 mod work;
 mod world;
 
-use unibody_control::state::{Command, FORMAT};
+pub use profile::Profile;
+use unibody_state::{Command, FORMAT};
+use world::Cluster;
 
 pub use crate::sim::{Run, guarded};
-pub use profile::Profile;
-use world::Cluster;
 
 /// Runs a profile. If `trace` is true, prints the profile and every event.
 pub fn run(profile: Profile, trace: bool) -> Run {

@@ -1,7 +1,7 @@
 //! Replaces disks by older copies of themselves, while their node or all nodes are down.
 
-use unibody_control::state::{Disk, DiskRecord, OlderDisk, ReplicaState};
 use unibody_dataplane::store::{Position, Store};
+use unibody_state::{Disk, DiskRecord, OlderDisk, ReplicaState};
 
 use super::world::{Cluster, NAME};
 use crate::sim::world::{Checked, note};

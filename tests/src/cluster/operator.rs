@@ -1,8 +1,7 @@
 //! Changes by an operator under load: disks are removed and added, the volume grows or gets another copy, nodes are drained.
 
-use unibody_control::planner;
-use unibody_control::state::{Command, Disk, FORMAT};
 use unibody_dataplane::ids::CHUNK;
+use unibody_state::{Command, Disk, FORMAT, planner};
 
 use super::world::{Cluster, NAME};
 use crate::sim::world::{Checked, note};

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use unibody_control::state::{Replica, ReplicaState, Volume};
 use unibody_dataplane::config::SlotState;
 use unibody_dataplane::ids::{ChunkKey, Version};
 use unibody_dataplane::mirror::{OpKind, Phase};
 use unibody_dataplane::replica::{ChunkRef, ExtentImage, Header, Reply, Request, Status};
 use unibody_dataplane::store::{Verdict, check};
+use unibody_state::{Replica, ReplicaState, Volume};
 
 use super::world::{Cluster, Event, Job, NAME};
 use crate::sim::content::SECTORS;

@@ -4,8 +4,8 @@
 //! was lost, from the commands that it applies. Until then the node may have the old generation or the next one. So if a
 //! proposal of the old generation is refused in the meantime, that does not mean that the node has lost the volume.
 
-use unibody_control::state::{Command, Volume};
 use unibody_dataplane::config::{Outcome, VolumeConfig};
+use unibody_state::{Command, Volume};
 
 use super::agent::Owner;
 use super::consensus::Purpose;

@@ -5,10 +5,10 @@
 
 use std::ops::Range;
 
-use unibody_control::state::{Command, Keep, Part, Point, Purpose, SnapshotCommand};
 use unibody_dataplane::config::SlotState;
 use unibody_dataplane::ids::{BlockMask, ChunkKey, Generation, Version};
 use unibody_dataplane::replica::{ChunkRef, Reply, Request, Span, View};
+use unibody_state::{Command, Keep, Part, Point, Purpose, SnapshotCommand};
 
 use super::consensus;
 use super::profile::Profile;

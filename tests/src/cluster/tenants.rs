@@ -5,10 +5,9 @@ use std::iter::StepBy;
 use std::ops::Range;
 use std::sync::Arc;
 
-use unibody_control::planner;
-use unibody_control::state::{Command, Disk, Named, SnapshotCommand, Volume};
 use unibody_dataplane::config::VolumeConfig;
 use unibody_dataplane::ids::{CHUNK, DiskUuid, Version};
+use unibody_state::{Command, Disk, Named, SnapshotCommand, Volume, planner};
 
 use super::work::Op;
 use super::world::Cluster;

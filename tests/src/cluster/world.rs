@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use unibody_control::state::{Applied, Command, FORMAT, NodeId, OlderDisk, Refused, State};
 use unibody_dataplane::ids::{BootId, DiskUuid, PowerId};
 use unibody_dataplane::memory::Payload;
 use unibody_dataplane::mirror::{Mirror, RequestId};
 use unibody_dataplane::replica::{Header, Reply, Request};
 use unibody_dataplane::store::{Position, Store};
+use unibody_state::{Applied, Command, FORMAT, NodeId, OlderDisk, Refused, State};
 
 use super::agent::Owner;
 use super::consensus::Consensus;

@@ -1,10 +1,10 @@
 //! Replaces disks by older copies of themselves while the data plane is down, as when an old image is written back or
 //! attached by mistake. The agent's reaction is a model of `control/src/node/older.rs`.
 
-use unibody_control::state::{Command, Disk, OlderDisk, ReplicaState};
 use unibody_dataplane::config::{Slot, SlotState};
 use unibody_dataplane::planted::{self, Bug};
 use unibody_dataplane::store::{Position, Store};
+use unibody_state::{Command, Disk, OlderDisk, ReplicaState};
 
 use super::world::{Checked, NAME, Node, World, note};
 

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use unibody_control::planner::Placer;
-use unibody_control::state::{Applied, Command, Disk, NodeId};
 use unibody_dataplane::config::{Change, Slot, SlotState, VolumeConfig};
 use unibody_dataplane::ids::{DiskUuid, EXTENT, PowerId};
 use unibody_dataplane::mirror::{Limits, Mirror, Phase};
-use unibody_dataplane::store::{OpenError, OpenOptions, Store, layout::Layout};
+use unibody_dataplane::store::layout::Layout;
+use unibody_dataplane::store::{OpenError, OpenOptions, Store};
+use unibody_state::planner::Placer;
+use unibody_state::{Applied, Command, Disk, NodeId};
 
 use super::profile::Damage;
 use super::world::{Checked, Event, World, note};

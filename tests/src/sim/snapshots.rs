@@ -5,13 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use unibody_control::planner;
-use unibody_control::state::{Command, Keep, Named, Part, Point, Purpose, SnapshotCommand};
 use unibody_dataplane::config::VolumeConfig;
 use unibody_dataplane::ids::Version;
 use unibody_dataplane::mirror::{self, Mirror};
 use unibody_dataplane::replica::{Reply, Request, Status};
 use unibody_dataplane::store;
+use unibody_state::{Command, Keep, Named, Part, Point, Purpose, SnapshotCommand, planner};
 
 use super::profile::{Damage, Profile};
 use super::random::Random;

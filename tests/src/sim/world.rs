@@ -5,14 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use unibody_control::planner;
-use unibody_control::state::{Applied, Command, FORMAT, NodeId, State};
 use unibody_dataplane::config::{Outcome, VolumeConfig};
 use unibody_dataplane::disk::{Completion, Io};
 use unibody_dataplane::ids::{BootId, DiskUuid, PowerId};
 use unibody_dataplane::mirror::{self, Mirror, RequestId};
 use unibody_dataplane::replica::{Reply, Request, Span};
 use unibody_dataplane::store::{self, Position, Store, Tag};
+use unibody_state::{Applied, Command, FORMAT, NodeId, State, planner};
 
 use super::disk::{Image, Mishap, VirtualDisk};
 pub(super) use super::event::Event;

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use unibody_control::admin::{Request, call};
 use unibody_control::backups::{BackupRequest, BackupSettings};
-use unibody_control::state::BackupRepository;
+use unibody_state::BackupRepository;
 
 use super::location::Location;
 use super::rclone::{KNOWN_HOSTS, REGION, S3_VARIABLES, SSH_KEY};

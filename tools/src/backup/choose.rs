@@ -2,7 +2,7 @@
 
 use anyhow::{Result, bail, ensure};
 use chrono::{DateTime, Local, NaiveDateTime};
-use unibody_control::state::Schedule;
+use unibody_state::Schedule;
 
 use super::repository::Backup;
 

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
-use unibody_control::state::{VOLUME_BYTES_MAX, is_name};
+use unibody_state::{VOLUME_BYTES_MAX, is_name};
 
 use super::repository::{Files, Index};
 

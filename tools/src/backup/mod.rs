@@ -18,20 +18,20 @@ mod store;
 mod verify;
 mod watch;
 
+use access::{RepositoryArgs, ask};
 use anyhow::{Context, Result, bail, ensure};
+use choose::Choice;
 use clap::{Args, Subcommand};
+use repository::{Backup, Repository};
 use serde_json::json;
 use unibody_control::backups::{BackupRequest, BackupSettings, NewBackupSchedule};
 use unibody_control::snapshots::now;
-use unibody_control::state::{BackupJob, BackupSchedule, Schedule};
+use unibody_state::{BackupJob, BackupSchedule, Schedule};
 
 use crate::output::{self, Out, size};
 use crate::snapshot::local_time;
 use crate::target::{NodeArgs, Target};
 use crate::{image, volume};
-use access::{RepositoryArgs, ask};
-use choose::Choice;
-use repository::{Backup, Repository};
 
 /// The niceness of a scheduled run. Guests come first.
 const NICENESS: i32 = 10;

@@ -9,7 +9,7 @@ use clap::Args;
 use serde_json::json;
 use unibody_control::admin::{Request, VolumeSpec, call};
 use unibody_control::api::types::{NetworkSummary, NewVolume, VmDefinition};
-use unibody_control::state::is_name;
+use unibody_state::is_name;
 use unibody_vmm_adapter::spec::VmSpec;
 
 use super::manifest::{DEFINITION, Disk, MANIFEST, Manifest, PIECE};

@@ -6,7 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use unibody_control::state::BackupRepository;
+use unibody_state::BackupRepository;
 
 use super::location::Location;
 use super::rclone::Rclone;

@@ -10,9 +10,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context, Result, bail, ensure};
 use unibody_control::api::types::VmDetail;
-use unibody_control::backups::BACKUP_PREFIX;
 use unibody_control::snapshots::{Action, Changes, Kind, NewSnapshot, SnapshotList};
-use unibody_control::state::{BackupJob, IMAGE_SNAPSHOT, Keep};
+use unibody_state::{BACKUP_PREFIX, BackupJob, IMAGE_SNAPSHOT, Keep};
 
 use super::manifest::{DEFINITION, Disk, FORMAT, MANIFEST, Manifest, PIECE, Source};
 use super::repository::{Backup, Content, Files, Label, NewBackup, NewFile, Repository};

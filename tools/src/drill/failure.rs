@@ -8,8 +8,8 @@ use unibody_control::admin::Fault;
 use unibody_control::api::drill_types::Step;
 use unibody_control::api::types::{ClusterStatus, DiskSummary};
 use unibody_control::cluster::LocalRequest;
-use unibody_control::state::Cut;
 use unibody_dataplane::ids::CHUNK;
+use unibody_state::Cut;
 
 use super::Kind;
 use super::bound::{Placement, Rates, bound};

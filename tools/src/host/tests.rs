@@ -96,7 +96,7 @@ fn the_vmm_of_choice_goes_before_the_one_in_the_file() {
 
 #[test]
 fn vms_and_volumes_are_called_by_one_rule() {
-    use unibody_control::state::{NAME_BYTES_MAX, is_name};
+    use unibody_state::{NAME_BYTES_MAX, is_name};
     let long = ["n".repeat(NAME_BYTES_MAX), "n".repeat(NAME_BYTES_MAX + 1)];
     let names = [
         "a", "9", "a.b_c-D", &long[0], &long[1], "", "-a", ".a", "a b", "ä", "a/b",

@@ -3,7 +3,7 @@
 
 use anyhow::Result;
 use unibody_control::snapshots::{Action, CHANGE_BYTES, Changes, Kind, NewSnapshot};
-use unibody_control::state::IMAGE_SNAPSHOT;
+use unibody_state::IMAGE_SNAPSHOT;
 
 use crate::snapshot::ask;
 use crate::snapshot::images::is_image;

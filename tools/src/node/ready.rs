@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use unibody_control::admin::NodeStatus;
 use unibody_control::cluster::{Agent, AgentHandle, LocalRequest};
 use unibody_control::raft::{Cluster, Start};
-use unibody_control::state::FORMAT;
+use unibody_state::FORMAT;
 
 use crate::service;
 

@@ -8,7 +8,7 @@ use clap::Args;
 use serde_json::json;
 use unibody_control::api::types::{OnNode, VmDefinition};
 use unibody_control::snapshots::{Action, Kind, NewClones, NewSnapshot, SnapshotList};
-use unibody_control::state::is_name;
+use unibody_state::is_name;
 use unibody_vmm_adapter::spec::{NAME_BYTES_MAX, VmSpec};
 
 use super::ask;

@@ -13,15 +13,14 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
+pub(crate) use reader::Reader;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use unibody_control::admin::{Request, call};
 use unibody_control::snapshots::{
     Action, Kind, NewSnapshot, Restore, SnapshotList, SnapshotRequest, SnapshotSummary,
 };
-use unibody_control::state::{BEFORE_RESTORE, Keep, Schedule};
-
-pub(crate) use reader::Reader;
+use unibody_state::{BEFORE_RESTORE, Keep, Schedule};
 
 use crate::output::{self, Out, size};
 use crate::target::{NodeArgs, Target, segment};

@@ -375,7 +375,7 @@ fn found(place: &Place, name: &str) -> Node {
     ];
     let (node, _) = Node::spawn(&flags, ["--node-dir", &dir]);
     node.wait("the cluster is ready", |status| {
-        status["format"] == unibody_control::state::FORMAT && status["disks"][0]["state"] == "online"
+        status["format"] == unibody_state::FORMAT && status["disks"][0]["state"] == "online"
     });
     node
 }

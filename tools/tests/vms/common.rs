@@ -140,9 +140,7 @@ impl Cluster {
                 matches!(node["role"].as_str(), Some("leader" | "voter"))
             });
             let disks = count("disks", &|disk| disk["state"] == "online");
-            votes == nodes - (nodes + 1) % 2
-                && disks == nodes
-                && status["format"] == unibody_control::state::FORMAT
+            votes == nodes - (nodes + 1) % 2 && disks == nodes && status["format"] == unibody_state::FORMAT
         });
         cluster
     }

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use unibody_state::{NodeId, State as Control};
+
 use super::super::names::name_of;
 use super::super::room;
 use crate::raft;
-use crate::state::{NodeId, State as Control};
 
 /// Most volumes that a warning names.
 const NAMES_MAX: usize = 5;

@@ -4,10 +4,10 @@
 use std::io::{BufRead, BufReader};
 
 use serde_json::{Map, Value, json};
+use unibody_state::is_name;
 
 use super::Node;
 use crate::api::document;
-use crate::state::is_name;
 
 /// Number of requests.
 const REQUESTS: u32 = 600;

@@ -3,12 +3,12 @@
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener};
 
 use tokio::sync::watch;
+use unibody_state::{Network, NetworkKind, Publish, Subnet, Vm};
 
 use super::fake_vms::FakeVms;
 use super::*;
 use crate::api::relay::{Endpoint, Relay};
 use crate::raft::View;
-use crate::state::{Network, NetworkKind, Publish, Subnet, Vm};
 
 const TOKEN: &str = "token";
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -110,7 +110,7 @@ impl Pair {
         self.views.send_modify(|view| {
             let view = Arc::make_mut(view);
             change(Arc::make_mut(&mut view.state));
-            let mut changed = crate::state::Changed::default();
+            let mut changed = unibody_state::Changed::default();
             changed.vms.insert("web".into());
             view.changes.add(changed);
         });

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use unibody_dataplane::ids::DiskUuid;
+use unibody_state::fixtures::create_volume;
+use unibody_state::{Command, FORMAT, Refused};
 
 use super::fake_vms::FakeVms;
 use crate::admin::NodeStatus;
 use crate::cluster::{Agent, AgentError, AgentHandle, NodeConfig};
-use crate::fixtures::{create_volume, free_address, node_setup};
+use crate::fixtures::{free_address, node_setup};
 use crate::raft::{Cluster, FILE, Options, ProposeError, Start, Timing};
-use crate::state::{Command, FORMAT, Refused};
 
 fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
     let end = Instant::now() + Duration::from_secs(60);

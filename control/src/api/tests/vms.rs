@@ -97,7 +97,7 @@ fn long_names_are_refused_until_all_nodes_accept_them() {
     for long in [needs(49, 1), needs(1, 49)] {
         assert!(check_names(&state, &long).is_err());
     }
-    let format = crate::state::FORMAT;
+    let format = unibody_state::FORMAT;
     state.apply(&Command::UseFormat { format }).unwrap();
     assert!(check_names(&state, &needs(64, 64)).is_ok());
 }

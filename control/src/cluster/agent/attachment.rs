@@ -9,12 +9,12 @@ use unibody_dataplane::frontend::{DeviceConfig, Export};
 use unibody_dataplane::ids::VolumeId;
 use unibody_dataplane::mirror::MirrorStatus;
 use unibody_dataplane::plane::{Rehearsal, VolumeIndex};
+use unibody_state::{Cut, Drill, NodeId, State, Volume};
 
 use super::avoid::spare_disks;
 use super::context::Context;
 use crate::admin::VolumeStatus;
 use crate::exports::{self, Sessions};
-use crate::state::{Cut, Drill, NodeId, State, Volume};
 use crate::status::volume_status;
 use crate::text::chain;
 

@@ -9,9 +9,9 @@ use std::collections::BTreeSet;
 use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::mirror::Phase;
 use unibody_dataplane::plane::ShardStatus;
+use unibody_state::{NodeId, Replica, ReplicaState, State, Volume};
 
 use super::volumes::Volumes;
-use crate::state::{NodeId, Replica, ReplicaState, State, Volume};
 use crate::status;
 
 /// The disks on the `avoided` nodes, except those of a node with the last in-sync replica of a chunk of the volume or of
@@ -77,8 +77,9 @@ impl Volumes {
 
 #[cfg(test)]
 mod tests {
+    use unibody_state::fixtures::{add_disk, add_node, create_volume};
+
     use super::*;
-    use crate::fixtures::{add_disk, add_node, create_volume};
 
     #[test]
     fn a_volume_keeps_the_node_with_its_last_copy() {

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 
 use unibody_dataplane::plane::Plane;
+use unibody_state::{Applied, Command, NodeId, Refused};
 
 use super::input::Input;
 use super::proposer::Proposer;
@@ -11,7 +12,6 @@ use super::vm_host::VmHost;
 use crate::network::Networks;
 use crate::raft::Cluster;
 use crate::spawn::spawn_or_abort;
-use crate::state::{Applied, Command, NodeId, Refused};
 
 /// Shared by all parts of the agent.
 pub(crate) struct Context {

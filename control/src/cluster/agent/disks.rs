@@ -12,6 +12,7 @@ use unibody_dataplane::disk::DiskKind;
 use unibody_dataplane::disk::spec::DiskSpec;
 use unibody_dataplane::ids::BootId;
 use unibody_dataplane::plane::{DISKS_MAX, DiskIndex, DiskUp, ShardStatus};
+use unibody_state::{Applied, Changed, Command, Disk, DiskRecord, NodeId, Refused, State};
 
 use super::context::Context;
 use super::input::Input;
@@ -24,7 +25,6 @@ use crate::disks::seek::Seeker;
 use crate::disks::{self, DiskError, NodeDisk, Opened, Phase, file_path, inject};
 use crate::error::NodeError;
 use crate::random::random;
-use crate::state::{Applied, Changed, Command, Disk, DiskRecord, NodeId, Refused, State};
 use crate::status;
 use crate::text::chain;
 
@@ -588,9 +588,9 @@ mod tests {
     use unibody_dataplane::ids::{ChunkKey, DiskUuid, LayerId, VolumeId};
     use unibody_dataplane::replica::ChunkRef;
     use unibody_dataplane::store::Position;
+    use unibody_state::fixtures::state_with;
 
     use super::*;
-    use crate::fixtures::state_with;
 
     #[test]
     fn the_number_of_a_disk_that_never_was_in_service_is_reused() {

@@ -4,13 +4,13 @@ use std::sync::mpsc;
 
 use unibody_dataplane::ids::VolumeId;
 use unibody_dataplane::plane::{DiskIndex, Event, VolumeIndex};
+use unibody_state::{Applied, Refused};
 
 use super::{disks, vm_controller};
 use crate::admin::NodeStatus;
 use crate::cluster::{LocalAnswer, LocalRequest};
 use crate::disks::seek::Sighting;
 use crate::disks::{DiskError, Opened};
-use crate::state::{Applied, Refused};
 
 /// An event, a result or a request that the agent's thread handles.
 pub(crate) enum Input {

@@ -6,13 +6,13 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot::Sender;
+use unibody_state::{Nic, State, Vm};
 
 use super::vm_host::VmHost;
 use crate::admin::Lacks;
 use crate::cluster::LocalAnswer;
 use crate::network::Networks;
 use crate::raft::Cluster;
-use crate::state::{Nic, State, Vm};
 
 /// Most checks that wait.
 const WAITING_MAX: usize = 64;

@@ -53,10 +53,23 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use context::Context;
+use disks::Disks;
+pub use input::AgentHandle;
+use input::{Cause, Input};
+use lacks::{Check, Checker};
+use listener::Services;
+use peers::Peers;
+use proposer::Proposer;
+use reach::Notices;
 use unibody_dataplane::boot_time::BootTime;
 use unibody_dataplane::disk::spec::SpecError;
 use unibody_dataplane::plane::{Event, Plane};
 use unibody_dataplane::wire::handshake::{self, Counts, Incarnation, Local};
+use unibody_state::{NodeId, State};
+use vm_controller::{UserRequest, VmController};
+use vm_host::VmHost;
+use volumes::Volumes;
 
 use super::leader::{self, Reports};
 use super::{AgentError, LocalRequest, NodeConfig};
@@ -67,21 +80,7 @@ use crate::heal_eta::HealEta;
 use crate::network::Networks;
 use crate::raft::{Cluster, ClusterError, Follower, Lease, Options, Start, View};
 use crate::random::random;
-use crate::state::{NodeId, State};
 use crate::text::chain;
-
-use context::Context;
-use disks::Disks;
-pub use input::AgentHandle;
-use input::{Cause, Input};
-use lacks::{Check, Checker};
-use listener::Services;
-use peers::Peers;
-use proposer::Proposer;
-use reach::Notices;
-use vm_controller::{UserRequest, VmController};
-use vm_host::VmHost;
-use volumes::Volumes;
 
 /// Pause between two ticks, in which the agent does what depends on time.
 const TICK: Duration = Duration::from_millis(200);
@@ -145,7 +144,7 @@ impl Agent {
                 token: config.wire_token(),
                 incarnation,
                 timing: crate::raft::Timing::default(),
-                knows: crate::state::FORMAT,
+                knows: unibody_state::FORMAT,
                 gate: None,
                 pace: None,
             },

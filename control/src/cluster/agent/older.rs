@@ -7,11 +7,11 @@ use std::time::Instant;
 use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::plane::DiskIndex;
 use unibody_dataplane::store::Position;
+use unibody_state::{Disk, FORMAT_WITH_POSITIONS, State};
 
 use super::disks::Disks;
-use crate::disks::older::{FORMAT_WITH_POSITIONS, partners};
+use crate::disks::older::partners;
 use crate::disks::{NodeDisk, OlderCopy, Phase};
-use crate::state::{Disk, State};
 
 /// Whether the control state allows the node to open this older copy.
 pub(super) fn is_accepted(state: &State, disk: &NodeDisk) -> bool {

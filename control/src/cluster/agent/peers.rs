@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use unibody_dataplane::wire::handshake::{self, Local};
+use unibody_state::{NodeId, State};
 
 use super::context::Context;
 use super::listener;
 use crate::spawn::spawn_or_abort;
-use crate::state::{NodeId, State};
 
 /// Time for one attempt to connect to a node.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);

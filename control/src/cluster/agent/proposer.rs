@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use unibody_dataplane::config::Change;
+use unibody_state::{Applied, Command, Disk, NodeId, Refused, State};
 
 use crate::cluster::COMMANDS_PER_ENTRY;
 use crate::raft::{Cluster, ProposeError, RequestId};
-use crate::state::{Applied, Command, Disk, NodeId, Refused, State};
 
 /// Pause before a proposal is repeated.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -173,10 +173,11 @@ async fn propose_with_id(
 
 #[cfg(test)]
 mod tests {
+    use unibody_dataplane::wire::handshake::Token;
+    use unibody_state::BATCH_MAX;
+
     use super::*;
     use crate::raft::{Options, REMEMBERED, Start, Timing};
-    use crate::state::BATCH_MAX;
-    use unibody_dataplane::wire::handshake::Token;
 
     /// A node is cut off while a proposal is in flight, and returns after Raft has forgotten the request id.
     #[test]
@@ -191,7 +192,7 @@ mod tests {
             token: Token::new(b"secret"),
             incarnation: 1,
             timing: Timing::default(),
-            knows: crate::state::FORMAT,
+            knows: unibody_state::FORMAT,
             gate: None,
             pace: None,
         };

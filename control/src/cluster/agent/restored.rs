@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::plane::DiskIndex;
 use unibody_dataplane::replica::ChunkRef;
+use unibody_state::{Command, Disk, FORMAT, State};
 
 use super::context::Context;
 use super::disks::Disks;
@@ -21,7 +22,6 @@ use super::input::Input;
 use super::reach::Notices;
 use crate::disks::restored::{Updates, has_all, is_restored, later_volumes, skip_numbers};
 use crate::disks::{NodeDisk, Opened, Phase, may_use, standing};
-use crate::state::{Command, Disk, FORMAT, State};
 
 /// Pause before updates that did not take effect are proposed again.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
@@ -296,9 +296,9 @@ mod tests {
     use std::collections::BTreeMap;
 
     use unibody_dataplane::ids::{Generation, VolumeId};
+    use unibody_state::fixtures::state_with;
 
     use super::*;
-    use crate::fixtures::state_with;
 
     #[test]
     fn volumes_wait_until_a_refused_update_has_taken_effect() {

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use unibody_dataplane::ids::DiskUuid;
+use unibody_state::{Disk, NodeId, State};
 
 use super::context::Context;
 use super::disks::Disks;
 use super::input::Input;
 use crate::disks::seek::{self, Sighting};
 use crate::disks::{NodeDisk, file_path};
-use crate::state::{Disk, NodeId, State};
 
 /// The failure domain of a disk of this node. If the disk names none, this is the empty text, which means the domain of
 /// the node.

@@ -4,12 +4,12 @@ use std::sync::mpsc;
 
 use serde_json::{Value, json};
 use tokio::sync::oneshot::Sender;
+use unibody_state::{Named, Purpose};
 
 use super::Agent;
 use super::input::Input;
 use crate::cluster::LocalAnswer;
 use crate::snapshots::{Cutting, NOT_SERVED, Survey};
-use crate::state::{Named, Purpose};
 
 /// Runs `work` on a new thread, and sends its answer. Without a thread the asking node sees a node that is shutting down.
 fn answer_later(reply: Sender<LocalAnswer>, work: impl FnOnce() -> LocalAnswer + Send + 'static) {

@@ -4,12 +4,12 @@
 //! tell it what has changed since.
 
 use unibody_dataplane::plane::DiskService;
+use unibody_state::{Changed, State};
 
 use super::context::Context;
 use super::disks::Disks;
 use crate::disks::restored::{DiskContents, later_owner};
 use crate::disks::{Opened, standing};
-use crate::state::{Changed, State};
 
 impl Disks {
     /// Tells a disk that is put into service what has changed for its replicas while it was out of service. While the

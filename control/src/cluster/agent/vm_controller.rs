@@ -22,6 +22,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use unibody_state::{Command, EventKind, FORMAT_WITH_NETWORKS, NodeId, State};
+
 use super::context::Context;
 use super::input::Input;
 use super::vm_host::{VmAct, VmHost};
@@ -29,7 +31,6 @@ use super::vm_nics;
 use super::volumes::Volumes;
 use crate::cluster::LocalAnswer;
 use crate::random::random;
-use crate::state::{Command, EventKind, FORMAT_WITH_NETWORKS, NodeId, State};
 
 /// How long a guest may take to shut down by default.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);

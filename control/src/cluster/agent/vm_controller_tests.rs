@@ -1,7 +1,8 @@
 //! Tests of the decisions of the VM controller.
 
+use unibody_state::VmSpec;
+
 use super::*;
-use crate::state::VmSpec;
 
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);

@@ -1,9 +1,10 @@
 //! Prepares the NICs of a VM for its start.
 
+use unibody_state::{NetworkKind, Nic, State, Vm};
+
 use super::lacks;
 use super::vm_host::VmNic;
 use crate::network::Networks;
-use crate::state::{NetworkKind, Nic, State, Vm};
 
 /// Connects the taps of a VM, and returns its NICs for the VMM. Blocks.
 pub(super) fn connect(networks: &Networks, state: &State, name: &str, vm: &Vm) -> Result<Vec<VmNic>, String> {

@@ -5,11 +5,11 @@ use std::path::Path;
 
 use unibody_dataplane::frontend::Export;
 use unibody_dataplane::plane::{ShardStatus, VolumeIndex};
+use unibody_state::{Named, State};
 
 use super::attachment::Stage;
 use super::volumes::Volumes;
 use crate::admin::VolumeStatus;
-use crate::state::{Named, State};
 use crate::status;
 
 impl Volumes {

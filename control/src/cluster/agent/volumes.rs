@@ -15,6 +15,7 @@ use unibody_dataplane::config::{Outcome, Proposal};
 use unibody_dataplane::frontend::Export;
 use unibody_dataplane::ids::VolumeId;
 use unibody_dataplane::plane::{DiskUp, VOLUMES_MAX, VolumeIndex};
+use unibody_state::{Applied, Changed, Command, Drill, Node, NodeId, Refused, State};
 
 use super::attachment::{
     Access, Attachment, DetachAction, Renewal, Stage, is_newer, next_detachment, socket,
@@ -25,7 +26,6 @@ use crate::error::NodeError;
 use crate::exports::Sessions;
 use crate::random::random;
 use crate::slots::Slots;
-use crate::state::{Applied, Changed, Command, Drill, Node, NodeId, Refused, State};
 
 /// How long a node that is drained or in maintenance keeps a volume that it has got meanwhile. It gets such a
 /// volume only if no other node can take it.

@@ -10,10 +10,8 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use super::failover::NodeHealth;
-use super::reports::ObservedState;
-use crate::planner::{Placer, balance};
-use crate::state::{Command, Disk, Replica, ReplicaState, State};
+use unibody_state::planner::{NodeHealth, ObservedState, Placer, balance};
+use unibody_state::{Command, Disk, Replica, ReplicaState, State};
 
 /// Most chunks that move at a time.
 const MOVES_MAX: usize = 8;
@@ -120,5 +118,5 @@ fn is_healthy(state: &State, observed: &ObservedState) -> bool {
 }
 
 #[cfg(test)]
-#[path = "balancing_tests.rs"]
+#[path = "tests/balancing.rs"]
 mod tests;

@@ -3,9 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use super::failover::NodeHealth;
-use super::reports::{ObservedState, placer};
-use crate::state::{Command, Drill, DrillCommand, Replica, ReplicaState, State};
+use unibody_state::planner::{NodeHealth, ObservedState, placer};
+use unibody_state::{Command, Drill, DrillCommand, Replica, ReplicaState, State};
 
 /// A drill that is not renewed for this long is ended. A new leader counts anew.
 pub(crate) const SILENCE: Duration = Duration::from_secs(30);
@@ -125,9 +124,10 @@ fn clean_up(state: &State, drill: &Drill) -> Option<Command> {
 
 #[cfg(test)]
 mod tests {
+    use unibody_state::fixtures::{DISKS, drilled, fault};
+    use unibody_state::{Disk, NodeId};
+
     use super::*;
-    use crate::state::drill_tests::{DISKS, drilled, fault};
-    use crate::state::{Disk, NodeId};
 
     fn all_is_well() -> ObservedState {
         ObservedState {

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::failover::NodeHealth;
+use unibody_state::planner::NodeHealth;
+use unibody_state::{Changed, EventKind, Fence, NodeId, State, Vm};
+
 use super::reports::DiskReport;
-use crate::state::{Changed, EventKind, Fence, NodeId, State, Vm};
 
 /// The kind, subject and text of an event.
 pub(super) type Found = (EventKind, String, String);

@@ -11,23 +11,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use unibody_dataplane::plane::VOLUMES_MAX;
+use unibody_state::planner::NodeHealth;
+use unibody_state::{Command, FORMAT_WITH_NETWORKS, NodeId, ReplicaState, State, Vm, Volume};
 
 use super::fit::{Candidate, Survey, fits};
 use crate::cluster::COMMANDS_PER_ENTRY;
-use crate::state::{Command, FORMAT_WITH_NETWORKS, NodeId, ReplicaState, State, Vm, Volume};
-
-/// The health of a node, as the leader sees it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NodeHealth {
-    /// The node answers.
-    Up,
-    /// The node does not answer, but may still have a lease.
-    Suspect,
-    /// The node does not answer, and its lease is over.
-    Down,
-    /// The node has been down for so long that the data on its disks is placed elsewhere.
-    Out,
-}
 
 /// A planned command, with the condition under which it may be proposed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -299,5 +287,5 @@ fn place_vms(
 }
 
 #[cfg(test)]
-#[path = "failover_tests.rs"]
+#[path = "tests/failover.rs"]
 pub(in crate::cluster) mod tests;

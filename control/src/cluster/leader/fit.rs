@@ -6,8 +6,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use unibody_state::{FORMAT_WITH_NETWORKS, NodeId, State, Vm};
+
 use crate::admin::Lacks;
-use crate::state::{FORMAT_WITH_NETWORKS, NodeId, State, Vm};
 
 /// VMs that need a node, and the nodes to ask about them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

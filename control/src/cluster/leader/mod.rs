@@ -2,7 +2,7 @@
 //! leads.
 //!
 //! * `failover`: moves volumes and VMs off dead nodes, and gives an owner to every volume and a node to every VM
-//! * `evacuate`: moves replicas off disks that are removed, drained or lost; `older`: has older copies of disks rebuilt
+//! * [`evacuate`]: moves replicas off disks that are removed, drained or lost
 //! * `balancing`: moves replicas so that all disks are equally full; `slow`: finds disks that are much slower than the
 //!   others
 //! * `reports`: the nodes' reports about their disks; `drill`: watches a drill, and cleans up after it
@@ -12,13 +12,9 @@
 
 pub(super) mod balancing;
 mod drill;
-pub(super) mod evacuate;
 mod events;
 pub(super) mod failover;
 pub(crate) mod fit;
-#[cfg(test)]
-mod ha_tests;
-pub(crate) mod older;
 mod reports;
 mod slow;
 
@@ -27,17 +23,14 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use events::Recorded;
+use failover::{Action, VmFacts};
+pub(crate) use reports::{DiskReport, Reports, older_copies};
+use unibody_state::planner::{NodeHealth, ObservedState, evacuate};
+use unibody_state::{Command, Disk, NodeId, Refused, State};
+
 use super::COMMANDS_PER_ENTRY;
 use crate::raft::{Cluster, Follower, LEASE, LEASE_MARGIN, ProposeError, View};
-use crate::state::{Command, Disk, NodeId, Refused, State};
-
-pub(crate) use evacuate::can_evacuate;
-pub use evacuate::plan as plan_evacuation;
-use events::Recorded;
-pub use failover::NodeHealth;
-use failover::{Action, VmFacts};
-pub use reports::ObservedState;
-pub(crate) use reports::{DiskReport, Reports};
 
 /// Longest pause between two comparisons of the cluster with the control state. A change of the state ends the pause.
 const TICK: Duration = Duration::from_millis(200);
@@ -278,10 +271,13 @@ fn run_round(
 
 #[cfg(test)]
 mod tests {
+    mod evacuate;
+    mod ha;
+
     use unibody_dataplane::ids::DiskUuid;
+    use unibody_state::fixtures::state_with;
 
     use super::*;
-    use crate::fixtures::state_with;
 
     #[test]
     fn a_disk_is_lost_after_its_node_has_reported_it_out_of_service_for_long() {

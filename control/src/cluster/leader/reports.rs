@@ -6,46 +6,18 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
+use unibody_dataplane::store::Position;
+use unibody_state::planner::balance::{self, DiskUsage};
+use unibody_state::{Disk, NodeId, OlderDisk, State};
 
-use super::failover::NodeHealth;
 use super::fit::{Question, Survey};
-use super::older;
 use super::slow::Speeds;
 use crate::admin::NodeStatus;
-use crate::planner::Placer;
-use crate::planner::balance::{self, DiskUsage};
-use crate::state::{Disk, NodeId, OlderDisk, State};
 
 /// Greatest age at which a report is still used.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(20);
 /// How long a node counts as down after the last round that found it down.
 const DOWN_AGE_MAX: Duration = Duration::from_secs(3);
-
-/// The observed state of the cluster, from which the leader plans.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ObservedState {
-    /// The health of each node.
-    pub nodes: BTreeMap<NodeId, NodeHealth>,
-    /// Disks that are in service on nodes that answer.
-    pub online: BTreeSet<Disk>,
-    /// Disks that are out of service according to their own node.
-    pub missing: BTreeSet<Disk>,
-    /// Disks that have been out of service for so long that their data is placed elsewhere.
-    pub lost: BTreeSet<Disk>,
-    /// How full the disks are.
-    pub usage: DiskUsage,
-    /// A disk that has been much slower than the others for a long time.
-    pub slow: Option<Disk>,
-    /// Older copies of disks that are not in service.
-    pub older: Vec<OlderDisk>,
-}
-
-/// Returns a placer that finds places for replicas on disks that are in service and not nearly full. Only the last
-/// report decides how full a disk is, so that the leader and the status that users read come to the same result.
-pub(super) fn placer<'a>(state: &'a State, online: &BTreeSet<Disk>, usage: &DiskUsage) -> Placer<'a> {
-    let offline = state.disks.keys().filter(|disk| !online.contains(disk));
-    Placer::new(state, offline.copied().collect()).with_limits(usage.space_for_chunks(state))
-}
 
 /// The nodes' reports about their disks, combined.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -60,7 +32,7 @@ pub(crate) struct DiskReport {
     pub(crate) usage: DiskUsage,
     /// A disk that has been slow for a long time: see [`Speeds::update`].
     pub(crate) slow: Option<Disk>,
-    /// Older copies of disks that are not in service: see [`older::found`].
+    /// Older copies of disks that are not in service: see [`older_copies`].
     pub(crate) older: Vec<OlderDisk>,
 }
 
@@ -87,7 +59,7 @@ impl DiskReport {
             }
         }
         self.usage.complete = balance::complete(state);
-        self.older = older::found(state, reported);
+        self.older = older_copies(state, reported);
         self.older
             .retain(|older| self.missing.contains(&Disk(older.disk)));
         let known = |disk: &Disk| state.disks.contains_key(disk);
@@ -95,6 +67,26 @@ impl DiskReport {
         self.usage.crowded.retain(known);
         self.usage.used.retain(|disk, _| known(disk));
     }
+}
+
+/// The older copies of disks that the nodes report, in the form that commands use.
+pub(crate) fn older_copies(state: &State, reported: &BTreeMap<NodeId, NodeStatus>) -> Vec<OlderDisk> {
+    let position = |(checkpoint, journal)| Position { checkpoint, journal };
+    let disks = reported.values().flat_map(|node| &node.disks);
+    let older = disks.filter_map(|disk| {
+        let copy = disk.older.filter(|_| disk.state == "older")?;
+        let (uuid, record) = state
+            .disks
+            .iter()
+            .find(|(uuid, _)| uuid.to_string() == disk.uuid)?;
+        Some(OlderDisk {
+            disk: uuid.0,
+            boot: record.boot,
+            found: position(copy.found),
+            recorded: position(copy.recorded),
+        })
+    });
+    older.collect()
 }
 
 /// Why a disk that is not in service has failed. `None` if its node may be opening it.

@@ -7,8 +7,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
+use unibody_state::{Disk, NodeId, State};
+
 use crate::admin::NodeStatus;
-use crate::state::{Disk, NodeId, State};
 
 /// Length of the sliding window.
 const WINDOW: Duration = Duration::from_secs(30);
@@ -119,10 +120,10 @@ fn slowest(disks: &BTreeMap<Disk, Samples>) -> Option<Disk> {
 #[cfg(test)]
 mod tests {
     use unibody_dataplane::ids::DiskUuid;
+    use unibody_state::fixtures::state_with;
 
     use super::*;
     use crate::admin::DiskStatus;
-    use crate::fixtures::state_with;
 
     fn disk(n: u128) -> Disk {
         Disk(DiskUuid(n))

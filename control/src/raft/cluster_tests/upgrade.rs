@@ -1,7 +1,8 @@
 //! Tests clusters whose nodes run several versions.
 
+use unibody_state::FORMAT_OLDEST;
+
 use super::*;
-use crate::state::FORMAT_OLDEST;
 
 /// Stops a node, and starts it again with a program whose newest format is `format`.
 pub(super) fn restart(members: &mut [Member], number: usize, format: u32) {

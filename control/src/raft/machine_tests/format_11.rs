@@ -1,10 +1,10 @@
 //! The golden files of format 11. Never change them: a new format gets files of its own.
 
 use unibody_dataplane::ids::DiskUuid;
+use unibody_state::fixtures::{add_disk, create_volume};
+use unibody_state::{Command, Cut, Disk, DrillCommand, DrillStep, NodeId};
 
 use super::{add_node, check_golden_files};
-use crate::fixtures::{add_disk, create_volume};
-use crate::state::{Command, Cut, Disk, DrillCommand, DrillStep, NodeId};
 
 /// The commands that format 11 added.
 fn commands() -> Vec<Command> {

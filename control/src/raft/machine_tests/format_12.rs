@@ -2,13 +2,13 @@
 
 use unibody_dataplane::config::{Change, Proposal};
 use unibody_dataplane::ids::{DiskUuid, Generation, Version};
-
-use super::{add_node, check_golden_files};
-use crate::fixtures::{add_disk, create_volume};
-use crate::state::{
+use unibody_state::fixtures::{add_disk, create_volume};
+use unibody_state::{
     BackupCommand, BackupJob, BackupRepository, BackupRun, Command, Keep, Named, NodeId, Part, Period, Point,
     Purpose, Schedule, SnapshotCommand,
 };
+
+use super::{add_node, check_golden_files};
 
 const DISK: DiskUuid = DiskUuid(0xa);
 

@@ -1,10 +1,10 @@
 //! The golden files of format 13. Never change them: a new format gets files of its own.
 
 use unibody_dataplane::ids::DiskUuid;
+use unibody_state::fixtures::{add_disk, create_volume};
+use unibody_state::{Command, Disk, Finding, Named, NodeId, VerifyCommand};
 
 use super::{add_node, check_golden_files};
-use crate::fixtures::{add_disk, create_volume};
-use crate::state::{Command, Disk, Finding, Named, NodeId, VerifyCommand};
 
 /// The commands that format 13 added.
 fn commands() -> Vec<Command> {

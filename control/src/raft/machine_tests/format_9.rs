@@ -1,10 +1,11 @@
 //! The golden files of format 9. Never change them: a new format gets files of its own.
 
-use super::{add_node, check_golden_files};
-use crate::fixtures::{define_vm, event, nat, nic};
-use crate::state::{
+use unibody_state::fixtures::{define_vm, event, nat, nic};
+use unibody_state::{
     Command, DefineVm, DefinitionDigest, EventKind, NetworkKind, NodeId, Publish, Replaces, VmOptions, VmSpec,
 };
+
+use super::{add_node, check_golden_files};
 
 /// The commands that format 9 added. They leave every new key in the state, and every new refusal in the answers.
 fn commands() -> Vec<Command> {

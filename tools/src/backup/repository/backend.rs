@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use rustic_core::repofile::PackId;
 use rustic_core::{BytesList, ErrorKind, FileType, Id, ReadBackend, RusticError, RusticResult, WriteBackend};
-use unibody_control::state::BackupRepository;
+use unibody_state::BackupRepository;
 
 use super::super::storage::{self, CONFIG, Name, Storage};
 use crate::image::check_signals;

@@ -238,7 +238,7 @@ impl Drop for Lock {
 #[cfg(test)]
 mod tests {
     use rustic_core::repofile::MasterKey;
-    use unibody_control::state::BackupRepository;
+    use unibody_state::BackupRepository;
 
     use super::*;
 

@@ -19,6 +19,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, Result, anyhow, bail};
+use backend::{Backend, guard};
+use cipher::Cipher;
+pub(super) use index::{Files, Index};
+pub(super) use lock::Lock;
 use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::{Chunker, PackId, SnapshotFile};
 use rustic_core::{
@@ -26,15 +30,11 @@ use rustic_core::{
     RepositoryOptions, RusticError, TreeId,
 };
 use serde::Serialize;
-use unibody_control::state::BackupRepository;
+pub(super) use source::{Content, NewFile};
+use unibody_state::BackupRepository;
 
 use super::storage::CONFIG;
 use crate::image::check_signals;
-use backend::{Backend, guard};
-use cipher::Cipher;
-pub(super) use index::{Files, Index};
-pub(super) use lock::Lock;
-pub(super) use source::{Content, NewFile};
 
 const TAG: &str = "unibody";
 const SCHEDULED: &str = "scheduled";

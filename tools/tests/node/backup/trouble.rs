@@ -408,7 +408,7 @@ fn a_full_repository_can_be_emptied() {
 #[test]
 fn a_volume_with_all_the_snapshots_it_can_have_is_backed_up() {
     let scene = Scene::new();
-    for number in 0..unibody_control::state::SNAPSHOTS_MAX {
+    for number in 0..unibody_state::SNAPSHOTS_MAX {
         scene.node.run(&["snapshot", "take", "v", &format!("s{number}")]);
     }
     scene.node.fails(&["snapshot", "take", "v", "more"]);

@@ -1,0 +1,282 @@
+//! Tests when replicas move to balance the disks, and when they do not.
+
+use unibody_dataplane::config::{Change, Proposal};
+use unibody_dataplane::ids::{BootId, DiskUuid, Generation, PowerId};
+use unibody_state::{NodeId, planner};
+
+use super::super::reports::DiskReport;
+use super::*;
+use crate::admin::{DiskStatus, NodeStatus};
+
+/// Four nodes with one disk each, and a volume with two copies that was created before the last node was added.
+fn cluster() -> State {
+    let mut state = State::default();
+    let run = |state: &mut State, command| state.apply(&command).unwrap();
+    for n in 1..=4 {
+        if n == 4 {
+            let create = Command::CreateVolume {
+                name: "v".into(),
+                size: 60 << 26,
+                mirror: 2,
+                stripe_unit: 256 << 10,
+                stripe_width: 3,
+                read_only: false,
+                instance: 1,
+                chunks: planner::plan_chunks(&state, 60, 2).unwrap(),
+            };
+            run(&mut state, create);
+            let (name, node, generation) = ("v".into(), NodeId(1), 0);
+            run(
+                &mut state,
+                Command::Attach {
+                    name,
+                    node,
+                    generation,
+                },
+            );
+        }
+        let add = Command::AddNode {
+            node: NodeId(n),
+            store: u128::from(n),
+            name: format!("n{n}"),
+            addresses: vec!["[::1]:1".into()],
+            domain: format!("d{n}"),
+            memory: 0,
+            incarnation: 1,
+        };
+        run(&mut state, add);
+        let add = Command::AddDisk {
+            disk: DiskUuid(u128::from(n)),
+            node: NodeId(n),
+            domain: String::new(),
+            bytes: 64 << 30,
+        };
+        run(&mut state, add);
+    }
+    state
+}
+
+fn disk(n: u128) -> Disk {
+    Disk(DiskUuid(n))
+}
+
+/// A report in which all disks are in service and empty, except for the given ones: disk, state and free percentage.
+fn report(exceptions: &[(u128, &str, u64)]) -> DiskReport {
+    let mut report = DiskReport::default();
+    update(&mut report, exceptions);
+    report
+}
+
+fn update(report: &mut DiskReport, exceptions: &[(u128, &str, u64)]) {
+    let node_report = |n: u128| {
+        let found = exceptions.iter().find(|(disk, ..)| *disk == n);
+        let (state, free) = found.map_or(("online", 100), |(_, state, free)| (*state, *free));
+        let disk = DiskStatus {
+            uuid: disk(n).to_string(),
+            state: state.into(),
+            capacity: 100,
+            free: Some(free),
+            ..DiskStatus::default()
+        };
+        let node = NodeStatus {
+            disks: vec![disk],
+            ..NodeStatus::default()
+        };
+        (NodeId(n as u64), node)
+    };
+    report.update(&cluster(), &[1, 2, 3, 4].map(node_report).into());
+}
+
+/// What the leader observes if all nodes answer.
+fn observed(report: &DiskReport) -> ObservedState {
+    ObservedState {
+        nodes: (1..=4).map(|node| (NodeId(node), NodeHealth::Up)).collect(),
+        online: report.online.clone(),
+        usage: report.usage.clone(),
+        ..ObservedState::default()
+    }
+}
+
+/// What the leader observes if one node does not answer.
+fn without(node: u64, health: NodeHealth) -> ObservedState {
+    let mut observed = observed(&report(&[]));
+    observed.nodes.insert(NodeId(node), health);
+    observed.online.remove(&disk(node.into()));
+    observed
+}
+
+fn run(state: &mut State, commands: &[Command]) {
+    for command in commands {
+        state.apply(command).unwrap();
+    }
+    state.check().unwrap();
+}
+
+fn propose(state: &mut State, change: Change) {
+    let volume = &state.volumes["v"];
+    let (generation, config) = (Generation(volume.generation), volume.config);
+    let proposal = Proposal {
+        generation,
+        config,
+        change,
+    };
+    run(
+        state,
+        &[Command::Propose {
+            name: "v".into(),
+            proposal,
+        }],
+    );
+}
+
+/// Brings all replicas in sync.
+fn heal(state: &mut State) {
+    for n in 1..=4 {
+        let numbered = (0u32..).zip(&state.volumes["v"].chunks);
+        let stale = |slots: &[Replica]| {
+            slots
+                .iter()
+                .any(|slot| slot.disk == disk(n) && slot.state != ReplicaState::InSync)
+        };
+        let chunks: Vec<u32> = numbered
+            .filter(|(_, slots)| stale(slots))
+            .map(|(n, _)| n)
+            .collect();
+        let (disk, boot, power) = (DiskUuid(n), BootId(0), PowerId(0));
+        propose(
+            state,
+            Change::StartRebuild {
+                disk,
+                chunks: chunks.clone(),
+            },
+        );
+        propose(
+            state,
+            Change::MarkInSync {
+                disk,
+                chunks,
+                boot,
+                power,
+            },
+        );
+    }
+}
+
+/// Number of replicas on a disk.
+fn replicas_on(state: &State, n: u128) -> usize {
+    let slots = state.volumes["v"].chunks.iter().flatten();
+    slots.filter(|slot| slot.disk == disk(n)).count()
+}
+
+#[test]
+fn a_new_disk_gets_its_share_a_few_replicas_at_a_time() {
+    let mut state = cluster();
+    let observed = observed(&report(&[]));
+    let mut moved = 0;
+    for _ in 0..100 {
+        let commands = plan(&state, &observed);
+        if commands.is_empty() {
+            break;
+        }
+        let added = commands
+            .iter()
+            .filter(|command| matches!(command, Command::AddReplicas { .. }));
+        moved += added.count();
+        run(&mut state, &commands);
+        assert!(balance::moving(&state) <= MOVES_MAX);
+        assert_eq!(
+            plan(&state, &observed),
+            [],
+            "no further replicas move before these have moved"
+        );
+        heal(&mut state);
+    }
+    assert!(
+        (28..=30).contains(&replicas_on(&state, 4)),
+        "{}",
+        replicas_on(&state, 4)
+    );
+    assert!(moved <= replicas_on(&state, 4) + 2, "{moved} have moved");
+    assert!((1..=4).all(|n| (28..=32).contains(&replicas_on(&state, n))));
+    assert!(state.volumes["v"].chunks.iter().all(|slots| slots.len() == 2));
+}
+
+#[test]
+fn no_move_begins_while_the_cluster_is_not_healthy() {
+    let state = cluster();
+    let fine = observed(&report(&[]));
+    let starts_moves = |state: &State, observed: &ObservedState| !plan(state, observed).is_empty();
+    assert!(starts_moves(&state, &fine));
+    assert!(!starts_moves(&state, &observed(&report(&[(2, "failed", 100)]))));
+    for bad in [NodeHealth::Suspect, NodeHealth::Down, NodeHealth::Out] {
+        assert!(!starts_moves(&state, &without(3, bad)));
+    }
+    let with = |command: Command| {
+        let mut state = state.clone();
+        run(&mut state, &[command]);
+        state
+    };
+    let drain = Command::Drain {
+        node: NodeId(2),
+        on: true,
+    };
+    assert!(!starts_moves(&with(drain), &fine));
+    let leave = Command::DiskLeave { disk: DiskUuid(2) };
+    assert!(!starts_moves(&with(leave), &fine));
+    let mut degraded = state.clone();
+    let chunks = (0..60).collect();
+    propose(
+        &mut degraded,
+        Change::MarkStale {
+            disk: DiskUuid(2),
+            chunks,
+            no_space: false,
+        },
+    );
+    assert!(!starts_moves(&degraded, &fine));
+}
+
+#[test]
+fn a_move_is_finished_only_while_the_new_replica_can_be_read() {
+    let mut state = cluster();
+    let fine = observed(&report(&[]));
+    let begun = plan(&state, &fine);
+    assert_eq!(begun.len(), MOVES_MAX);
+    run(&mut state, &begun);
+    heal(&mut state);
+    assert_eq!(plan(&state, &without(4, NodeHealth::Suspect)), []);
+    assert_eq!(plan(&state, &observed(&report(&[(4, "failed", 100)]))), []);
+    let mut wrong = fine.clone();
+    wrong.nodes.insert(NodeId(3), NodeHealth::Suspect);
+    let removed = plan(&state, &wrong);
+    assert_eq!(removed.len(), MOVES_MAX);
+    run(&mut state, &removed);
+    assert_eq!(balance::moving(&state), 0);
+}
+
+#[test]
+fn replicas_leave_a_crowded_disk_and_do_not_return() {
+    let mut state = cluster();
+    let mut report = report(&[(1, "online", 4), (4, "online", 15)]);
+    let before = replicas_on(&state, 1);
+    for round in 0..6 {
+        // Each round frees some space on the disk.
+        update(&mut report, &[(1, "online", 4 + round), (4, "online", 15)]);
+        let commands = plan(&state, &observed(&report));
+        run(&mut state, &commands);
+        heal(&mut state);
+    }
+    assert!(
+        replicas_on(&state, 1) < before && replicas_on(&state, 1) > 0,
+        "{}",
+        replicas_on(&state, 1)
+    );
+    for free in [11, 15, 17] {
+        update(&mut report, &[(1, "online", free), (4, "online", 15)]);
+        let commands = plan(&state, &observed(&report));
+        let to_it = |command: &Command| matches!(command, Command::AddReplicas { to, .. } if to.iter().any(|(_, to)| *to == DiskUuid(1)));
+        assert!(!commands.iter().any(to_it), "{commands:?}");
+        run(&mut state, &commands);
+        heal(&mut state);
+    }
+}

@@ -1,0 +1,432 @@
+//! The control state: the nodes, disks, volumes and VMs, the placement of every chunk, and the rules for changing them.
+//!
+//! [`State::apply`] is the only way to change it. It is pure and deterministic: equal commands on equal states give
+//! equal states and answers. So the state can be driven by Raft's log in a cluster, or by the file of a node without a
+//! cluster. A refused command changes nothing.
+//!
+//! * `command` has the commands, `refused` the reasons for refusing them, `ids` the JSON form of identities.
+//! * Each rule is listed in the module that enforces it: `volumes`, `owners`, `replicas`, `moves`, `copies`, `verification`, `nodes`, `disks`,
+//!   `vms`, `nics`, `networks`, `ha` (when a VM may be taken from its node), `events`, `drill`, `snapshots` (with `past`), `older` (a disk was
+//!   replaced by an older copy), `restored` and `later_volumes` (the state itself was restored from a backup).
+//! * `backups`: the repositories and schedules of backups.
+//! * `planner` chooses the disks of new replicas, and plans how replicas move.
+//! * `rows` and `shared` implement the tables, `counts` the sums over their rows, `changed` the lists of changed rows.
+//!
+//! Not used here: clocks, randomness, hash maps, I/O. The planner chooses disks, and the leader decides which nodes are
+//! dead; both arrive as commands.
+
+mod addresses;
+mod backups;
+mod changed;
+mod command;
+mod copies;
+mod counts;
+mod disks;
+mod drill;
+mod events;
+#[cfg(any(test, feature = "fixtures"))]
+pub mod fixtures;
+mod ha;
+mod ids;
+mod later_volumes;
+mod moves;
+mod networks;
+mod nics;
+mod nodes;
+mod older;
+mod owners;
+mod past;
+mod placement;
+pub mod planner;
+mod refused;
+mod replicas;
+mod restored;
+mod rows;
+mod shared;
+mod snapshots;
+#[cfg(test)]
+mod tests;
+mod verification;
+mod vms;
+mod volume;
+mod volumes;
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+pub use addresses::{Mac, Subnet};
+pub use backups::{
+    BACKUP_ERROR_BYTES_MAX, BACKUP_PREFIX, BackupCommand, BackupJob, BackupRepository, BackupRun,
+    BackupSchedule, Backups,
+};
+pub use changed::Changed;
+pub use command::{BATCH_MAX, COMMAND_MAX, Command, DefineVm, Replaces, VmSpec};
+pub use counts::{Load, Placed, VmCounts, VolumeCounts};
+pub use disks::{DISKS_MAX, DiskRecord, parts};
+pub use drill::{Cut, DRILL_VOLUMES_MAX, Drill, DrillCommand, DrillStep, FORMAT_WITH_DRILLS};
+pub use events::{EVENT_BYTES_MAX, EVENTS_KEPT, Event, EventKind};
+pub use ha::{Fence, HA_NODES_MIN, VM_TIMEOUT, VM_TIMEOUTS};
+pub use ids::{DefinitionDigest, Disk, NodeId, hex_u128};
+pub use networks::{DEFAULT_NETWORK, MTUS, NAT_MTU, NETWORKS_MAX, Network, NetworkKind, TUNNEL_PORT, VLANS};
+pub use nics::{Link, NICS_MAX, Nic, NicSpec, PUBLISH_MAX, Publish, VmOptions, legacy_nics};
+pub use nodes::{ADDRESSES_MAX, NODES_MAX, Node, check_domain};
+pub use older::{AbsentDisk, FORMAT_WITH_POSITIONS, OlderDisk};
+pub use past::{Keep, Origin, Past, Period, Point, Retained, Schedule};
+pub use placement::Chunks;
+pub use refused::{Applied, Refused};
+pub use restored::Found;
+#[cfg(any(test, feature = "fixtures"))]
+pub use rows::ROWS_VISITED;
+pub use rows::{Row, Rows};
+use serde::{Deserialize, Serialize};
+pub use snapshots::{
+    BASES_MAX, BEFORE_RESTORE, FORMAT_WITH_SNAPSHOTS, IMAGE_SNAPSHOT, Named, Part, Purpose, SCHEDULED_MAX,
+    SNAPSHOTS_MAX, SnapshotCommand,
+};
+use unibody_dataplane::ids::VolumeId;
+pub use verification::{FORMAT_WITH_VERIFICATION, Finding, Verification, VerifyCommand};
+pub use vms::{DEFINITION_MAX, VM_VOLUMES_MAX, VMS_MAX, Vm};
+pub use volume::{Replica, ReplicaState, Volume};
+pub use volumes::{MIRROR_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX};
+
+/// The newest format. A format covers the JSON form of states and commands, and the rules of [`State::apply`]. Raise it
+/// for a new field, and for every change by which an equal command has another effect on an equal state.
+///
+/// A state follows the rules of its own format, [`State::format`]. [`Command::UseFormat`] raises that once every node
+/// of the cluster supports the newer one. Until then nothing is written that needs the newer format, so that nodes of
+/// both versions can follow one log.
+pub const FORMAT: u32 = 13;
+
+/// The first format with networks, NICs, `ha`, maintenance and events.
+pub const FORMAT_WITH_NETWORKS: u32 = 9;
+
+/// The oldest format that can be read: that of the first release. New states start with it, because a log may have been
+/// started in it.
+pub const FORMAT_OLDEST: u32 = 6;
+
+/// The whole control state.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct State {
+    /// The format whose rules and JSON keys the state follows, from [`FORMAT_OLDEST`] to [`FORMAT`].
+    pub format: u32,
+    next_volume: u32,
+    next_layer: u32,
+    /// The ranges of numbers below `next_volume` that only a later version of this state has assigned.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    skipped: Vec<(u32, u32)>,
+    /// The nodes of the cluster. Empty for a node by itself.
+    pub nodes: Rows<Node>,
+    /// Disks by identity.
+    pub disks: Rows<DiskRecord>,
+    /// Volumes by name. Copies of the state share the volumes that are unchanged.
+    pub volumes: Rows<Arc<Volume>>,
+    /// VMs by name.
+    pub vms: Rows<Arc<Vm>>,
+    /// Networks by name.
+    #[serde(default, skip_serializing_if = "Rows::is_empty")]
+    pub networks: Rows<Network>,
+    /// The latest events by number.
+    #[serde(default, skip_serializing_if = "Rows::is_empty")]
+    pub events: Rows<Event>,
+    /// The last drill.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drill: Option<Drill>,
+    /// The repositories and schedules of backups. It has secrets.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub backups: Arc<Backups>,
+    /// The VM timeout in seconds, if an operator has set one.
+    #[serde(default, skip_serializing_if = "is_default")]
+    vm_timeout: Option<u32>,
+    /// Grows whenever [`State::tap_timeout`] changes for any VM.
+    #[serde(default, skip_serializing_if = "is_default")]
+    timeouts_version: u64,
+}
+
+impl Default for State {
+    fn default() -> Self {
+        State {
+            format: FORMAT_OLDEST,
+            next_volume: 1,
+            next_layer: 1,
+            skipped: Vec::new(),
+            nodes: Rows::default(),
+            disks: Rows::default(),
+            volumes: Rows::default(),
+            vms: Rows::default(),
+            networks: Rows::default(),
+            events: Rows::default(),
+            drill: None,
+            backups: Arc::default(),
+            vm_timeout: None,
+            timeouts_version: 0,
+        }
+    }
+}
+
+/// Longest name of a volume, node or VM, in bytes.
+pub const NAME_BYTES_MAX: usize = 64;
+
+/// Whether this is a valid name for a volume, node or VM.
+pub fn is_name(name: &str) -> bool {
+    let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
+    name.len() <= NAME_BYTES_MAX
+        && name.chars().all(fits)
+        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+}
+
+/// Refuses to add another item if there are `max` already. `what` names the items in the message.
+fn check_limit(count: usize, max: usize, what: &'static str) -> Result<(), Refused> {
+    let refused = || Refused::TooMany {
+        what: Cow::Borrowed(what),
+        max: max as u64,
+    };
+    (count < max).then_some(()).ok_or_else(refused)
+}
+
+/// Refuses a number outside of a range. `what` names it in the message.
+fn check_range<T: PartialOrd + std::fmt::Display>(
+    what: &str,
+    value: T,
+    range: std::ops::RangeInclusive<T>,
+) -> Result<(), Refused> {
+    let (least, most) = (range.start(), range.end());
+    let refused = || Refused::Invalid(format!("{what} cannot be {value}: use {least} to {most}"));
+    range.contains(&value).then_some(()).ok_or_else(refused)
+}
+
+/// Keys with default values are not written, so that a state of an older format has no newer keys.
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+impl State {
+    /// Applies a command.
+    ///
+    /// # Errors
+    /// If a rule forbids it. Then the state has not changed.
+    pub fn apply(&mut self, command: &Command) -> Result<Applied, Refused> {
+        let timeout = self.ha_timeout();
+        let applied = self.apply_uncounted(command);
+        // The commands of a batch have each done this already.
+        if self.ha_timeout() != timeout && !matches!(command, Command::Batch(_)) {
+            self.timeout_changed();
+        }
+        self.update_counts();
+        applied
+    }
+
+    fn apply_uncounted(&mut self, command: &Command) -> Result<Applied, Refused> {
+        let planned_for = |name, generation, config| moves::PlannedFor {
+            name,
+            generation,
+            config,
+        };
+        if command.format() > self.format && !matches!(command, Command::UseFormat { .. }) {
+            return Err(Refused::too_new());
+        }
+        match command {
+            Command::UseFormat { format } => self.use_format(*format),
+            Command::AddNode { .. } => self.add_node(command),
+            Command::NodeUp {
+                node,
+                addresses,
+                memory,
+                incarnation,
+            } => self.node_up(*node, addresses, *memory, *incarnation),
+            Command::DescribeNode { node, name, domain } => self.describe_node(*node, name, domain),
+            Command::RemoveNode { node } => self.remove_node(*node),
+            Command::Drain { node, on } => self.drain(*node, *on),
+            Command::AddDisk {
+                disk,
+                node,
+                domain,
+                bytes,
+            } => self.add_disk(*disk, *node, domain, *bytes),
+            Command::DiskUp { disk, boot, position } => self.disk_up(*disk, *boot, *position),
+            Command::DiskOlder(older) => self.disk_older(older),
+            Command::AcceptOlder { disks, absent, salt } => self.accept_older(disks, absent, *salt),
+            Command::DiskOut { disk, lost } => {
+                self.start_removal(*disk, false)?;
+                self.mark_disk_stale(Disk(*disk), *lost);
+                Ok(Applied::Done)
+            }
+            Command::DiskLeave { disk } => self.start_removal(*disk, false),
+            Command::DiskStay { disk } => self.cancel_removal(*disk),
+            Command::DrainDisk { disk } => self.drain_disk(*disk),
+            Command::DiskSlow { disk } => self.start_removal(*disk, true),
+            Command::NewPowerCycle { disk, salt } => {
+                self.disk_mut(*disk)?.distrust = *salt;
+                Ok(Applied::Done)
+            }
+            Command::ForgetDisk { disk } => self.forget_disk(*disk),
+            Command::CreateVolume { .. } => self.create_volume(command),
+            Command::ResizeVolume { name, size, chunks } => self.resize_volume(name, *size, chunks),
+            Command::DeleteVolume { name } => self.delete_volume(name, false),
+            Command::Renew { name, instance } => {
+                self.volume_mut(name)?.instance = *instance;
+                Ok(Applied::Done)
+            }
+            Command::Attach {
+                name,
+                node,
+                generation,
+            } => self.attach(name, *node, *generation),
+            Command::Raise {
+                name,
+                generation,
+                found,
+            } => self.raise(name, *generation, found),
+            Command::SkipVolumes { next } => self.skip_volumes(*next),
+            Command::Release {
+                name,
+                node,
+                generation,
+            } => self.detach(name, Some(*node), *generation),
+            Command::Revoke { name, generation } => self.detach(name, None, *generation),
+            Command::Handover { name, generation, to } => self.hand_over(name, *generation, *to),
+            Command::Propose { name, proposal } => self.propose(name, proposal).map(Applied::Outcome),
+            Command::Move {
+                name,
+                generation,
+                config,
+                from,
+                to,
+            } => self.move_replicas(planned_for(name, *generation, *config), *from, to),
+            Command::AddReplicas {
+                name,
+                generation,
+                config,
+                from,
+                to,
+            } => self.add_replicas(planned_for(name, *generation, *config), *from, to),
+            Command::RemoveReplicas {
+                name,
+                generation,
+                config,
+                disk,
+                chunks,
+            } => self.remove_replicas(planned_for(name, *generation, *config), *disk, chunks),
+            Command::MarkReplicasStale {
+                name,
+                generation,
+                config,
+                disk,
+                chunks,
+            } => self.mark_stale(planned_for(name, *generation, *config), *disk, chunks),
+            Command::Of { volume, command } => {
+                let name = command.volume().unwrap_or_default();
+                match self.volume(name)?.id == *volume {
+                    true => self.apply(command),
+                    false => Err(Refused::overtaken(name)),
+                }
+            }
+            Command::CreateVm { name, vm, epoch } => self.create_vm(name, vm, *epoch),
+            Command::UpdateVm { name, vm } => self.update_vm(name, vm),
+            Command::DescribeVm {
+                name,
+                of,
+                definition,
+                memory,
+                volumes,
+            } => self.describe_vm(name, *of, definition, *memory, volumes),
+            Command::RunVm { name, run, seconds } => self.run_vm(name, *run, *seconds),
+            Command::DeleteVm { name } => self.delete_vm(name),
+            Command::PlaceVm { name, node, epoch } => self.place_vm(name, *node, *epoch),
+            Command::LeaveVm { name, epoch } => self.leave_vm(name, *epoch),
+            Command::DefineVm(define) => self.define_vm(define),
+            Command::TakeVm {
+                name,
+                epoch,
+                waited,
+                to,
+            } => self.take_vm(name, *epoch, *waited, *to),
+            Command::AbandonVm { name, epoch } => self.abandon_vm(name, *epoch),
+            Command::StrandVm { name, epoch } => self.strand_vm(name, *epoch),
+            Command::ConfirmTimeouts { node, version } => self.lower_fences(*node, *version),
+            Command::SetVmTimeout { seconds } => self.set_vm_timeout(*seconds),
+            Command::SetMemory { node, memory } => self.set_memory(*node, *memory),
+            Command::Maintenance { node, on } => self.set_maintenance(*node, *on),
+            Command::CreateNetwork { name, kind, random } => self.create_network(name, kind, *random),
+            Command::EditNetwork { name, subnet, mtu } => self.edit_network(name, *subnet, *mtu),
+            Command::SetInterfaces { name, interfaces } => self.set_interfaces(name, interfaces),
+            Command::DeleteNetwork { name } => self.delete_network(name),
+            Command::RecordEvents(events) => self.record_events(events),
+            Command::Drill(command) => self.apply_drill(command),
+            Command::Snapshots(command) => self.apply_snapshots(command),
+            Command::Backups(command) => self.apply_backups(command),
+            Command::Verify(volume, command) => self.apply_verify(volume, command),
+            Command::SetMirror { name, mirror, chunks } => self.set_mirror(name, *mirror, chunks),
+            Command::Batch(commands) => self.batch(commands),
+        }
+    }
+
+    /// Switches to the rules of a newer format. Keys that the older format lacks have their default values.
+    fn use_format(&mut self, format: u32) -> Result<Applied, Refused> {
+        if format > FORMAT {
+            return Err(Refused::too_new());
+        }
+        // A command that arrives late must not lower the format.
+        if format > self.format {
+            let before = std::mem::replace(&mut self.format, format);
+            if before < FORMAT_WITH_NETWORKS && format >= FORMAT_WITH_NETWORKS {
+                self.create_default_network();
+                self.record_legacy_nics();
+            }
+            if before < FORMAT_WITH_VERIFICATION && format >= FORMAT_WITH_VERIFICATION {
+                self.verify_all();
+            }
+            let is_other = |volume: &Arc<Volume>| !volume.chunks.matches_format(format);
+            self.volumes.change_each(is_other, |volume| {
+                Arc::make_mut(volume).chunks.use_format(format);
+            });
+        }
+        Ok(Applied::Done)
+    }
+
+    /// Binds a command to the volume that has the command's volume name in this state, so that it is refused if another
+    /// volume gets that name. See [`Command::Of`].
+    pub fn bind(&self, command: Command) -> Command {
+        if let Command::Batch(commands) = command {
+            return Command::Batch(commands.into_iter().map(|command| self.bind(command)).collect());
+        }
+        match command.volume().and_then(|name| self.volumes.get(name)) {
+            Some(volume) => command.of(VolumeId(volume.id)),
+            None => command,
+        }
+    }
+
+    fn batch(&mut self, commands: &[Command]) -> Result<Applied, Refused> {
+        let nested = |command: &Command| matches!(command, Command::Batch(_));
+        if commands.len() > BATCH_MAX || commands.iter().any(nested) {
+            return Err(Refused::TooMany {
+                what: Cow::Borrowed("commands in a batch, and no batch in a batch"),
+                max: BATCH_MAX as u64,
+            });
+        }
+        let answers = commands.iter().map(|command| self.apply(command)).collect();
+        Ok(Applied::Batch(answers))
+    }
+
+    /// Checks the invariants of every state.
+    ///
+    /// # Errors
+    /// If [`State::apply`] could not have made this state, as with a damaged file. The message names the first
+    /// invariant that is broken.
+    pub fn check(&self) -> Result<(), String> {
+        if !(FORMAT_OLDEST..=FORMAT).contains(&self.format) {
+            return Err(format!(
+                "format {} is not {FORMAT_OLDEST} to {FORMAT}",
+                self.format
+            ));
+        }
+        self.check_nodes()?;
+        self.check_volumes()?;
+        self.check_pasts()?;
+        self.check_backups()?;
+        self.check_vms()?;
+        self.check_networks()?;
+        self.check_nics()?;
+        self.check_fences()
+    }
+}

@@ -1,0 +1,395 @@
+//! Chooses replicas to move, so that the disks become equally full.
+//!
+//! The use of a disk is its number of replicas relative to its size, as in the placement of new chunks. It does not
+//! depend on what guests write, so replicas do not move back and forth. In addition, nodes report how full their disks
+//! really are ([`DiskUsage`]): a disk that is nearly full gets no new replicas, and replicas are moved away from one
+//! that is almost completely full.
+//!
+//! * After a move, the new disk is not fuller than the old one. So every move makes the cluster more balanced, and at
+//!   some point there are no more moves.
+//! * Replicas move only between disks whose use differs by more than a twentieth of the average. So a new disk gets
+//!   about its share, without further moves.
+//! * The replicas of a chunk stay in distinct failure domains.
+//! * A volume with one copy is not spread over more nodes, since it stops with each of them.
+//! * If several chunks could move, the choice avoids the following, in this order: taking the replica on the owner's
+//!   node away from a volume, putting two chunks of a stripe on one disk, and putting many shared chunks on the same
+//!   pair of disks.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use unibody_dataplane::ids::CHUNK;
+
+use super::PlacementTable;
+use crate::{Disk, Replica, ReplicaState, State, Volume};
+
+/// The use of two disks may differ by 1/`SLACK` of the average.
+const SLACK: u128 = 20;
+
+/// How full the disks really are, as their nodes report.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DiskUsage {
+    /// Disks that get no new replicas.
+    pub full: BTreeSet<Disk>,
+    /// Disks from which replicas are moved away.
+    pub crowded: BTreeSet<Disk>,
+    /// The used part of each disk, in percent. Bytes would change with every write, and each change causes a new plan.
+    pub used: BTreeMap<Disk, u64>,
+    /// For each disk, the number of replicas that were in sync at the time of the report. The others are still being
+    /// copied, and will need space.
+    pub complete: BTreeMap<Disk, u64>,
+}
+
+/// A disk counts as full above the first percentage, until it is below the second.
+pub const FULL: (u64, u64) = (85, 82);
+/// A disk counts as crowded above the first percentage, until it is below the second.
+pub const CROWDED: (u64, u64) = (95, 90);
+
+impl DiskUsage {
+    /// Updates a disk from its node's report.
+    pub fn update(&mut self, disk: Disk, capacity: u64, free: u64) {
+        let used = u128::from(capacity.saturating_sub(free)) * 100;
+        self.used
+            .insert(disk, used.div_ceil(u128::from(capacity.max(1))) as u64);
+        let above = |percent: u64| used > u128::from(capacity) * u128::from(percent);
+        for (marked, (set_above, clear_below)) in [(&mut self.full, FULL), (&mut self.crowded, CROWDED)] {
+            if above(set_above) {
+                marked.insert(disk);
+            } else if !above(clear_below) {
+                marked.remove(&disk);
+            }
+        }
+    }
+
+    /// For each disk, the number of fully written chunks that it can still get before it is crowded. Replicas that are
+    /// being copied, or that were added since the last report, are subtracted.
+    pub fn space_for_chunks(&self, state: &State) -> BTreeMap<Disk, u64> {
+        let counts = state.volumes.counts();
+        let chunks_left = |(disk, used): (&Disk, &u64)| {
+            let bytes = state.disks.get(disk)?.bytes / 100 * CROWDED.0.saturating_sub(*used);
+            let present = counts.disks.get(disk).map_or(0, |load| load.replicas);
+            let arriving = present.saturating_sub(self.complete.get(disk).copied().unwrap_or(present));
+            Some((*disk, (bytes / CHUNK).saturating_sub(arriving)))
+        };
+        self.used.iter().filter_map(chunks_left).collect()
+    }
+}
+
+/// The number of in-sync replicas on each disk.
+pub fn complete(state: &State) -> BTreeMap<Disk, u64> {
+    let counts = state.volumes.counts();
+    let in_sync = counts.disks.iter().map(|(disk, load)| (*disk, load.in_sync));
+    in_sync.filter(|(_, in_sync)| *in_sync > 0).collect()
+}
+
+/// A replica that should move.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Shift {
+    /// The volume.
+    pub volume: String,
+    /// The chunk.
+    pub chunk: u32,
+    /// The old disk.
+    pub from: Disk,
+    /// The new disk.
+    pub to: Disk,
+}
+
+/// Whether a replica of the chunk is moving between disks that are not being removed.
+fn is_moving(state: &State, volume: &Volume, slots: &[Replica]) -> bool {
+    let is_leaving = |slot: &Replica| state.leaves(slot.disk) && state.is_spare(volume, slots, slot.disk);
+    volume.has_spare(slots) && !slots.iter().any(is_leaving)
+}
+
+/// The number of chunks that are moving between disks that are not being removed.
+pub fn moving(state: &State) -> usize {
+    let counts = state.volumes.counts();
+    let changing = counts.unhealthy.keys().filter_map(|name| state.volumes.get(name));
+    let counted = changing.map(|volume| {
+        let lists = volume.chunks.lists();
+        let moving = lists.filter(|(slots, _)| is_moving(state, volume, slots));
+        moving.map(|(_, chunks)| chunks as usize).sum::<usize>()
+    });
+    counted.sum()
+}
+
+impl PlacementTable<'_> {
+    /// The disk of the replica that the successor replaces, in a chunk that is moving: one that is not in sync, or else
+    /// the one on the fullest disk. The newest replica is the successor itself, so it is chosen only if there is no
+    /// other.
+    fn predecessor(
+        &self,
+        state: &State,
+        volume: &Volume,
+        slots: &[Replica],
+        fills: &DiskUsage,
+    ) -> Option<Disk> {
+        if !is_moving(state, volume, slots) {
+            return None;
+        }
+        let mut spare = slots
+            .iter()
+            .filter(|slot| state.is_spare(volume, slots, slot.disk));
+        let newest = slots.last()?.disk;
+        let use_of = |slot: &Replica| {
+            let disk = self.find(slot.disk).map(|disk| &self.disks[disk]);
+            // Replicas per byte, scaled to an integer so that they can be compared.
+            let used = disk.map(|disk| u128::from(disk.chunks) * (1 << 60) / u128::from(disk.bytes));
+            let stale = slot.state != ReplicaState::InSync;
+            (stale, fills.crowded.contains(&slot.disk), used)
+        };
+        let older = spare.clone().filter(|slot| slot.disk != newest);
+        let found = older.max_by_key(|slot| use_of(slot)).or_else(|| spare.next());
+        found.map(|slot| slot.disk)
+    }
+
+    /// Updates the table as if all present moves had ended.
+    fn end_all_moves(&mut self, state: &State, fills: &DiskUsage) {
+        let counts = state.volumes.counts();
+        for volume in counts.unhealthy.keys().filter_map(|name| state.volumes.get(name)) {
+            for slots in volume.chunks.iter().filter(|slots| volume.has_spare(slots)) {
+                self.end_move(state, volume, slots, fills);
+            }
+        }
+    }
+
+    /// Updates the table as if the move of a chunk had ended. Returns the old disk.
+    fn end_move(
+        &mut self,
+        state: &State,
+        volume: &Volume,
+        slots: &[Replica],
+        fills: &DiskUsage,
+    ) -> Option<Disk> {
+        let disk = self.predecessor(state, volume, slots, fills)?;
+        let others = slots.iter().filter(|slot| slot.disk != disk);
+        let others: Vec<usize> = others.filter_map(|slot| self.find(slot.disk)).collect();
+        if let Some(disk) = self.find(disk) {
+            self.remove_replica(&others, disk);
+        }
+        Some(disk)
+    }
+
+    /// Removes a replica on the disk `gone` from the counts, of a chunk whose other replicas are on the disks `others`.
+    fn remove_replica(&mut self, others: &[usize], gone: usize) {
+        let n = self.disks.len();
+        self.disks[gone].chunks -= 1;
+        for &other in others {
+            self.pairs[gone * n + other] -= 1;
+            self.pairs[other * n + gone] -= 1;
+        }
+    }
+
+    fn weight(&self, disk: usize) -> u128 {
+        u128::from((self.disks[disk].bytes >> 20).max(1))
+    }
+
+    fn chunks(&self, disk: usize) -> u128 {
+        u128::from(self.disks[disk].chunks)
+    }
+
+    /// The sum of the replicas and the sum of the weights of all disks.
+    fn total(&self) -> (u128, u128) {
+        let disks = 0..self.disks.len();
+        disks.fold((0, 0), |(chunks, weight), disk| {
+            (chunks + self.chunks(disk), weight + self.weight(disk))
+        })
+    }
+
+    /// Whether a replica should move from one disk to another: the first is much fuller, and would not be the emptier
+    /// one afterwards.
+    fn should_move(&self, (chunks, weight): (u128, u128), from: usize, to: usize) -> bool {
+        let (wf, wt) = (self.weight(from), self.weight(to));
+        let (high, low) = (self.chunks(from) * wt, self.chunks(to) * wf);
+        let gap = high.saturating_sub(low) * weight * SLACK > chunks * wf * wt;
+        gap && self.chunks(from) > 0 && (self.chunks(to) + 1) * wf <= (self.chunks(from) - 1) * wt
+    }
+
+    /// The positions of the disks, the emptiest first.
+    fn by_use(&self) -> Vec<usize> {
+        let mut order: Vec<usize> = (0..self.disks.len()).collect();
+        order.sort_by(|&a, &b| {
+            let (high, low) = (self.chunks(a) * self.weight(b), self.chunks(b) * self.weight(a));
+            high.cmp(&low).then(a.cmp(&b))
+        });
+        order
+    }
+}
+
+/// For each disk, by its position, the chunks that may move away from it.
+type Candidates<'a> = Vec<Vec<(&'a str, &'a Volume, u32)>>;
+
+fn candidates<'a>(state: &'a State, table: &PlacementTable<'_>) -> Candidates<'a> {
+    let mut found = vec![Vec::new(); table.disks.len()];
+    for (name, volume) in state.volumes.iter().filter(|(_, volume)| volume.owner.is_some()) {
+        for (chunk, slots) in (0u32..).zip(&volume.chunks) {
+            let in_sync = slots.iter().all(|slot| slot.state == ReplicaState::InSync);
+            if in_sync && !volume.has_spare(slots) {
+                let disks = slots.iter().filter_map(|slot| table.find(slot.disk));
+                disks.for_each(|disk| found[disk].push((name.as_str(), &**volume, chunk)));
+            }
+        }
+    }
+    found
+}
+
+/// Chooses up to `limit` replicas to move next.
+pub fn plan(state: &State, fills: &DiskUsage, limit: usize) -> Vec<Shift> {
+    let mut table = PlacementTable::new(state);
+    table.end_all_moves(state, fills);
+    let total = table.total();
+    let mut shifts: Vec<Shift> = Vec::new();
+    let mut found = None;
+    let mut chunks = fills.space_for_chunks(state);
+    while shifts.len() < limit {
+        let order = table.by_use();
+        let targets = || {
+            let open = |to: &&usize| {
+                let disk = Disk(table.disks[**to].uuid);
+                !fills.full.contains(&disk) && chunks.get(&disk) != Some(&0)
+            };
+            order.iter().filter(open).copied()
+        };
+        let is_crowded = |from: usize| fills.crowded.contains(&Disk(table.disks[from].uuid));
+        let pairs = order.iter().rev().flat_map(|&from| {
+            let needed =
+                move |table: &PlacementTable<'_>, to| is_crowded(from) || table.should_move(total, from, to);
+            let table = &table;
+            targets()
+                .filter(move |&to| to != from && needed(table, to))
+                .map(move |to| (from, to))
+        });
+        // List the chunks only if something has to move.
+        let mut pairs = pairs.peekable();
+        if pairs.peek().is_none() {
+            break;
+        }
+        let found = found.get_or_insert_with(|| candidates(state, &table));
+        let Some((from, to, at)) = pairs.find_map(|(from, to)| {
+            let at = choose(state, &table, &found[from], &shifts, from, to)?;
+            Some((from, to, at))
+        }) else {
+            break;
+        };
+        let (name, volume, chunk) = found[from][at];
+        // Only one replica of a chunk moves at a time.
+        for disk_chunks in found.iter_mut() {
+            disk_chunks.retain(|&(other, _, number)| (other, number) != (name, chunk));
+        }
+        let others = volume.chunks[chunk as usize].iter();
+        let others: Vec<usize> = others
+            .filter_map(|slot| table.find(slot.disk))
+            .filter(|&disk| disk != from)
+            .collect();
+        table.remove_replica(&others, from);
+        table.place(&others, to);
+        if let Some(chunks) = chunks.get_mut(&Disk(table.disks[to].uuid)) {
+            *chunks = chunks.saturating_sub(1);
+        }
+        shifts.push(Shift {
+            volume: name.to_owned(),
+            chunk,
+            from: Disk(table.disks[from].uuid),
+            to: Disk(table.disks[to].uuid),
+        });
+    }
+    shifts
+}
+
+/// The index of the chunk that is best moved from one disk to another.
+fn choose(
+    state: &State,
+    table: &PlacementTable<'_>,
+    chunks: &[(&str, &Volume, u32)],
+    planned: &[Shift],
+    from: usize,
+    to: usize,
+) -> Option<usize> {
+    let (n, target) = (table.disks.len(), &table.disks[to]);
+    let cost = |&(name, volume, chunk): &(&str, &Volume, u32)| {
+        let slots = &volume.chunks[chunk as usize];
+        let others = || slots.iter().filter(|slot| slot.disk.0 != table.disks[from].uuid);
+        if others().any(|slot| state.domain_of(slot.disk) == Some(target.domain)) {
+            return None;
+        }
+        let is_on_target = |slot: &Replica| state.disks[&slot.disk].node == target.node;
+        if volume.mirror == 1 && !volume.has_replica(is_on_target) {
+            return None;
+        }
+        let is_near = |disk: Disk| state.disks.get(&disk).map(|record| record.node) == volume.owner;
+        let is_near_disk = |disk: usize| is_near(Disk(table.disks[disk].uuid));
+        let distance = match others().any(|slot| is_near(slot.disk)) {
+            true => 0,
+            false => i32::from(is_near_disk(from)) - i32::from(is_near_disk(to)),
+        };
+        let set = chunk - chunk % volume.stripe_width.max(1);
+        let stripe = volume
+            .chunks
+            .iter()
+            .skip(set as usize)
+            .take(volume.stripe_width as usize);
+        let present = stripe.flatten().filter(|slot| slot.disk.0 == target.uuid);
+        let stripe = set..set + volume.stripe_width.max(1);
+        let arriving = planned.iter().filter(|shift| {
+            shift.volume == name && shift.to.0 == target.uuid && stripe.contains(&shift.chunk)
+        });
+        let beside = present.count() + arriving.count();
+        let others = others().filter_map(|slot| table.find(slot.disk));
+        let shared: u32 = others.map(|other| table.pairs[to * n + other]).sum();
+        Some((distance, beside, shared))
+    };
+    let costs = chunks
+        .iter()
+        .enumerate()
+        .filter_map(|(at, chunk)| Some((cost(chunk)?, at)));
+    costs.min().map(|(_, at)| at)
+}
+
+/// The replicas that can be removed because their successors have replaced them: `is_ready` is true for enough of the
+/// other replicas of the chunk.
+pub fn finished(
+    state: &State,
+    fills: &DiskUsage,
+    is_ready: impl Fn(&Replica) -> bool,
+) -> Vec<(String, u32, Disk)> {
+    let mut table = None;
+    let mut finished = Vec::new();
+    let counts = state.volumes.counts();
+    let changing = counts.unhealthy.keys();
+    for (name, volume) in changing.filter_map(|name| state.volumes.get_key_value(name)) {
+        for (chunk, slots) in (0u32..)
+            .zip(&volume.chunks)
+            .filter(|(_, slots)| volume.has_spare(slots))
+        {
+            let table = table.get_or_insert_with(|| PlacementTable::new(state));
+            let Some(disk) = table.end_move(state, volume, slots, fills) else {
+                continue;
+            };
+            let others = slots.iter().filter(|slot| slot.disk != disk && is_ready(slot));
+            if state.domains(others).len() >= volume.mirror as usize {
+                finished.push((name.clone(), chunk, disk));
+            }
+        }
+    }
+    finished
+}
+
+/// An estimate of how many more replicas have to move, not counting those that are moving.
+pub fn remaining(state: &State) -> u64 {
+    let fills = DiskUsage::default();
+    if plan(state, &fills, 1).is_empty() {
+        return 0;
+    }
+    let mut table = PlacementTable::new(state);
+    table.end_all_moves(state, &fills);
+    let (chunks, weight) = table.total();
+    let over = |disk: usize| {
+        table
+            .chunks(disk)
+            .saturating_sub((chunks * table.weight(disk)).div_ceil(weight))
+    };
+    (0..table.disks.len()).map(over).sum::<u128>().max(1) as u64
+}
+
+#[cfg(test)]
+#[path = "tests/balance.rs"]
+pub(super) mod tests;

@@ -1,0 +1,4 @@
+//! Tests of several rules together.
+
+mod rules;
+mod snapshots;

@@ -1,0 +1,430 @@
+//! The rules for VMs: their definitions, and the nodes on which they are placed.
+//!
+//! Commands name the memory, volumes and NICs of a VM, so the state need not interpret its definition. A placement reserves
+//! memory on a node. The number of the placement (`epoch`) makes sure that only one of two concurrent placements
+//! succeeds. The proposer of a placement has made sure that the VM runs nowhere else. If it does run elsewhere after
+//! all, the new generation of its volumes fences it.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::nics::legacy_nics;
+use super::{
+    Applied, DefineVm, DefinitionDigest, FORMAT_WITH_NETWORKS, Fence, Nic, Node, NodeId, Publish, Refused,
+    Replaces, State, VmSpec, is_name,
+};
+
+/// Limit on the number of VMs.
+pub const VMS_MAX: usize = 1 << 14;
+/// Longest definition, in bytes.
+pub const DEFINITION_MAX: usize = 1 << 16;
+/// Limit on the number of volumes of a VM.
+pub const VM_VOLUMES_MAX: usize = 64;
+
+/// A VM.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Vm {
+    /// Its definition, and whether it should run.
+    pub spec: VmSpec,
+    /// The node on which it is placed.
+    pub node: Option<NodeId>,
+    /// The number of its placement. It starts with a random number when the VM is created, and grows with each
+    /// placement.
+    pub epoch: u32,
+    /// Whether its node should stop it, so that it can be placed on another.
+    pub leaves: bool,
+    /// The most memory, in bytes, that any of its definitions had since it was placed. The VM may still use that much,
+    /// since a new definition takes effect only at its next start.
+    pub held: u64,
+    /// How long its guest may take to shut down, in seconds, if the VM should stop and the operator has set a limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seconds: Option<u32>,
+    /// The NICs of its definition. Empty before format 9.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub nics: Vec<Nic>,
+    /// NICs that were removed from its definition since it was placed. Its process may still have them.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub retired: Vec<Nic>,
+    /// Its published ports.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub publish: Vec<Publish>,
+    /// Whether it is restarted on another node when its own is lost.
+    #[serde(default = "default_ha", skip_serializing_if = "bool::clone")]
+    pub ha: bool,
+    /// How long it may still send after its node's last lease.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub fence: Fence,
+    /// An operator has said that its node is switched off.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub abandoned: bool,
+    /// Its node has been silent for so long that other nodes may own its volumes. It runs again only under a new
+    /// placement.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub stranded: bool,
+}
+
+fn default_ha() -> bool {
+    true
+}
+
+impl Vm {
+    /// The memory that is reserved for it on its node, in bytes.
+    pub fn memory(&self) -> u64 {
+        self.spec.memory.max(self.held)
+    }
+}
+
+impl State {
+    /// The VM to which a volume belongs.
+    pub fn vm_using(&self, volume: &str) -> Option<&str> {
+        let (name, _) = self.vms.get_key_value(self.vms.counts().users.get(volume)?)?;
+        Some(name)
+    }
+
+    /// The node of the VM to which a volume belongs, unless that VM is [stranded](Vm::stranded).
+    pub fn node_using(&self, volume: &str) -> Option<NodeId> {
+        let vm = self.vms.get(self.vms.counts().users.get(volume)?)?;
+        vm.node.filter(|_| !vm.stranded)
+    }
+
+    /// The memory for VMs on a node that is not reserved, in bytes.
+    pub fn memory_free(&self, node: NodeId) -> u64 {
+        self.memory_free_without(node, "")
+    }
+
+    fn memory_free_without(&self, node: NodeId, name: &str) -> u64 {
+        let all = self
+            .vms
+            .counts()
+            .nodes
+            .get(&node)
+            .map_or(0, |placed| placed.memory);
+        let own = self.vms.get(name).filter(|vm| vm.node == Some(node));
+        let used = all - own.map_or(0, |vm| u128::from(vm.memory()));
+        let total = self.nodes.get(&node).map_or(0, Node::memory_for_vms);
+        u64::try_from(u128::from(total).saturating_sub(used)).unwrap_or(total)
+    }
+
+    pub(super) fn create_vm(&mut self, name: &str, spec: &VmSpec, epoch: u32) -> Result<Applied, Refused> {
+        if !is_name(name) {
+            return Err(Refused::Name(name.to_owned()));
+        }
+        if self.vms.contains_key(name) {
+            return Err(Refused::VmExists(name.to_owned()));
+        }
+        super::check_limit(self.vms.len(), VMS_MAX, "VMs")?;
+        self.check_vm(name, spec)?;
+        let vm = Vm {
+            spec: spec.clone(),
+            node: None,
+            epoch,
+            leaves: false,
+            held: 0,
+            seconds: None,
+            nics: match self.format >= FORMAT_WITH_NETWORKS {
+                true => legacy_nics(&spec.definition),
+                false => Vec::new(),
+            },
+            retired: Vec::new(),
+            publish: Vec::new(),
+            ha: true,
+            fence: Fence::NoNics,
+            abandoned: false,
+            stranded: false,
+        };
+        self.vms.insert(name.to_owned(), Arc::new(vm));
+        Ok(Applied::Done)
+    }
+
+    pub(super) fn vm_mut(&mut self, name: &str) -> Result<&mut Vm, Refused> {
+        let vm = self.vms.get_mut(name).map(Arc::make_mut);
+        vm.ok_or_else(|| Refused::NoVm(name.to_owned()))
+    }
+
+    /// Records the taps of VMs that were defined before format 9. Those of placed VMs have no timeout yet.
+    pub(super) fn record_legacy_nics(&mut self) {
+        let has_nics = |vm: &Arc<Vm>| !legacy_nics(&vm.spec.definition).is_empty();
+        self.vms.change_each(has_nics, |vm| {
+            let vm = Arc::make_mut(vm);
+            vm.nics = legacy_nics(&vm.spec.definition);
+            vm.raise_fence(None);
+        });
+    }
+
+    pub(super) fn define_vm(&mut self, define: &DefineVm) -> Result<Applied, Refused> {
+        let DefineVm { name, options, .. } = define;
+        let assigned = self.assign_nics(name, &options.nics, define.random)?;
+        self.check_publish(name, &options.publish, &assigned.nics)?;
+        self.check_node_ports(&options.publish)?;
+        let (definition, memory, volumes) = (&define.definition, define.memory, &define.volumes);
+        match define.replaces {
+            Replaces::Only(of) => self.describe_vm(name, Some(of), definition, memory, volumes),
+            Replaces::Any if self.vms.contains_key(name) => {
+                self.describe_vm(name, None, definition, memory, volumes)
+            }
+            Replaces::Any | Replaces::Nothing => {
+                let spec = VmSpec {
+                    definition: definition.clone(),
+                    memory,
+                    volumes: volumes.clone(),
+                    run: false,
+                };
+                self.create_vm(name, &spec, (define.random >> 64) as u32)
+            }
+        }?;
+        for (name, last) in assigned.last {
+            if let Some(network) = self.networks.get_mut(&name) {
+                network.last = Some(last);
+            }
+        }
+        if self.vms[name].ha != options.ha {
+            self.timeouts_version = self.timeouts_version.wrapping_add(1);
+        }
+        let timeout = self.ha_timeout();
+        let vm = self.vm_mut(name)?;
+        (vm.nics, vm.retired) = (assigned.nics, assigned.retired);
+        (vm.publish, vm.ha) = (options.publish.clone(), options.ha);
+        vm.raise_fence(timeout);
+        Ok(Applied::Done)
+    }
+
+    /// Replaces the definition of a VM and whether it should run. Only old logs need this: see
+    /// [`Command::UpdateVm`](super::Command::UpdateVm).
+    pub(super) fn update_vm(&mut self, name: &str, spec: &VmSpec) -> Result<Applied, Refused> {
+        self.replace_spec(name, spec.clone(), |vm| vm.spec.memory)
+    }
+
+    pub(super) fn describe_vm(
+        &mut self,
+        name: &str,
+        of: Option<DefinitionDigest>,
+        definition: &str,
+        memory: u64,
+        volumes: &[String],
+    ) -> Result<Applied, Refused> {
+        let vm = self.vms.get(name).ok_or_else(|| Refused::NoVm(name.to_owned()))?;
+        if of.is_some_and(|of| of != DefinitionDigest::of(&vm.spec.definition)) {
+            return Err(Refused::Overtaken {
+                name: name.to_owned(),
+            });
+        }
+        let spec = VmSpec {
+            definition: definition.to_owned(),
+            memory,
+            volumes: volumes.to_vec(),
+            run: vm.spec.run,
+        };
+        self.replace_spec(name, spec, Vm::memory)
+    }
+
+    /// Replaces the definition of a VM. If the VM is placed, `held` computes its new [`Vm::held`]; the argument of
+    /// `held` already has the new definition.
+    fn replace_spec(&mut self, name: &str, spec: VmSpec, held: fn(&Vm) -> u64) -> Result<Applied, Refused> {
+        let vm = self.vms.get(name).ok_or_else(|| Refused::NoVm(name.to_owned()))?;
+        self.check_vm(name, &spec)?;
+        // A VM may keep the memory that it has, even if its node now has less memory for VMs.
+        if let Some(node) = vm.node.filter(|_| spec.memory > vm.memory()) {
+            self.check_memory(node, name, spec.memory)?;
+        }
+        if let Some(vm) = self.vms.get_mut(name).map(Arc::make_mut) {
+            vm.spec = spec;
+            vm.held = vm.node.map_or(0, |_| held(vm));
+        }
+        Ok(Applied::Done)
+    }
+
+    pub(super) fn run_vm(&mut self, name: &str, run: bool, seconds: Option<u32>) -> Result<Applied, Refused> {
+        let vm = self.vm_mut(name)?;
+        vm.spec.run = run;
+        vm.seconds = seconds.filter(|_| !run);
+        Ok(Applied::Done)
+    }
+
+    pub(super) fn delete_vm(&mut self, name: &str) -> Result<Applied, Refused> {
+        let vm = self.vms.get(name).ok_or_else(|| Refused::NoVm(name.to_owned()))?;
+        if vm.node.is_some() {
+            return Err(Refused::VmPlaced(name.to_owned()));
+        }
+        self.vms.remove(name);
+        Ok(Applied::Done)
+    }
+
+    pub(super) fn place_vm(
+        &mut self,
+        name: &str,
+        node: Option<NodeId>,
+        epoch: u32,
+    ) -> Result<Applied, Refused> {
+        let vm = self.vms.get(name).ok_or_else(|| Refused::NoVm(name.to_owned()))?;
+        if vm.epoch != epoch {
+            return Err(Refused::Overtaken {
+                name: name.to_owned(),
+            });
+        }
+        if let Some(id) = node.filter(|_| node != vm.node) {
+            let record = self.nodes.get(&id).ok_or(Refused::NoNode(id))?;
+            if record.drain {
+                return Err(Refused::Draining(id));
+            }
+            if record.maintenance {
+                return Err(Refused::Conflict(format!(
+                    "node {} is in maintenance: choose another, or end the maintenance",
+                    record.name
+                )));
+            }
+            self.check_memory(id, name, vm.spec.memory)?;
+        }
+        let timeout = self.ha_timeout();
+        if let Some(vm) = self.vms.get_mut(name).map(Arc::make_mut) {
+            // On another node the VM starts with its present definition. On the same node it may still be running with
+            // an earlier one.
+            vm.held = match node.is_some() && node == vm.node {
+                true => vm.memory(),
+                false => node.map_or(0, |_| vm.spec.memory),
+            };
+            if node != vm.node {
+                vm.retired.clear();
+                vm.fence = Fence::NoNics;
+            }
+            vm.node = node;
+            vm.raise_fence(timeout);
+            vm.abandoned = false;
+            vm.stranded = false;
+            vm.leaves = false;
+            vm.epoch = vm.epoch.wrapping_add(1);
+        }
+        Ok(Applied::Done)
+    }
+
+    pub(super) fn leave_vm(&mut self, name: &str, epoch: u32) -> Result<Applied, Refused> {
+        let vm = self.vm_mut(name)?;
+        if vm.epoch != epoch || vm.node.is_none() {
+            return Err(Refused::Overtaken {
+                name: name.to_owned(),
+            });
+        }
+        vm.leaves = true;
+        Ok(Applied::Done)
+    }
+
+    fn check_memory(&self, node: NodeId, name: &str, wanted: u64) -> Result<(), Refused> {
+        let free = self.memory_free_without(node, name);
+        match wanted <= free {
+            true => Ok(()),
+            false => Err(Refused::Memory { node, free, wanted }),
+        }
+    }
+
+    fn check_vm(&self, name: &str, spec: &VmSpec) -> Result<(), Refused> {
+        check_spec(spec)?;
+        for volume in &spec.volumes {
+            self.check_not_kept(volume)?;
+            if let Some(vm) = self.vm_using(volume).filter(|vm| *vm != name) {
+                return Err(Refused::VolumeInUse {
+                    volume: volume.clone(),
+                    vm: vm.to_owned(),
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the invariants of VMs.
+    pub(super) fn check_vms(&self) -> Result<(), String> {
+        let mut used = BTreeSet::new();
+        for (name, vm) in &self.vms {
+            let fail = |why: &str| Err(format!("VM {name}: {why}"));
+            if !is_name(name) || check_spec(&vm.spec).is_err() {
+                return fail("impossible name or definition");
+            }
+            if vm.node.is_some_and(|node| !self.nodes.contains_key(&node)) {
+                return fail("its node is unknown");
+            }
+            for volume in &vm.spec.volumes {
+                if !self.volumes.contains_key(volume) || !used.insert(volume) {
+                    return fail("it has an unknown volume, or one of another VM");
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn check_spec(spec: &VmSpec) -> Result<(), Refused> {
+    let invalid = |why| Err(Refused::Vm(Cow::Borrowed(why)));
+    if spec.definition.len() > DEFINITION_MAX {
+        return invalid("it is longer than 64 KiB");
+    }
+    let json = serde_json::from_str::<serde::de::IgnoredAny>(&spec.definition);
+    if json.is_err() || !spec.definition.trim_start().starts_with('{') {
+        return invalid("it is not a JSON object");
+    }
+    if spec.volumes.len() > VM_VOLUMES_MAX {
+        return invalid("it has more than 64 volumes");
+    }
+    let distinct: BTreeSet<_> = spec.volumes.iter().collect();
+    if distinct.len() != spec.volumes.len() {
+        return invalid("it names a volume twice");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Command;
+
+    fn describe(of: Option<&str>, definition: &str) -> Command {
+        Command::DescribeVm {
+            name: "m".into(),
+            of: of.map(DefinitionDigest::of),
+            definition: definition.into(),
+            memory: 1,
+            volumes: Vec::new(),
+        }
+    }
+
+    fn vm() -> State {
+        let mut state = State::default();
+        let vm = VmSpec {
+            definition: "{}".into(),
+            memory: 1,
+            volumes: Vec::new(),
+            run: true,
+        };
+        let name = "m".into();
+        let epoch = 0;
+        state.apply(&Command::CreateVm { name, vm, epoch }).unwrap();
+        state
+    }
+
+    #[test]
+    fn a_change_of_an_outdated_definition_is_refused() {
+        let mut state = vm();
+        state.apply(&describe(Some("{}"), "{\"a\":1}")).unwrap();
+        let before = state.clone();
+        let late = state.apply(&describe(Some("{}"), "{\"b\":1}"));
+        assert_eq!(late, Err(Refused::Overtaken { name: "m".into() }));
+        assert_eq!(state, before);
+        state.apply(&describe(None, "{\"c\":1}")).unwrap();
+        assert_eq!(state.vms["m"].spec.definition, "{\"c\":1}");
+    }
+
+    #[test]
+    fn the_shutdown_time_is_kept_until_the_vm_should_run_again() {
+        let mut state = vm();
+        let mut run = |run, seconds| {
+            let name = "m".into();
+            state.apply(&Command::RunVm { name, run, seconds }).unwrap();
+            state.vms["m"].seconds
+        };
+        assert_eq!(run(false, Some(5)), Some(5));
+        assert_eq!(run(false, Some(0)), Some(0));
+        assert_eq!(run(true, Some(5)), None);
+        assert_eq!(run(false, None), None);
+    }
+}

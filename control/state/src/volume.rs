@@ -1,0 +1,221 @@
+//! A volume and its replicas, as the control state keeps them.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use unibody_dataplane::config::{Slot, SlotState, VolumeConfig};
+use unibody_dataplane::geometry::Geometry;
+use unibody_dataplane::ids::{BootId, ChunkKey, DiskUuid, Generation, LayerId, PowerId, VolumeId};
+use unibody_dataplane::replica::ChunkRef;
+
+use super::ids::hex_u128;
+use super::{Chunks, Disk, NodeId, Past, Verification};
+
+/// The state of a replica, as in the data plane.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ReplicaState {
+    /// The replica has every acknowledged write.
+    InSync,
+    /// The replica missed a write.
+    Stale,
+    /// The replica is being brought up to date.
+    Rebuilding,
+}
+
+/// One replica of a chunk.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Replica {
+    /// The disk that it is on.
+    pub disk: Disk,
+    /// Its state.
+    pub state: ReplicaState,
+    /// The volume's configuration number when the replica was given to this disk.
+    pub incarnation: u32,
+    /// The boot of the disk in which the replica was last known to be in sync.
+    #[serde(with = "hex_u128")]
+    pub boot: u128,
+    /// The power cycle of the disk in which the replica was last known to be in sync.
+    #[serde(with = "hex_u128")]
+    pub power: u128,
+    /// The disk had no space for the replica, so the planner looks for another disk.
+    pub no_space: bool,
+    /// The last in-sync replica of the chunk was given up. This replica counts as in sync. Its owner creates it with
+    /// all content marked as lost until it is written again, and then clears this flag.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lost: bool,
+}
+
+impl Replica {
+    /// An in-sync replica of a chunk that was never written.
+    pub(super) fn fresh(disk: DiskUuid, incarnation: u32) -> Self {
+        Replica {
+            disk: Disk(disk),
+            state: ReplicaState::InSync,
+            incarnation,
+            boot: 0,
+            power: 0,
+            no_space: false,
+            lost: false,
+        }
+    }
+
+    /// A replica that has to be rebuilt from the others of its chunk.
+    pub(super) fn stale(disk: DiskUuid, incarnation: u32) -> Self {
+        Replica {
+            state: ReplicaState::Stale,
+            ..Replica::fresh(disk, incarnation)
+        }
+    }
+
+    /// A replica of a chunk whose content is lost.
+    pub(super) fn lost(disk: DiskUuid, incarnation: u32) -> Self {
+        Replica {
+            lost: true,
+            ..Replica::fresh(disk, incarnation)
+        }
+    }
+
+    /// Whether the replica can be assigned to another disk at once, because it is not in sync or has no content.
+    pub(crate) fn is_free(&self) -> bool {
+        self.state != ReplicaState::InSync || self.lost
+    }
+}
+
+/// A volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Volume {
+    /// Its number. It is never used for another volume.
+    pub id: u32,
+    /// The number of the layer that takes writes. It is never used for another layer.
+    pub head: u32,
+    /// Identifies the contents, so that front ends can recognise them after a restart.
+    #[serde(with = "hex_u128")]
+    pub instance: u128,
+    /// Bytes.
+    pub size: u64,
+    /// The number of replicas that each chunk should have.
+    pub mirror: u32,
+    /// Stripe unit, bytes.
+    pub stripe_unit: u64,
+    /// Stripe width, chunks.
+    pub stripe_width: u32,
+    /// Whether writes are refused.
+    pub read_only: bool,
+    /// The number of the present or last term of ownership. It grows with each attach, even by the same node.
+    pub generation: u32,
+    /// The configuration number. It grows with each change of the volume.
+    pub config: u32,
+    /// The node that may do I/O on the volume.
+    pub owner: Option<NodeId>,
+    /// The replicas of each chunk.
+    pub chunks: Chunks,
+    /// Its snapshots, branches and base.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub past: Arc<Past>,
+    /// What is known about the equality of its replicas.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub verification: Arc<Verification>,
+    /// The number of copies that it was created with, if that has been changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_mirror: Option<u32>,
+}
+
+impl Volume {
+    /// The stripe geometry.
+    pub fn geometry(&self) -> Geometry {
+        Geometry::new(self.stripe_unit, self.stripe_width)
+            .expect("the geometry was checked when the volume was created")
+    }
+
+    /// The volume's configuration, as its owner needs it.
+    pub fn to_config(&self) -> VolumeConfig {
+        let slot = |replica: &Replica| Slot {
+            disk: replica.disk.0,
+            state: match replica.state {
+                ReplicaState::InSync => SlotState::InSync,
+                ReplicaState::Stale => SlotState::Stale,
+                ReplicaState::Rebuilding => SlotState::Rebuilding,
+            },
+            incarnation: replica.incarnation,
+            boot: BootId(replica.boot),
+            power: PowerId(replica.power),
+            lost: replica.lost && replica.state == ReplicaState::InSync,
+        };
+        VolumeConfig {
+            id: VolumeId(self.id),
+            head: LayerId(self.head),
+            size: self.size,
+            geometry: self.geometry(),
+            generation: Generation(self.generation),
+            config: self.config,
+            chunks: self.chunks.map(slot),
+            history: Arc::new(self.past.history()),
+        }
+    }
+
+    /// Whether any replica matches.
+    pub fn has_replica(&self, matches: impl Fn(&Replica) -> bool) -> bool {
+        self.chunks.lists().any(|(slots, _)| slots.iter().any(&matches))
+    }
+
+    /// How many replicas match.
+    pub fn count_replicas(&self, matches: impl Fn(&Replica) -> bool) -> u64 {
+        let matches = |slots: &[Replica]| slots.iter().filter(|slot| matches(slot)).count() as u64;
+        let lists = self.chunks.lists();
+        lists
+            .map(|(slots, chunks)| matches(slots) * u64::from(chunks))
+            .sum()
+    }
+
+    /// Whether every chunk has at least as many in-sync replicas as the volume should have copies.
+    pub fn is_full(&self) -> bool {
+        self.chunks.lists().all(|(slots, _)| {
+            let in_sync = slots.iter().filter(|slot| slot.state == ReplicaState::InSync);
+            in_sync.count() >= self.mirror as usize
+        })
+    }
+
+    /// Whether a chunk has more replicas than the volume should have copies.
+    pub(crate) fn has_spare(&self, slots: &[Replica]) -> bool {
+        slots.len() > self.mirror as usize
+    }
+
+    fn chunk_ref(&self, chunk: u32, slot: &Replica) -> ChunkRef {
+        ChunkRef {
+            key: ChunkKey {
+                volume: VolumeId(self.id),
+                layer: LayerId(self.head),
+                chunk,
+            },
+            incarnation: slot.incarnation,
+        }
+    }
+
+    /// The replicas that are assigned to a disk.
+    pub fn replicas_on(&self, disk: DiskUuid) -> impl Iterator<Item = ChunkRef> {
+        (0u32..).zip(&self.chunks).filter_map(move |(chunk, slots)| {
+            let slot = slots.iter().find(|slot| slot.disk == Disk(disk))?;
+            Some(self.chunk_ref(chunk, slot))
+        })
+    }
+
+    /// The replica of a chunk that is assigned to a disk, and whether it is in sync.
+    pub fn replica(&self, chunk: u32, disk: Disk) -> Option<(ChunkRef, bool)> {
+        let slots = self.chunks.get(chunk as usize)?;
+        let slot = slots.iter().find(|slot| slot.disk == disk)?;
+        Some((self.chunk_ref(chunk, slot), slot.state == ReplicaState::InSync))
+    }
+
+    /// Whether a replica of this volume that was found on a disk is assigned to that disk.
+    pub fn holds(&self, disk: DiskUuid, found: &ChunkRef) -> bool {
+        let slots = self.chunks.get(found.key.chunk as usize);
+        found.key.layer.0 == self.head
+            && slots
+                .into_iter()
+                .flatten()
+                .any(|slot| slot.disk.0 == disk && slot.incarnation <= found.incarnation)
+    }
+}
