@@ -1,7 +1,7 @@
 //! Runs the seeds of a simulator on all cores. The tests of both simulators use this.
 //!
 //! `UNIBODY_SEEDS=5000` or `UNIBODY_SEEDS=1000..9000` selects other seeds than the default ones. `UNIBODY_SEED=7
-//! UNIBODY_TRACE=1` replays one seed and prints every event. See `docs/testing.md`.
+//! UNIBODY_TRACE=1` replays one seed and prints every event. See `docs/developing/testing.md`.
 
 use std::ops::Range;
 use std::sync::Mutex;

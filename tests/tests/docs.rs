@@ -18,8 +18,8 @@ use std::path::{Path, PathBuf};
 /// The documents whose paths and names are checked, and how many names each must have at least.
 const CHECKED: &[(&str, usize)] = &[
     ("docs/architecture.md", 0),
-    ("docs/life-of-a-write.md", 8),
-    ("docs/life-of-a-read.md", 8),
+    ("docs/developing/life-of-a-write.md", 8),
+    ("docs/developing/life-of-a-read.md", 8),
 ];
 
 /// Most lines of a Rust file.

@@ -1,4 +1,4 @@
-//! The networks of VMs on one node: taps, bridges, tunnels, NAT, DHCP, DNS and fencing. See `docs/networks.md`.
+//! The networks of VMs on one node: taps, bridges, tunnels, NAT, DHCP, DNS and fencing. See `docs/using/networks.md`.
 //!
 //! * `controller`: the thread that reconciles the kernel with the VMs; `provider`: its steps for one network
 //! * `fence`: the thread that renews the timeouts of taps

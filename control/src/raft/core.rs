@@ -310,7 +310,7 @@ fn config(timing: &Timing) -> Result<Config, ClusterError> {
 mod tests {
     use super::*;
 
-    /// `docs/failures.md` promises this time.
+    /// `docs/using/failures.md` promises this time.
     #[test]
     fn a_leader_that_dies_is_replaced_within_three_seconds() {
         let config = config(&Timing::default()).unwrap();

@@ -39,7 +39,7 @@ impl Content {
     }
 
     /// The content for a run with snapshots. The checksum cannot tell a block like zeros from a first write that a crash
-    /// has lost, see `docs/failures.md`.
+    /// has lost, see `docs/using/failures.md`.
     pub(crate) fn with_snapshots(self) -> Self {
         match self {
             Content::LikeZeros => Content::Blocks,

@@ -1,4 +1,5 @@
-//! `unibody drill`: rehearses a failure under a verified load, puts everything back, and certifies the outcome (`docs/drills.md`).
+//! `unibody drill`: rehearses a failure under a verified load, puts everything back, and certifies the outcome
+//! (`docs/using/drills.md`).
 //!
 //! * `plan`: chooses what fails, and refuses a drill that cannot be done; `session`: the drill's record in the cluster, and the
 //!   measurements over time

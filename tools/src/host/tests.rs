@@ -20,7 +20,7 @@ fn example(document: &str, first: &str) -> String {
 
 #[test]
 fn the_documented_example_is_a_vm_and_has_every_field() {
-    let text = example(include_str!("../../../docs/vms.md"), "name = \"web1\"");
+    let text = example(include_str!("../../../docs/using/vms.md"), "name = \"web1\"");
     let spec = |text: &str| {
         let (_, definition) = host().check(text).unwrap();
         serde_json::from_str::<Definition>(&definition).unwrap()

@@ -1,4 +1,4 @@
-//! Follows `docs/first-vm.md` with a real Debian under emulation: as the guest of a cluster, and as a machine with the package.
+//! Follows `docs/using/first-vm.md` with a real Debian under emulation: as the guest of a cluster, and as a machine with the package.
 
 #[path = "../../xtask/src/deb.rs"]
 mod deb;
@@ -29,7 +29,7 @@ fn debian(test: &str) -> Option<Debian> {
 
 /// The command of the guide that begins with these words, without its comment.
 fn documented(beginning: &str) -> String {
-    let guide = include_str!("../../../docs/first-vm.md").replace("\\\n", "");
+    let guide = include_str!("../../../docs/using/first-vm.md").replace("\\\n", "");
     let mut commands = guide.lines().filter_map(|line| line.strip_prefix("    "));
     let command = commands.find(|command| command.starts_with(beginning));
     let command = command.unwrap_or_else(|| panic!("the guide has no command `{beginning}`"));

@@ -115,12 +115,12 @@ pub(crate) fn run() -> Result<()> {
     let vmm = named(
         "UNIBODY_CLOUD_HYPERVISOR",
         None,
-        "the path of Cloud Hypervisor; docs/vms.md says where to get it",
+        "the path of Cloud Hypervisor; docs/using/vms.md says where to get it",
     )?;
     let firmware = named(
         "UNIBODY_FIRMWARE",
         Some(Path::new(FIRMWARE[1])),
-        "the path of CLOUDHV.fd; docs/vms.md says where to get it",
+        "the path of CLOUDHV.fd; docs/using/vms.md says where to get it",
     )?;
     let qemu = tool("qemu-system-x86_64", "qemu-system-x86")?;
     let built = Path::new(env!("CARGO_BIN_EXE_unibody"));

@@ -199,7 +199,7 @@ fn a_run_reads_only_what_has_changed_and_restic_alone_recovers_it() {
         .collect();
     assert_eq!(pieces, ["00000001", "00000002", "00000004"]);
     scene.restic(&["restore", "latest", "--target", &scene.place.str("files")]);
-    let manual = include_str!("../../../docs/backup.md").lines();
+    let manual = include_str!("../../../docs/using/backup.md").lines();
     let recipe: Vec<_> = manual
         .filter(|line| line.starts_with("    ") && line.contains("disk.raw"))
         .collect();
@@ -481,7 +481,7 @@ fn a_vm_survives_the_loss_of_its_cluster() {
     }
 }
 
-/// The steps of `docs/snapshots.md`, for a file system that begins at 1 MiB, as a first partition does.
+/// The steps of `docs/using/snapshots.md`, for a file system that begins at 1 MiB, as a first partition does.
 #[test]
 fn one_file_is_got_out_of_a_snapshot_and_out_of_a_backup() {
     let scene = Scene::new();

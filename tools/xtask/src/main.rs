@@ -135,7 +135,7 @@ fn test(amount: Amount) -> Result<()> {
 fn nested() -> Result<()> {
     if std::env::var_os("UNIBODY_CLOUD_HYPERVISOR").is_none() {
         bail!(
-            "set UNIBODY_CLOUD_HYPERVISOR to the path of Cloud Hypervisor; docs/vms.md says where to get it"
+            "set UNIBODY_CLOUD_HYPERVISOR to the path of Cloud Hypervisor; docs/using/vms.md says where to get it"
         );
     }
     step("packages", install_packages)?;
