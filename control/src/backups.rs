@@ -10,13 +10,11 @@ use std::process::{ChildStdin, Output, Stdio};
 use std::sync::OnceLock;
 use std::thread::JoinHandle;
 
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use unibody_client::backups::{BackupRequest, BackupSettings, NewBackupSchedule};
 use unibody_state::{
-    BACKUP_ERROR_BYTES_MAX, BackupCommand, BackupJob, BackupRepository, BackupRun, BackupSchedule, Backups,
-    Command, Schedule,
+    BACKUP_ERROR_BYTES_MAX, BackupCommand, BackupJob, BackupRun, BackupSchedule, Backups, Command,
 };
-use utoipa::ToSchema;
 
 use crate::snapshots::{Failed, Site};
 
@@ -34,41 +32,6 @@ static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
 /// Names the `unibody` program. The nodes of a process that does not call this start no backups.
 pub fn set_program(path: PathBuf) {
     PROGRAM.get_or_init(|| path);
-}
-
-/// A request about repositories and schedules. The control socket and the API have the same ones.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "kebab-case")]
-pub enum BackupRequest {
-    /// Answer: a [`BackupSettings`].
-    Settings,
-    /// Answer: the [`BackupRepository`] at this location. No other answer has secrets.
-    Secrets(String),
-    /// Keep a repository and its secrets.
-    Connect(BackupRepository),
-    /// Drop the secrets and schedules of the repository at this location.
-    Disconnect(String),
-    /// Set a schedule.
-    Schedule(NewBackupSchedule),
-}
-
-/// A schedule to set.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct NewBackupSchedule {
-    /// What it backs up.
-    pub job: BackupJob,
-    /// How many backups it keeps. All zeros end the schedule.
-    pub keep: Schedule,
-}
-
-/// The repositories and schedules, without secrets.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct BackupSettings {
-    /// The locations of the repositories.
-    pub repositories: Vec<String>,
-    /// The schedules.
-    pub schedules: Vec<BackupSchedule>,
 }
 
 /// Carries out a request, and returns its answer.
@@ -253,6 +216,8 @@ fn error_of(output: &Output) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use unibody_state::Schedule;
+
     use super::*;
 
     /// 2026-12-28, a Monday, at midnight.

@@ -2,24 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use unibody_client::replicas::Copies;
 use unibody_dataplane::ids::VolumeId;
 use unibody_dataplane::store::layout::chunk_capacity;
 use unibody_state::planner::copies::plan;
 use unibody_state::{Command, Disk, FORMAT_WITH_VERIFICATION, MIRROR_MAX, Refused, State, Volume};
 
 use crate::snapshots::{Failed, Site};
-
-/// A new number of copies.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct Copies {
-    /// The number, 1 to 3.
-    pub mirror: u32,
-    /// The name is that of a VM, and stands for all its volumes.
-    #[serde(default)]
-    pub vm: bool,
-}
 
 /// The volumes that have to change. A clone needs its bases, and a VM the images that it reads. Others may need them too, so
 /// these never lose a copy.

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use crate::admin::VolumeStatus;
+use unibody_client::status::VolumeStatus;
 
 /// The window over which the pace is measured.
 const WINDOW: Duration = Duration::from_secs(30);

@@ -10,9 +10,8 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use utoipa::ToSchema;
+use unibody_client::status::{DiskHealth, NVME_TEMPERATURE};
 
 /// Shortest time between two readings of a device. Some devices delay I/O while they answer.
 const INTERVAL: Duration = Duration::from_secs(15 * 60);
@@ -23,72 +22,6 @@ const OUTPUT_MAX: usize = 1 << 20;
 /// The ATA attributes that count reallocated and pending sectors, with words of which their names have one. Some SSDs give
 /// the numbers other meanings, and `smartctl` then gives them other names.
 const ATA_BAD_SECTORS: [(u64, &[&str]); 2] = [(5, &["Realloc", "Retired", "Bad"]), (197, &["Pending"])];
-/// The bit of an NVMe device's critical warning that says only that it is too hot or too cold.
-const NVME_TEMPERATURE: u64 = 2;
-/// What the other bits say.
-const NVME_FAILURES: [(u64, &str); 5] = [
-    (1, "few spare blocks are left"),
-    (4, "its reliability is degraded"),
-    (8, "it has become read-only"),
-    (16, "the backup of its cache has failed"),
-    (32, "its persistent memory is unreliable"),
-];
-
-/// What a device reports about itself. Values that it does not have are null.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct DiskHealth {
-    /// False if the device expects to fail.
-    pub passed: bool,
-    /// NVMe: the bits of its critical warning, if any is set. That for temperature (2) alone leaves `passed` true.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub critical_warning: Option<u64>,
-    /// Temperature, degrees Celsius.
-    pub celsius: Option<u64>,
-    /// Used part of the rated write endurance, percent. It can exceed 100.
-    pub wear_percent: Option<u64>,
-    /// NVMe: media errors. ATA: reallocated and pending sectors. SCSI: grown defects.
-    pub media_errors: Option<u64>,
-    /// When this was read, seconds since 1970. It stays while the device sleeps or does not answer.
-    pub checked: u64,
-}
-
-impl DiskHealth {
-    /// What the operator should do, if anything.
-    pub fn warning(&self) -> Option<String> {
-        let bits = self.critical_warning.unwrap_or_default();
-        let reasons = NVME_FAILURES.iter().filter(|(bit, _)| bits & bit != 0);
-        let reasons: String = reasons.map(|(_, why)| format!(", and {why}")).collect();
-        match self.passed {
-            false => Some(format!(
-                "the device reports that it is failing{reasons}: replace it"
-            )),
-            true if bits & NVME_TEMPERATURE != 0 => {
-                Some("the device reports that it is too hot or too cold: check its cooling".into())
-            }
-            true if self.wear_percent >= Some(100) => {
-                Some("the device has used up its rated endurance: plan to replace it".into())
-            }
-            true => None,
-        }
-    }
-}
-
-impl std::fmt::Display for DiskHealth {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(if self.passed { "ok" } else { "FAILING" })?;
-        let errors = self.media_errors.filter(|errors| *errors > 0);
-        for (value, unit) in [
-            (self.celsius, "°C"),
-            (self.wear_percent, "% worn"),
-            (errors, "media errors"),
-        ] {
-            if let Some(value) = value {
-                write!(f, ", {value} {unit}")?;
-            }
-        }
-        Ok(())
-    }
-}
 
 /// Keeps the last health of one disk.
 #[derive(Clone, Default)]

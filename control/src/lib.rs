@@ -8,16 +8,14 @@
 //! * `backups`: the repositories and schedules of backups, for both agents
 //! * `verify`: replicas that have diverged; `copies`: the number of copies of a volume; both for both agents
 //! * `disks`, `exports`, `status`, `error`: code that both agents share
-//! * `api`: the HTTP API of a cluster's node; `admin`: the protocol of the control socket of a node by itself
-//! * `address`, `text`: reading input that people write; `durable`, `envelope`: files
+//! * `api`: the HTTP API of a cluster's node
+//! * `address`: addresses as people write them; `durable`, `envelope`: files
 
 pub mod address;
-pub mod admin;
 pub mod api;
 pub mod backups;
 pub mod cluster;
 pub mod copies;
-pub mod counters;
 mod disks;
 mod durable;
 mod envelope;
@@ -35,8 +33,6 @@ mod slots;
 pub mod snapshots;
 mod spawn;
 mod status;
-pub mod text;
-pub mod usage;
 pub mod verify;
 
 #[cfg(test)]

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use unibody_client::counters::Counters;
+use unibody_client::status::{DiskStatus, OlderStatus, ReactorStatus, VolumeStatus};
 use unibody_dataplane::disk::DiskKind;
 use unibody_dataplane::frontend::Export;
 use unibody_dataplane::mirror::{MirrorStatus, Phase};
 use unibody_dataplane::plane::{ShardStatus, VolumeIndex};
 use unibody_state::{Disk, State, Volume};
 
-use crate::admin::{DiskStatus, OlderStatus, ReactorStatus, VolumeStatus};
-use crate::counters::Counters;
 use crate::disks::{NodeDisk, Phase as DiskPhase, file_path};
 
 /// The status of a disk of this node.
@@ -106,7 +106,7 @@ pub(crate) fn volume_status(
     mirror: Option<&MirrorStatus>,
 ) -> VolumeStatus {
     let mut status = VolumeStatus {
-        past: crate::snapshots::VolumePast::of(&record.past),
+        past: unibody_client::snapshots::VolumePast::of(&record.past),
         name: name.to_owned(),
         number: record.id.into(),
         size: record.size,
@@ -126,7 +126,7 @@ pub(crate) fn volume_status(
     status.counters = counters(mirror);
     status.chunks_with_one_copy = (mirror.exposed > 0).then_some(mirror.exposed.into());
     status.hashes = mirror.hashes.map(|pass| {
-        Box::new(crate::admin::HashStatus {
+        Box::new(unibody_client::status::HashStatus {
             pass: pass.number,
             regions_left: pass.regions_left,
             bytes: pass.bytes,

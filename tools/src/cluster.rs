@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use clap::Subcommand;
-use unibody_control::api::types::Settings;
+use unibody_client::api::Settings;
 
 use crate::output::Out;
 use crate::target::NodeArgs;

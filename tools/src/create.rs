@@ -11,10 +11,10 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use sha_crypt::{PasswordHasher, ShaCrypt};
-use unibody_control::admin::VolumeStatus;
-use unibody_control::api::types::{ClusterStatus, NewVolume, Resize, VmDefinition};
-use unibody_control::cluster::vm_host::VmHost;
-use unibody_control::snapshots::{Action, Kind, NewClones};
+use unibody_client::api::{ClusterStatus, NewVolume, Resize, VmDefinition};
+use unibody_client::snapshots::{Action, Kind, NewClones};
+use unibody_client::status::VolumeStatus;
+use unibody_client::vm_host::VmHost;
 use unibody_state::{DEFAULT_NETWORK, DEFINITION_MAX, FORMAT_WITH_NETWORKS};
 use unibody_vmm_adapter::spec::{
     Accelerator, Boot, CDROMS_MAX, Machine, Memory, NAME_BYTES_MAX, NETWORKS_MAX, NetworkSpec, Publish,
@@ -414,7 +414,7 @@ fn check(definition: &str) -> Result<()> {
 }
 
 fn read(path: &Path) -> Result<String> {
-    unibody_control::text::read(path).with_context(|| format!("{} can not be read", path.display()))
+    unibody_client::text::read(path).with_context(|| format!("{} can not be read", path.display()))
 }
 
 /// The hash of a password that is asked for, or read from a file.

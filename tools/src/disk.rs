@@ -6,9 +6,9 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
 use serde_json::{Value, json};
-use unibody_control::admin::{Fault, Request, call};
-use unibody_control::api::types::GivenUp;
-use unibody_control::cluster::LocalRequest;
+use unibody_client::api::GivenUp;
+use unibody_client::local_request::{Fault, LocalRequest};
+use unibody_client::socket::{Request, call};
 use unibody_dataplane::store::Verdict;
 
 use crate::finding;

@@ -5,7 +5,7 @@ use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use unibody_control::api::types::{ClusterStatus, NodeSummary, VmSummary, VolumeSummary};
+use unibody_client::api::{ClusterStatus, NodeSummary, VmSummary, VolumeSummary};
 
 use crate::output::{Out, size};
 use crate::progress::Bar;
@@ -184,8 +184,9 @@ fn wait(client: &Client, name: &str, only_vms: bool, out: Out) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use unibody_client::api::DiskSummary;
+
     use super::*;
-    use unibody_control::api::types::DiskSummary;
 
     fn node(name: &str, draining: bool, memory_free: u64) -> NodeSummary {
         NodeSummary {

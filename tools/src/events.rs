@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 use chrono::{DateTime, Local};
 use clap::Args;
-use unibody_control::api::types::EventRecord;
+use unibody_client::api::EventRecord;
 
 use crate::output::Out;
 use crate::target::NodeArgs;

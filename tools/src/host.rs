@@ -17,18 +17,18 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use unibody_control::cluster::vm_host::{VmAct, VmChange, VmConsole, VmHost, VmNeeds, VmNic, not_served};
-use unibody_control::text::chain;
+use definition::Definition;
+pub(crate) use definition::{definition, spec_of};
+use services::Services;
+use unibody_client::text::chain;
+use unibody_client::vm_host::{VmAct, VmChange, VmConsole, VmHost, VmNeeds, VmNic, not_served};
 use unibody_vmm_adapter::spec::Machine;
 use unibody_vmm_adapter::{
     Phase, RuntimeRoot, Timeout, VmSpec, Vmm, VmmError, VmmKind, VolumeSpec, choose, find,
 };
+pub(crate) use variables::VOLUME_BYTES as VARIABLES_BYTES;
 
 use crate::service;
-use definition::Definition;
-pub(crate) use definition::{definition, spec_of};
-use services::Services;
-pub(crate) use variables::VOLUME_BYTES as VARIABLES_BYTES;
 
 /// How long the stop of a VM waits until its UEFI variables are saved, and the pause between two checks.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result};
 use clap::Subcommand;
 use serde_json::json;
-use unibody_control::api::types::{ClusterStatus, FailOver, Maintenance, NodeMemory};
+use unibody_client::api::{ClusterStatus, FailOver, Maintenance, NodeMemory};
 
 use crate::drain::{find_node, wait_for_maintenance};
 use crate::output::{Out, parse_size, size};
@@ -166,7 +166,7 @@ fn memory_for_vms(meminfo: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use unibody_control::api::types::{NodeSummary, VolumeSummary};
+    use unibody_client::api::{NodeSummary, VolumeSummary};
 
     use super::*;
 

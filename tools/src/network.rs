@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use serde_json::json;
-use unibody_control::api::types::{NetworkEdit, NetworkSummary, NewNetwork};
+use unibody_client::api::{NetworkEdit, NetworkSummary, NewNetwork};
 
 use crate::output::{self, Out};
 use crate::target::{Client, NodeArgs, segment};

@@ -12,7 +12,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use clap::{Args, value_parser};
 use serde_json::{Value, json};
-use unibody_control::api::types::VmDetail;
+use unibody_client::api::VmDetail;
 use unibody_vmm_adapter::{RuntimeRoot, USER};
 
 use crate::output::Out;

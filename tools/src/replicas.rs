@@ -6,9 +6,10 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use clap::Args;
 use serde_json::json;
-use unibody_control::admin::{self, DiskStatus, Request, call};
-use unibody_control::copies::Copies;
-use unibody_control::verify::{VerifyAction, VerifyRequest, VerifySummary};
+use unibody_client::replicas::{Copies, VerifyAction, VerifyRequest, VerifySummary};
+use unibody_client::socket;
+use unibody_client::socket::{Request, call};
+use unibody_client::status::DiskStatus;
 use unibody_state::MIRROR_MAX;
 
 use crate::output::Out;
@@ -118,7 +119,7 @@ fn wait(target: &Target, name: &str, out: Out) -> Result<VerifySummary> {
 /// The identity of the disk with this name. Any other text is taken for the beginning of an identity.
 fn identity(target: &Target, disk: String) -> Result<String> {
     let disks: Vec<DiskStatus> = match target {
-        Target::Alone(control) => admin::status(control)?.disks,
+        Target::Alone(control) => socket::status(control)?.disks,
         Target::Cluster(client) => client.status()?.disks.into_iter().map(|disk| disk.disk).collect(),
     };
     let mut named = disks.into_iter().filter(|known| known.name == disk);

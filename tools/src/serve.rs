@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use serde::Deserialize;
-use unibody_control::admin::VolumeSpec;
+use unibody_client::socket::VolumeSpec;
+use unibody_client::text;
 use unibody_control::node::{Node, NodeOptions};
-use unibody_control::text;
 use unibody_dataplane::disk::spec::{Backend, DiskSpec, split};
 
 use crate::given::whole_path;

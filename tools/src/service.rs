@@ -10,7 +10,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Once, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
-use unibody_control::cluster::vm_host::VmHost;
+use unibody_client::vm_host::VmHost;
 
 /// The variable in which the unit passes its name.
 const UNIT_ENV: &str = "UNIBODY_UNIT";

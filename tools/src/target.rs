@@ -11,9 +11,11 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use unibody_control::api::types::{ClusterStatus, DiskSummary, Problem};
-use unibody_control::api::{Credentials, Security, Stream, Untrusted};
-use unibody_control::cluster::{LocalRequest, NodeConfig};
+use unibody_client::api::{ClusterStatus, DiskSummary, Problem};
+use unibody_client::connection::{Credentials, Security, Untrusted};
+use unibody_client::local_request::LocalRequest;
+use unibody_control::api::Stream;
+use unibody_control::cluster::NodeConfig;
 
 /// The default directory of a cluster's node.
 pub(crate) const NODE_DIR: &str = "./node";
@@ -208,7 +210,7 @@ impl Client {
 
     /// The certificate of the cluster, as PEM.
     pub(crate) fn certificate(&self) -> String {
-        unibody_control::api::certificate(&self.token)
+        unibody_client::tls::certificate(&self.token)
     }
 
     fn url(&self, path: &str) -> String {

@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::Args;
 use serde::Serialize;
-use unibody_control::admin;
-use unibody_control::usage::{NodeUsage, Usage, VmUsage};
+use unibody_client::socket;
+use unibody_client::usage::{NodeUsage, Usage, VmUsage};
 use unibody_vmm_adapter::RuntimeRoot;
 
 use crate::output::{Out, size, table};
@@ -109,7 +109,7 @@ pub(crate) fn run(args: &TopArgs, out: Out) -> Result<()> {
 
 /// A reading of a node by itself, and of the VMs that no cluster has.
 fn usage_of_this_machine(control: &Path) -> Result<Usage> {
-    let volumes = admin::status(control)?.volumes;
+    let volumes = socket::status(control)?.volumes;
     let root = RuntimeRoot::from_env();
     let read = |name: String| {
         let (state, spec) = (root.running(&name).ok()??, root.spec(&name).ok()?);

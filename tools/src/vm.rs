@@ -11,10 +11,10 @@ use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use state::{Kills, process_text, until, until_started, until_under};
-use unibody_control::api::types::{OnNode, Swap, VmDetail, VmStop, VolumeOff};
-use unibody_control::cluster::LocalRequest;
-use unibody_control::cluster::vm_host::VmVolume;
-use unibody_control::text;
+use unibody_client::api::{OnNode, Swap, VmDetail, VmStop, VolumeOff};
+use unibody_client::local_request::LocalRequest;
+use unibody_client::text;
+use unibody_client::vm_host::VmVolume;
 use unibody_state::is_name;
 use unibody_vmm_adapter::{
     RuntimeRoot, Started, Stopped, VmSpec, VmStatus, Vmm, VmmKind, VolumeSpec, choose, find, swap,

@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use serde_json::json;
-use unibody_control::admin::{Request, VolumeSpec, VolumeStatus, call};
-use unibody_control::api::types::{Attached, NewVolume, OnNode, Resize};
-use unibody_control::snapshots::{Action, Kind};
+use unibody_client::api::{Attached, NewVolume, OnNode, Resize};
+use unibody_client::snapshots::{Action, Kind};
+use unibody_client::socket::{Request, VolumeSpec, call};
+use unibody_client::status::VolumeStatus;
 use unibody_dataplane::frontend::QUEUES_MAX;
 
 use crate::given::whole_path;
@@ -264,7 +265,7 @@ fn warn(answer: &serde_json::Value) {
 /// The status of all volumes.
 pub(crate) fn statuses(target: &Target) -> Result<Vec<VolumeStatus>> {
     Ok(match target {
-        Target::Alone(control) => unibody_control::admin::status(control)?.volumes,
+        Target::Alone(control) => unibody_client::socket::status(control)?.volumes,
         Target::Cluster(client) => client
             .status()?
             .volumes

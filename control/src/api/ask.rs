@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
+use unibody_client::api::Problem;
+use unibody_client::connection::{Credentials, Security, describe};
+use unibody_client::local_request::{LocalAnswer, LocalRequest};
+use unibody_client::socket::LINE_MAX;
+use unibody_client::status::NodeStatus;
+use unibody_client::vm_host::VmAct;
 use unibody_state::{NodeId, State};
 
 use super::Api;
-use super::client::{Credentials, Security, describe};
-use super::types::Problem;
-use crate::admin::{LINE_MAX, NodeStatus};
-use crate::cluster::vm_host::VmAct;
-use crate::cluster::{LocalAnswer, LocalRequest};
 
 /// How long another node may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -207,8 +208,9 @@ fn send<T: DeserializeOwned>(
 
 #[cfg(test)]
 mod tests {
+    use unibody_client::status::VolumeStatus;
+
     use super::*;
-    use crate::admin::VolumeStatus;
     use crate::api::tests::tls::PlainNode;
 
     fn ask<T: DeserializeOwned>(node: &PlainNode, format: u32) -> Result<T, String> {

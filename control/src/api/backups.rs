@@ -4,13 +4,14 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use serde_json::Value;
+use unibody_client::backups::{BackupRequest, BackupSettings, NewBackupSchedule};
 use unibody_state::BackupRepository;
 
 use super::extract::{JsonBody, Path};
 use super::failure::{Failure, conflict, explain, unavailable};
 use super::site::ClusterSite;
 use super::{Api, Done};
-use crate::backups::{BackupRequest, BackupSettings, NewBackupSchedule, Runs, perform};
+use crate::backups::{Runs, perform};
 use crate::snapshots::{CHORES_INTERVAL, Failed, now};
 
 async fn answer(api: Api, request: BackupRequest) -> Result<Value, Failure> {
@@ -28,13 +29,13 @@ async fn done(api: Api, request: BackupRequest) -> Done {
 }
 
 /// The repositories of backups, without their secrets, and the schedules with their last runs.
-#[utoipa::path(get, path = "/v1/backups", responses((status = 200, body = BackupSettings), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(get, path = "/v1/backups", responses((status = 200, body = BackupSettings), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn backup_settings(State(api): State<Api>) -> Result<Json<Value>, Failure> {
     answer(api, BackupRequest::Settings).await.map(Json)
 }
 
 /// Keeps a repository with its secrets, or replaces these. The node does not try them.
-#[utoipa::path(put, path = "/v1/backups/repositories", request_body = BackupRepository, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(put, path = "/v1/backups/repositories", request_body = BackupRepository, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn connect_repository(
     State(api): State<Api>,
     JsonBody(repository): JsonBody<BackupRepository>,
@@ -43,7 +44,7 @@ pub(super) async fn connect_repository(
 }
 
 /// A repository with its secrets. Its name is its location, percent-encoded.
-#[utoipa::path(get, path = "/v1/backups/repositories/{name}", params(("name" = String, Path)), responses((status = 200, body = BackupRepository), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(get, path = "/v1/backups/repositories/{name}", params(("name" = String, Path)), responses((status = 200, body = BackupRepository), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn repository_secrets(
     State(api): State<Api>,
     Path(location): Path<String>,
@@ -52,13 +53,13 @@ pub(super) async fn repository_secrets(
 }
 
 /// Drops the secrets and schedules of a repository. Its backups stay.
-#[utoipa::path(delete, path = "/v1/backups/repositories/{name}", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(delete, path = "/v1/backups/repositories/{name}", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn disconnect_repository(State(api): State<Api>, Path(location): Path<String>) -> Done {
     done(api, BackupRequest::Disconnect(location)).await
 }
 
 /// Sets or ends a schedule of backups.
-#[utoipa::path(put, path = "/v1/backups/schedules", request_body = NewBackupSchedule, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(put, path = "/v1/backups/schedules", request_body = NewBackupSchedule, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn schedule_backups(
     State(api): State<Api>,
     JsonBody(schedule): JsonBody<NewBackupSchedule>,

@@ -10,6 +10,9 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
+use unibody_client::api::GivenUp;
+use unibody_client::local_request::LocalRequest;
+use unibody_client::status::DiskStatus;
 use unibody_dataplane::ids::DiskUuid;
 use unibody_state::{AbsentDisk, Command, Disk, NodeId, State as Control, parts};
 
@@ -17,15 +20,13 @@ use super::ask::Reported;
 use super::extract::Path;
 use super::failure::{Failure, conflict};
 use super::names::name_of;
-use super::types::GivenUp;
 use super::{Api, Done};
-use crate::admin::DiskStatus;
-use crate::cluster::{LocalRequest, older_copies};
+use crate::cluster::older_copies;
 use crate::disks::last_copies;
 
 /// Removes a disk for good: its replicas move to other disks, then the cluster forgets it. Refused if the only copies
 /// that can be read would be lost.
-#[utoipa::path(delete, path = "/v1/disks/{disk}", params(("disk" = String, Path, description = "its identity, or its name if no other node has one of that name")), responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(delete, path = "/v1/disks/{disk}", params(("disk" = String, Path, description = "its identity, or its name if no other node has one of that name")), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn remove_disk(State(api): State<Api>, Path(name): Path<String>) -> Done {
     let found = match KnownDisk::by_name(&api, &name).await? {
         Named::Known(found) => found,
@@ -57,7 +58,7 @@ pub(super) async fn remove_disk(State(api): State<Api>, Path(name): Path<String>
 /// Gives up the data on a disk that can not be read. The answer lists the parts of volumes that have no other readable
 /// copy now. A part that has an in-sync copy on another disk becomes readable again when that disk returns. Any other
 /// part is lost until it is written again.
-#[utoipa::path(post, path = "/v1/disks/{disk}/give-up", params(("disk" = String, Path, description = "its identity, or its name if no other node has one of that name")), responses((status = 200, body = GivenUp), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/disks/{disk}/give-up", params(("disk" = String, Path, description = "its identity, or its name if no other node has one of that name")), responses((status = 200, body = GivenUp), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn give_up_disk(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -80,7 +81,7 @@ pub(super) async fn give_up_disk(
 
 /// Accepts the old data of every disk that is an older copy of itself and has no newer copy in service. All later
 /// writes are lost.
-#[utoipa::path(post, path = "/v1/disks/{disk}/accept-older", params(("disk" = String, Path, description = "its identity, or its name if no other node has one of that name")), responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/disks/{disk}/accept-older", params(("disk" = String, Path, description = "its identity, or its name if no other node has one of that name")), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn accept_older_disk(State(api): State<Api>, Path(name): Path<String>) -> Done {
     let Named::Known(found) = KnownDisk::by_name(&api, &name).await? else {
         return Err(conflict(format!("disk {name} is not an older copy of itself")));
@@ -266,10 +267,10 @@ fn why_uncertain(state: &Control, reported: &Reported, disk: Disk) -> Option<Str
 
 #[cfg(test)]
 mod tests {
+    use unibody_client::status::NodeStatus;
     use unibody_state::fixtures::state_with;
 
     use super::*;
-    use crate::admin::NodeStatus;
 
     #[test]
     fn a_disk_is_out_of_service_only_if_its_node_says_so_or_is_dead() {

@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 
 use axum::http::header;
 use axum::response::IntoResponse;
+use unibody_client::api;
+use unibody_client::vm_host::SECONDS_MAX;
 use unibody_dataplane::frontend::QUEUES_MAX;
 use unibody_dataplane::geometry::{UNIT_MAX, UNIT_MIN, WIDTH_MAX};
 use unibody_dataplane::ids::BLOCK;
@@ -17,9 +19,8 @@ use utoipa::{Number, OpenApi};
 
 use super::{
     backups, disks, drills, events, metrics, networks, nodes, relay, replicas, settings, snapshots, status,
-    types, usage, vm_process, vms, volumes, watch,
+    usage, vm_process, vms, volumes, watch,
 };
-use crate::cluster::vm_host::SECONDS_MAX;
 
 #[derive(OpenApi)]
 #[openapi(
@@ -41,7 +42,7 @@ use crate::cluster::vm_host::SECONDS_MAX;
         backups::backup_settings, backups::connect_repository, backups::repository_secrets, backups::disconnect_repository, backups::schedule_backups,
         drills::begin_drill, drills::drill, drills::renew_drill, drills::end_drill, drills::drill_placement, drills::drill_probe,
     ),
-    components(schemas(types::Problem, types::Changes, crate::snapshots::Kind)),
+    components(schemas(api::Problem, api::Changes, unibody_client::snapshots::Kind)),
     modifiers(&Tags, &Token, &Limits, &Nulls, &Variants, &Failures),
     security(("token" = []))
 )]

@@ -7,13 +7,13 @@ use axum::extract::State;
 use axum::http::header;
 use axum::response::IntoResponse;
 use futures_util::future::join_all;
+use unibody_client::drills::{DrillStatus, DrillVolume, NewDrill, Renewal};
 use unibody_dataplane::geometry::Geometry;
 use unibody_state::{
     Command, Disk, Drill, DrillCommand, DrillStep, FORMAT_WITH_DRILLS, MIRROR_MAX, Refused, State as Control,
     Volume, planner,
 };
 
-use super::drill_types::{DrillStatus, DrillVolume, NewDrill, Renewal};
 use super::extract::{JsonBody, Path};
 use super::failure::{Failure, bad_request, conflict};
 use super::names::name_of;
@@ -41,7 +41,7 @@ fn find_disks(state: &Control, names: &[String]) -> Result<BTreeSet<Disk>, Failu
 }
 
 /// Begins a drill, with a volume of its own that has its name. It has to be renewed every few seconds.
-#[utoipa::path(put, path = "/v1/drills/{name}", params(("name" = String, Path)), request_body = NewDrill, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(put, path = "/v1/drills/{name}", params(("name" = String, Path)), request_body = NewDrill, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn begin_drill(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -105,7 +105,7 @@ pub(super) async fn begin_drill(
 }
 
 /// Renews a drill, and changes what it does. The leader ends a drill that is not renewed for 30 s.
-#[utoipa::path(post, path = "/v1/drills/{name}/renew", params(("name" = String, Path)), request_body = Renewal, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/drills/{name}/renew", params(("name" = String, Path)), request_body = Renewal, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn renew_drill(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -125,7 +125,7 @@ pub(super) async fn renew_drill(
 }
 
 /// Ends a drill. Its faults end, and its volume and its VM are deleted.
-#[utoipa::path(delete, path = "/v1/drills/{name}", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(delete, path = "/v1/drills/{name}", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn end_drill(State(api): State<Api>, Path(name): Path<String>) -> Done {
     let why = "it was ended on request".into();
     propose(&api, DrillCommand::End { name, why }).await
@@ -140,7 +140,7 @@ async fn propose(api: &Api, command: DrillCommand) -> Done {
 }
 
 /// The state of a drill and of its volumes, as this node knows it.
-#[utoipa::path(get, path = "/v1/drills/{name}", params(("name" = String, Path)), responses((status = 200, body = DrillStatus), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(get, path = "/v1/drills/{name}", params(("name" = String, Path)), responses((status = 200, body = DrillStatus), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn drill(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -170,7 +170,7 @@ pub(super) async fn drill(
 }
 
 /// The disks of each chunk of a drill's own volume.
-#[utoipa::path(get, path = "/v1/drills/{name}/placement", params(("name" = String, Path)), responses((status = 200, body = Vec<Vec<String>>), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(get, path = "/v1/drills/{name}/placement", params(("name" = String, Path)), responses((status = 200, body = Vec<Vec<String>>), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn drill_placement(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -186,7 +186,7 @@ pub(super) async fn drill_placement(
 }
 
 /// 16 MiB of zeros, by which a drill measures the link to this node.
-#[utoipa::path(get, path = "/v1/drills/{name}/probe", params(("name" = String, Path)), responses((status = 200, content_type = "application/octet-stream"), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(get, path = "/v1/drills/{name}/probe", params(("name" = String, Path)), responses((status = 200, content_type = "application/octet-stream"), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn drill_probe(
     State(api): State<Api>,
     Path(name): Path<String>,

@@ -9,6 +9,7 @@ use axum::http::{StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::Response;
 use serde_json::Value;
+use unibody_client::api::EventRecord;
 use unibody_state::EventKind;
 
 use super::Api;
@@ -16,7 +17,6 @@ use super::ask::PASSED_ON;
 use super::failure::{Failure, bad_request};
 use super::propose::check_upgraded;
 use super::server::BODY_MAX;
-use super::types::EventRecord;
 
 /// Longest time that a request can wait for a new event, seconds.
 const WAIT_MAX: u64 = 60;
@@ -57,7 +57,7 @@ const READING_ACTS: [&str; 3] = ["status", "last-killed", "check-vmm"];
         ("after" = Option<u64>, Query, description = "Only events with a greater number."),
         ("wait" = Option<u64>, Query, description = "Seconds to wait if there is no such event yet, at most 60."),
     ),
-    responses((status = 200, body = Vec<EventRecord>), (status = "4XX", body = super::types::Problem)))]
+    responses((status = 200, body = Vec<EventRecord>), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn events(State(api): State<Api>, uri: Uri) -> Result<Json<Vec<EventRecord>>, Failure> {
     let (mut after, mut wait) = (0, 0);
     for pair in uri.query().unwrap_or_default().split_terminator('&') {

@@ -7,10 +7,10 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use unibody_client::text;
 
 use super::Api;
 use super::failure::Failure;
-use crate::text;
 
 /// The names in the path of a request.
 pub(super) struct Path<T>(pub(super) T);

@@ -3,11 +3,11 @@
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use unibody_client::api::Problem;
 use unibody_state::planner::PlanError;
 use unibody_state::{Refused, State};
 
 use super::names::name_of;
-use super::types::Problem;
 use crate::raft::ProposeError;
 
 /// An HTTP status, and a message that says what is wrong and what to do.

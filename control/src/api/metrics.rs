@@ -6,16 +6,16 @@ use std::fmt::Write;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use unibody_client::counters::Counters;
+use unibody_client::status::NodeStatus;
+use unibody_client::usage::{VmUsage, traffic_counters};
 use unibody_state::Backups;
 
 use super::failure::{Failure, unavailable};
 use super::metric_names::{Kind, METRICS, Unit, WITHOUT_ALIAS, standard};
 use super::{Api, room, usage};
-use crate::admin::NodeStatus;
-use crate::counters::Counters;
 use crate::raft;
 use crate::snapshots::now;
-use crate::usage::{VmUsage, traffic_counters};
 
 /// Counters and states of this node, in Prometheus's text format (version 0.0.4).
 #[utoipa::path(get, path = "/metrics", responses((status = 200, body = String, content_type = "text/plain")))]

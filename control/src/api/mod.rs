@@ -4,18 +4,18 @@
 //! node knows, and say so. Writes are proposed to the leader, whichever node gets the request. A request that only one
 //! particular node can fulfil is forwarded to it.
 //!
-//! * `types`: the JSON of requests and answers; `document`: the OpenAPI document that describes them
+//! * `document`: the OpenAPI document; the JSON of requests and answers is in `unibody_client`
 //! * `server`: serves connections and checks requests; `connections`: limits their number; `extract`: reads path and
 //!   body
 //! * `propose`: reads and changes the control state; `ask`: sends requests to nodes; `failure`, `names`: turn refusals
 //!   and node numbers into messages for users
 //! * handlers: `status` and `watch` (the state and its changes), `volumes` (with `room`, the space for them), `disks`,
 //!   `vms` (which VMs are to run), `vm_process` (changes to running VMs), `usage`, `nodes`, `metrics` (with
-//!   `metric_names`), `networks`, `settings`, `events`, `drills` (with `drill_types`), `snapshots` (with `site`),
+//!   `metric_names`), `networks`, `settings`, `events`, `drills`, `snapshots` (with `site`),
 //!   `backups`, `replicas`
 //! * `placement`: what nodes lack for VMs; `pressure`: how much copying slows their guests down
 //! * `relay`: streams to VMs, with `console` and `publish` (published ports)
-//! * `tls`: certificates; `client`, `stream`: connections to a node
+//! * `stream`: opens such a stream at another node
 //!
 //! Every request carries the cluster's API token (`authorization: Bearer TOKEN`). Without it only the head of the
 //! request is read. The size of heads and bodies, the number of connections and the time for a request are limited.
@@ -23,12 +23,10 @@
 
 mod ask;
 mod backups;
-mod client;
 mod connections;
 mod console;
 mod disks;
 mod document;
-pub mod drill_types;
 mod drills;
 mod events;
 mod extract;
@@ -53,8 +51,6 @@ mod status;
 mod stream;
 #[cfg(test)]
 mod tests;
-mod tls;
-pub mod types;
 mod usage;
 mod vm_process;
 mod vms;
@@ -68,15 +64,15 @@ use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::http::StatusCode;
 use axum::routing::{delete, get, post};
-pub use client::{Credentials, Security, Untrusted};
 pub use document::document;
 use failure::Failure;
 pub use stream::Stream;
-pub use tls::certificate;
+use unibody_client::local_request::LocalRequest;
+use unibody_client::tls;
+use unibody_client::vm_host::VmHost;
 use unibody_state::NodeId;
 
-use crate::cluster::vm_host::VmHost;
-use crate::cluster::{Agent, AgentHandle, LocalRequest, Reports};
+use crate::cluster::{Agent, AgentHandle, Reports};
 use crate::raft::Cluster;
 
 /// How often the leader asks the nodes about their disks.
@@ -105,7 +101,7 @@ type Done = Result<StatusCode, Failure>;
 #[doc(hidden)]
 pub fn fuzz_body(bytes: &[u8]) {
     fn body<T: serde::de::DeserializeOwned + serde::Serialize + PartialEq + std::fmt::Debug>(bytes: &[u8]) {
-        if let Ok(value) = crate::text::from_json::<T>(bytes) {
+        if let Ok(value) = unibody_client::text::from_json::<T>(bytes) {
             let written = serde_json::to_vec(&value).expect("a body has string keys only");
             assert_eq!(
                 value,
@@ -113,31 +109,31 @@ pub fn fuzz_body(bytes: &[u8]) {
             );
         }
     }
-    body::<types::NewVolume>(bytes);
-    body::<types::Resize>(bytes);
-    body::<types::OnNode>(bytes);
-    body::<types::VmDefinition>(bytes);
-    body::<types::Drain>(bytes);
-    body::<types::NewNetwork>(bytes);
-    body::<types::NetworkEdit>(bytes);
-    body::<types::Settings>(bytes);
-    body::<types::Maintenance>(bytes);
-    body::<types::NodeMemory>(bytes);
-    body::<types::FailOver>(bytes);
-    body::<types::Swap>(bytes);
-    body::<types::VolumeOff>(bytes);
-    body::<types::VmStop>(bytes);
-    body::<crate::cluster::vm_host::VmVolume>(bytes);
-    body::<drill_types::NewDrill>(bytes);
-    body::<drill_types::Renewal>(bytes);
-    body::<crate::snapshots::NewSnapshot>(bytes);
-    body::<crate::snapshots::NewClones>(bytes);
-    body::<crate::snapshots::Restore>(bytes);
+    body::<unibody_client::api::NewVolume>(bytes);
+    body::<unibody_client::api::Resize>(bytes);
+    body::<unibody_client::api::OnNode>(bytes);
+    body::<unibody_client::api::VmDefinition>(bytes);
+    body::<unibody_client::api::Drain>(bytes);
+    body::<unibody_client::api::NewNetwork>(bytes);
+    body::<unibody_client::api::NetworkEdit>(bytes);
+    body::<unibody_client::api::Settings>(bytes);
+    body::<unibody_client::api::Maintenance>(bytes);
+    body::<unibody_client::api::NodeMemory>(bytes);
+    body::<unibody_client::api::FailOver>(bytes);
+    body::<unibody_client::api::Swap>(bytes);
+    body::<unibody_client::api::VolumeOff>(bytes);
+    body::<unibody_client::api::VmStop>(bytes);
+    body::<unibody_client::vm_host::VmVolume>(bytes);
+    body::<unibody_client::drills::NewDrill>(bytes);
+    body::<unibody_client::drills::Renewal>(bytes);
+    body::<unibody_client::snapshots::NewSnapshot>(bytes);
+    body::<unibody_client::snapshots::NewClones>(bytes);
+    body::<unibody_client::snapshots::Restore>(bytes);
     body::<unibody_state::Schedule>(bytes);
     body::<unibody_state::BackupRepository>(bytes);
-    body::<crate::backups::NewBackupSchedule>(bytes);
-    body::<crate::copies::Copies>(bytes);
-    body::<crate::verify::VerifyRequest>(bytes);
+    body::<unibody_client::backups::NewBackupSchedule>(bytes);
+    body::<unibody_client::replicas::Copies>(bytes);
+    body::<unibody_client::replicas::VerifyRequest>(bytes);
     body::<LocalRequest>(bytes);
 }
 
@@ -149,7 +145,7 @@ pub fn serve(agent: &mut Agent, host: Arc<dyn VmHost>) {
     let users = agent.users().expect("the API of this agent is already served");
     let cluster = agent.cluster();
     let (me, token) = (cluster.identity().node, agent.config().api_token());
-    let tls = tls::server(&token, tls::hosts(agent.config()));
+    let tls = tls::server(&token, server::hosts(agent.config()));
     let api = Api(Arc::new(Inner {
         agent: agent.handle(),
         pressure: agent.pressure(),

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use axum::Json;
 use axum::extract::State;
+use unibody_client::api::{NetworkEdit, NetworkSummary, NewNetwork};
+use unibody_client::local_request::LocalRequest;
 use unibody_state::{Command, NAT_MTU, Network, NetworkKind, NodeId, State as Control, Subnet, TUNNEL_PORT};
 
 use super::ask::Reported;
@@ -11,9 +13,7 @@ use super::extract::{JsonBody, Path};
 use super::failure::{Failure, bad_request, conflict};
 use super::names::{find_node, name_of};
 use super::propose::check_upgraded;
-use super::types::{NetworkEdit, NetworkSummary, NewNetwork};
 use super::{Api, Done};
-use crate::cluster::LocalRequest;
 use crate::random::random;
 
 /// All networks, with their VMs and the nodes that can not provide them.
@@ -112,7 +112,7 @@ fn kind_of(state: &Control, reported: &Reported, new: NewNetwork) -> Result<Netw
 }
 
 /// Creates a network. Each node that answers first checks that its interface can be bridged.
-#[utoipa::path(post, path = "/v1/networks", request_body = NewNetwork, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/networks", request_body = NewNetwork, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn create_network(State(api): State<Api>, JsonBody(new): JsonBody<NewNetwork>) -> Done {
     let (view, _) = api.upgraded_view().await;
     let (state, name) = (&view.state, new.name.clone());
@@ -150,7 +150,7 @@ async fn propose_checked(
 }
 
 /// Changes the subnet or the MTU of a NAT network in which no VM runs, or interfaces of a bridged network.
-#[utoipa::path(post, path = "/v1/networks/{name}/edit", params(("name" = String, Path)), request_body = NetworkEdit, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/networks/{name}/edit", params(("name" = String, Path)), request_body = NetworkEdit, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn edit_network(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -184,7 +184,7 @@ pub(super) async fn edit_network(
 }
 
 /// Deletes a network that no VM uses.
-#[utoipa::path(delete, path = "/v1/networks/{name}", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(delete, path = "/v1/networks/{name}", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn delete_network(State(api): State<Api>, Path(name): Path<String>) -> Done {
     api.propose_no_content(Command::DeleteNetwork { name }).await
 }

@@ -7,6 +7,10 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use serde_json::Value;
 use tokio::time::Instant;
+use unibody_client::api::{Drain, FailOver, Maintenance, NodeMemory};
+use unibody_client::local_request::LocalRequest;
+use unibody_client::socket::Answer;
+use unibody_client::status::NodeStatus;
 use unibody_dataplane::disk::spec::{DiskSpec, SpecError};
 use unibody_state::{BATCH_MAX, Command, NodeId, State as Control};
 
@@ -14,17 +18,14 @@ use super::ask::{ACTION_TIMEOUT, PASSED_ON};
 use super::extract::{JsonBody, Path};
 use super::failure::{Failure, conflict, unavailable};
 use super::names::{find_node, name_of};
-use super::types::{Drain, FailOver, Maintenance, NodeMemory};
 use super::{Api, Done, disks};
-use crate::admin::{Answer, NodeStatus};
-use crate::cluster::LocalRequest;
 use crate::disks::file_path;
 
 /// Pause between two checks of whether a new disk is in service.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Starts or ends the draining of a node. While a node is being drained, its data and its VMs move to other nodes.
-#[utoipa::path(post, path = "/v1/nodes/{node}/drain", params(("node" = String, Path)), request_body = Drain, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/nodes/{node}/drain", params(("node" = String, Path)), request_body = Drain, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn drain_node(
     State(api): State<Api>,
     Path(node): Path<String>,
@@ -36,7 +37,7 @@ pub(super) async fn drain_node(
 }
 
 /// Starts or ends the maintenance of a node. Its VMs are shut down and started on other nodes, and its data stays.
-#[utoipa::path(post, path = "/v1/nodes/{node}/maintenance", params(("node" = String, Path)), request_body = Maintenance, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/nodes/{node}/maintenance", params(("node" = String, Path)), request_body = Maintenance, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn maintain_node(
     State(api): State<Api>,
     Path(node): Path<String>,
@@ -47,7 +48,7 @@ pub(super) async fn maintain_node(
 }
 
 /// Sets the memory that VMs may reserve on a node. VMs that run there keep theirs.
-#[utoipa::path(post, path = "/v1/nodes/{node}/memory", params(("node" = String, Path)), request_body = NodeMemory, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/nodes/{node}/memory", params(("node" = String, Path)), request_body = NodeMemory, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn set_memory(
     State(api): State<Api>,
     Path(node): Path<String>,
@@ -59,7 +60,7 @@ pub(super) async fn set_memory(
 
 /// Lets other nodes start the VMs of a silent node, also those that the cluster does not move by itself. The caller has
 /// made sure that they no longer run. The answer names the VMs.
-#[utoipa::path(post, path = "/v1/nodes/{node}/fail-over", params(("node" = String, Path)), request_body = FailOver, responses((status = 200, body = FailOver), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/nodes/{node}/fail-over", params(("node" = String, Path)), request_body = FailOver, responses((status = 200, body = FailOver), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn fail_over(
     State(api): State<Api>,
     Path(node): Path<String>,
@@ -95,7 +96,7 @@ pub(super) async fn fail_over(
 }
 
 /// Removes a node that has no data and no VMs, together with its disks. It can join again only as a new node.
-#[utoipa::path(delete, path = "/v1/nodes/{node}", params(("node" = String, Path)), responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(delete, path = "/v1/nodes/{node}", params(("node" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn remove_node(State(api): State<Api>, Path(node): Path<String>) -> Done {
     let (view, _) = api.view().await;
     let node = find_node(&view.state, &node)?;
@@ -143,7 +144,7 @@ fn in_use(state: &Control, node: NodeId) -> Option<String> {
 }
 
 /// Sends a request to the named node, which alone can fulfil it. Any node accepts the request and forwards it.
-#[utoipa::path(post, path = "/v1/nodes/{node}/command", params(("node" = String, Path)), request_body = LocalRequest, responses((status = 200, body = serde_json::Value), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/nodes/{node}/command", params(("node" = String, Path)), request_body = LocalRequest, responses((status = 200, body = serde_json::Value), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn command(
     State(api): State<Api>,
     Path(node): Path<String>,

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use unibody_client::local_request::LocalRequest;
+use unibody_client::status::Lacks;
 use unibody_state::{FORMAT_WITH_NETWORKS, NodeId, State};
 
 use super::Api;
-use crate::admin::Lacks;
+use crate::cluster::Reports;
 use crate::cluster::leader::fit::{Candidate, Question, Survey, fits};
-use crate::cluster::{LocalRequest, Reports};
 
 /// Pause before the leader's question is asked again. An operator may have installed what was missing.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(2);

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
+use unibody_client::local_request::LocalRequest;
 use unibody_dataplane::pace::Counts;
 use unibody_state::{FORMAT_WITH_DRILLS, NodeId};
 
 use super::Api;
-use crate::cluster::LocalRequest;
 
 /// Pause between two questions to a node.
 const INTERVAL: Duration = Duration::from_millis(200);

@@ -21,18 +21,18 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpSocket, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
+use unibody_client::connection::{Credentials, Security, describe};
+use unibody_client::vm_host::VmHost;
 use unibody_state::{Nic, NodeId, State as Control};
 
 use super::Api;
 use super::ask::PASSED_ON;
-use super::client::{Credentials, Security, describe};
 use super::console::Consoles;
 use super::extract::Path;
 use super::failure::{Failure, conflict, unavailable};
 use super::names::name_of;
 use super::stream::{self, Duplex};
 use super::vm_process::find;
-use crate::cluster::vm_host::VmHost;
 use crate::raft::View;
 
 /// Most streams of users with the token, at each node.
@@ -355,7 +355,7 @@ async fn serve(api: Api, name: String, endpoint: Endpoint, request: Request) -> 
 
 /// The first serial port of a VM, as a stream of bytes in both directions. The request needs `connection: upgrade` and
 /// `upgrade: tcp`.
-#[utoipa::path(get, path = "/v1/vms/{name}/console", params(("name" = String, Path)), responses((status = 101, description = "From here on the connection is the serial port."), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(get, path = "/v1/vms/{name}/console", params(("name" = String, Path)), responses((status = 101, description = "From here on the connection is the serial port."), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn console(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -365,7 +365,7 @@ pub(super) async fn console(
 }
 
 /// The screen, keyboard and mouse of a VM. The request needs `connection: upgrade` and `upgrade: tcp`.
-#[utoipa::path(get, path = "/v1/vms/{name}/vnc", params(("name" = String, Path)), responses((status = 101, description = "From here on the connection speaks VNC."), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(get, path = "/v1/vms/{name}/vnc", params(("name" = String, Path)), responses((status = 101, description = "From here on the connection speaks VNC."), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn vnc(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -375,7 +375,7 @@ pub(super) async fn vnc(
 }
 
 /// A TCP port of a guest in a `nat` network. The request needs `connection: upgrade` and `upgrade: tcp`.
-#[utoipa::path(get, path = "/v1/vms/{name}/port/{port}", params(("name" = String, Path), ("port" = u16, Path, minimum = 1, maximum = 65535)), responses((status = 101, description = "From here on the connection leads to the guest."), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(get, path = "/v1/vms/{name}/port/{port}", params(("name" = String, Path), ("port" = u16, Path, minimum = 1, maximum = 65535)), responses((status = 101, description = "From here on the connection leads to the guest."), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn port(
     State(api): State<Api>,
     Path((name, port)): Path<(String, NonZeroU16)>,

@@ -2,16 +2,17 @@
 
 use axum::Json;
 use axum::extract::State;
+use unibody_client::replicas::{Copies, VerifyRequest, VerifySummary};
 
 use super::Api;
 use super::extract::{JsonBody, Path};
 use super::failure::Failure;
 use super::site::{ClusterSite, blocking};
-use crate::copies::{self, Copies};
-use crate::verify::{self, Keeper, VerifyRequest, VerifySummary};
+use crate::verify::Keeper;
+use crate::{copies, verify};
 
 /// Changes the number of copies of a volume, or of all volumes of a VM. Returns the volumes that have changed.
-#[utoipa::path(post, path = "/v1/volumes/{name}/mirror", params(("name" = String, Path)), request_body = Copies, responses((status = 200, body = Vec<String>), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/volumes/{name}/mirror", params(("name" = String, Path)), request_body = Copies, responses((status = 200, body = Vec<String>), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn set_mirror(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -23,7 +24,7 @@ pub(super) async fn set_mirror(
 }
 
 /// How far the bytes of a volume's replicas are compared, and what has differed.
-#[utoipa::path(get, path = "/v1/volumes/{name}/verify", params(("name" = String, Path)), responses((status = 200, body = VerifySummary), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(get, path = "/v1/volumes/{name}/verify", params(("name" = String, Path)), responses((status = 200, body = VerifySummary), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn verification(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -34,7 +35,7 @@ pub(super) async fn verification(
 }
 
 /// Begins to compare the bytes of a volume's replicas, puts saved copies back, or acknowledges what was found.
-#[utoipa::path(post, path = "/v1/volumes/{name}/verify", params(("name" = String, Path)), request_body = VerifyRequest, responses((status = 200, body = VerifySummary), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/volumes/{name}/verify", params(("name" = String, Path)), request_body = VerifyRequest, responses((status = 200, body = VerifySummary), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn verify_volume(
     State(api): State<Api>,
     Path(name): Path<String>,

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use unibody_client::api::Space;
 use unibody_dataplane::ids::{CHUNK, DiskUuid};
 use unibody_dataplane::store::layout::chunk_capacity;
 use unibody_state::planner::{self, PlanError};
@@ -12,7 +13,6 @@ use unibody_state::{Disk, NodeId, State as Control};
 use super::Api;
 use super::ask::Reported;
 use super::failure::{Failure, conflict};
-use super::types::Space;
 use crate::cluster::DiskReport;
 
 /// Tenths of the disks' space that can be used before the cluster counts as full.

@@ -17,11 +17,14 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::sync::mpsc::Receiver;
 use tokio_rustls::TlsAcceptor;
+use unibody_client::tls;
 
+use super::Api;
 use super::connections::{Connection, Connections, Place};
 use super::failure::Failure;
 use super::stream::{Duplex, tune};
-use super::{Api, tls};
+use crate::address::Address;
+use crate::cluster::NodeConfig;
 
 /// Longest body of a request, bytes.
 pub(super) const BODY_MAX: usize = 256 << 10;
@@ -158,4 +161,11 @@ pub(super) async fn admit(State(api): State<Api>, request: Request, next: Next) 
     // The connection is closed for two reasons: the unread rest of the body would be taken for the next request, and
     // clients without the token must not occupy connections.
     ([(header::CONNECTION, "close")], failure).into_response()
+}
+
+/// The names and addresses under which users may reach a node.
+pub(super) fn hosts(config: &NodeConfig) -> Vec<String> {
+    let addresses = [&config.address, &config.listen].into_iter();
+    let hosts = addresses.filter_map(|text| Some(text.parse::<Address>().ok()?.host().to_owned()));
+    hosts.chain([config.name.clone()]).collect()
 }

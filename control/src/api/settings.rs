@@ -2,10 +2,10 @@
 
 use axum::Json;
 use axum::extract::State;
+use unibody_client::api::Settings;
 use unibody_state::Command;
 
 use super::extract::JsonBody;
-use super::types::Settings;
 use super::{Api, Done};
 
 /// The settings of the cluster.
@@ -16,7 +16,7 @@ pub(super) async fn settings(State(api): State<Api>) -> Json<Settings> {
 }
 
 /// Changes the settings of the cluster. A shorter VM timeout applies to a node once that node has set it.
-#[utoipa::path(put, path = "/v1/settings", request_body = Settings, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(put, path = "/v1/settings", request_body = Settings, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn set_settings(State(api): State<Api>, JsonBody(new): JsonBody<Settings>) -> Done {
     let seconds = new.vm_timeout;
     api.propose_no_content(Command::SetVmTimeout { seconds }).await

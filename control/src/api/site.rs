@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::runtime::Handle;
+use unibody_client::local_request::LocalRequest;
+use unibody_client::snapshots::Survey;
 use unibody_dataplane::ids::DiskUuid;
 use unibody_state::{
     Command, Disk, EventKind, FORMAT_WITH_SNAPSHOTS, Named, Purpose, SnapshotCommand, State,
@@ -14,8 +16,8 @@ use super::ask::Reported;
 use super::failure::{Failure, conflict, explain, unavailable};
 use super::names::name_of;
 use super::{Api, room, volumes};
-use crate::cluster::LocalRequest;
-use crate::snapshots::{self, CHORES_INTERVAL, Chores, Failed, Site, Survey, Surveyed};
+use crate::snapshots;
+use crate::snapshots::{CHORES_INTERVAL, Chores, Failed, Site, Surveyed};
 
 /// How long one request goes by the same reports of disks.
 const REPORTS_KEPT: Duration = Duration::from_secs(30);

@@ -4,15 +4,16 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use serde_json::Value;
+use unibody_client::snapshots::{
+    Action, Kind, NewClones, NewSnapshot, Restore, SnapshotList, SnapshotRequest,
+};
 use unibody_state::Schedule;
 
 use super::extract::{JsonBody, OptionalBody, Path};
 use super::failure::Failure;
 use super::site::blocking;
 use super::{Api, Done};
-use crate::snapshots::{
-    Action, Kind, NewClones, NewSnapshot, Restore, SnapshotList, SnapshotRequest, perform,
-};
+use crate::snapshots::perform;
 
 async fn answer(api: Api, kind: Kind, name: String, action: Action) -> Result<Value, Failure> {
     let request = SnapshotRequest { kind, name, action };
@@ -26,7 +27,7 @@ async fn done(api: Api, kind: Kind, name: String, action: Action) -> Done {
 }
 
 /// The snapshots of a VM or a volume, and the space that they take.
-#[utoipa::path(get, path = "/v1/snapshots/{kind}/{name}", params(("kind" = Kind, Path), ("name" = String, Path)), responses((status = 200, body = SnapshotList), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(get, path = "/v1/snapshots/{kind}/{name}", params(("kind" = Kind, Path), ("name" = String, Path)), responses((status = 200, body = SnapshotList), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn list_snapshots(
     State(api): State<Api>,
     Path((kind, name)): Path<(Kind, String)>,
@@ -35,7 +36,7 @@ pub(super) async fn list_snapshots(
 }
 
 /// Takes a snapshot of a volume, or of all volumes of a VM at one instant.
-#[utoipa::path(post, path = "/v1/snapshots/{kind}/{name}", params(("kind" = Kind, Path), ("name" = String, Path)), request_body = NewSnapshot, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/snapshots/{kind}/{name}", params(("kind" = Kind, Path), ("name" = String, Path)), request_body = NewSnapshot, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn take_snapshot(
     State(api): State<Api>,
     Path((kind, name)): Path<(Kind, String)>,
@@ -45,7 +46,7 @@ pub(super) async fn take_snapshot(
 }
 
 /// Deletes a snapshot. Its space is freed in the background, unless clones need it.
-#[utoipa::path(delete, path = "/v1/snapshots/{kind}/{name}/{snapshot}", params(("kind" = Kind, Path), ("name" = String, Path), ("snapshot" = String, Path)), responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(delete, path = "/v1/snapshots/{kind}/{name}/{snapshot}", params(("kind" = Kind, Path), ("name" = String, Path), ("snapshot" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn delete_snapshot(
     State(api): State<Api>,
     Path((kind, name, snapshot)): Path<(Kind, String, String)>,
@@ -54,7 +55,7 @@ pub(super) async fn delete_snapshot(
 }
 
 /// Goes back to a snapshot, and returns the volumes that have it. They must not be in use.
-#[utoipa::path(post, path = "/v1/snapshots/{kind}/{name}/{snapshot}/restore", params(("kind" = Kind, Path), ("name" = String, Path), ("snapshot" = String, Path)), request_body = Option<Restore>, responses((status = 200, body = Vec<String>), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/snapshots/{kind}/{name}/{snapshot}/restore", params(("kind" = Kind, Path), ("name" = String, Path), ("snapshot" = String, Path)), request_body = Option<Restore>, responses((status = 200, body = Vec<String>), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn restore_snapshot(
     State(api): State<Api>,
     Path((kind, name, snapshot)): Path<(Kind, String, String)>,
@@ -71,7 +72,7 @@ pub(super) async fn restore_snapshot(
 }
 
 /// Sets how many hourly, daily and weekly snapshots are kept.
-#[utoipa::path(put, path = "/v1/schedules/{kind}/{name}", params(("kind" = Kind, Path), ("name" = String, Path)), request_body = Schedule, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(put, path = "/v1/schedules/{kind}/{name}", params(("kind" = Kind, Path), ("name" = String, Path)), request_body = Schedule, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn set_schedule(
     State(api): State<Api>,
     Path((kind, name)): Path<(Kind, String)>,
@@ -81,7 +82,7 @@ pub(super) async fn set_schedule(
 }
 
 /// Makes clones of a volume, of one of its snapshots, or of an image.
-#[utoipa::path(post, path = "/v1/volumes/{name}/clone", params(("name" = String, Path)), request_body = NewClones, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/volumes/{name}/clone", params(("name" = String, Path)), request_body = NewClones, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn clone_volume(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -91,19 +92,19 @@ pub(super) async fn clone_volume(
 }
 
 /// Makes a volume an image: it never changes again, and other snapshots of it are deleted.
-#[utoipa::path(post, path = "/v1/volumes/{name}/image", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/volumes/{name}/image", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn make_image(State(api): State<Api>, Path(name): Path<String>) -> Done {
     done(api, Kind::Volume, name, Action::MakeImage).await
 }
 
 /// Deletes a volume or an image with its snapshots. What clones need of it stays until they are deleted.
-#[utoipa::path(delete, path = "/v1/volumes/{name}/with-snapshots", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(delete, path = "/v1/volumes/{name}/with-snapshots", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn delete_with_snapshots(State(api): State<Api>, Path(name): Path<String>) -> Done {
     done(api, Kind::Volume, name, Action::DeleteVolume).await
 }
 
 /// Where a snapshot of a volume differs from an earlier one. With `-` for that one: where it has data.
-#[utoipa::path(get, path = "/v1/volumes/{name}/changes/{since}/{snapshot}", params(("name" = String, Path), ("since" = String, Path), ("snapshot" = String, Path)), responses((status = 200, body = crate::snapshots::Changes), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(get, path = "/v1/volumes/{name}/changes/{since}/{snapshot}", params(("name" = String, Path), ("since" = String, Path), ("snapshot" = String, Path)), responses((status = 200, body = unibody_client::snapshots::Changes), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn find_changes(
     State(api): State<Api>,
     Path((name, since, snapshot)): Path<(String, String, String)>,

@@ -7,6 +7,10 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
+use unibody_client::api::{
+    Balance, ClusterStatus, DiskSummary, NicSummary, NodeSummary, VmSummary, VolumeSummary,
+};
+use unibody_client::status::{DiskStatus, NodeStatus, VolumeStatus};
 use unibody_state::planner::balance::{self, DiskUsage};
 use unibody_state::planner::evacuate::can_evacuate;
 use unibody_state::{
@@ -16,9 +20,7 @@ use unibody_state::{
 
 use super::ask::Reported;
 use super::names::name_of;
-use super::types::{Balance, ClusterStatus, DiskSummary, NicSummary, NodeSummary, VmSummary, VolumeSummary};
 use super::{Api, networks, placement, room};
-use crate::admin::{DiskStatus, NodeStatus, VolumeStatus};
 use crate::cluster::DiskReport;
 use crate::cluster::leader::fit;
 use crate::raft;
@@ -212,7 +214,7 @@ pub(super) fn volume(
 fn status_from_state(name: &str, volume: &Volume) -> VolumeStatus {
     let count = |wanted| volume.count_replicas(|slot| slot.state == wanted);
     VolumeStatus {
-        past: crate::snapshots::VolumePast::of(&volume.past),
+        past: unibody_client::snapshots::VolumePast::of(&volume.past),
         name: name.to_owned(),
         number: volume.id.into(),
         size: volume.size,

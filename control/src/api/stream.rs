@@ -11,12 +11,12 @@ use rustix::net::sockopt;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+use unibody_client::api::Problem;
+use unibody_client::connection::{Credentials, Security, describe};
+use unibody_client::tls;
 
 use super::ask::PASSED_ON;
-use super::client::{Credentials, Security, describe};
 use super::failure::Failure;
-use super::tls;
-use super::types::Problem;
 
 /// Time after which an idle connection ends if the other machine answers no probes.
 const LOST: Duration = Duration::from_secs(60);

@@ -107,7 +107,7 @@ fn a_volume_is_created_resized_and_deleted_and_its_changes_are_streamed() {
         first["nodes"]["n1"].get("alive").is_none(),
         "the stream has no reports of nodes"
     );
-    let first: types::Changes = serde_json::from_value(first).unwrap();
+    let first: unibody_client::api::Changes = serde_json::from_value(first).unwrap();
     assert!(
         first.nodes.contains_key("n1"),
         "the fields that are left out are optional"

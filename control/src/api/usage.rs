@@ -7,11 +7,11 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use tokio::task::JoinSet;
+use unibody_client::usage::{NodeUsage, Usage, VmUsage};
 
 use super::Api;
 use super::ask::PASSED_ON;
 use super::names::name_of;
-use crate::usage::{NodeUsage, Usage, VmUsage};
 
 /// The requests of each volume, and the CPU time and memory of each VM, as totals. A rate is the difference of two
 /// answers.

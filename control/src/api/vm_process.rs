@@ -8,17 +8,17 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use serde_json::Value;
+use unibody_client::api::{Swap, VmDetail, VmStop, VolumeOff};
+use unibody_client::local_request::LocalRequest;
+use unibody_client::vm_host::{VmAct, VmChange, VmVolume, not_served};
 use unibody_state::{Command, DefinitionDigest, Refused, State as Control, Vm, VmSpec};
 
 use super::extract::{JsonBody, OptionalBody, Path};
 use super::failure::{Failure, bad_request, conflict, unavailable};
 use super::names::name_of;
-use super::types::{Swap, VmDetail, VmStop, VolumeOff};
 use super::vms::{check_names, check_seconds, extend_schedule, stop};
 use super::volumes::attach;
 use super::{Api, Done, status};
-use crate::cluster::LocalRequest;
-use crate::cluster::vm_host::{VmAct, VmChange, VmVolume, not_served};
 
 /// Most attempts to change a definition. An attempt fails if another request changes the definition at the same time.
 const AMEND_ATTEMPTS_MAX: u32 = 50;
@@ -143,7 +143,7 @@ async fn amend(api: &Api, name: &str, change: &VmChange) -> Result<(VmSpec, Defi
 }
 
 /// The state, the definition and the process of a VM.
-#[utoipa::path(get, path = "/v1/vms/{name}", params(("name" = String, Path)), responses((status = 200, body = VmDetail), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(get, path = "/v1/vms/{name}", params(("name" = String, Path)), responses((status = 200, body = VmDetail), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn vm(State(api): State<Api>, Path(name): Path<String>) -> Result<Json<VmDetail>, Failure> {
     let (view, _) = api.view().await;
     let state = &view.state;
@@ -167,7 +167,7 @@ pub(super) async fn vm(State(api): State<Api>, Path(name): Path<String>) -> Resu
 }
 
 /// Kills a VM at once, without a shutdown of its guest. It stays stopped.
-#[utoipa::path(post, path = "/v1/vms/{name}/kill", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/vms/{name}/kill", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn kill_vm(State(api): State<Api>, Path(name): Path<String>) -> Done {
     let (view, _) = api.view().await;
     let node = find(&view.state, &name)?.node;
@@ -186,20 +186,20 @@ pub(super) async fn kill_vm(State(api): State<Api>, Path(name): Path<String>) ->
 }
 
 /// Stops the virtual CPUs of a VM.
-#[utoipa::path(post, path = "/v1/vms/{name}/pause", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/vms/{name}/pause", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn pause_vm(State(api): State<Api>, Path(name): Path<String>) -> Done {
     act(&api, &name, VmAct::Pause).await
 }
 
 /// Lets the virtual CPUs of a paused VM run again.
-#[utoipa::path(post, path = "/v1/vms/{name}/resume", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/vms/{name}/resume", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn resume_vm(State(api): State<Api>, Path(name): Path<String>) -> Done {
     act(&api, &name, VmAct::Resume).await
 }
 
 /// Shuts a VM down. Its node then starts it again with its present definition. Without a body the guest has one minute,
 /// then the VM is killed.
-#[utoipa::path(post, path = "/v1/vms/{name}/reboot", params(("name" = String, Path)), request_body = Option<VmStop>, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/vms/{name}/reboot", params(("name" = String, Path)), request_body = Option<VmStop>, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn reboot_vm(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -217,7 +217,7 @@ pub(super) async fn reboot_vm(
 
 /// Runs a VM under another VMM. The VM is shut down, and its node starts it again with the same volumes. A stopped VM
 /// uses the other VMM from its next start on.
-#[utoipa::path(post, path = "/v1/vms/{name}/swap", params(("name" = String, Path)), request_body = Swap, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/vms/{name}/swap", params(("name" = String, Path)), request_body = Swap, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn swap_vm(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -278,7 +278,7 @@ pub(super) async fn swap_vm(
 }
 
 /// Adds a volume to a VM: to its process at once if it runs, and to its definition.
-#[utoipa::path(post, path = "/v1/vms/{name}/volumes", params(("name" = String, Path)), request_body = VmVolume, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/vms/{name}/volumes", params(("name" = String, Path)), request_body = VmVolume, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn add_volume(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -333,7 +333,7 @@ fn has_volume(process: &Value, volume: &str) -> bool {
 }
 
 /// Removes a volume from a VM. If the VM runs, its guest has to release the volume first.
-#[utoipa::path(post, path = "/v1/vms/{name}/volumes/remove", params(("name" = String, Path)), request_body = VolumeOff, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/vms/{name}/volumes/remove", params(("name" = String, Path)), request_body = VolumeOff, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn remove_volume(
     State(api): State<Api>,
     Path(name): Path<String>,

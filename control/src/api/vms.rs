@@ -2,6 +2,8 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
+use unibody_client::api::{OnNode, VmDefinition, VmStop};
+use unibody_client::vm_host::{NicLink, SECONDS_MAX, VmNeeds};
 use unibody_state::{
     Applied, Command, DefineVm, DefinitionDigest, EventKind, FORMAT_WITH_NETWORKS, Keep, Link, Named,
     NicSpec, Publish, Refused, Replaces, Retained, Schedule, SnapshotCommand, State as Control, VmOptions,
@@ -12,9 +14,7 @@ use super::extract::{JsonBody, OptionalBody, Path};
 use super::failure::{Failure, bad_request, conflict, explain};
 use super::names::{find_optional, name_of};
 use super::propose::check_upgraded;
-use super::types::{OnNode, VmDefinition, VmStop};
 use super::{Api, Done};
-use crate::cluster::vm_host::{NicLink, SECONDS_MAX, VmNeeds};
 
 /// Longest name in a VM's definition that every released version accepts, bytes.
 const SHORT_NAME_BYTES: usize = 48;
@@ -101,7 +101,7 @@ fn replaces(state: &Control, name: &str, request: &VmDefinition) -> Result<Repla
 }
 
 /// Defines a VM, or replaces its definition. A running VM gets the new definition at its next start.
-#[utoipa::path(put, path = "/v1/vms/{name}", params(("name" = String, Path)), request_body = VmDefinition, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(put, path = "/v1/vms/{name}", params(("name" = String, Path)), request_body = VmDefinition, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn define_vm(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -243,7 +243,7 @@ async fn define(
 
 /// Starts a VM on the named node, or on one on which it fits. If it fits on none, it waits, and its status says for
 /// what. From then on the cluster keeps it running: if its node fails and it has `ha`, another node starts it.
-#[utoipa::path(post, path = "/v1/vms/{name}/start", params(("name" = String, Path)), request_body = OnNode, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/vms/{name}/start", params(("name" = String, Path)), request_body = OnNode, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn start_vm(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -295,7 +295,7 @@ pub(super) async fn start_vm(
 }
 
 /// Shuts down a VM, which then stays stopped. Without a body the guest has one minute, then the VM is killed.
-#[utoipa::path(post, path = "/v1/vms/{name}/stop", params(("name" = String, Path)), request_body = Option<VmStop>, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/vms/{name}/stop", params(("name" = String, Path)), request_body = Option<VmStop>, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn stop_vm(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -316,7 +316,7 @@ pub(super) async fn stop(api: &Api, name: String, seconds: Option<u64>) -> Done 
 }
 
 /// Deletes a stopped VM. Its volumes stay.
-#[utoipa::path(delete, path = "/v1/vms/{name}", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(delete, path = "/v1/vms/{name}", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn delete_vm(State(api): State<Api>, Path(name): Path<String>) -> Done {
     api.propose_no_content(Command::DeleteVm { name }).await
 }

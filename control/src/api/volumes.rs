@@ -6,6 +6,9 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use tokio::time::Instant;
+use unibody_client::api::{Attached, NewVolume, OnNode, Resize};
+use unibody_client::local_request::LocalRequest;
+use unibody_client::status::{NodeStatus, VolumeStatus};
 use unibody_dataplane::geometry::Geometry;
 use unibody_dataplane::ids::VolumeId;
 use unibody_state::{
@@ -16,10 +19,7 @@ use super::ask::{ACTION_TIMEOUT, FORMAT_WITH_VOLUME_REQUEST};
 use super::extract::{JsonBody, Path};
 use super::failure::{Failure, bad_request, conflict, unavailable};
 use super::names::{find_optional, name_of};
-use super::types::{Attached, NewVolume, OnNode, Resize};
 use super::{Api, Done, room};
-use crate::admin::{NodeStatus, VolumeStatus};
-use crate::cluster::LocalRequest;
 
 /// Most attempts to plan a placement. An attempt fails if disks were added or removed in the meantime.
 const PLAN_ATTEMPTS_MAX: u32 = 5;
@@ -27,7 +27,7 @@ const PLAN_ATTEMPTS_MAX: u32 = 5;
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Creates a volume.
-#[utoipa::path(post, path = "/v1/volumes", request_body = NewVolume, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/volumes", request_body = NewVolume, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn create_volume(State(api): State<Api>, JsonBody(new): JsonBody<NewVolume>) -> Done {
     for attempt in 1.. {
         let (view, _) = api.view().await;
@@ -101,7 +101,7 @@ async fn confirm(
 }
 
 /// Grows a volume.
-#[utoipa::path(post, path = "/v1/volumes/{name}/resize", params(("name" = String, Path)), request_body = Resize, responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/volumes/{name}/resize", params(("name" = String, Path)), request_body = Resize, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn resize_volume(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -127,7 +127,7 @@ pub(super) async fn resize_volume(
 }
 
 /// Deletes a volume and all of its data.
-#[utoipa::path(delete, path = "/v1/volumes/{name}", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(delete, path = "/v1/volumes/{name}", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn delete_volume(State(api): State<Api>, Path(name): Path<String>) -> Done {
     let (view, _) = api.view().await;
     check_unused(&api, &view.state, &name).await?;
@@ -175,7 +175,7 @@ pub(super) async fn status_at(
 }
 
 /// Attaches a volume to a node, or moves it there, and waits until it is served.
-#[utoipa::path(post, path = "/v1/volumes/{name}/attach", params(("name" = String, Path)), request_body = OnNode, responses((status = 200, body = Attached), (status = "4XX", body = super::types::Problem)))]
+#[utoipa::path(post, path = "/v1/volumes/{name}/attach", params(("name" = String, Path)), request_body = OnNode, responses((status = 200, body = Attached), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn attach_volume(
     State(api): State<Api>,
     Path(name): Path<String>,

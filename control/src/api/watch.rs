@@ -10,12 +10,12 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use unibody_client::api::{Changes, DiskSummary, NodeSummary, VmSummary, VolumeSummary};
 use unibody_state::Changed;
 
 use super::Api;
 use super::ask::Reported;
 use super::status::{disks, nodes, vm, volume};
-use super::types::{Changes, DiskSummary, NodeSummary, VmSummary, VolumeSummary};
 use crate::raft::{self, Follower, View};
 
 /// Longest time without a line. The node notices that a client has disconnected only when it sends something.

@@ -5,15 +5,16 @@ use std::time::Duration;
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
+use unibody_client::text;
 use unibody_dataplane::disk::spec::DiskSpec;
 use unibody_dataplane::wire::handshake::Token;
 use unibody_state::{NodeId, Refused, State, check_domain, is_name};
 
 use super::AgentError;
 use crate::address::Address;
+use crate::durable;
 use crate::error::NodeError;
 use crate::raft::{ClusterError, Start};
-use crate::{durable, text};
 
 const FILE: &str = "node.json";
 const FORMAT: u32 = 1;
@@ -315,7 +316,10 @@ impl NodeConfig {
         }
         for spec in &self.disks {
             if let Err(error) = spec.parse::<DiskSpec>() {
-                return wrong("disks", format!("{spec}: {}", crate::text::chain(&error)));
+                return wrong(
+                    "disks",
+                    format!("{spec}: {}", unibody_client::text::chain(&error)),
+                );
             }
         }
         Ok(())
@@ -337,7 +341,10 @@ impl NodeConfig {
         if !self.update(me, state, disks) && self.unsaved.is_none() {
             return;
         }
-        let failed = self.save(dir).err().map(|error| crate::text::chain(&error));
+        let failed = self
+            .save(dir)
+            .err()
+            .map(|error| unibody_client::text::chain(&error));
         // A failure is logged once, not at each attempt.
         if let Some(why) = failed.as_ref().filter(|_| failed != self.unsaved) {
             tracing::warn!("{why}");

@@ -3,21 +3,18 @@
 //! * `agent`: the work of every node: it reconciles its own disks, volumes and VMs with the control state
 //! * `leader`: the work of the leader for the whole cluster: failover, evacuation and rebalancing
 //! * `config`: the configuration of a node, and the token with which other nodes join the cluster
-//! * `local_request`: requests that only one particular node can fulfil
 
 pub(crate) mod agent;
 mod config;
 mod error;
 pub(crate) mod leader;
-mod local_request;
 #[cfg(test)]
 mod many_tests;
 
-pub use agent::{Agent, AgentHandle, vm_host};
+pub use agent::{Agent, AgentHandle};
 pub use config::{ConfigError, JoinToken, NodeConfig, NodeSetup};
 pub use error::AgentError;
 pub(crate) use leader::{DiskReport, Reports, older_copies};
-pub use local_request::{LocalAnswer, LocalRequest};
 
 /// Most commands in one entry of the log. Raft remembers the outcomes of a fixed number of commands, which is enough
 /// for a few entries of this size.

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
+use unibody_client::local_request::Fault;
 use unibody_dataplane::disk::IoError;
 use unibody_dataplane::disk::faulty::{self, FaultHandle, Kinds, Rule};
-
-use crate::admin::Fault;
 
 /// The number of I/Os that a temporary fault affects.
 const TEMPORARY: u64 = 50;

@@ -40,9 +40,9 @@ pub(crate) use plan::DNS_PORT;
 use plan::Owner;
 use records::{Record, RecordDir};
 use report::SharedReport;
+use unibody_client::status::NodeStatus;
 use unibody_state::{Command, NAT_MTU, State, Vm};
 
-use crate::admin::NodeStatus;
 use crate::raft::Cluster;
 
 /// The handle of a node's networks. When the last one is dropped, the threads end and leave the kernel as it is.

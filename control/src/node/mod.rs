@@ -26,6 +26,9 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use shut_down::SHUTDOWN_TIMEOUT;
+use unibody_client::local_request::Fault;
+use unibody_client::socket::{Request, Response, VolumeSpec};
+use unibody_client::text::chain;
 use unibody_dataplane::config::{Change, Outcome, Proposal, VolumeConfig};
 use unibody_dataplane::disk::DiskKind;
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
@@ -35,7 +38,6 @@ use unibody_dataplane::plane::{DISKS_MAX, DiskIndex, DiskUp, Event, Plane, VOLUM
 use unibody_dataplane::replica::ChunkRef;
 use unibody_state::{Applied, Command, Disk, NodeId, Refused, Replica, ReplicaState, parts, planner};
 
-use crate::admin::{Fault, Request, Response, VolumeSpec};
 use crate::disks::{
     self, NodeDisk, Opened, Phase, answer_when_released, file_path, positions, seek, standing,
 };
@@ -47,7 +49,6 @@ use crate::local::{ExecuteError, LocalState};
 use crate::random::random;
 use crate::slots::Slots;
 use crate::spawn::forward;
-use crate::text::chain;
 
 /// Interval of the agent's periodic work.
 const TICK: Duration = Duration::from_millis(500);

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use unibody_client::text::chain;
 use unibody_dataplane::plane::DiskIndex;
 use unibody_state::{AbsentDisk, Applied, Command, Disk, FORMAT_WITH_POSITIONS, OlderDisk, State, parts};
 
@@ -12,7 +13,6 @@ use super::{Node, NodeError, SHUTDOWN_TIMEOUT};
 use crate::disks::older::partners;
 use crate::disks::{self, DiskError, NodeDisk, Phase};
 use crate::random::random;
-use crate::text::chain;
 
 /// How often the node checks whether such a disk can be rebuilt. The check reads nothing from the disk.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(5);

@@ -3,15 +3,14 @@
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 
+use unibody_client::socket::{LINE_MAX, Request, Response};
+use unibody_client::text;
 use unibody_dataplane::frontend::{self, ServeError};
 
 use super::Input;
-use crate::admin::{LINE_MAX, Request, Response};
-use crate::text;
 
 /// Limit on simultaneous clients.
 const CLIENTS_MAX: usize = 32;

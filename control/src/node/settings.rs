@@ -11,18 +11,19 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
+use unibody_client::socket::VolumeSpec;
+use unibody_client::status::DiskStatus;
+use unibody_client::text::chain;
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
 use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::plane::DiskIndex;
 use unibody_state::{Command, Disk, DiskRecord, FORMAT_OLDEST, State};
 
 use super::{Input, Node, NodeError};
-use crate::admin::{DiskStatus, VolumeSpec};
 use crate::disks::seek::{self, Sighting};
 use crate::disks::{NodeDisk, file_path, same_path};
 use crate::local::{ExecuteError, OpenError, open_error};
 use crate::spawn::spawn_or_abort;
-use crate::text::chain;
 use crate::{durable, envelope};
 
 const FILE: &str = "places.json";

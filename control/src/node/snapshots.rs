@@ -1,12 +1,13 @@
 //! Snapshots and clones on a node by itself. A request waits for disks, so it runs on a thread of its own, and sends each of
 //! its steps to the agent's thread.
 
+use unibody_client::snapshots::Survey;
 use unibody_state::{Named, Purpose, SnapshotCommand, State};
 
 use super::*;
 use crate::backups::Runs;
-use crate::snapshots::{self, CHORES_INTERVAL, Chores, Cutting, Failed, Site, Survey, Surveyed};
-use crate::verify;
+use crate::snapshots::{CHORES_INTERVAL, Chores, Cutting, Failed, Site, Surveyed};
+use crate::{snapshots, verify};
 
 /// The node, as other threads see it.
 struct Remote(mpsc::Sender<Input>);
@@ -85,7 +86,7 @@ impl Site for Remote {
             node.plane
                 .inspector(node.disks.iter().filter_map(|disk| Some(disk.up?.index)))
         });
-        vec![disks.ok().map(|disks| survey.answer(state, &disks))]
+        vec![disks.ok().map(|disks| Surveyed::of(survey, state, &disks))]
     }
 
     fn report(&self, subject: &str, text: String) {

@@ -1,10 +1,10 @@
 //! The status of a node by itself.
 
+use unibody_client::status::{DiskStatus, NodeStatus, VolumeStatus};
 use unibody_dataplane::plane::{DiskIndex, ShardStatus};
 use unibody_state::Disk;
 
 use super::{Node, settings};
-use crate::admin::{DiskStatus, NodeStatus, VolumeStatus};
 use crate::disks::NodeDisk;
 use crate::status::{disk_status, mirrors, reactor_status, volume_status};
 

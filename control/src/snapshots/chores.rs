@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use unibody_client::snapshots::Kind;
 use unibody_state::{BACKUP_PREFIX, BEFORE_RESTORE, Disk, Keep, Named, Period, State, Volume};
 
+use super::Site;
 use super::requests::{delete, resolve, take};
 use super::space::{CRITICAL, FULL, fullest};
-use super::{Kind, Site};
 use crate::backups::BACKUP_GRACE_SECONDS;
 
 /// How often the chores are done.

@@ -1,6 +1,5 @@
 //! Snapshots and clones, for a node by itself and for a cluster. Each of them is a `Site`, and all else is shared.
 //!
-//! * `types`: requests and answers
 //! * `requests`: carries out an operator's request
 //! * `space`: what snapshots take, and the limits for disks that fill up
 //! * `survey`: what the disks say about records and changes
@@ -12,7 +11,6 @@ mod cut;
 mod requests;
 mod space;
 mod survey;
-mod types;
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -21,12 +19,8 @@ pub(crate) use chores::{CHORES_INTERVAL, Chores};
 pub(crate) use cut::{Cutting, NOT_SERVED};
 pub(crate) use requests::perform;
 pub(crate) use space::fills;
-pub use survey::Survey;
 pub(crate) use survey::Surveyed;
-pub use types::{
-    Action, CHANGE_BYTES, Changes, Kind, NewClones, NewSnapshot, Restore, SnapshotList, SnapshotRequest,
-    SnapshotSummary, VolumePast,
-};
+use unibody_client::snapshots::Survey;
 use unibody_dataplane::ids::DiskUuid;
 use unibody_state::{Command, Disk, EventKind, Named, Purpose, Refused, State};
 

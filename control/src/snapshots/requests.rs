@@ -4,6 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use unibody_client::snapshots::{
+    Action, Changes, Kind, NewClones, SnapshotList, SnapshotRequest, SnapshotSummary,
+};
 use unibody_dataplane::ids::DiskUuid;
 use unibody_state::{
     BACKUP_PREFIX, BEFORE_RESTORE, Command, FORMAT_WITH_SNAPSHOTS, IMAGE_SNAPSHOT, Keep, Named, Point,
@@ -12,10 +15,7 @@ use unibody_state::{
 
 use super::space::{CRITICAL, TIGHT, check_fill, held};
 use super::survey::{changes, usage};
-use super::{
-    Action, Changes, Failed, Kind, NOT_SERVED, NewClones, Site, SnapshotList, SnapshotRequest,
-    SnapshotSummary, now,
-};
+use super::{Failed, NOT_SERVED, Site, now};
 use crate::random::random;
 
 /// How long a cut is tried again while its volumes are being attached, and the pause between two attempts.

@@ -1,12 +1,12 @@
 //! The space that snapshots take, and what is refused when disks fill up.
 
+use unibody_client::status::DiskStatus;
 use unibody_dataplane::history::{Epochs, History};
 use unibody_dataplane::ids::{EXTENT, Version};
 use unibody_dataplane::store::EpochUsage;
 use unibody_state::{Disk, Refused, Volume};
 
 use super::Failed;
-use crate::admin::DiskStatus;
 
 /// From this fill of a disk on, in percent, clones and snapshots that are kept for ever are refused.
 pub(super) const TIGHT: u64 = 85;

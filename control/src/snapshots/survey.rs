@@ -4,28 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use unibody_client::snapshots::{CHANGE_BYTES, Survey};
 use unibody_dataplane::ids::{REGION, REGIONS_PER_CHUNK, VolumeId};
 use unibody_dataplane::plane::Inspector;
 use unibody_dataplane::store::EpochUsage;
 use unibody_state::{Disk, Named, Point, ReplicaState, Retained, State, Volume};
 
-use super::{CHANGE_BYTES, Site};
-
-/// A question to a node about its disks.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct Survey {
-    /// The volume.
-    pub volume: Named,
-    /// Find the regions in which this version differs. Without it, count the records.
-    #[serde(default)]
-    #[schema(value_type = Option<String>)]
-    pub version: Option<Point>,
-    /// The version that it is compared with. Without one, that is an empty volume.
-    #[serde(default)]
-    #[schema(value_type = Option<String>)]
-    pub since: Option<Point>,
-}
+use super::Site;
 
 /// The answer of a node.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -38,11 +23,11 @@ pub(crate) struct Surveyed {
 /// Chunk, incarnation, and the regions that differ.
 type Differing = (u32, u32, u64);
 
-impl Survey {
-    /// Answers the question. The answer is empty if the node's state does not have the versions. The call blocks.
-    pub(crate) fn answer(&self, state: &State, disks: &Inspector) -> Surveyed {
-        let (mut answer, id) = (Surveyed::default(), VolumeId(self.volume.id));
-        let Some(version) = self.version else {
+impl Surveyed {
+    /// Answers a question. The answer is empty if the node's state does not have the versions. The call blocks.
+    pub(crate) fn of(survey: &Survey, state: &State, disks: &Inspector) -> Surveyed {
+        let (mut answer, id) = (Surveyed::default(), VolumeId(survey.volume.id));
+        let Some(version) = survey.version else {
             let counts = disks.count_epochs(id).into_iter();
             answer
                 .records
@@ -51,17 +36,17 @@ impl Survey {
         };
         let volume = state
             .volumes
-            .get(&self.volume.name)
+            .get(&survey.volume.name)
             .filter(|volume| volume.id == id.0);
         let history = volume.map(|volume| volume.past.history()).unwrap_or_default();
-        if self
+        if survey
             .since
             .into_iter()
             .chain([version])
             .all(|point| history.retained.contains(&point.version()))
         {
             let epochs = |point: Point| history.epochs(point.version());
-            for (disk, found) in disks.find_changes(id, epochs(version), self.since.map(epochs)) {
+            for (disk, found) in disks.find_changes(id, epochs(version), survey.since.map(epochs)) {
                 let found = found
                     .into_iter()
                     .map(|(chunk, regions)| (chunk.key.chunk, chunk.incarnation, regions));

@@ -10,57 +10,13 @@ mod saved;
 use std::collections::BTreeSet;
 
 pub(crate) use keeper::{INTERVAL, Keeper};
-use serde::{Deserialize, Serialize};
+use unibody_client::replicas::{VerifyAction, VerifySummary};
 use unibody_dataplane::ids::REGIONS_PER_CHUNK;
 use unibody_state::{
     Command, Disk, FORMAT_WITH_VERIFICATION, Finding, Named, NodeId, Refused, State, VerifyCommand,
 };
-use utoipa::ToSchema;
 
 use crate::snapshots::{Failed, Site};
-
-/// What to do about the verification of a volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields, rename_all = "kebab-case")]
-pub enum VerifyAction {
-    /// Begin a pass that compares all bytes of all replicas.
-    Begin,
-    /// Put back the saved copies of the disk whose identity begins like this, unless the blocks were written since.
-    Take(String),
-    /// Remove the findings from the status. The saved copies stay.
-    Acknowledge,
-}
-
-/// A request about the verification of a volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct VerifyRequest {
-    /// What to do.
-    pub action: VerifyAction,
-}
-
-/// Where the verification of a volume stands.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct VerifySummary {
-    /// The number of copies that the volume has. With one, there is nothing to compare.
-    pub mirror: u32,
-    /// Regions of 1 MiB in a pass.
-    pub regions: u64,
-    /// How many of them the present pass has yet to compare. Zero if none is running.
-    pub regions_left: u64,
-    /// The pass waits until all copies are in sync.
-    pub waits: bool,
-    /// Blocks that have differed since the last acknowledgement.
-    pub blocks_differing: u64,
-    /// What was found and done, for people.
-    pub findings: Vec<String>,
-    /// Why blocks that differ are not corrected yet.
-    pub problem: Option<String>,
-    /// Saved copies are being put back.
-    pub taking: bool,
-    /// How many blocks were put back the last time.
-    pub blocks_taken: u64,
-}
 
 fn list(disks: &BTreeSet<Disk>) -> String {
     let short = |disk: &Disk| format!("{:.8}", disk.to_string());

@@ -6,8 +6,8 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use unibody_control::admin::{Request, call};
-use unibody_control::backups::{BackupRequest, BackupSettings};
+use unibody_client::backups::{BackupRequest, BackupSettings};
+use unibody_client::socket::{Request, call};
 use unibody_state::BackupRepository;
 
 use super::location::Location;
@@ -53,7 +53,7 @@ pub(super) struct RepositoryArgs {
 }
 
 fn read(path: &Path) -> Result<String> {
-    unibody_control::text::read(path).with_context(|| format!("{} can not be read", path.display()))
+    unibody_client::text::read(path).with_context(|| format!("{} can not be read", path.display()))
 }
 
 fn variable(name: &str) -> Result<Option<String>> {

@@ -17,7 +17,7 @@ pub(super) const PIECE: u64 = 16 << 20;
 const GROUP: u64 = 256;
 
 const _: () =
-    assert!(PIECE == unibody_control::snapshots::CHANGE_BYTES && PIECE <= crate::image::RANGE_MAX as u64);
+    assert!(PIECE == unibody_client::snapshots::CHANGE_BYTES && PIECE <= crate::image::RANGE_MAX as u64);
 
 /// What a backup has.
 #[derive(Debug, Serialize, Deserialize)]

@@ -24,7 +24,7 @@ use choose::Choice;
 use clap::{Args, Subcommand};
 use repository::{Backup, Repository};
 use serde_json::json;
-use unibody_control::backups::{BackupRequest, BackupSettings, NewBackupSchedule};
+use unibody_client::backups::{BackupRequest, BackupSettings, NewBackupSchedule};
 use unibody_control::snapshots::now;
 use unibody_state::{BackupJob, BackupSchedule, Schedule};
 

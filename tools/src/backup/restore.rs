@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use serde_json::json;
-use unibody_control::admin::{Request, VolumeSpec, call};
-use unibody_control::api::types::{NetworkSummary, NewVolume, VmDefinition};
+use unibody_client::api::{NetworkSummary, NewVolume, VmDefinition};
+use unibody_client::socket::{Request, VolumeSpec, call};
 use unibody_state::is_name;
 use unibody_vmm_adapter::spec::VmSpec;
 

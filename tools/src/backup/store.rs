@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context, Result, bail, ensure};
-use unibody_control::api::types::VmDetail;
-use unibody_control::snapshots::{Action, Changes, Kind, NewSnapshot, SnapshotList};
+use unibody_client::api::VmDetail;
+use unibody_client::snapshots::{Action, Changes, Kind, NewSnapshot, SnapshotList};
 use unibody_state::{BACKUP_PREFIX, BackupJob, IMAGE_SNAPSHOT, Keep};
 
 use super::manifest::{DEFINITION, Disk, FORMAT, MANIFEST, Manifest, PIECE, Source};

@@ -6,7 +6,8 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::Result;
-use unibody_control::admin::{self, DiskStatus, VolumeStatus};
+use unibody_client::socket;
+use unibody_client::status::{DiskStatus, VolumeStatus};
 
 use crate::target::Target;
 
@@ -16,7 +17,7 @@ const FREE_PART: u64 = 100;
 
 fn look(target: &Target) -> Result<(Vec<DiskStatus>, Vec<VolumeStatus>)> {
     Ok(match target {
-        Target::Alone(control) => admin::status(control).map(|status| (status.disks, status.volumes))?,
+        Target::Alone(control) => socket::status(control).map(|status| (status.disks, status.volumes))?,
         Target::Cluster(client) => {
             let status = client.status()?;
             let disks = status.disks.into_iter().map(|disk| disk.disk).collect();

@@ -89,7 +89,7 @@ fn typing_error(section: &Section, key: &str, value: &str) -> Option<&'static st
 /// Reads a job file.
 pub(crate) fn read(path: &Path) -> Result<JobFile> {
     let text =
-        unibody_control::text::read(path).with_context(|| format!("{} can not be read", path.display()))?;
+        unibody_client::text::read(path).with_context(|| format!("{} can not be read", path.display()))?;
     match parse(&text) {
         Ok(file) => Ok(file),
         Err(errors) => {

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use unibody_control::text;
+use unibody_client::text;
 use unibody_vmm_adapter::{USER_DATA_MAX, check_user_data};
 
 const GZIP: [u8; 2] = [0x1f, 0x8b];

@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use unibody_control::admin::{self, NodeStatus, Request, call};
+use unibody_client::socket;
+use unibody_client::socket::{Request, call};
+use unibody_client::status::NodeStatus;
 use unibody_vmm_adapter::{RuntimeRoot, VmSpec, Vmm, VmmKind, guest};
 
 use super::process::{self, Process};
@@ -53,7 +55,7 @@ impl Node {
     }
 
     fn status(&self) -> Result<NodeStatus> {
-        Ok(admin::status(&self.control())?)
+        Ok(socket::status(&self.control())?)
     }
 
     /// Waits until all replicas are in sync. Returns how long that took.

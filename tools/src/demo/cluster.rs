@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use unibody_control::api::types::{Attached, ClusterStatus, NewVolume, OnNode, VmDefinition, VmSummary};
+use unibody_client::api::{Attached, ClusterStatus, NewVolume, OnNode, VmDefinition, VmSummary};
 use unibody_vmm_adapter::{RuntimeRoot, VmmKind, find, guest};
 
 use super::nodes::{Cluster, NODES, disk, home, name};

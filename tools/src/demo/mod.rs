@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
-use unibody_control::admin::VolumeStatus;
+use unibody_client::status::VolumeStatus;
 use unibody_vmm_adapter::guest;
 
 use crate::bench::work::{Pattern, Size, Work};

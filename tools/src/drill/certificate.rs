@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use serde::Serialize;
-use unibody_control::admin::HashStatus;
-use unibody_control::api::types::ClusterStatus;
+use unibody_client::api::ClusterStatus;
+use unibody_client::status::HashStatus;
 
 use super::Kind;
 use super::bound::Bound;
@@ -522,7 +522,7 @@ impl Certificate {
 
 #[cfg(test)]
 mod tests {
-    use unibody_control::api::drill_types::NewDrill;
+    use unibody_client::drills::NewDrill;
 
     use super::*;
 

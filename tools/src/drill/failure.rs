@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use unibody_control::admin::Fault;
-use unibody_control::api::drill_types::Step;
-use unibody_control::api::types::{ClusterStatus, DiskSummary};
-use unibody_control::cluster::LocalRequest;
+use unibody_client::api::{ClusterStatus, DiskSummary};
+use unibody_client::drills::Step;
+use unibody_client::local_request::{Fault, LocalRequest};
 use unibody_dataplane::ids::CHUNK;
 use unibody_state::Cut;
 

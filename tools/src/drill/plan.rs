@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use unibody_control::api::drill_types::NewDrill;
-use unibody_control::api::types::{ClusterStatus, DiskSummary};
+use unibody_client::api::{ClusterStatus, DiskSummary};
+use unibody_client::drills::NewDrill;
 use unibody_dataplane::ids::CHUNK;
 
 use super::{DrillArgs, Kind, Timing};

@@ -9,9 +9,9 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use unibody_control::admin::VolumeStatus;
-use unibody_control::api::drill_types::{DrillStatus, DrillVolume, Renewal, Step};
-use unibody_control::api::types::{Attached, OnNode};
+use unibody_client::api::{Attached, OnNode};
+use unibody_client::drills::{DrillStatus, DrillVolume, Renewal, Step};
+use unibody_client::status::VolumeStatus;
 use unibody_dataplane::ids::CHUNK;
 
 use super::certificate::{Certificate, Hashed, Mark, Phase, Point};

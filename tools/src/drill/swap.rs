@@ -4,8 +4,8 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use unibody_control::api::types::{OnNode, Swap, VmDefinition, VmStop};
-use unibody_control::cluster::LocalRequest;
+use unibody_client::api::{OnNode, Swap, VmDefinition, VmStop};
+use unibody_client::local_request::LocalRequest;
 use unibody_vmm_adapter::guest;
 
 use super::certificate::Outage;

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
-use unibody_control::cluster::vm_host::{NicLink, NicNeed, VmNeeds};
-use unibody_control::text;
+use unibody_client::text;
+use unibody_client::vm_host::{NicLink, NicNeed, VmNeeds};
 use unibody_vmm_adapter::spec::{Machine, NetworkSpec};
 use unibody_vmm_adapter::{VmSpec, VmmKind};
 

@@ -129,7 +129,7 @@ fn what_only_one_node_would_understand_is_refused() {
 #[test]
 fn a_definition_keeps_what_is_changed_about_a_vm() {
     let (_, definition) = host().check(TEXT).unwrap();
-    let volume = unibody_control::cluster::vm_host::VmVolume {
+    let volume = unibody_client::vm_host::VmVolume {
         volume: "data".into(),
         readonly: true,
         queues: None,
@@ -153,7 +153,7 @@ fn a_definition_keeps_what_is_changed_about_a_vm() {
 fn a_volume_that_is_added_has_as_many_queues_as_the_others() {
     let queues_of = |text: &str, asked| {
         let (_, definition) = host().check(text).unwrap();
-        let volume = unibody_control::cluster::vm_host::VmVolume {
+        let volume = unibody_client::vm_host::VmVolume {
             volume: "data".into(),
             readonly: false,
             queues: asked,

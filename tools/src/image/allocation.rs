@@ -2,7 +2,7 @@
 //! for a snapshot.
 
 use anyhow::Result;
-use unibody_control::snapshots::{Action, CHANGE_BYTES, Changes, Kind, NewSnapshot};
+use unibody_client::snapshots::{Action, CHANGE_BYTES, Changes, Kind, NewSnapshot};
 use unibody_state::IMAGE_SNAPSHOT;
 
 use crate::snapshot::ask;

@@ -23,20 +23,19 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Instant;
 
-use anyhow::{Context, Result, bail};
-use serde_json::Value;
-use unibody_control::api::types::{Attached, OnNode};
-use unibody_dataplane::ids::BLOCK;
-
 use allocation::Allocation;
+use anyhow::{Context, Result, bail};
 pub(crate) use copy::{RANGE_MAX, connect, read_range, write_range};
 pub(crate) use export::{ExportArgs, export, serve_read_only};
 pub(crate) use format::Format;
 use greeting::Offer;
 use input::{Image, Stored};
+use serde_json::Value;
 pub(crate) use stop::{
     await_input, check as check_signals, heed as heed_signals, no_more as heed_signals_no_more,
 };
+use unibody_client::api::{Attached, OnNode};
+use unibody_dataplane::ids::BLOCK;
 
 use crate::bench::client::Client;
 use crate::output::{self, Out};
@@ -244,7 +243,7 @@ fn percent(said: &[u8]) -> Option<u64> {
 pub(crate) fn socket(target: &Target, name: &str) -> Result<PathBuf> {
     let socket = match target {
         Target::Alone(control) => {
-            let status = unibody_control::admin::status(control)?;
+            let status = unibody_client::socket::status(control)?;
             let found = status.volumes.into_iter().find(|volume| volume.name == name);
             let volume = found.with_context(|| format!("there is no volume {name}"))?;
             volume.socket.with_context(|| {

@@ -132,7 +132,7 @@ fn contents(mut file: &File) -> Result<Contents> {
         if let Some(text) = text {
             let mut bytes = Vec::new();
             entry.by_ref().take(TEXT_BYTES_MAX).read_to_end(&mut bytes)?;
-            let decoded = unibody_control::text::decode(bytes.clone());
+            let decoded = unibody_client::text::decode(bytes.clone());
             *text = decoded.unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
         }
         let place = Place { offset, size };

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use unibody_control::admin::NodeStatus;
-use unibody_control::cluster::{Agent, AgentHandle, LocalRequest};
+use unibody_client::local_request::LocalRequest;
+use unibody_client::status::NodeStatus;
+use unibody_control::cluster::{Agent, AgentHandle};
 use unibody_control::raft::{Cluster, Start};
 use unibody_state::FORMAT;
 

@@ -3,11 +3,12 @@
 use std::fmt::{Display, Write};
 
 use anyhow::Result;
-use unibody_control::admin::{self, DiskStatus, NodeStatus, VolumeStatus};
-use unibody_control::api::types::{
+use unibody_client::api::{
     Balance, ClusterStatus, DiskSummary, NetworkSummary, NicSummary, NodeSummary, Space, VmSummary,
     VolumeSummary,
 };
+use unibody_client::socket;
+use unibody_client::status::{DiskStatus, NodeStatus, VolumeStatus};
 
 use super::{Out, json, size};
 use crate::target::{Client, NodeArgs, Target};
@@ -76,7 +77,7 @@ fn print<T: serde::Serialize>(out: Out, part: &T, text: impl FnOnce(&mut Text)) 
 pub(crate) fn status(node: &NodeArgs, out: Out) -> Result<()> {
     match node.target()? {
         Target::Alone(control) => {
-            let status: NodeStatus = admin::status(&control)?;
+            let status: NodeStatus = socket::status(&control)?;
             print(out, &status, |text| node_status(text, &status))
         }
         Target::Cluster(client) => {
@@ -192,7 +193,7 @@ fn healing<'a>(volumes: impl Iterator<Item = &'a VolumeStatus>) -> Option<String
 pub(crate) fn volumes(node: &NodeArgs, out: Out) -> Result<()> {
     match node.target()? {
         Target::Alone(control) => {
-            let volumes = admin::status(&control)?.volumes;
+            let volumes = socket::status(&control)?.volumes;
             print(out, &volumes, |text| volumes_of_node(text, &volumes))
         }
         Target::Cluster(client) => {
@@ -206,7 +207,7 @@ pub(crate) fn volumes(node: &NodeArgs, out: Out) -> Result<()> {
 pub(crate) fn disks(node: &NodeArgs, out: Out) -> Result<()> {
     match node.target()? {
         Target::Alone(control) => {
-            let disks = admin::status(&control)?.disks;
+            let disks = socket::status(&control)?.disks;
             print(out, &disks, |text| disks_of_node(text, &disks))
         }
         Target::Cluster(client) => {

@@ -6,8 +6,8 @@ use std::time::SystemTime;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use serde_json::json;
-use unibody_control::api::types::{OnNode, VmDefinition};
-use unibody_control::snapshots::{Action, Kind, NewClones, NewSnapshot, SnapshotList};
+use unibody_client::api::{OnNode, VmDefinition};
+use unibody_client::snapshots::{Action, Kind, NewClones, NewSnapshot, SnapshotList};
 use unibody_state::is_name;
 use unibody_vmm_adapter::spec::{NAME_BYTES_MAX, VmSpec};
 

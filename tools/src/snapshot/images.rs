@@ -3,8 +3,8 @@
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
 use serde_json::json;
-use unibody_control::admin::VolumeStatus;
-use unibody_control::snapshots::{Action, Kind};
+use unibody_client::snapshots::{Action, Kind};
+use unibody_client::status::VolumeStatus;
 
 use super::ask;
 use crate::image::Format;

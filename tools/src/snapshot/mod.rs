@@ -16,10 +16,10 @@ use clap::{Args, Subcommand};
 pub(crate) use reader::Reader;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use unibody_control::admin::{Request, call};
-use unibody_control::snapshots::{
+use unibody_client::snapshots::{
     Action, Kind, NewSnapshot, Restore, SnapshotList, SnapshotRequest, SnapshotSummary,
 };
+use unibody_client::socket::{Request, call};
 use unibody_state::{BEFORE_RESTORE, Keep, Schedule};
 
 use crate::output::{self, Out, size};

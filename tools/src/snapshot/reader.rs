@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::Result;
-use unibody_control::admin::{Request, VolumeSpec, call};
-use unibody_control::snapshots::{Action, Kind, NewClones};
+use unibody_client::snapshots::{Action, Kind, NewClones};
+use unibody_client::socket::{Request, VolumeSpec, call};
 
 use super::ask;
 use crate::target::Target;

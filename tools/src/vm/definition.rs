@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
-use unibody_control::api::types::{VmDefinition, VmDetail};
+use unibody_client::api::{VmDefinition, VmDetail};
 use unibody_vmm_adapter::spec::Memory;
 use unibody_vmm_adapter::{USER, VmSpec, VmmKind, check_user_data};
 

@@ -4,9 +4,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
-use unibody_control::api::types::{VmDetail, VmSummary};
-use unibody_control::cluster::LocalRequest;
-use unibody_control::cluster::vm_host::VmAct;
+use unibody_client::api::{VmDetail, VmSummary};
+use unibody_client::local_request::LocalRequest;
+use unibody_client::vm_host::VmAct;
 use unibody_vmm_adapter::{Phase, VmmKind};
 
 use super::{START, path};

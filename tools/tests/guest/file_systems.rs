@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use unibody_control::admin::Request;
+use unibody_client::socket::Request;
 use unibody_tests::guest::{GuestVolume, LinuxGuest, LinuxOptions};
 
 use super::node::Node;

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use node::Node;
-use unibody_control::admin::{NodeStatus, Request};
+use unibody_client::socket::Request;
+use unibody_client::status::NodeStatus;
 use unibody_tests::guest::{GuestVolume, LinuxGuest, LinuxOptions, boot_disk, pvh, wait_until};
 use unibody_vmm_adapter::{CloudHypervisor, Phase, Qemu, RuntimeRoot, VmSpec, Vmm, VmmKind, swap};
 

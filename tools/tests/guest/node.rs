@@ -6,7 +6,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use unibody_control::admin::{NodeStatus, Request, call};
+use unibody_client::socket::{Request, call};
+use unibody_client::status::NodeStatus;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 

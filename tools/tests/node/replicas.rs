@@ -150,7 +150,7 @@ fn no_copy_is_overwritten_before_it_is_saved_and_the_next_backup_reads_it_again(
         let request =
             serde_json::json!({"command": "snapshots", "name": "v", "action": {"changes": ["new", "old"]}});
         let control = Path::new(&scene.state).join("control.sock");
-        let answer = unibody_control::admin::call(&control, &serde_json::from_value(request).unwrap());
+        let answer = unibody_client::socket::call(&control, &serde_json::from_value(request).unwrap());
         answer.unwrap()["pieces"].clone()
     };
     assert_eq!(changes(), serde_json::json!([]));

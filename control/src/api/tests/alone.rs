@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
+use unibody_client::local_request::LocalRequest;
 
 use super::fake_vms::{FakeVms, Running};
-use crate::cluster::{Agent, AgentError, LocalRequest, NodeConfig, NodeSetup};
+use crate::cluster::{Agent, AgentError, NodeConfig, NodeSetup};
 use crate::fixtures::node_setup;
 use crate::raft::cluster_tests::{Cuts, cluster};
 use crate::raft::{ClusterError, Start, StoreError};

@@ -9,8 +9,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-
-use crate::cluster::vm_host::{NicLink, NicNeed, VmAct, VmChange, VmHost, VmNeeds, VmNic};
+use unibody_client::vm_host::{NicLink, NicNeed, VmAct, VmChange, VmHost, VmNeeds, VmNic};
 
 /// A running VM.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

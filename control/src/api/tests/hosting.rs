@@ -108,7 +108,7 @@ fn the_mtu_of_a_network_is_lowered_to_what_all_nodes_carry() {
             .contains("upgrade")
     );
     state.apply(&Command::UseFormat { format: 9 }).unwrap();
-    let status = crate::admin::NodeStatus {
+    let status = unibody_client::status::NodeStatus {
         mtu: Some(1230),
         ..Default::default()
     };

@@ -130,7 +130,7 @@ fn every_released_name_is_served_beside_the_standard_one() {
         .into_iter()
         .map(|(name, value)| (name.to_owned(), value))
         .collect();
-    disk.health = Some(crate::health::DiskHealth {
+    disk.health = Some(unibody_client::status::DiskHealth {
         celsius: Some(61),
         wear_percent: Some(3),
         media_errors: Some(0),

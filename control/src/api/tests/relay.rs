@@ -3,6 +3,7 @@
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener};
 
 use tokio::sync::watch;
+use unibody_client::connection::{Credentials, Security};
 use unibody_state::{Network, NetworkKind, Publish, Subnet, Vm};
 
 use super::fake_vms::FakeVms;
@@ -97,7 +98,7 @@ impl Pair {
         };
         let router = Router::new().route("/v1/vms/{name}/port/{port}", get(port));
         let (accepted, users) = tokio::sync::mpsc::channel(16);
-        let tls = crate::api::tls::server(TOKEN, Vec::new());
+        let tls = unibody_client::tls::server(TOKEN, Vec::new());
         self.runtime.spawn(server::run(users, router, tls.into()));
         self.runtime.spawn(async move {
             while let Ok((user, _)) = listener.accept().await {

@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use unibody_client::status::NodeStatus;
 use unibody_dataplane::ids::DiskUuid;
 use unibody_state::fixtures::create_volume;
 use unibody_state::{Command, FORMAT, Refused};
 
 use super::fake_vms::FakeVms;
-use crate::admin::NodeStatus;
 use crate::cluster::{Agent, AgentError, AgentHandle, NodeConfig};
 use crate::fixtures::{free_address, node_setup};
 use crate::raft::{Cluster, FILE, Options, ProposeError, Start, Timing};

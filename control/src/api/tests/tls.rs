@@ -3,8 +3,10 @@
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use unibody_client::connection::{Credentials, Security, Untrusted};
+use unibody_client::tls::{FIRST_BYTE, certificate};
+
 use super::*;
-use crate::api::tls::FIRST_BYTE;
 
 /// A server without TLS, as in the first release. It gives the same answer to every request.
 pub(in crate::api) struct PlainNode {
@@ -124,9 +126,9 @@ fn a_saved_certificate_stays_valid() {
 #[test]
 fn names_that_no_certificate_can_have_are_left_out() {
     let hosts = ["", "größe", "fe80::1%eth0", "a..b", "7", "n_1"].map(String::from);
-    let server = crate::api::tls::server("token", hosts.into());
+    let server = unibody_client::tls::server("token", hosts.into());
     let (near, far) = tokio::io::duplex(1 << 16);
-    let connector = tokio_rustls::TlsConnector::from(crate::api::tls::client("token"));
+    let connector = tokio_rustls::TlsConnector::from(unibody_client::tls::client("token"));
     let connect = connector.connect("n_1".try_into().unwrap(), near);
     let accept = tokio_rustls::TlsAcceptor::from(server).accept(far);
     let runtime = tokio::runtime::Runtime::new().unwrap();

@@ -2,8 +2,9 @@
 
 use std::thread::Scope;
 
+use unibody_client::vm_host::VmAct;
+
 use super::*;
-use crate::cluster::vm_host::VmAct;
 
 fn define(node: &Node, definition: &str) {
     node.done("PUT", "/v1/vms/m", &json!({ "definition": definition }));
@@ -80,8 +81,9 @@ fn starting_and_stopping_a_vm_does_not_change_its_definition() {
 /// A node of an earlier release would not start a VM with a long name.
 #[test]
 fn long_names_are_refused_until_all_nodes_accept_them() {
+    use unibody_client::vm_host::VmNeeds;
+
     use crate::api::vms::check_names;
-    use crate::cluster::vm_host::VmNeeds;
     let name = |bytes| "n".repeat(bytes);
     let needs = |vm, volume| VmNeeds {
         name: name(vm),

@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use unibody_client::status::VolumeStatus;
+use unibody_client::text::chain;
 use unibody_dataplane::frontend::{DeviceConfig, Export};
 use unibody_dataplane::ids::VolumeId;
 use unibody_dataplane::mirror::MirrorStatus;
@@ -13,10 +15,8 @@ use unibody_state::{Cut, Drill, NodeId, State, Volume};
 
 use super::avoid::spare_disks;
 use super::context::Context;
-use crate::admin::VolumeStatus;
 use crate::exports::{self, Sessions};
 use crate::status::volume_status;
-use crate::text::chain;
 
 /// Queues offered to a guest.
 const QUEUES: u16 = 4;

@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 
+use unibody_client::vm_host::VmHost;
 use unibody_dataplane::plane::Plane;
 use unibody_state::{Applied, Command, NodeId, Refused};
 
 use super::input::Input;
 use super::proposer::Proposer;
-use super::vm_host::VmHost;
 use crate::network::Networks;
 use crate::raft::Cluster;
 use crate::spawn::spawn_or_abort;

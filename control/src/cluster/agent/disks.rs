@@ -8,6 +8,9 @@ use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use unibody_client::local_request::Fault;
+use unibody_client::status::DiskStatus;
+use unibody_client::text::chain;
 use unibody_dataplane::disk::DiskKind;
 use unibody_dataplane::disk::spec::DiskSpec;
 use unibody_dataplane::ids::BootId;
@@ -19,14 +22,12 @@ use super::input::Input;
 use super::older::is_accepted;
 use super::restored::CatchingUp;
 use super::seek::domain;
-use crate::admin::{DiskStatus, Fault};
 use crate::disks::positions::Positions;
 use crate::disks::seek::Seeker;
 use crate::disks::{self, DiskError, NodeDisk, Opened, Phase, file_path, inject};
 use crate::error::NodeError;
 use crate::random::random;
 use crate::status;
-use crate::text::chain;
 
 /// The kinds of proposals about a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

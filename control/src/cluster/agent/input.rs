@@ -2,13 +2,13 @@
 
 use std::sync::mpsc;
 
+use unibody_client::local_request::{LocalAnswer, LocalRequest};
+use unibody_client::status::NodeStatus;
 use unibody_dataplane::ids::VolumeId;
 use unibody_dataplane::plane::{DiskIndex, Event, VolumeIndex};
 use unibody_state::{Applied, Refused};
 
 use super::{disks, vm_controller};
-use crate::admin::NodeStatus;
-use crate::cluster::{LocalAnswer, LocalRequest};
 use crate::disks::seek::Sighting;
 use crate::disks::{DiskError, Opened};
 

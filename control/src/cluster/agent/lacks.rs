@@ -6,11 +6,11 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot::Sender;
+use unibody_client::local_request::LocalAnswer;
+use unibody_client::status::Lacks;
+use unibody_client::vm_host::VmHost;
 use unibody_state::{Nic, State, Vm};
 
-use super::vm_host::VmHost;
-use crate::admin::Lacks;
-use crate::cluster::LocalAnswer;
 use crate::network::Networks;
 use crate::raft::Cluster;
 

@@ -41,7 +41,6 @@ mod shut_down;
 mod snapshots;
 mod standing;
 mod vm_controller;
-pub mod vm_host;
 mod vm_nics;
 mod volume_status;
 pub(super) mod volumes;
@@ -62,17 +61,19 @@ use listener::Services;
 use peers::Peers;
 use proposer::Proposer;
 use reach::Notices;
+use unibody_client::local_request::LocalRequest;
+use unibody_client::text::chain;
+use unibody_client::vm_host::VmHost;
 use unibody_dataplane::boot_time::BootTime;
 use unibody_dataplane::disk::spec::SpecError;
 use unibody_dataplane::plane::{Event, Plane};
 use unibody_dataplane::wire::handshake::{self, Counts, Incarnation, Local};
 use unibody_state::{NodeId, State};
 use vm_controller::{UserRequest, VmController};
-use vm_host::VmHost;
 use volumes::Volumes;
 
 use super::leader::{self, Reports};
-use super::{AgentError, LocalRequest, NodeConfig};
+use super::{AgentError, NodeConfig};
 use crate::disks::answer_when_released;
 use crate::error::NodeError;
 use crate::exports::Sessions;
@@ -80,7 +81,6 @@ use crate::heal_eta::HealEta;
 use crate::network::Networks;
 use crate::raft::{Cluster, ClusterError, Follower, Lease, Options, Start, View};
 use crate::random::random;
-use crate::text::chain;
 
 /// Pause between two ticks, in which the agent does what depends on time.
 const TICK: Duration = Duration::from_millis(200);
@@ -350,7 +350,7 @@ impl Agent {
             Input::VmWorkDone(name, outcome) => self.vms.work_done(&name, outcome),
             Input::VmsListed(running) => self.vms.listed(running),
             Input::Request(LocalRequest::Vm { name, act }, reply) => {
-                if matches!(act, vm_host::VmAct::AddVolume(_)) {
+                if matches!(act, unibody_client::vm_host::VmAct::AddVolume(_)) {
                     // The request may arrive before the notice that the definition makes the volume read-only.
                     self.reconcile(Cause::Volumes);
                 }

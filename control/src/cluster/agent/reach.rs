@@ -6,12 +6,12 @@ use std::net::{TcpListener, TcpStream, ToSocketAddrs};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::Duration;
 
+use unibody_client::text::chain;
 use unibody_dataplane::wire::handshake::{self, Handshake, HandshakeError, Local, PARAMS, Purpose, Refusal};
 
 use super::listener;
 use crate::cluster::AgentError;
 use crate::raft::Start;
-use crate::text::chain;
 
 /// Time to connect, and again for the handshake.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);

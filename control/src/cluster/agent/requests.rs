@@ -1,15 +1,15 @@
 //! Answers [`LocalRequest`]s, and puts together the status of the node.
 
+use unibody_client::local_request::{LocalAnswer, LocalRequest};
+use unibody_client::status::{NodeStatus, VolumeStatus};
+use unibody_client::text::chain;
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
 use unibody_dataplane::plane::ShardStatus;
 
 use super::Agent;
 use super::lacks::Check;
-use crate::admin::{NodeStatus, VolumeStatus};
-use crate::cluster::{LocalAnswer, LocalRequest};
 use crate::error::NodeError;
 use crate::status;
-use crate::text::chain;
 
 impl Agent {
     /// Answers a request that can be answered at once.

@@ -4,12 +4,13 @@ use std::sync::mpsc;
 
 use serde_json::{Value, json};
 use tokio::sync::oneshot::Sender;
+use unibody_client::local_request::LocalAnswer;
+use unibody_client::snapshots::Survey;
 use unibody_state::{Named, Purpose};
 
 use super::Agent;
 use super::input::Input;
-use crate::cluster::LocalAnswer;
-use crate::snapshots::{Cutting, NOT_SERVED, Survey};
+use crate::snapshots::{Cutting, NOT_SERVED, Surveyed};
 
 /// Runs `work` on a new thread, and sends its answer. Without a thread the asking node sees a node that is shutting down.
 fn answer_later(reply: Sender<LocalAnswer>, work: impl FnOnce() -> LocalAnswer + Send + 'static) {
@@ -53,6 +54,8 @@ impl Agent {
             .plane
             .inspector(self.disks.in_service().iter().map(|up| up.index));
         let view = self.context.cluster.view();
-        answer_later(reply, move || Ok(json!(survey.answer(&view.state, &disks))));
+        answer_later(reply, move || {
+            Ok(json!(Surveyed::of(&survey, &view.state, &disks)))
+        });
     }
 }

@@ -22,14 +22,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use unibody_client::local_request::LocalAnswer;
+use unibody_client::vm_host::{VmAct, VmHost};
 use unibody_state::{Command, EventKind, FORMAT_WITH_NETWORKS, NodeId, State};
 
 use super::context::Context;
 use super::input::Input;
-use super::vm_host::{VmAct, VmHost};
 use super::vm_nics;
 use super::volumes::Volumes;
-use crate::cluster::LocalAnswer;
 use crate::random::random;
 
 /// How long a guest may take to shut down by default.

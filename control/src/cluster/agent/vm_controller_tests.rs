@@ -155,7 +155,7 @@ fn a_placement_is_remembered_from_one_process_to_the_next() {
 struct Nothing;
 
 impl VmHost for Nothing {
-    fn check(&self, _: &str) -> Result<(super::super::vm_host::VmNeeds, String), String> {
+    fn check(&self, _: &str) -> Result<(unibody_client::vm_host::VmNeeds, String), String> {
         Err("there is none".into())
     }
 
@@ -163,7 +163,7 @@ impl VmHost for Nothing {
         &self,
         _: &str,
         _: &[(String, PathBuf)],
-        _: &[super::super::vm_host::VmNic],
+        _: &[unibody_client::vm_host::VmNic],
     ) -> Result<(), String> {
         Ok(())
     }
@@ -175,8 +175,8 @@ impl VmHost for Nothing {
     fn amend(
         &self,
         _: &str,
-        _: &super::super::vm_host::VmChange,
-    ) -> Result<(super::super::vm_host::VmNeeds, String), String> {
+        _: &unibody_client::vm_host::VmChange,
+    ) -> Result<(unibody_client::vm_host::VmNeeds, String), String> {
         Err("there is none".into())
     }
 

@@ -1,9 +1,9 @@
 //! Prepares the NICs of a VM for its start.
 
+use unibody_client::vm_host::VmNic;
 use unibody_state::{NetworkKind, Nic, State, Vm};
 
 use super::lacks;
-use super::vm_host::VmNic;
 use crate::network::Networks;
 
 /// Connects the taps of a VM, and returns its NICs for the VMM. Blocks.

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use unibody_client::status::VolumeStatus;
 use unibody_dataplane::frontend::Export;
 use unibody_dataplane::plane::{ShardStatus, VolumeIndex};
 use unibody_state::{Named, State};
 
 use super::attachment::Stage;
 use super::volumes::Volumes;
-use crate::admin::VolumeStatus;
 use crate::status;
 
 impl Volumes {

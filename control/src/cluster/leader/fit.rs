@@ -6,9 +6,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use unibody_client::status::Lacks;
 use unibody_state::{FORMAT_WITH_NETWORKS, NodeId, State, Vm};
-
-use crate::admin::Lacks;
 
 /// VMs that need a node, and the nodes to ask about them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

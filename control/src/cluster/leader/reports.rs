@@ -6,13 +6,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
+use unibody_client::status::NodeStatus;
 use unibody_dataplane::store::Position;
 use unibody_state::planner::balance::{self, DiskUsage};
 use unibody_state::{Disk, NodeId, OlderDisk, State};
 
 use super::fit::{Question, Survey};
 use super::slow::Speeds;
-use crate::admin::NodeStatus;
 
 /// Greatest age at which a report is still used.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(20);

@@ -7,9 +7,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
+use unibody_client::status::NodeStatus;
 use unibody_state::{Disk, NodeId, State};
-
-use crate::admin::NodeStatus;
 
 /// Length of the sliding window.
 const WINDOW: Duration = Duration::from_secs(30);
@@ -119,11 +118,11 @@ fn slowest(disks: &BTreeMap<Disk, Samples>) -> Option<Disk> {
 
 #[cfg(test)]
 mod tests {
+    use unibody_client::status::DiskStatus;
     use unibody_dataplane::ids::DiskUuid;
     use unibody_state::fixtures::state_with;
 
     use super::*;
-    use crate::admin::DiskStatus;
 
     fn disk(n: u128) -> Disk {
         Disk(DiskUuid(n))

@@ -1,12 +1,12 @@
 //! Tests when replicas move to balance the disks, and when they do not.
 
+use unibody_client::status::{DiskStatus, NodeStatus};
 use unibody_dataplane::config::{Change, Proposal};
 use unibody_dataplane::ids::{BootId, DiskUuid, Generation, PowerId};
 use unibody_state::{NodeId, planner};
 
 use super::super::reports::DiskReport;
 use super::*;
-use crate::admin::{DiskStatus, NodeStatus};
 
 /// Four nodes with one disk each, and a volume with two copies that was created before the last node was added.
 fn cluster() -> State {

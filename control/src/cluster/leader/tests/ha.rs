@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use unibody_client::status::Lacks;
 use unibody_state::fixtures::{add_node, define_vm, event, nic};
 use unibody_state::planner::NodeHealth;
 use unibody_state::{Command, EventKind, FORMAT, NodeId, ROWS_VISITED, State, VmOptions};
@@ -11,7 +12,6 @@ use super::super::events::Recorded;
 use super::super::failover::tests::{cluster, until_done, volume};
 use super::super::failover::{self, VmFacts};
 use super::super::fit::{self, Survey};
-use crate::admin::Lacks;
 
 const FIRST: NodeId = NodeId(1);
 

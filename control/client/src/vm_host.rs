@@ -131,12 +131,12 @@ pub fn not_served(volume: &str) -> String {
 }
 
 /// Longest time that a guest can be given to do what it was asked to do, seconds.
-pub(crate) const SECONDS_MAX: u64 = 3600;
+pub const SECONDS_MAX: u64 = 3600;
 
 impl VmAct {
     /// Whether the action runs at once, even while another one is in progress. Such an action does not disturb others,
     /// and must not wait for them: it has to be possible to kill a VM whose guest does not shut down.
-    pub(crate) fn is_immediate(&self) -> bool {
+    pub fn is_immediate(&self) -> bool {
         matches!(
             self,
             VmAct::Status | VmAct::LastKilled | VmAct::CheckVmm { .. } | VmAct::Kill
@@ -145,7 +145,7 @@ impl VmAct {
 
     /// Whether the agent needs the newest control state before this action. The agent may start the VM again right
     /// afterwards, and has to use its newest definition.
-    pub(crate) fn needs_newest_state(&self) -> bool {
+    pub fn needs_newest_state(&self) -> bool {
         matches!(
             self,
             VmAct::AddVolume(_) | VmAct::RemoveVolume { .. } | VmAct::Stop { .. }

@@ -132,7 +132,7 @@ pub fn chain(error: &dyn std::error::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::Fault;
+    use crate::local_request::Fault;
 
     #[test]
     fn texts_in_all_supported_encodings_can_be_read() {

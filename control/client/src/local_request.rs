@@ -5,8 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use unibody_state::NodeId;
 
-use super::vm_host::VmAct;
-use crate::admin::Fault;
+use crate::vm_host::VmAct;
 
 /// A request that only one particular node can fulfil. Any node accepts it and forwards it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -101,12 +100,42 @@ pub enum LocalRequest {
 
 impl LocalRequest {
     /// How long a guest may take to do what the request asks of it.
-    pub(crate) fn guest_timeout(&self) -> Duration {
+    pub fn guest_timeout(&self) -> Duration {
         match self {
             LocalRequest::Vm { act, .. } => act.guest_timeout(),
             _ => Duration::ZERO,
         }
     }
+}
+
+/// A fault that is injected into a disk, for drills and tests.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub enum Fault {
+    /// No fault.
+    None,
+    /// Reads fail.
+    ReadErrors,
+    /// Writes fail.
+    WriteErrors,
+    /// Flushes fail.
+    FlushErrors,
+    /// Writes fail because the disk is full.
+    NoSpace,
+    /// The next 50 reads return wrong data.
+    Rot,
+    /// Of each of the next 50 writes only the first 512 bytes are stored.
+    TornWrites,
+    /// The next 50 writes are not stored.
+    LostWrites,
+    /// Every I/O takes so many milliseconds longer.
+    Delay(u64),
+    /// No I/O completes.
+    Stuck,
+    /// Writes stay in a volatile cache until a flush. This lasts until the fault `none`.
+    Cached,
+    /// The volatile cache is lost, and every I/O fails until the disk is opened again.
+    PowerLoss,
 }
 
 /// The answer to a [`LocalRequest`]: a value, or a message that says what is wrong and what to do.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use unibody_dataplane::frontend::Traffic;
 use utoipa::ToSchema;
 
-use crate::admin::VolumeStatus;
+use crate::status::VolumeStatus;
 
 /// The unit of CPU times in `/proc`, microseconds.
 const TICK_US: u64 = 10_000;
@@ -46,7 +46,7 @@ pub struct VmUsage {
 }
 
 /// The names of the counters in [`NodeUsage::volumes`].
-pub(crate) fn traffic_counters() -> [&'static str; 8] {
+pub fn traffic_counters() -> [&'static str; 8] {
     Traffic::default().list().map(|(name, _)| name)
 }
 

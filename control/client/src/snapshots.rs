@@ -1,7 +1,7 @@
 //! The requests for snapshots and clones, and their answers. The control socket and the API use the same ones.
 
 use serde::{Deserialize, Serialize};
-use unibody_state::{Keep, Schedule};
+use unibody_state::{Keep, Named, Point, Schedule};
 use utoipa::ToSchema;
 
 /// What a name stands for.
@@ -159,7 +159,7 @@ pub struct VolumePast {
 
 impl VolumePast {
     /// The summary of a past, unless there is nothing to say.
-    pub(crate) fn of(past: &unibody_state::Past) -> Option<Self> {
+    pub fn of(past: &unibody_state::Past) -> Option<Self> {
         let summary = VolumePast {
             snapshots: past.snapshots().count() as u32,
             clones: past.retained.iter().map(|retained| retained.clones).sum(),
@@ -170,4 +170,20 @@ impl VolumePast {
         };
         (summary != VolumePast::default()).then_some(summary)
     }
+}
+
+/// A question to a node about its disks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Survey {
+    /// The volume.
+    pub volume: Named,
+    /// Find the regions in which this version differs. Without it, count the records.
+    #[serde(default)]
+    #[schema(value_type = Option<String>)]
+    pub version: Option<Point>,
+    /// The version that it is compared with. Without one, that is an empty volume.
+    #[serde(default)]
+    #[schema(value_type = Option<String>)]
+    pub since: Option<Point>,
 }

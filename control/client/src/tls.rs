@@ -14,13 +14,10 @@ use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{PrivatePkcs8KeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
-use crate::address::Address;
-use crate::cluster::NodeConfig;
-
 /// The name that is in the certificate of every node. Clients that ask for it can use any address.
 const NAME: &str = "unibody";
 /// The first byte that a client of TLS sends. No request of HTTP begins with it.
-pub(super) const FIRST_BYTE: u8 = 22;
+pub const FIRST_BYTE: u8 = 22;
 /// What precedes the 32 bytes of an Ed25519 key in PKCS #8 (RFC 8410).
 const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
@@ -61,15 +58,8 @@ pub fn certificate(token: &str) -> String {
     authority(token).pem()
 }
 
-/// The names and addresses under which users may reach a node.
-pub(super) fn hosts(config: &NodeConfig) -> Vec<String> {
-    let addresses = [&config.address, &config.listen].into_iter();
-    let hosts = addresses.filter_map(|text| Some(text.parse::<Address>().ok()?.host().to_owned()));
-    hosts.chain([config.name.clone()]).collect()
-}
-
 /// The settings of a node that is known as `hosts`.
-pub(super) fn server(token: &str, mut hosts: Vec<String>) -> Arc<ServerConfig> {
+pub fn server(token: &str, mut hosts: Vec<String>) -> Arc<ServerConfig> {
     hosts.extend([NAME, "localhost", "127.0.0.1", "::1"].map(String::from));
     hosts.sort();
     hosts.dedup();
@@ -77,7 +67,7 @@ pub(super) fn server(token: &str, mut hosts: Vec<String>) -> Arc<ServerConfig> {
     parameters.use_authority_key_identifier_extension = true;
     parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     let mut seed = [0; 32];
-    crate::random::fill_random(&mut seed);
+    (provider().secure_random.fill(&mut seed)).expect("the system has random numbers");
     let key = key(&seed);
     let certificate = parameters
         .signed_by(&key, &authority(token))
@@ -94,7 +84,7 @@ pub(super) fn server(token: &str, mut hosts: Vec<String>) -> Arc<ServerConfig> {
 }
 
 /// The settings of a client that accepts only the nodes of the cluster with this token.
-pub(super) fn client(token: &str) -> Arc<ClientConfig> {
+pub fn client(token: &str) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots
         .add(authority(token).der().clone())
@@ -108,6 +98,6 @@ pub(super) fn client(token: &str) -> Arc<ClientConfig> {
 }
 
 /// The name that a [`client`] asks for.
-pub(super) fn server_name() -> ServerName<'static> {
+pub fn server_name() -> ServerName<'static> {
     ServerName::try_from(NAME).expect("the name is valid")
 }

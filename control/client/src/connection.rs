@@ -14,7 +14,7 @@ use ureq::unversioned::transport::{
     TransportAdapter,
 };
 
-use super::tls;
+use crate::tls;
 
 /// Whether a connection is encrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,7 +52,7 @@ impl Untrusted {
 }
 
 /// The message for a connection that failed.
-pub(super) fn describe(error: &io::Error) -> String {
+pub fn describe(error: &io::Error) -> String {
     Untrusted::of(error).map_or_else(|| error.to_string(), |why| why.to_string())
 }
 
@@ -60,7 +60,8 @@ pub(super) fn describe(error: &io::Error) -> String {
 #[derive(Clone)]
 pub struct Credentials {
     token: String,
-    pub(super) tls: Arc<ClientConfig>,
+    /// The settings of TLS.
+    pub tls: Arc<ClientConfig>,
     /// The addresses for which plain HTTP was reported.
     warned: Arc<Mutex<BTreeSet<String>>>,
 }

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use unibody_state::Cut;
 use utoipa::ToSchema;
 
-use crate::admin::VolumeStatus;
+use crate::status::VolumeStatus;
 
 /// A new drill.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

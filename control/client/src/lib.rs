@@ -1,0 +1,23 @@
+//! What a program needs to talk to a node: the JSON of the API and of the control socket, and the connections.
+//!
+//! * `api`, `drills`, `local_request`: requests and answers of a cluster's API
+//! * `socket`: the protocol of the control socket of a node by itself
+//! * `status` (with `counters`), `usage`, `snapshots`, `backups`, `replicas`: what both kinds of node share
+//! * `connection`, `tls`: the token, the certificates, and connections to the API
+//! * `vm_host`: the interface through which a node runs VMs
+//! * `text`: input that people write
+
+pub mod api;
+pub mod backups;
+pub mod connection;
+pub mod counters;
+pub mod drills;
+pub mod local_request;
+pub mod replicas;
+pub mod snapshots;
+pub mod socket;
+pub mod status;
+pub mod text;
+pub mod tls;
+pub mod usage;
+pub mod vm_host;
