@@ -22,11 +22,12 @@ use unibody_vmm_adapter::spec::{
 };
 use unibody_vmm_adapter::{CloudInit, RuntimeRoot, VmmKind};
 
+use crate::commands::volume;
+use crate::flags::node::{Client, Target, segment};
 use crate::host::{Host, VARIABLES_BYTES};
 use crate::image::{self, Format, Import};
 use crate::output::{self, Out, parse_size};
-use crate::target::{Client, Target, segment};
-use crate::{given, snapshot, volume};
+use crate::{flags, snapshot};
 
 /// The value of `--network` for a VM without a network.
 const NO_NETWORK: &str = "none";
@@ -38,7 +39,7 @@ const PASSWORD_BYTES_MAX: usize = 511;
 #[derive(Args)]
 pub(crate) struct CreateArgs {
     /// Its name, and that of its disk.
-    #[arg(value_parser = given::name)]
+    #[arg(value_parser = flags::name)]
     pub(crate) name: String,
     /// The image of its disk: one of `unibody image list`, which is cloned, or a file, an http or https URL, or - for the standard input.
     #[arg(long)]
@@ -56,10 +57,10 @@ pub(crate) struct CreateArgs {
     #[arg(long, default_value_t = 2)]
     mirror: u32,
     /// Virtual CPUs.
-    #[arg(long, default_value_t = 1, value_parser = given::vm_cpus())]
+    #[arg(long, default_value_t = 1, value_parser = flags::vm_cpus())]
     cpus: u32,
     /// Memory, for example 4G.
-    #[arg(long, default_value = "2G", value_parser = given::vm_memory)]
+    #[arg(long, default_value = "2G", value_parser = flags::vm_memory)]
     memory: Memory,
     /// A file with public ssh keys for the login. Several can be given.
     #[arg(long, value_name = "FILE")]
@@ -68,10 +69,10 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
     password: Option<PathBuf>,
     /// The user who may log in, and become root.
-    #[arg(long, default_value = unibody_vmm_adapter::USER, value_parser = given::name)]
+    #[arg(long, default_value = unibody_vmm_adapter::USER, value_parser = flags::name)]
     user: String,
     /// The guest's name [default: that of the VM].
-    #[arg(long, value_parser = given::name)]
+    #[arg(long, value_parser = flags::name)]
     hostname: Option<String>,
     /// User data for cloud-init: a script, a file that begins with #cloud-config, or a MIME message of several.
     #[arg(long, value_name = "FILE")]

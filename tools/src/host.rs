@@ -28,7 +28,7 @@ use unibody_vmm_adapter::{
 };
 pub(crate) use variables::VOLUME_BYTES as VARIABLES_BYTES;
 
-use crate::service;
+use crate::daemon::systemd;
 
 /// How long the stop of a VM waits until its UEFI variables are saved, and the pause between two checks.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -211,7 +211,7 @@ impl VmHost for Host {
 
     fn start(&self, definition: &str, volumes: &[(String, PathBuf)], nics: &[VmNic]) -> Result<(), String> {
         let Definition { vmm, mut spec } = Definition::parse(definition)?;
-        let _permit = service::start_permit();
+        let _permit = systemd::start_permit();
         let socket = |volume: &String| {
             let found = volumes.iter().find(|(name, _)| name == volume);
             let (_, socket) = found.with_context(|| not_served(volume))?;
@@ -237,7 +237,7 @@ impl VmHost for Host {
         let start = || {
             let started = adapter.start(&spec)?;
             self.set_paused(&spec.name, false);
-            service::move_to_scope(&spec.name, started.process.pid);
+            systemd::move_to_scope(&spec.name, started.process.pid);
             let notices: Vec<_> = notice.into_iter().chain(started.notices).collect();
             // The VM runs, and the log has the notices too.
             std::fs::write(self.notices_file(&spec.name), notices.join("\n")).ok();

@@ -14,43 +14,26 @@ macro_rules! eprintln {
 
 mod backup;
 mod bench;
-mod cluster;
-mod console;
+mod commands;
 mod create;
+mod daemon;
 mod demo;
-mod disk;
-mod drain;
 mod drill;
-mod events;
-mod finding;
-mod given;
+mod flags;
 mod host;
-mod hosting;
 mod image;
 mod load;
-mod log;
-mod manual;
-mod network;
-mod node;
 mod output;
-mod progress;
-mod remote;
-mod replicas;
-mod serve;
-mod service;
-mod setup;
 mod snapshot;
-mod spdk;
-mod target;
-mod top;
-mod vm;
-mod volume;
 
 use std::process::ExitCode;
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
-use log::LogArgs;
+use daemon::log::LogArgs;
 use output::Out;
+
+use crate::commands::{cluster, disk, events, manual, network, node, setup, top, vm, volume};
+use crate::daemon::{log, serve, spdk};
 
 /// Hyperconverged storage and VM hosting for a handful of commodity servers.
 #[derive(Parser)]
@@ -123,7 +106,7 @@ impl Command {
 #[derive(Args)]
 struct StatusArgs {
     #[command(flatten)]
-    node: target::NodeArgs,
+    node: flags::node::NodeArgs,
 }
 
 /// Says how the program is used: because that was asked for, or because it was called wrongly, to scripts in their

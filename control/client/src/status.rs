@@ -1,5 +1,7 @@
 //! The status of one node: its disks, volumes and reactors.
 
+use std::path::PathBuf;
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -13,7 +13,7 @@ use unibody_state::BackupRepository;
 use super::location::Location;
 use super::rclone::{KNOWN_HOSTS, REGION, S3_VARIABLES, SSH_KEY};
 use super::repository::Repository;
-use crate::target::{Target, segment};
+use crate::flags::node::{Target, segment};
 
 /// Sends a request about repositories or schedules to a node by itself or a cluster.
 pub(super) fn ask<T: DeserializeOwned>(target: &Target, request: BackupRequest) -> Result<T> {

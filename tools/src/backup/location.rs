@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail, ensure};
 
-use crate::given::whole_path;
+use crate::flags::whole_path;
 
 const FORMS: &str = "use a directory, s3:HOST/BUCKET[/PATH], sftp:USER@HOST:PATH, sftp://USER@HOST:PORT//PATH or rclone:REMOTE:PATH";
 

@@ -28,10 +28,11 @@ use unibody_client::backups::{BackupRequest, BackupSettings, NewBackupSchedule};
 use unibody_control::snapshots::now;
 use unibody_state::{BackupJob, BackupSchedule, Schedule};
 
+use crate::commands::volume;
+use crate::flags::node::{NodeArgs, Target};
+use crate::image;
 use crate::output::{self, Out, size};
 use crate::snapshot::local_time;
-use crate::target::{NodeArgs, Target};
-use crate::{image, volume};
 
 /// The niceness of a scheduled run. Guests come first.
 const NICENESS: i32 = 10;

@@ -14,12 +14,13 @@ use unibody_vmm_adapter::spec::VmSpec;
 
 use super::manifest::{DEFINITION, Disk, MANIFEST, Manifest, PIECE};
 use super::repository::{Backup, Files, Index};
-use crate::given::whole_path;
+use crate::commands::volume;
+use crate::flags::node::{Client, Target, segment};
+use crate::flags::whole_path;
+use crate::image;
+use crate::output::progress::Bar;
 use crate::output::{self, Out, size};
-use crate::progress::Bar;
 use crate::snapshot::{clones, local_time};
-use crate::target::{Client, Target, segment};
-use crate::{image, volume};
 
 /// Most lost ranges that are named in the text. The JSON has all.
 const RANGES_SHOWN: usize = 50;

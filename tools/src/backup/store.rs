@@ -17,12 +17,13 @@ use super::manifest::{DEFINITION, Disk, FORMAT, MANIFEST, Manifest, PIECE, Sourc
 use super::repository::{Backup, Content, Files, Label, NewBackup, NewFile, Repository};
 use super::watch;
 use crate::bench::client::Client;
+use crate::commands::volume;
+use crate::flags::node::{Target, segment};
 use crate::output::Out;
-use crate::progress::Bar;
+use crate::output::progress::Bar;
 use crate::snapshot::images::is_image;
 use crate::snapshot::{Reader, ask};
-use crate::target::{Target, segment};
-use crate::{host, image, volume};
+use crate::{host, image};
 
 /// How long the snapshot of a backup waits for the next one, seconds.
 const SNAPSHOT_SECONDS: u32 = 35 * 24 * 3600;

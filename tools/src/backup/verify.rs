@@ -8,8 +8,8 @@ use serde_json::json;
 
 use super::manifest::{DEFINITION, Manifest};
 use super::repository::{Backup, Repository};
+use crate::output::progress::Bar;
 use crate::output::{Out, size};
-use crate::progress::Bar;
 
 /// Damage that it finds leaves the index, so that the next run stores that data again. `unlisted` are the damaged files
 /// of backups that would have been among these.

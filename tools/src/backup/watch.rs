@@ -9,7 +9,7 @@ use anyhow::Result;
 use unibody_client::socket;
 use unibody_client::status::{DiskStatus, VolumeStatus};
 
-use crate::target::Target;
+use crate::flags::node::Target;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// A disk is full if less than this part of it is free.

@@ -13,7 +13,7 @@ use super::report::{Report, Usage};
 use super::stamp;
 use super::turns::Turns;
 use super::work::{Pattern, Size};
-use crate::progress::Bar;
+use crate::output::progress::Bar;
 
 /// Most requests in flight on a queue. Each takes three of its 1024 entries.
 const QUEUE_DEPTH_MAX: usize = 341;

@@ -24,17 +24,17 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, ValueEnum};
-use serde_json::{Value, json};
-
-use crate::output::{self, Out, parse_size};
-use crate::progress::Bar;
 use details::{Details, Kind};
 use job_file::Job;
 use lane::Load;
 use measure::{Plan, measure};
 use report::Report;
+use serde_json::{Value, json};
 use turns::Turns;
 use work::{Length, Pattern, REQUEST_MAX, Size, Work};
+
+use crate::output::progress::Bar;
+use crate::output::{self, Out, parse_size};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Rw {

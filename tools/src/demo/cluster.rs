@@ -10,8 +10,8 @@ use unibody_vmm_adapter::{RuntimeRoot, VmmKind, find, guest};
 
 use super::nodes::{Cluster, NODES, disk, home, name};
 use super::{Story, check_disk, guest_says, is_healed, wait};
+use crate::flags::node::runtime;
 use crate::load::Load;
-use crate::target::runtime;
 
 /// The volume of the client, and that of the VM.
 const DATA: &str = "data";

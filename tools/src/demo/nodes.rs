@@ -7,8 +7,8 @@ use anyhow::{Context, Result};
 
 use super::process::{self, Process};
 use super::wait;
-use crate::node::join_token;
-use crate::target::{Client, runtime};
+use crate::commands::node::join_token;
+use crate::flags::node::{Client, runtime};
 
 pub(crate) const NODES: usize = 3;
 /// Size of a disk. The files are sparse, so they take only the space that is written.

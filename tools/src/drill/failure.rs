@@ -16,8 +16,8 @@ use super::certificate::Rebuild;
 use super::session::Session;
 use crate::bench::work::Pattern;
 use crate::demo::nodes::{self, Cluster};
+use crate::flags::node::segment;
 use crate::load::Load;
-use crate::target::segment;
 
 /// Each link is measured for this long.
 const PROBE: Duration = Duration::from_secs(1);

@@ -18,13 +18,13 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
+use certificate::INTERRUPTED;
 use clap::{Args, ValueEnum};
+use session::Session;
 
 use crate::demo::nodes::Cluster;
+use crate::flags::node::NodeArgs;
 use crate::output::{Out, parse_size};
-use crate::target::NodeArgs;
-use certificate::INTERRUPTED;
-use session::Session;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize)]
 #[serde(rename_all = "kebab-case")]

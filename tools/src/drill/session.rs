@@ -17,9 +17,9 @@ use unibody_dataplane::ids::CHUNK;
 use super::certificate::{Certificate, Hashed, Mark, Phase, Point};
 use super::plan::Plan;
 use crate::bench::work::Pattern;
+use crate::flags::node::Client;
 use crate::load::{Ledger, Load, Tally};
 use crate::output::Out;
-use crate::target::Client;
 
 const RENEW: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(100);

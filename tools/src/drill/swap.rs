@@ -11,7 +11,7 @@ use unibody_vmm_adapter::guest;
 use super::certificate::Outage;
 use super::session::Session;
 use crate::bench::work::Pattern;
-use crate::target::Client;
+use crate::flags::node::Client;
 
 /// The guest ignores Cloud Hypervisor's power button, so there it is killed after this time, seconds.
 const SHUTDOWN: u64 = 1;

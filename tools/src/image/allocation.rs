@@ -5,10 +5,10 @@ use anyhow::Result;
 use unibody_client::snapshots::{Action, CHANGE_BYTES, Changes, Kind, NewSnapshot};
 use unibody_state::IMAGE_SNAPSHOT;
 
+use crate::commands::volume;
+use crate::flags::node::Target;
 use crate::snapshot::ask;
 use crate::snapshot::images::is_image;
-use crate::target::Target;
-use crate::volume;
 
 /// A volume up to this size is read faster than a snapshot is taken and freed.
 const SMALL: u64 = 1 << 30;

@@ -13,7 +13,7 @@ use super::greeting::Offer;
 use super::{Format, VOLUME, convert, copy, nbd, socket, stop};
 use crate::bench::client::Client;
 use crate::output::Out;
-use crate::progress::Bar;
+use crate::output::progress::Bar;
 use crate::snapshot::Reader;
 
 /// What becomes of a volume's content.
@@ -40,7 +40,7 @@ pub(crate) struct ExportArgs {
     #[arg(long, requires = "nbd")]
     writable: bool,
     #[command(flatten)]
-    node: crate::target::NodeArgs,
+    node: crate::flags::node::NodeArgs,
 }
 
 /// `unibody volume export`.
@@ -91,7 +91,7 @@ pub(crate) fn export(args: &ExportArgs, out: Out) -> Result<()> {
         let (mut volume, allocation) = connect(copy::connect)?;
         return copy::to_pipe(&mut volume, &allocation, &mut std::io::stdout().lock());
     }
-    let to = crate::given::whole_path(Path::new(to))?;
+    let to = crate::flags::whole_path(Path::new(to))?;
     if to.exists() && !args.force {
         bail!("{} is there already: --force replaces it", to.display());
     }
@@ -153,7 +153,7 @@ fn serve_nbd(
     let uri = format!(
         "nbd+unix:///{}?socket={}",
         args.name,
-        crate::given::whole_path(path)?.display()
+        crate::flags::whole_path(path)?.display()
     );
     out.done(&uri, &json!({ "uri": uri }))?;
     while !stop::asked() {

@@ -302,7 +302,7 @@ pub(super) fn read_at(file: &File, to: &mut [u8], at: u64) -> std::io::Result<us
 
 /// Builds the source argument for `qemu-img`, so that it takes the path literally and opens no other file.
 pub(super) fn source(path: &Path, format: Format, place: &Place) -> Result<String> {
-    let path = crate::given::whole_path(path)?;
+    let path = crate::flags::whole_path(path)?;
     let opened = File::open(&path)?;
     let is_device = opened.metadata()?.file_type().is_block_device();
     let mut file = json!({ "driver": if is_device { "host_device" } else { "file" }, "filename": path });

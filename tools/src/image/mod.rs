@@ -38,9 +38,9 @@ use unibody_client::api::{Attached, OnNode};
 use unibody_dataplane::ids::BLOCK;
 
 use crate::bench::client::Client;
+use crate::flags::node::{Target, segment};
+use crate::output::progress::Bar;
 use crate::output::{self, Out};
-use crate::progress::Bar;
-use crate::target::{Target, segment};
 
 /// The options with which `qemu-img` opens the volume: an NBD connection on its standard input.
 const VOLUME: &str = "driver=raw,file.driver=nbd,file.server.type=fd,file.server.str=0";

@@ -82,7 +82,7 @@ pub(super) fn open(path: &Path) -> Result<(TempDir, Vec<Span>)> {
         "it is too long for a descriptor"
     );
     let (original, dir) = (
-        crate::given::whole_path(path)?,
+        crate::flags::whole_path(path)?,
         tempfile::Builder::new().prefix("unibody-").tempdir()?,
     );
     let mut text = String::from(

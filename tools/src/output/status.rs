@@ -11,7 +11,7 @@ use unibody_client::socket;
 use unibody_client::status::{DiskStatus, NodeStatus, VolumeStatus};
 
 use super::{Out, json, size};
-use crate::target::{Client, NodeArgs, Target};
+use crate::flags::node::{Client, NodeArgs, Target};
 
 /// The text of an answer. It is printed at once, since a system call for each of thousands of lines takes longer than
 /// everything else.

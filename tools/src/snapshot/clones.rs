@@ -13,10 +13,11 @@ use unibody_vmm_adapter::spec::{NAME_BYTES_MAX, VmSpec};
 
 use super::ask;
 use super::images::is_image;
+use crate::commands::volume;
+use crate::flags::node::{Client, Target, segment};
+use crate::image;
+use crate::output::progress::Bar;
 use crate::output::{self, Out};
-use crate::progress::Bar;
-use crate::target::{Client, Target, segment};
-use crate::{image, volume};
 
 /// Most names that one command makes.
 const NAMES_MAX: u64 = 10_000;

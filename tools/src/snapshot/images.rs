@@ -7,10 +7,10 @@ use unibody_client::snapshots::{Action, Kind};
 use unibody_client::status::VolumeStatus;
 
 use super::ask;
+use crate::commands::volume;
+use crate::flags::node::{NodeArgs, Target};
 use crate::image::Format;
 use crate::output::{self, Out, size};
-use crate::target::{NodeArgs, Target};
-use crate::volume;
 
 #[derive(Args)]
 pub(crate) struct ImageArgs {

@@ -22,8 +22,8 @@ use unibody_client::snapshots::{
 use unibody_client::socket::{Request, call};
 use unibody_state::{BEFORE_RESTORE, Keep, Schedule};
 
+use crate::flags::node::{NodeArgs, Target, segment};
 use crate::output::{self, Out, size};
-use crate::target::{NodeArgs, Target, segment};
 
 /// A request for many clones takes this much longer than others.
 const CLONING: Duration = Duration::from_secs(900);
@@ -249,7 +249,7 @@ fn list_all(target: &Target, by_volume: bool, out: Out) -> Result<()> {
         .flat_map(|vm| vm.volumes.iter().map(|volume| (volume, &vm.name)))
         .collect();
     let (mut found, mut listed) = (BTreeMap::new(), BTreeSet::new());
-    for volume in crate::volume::statuses(target)? {
+    for volume in crate::commands::volume::statuses(target)? {
         let has_snapshots = volume.past.is_some_and(|past| past.snapshots > 0 && !past.image);
         if !has_snapshots || listed.contains(&volume.name) {
             continue;

@@ -8,8 +8,9 @@ use unibody_client::snapshots::{Action, Kind, NewClones};
 use unibody_client::socket::{Request, VolumeSpec, call};
 
 use super::ask;
-use crate::target::Target;
-use crate::{image, volume};
+use crate::commands::volume;
+use crate::flags::node::Target;
+use crate::image;
 
 /// If this program is killed, its clone is deleted after so many seconds. One that is in use stays.
 const SECONDS: u32 = 600;

@@ -1,4 +1,4 @@
-//! Builds the Debian package from a compiled program and the files in `contrib/`, with the tools of dpkg-dev.
+//! Builds the Debian package from a compiled program and the files in `tools/packaging/`, with the tools of dpkg-dev.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,24 +8,28 @@ use anyhow::{Context, Result, ensure};
 
 /// Files of the source tree, with their directory in the package and their mode.
 const FILES: &[(&str, &str, &str)] = &[
-    ("contrib/debian/conffiles", "DEBIAN", "644"),
-    ("contrib/debian/postinst", "DEBIAN", "755"),
-    ("contrib/debian/prerm", "DEBIAN", "755"),
-    ("contrib/debian/postrm", "DEBIAN", "755"),
-    ("contrib/systemd/environment", "etc/unibody", "644"),
-    ("contrib/systemd/unibody.service", "usr/lib/systemd/system", "644"),
+    ("tools/packaging/debian/conffiles", "DEBIAN", "644"),
+    ("tools/packaging/debian/postinst", "DEBIAN", "755"),
+    ("tools/packaging/debian/prerm", "DEBIAN", "755"),
+    ("tools/packaging/debian/postrm", "DEBIAN", "755"),
+    ("tools/packaging/systemd/environment", "etc/unibody", "644"),
     (
-        "contrib/systemd/05-unibody.network",
+        "tools/packaging/systemd/unibody.service",
+        "usr/lib/systemd/system",
+        "644",
+    ),
+    (
+        "tools/packaging/systemd/05-unibody.network",
         "usr/lib/systemd/network",
         "644",
     ),
     (
-        "contrib/systemd/05-unibody.link",
+        "tools/packaging/systemd/05-unibody.link",
         "usr/lib/systemd/network",
         "644",
     ),
     (
-        "contrib/networkmanager/unibody.conf",
+        "tools/packaging/networkmanager/unibody.conf",
         "usr/lib/NetworkManager/conf.d",
         "644",
     ),
@@ -73,7 +77,10 @@ impl Package<'_> {
             .context("the program is not unibody")?;
         // In Debian a tilde sorts a pre-release before its release.
         let version = format!("{}-{}", version.replace('-', "~"), self.revision);
-        fs::copy(self.source.join("contrib/debian/control"), debian.join("control"))?;
+        fs::copy(
+            self.source.join("tools/packaging/debian/control"),
+            debian.join("control"),
+        )?;
         // dpkg-gencontrol takes the version from here.
         fs::write(debian.join("changelog"), self.changelog(&version)?)?;
         let shipped = root.join("usr/share/doc/unibody/changelog.Debian");
@@ -93,7 +100,7 @@ impl Package<'_> {
 
     /// The changelog that Debian's policy asks for. It has the date of the project's own.
     fn changelog(&self, version: &str) -> Result<String> {
-        let control = fs::read_to_string(self.source.join("contrib/debian/control"))?;
+        let control = fs::read_to_string(self.source.join("tools/packaging/debian/control"))?;
         let maintainer = control.lines().find_map(|line| line.strip_prefix("Maintainer: "));
         let maintainer = maintainer.context("the package has no maintainer")?;
         let date = run(Command::new("date")

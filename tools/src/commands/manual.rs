@@ -18,7 +18,7 @@ const COMPLETIONS: [(Shell, &str, &str); 3] = [
 #[derive(clap::Args)]
 pub(crate) struct ManualArgs {
     /// The directory to write below, for example /usr/local/share.
-    #[arg(value_parser = crate::given::text_path())]
+    #[arg(value_parser = crate::flags::text_path())]
     dir: PathBuf,
 }
 

@@ -1,7 +1,9 @@
 //! `unibody vm`: manages VMs under Cloud Hypervisor or QEMU, on this machine or in a cluster. A cluster keeps the
 //! definitions and chooses the nodes.
 
+mod console;
 mod definition;
+mod remote;
 mod state;
 
 use std::path::{Path, PathBuf};
@@ -21,10 +23,10 @@ use unibody_vmm_adapter::{
 };
 
 use crate::create::{CreateArgs, create};
-use crate::given::SECONDS_MAX;
+use crate::flags::SECONDS_MAX;
+use crate::flags::node::{Client, NodeArgs, Target, segment};
+use crate::host;
 use crate::output::{self, Out};
-use crate::target::{Client, NodeArgs, Target, segment};
-use crate::{console, host, remote};
 
 /// Time for a VM to start, or for a volume to be attached to its node.
 const START: Duration = Duration::from_secs(60);
@@ -538,7 +540,7 @@ fn delete(client: Client, name: &str, (with_volumes, with_snapshots): (bool, boo
     let volumes = client.get::<VmDetail>(&path(name))?.summary.volumes;
     let target = Target::Cluster(client.clone());
     let statuses = if with_volumes {
-        crate::volume::statuses(&target)?
+        super::volume::statuses(&target)?
     } else {
         Vec::new()
     };
@@ -563,7 +565,7 @@ fn delete(client: Client, name: &str, (with_volumes, with_snapshots): (bool, boo
         .into_iter()
         .partition(|name| with_volumes && !is_image(name));
     for (index, volume) in deleted.iter().enumerate() {
-        crate::volume::delete_when_unused(&target, volume, has_snapshots(volume)).with_context(|| {
+        super::volume::delete_when_unused(&target, volume, has_snapshots(volume)).with_context(|| {
             format!(
                 "VM {name} is deleted, but these volumes are not: {}",
                 deleted[index..].join(", ")

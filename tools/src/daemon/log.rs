@@ -236,9 +236,10 @@ impl Visit for Text {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::sync::Arc;
     use std::time::Duration;
+
+    use super::*;
 
     /// Runs `work` and returns the log output.
     fn logged(filter: Option<&str>, prioritized: bool, work: impl FnOnce()) -> String {

@@ -7,8 +7,8 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use unibody_client::api::{NetworkEdit, NetworkSummary, NewNetwork};
 
+use crate::flags::node::{Client, NodeArgs, segment};
 use crate::output::{self, Out};
-use crate::target::{Client, NodeArgs, segment};
 
 #[derive(Args)]
 pub(crate) struct NetworkArgs {

@@ -10,8 +10,8 @@ use unibody_client::vm_host::VmAct;
 use unibody_vmm_adapter::{Phase, VmmKind};
 
 use super::{START, path};
+use crate::flags::node::Client;
 use crate::output::Out;
-use crate::target::Client;
 
 /// Pause between two checks of a VM's state.
 const PAUSE: Duration = Duration::from_millis(200);

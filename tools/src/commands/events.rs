@@ -7,8 +7,8 @@ use chrono::{DateTime, Local};
 use clap::Args;
 use unibody_client::api::EventRecord;
 
+use crate::flags::node::NodeArgs;
 use crate::output::Out;
-use crate::target::NodeArgs;
 
 /// Seconds that one request waits for a new event.
 const WAIT_SECONDS: u64 = 30;

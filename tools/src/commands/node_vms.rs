@@ -5,9 +5,9 @@ use clap::Subcommand;
 use serde_json::json;
 use unibody_client::api::{ClusterStatus, FailOver, Maintenance, NodeMemory};
 
-use crate::drain::{find_node, wait_for_maintenance};
+use super::drain::{find_node, wait_for_maintenance};
+use crate::flags::node::{NodeArgs, segment};
 use crate::output::{Out, parse_size, size};
-use crate::target::{NodeArgs, segment};
 
 /// The fixed part of the memory that is kept for the system and the node, bytes.
 const RESERVE_BYTES: u64 = 2 << 30;

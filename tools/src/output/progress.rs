@@ -3,7 +3,7 @@
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
-use crate::output::Out;
+use super::Out;
 
 /// Width of the bar, characters.
 const WIDTH: u64 = 30;

@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 use unibody_client::api::VmDetail;
 use unibody_vmm_adapter::{RuntimeRoot, USER};
 
+use crate::flags::node::{Client, segment};
 use crate::output::Out;
-use crate::target::{Client, segment};
 
 /// The usual ports of VNC displays.
 const VNC_PORTS: std::ops::Range<u16> = 5900..6000;

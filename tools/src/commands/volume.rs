@@ -13,11 +13,11 @@ use unibody_client::socket::{Request, VolumeSpec, call};
 use unibody_client::status::VolumeStatus;
 use unibody_dataplane::frontend::QUEUES_MAX;
 
-use crate::given::whole_path;
+use crate::flags::node::{NodeArgs, Target, segment};
+use crate::flags::whole_path;
 use crate::image::{self, Format, Import};
 use crate::output::{self, Out, parse_size};
 use crate::snapshot;
-use crate::target::{NodeArgs, Target, segment};
 
 /// How long a node may take to notice that nobody uses a volume any more.
 const NOTICED: Duration = Duration::from_secs(10);
@@ -57,9 +57,9 @@ pub(crate) enum VolumeCommand {
         node: NodeArgs,
     },
     /// Change the number of copies of a volume, an image or all volumes of a VM.
-    Set(crate::replicas::SetArgs),
+    Set(super::replicas::SetArgs),
     /// Compare every byte of all copies, and make them equal where they differ. Exits with 1 if any did.
-    Verify(crate::replicas::VerifyArgs),
+    Verify(super::replicas::VerifyArgs),
     /// Make clones of a volume or an image. Nothing is copied, and each clone can be written at once.
     Clone {
         #[command(flatten)]
@@ -172,8 +172,8 @@ pub(crate) struct CreateArgs {
 pub(crate) fn run(command: VolumeCommand, out: Out) -> Result<ExitCode> {
     match command {
         VolumeCommand::Create(args) => out.done("", &create_on(&args.node.target()?, args, out)?)?,
-        VolumeCommand::Set(args) => crate::replicas::set(args, out)?,
-        VolumeCommand::Verify(args) => return crate::replicas::verify(args, out),
+        VolumeCommand::Set(args) => super::replicas::set(args, out)?,
+        VolumeCommand::Verify(args) => return super::replicas::verify(args, out),
         VolumeCommand::Export(args) => image::export(&args, out)?,
         VolumeCommand::List { node } => output::volumes(&node, out)?,
         VolumeCommand::Attach {

@@ -1,5 +1,7 @@
 //! Checks values of the command line that several commands take: paths, times, and the size of a VM.
 
+pub(crate) mod node;
+
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};

@@ -14,9 +14,10 @@ use unibody_control::cluster::JoinToken;
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
 use unibody_state::{Refused, is_name};
 
-use crate::node::{self, PORT};
+use super::node;
+use super::node::PORT;
+use crate::flags::node::SYSTEM_DIR;
 use crate::output::Out;
-use crate::target::SYSTEM_DIR;
 
 /// Longest answer, bytes.
 const ANSWER_BYTES_MAX: usize = 8192;

@@ -11,11 +11,10 @@ use unibody_client::local_request::{Fault, LocalRequest};
 use unibody_client::socket::{Request, call};
 use unibody_dataplane::store::Verdict;
 
-use crate::finding;
-use crate::given::text_path;
-use crate::output::{self, Out, parse_size};
-use crate::progress::Bar;
-use crate::target::{NodeArgs, Target, segment};
+use crate::flags::node::{NodeArgs, Target, segment};
+use crate::flags::text_path;
+use crate::output::progress::Bar;
+use crate::output::{self, Out, disk_findings, parse_size};
 
 #[derive(Subcommand)]
 pub(crate) enum DiskCommand {
@@ -176,7 +175,7 @@ pub(crate) fn run(command: DiskCommand, out: Out) -> Result<ExitCode> {
         DiskCommand::Check { path } => return check(&path, out),
         DiskCommand::List { node } => output::disks(&node, out)?,
         DiskCommand::Add { spec, on, node } => {
-            let spec = crate::node::absolute(&spec)?;
+            let spec = super::node::absolute(&spec)?;
             let far = LocalRequest::DiskAdd { spec: spec.clone() };
             let added = either(&node, on, Request::DiskAdd { spec }, far)?;
             out.done("", &added)?;
@@ -224,7 +223,7 @@ pub(crate) fn run(command: DiskCommand, out: Out) -> Result<ExitCode> {
             node,
         } => match node.target()? {
             Target::Alone(control) => {
-                let spec = crate::node::absolute(&spec)?;
+                let spec = super::node::absolute(&spec)?;
                 let request = Request::DiskReplace {
                     disk: named(&disk),
                     spec: spec.clone(),
@@ -327,7 +326,7 @@ fn check(path: &std::path::Path, out: Out) -> Result<ExitCode> {
         Verdict::Unusable => ("unusable", 2),
     };
     let mut lines: Vec<String> = report.findings.iter().map(ToString::to_string).collect();
-    let findings: Vec<Value> = report.findings.iter().map(finding::json).collect();
+    let findings: Vec<Value> = report.findings.iter().map(disk_findings::json).collect();
     let value = json!({
         "disk": report.uuid.map(|uuid| uuid.to_string()),
         "verdict": verdict,

@@ -1,11 +1,12 @@
 //! Prints results as JSON or as text, and formats sizes. `status` prints nodes, disks, volumes and VMs.
 
+pub(crate) mod disk_findings;
+pub(crate) mod progress;
 mod status;
 
 use std::io::{ErrorKind, Write};
 
 use anyhow::Result;
-
 pub(crate) use status::{disks, networks, nodes, status, table, vms, volumes, warn_if_too_large};
 
 /// Prints a line of an answer, for the macro `println` of this crate.

@@ -10,10 +10,10 @@ use unibody_client::text;
 use unibody_control::node::{Node, NodeOptions};
 use unibody_dataplane::disk::spec::{Backend, DiskSpec, split};
 
-use crate::given::whole_path;
-use crate::log::LogArgs;
+use super::log::LogArgs;
+use super::systemd;
+use crate::flags::whole_path;
 use crate::output::{self, Out, parse_size};
-use crate::service;
 
 #[derive(Args)]
 pub(crate) struct ServeArgs {
@@ -84,7 +84,7 @@ pub(crate) fn run(args: ServeArgs, out: Out) -> Result<()> {
         true => output::tell(serde_json::json!({ "ready": true, "sockets": sockets })),
         false => output::tell("ready"),
     }
-    service::is_ready();
+    systemd::is_ready();
     node.run(stop)?;
     Ok(())
 }

@@ -9,7 +9,7 @@ use unibody_control::cluster::{Agent, AgentHandle};
 use unibody_control::raft::{Cluster, Start};
 use unibody_state::FORMAT;
 
-use crate::service;
+use super::systemd;
 
 /// Time for the disks to be opened. One that hangs must not keep the node from counting as started.
 const DISKS_TIMEOUT: Duration = Duration::from_secs(300);
@@ -20,7 +20,7 @@ const MAJORITY_TIMEOUT: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Watches a node that starts.
-pub(super) struct Watch {
+pub(crate) struct Watch {
     agent: AgentHandle,
     cluster: Arc<Cluster>,
     is_new: bool,
@@ -28,7 +28,7 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    pub(super) fn new(agent: &Agent, start: &Start) -> Self {
+    pub(crate) fn new(agent: &Agent, start: &Start) -> Self {
         Watch {
             agent: agent.handle(),
             cluster: agent.cluster(),
@@ -79,14 +79,14 @@ impl Watch {
     }
 
     /// Why a disk is not in service, if one is not.
-    pub(super) fn unusable_disk(&self) -> Option<String> {
+    pub(crate) fn unusable_disk(&self) -> Option<String> {
         let disks = self.status(LocalRequest::Disks)?.disks;
         let mut others = disks.into_iter().filter(|disk| disk.state != "online");
         others.find_map(|disk| Some(format!("disk {} is not in service: {}", disk.name, disk.reason?)))
     }
 
     /// Waits until the node is ready, or until more waiting is of no use. `None` if the node is stopped meanwhile.
-    pub(super) fn wait(&self) -> Option<()> {
+    pub(crate) fn wait(&self) -> Option<()> {
         if !self.has_majority() {
             tracing::warn!("the disks are put into service once a majority of the cluster answers");
             return self.status(LocalRequest::Disks).map(drop);
@@ -97,7 +97,7 @@ impl Watch {
             || self.is_founder && self.cluster.view().state.format < FORMAT
         {
             if start.elapsed() > VOLUMES_TIMEOUT && !std::mem::replace(&mut has_asked, true) {
-                service::needs_time(2 * DISKS_TIMEOUT);
+                systemd::needs_time(2 * DISKS_TIMEOUT);
             }
             if start.elapsed() > DISKS_TIMEOUT {
                 tracing::warn!("not all disks are in service yet: see `unibody disk list`");

@@ -11,9 +11,9 @@ use unibody_vmm_adapter::spec::Memory;
 use unibody_vmm_adapter::{USER, VmSpec, VmmKind, check_user_data};
 
 use super::path;
+use crate::flags::node::Client;
 use crate::output::{self, Out};
-use crate::target::Client;
-use crate::{given, host};
+use crate::{flags, host};
 
 /// The specification of a cluster's VM as a file that `vm define` reads.
 fn to_file(spec: &VmSpec) -> Result<String> {
@@ -78,10 +78,10 @@ pub(super) struct SetArgs {
     /// Its name.
     name: String,
     /// Memory, for example 4G.
-    #[arg(long, group = "change", value_parser = given::vm_memory)]
+    #[arg(long, group = "change", value_parser = flags::vm_memory)]
     memory: Option<Memory>,
     /// Virtual CPUs.
-    #[arg(long, group = "change", value_parser = given::vm_cpus())]
+    #[arg(long, group = "change", value_parser = flags::vm_cpus())]
     cpus: Option<u32>,
 }
 

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use unibody_client::api::{ClusterStatus, NodeSummary, VmSummary, VolumeSummary};
 
+use crate::flags::node::Client;
+use crate::output::progress::Bar;
 use crate::output::{Out, size};
-use crate::progress::Bar;
-use crate::target::Client;
 
 /// Pause between two checks.
 const PAUSE: Duration = Duration::from_millis(500);

@@ -12,9 +12,9 @@ use unibody_client::socket::{Request, call};
 use unibody_client::status::DiskStatus;
 use unibody_state::MIRROR_MAX;
 
+use crate::flags::node::{NodeArgs, Target, segment};
 use crate::output::Out;
-use crate::progress::Bar;
-use crate::target::{NodeArgs, Target, segment};
+use crate::output::progress::Bar;
 
 /// Pause between two questions about a pass.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -141,7 +141,7 @@ pub(crate) fn verify(args: VerifyArgs, out: Out) -> Result<ExitCode> {
     let target = args.node.target()?;
     let names = match args.name {
         Some(name) => vec![name],
-        None => crate::volume::statuses(&target)?
+        None => super::volume::statuses(&target)?
             .into_iter()
             .map(|volume| volume.name)
             .collect(),

@@ -12,8 +12,8 @@ use unibody_client::socket;
 use unibody_client::usage::{NodeUsage, Usage, VmUsage};
 use unibody_vmm_adapter::RuntimeRoot;
 
+use crate::flags::node::{NodeArgs, Target};
 use crate::output::{Out, size, table};
-use crate::target::{NodeArgs, Target};
 
 /// Moves the cursor to the top, and clears the terminal.
 const CLEAR: &str = "\x1b[H\x1b[J";

@@ -4,8 +4,8 @@ use anyhow::Result;
 use clap::Subcommand;
 use unibody_client::api::Settings;
 
+use crate::flags::node::NodeArgs;
 use crate::output::Out;
-use crate::target::NodeArgs;
 
 #[derive(Subcommand)]
 pub(crate) enum ClusterCommand {

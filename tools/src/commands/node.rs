@@ -1,7 +1,5 @@
 //! `unibody node`: founds and joins clusters, runs nodes, and lists, drains and removes them.
 
-mod ready;
-
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -22,13 +20,14 @@ use unibody_dataplane::store::Store;
 use unibody_state::{Refused, is_name};
 use unibody_vmm_adapter::RuntimeRoot;
 
-use crate::drain::wait_empty;
-use crate::given::{SECONDS_MAX, whole_disk_path, whole_path};
+use super::drain::wait_empty;
+use super::node_vms;
+use crate::daemon::log::LogArgs;
+use crate::daemon::{ready, systemd};
+use crate::flags::node::{NODE_DIR, NodeArgs, SYSTEM_DIR, runtime, segment};
+use crate::flags::{SECONDS_MAX, whole_disk_path, whole_path};
 use crate::host::Host;
-use crate::log::LogArgs;
 use crate::output::{self, Out, parse_size};
-use crate::target::{NODE_DIR, NodeArgs, SYSTEM_DIR, runtime, segment};
-use crate::{hosting, service};
 
 /// The default port of a node.
 pub(crate) const PORT: u16 = 7400;
@@ -100,7 +99,7 @@ pub(crate) enum NodeCommand {
         node: NodeArgs,
     },
     #[command(flatten)]
-    Hosting(hosting::HostingCommand),
+    Hosting(node_vms::HostingCommand),
     /// Remove an empty node from the cluster. It can join again only as a new node.
     Remove {
         /// Its name.
@@ -334,7 +333,7 @@ impl SetupArgs {
             address,
             listen,
             domain: self.domain,
-            memory: self.memory.map_or_else(hosting::default_memory, Ok)?,
+            memory: self.memory.map_or_else(node_vms::default_memory, Ok)?,
             cores: self.cores,
             cache_bytes: self.cache as usize,
             disks: disks.collect::<Result<_>>()?,
@@ -409,7 +408,7 @@ pub(crate) fn run(command: NodeCommand, out: Out) -> Result<()> {
             let certificate = node.cluster()?.certificate();
             out.done(certificate.trim_end(), &json!({ "certificate": certificate }))
         }
-        NodeCommand::Hosting(command) => hosting::run(command, out),
+        NodeCommand::Hosting(command) => node_vms::run(command, out),
         NodeCommand::List { node } => output::nodes(&node, out),
         NodeCommand::Drain {
             name,
@@ -456,7 +455,7 @@ fn run_node(dir: &Path, start: &Start, setup_only: bool, shutdown_seconds: u64, 
     let config = NodeConfig::load(dir)?;
     let dir = whole_path(dir)?;
     let stop = unibody_control::node::stop_on_signals().context("signals can not be caught")?;
-    crate::serve::raise_file_limit();
+    crate::daemon::serve::raise_file_limit();
     let resumes = matches!(start, Start::Resume(_));
     if resumes {
         warn_if_unreachable(&config);
@@ -471,7 +470,7 @@ fn run_node(dir: &Path, start: &Start, setup_only: bool, shutdown_seconds: u64, 
             while stop.recv().is_ok() {
                 match started.get() {
                     Some(agent) => {
-                        service::before_stop(&*vms, Duration::from_secs(shutdown_seconds));
+                        systemd::before_stop(&*vms, Duration::from_secs(shutdown_seconds));
                         agent.stop();
                     }
                     // The node has not opened anything yet. It may wait for its address or for other nodes for a long
@@ -513,7 +512,7 @@ fn run_node(dir: &Path, start: &Start, setup_only: bool, shutdown_seconds: u64, 
                 failed.send(why).ok();
             } else {
                 output::tell(line);
-                service::is_ready();
+                systemd::is_ready();
             }
         }
         if setup_only {

@@ -13,7 +13,7 @@ use rustix::net::{SendFlags, send};
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
 use unibody_vmm_adapter::RuntimeRoot;
 
-use crate::target::Client;
+use crate::flags::node::Client;
 
 /// Ctrl-], as with `virsh console` and telnet.
 const END: u8 = 0x1d;
