@@ -170,7 +170,7 @@ mod tests {
                 std::thread::sleep(Duration::from_secs(60));
                 std::process::exit(2);
             });
-            let _stop = crate::node::stop_on_signals().unwrap();
+            let _stop = crate::stop_on_signals().unwrap();
             signal_hook::low_level::raise(signal_hook::consts::SIGTERM).unwrap();
             retry_until_done(|| Err(Errno::ROFS.into()));
         }

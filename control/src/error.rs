@@ -6,7 +6,7 @@ use unibody_state::Refused;
 use unibody_state::planner::PlanError;
 
 use crate::disks::DiskError;
-use crate::local::{ExecuteError, OpenError};
+use crate::state_store::file::{ExecuteError, OpenError};
 
 /// Why a node cannot start, or cannot carry out a request.
 #[derive(Debug, thiserror::Error)]
@@ -46,6 +46,9 @@ pub enum NodeError {
     /// A disk has data that is newer than the control state, but volumes have been used without that disk since.
     #[error("{0}")]
     Ahead(String),
+    /// The state store cannot write what the request needs. The node keeps trying.
+    #[error("{0}")]
+    Unwritten(String),
     /// Any other error that the operator can correct.
     #[error("{0}")]
     Wrong(String),

@@ -1,39 +1,36 @@
-//! The control plane: the state of disks, volumes and VMs, the rules for changing it, and the agents that carry out the
-//! changes.
+//! The control plane: it carries out what the control state (`unibody-state`) says, and lets operators change it.
 //!
-//! * `local`, `raft`: the state stores, for a node by itself and for a cluster
-//! * `node`: the agent of a node by itself; `cluster`: the agent of a node in a cluster, and the leader
-//! * `network`: the taps, bridges and fencing of a node's VMs
-//! * `snapshots`: the requests for snapshots and clones, and their schedules, for both agents
-//! * `backups`: the repositories and schedules of backups, for both agents
-//! * `verify`: replicas that have diverged; `copies`: the number of copies of a volume; both for both agents
-//! * `disks`, `exports`, `status`, `error`: code that both agents share
-//! * `api`: the HTTP API of a cluster's node
+//! * `agent`: reconciles the disks and volumes of a node with the state; `disks`: formats and opens one disk
+//! * `state_store`, `raft`: where the state is kept, for a node by itself and for a cluster
+//! * `alone`: the flags and the control socket of a node by itself
+//! * `cluster`: a node of a cluster, and the leader; `api`: its HTTP API; `network`: the taps, bridges and fencing of its VMs
+//! * `snapshots`, `backups`, `verify`, `copies`: requests and background work that both kinds of node have
 //! * `address`: addresses as people write them; `durable`, `envelope`: files
 
 pub mod address;
+mod agent;
+pub mod alone;
 pub mod api;
 pub mod backups;
 pub mod cluster;
 pub mod copies;
-mod disks;
+pub mod disks;
 mod durable;
 mod envelope;
 mod error;
-mod exports;
-mod heal_eta;
 pub mod health;
-pub mod local;
 mod network;
-pub mod node;
 pub mod raft;
 mod random;
+mod signals;
 mod size;
-mod slots;
 pub mod snapshots;
 mod spawn;
-mod status;
+pub mod state_store;
 pub mod verify;
 
 #[cfg(test)]
 mod fixtures;
+
+pub use error::NodeError;
+pub use signals::stop_on_signals;

@@ -18,7 +18,7 @@ pub(crate) const TARGETS: &[(&str, Target)] = &[
     ("control_call", unibody_control::raft::fuzz_call),
     ("control_log", unibody_control::raft::fuzz_log),
     ("control_snapshot", unibody_control::raft::fuzz_snapshot),
-    ("control_state", unibody_control::local::fuzz_state),
+    ("control_state", unibody_control::state_store::fuzz_state),
     ("descriptor_chain", unibody_dataplane::frontend::fuzz_chain),
     ("disk_image", disk_image),
     ("disk_spec", disk_spec),

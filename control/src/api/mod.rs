@@ -72,7 +72,7 @@ use unibody_client::tls;
 use unibody_client::vm_host::VmHost;
 use unibody_state::NodeId;
 
-use crate::cluster::{Agent, AgentHandle, Reports};
+use crate::cluster::{Member, MemberHandle, Reports};
 use crate::raft::Cluster;
 
 /// How often the leader asks the nodes about their disks.
@@ -80,7 +80,7 @@ const DISK_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Shared by all handlers.
 struct Inner {
-    agent: AgentHandle,
+    agent: MemberHandle,
     cluster: Arc<Cluster>,
     host: Arc<dyn VmHost>,
     token: String,
@@ -141,7 +141,7 @@ pub fn fuzz_body(bytes: &[u8]) {
 ///
 /// # Panics
 /// If the API of this agent is served already.
-pub fn serve(agent: &mut Agent, host: Arc<dyn VmHost>) {
+pub fn serve(agent: &mut Member, host: Arc<dyn VmHost>) {
     let users = agent.users().expect("the API of this agent is already served");
     let cluster = agent.cluster();
     let (me, token) = (cluster.identity().node, agent.config().api_token());

@@ -8,7 +8,8 @@ use unibody_state::{Applied, Command, FORMAT_WITH_NETWORKS, Refused, State};
 
 use super::failure::{Failure, bad_request, conflict, explain, explain_timeout, unavailable};
 use super::{Api, Done};
-use crate::raft::{ProposeError, View};
+use crate::raft::ProposeError;
+use crate::state_store::View;
 
 /// How long a request waits for its change to be committed.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(20);

@@ -15,7 +15,7 @@ use unibody_state::State;
 use super::relay::Relay;
 use super::stream;
 use crate::address::Address;
-use crate::raft::Follower;
+use crate::state_store::Follower;
 
 /// Pause before another attempt to open a port.
 const RETRY: Duration = Duration::from_secs(2);

@@ -33,7 +33,7 @@ use super::failure::{Failure, conflict, unavailable};
 use super::names::name_of;
 use super::stream::{self, Duplex};
 use super::vm_process::find;
-use crate::raft::View;
+use crate::state_store::View;
 
 /// Most streams of users with the token, at each node.
 const STREAMS_MAX: usize = 256;

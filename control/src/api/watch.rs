@@ -16,7 +16,8 @@ use unibody_state::Changed;
 use super::Api;
 use super::ask::Reported;
 use super::status::{disks, nodes, vm, volume};
-use crate::raft::{self, Follower, View};
+use crate::raft::{self};
+use crate::state_store::{Follower, View};
 
 /// Longest time without a line. The node notices that a client has disconnected only when it sends something.
 const QUIET_MAX: Duration = Duration::from_secs(30);

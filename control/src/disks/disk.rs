@@ -11,12 +11,10 @@ use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::plane::{DiskIndex, DiskUp, Plane};
 use unibody_dataplane::replica::ChunkRef;
 use unibody_dataplane::store::Position;
-use unibody_state::{DiskRecord, Refused, State};
+use unibody_state::{Disk, DiskRecord, OlderDisk, Refused, State};
 
-use super::OlderCopy;
-use super::restored::DiskContents;
+use super::{DiskContents, OlderCopy};
 use crate::health::Monitor;
-use crate::spawn::spawn_or_abort;
 
 /// Pause before the first retry of a disk that failed by itself. Each later pause is twice as long.
 const RETRY_FIRST: Duration = Duration::from_secs(5);
@@ -216,6 +214,17 @@ impl NodeDisk {
         is_new
     }
 
+    /// The older copy that is in the disk's place, as commands describe it.
+    pub(crate) fn as_older(&self, state: &State) -> Option<OlderDisk> {
+        let (uuid, copy) = (self.uuid?, self.older?);
+        Some(OlderDisk {
+            disk: uuid,
+            boot: state.disks.get(&Disk(uuid))?.boot,
+            found: copy.found,
+            recorded: copy.recorded,
+        })
+    }
+
     /// Whether the disk is an older copy, and the next check for newer replicas in service is due.
     pub(crate) fn older_due(&self, now: Instant) -> bool {
         let is_waiting = !self.by_hand && self.older.is_some() && matches!(self.phase, Phase::Failed(_));
@@ -229,27 +238,11 @@ impl NodeDisk {
     }
 }
 
-/// The disk in service that is a copy of the one with number `index`, if there is one.
-pub(crate) fn other_copy<'a>(
-    mut disks: impl Iterator<Item = &'a NodeDisk>,
-    index: DiskIndex,
-    uuid: DiskUuid,
-) -> Option<&'a NodeDisk> {
-    disks.find(|disk| disk.uuid == Some(uuid) && disk.index != index && disk.up.is_some())
-}
-
-/// Answers an operator who takes a disk out of service, once the reactor has released the disk: then it can be returned
-/// or replaced at once. A disk that hangs is out of service anyway, so the answer waits for it only for a limited time.
-pub(crate) fn answer_when_released<E: Send + 'static>(
-    leaving: Result<mpsc::Receiver<()>, E>,
-    answer: impl FnOnce(Result<serde_json::Value, E>) + Send + 'static,
-) {
-    spawn_or_abort("leaving", move || {
-        answer(leaving.map(|released| {
-            released.recv_timeout(RELEASE_TIMEOUT).ok();
-            serde_json::Value::Null
-        }));
-    });
+/// Delays the answer to an operator who takes a disk out of service until the reactor has released the disk: then it can
+/// be returned or replaced at once. A disk that hangs is out of service anyway, so the wait is limited.
+pub(crate) fn wait_until_released(released: mpsc::Receiver<()>) -> serde_json::Value {
+    released.recv_timeout(RELEASE_TIMEOUT).ok();
+    serde_json::Value::Null
 }
 
 /// The path of a disk, if it is a file or device.

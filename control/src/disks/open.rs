@@ -14,9 +14,8 @@ use unibody_dataplane::store::{
     Store, check,
 };
 
-use super::DiskError;
 use super::positions::KnownDisks;
-use super::restored::DiskContents;
+use super::{DiskContents, DiskError};
 use crate::random::random;
 
 /// This machine's power cycle. If a disk has recorded the same one, it has lost nothing since.

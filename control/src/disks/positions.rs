@@ -22,8 +22,7 @@ use unibody_dataplane::plane::ShardStatus;
 use unibody_dataplane::store::Position;
 use unibody_state::{Disk, FORMAT_OLDEST, State, Volume};
 
-use super::NodeDisk;
-use super::restored::DiskContents;
+use super::{DiskContents, NodeDisk};
 use crate::{durable, envelope};
 
 const FILE: &str = "positions.json";
@@ -99,8 +98,6 @@ pub(crate) struct Positions {
     /// The file lacks a position, and no thread is writing it.
     is_behind: bool,
     next_save: Option<Instant>,
-    /// The last attempt to record positions in the control state failed.
-    pub(crate) refused: bool,
 }
 
 impl Positions {
@@ -119,11 +116,6 @@ impl Positions {
     /// A copy of the saved contents.
     pub(crate) fn saved(&self) -> Saved {
         self.saved.clone()
-    }
-
-    /// What the node knows about all disks. See [`Saved::known`].
-    pub(crate) fn known(&self, state: &State) -> KnownDisks {
-        self.saved.known(state)
     }
 
     /// Saves the positions of the disks in service, if that is due.
@@ -343,7 +335,7 @@ mod tests {
             position,
         };
         state.apply(&up(at(5))).unwrap();
-        let known = |dir: &Path, state: &State| Positions::open(dir).known(state)[&disk].recorded;
+        let known = |dir: &Path, state: &State| Positions::open(dir).saved.known(state)[&disk].recorded;
         assert_eq!(known(dir.path(), &state), at(5));
         let mut positions = Positions::open(dir.path());
         positions.save_closed(vec![(disk, at(9))]);
@@ -376,7 +368,7 @@ mod tests {
         fs::create_dir(&late).unwrap();
         save();
         assert_eq!(
-            Positions::open(&late).known(&state_with([disk]))[&disk].recorded,
+            Positions::open(&late).saved.known(&state_with([disk]))[&disk].recorded,
             at(9)
         );
     }

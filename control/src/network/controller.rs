@@ -18,7 +18,8 @@ use super::report::SharedReport;
 use super::tool::{IP, ip};
 use super::tunnel::Resolver;
 use super::{devices, fence};
-use crate::raft::{Cluster, Follower};
+use crate::raft::Cluster;
+use crate::state_store::Follower;
 
 /// Pause between two rounds.
 const INTERVAL: Duration = Duration::from_secs(2);

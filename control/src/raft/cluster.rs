@@ -26,7 +26,8 @@ use super::machine::RequestId;
 use super::net;
 use super::options::{Options, Start};
 use super::store::{Identity, Store, StoreError};
-use super::view::{Status, View};
+use super::view::Status;
+use crate::state_store::View;
 
 /// Limit on simultaneous connections that are not authenticated yet.
 const UNAUTHENTICATED_MAX: usize = 64;

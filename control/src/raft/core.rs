@@ -26,7 +26,6 @@ use unibody_state::NodeId;
 
 use super::client::Network;
 use super::error::ClusterError;
-use super::follow::Changes;
 use super::join::JoinProgress;
 use super::lease::Leases;
 use super::links::Links;
@@ -35,8 +34,9 @@ use super::options::{Options, Timing};
 use super::recorder::Recorder;
 use super::restored::{self, Process};
 use super::store::{FILE, Identity, LogStore, MachineStore, Store, Trouble};
-use super::view::{Status, View};
+use super::view::Status;
 use super::{Contact, Raft};
+use crate::state_store::{Changes, View};
 
 /// Limit on proposals that this node handles at once as the leader.
 const PROPOSALS_MAX: usize = 256;

@@ -4,7 +4,7 @@
 //!   its types
 //! * `core`: the state and the background tasks behind it: `find_peers`, `join`, `upkeep` and shorter ones;
 //!   `proposals`: requests of this node to the leader; `answers`: its answers to requests of other nodes
-//! * `machine`: the replicated state machine: the control state and the latest answers; `follow`: lists of what changed
+//! * `machine`: the replicated state machine: the control state and the latest answers
 //!   in it
 //! * `store`: log, vote and snapshots on disk, in a `file`; `restored`: detects a store that was restored from an older
 //!   copy
@@ -34,7 +34,6 @@ mod core;
 mod error;
 mod file;
 mod find_peers;
-mod follow;
 mod frame;
 mod join;
 mod lease;
@@ -60,7 +59,6 @@ mod view;
 
 pub use cluster::Cluster;
 pub use error::{ClusterError, ProposeError};
-pub use follow::{Changes, Follower};
 pub use lease::{LEASE, LEASE_MARGIN, Lease};
 pub use machine::{Machine, REMEMBERED, Receipt, Request, RequestId, fuzz_snapshot};
 pub use net::{Gate, fuzz_call};
@@ -69,7 +67,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use store::FILE;
 pub use store::{Identity, Pace, Part, StoreError, fuzz_log};
 use unibody_state::NodeId;
-pub use view::{Status, View};
+pub use view::Status;
 
 pub(crate) use crate::random::{fill_random, random};
 

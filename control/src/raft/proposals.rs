@@ -17,7 +17,7 @@ use super::error::ProposeError;
 use super::lease::{LEASE, Lease, Leases};
 use super::machine::{Receipt, Request, RequestId};
 use super::net::{Call, CallError, Reply};
-use super::view::View;
+use crate::state_store::View;
 
 /// The refusal while the disks may have newer records than the state; see [`super::Cluster::set_catching_up`].
 pub(super) const CATCHING_UP: &str = "the disks of this node may have newer records than its control state, as after a restore from a backup: until that is \

@@ -22,7 +22,7 @@ use super::Raft;
 use super::core::Core;
 use super::net::{Call, Peers, Reply};
 use super::store::Store;
-use super::view::View;
+use crate::state_store::View;
 
 /// Limit on nodes that are asked.
 const ASKED_MAX: usize = 32;

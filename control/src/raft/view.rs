@@ -1,28 +1,13 @@
 //! What a node knows about its cluster: the control state as this node has applied it, and the status of Raft.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use unibody_dataplane::wire::handshake::CountsNow;
-use unibody_state::{NodeId, State};
+use unibody_state::NodeId;
 
-use super::follow::Changes;
 use super::machine::Machine;
-
-/// The control state as this node has applied it. It may lag behind the leader's.
-#[derive(Clone, Debug, Default)]
-pub struct View {
-    /// The control state.
-    pub state: Arc<State>,
-    /// The index of the last log entry that is applied in it.
-    pub applied: u64,
-    /// The number of requests that were ever applied.
-    pub count: u64,
-    /// Raft's members, with the addresses that they had when they joined.
-    pub members: BTreeMap<NodeId, Vec<String>>,
-    /// What changed in the latest views.
-    pub changes: Changes,
-}
+use crate::state_store::{Changes, View};
 
 impl View {
     pub(super) fn new(machine: &Machine, changes: Changes) -> Self {

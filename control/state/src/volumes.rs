@@ -62,6 +62,11 @@ impl State {
         self.volumes.counts().disks.contains_key(&Disk(disk))
     }
 
+    /// Whether a disk is being removed, and has no replica any more.
+    pub fn is_emptied(&self, disk: DiskUuid) -> bool {
+        self.disks.get(&Disk(disk)).is_some_and(|record| record.out) && !self.has_replicas(disk)
+    }
+
     pub(super) fn volume(&self, name: &str) -> Result<&Volume, Refused> {
         let volume = self.volumes.get(name).map(Arc::as_ref);
         volume.ok_or_else(|| Refused::NoVolume(name.to_owned()))

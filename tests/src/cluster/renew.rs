@@ -1,4 +1,4 @@
-//! An owner gets its next generation while its guest runs. The rules are those of `control/src/cluster/agent/volumes.rs`.
+//! An owner gets its next generation while its guest runs. The rules are those of `control/src/agent/volumes/owner.rs`.
 //!
 //! The owner's node proposes the next generation with itself as the owner. It learns the result from the answer or, if that
 //! was lost, from the commands that it applies. Until then the node may have the old generation or the next one. So if a

@@ -1,5 +1,5 @@
 //! Replaces disks by older copies of themselves while the data plane is down, as when an old image is written back or
-//! attached by mistake. The agent's reaction is a model of `control/src/node/older.rs`.
+//! attached by mistake. The agent's reaction is a model of `control/src/alone/upkeep.rs`.
 
 use unibody_dataplane::config::{Slot, SlotState};
 use unibody_dataplane::planted::{self, Bug};

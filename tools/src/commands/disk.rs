@@ -162,11 +162,11 @@ pub(crate) fn run(command: DiskCommand, out: Out) -> Result<ExitCode> {
             let mut bar = Bar::new(&format!("formatting {}", path.display()), out);
             let mut progress = |done, total| bar.show(done, total);
             let formatted =
-                unibody_control::node::format_with_progress(&path, size, journal, force, &mut progress);
+                unibody_control::disks::format_with_progress(&path, size, journal, force, &mut progress);
             bar.end();
             let uuid = formatted.with_context(|| format!("{} was not formatted", path.display()))?;
             let mut told = json!({ "path": path, "disk": uuid.to_string() });
-            if let Some(warning) = unibody_control::node::space_warning(&path) {
+            if let Some(warning) = unibody_control::disks::space_warning(&path) {
                 eprintln!("unibody: {warning}");
                 told["warning"] = warning.into();
             }
@@ -308,7 +308,7 @@ fn either(node: &NodeArgs, on: Option<String>, alone: Request, far: LocalRequest
 
 fn check(path: &std::path::Path, out: Out) -> Result<ExitCode> {
     let mut bar = Bar::new(&format!("checking {}", path.display()), out);
-    let report = unibody_control::node::check_disk(path, &mut |done, total| bar.show(done, total));
+    let report = unibody_control::disks::check_disk(path, &mut |done, total| bar.show(done, total));
     bar.end();
     let report = match report {
         Ok(report) => report,

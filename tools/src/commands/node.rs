@@ -12,7 +12,7 @@ use unibody_client::api::Drain;
 use unibody_client::text;
 use unibody_control::address::Address;
 use unibody_control::api;
-use unibody_control::cluster::{Agent, AgentHandle, JoinToken, NodeConfig, NodeSetup};
+use unibody_control::cluster::{JoinToken, Member, MemberHandle, NodeConfig, NodeSetup};
 use unibody_control::raft::Start;
 use unibody_dataplane::disk::open::OpenDisk;
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
@@ -454,13 +454,13 @@ fn warn_if_unreachable(config: &NodeConfig) {
 fn run_node(dir: &Path, start: &Start, setup_only: bool, shutdown_seconds: u64, out: Out) -> Result<()> {
     let config = NodeConfig::load(dir)?;
     let dir = whole_path(dir)?;
-    let stop = unibody_control::node::stop_on_signals().context("signals can not be caught")?;
+    let stop = unibody_control::stop_on_signals().context("signals can not be caught")?;
     crate::daemon::serve::raise_file_limit();
     let resumes = matches!(start, Start::Resume(_));
     if resumes {
         warn_if_unreachable(&config);
     }
-    let running: Arc<OnceLock<AgentHandle>> = Arc::default();
+    let running: Arc<OnceLock<MemberHandle>> = Arc::default();
     let host = Arc::new(Host::new(RuntimeRoot::new(runtime(&dir))));
     let (started, vms) = (Arc::clone(&running), Arc::clone(&host));
     std::thread::Builder::new()
@@ -481,7 +481,7 @@ fn run_node(dir: &Path, start: &Start, setup_only: bool, shutdown_seconds: u64, 
                 }
             }
         })?;
-    let mut agent = match Agent::start(&dir, config, start, host.clone()) {
+    let mut agent = match Member::start(&dir, config, start, host.clone()) {
         Ok(agent) => agent,
         Err(error) => {
             if error.is_outside(start) {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use unibody_client::local_request::LocalRequest;
 use unibody_client::status::NodeStatus;
-use unibody_control::cluster::{Agent, AgentHandle};
+use unibody_control::cluster::{Member, MemberHandle};
 use unibody_control::raft::{Cluster, Start};
 use unibody_state::FORMAT;
 
@@ -21,14 +21,14 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 /// Watches a node that starts.
 pub(crate) struct Watch {
-    agent: AgentHandle,
+    agent: MemberHandle,
     cluster: Arc<Cluster>,
     is_new: bool,
     is_founder: bool,
 }
 
 impl Watch {
-    pub(crate) fn new(agent: &Agent, start: &Start) -> Self {
+    pub(crate) fn new(agent: &Member, start: &Start) -> Self {
         Watch {
             agent: agent.handle(),
             cluster: agent.cluster(),

@@ -7,7 +7,7 @@ use clap::Args;
 use serde::Deserialize;
 use unibody_client::socket::VolumeSpec;
 use unibody_client::text;
-use unibody_control::node::{Node, NodeOptions};
+use unibody_control::alone::{Alone, Options};
 use unibody_dataplane::disk::spec::{Backend, DiskSpec, split};
 
 use super::log::LogArgs;
@@ -64,13 +64,10 @@ struct ServeFile {
 pub(crate) fn run(args: ServeArgs, out: Out) -> Result<()> {
     let options = options(args)?;
     let sockets: Vec<_> = options.volumes.iter().filter_map(|v| v.socket.clone()).collect();
-    let stop = unibody_control::node::stop_on_signals().context("signals can not be caught")?;
+    let stop = unibody_control::stop_on_signals().context("signals can not be caught")?;
     raise_file_limit();
     let reachable = options.control.is_some();
-    let node = Node::start(options)?;
-    for line in node.notices() {
-        tracing::warn!("{line}");
-    }
+    let node = Alone::start(options)?;
     for socket in &sockets {
         tracing::info!("serving {}", socket.display());
     }
@@ -104,7 +101,7 @@ pub(crate) fn raise_file_limit() {
     .ok();
 }
 
-fn options(args: ServeArgs) -> Result<NodeOptions> {
+fn options(args: ServeArgs) -> Result<Options> {
     let file = match &args.config {
         Some(path) => read_file(path)?,
         None => ServeFile::default(),
@@ -148,7 +145,7 @@ fn options(args: ServeArgs) -> Result<NodeOptions> {
         (None, Some(text)) => parse_size(&text).map_err(anyhow::Error::msg).context("cache")?,
         (None, None) => 64 << 20,
     };
-    Ok(NodeOptions {
+    Ok(Options {
         cores: if cores.is_empty() { vec![0] } else { cores },
         disks,
         volumes,

@@ -136,7 +136,7 @@ impl Vms {
 pub(super) fn play(dir: &Path, core: usize, story: &Story) -> Result<()> {
     let say = |text: String| story.say(text);
     for disk in 0..DISKS {
-        unibody_control::node::format_disk(&disk_path(dir, disk), Some(DISK_BYTES), None, true)?;
+        unibody_control::disks::format_disk(&disk_path(dir, disk), Some(DISK_BYTES), None, true)?;
     }
     say(format!("formatted {DISKS} disks of 1 GiB in {}", dir.display()));
     let socket = dir.join("demo.sock");
@@ -186,7 +186,7 @@ pub(super) fn play(dir: &Path, core: usize, story: &Story) -> Result<()> {
         force: false,
     })?;
     let spare = dir.join("spare.img");
-    unibody_control::node::format_disk(&spare, Some(DISK_BYTES), None, true)?;
+    unibody_control::disks::format_disk(&spare, Some(DISK_BYTES), None, true)?;
     node.ask(&Request::DiskReplace {
         disk: name,
         spec: spare.display().to_string(),

@@ -126,7 +126,7 @@ pub(crate) fn is_healed(volume: &VolumeStatus) -> bool {
 
 /// Checks a disk that no node is using.
 fn check_disk(path: &Path) -> Result<()> {
-    let report = unibody_control::node::check_disk(path, &mut |_, _| {})?;
+    let report = unibody_control::disks::check_disk(path, &mut |_, _| {})?;
     if report.findings_total > 0 {
         let first = &report.findings[0];
         bail!(

@@ -30,7 +30,7 @@ impl Cluster {
     /// Creates the cluster and waits until every node is a voter. `options` are further flags for the nodes.
     pub(crate) fn found(dir: &Path, cores: &[usize], options: &[&str]) -> Result<Self> {
         for node in 0..NODES {
-            unibody_control::node::format_disk(&disk(dir, node), Some(DISK_BYTES), None, true)?;
+            unibody_control::disks::format_disk(&disk(dir, node), Some(DISK_BYTES), None, true)?;
         }
         // The ports are reserved together, so that they differ. If another program takes one before the node does, the
         // demo ends with an error.

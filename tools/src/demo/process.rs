@@ -44,7 +44,7 @@ impl Drop for Tidy {
 /// the status `interrupted`.
 pub(super) fn begin(dir: Option<&Path>, interrupted: i32) -> Result<Tidy> {
     things().dir = dir.map(Path::to_path_buf);
-    let stop = unibody_control::node::stop_on_signals().context("signals can not be caught")?;
+    let stop = unibody_control::stop_on_signals().context("signals can not be caught")?;
     std::thread::spawn(move || {
         if stop.recv().is_ok() {
             tidy(&mut things());

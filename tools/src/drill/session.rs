@@ -61,7 +61,7 @@ impl Session {
     /// Creates the drill's record and volume.
     pub(super) fn begin(client: Client, plan: Plan, out: Out) -> Result<Self> {
         let name = format!("drill-{:08x}", RandomState::new().hash_one(()) as u32);
-        let signals = unibody_control::node::stop_on_signals().context("signals can not be caught")?;
+        let signals = unibody_control::stop_on_signals().context("signals can not be caught")?;
         let cluster = client.status()?;
         client
             .put::<()>(&format!("/v1/drills/{name}"), &plan.new)

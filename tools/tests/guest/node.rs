@@ -30,7 +30,7 @@ impl Node {
     /// Formats `disks` disk files in `dir`.
     pub(crate) fn format(dir: &Path, disks: usize, bytes: u64) -> Result<()> {
         for disk in 0..disks {
-            unibody_control::node::format_disk(&disk_path(dir, disk), Some(bytes), None, true)?;
+            unibody_control::disks::format_disk(&disk_path(dir, disk), Some(bytes), None, true)?;
         }
         Ok(())
     }
@@ -140,7 +140,7 @@ impl Node {
         let status = self.child.wait()?;
         ensure!(status.success(), "the node ended with {status}");
         for disk in 0..self.disks {
-            let report = unibody_control::node::check_disk(&disk_path(&self.dir, disk), &mut |_, _| {})?;
+            let report = unibody_control::disks::check_disk(&disk_path(&self.dir, disk), &mut |_, _| {})?;
             let first = report.findings.first().map(ToString::to_string);
             ensure!(
                 report.findings_total == 0 && report.in_doubt == 0 && report.closed,

@@ -7,7 +7,7 @@ use serde_json::Value;
 use unibody_client::local_request::LocalRequest;
 
 use super::fake_vms::{FakeVms, Running};
-use crate::cluster::{Agent, AgentError, NodeConfig, NodeSetup};
+use crate::cluster::{AgentError, Member, NodeConfig, NodeSetup};
 use crate::fixtures::node_setup;
 use crate::raft::cluster_tests::{Cuts, cluster};
 use crate::raft::{ClusterError, Start, StoreError};
@@ -29,7 +29,7 @@ fn disks_and_vms_are_left_alone_until_a_majority_confirms_the_state() {
     let vms = Arc::new(FakeVms::default());
     vms.lock().running.insert("stray".into(), Running::default());
     let agent = loop {
-        match Agent::start(&dir, config.clone(), &Start::Resume(Vec::new()), vms.clone()) {
+        match Member::start(&dir, config.clone(), &Start::Resume(Vec::new()), vms.clone()) {
             // The stopped member has not closed the file yet.
             Err(AgentError::Cluster(ClusterError::Store(StoreError::InUse(_)))) => {
                 std::thread::sleep(Duration::from_millis(20));

@@ -196,7 +196,7 @@ fn a_disk_of_a_dead_node_can_be_removed() {
 fn a_disk_records_which_of_its_replicas_are_in_sync() {
     let dir = tempfile::tempdir().unwrap();
     let [path, image] = ["disk", "image"].map(|name| dir.path().join(name));
-    crate::node::format_disk(&path, Some(256 << 20), None, false).unwrap();
+    crate::disks::format_disk(&path, Some(256 << 20), None, false).unwrap();
     let node = Node::start();
     let ask = |command: &str, disk: &str, force: bool| {
         let request = match command {

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::fake_vms::FakeVms;
 use crate::api::serve;
-use crate::cluster::{Agent, AgentError, AgentHandle, NodeConfig};
+use crate::cluster::{AgentError, Member, MemberHandle, NodeConfig};
 use crate::fixtures::{free_address, node_setup};
 use crate::raft::{Cluster, Start};
 
@@ -17,7 +17,7 @@ pub(super) struct Node {
     _dir: tempfile::TempDir,
     pub(super) address: String,
     pub(super) token: String,
-    pub(super) handle: AgentHandle,
+    pub(super) handle: MemberHandle,
     pub(super) cluster: Arc<Cluster>,
     pub(super) vms: Arc<FakeVms>,
     running: Option<JoinHandle<Result<(), AgentError>>>,
@@ -31,7 +31,7 @@ impl Node {
         let config = NodeConfig::make(dir.path(), setup, None).unwrap();
         let token = config.api_token();
         let vms = Arc::new(FakeVms::default());
-        let mut agent = Agent::start(dir.path(), config, &Start::Init, vms.clone()).unwrap();
+        let mut agent = Member::start(dir.path(), config, &Start::Init, vms.clone()).unwrap();
         serve(&mut agent, vms.clone());
         let node = Node {
             _dir: dir,

@@ -9,7 +9,7 @@ use unibody_state::{Network, NetworkKind, Publish, Subnet, Vm};
 use super::fake_vms::FakeVms;
 use super::*;
 use crate::api::relay::{Endpoint, Relay};
-use crate::raft::View;
+use crate::state_store::View;
 
 const TOKEN: &str = "token";
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -10,7 +10,7 @@ use unibody_state::fixtures::create_volume;
 use unibody_state::{Command, FORMAT, Refused};
 
 use super::fake_vms::FakeVms;
-use crate::cluster::{Agent, AgentError, AgentHandle, NodeConfig};
+use crate::cluster::{AgentError, Member, MemberHandle, NodeConfig};
 use crate::fixtures::{free_address, node_setup};
 use crate::raft::{Cluster, FILE, Options, ProposeError, Start, Timing};
 
@@ -24,14 +24,14 @@ fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
 
 /// Runs a node until `act` returns, then stops it. The node closes its disks, but its state store stays open until the
 /// process ends.
-fn run(dir: &Path, start: &Start, act: impl FnOnce(&Cluster, &AgentHandle)) {
+fn run(dir: &Path, start: &Start, act: impl FnOnce(&Cluster, &MemberHandle)) {
     let mut config = NodeConfig::load(dir).unwrap();
     let mut started = None;
     // Another test may take the port first.
     wait_until("the node has a port", || {
         config.listen = free_address();
         config.address = config.listen.clone();
-        started = Some(Agent::start(
+        started = Some(Member::start(
             dir,
             config.clone(),
             start,
@@ -60,13 +60,13 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-fn wait_for_status(handle: &AgentHandle, what: &str, is_so: impl Fn(&NodeStatus) -> bool) {
+fn wait_for_status(handle: &MemberHandle, what: &str, is_so: impl Fn(&NodeStatus) -> bool) {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     wait_until(what, || is_so(&runtime.block_on(handle.status()).unwrap()));
 }
 
 /// Waits until the node serves volume `v` in this state, and returns the volume's generation.
-fn served(cluster: &Cluster, handle: &AgentHandle, state: &str) -> u32 {
+fn served(cluster: &Cluster, handle: &MemberHandle, state: &str) -> u32 {
     wait_for_status(handle, state, |status| {
         status
             .volumes
@@ -76,12 +76,12 @@ fn served(cluster: &Cluster, handle: &AgentHandle, state: &str) -> u32 {
     cluster.view().state.volumes["v"].generation
 }
 
-fn healthy(cluster: &Cluster, handle: &AgentHandle) -> u32 {
+fn healthy(cluster: &Cluster, handle: &MemberHandle) -> u32 {
     served(cluster, handle, "healthy")
 }
 
 /// Waits for a notice with this text. No volume may be attached until then.
-fn blocked(handle: &AgentHandle, text: &str) {
+fn blocked(handle: &MemberHandle, text: &str) {
     wait_for_status(handle, text, |status| {
         assert!(status.volumes.is_empty(), "a volume is attached");
         status.notices.iter().any(|notice| notice.contains(text))
@@ -89,7 +89,7 @@ fn blocked(handle: &AgentHandle, text: &str) {
 }
 
 /// Waits until disk `b` is refused with this text. It may not come into service.
-fn refused(handle: &AgentHandle, text: &str) {
+fn refused(handle: &MemberHandle, text: &str) {
     wait_for_status(handle, text, |status| {
         assert_ne!(status.disks[1].state, "online", "the newer disk is used");
         serde_json::to_string(&status.disks[1]).unwrap().contains(text)
@@ -139,7 +139,7 @@ fn create(cluster: &Cluster, name: &str, on: Vec<DiskUuid>) {
 fn stopped_node_with_volume(dir: &Path) -> PathBuf {
     let disks = ["a", "b"].map(|name| {
         let path = dir.join(name);
-        let uuid = crate::node::format_disk(&path, Some(256 << 20), None, false).unwrap();
+        let uuid = crate::disks::format_disk(&path, Some(256 << 20), None, false).unwrap();
         (format!("{},domain={name}", path.display()), uuid)
     });
     let specs = disks.each_ref().map(|(spec, _)| spec.as_str());
@@ -226,7 +226,7 @@ fn while_a_restored_node_waits_for_a_disk_no_node_joins_and_no_volume_is_created
 }
 
 /// Runs a node on a copy of the directory `from`, and returns that copy.
-fn run_copy(from: &Path, name: &str, act: impl FnOnce(&Cluster, &AgentHandle)) -> PathBuf {
+fn run_copy(from: &Path, name: &str, act: impl FnOnce(&Cluster, &MemberHandle)) -> PathBuf {
     let to = from.with_file_name(name);
     copy(from, &to);
     run(&to, &Start::Resume(vec![]), act);

@@ -30,7 +30,8 @@ use unibody_state::planner::{NodeHealth, ObservedState, evacuate};
 use unibody_state::{Command, Disk, NodeId, Refused, State};
 
 use super::COMMANDS_PER_ENTRY;
-use crate::raft::{Cluster, Follower, LEASE, LEASE_MARGIN, ProposeError, View};
+use crate::raft::{Cluster, LEASE, LEASE_MARGIN, ProposeError};
+use crate::state_store::{Follower, View};
 
 /// Longest pause between two comparisons of the cluster with the control state. A change of the state ends the pause.
 const TICK: Duration = Duration::from_millis(200);

@@ -8,9 +8,8 @@ use openraft::{OptionalSend, RaftLogReader, RaftSnapshotBuilder, StoredMembershi
 
 use super::retry::OnFailure;
 use super::*;
-use crate::raft::follow::Changes;
 use crate::raft::machine::Receipt;
-use crate::raft::view::View;
+use crate::state_store::{Changes, View};
 
 /// Limit on the bytes of entries returned at once. The first entry is always returned.
 const READ_MAX: usize = 4 << 20;

@@ -1,0 +1,81 @@
+//! Answers the commands of the control socket, on the client's thread.
+
+use serde_json::{Value, json};
+use unibody_client::socket::{Answer, Request, Response};
+use unibody_client::text::chain;
+
+use super::{Alone, Handle};
+use crate::disks::wait_until_released;
+use crate::error::NodeError;
+use crate::snapshots::Failed;
+
+impl Handle {
+    pub(super) fn answer(&self, request: Request) -> Response {
+        match self.perform(request) {
+            Ok(answer) => Response::Ok(answer),
+            Err(error) => Response::Error(chain(&error)),
+        }
+    }
+
+    fn perform(&self, request: Request) -> Result<Answer, NodeError> {
+        let grows = matches!(
+            request,
+            Request::VolumeCreate(_)
+                | Request::VolumeResize { .. }
+                | Request::VolumeMirror { .. }
+                | Request::DiskAdd { .. }
+        );
+        if grows {
+            self.call(|node| node.check_growth())?;
+        }
+        let null = |()| Value::Null;
+        let wrong = |failed: Failed| NodeError::Wrong(failed.to_string());
+        let value = match request {
+            Request::Status => return self.call(|node| Ok(node.status().into())),
+            Request::VolumeCreate(spec) => {
+                self.call(move |node| node.create_new(&spec).map(|()| node.warning()))
+            }
+            Request::VolumeServe(spec) => self.call(move |node| node.serve_existing(&spec)).map(null),
+            Request::VolumeResize { name, size } => {
+                self.call(move |node| node.resize(&name, size).map(|()| node.warning()))
+            }
+            Request::VolumeDelete { name } => self.call(move |node| node.delete(&name)).map(null),
+            Request::VolumeMirror { name, copies } => crate::copies::set(self, &name, &copies)
+                .map(Value::from)
+                .map_err(wrong),
+            Request::VolumeVerify { name, action } => {
+                let summary = crate::verify::perform(self, &name, action.as_ref());
+                summary.map(|summary| json!(summary)).map_err(wrong)
+            }
+            Request::Snapshots(request) => crate::snapshots::perform(self, &request).map_err(wrong),
+            Request::Backups { request } => crate::backups::perform(self, request).map_err(wrong),
+            Request::DiskAdd { spec } => self.open(move |node| Ok((node.add(&spec)?, None))),
+            Request::DiskFail { disk, force } => self
+                .call(move |node| node.fail(&disk, force))
+                .map(wait_until_released),
+            Request::DiskReturn { disk, older: true } => {
+                self.open(move |node| Ok((node.accept_older(&disk)?, None)))
+            }
+            Request::DiskReturn { disk, .. } => self.open(move |node| Ok((node.return_disk(&disk)?, None))),
+            Request::DiskReplace { disk, spec, lost } => {
+                self.open(move |node| node.replace(&disk, &spec, lost))
+            }
+            Request::DiskFault { disk, fault } => self
+                .call(move |node| node.agent.disks.fault(&disk, &fault))
+                .map(null),
+        };
+        value.map(Answer::from)
+    }
+}
+
+impl Alone {
+    /// Checks that the state directory has room for a larger state.
+    pub(super) fn check_growth(&self) -> Result<(), NodeError> {
+        self.store.reserve().map_err(|error| {
+            NodeError::Wrong(format!(
+                "a larger state could not be saved ({error}): volumes and disks can be added again when there is free space in the state \
+                 directory"
+            ))
+        })
+    }
+}

@@ -1,0 +1,38 @@
+//! The status of a node by itself.
+
+use std::collections::BTreeSet;
+
+use unibody_client::status::{NodeStatus, VolumeStatus};
+
+use super::Alone;
+use crate::agent::disks::Missing;
+
+impl Alone {
+    /// The status of the agent, and what the state has beyond it: missing disks, and volumes without an owner.
+    pub(super) fn status(&self) -> NodeStatus {
+        let (mut status, state) = (self.agent.status(), &self.agent.view.state);
+        status
+            .disks
+            .extend(self.agent.disks.missing(state).iter().map(Missing::status));
+        if status.volumes.len() < state.volumes.len() {
+            let listed: BTreeSet<_> = status.volumes.iter().map(|volume| volume.name.clone()).collect();
+            let others = state.volumes.iter().filter(|(name, _)| !listed.contains(*name));
+            status.volumes.extend(others.map(|(name, record)| VolumeStatus {
+                name: name.clone(),
+                size: record.size,
+                mirror: record.mirror,
+                state: "offline".into(),
+                ..VolumeStatus::default()
+            }));
+        }
+        for volume in status.volumes.iter_mut().filter(|volume| volume.socket.is_none()) {
+            let unattached = self.why_unattached(&volume.name).map(|why| why.to_string());
+            let unserved = || Some(self.unserved.get(&volume.name)?.1.clone());
+            volume.reason = unattached.or_else(unserved).or(volume.reason.take());
+        }
+        status
+            .notices
+            .extend(crate::backups::warnings(&state.backups, crate::snapshots::now()));
+        status
+    }
+}

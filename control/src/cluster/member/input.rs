@@ -1,0 +1,70 @@
+//! The inputs that a member has besides those of its agent, and the handle with which other threads send requests.
+
+use std::collections::BTreeMap;
+
+use tokio::sync::oneshot;
+use unibody_client::local_request::{LocalAnswer, LocalRequest};
+use unibody_client::status::NodeStatus;
+
+use crate::agent::Mailbox;
+
+/// The VMs that run on this node. Each has the number of the placement for which it was started, if that is known.
+pub(crate) type Running = BTreeMap<String, Option<u32>>;
+
+/// A result or a request that the agent's thread handles.
+pub(super) enum Input {
+    /// Work has ended that has no result.
+    Done,
+    /// The result of work on a VM.
+    VmWorkDone(String, Result<(), String>),
+    /// The VMs that run on this machine.
+    VmsListed(Result<Running, String>),
+    /// A request of a user or of another node.
+    Request(LocalRequest, oneshot::Sender<LocalAnswer>),
+    /// Like [`LocalRequest::Status`], for callers in this process.
+    Status(oneshot::Sender<NodeStatus>),
+    /// End the node cleanly.
+    Stop,
+}
+
+/// A handle with which any thread sends requests to the node.
+#[derive(Clone)]
+pub struct MemberHandle(pub(super) Mailbox<Input>);
+
+impl MemberHandle {
+    /// If the node has ended, the sender of the answer is dropped.
+    fn send<T>(&self, input: impl FnOnce(oneshot::Sender<T>) -> Input) -> oneshot::Receiver<T> {
+        let (sender, receiver) = oneshot::channel();
+        self.0.send(input(sender));
+        receiver
+    }
+
+    /// Sends a request, and waits for the answer.
+    pub async fn ask(&self, request: LocalRequest) -> LocalAnswer {
+        let answer = self.send(|reply| Input::Request(request, reply)).await;
+        answer.unwrap_or_else(shutting_down)
+    }
+
+    /// [`MemberHandle::ask`] for a thread outside of a runtime.
+    ///
+    /// # Errors
+    /// The request has failed, or the node is shutting down.
+    pub fn ask_blocking(&self, request: LocalRequest) -> LocalAnswer {
+        let answer = self.send(|reply| Input::Request(request, reply)).blocking_recv();
+        answer.unwrap_or_else(shutting_down)
+    }
+
+    /// The status of the node. `None` if the node is shutting down.
+    pub async fn status(&self) -> Option<NodeStatus> {
+        self.send(Input::Status).await.ok()
+    }
+
+    /// Ends the node cleanly.
+    pub fn stop(&self) {
+        self.0.send(Input::Stop);
+    }
+}
+
+fn shutting_down(_: oneshot::error::RecvError) -> LocalAnswer {
+    Err("the node is shutting down".to_owned())
+}

@@ -1,0 +1,348 @@
+//! A node of a cluster: the agent, and around it the lease, the links to other nodes and the VMs. All of it runs on the
+//! agent's thread.
+//!
+//! * `input`: its inputs, and the handle with which other threads send requests; `requests`, `snapshots`: answer them
+//! * `raft_store`: Raft as the agent's state store; `lease`: renews the lease
+//! * `listener`: the node's port; `reach`: checks that the node can be reached at its address; `peers`: links to the
+//!   disks of other nodes
+//! * `vm_controller`: starts and ends VMs; `vm_nics`: their taps; `lacks`: what the node lacks for them
+//! * `shut_down`: the clean shutdown
+//!
+//! Invariants:
+//! * The data plane's lease is set only after the agent has reconciled with everything that was committed when the
+//!   lease was granted.
+//! * Until its first lease, a process may know only an old state. It opens no disk and leaves VMs alone until then:
+//!   according to the newest state, a disk may have lost data, and a VM may have been placed on this node.
+
+mod context;
+mod input;
+mod lacks;
+mod lease;
+mod listener;
+mod peers;
+mod raft_store;
+mod reach;
+mod requests;
+mod shut_down;
+mod snapshots;
+mod vm_controller;
+mod vm_nics;
+
+use std::net::{SocketAddr, TcpStream};
+use std::path::Path;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use context::Context;
+use input::Input;
+pub use input::MemberHandle;
+use lacks::{Check, Checker};
+use listener::Services;
+use peers::Peers;
+use raft_store::RaftStore;
+use unibody_client::vm_host::VmHost;
+use unibody_dataplane::boot_time::BootTime;
+use unibody_dataplane::disk::spec::SpecError;
+use unibody_dataplane::plane::Plane;
+use unibody_dataplane::wire::handshake::{self, Counts, Incarnation, Local};
+use unibody_state::State;
+use vm_controller::VmController;
+
+use super::leader::{self, Reports};
+use super::{AgentError, NodeConfig};
+use crate::agent::{Agent, Cause, Setup, Turn};
+use crate::error::NodeError;
+use crate::network::Networks;
+use crate::raft::{Cluster, ClusterError, Lease, Options, Start};
+use crate::random::random;
+use crate::state_store::Follower;
+
+/// Pause between two ticks, in which the agent does what depends on time.
+const TICK: Duration = Duration::from_millis(200);
+/// How long a node may take to become a member of the cluster.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// Most connections of users that wait to be served.
+const USERS_MAX: usize = 256;
+
+/// One node of a cluster. It does its work while [`Member::run`] runs.
+pub struct Member {
+    agent: Agent,
+    context: Context,
+    config: NodeConfig,
+    follower: Follower,
+    vms: VmController,
+    checker: Checker,
+    peers: Peers,
+    inputs: mpsc::Receiver<Input>,
+    leases: mpsc::Receiver<Lease>,
+    runtime: Option<tokio::runtime::Runtime>,
+    address: SocketAddr,
+    users: Option<tokio::sync::mpsc::Receiver<TcpStream>>,
+    reports: Arc<Reports>,
+}
+
+impl Member {
+    /// Starts a node. It joins the cluster, or resumes its membership, and begins to reconcile. Its disks are opened
+    /// after its first lease.
+    ///
+    /// # Errors
+    /// If the node can not listen at its address, can not use its state store or one of its disks, or is refused by the
+    /// cluster.
+    pub fn start(
+        dir: &Path,
+        config: NodeConfig,
+        start: &Start,
+        host: Arc<dyn VmHost>,
+    ) -> Result<Self, AgentError> {
+        config.check(dir)?;
+        let listener = reach::listen(&config.listen, start)?;
+        let specs = config
+            .disks
+            .iter()
+            .map(|spec| spec.parse())
+            .collect::<Result<Vec<_>, SpecError>>()
+            .map_err(NodeError::from)?;
+        let incarnation = random();
+        let cluster = Arc::new(Cluster::start(
+            Options {
+                dir: dir.to_path_buf(),
+                name: config.name.clone(),
+                addresses: vec![config.address.clone()],
+                domain: config.domain.clone(),
+                memory: config.memory,
+                token: config.wire_token(),
+                incarnation,
+                timing: crate::raft::Timing::default(),
+                knows: unibody_state::FORMAT,
+                gate: None,
+                pace: None,
+            },
+            start,
+        )?);
+        // This is reset once the agent has compared the disks with the state.
+        cluster.set_catching_up(true);
+        let node = cluster.identity().node;
+        let me = Local {
+            node: handshake::NodeId(node.0),
+            incarnation: Incarnation(incarnation),
+            token: config.wire_token(),
+            nonce: [0; 32],
+        };
+        let (plane, events) = Plane::start(&config.cores).map_err(NodeError::Plane)?;
+        // The node begins without a lease.
+        plane.set_lease(BootTime::now());
+        let plane = Arc::new(plane);
+        let (http, users) = tokio::sync::mpsc::channel(USERS_MAX);
+        let services = Services {
+            cluster: Arc::clone(&cluster),
+            plane: Arc::clone(&plane),
+            me: me.clone(),
+            http,
+            counts: Counts::default(),
+        };
+        let address = listener::open(listener, Arc::new(services))?;
+        let notices = crate::agent::Notices::default();
+        reach::watch_address(&me, &config.address, &config.listen, &notices)?;
+        let member = cluster.wait_member(JOIN_TIMEOUT);
+        member.map_err(|error| config.explain_refusal(dir, start, error))?;
+        cluster.watch_links();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(2)
+            .thread_name("agent-io")
+            .enable_all()
+            .build()?;
+        let store = Arc::new(RaftStore::start(Arc::clone(&cluster), &runtime));
+        let (networks, connected) =
+            Networks::start(dir, &cluster, &config.api_token(), store.one_at_a_time())?;
+        let checker = Checker::start(&cluster, Arc::clone(&host), networks.clone())?;
+        std::fs::create_dir_all(dir.join("volumes"))?;
+        let mut agent = Agent::new(Setup {
+            me: node,
+            store,
+            plane: (plane, events),
+            dir: Some(dir),
+            host: Some(Arc::clone(&host)),
+            cache_bytes: config.cache_bytes,
+            faults: config.faults,
+            tick: TICK,
+        })?;
+        agent.notices = notices;
+        for spec in specs {
+            agent.disks.add(spec)?;
+        }
+        let (mailbox, inputs) = agent.mailbox();
+        let (changed, leased) = (mailbox.clone(), mailbox.clone());
+        cluster.on_change(move |_| changed.wake());
+        let leases = lease::start(&cluster, networks.clone(), move || leased.wake())?;
+        let reports = Arc::new(Reports::default());
+        leader::start(&cluster, Duration::from_secs(config.out_after_s), &reports)?;
+        let mut member = Member {
+            context: Context {
+                state_dir: dir.to_path_buf(),
+                me: node,
+                cluster,
+                store: Arc::clone(&agent.context.store),
+                networks,
+                inputs: mailbox,
+            },
+            agent,
+            config,
+            follower: Follower::default(),
+            vms: VmController::new(host, connected),
+            checker,
+            peers: Peers::new(me),
+            inputs,
+            leases,
+            runtime: Some(runtime),
+            address,
+            users: Some(users),
+            reports,
+        };
+        member.reconcile(Cause::Tick);
+        Ok(member)
+    }
+
+    /// The address at which the node listens.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// The handle with which other threads send requests to the node.
+    pub fn handle(&self) -> MemberHandle {
+        MemberHandle(self.context.inputs.clone())
+    }
+
+    /// The node's member of the Raft cluster.
+    pub fn cluster(&self) -> Arc<Cluster> {
+        Arc::clone(&self.context.cluster)
+    }
+
+    /// The place for the nodes' reports about their disks, which the leader uses.
+    pub(crate) fn reports(&self) -> Arc<Reports> {
+        Arc::clone(&self.reports)
+    }
+
+    /// How much copying slows the guests down.
+    pub(crate) fn pressure(&self) -> Arc<unibody_dataplane::pace::Pressure> {
+        Arc::clone(self.agent.context.plane.pressure())
+    }
+
+    /// A keeper for the verification of the volumes that this node owns.
+    pub(crate) fn keeper(&self) -> crate::verify::Keeper {
+        let context = &self.context;
+        crate::verify::Keeper::new(
+            self.agent.context.plane.verifier(),
+            context.me,
+            &context.state_dir,
+        )
+    }
+
+    /// The node's configuration.
+    pub fn config(&self) -> &NodeConfig {
+        &self.config
+    }
+
+    /// The connections of users to the node's port. Returns `None` if they were taken already.
+    pub fn users(&mut self) -> Option<tokio::sync::mpsc::Receiver<TcpStream>> {
+        self.users.take()
+    }
+
+    /// The runtime on which users are served.
+    pub fn runtime(&self) -> tokio::runtime::Handle {
+        let runtime = self
+            .runtime
+            .as_ref()
+            .expect("the runtime exists until the shutdown");
+        runtime.handle().clone()
+    }
+
+    /// Runs the node until it is told to stop. It then detaches its volumes, flushes its disks and marks them clean.
+    /// VMs keep running.
+    ///
+    /// # Errors
+    /// If a disk could not be closed cleanly, or if the node was removed from the cluster.
+    pub fn run(mut self) -> Result<(), AgentError> {
+        while !self.context.cluster.is_removed() {
+            if let Some(lease) = self.leases.try_iter().last() {
+                self.renew_lease(lease);
+            }
+            let cause = match self.agent.turn(Duration::MAX) {
+                Turn::Nothing => continue,
+                Turn::Reconcile(cause) => cause,
+                Turn::Dial(node, reactor) => {
+                    self.peers.dial(&self.agent.context, node, reactor);
+                    Cause::Input
+                }
+                Turn::Mail => {
+                    match self.inputs.try_recv() {
+                        Ok(Input::Stop) => return self.shut_down(),
+                        Ok(Input::VmWorkDone(name, outcome)) => self.vms.work_done(&name, outcome),
+                        Ok(Input::VmsListed(running)) => self.vms.listed(running),
+                        Ok(Input::Request(request, reply)) => self.request(request, reply),
+                        // The caller may have stopped waiting.
+                        Ok(Input::Status(reply)) => drop(reply.send(self.status())),
+                        Ok(Input::Done) | Err(_) => {}
+                    }
+                    Cause::Input
+                }
+            };
+            if cause == Cause::Tick {
+                self.vms.tick(&self.context);
+                self.agent.volumes.avoid(self.context.cluster.avoided());
+            }
+            self.reconcile(cause);
+        }
+        // A removed node does not return to the cluster, so its VMs are ended.
+        self.vms.kill_all(&self.context);
+        self.shut_down()?;
+        Err(ClusterError::Removed.into())
+    }
+
+    /// Passes a new lease on to the data plane. The agent first reconciles, so that it knows of everything that was
+    /// taken from this node before the lease was granted.
+    fn renew_lease(&mut self, lease: Lease) {
+        let is_first = !std::mem::replace(&mut self.agent.is_current, true);
+        self.reconcile(if is_first { Cause::Input } else { Cause::Volumes });
+        self.agent.context.plane.set_lease(lease.until);
+        if is_first {
+            self.agent.disks.open_all(&self.agent.context);
+        }
+    }
+
+    /// Has the agent reconcile, and does the same for the links and the VMs.
+    fn reconcile(&mut self, cause: Cause) {
+        let view = self.context.cluster.view();
+        let changes = self.follower.changes(&view);
+        let changes = changes.as_ref();
+        if changes.is_none_or(|changes| !changes.networks.is_empty()) {
+            self.checker.check(Check::Networks);
+        }
+        self.peers.reconcile(&self.agent.context, &view.state);
+        let served = self.agent.reconcile(Arc::clone(&view), cause);
+        let Agent {
+            disks,
+            volumes,
+            is_current,
+            ..
+        } = &self.agent;
+        self.context.cluster.set_catching_up(disks.is_catching_up());
+        self.reports
+            .caught_up
+            .store(disks.has_caught_up(), Ordering::Relaxed);
+        let concerns_vms =
+            cause != Cause::Volumes || served || changes.is_none_or(|changes| !changes.vms.is_empty());
+        if *is_current && concerns_vms {
+            self.vms.reconcile(&self.context, &view.state, volumes);
+        }
+        // Until its first lease, the node may know only old addresses of the other nodes, and an operator may have
+        // written new ones into the configuration. An empty state leaves those unchanged.
+        let state = if *is_current {
+            &*view.state
+        } else {
+            &State::default()
+        };
+        self.config
+            .record(&self.context.state_dir, self.context.me, state, disks.specs());
+    }
+}

@@ -1,0 +1,54 @@
+//! What a disk has recorded about volumes, their owners and its replicas.
+
+use std::collections::BTreeMap;
+
+use unibody_dataplane::ids::{Generation, LayerId, VolumeId};
+use unibody_dataplane::replica::ChunkRef;
+use unibody_dataplane::store::Store;
+use unibody_state::Volume;
+
+/// What a disk had recorded about volumes and replicas when it was opened.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct DiskContents {
+    /// For each volume, the generation of the last owner that the disk has accepted.
+    pub(crate) seals: BTreeMap<VolumeId, Generation>,
+    /// For each replica, the last configuration in which the control state had it in sync. Sorted by key.
+    pub(crate) replicas: Vec<(ChunkRef, Option<u32>)>,
+    /// For each volume, the last configuration in which a replica on the disk was created or in sync.
+    pub(crate) configs: BTreeMap<(VolumeId, LayerId), u32>,
+}
+
+impl DiskContents {
+    pub(crate) fn read(store: &Store) -> Self {
+        let mut contents = DiskContents {
+            seals: store.seals().collect(),
+            replicas: store.replicas().collect(),
+            configs: BTreeMap::new(),
+        };
+        contents.replicas.sort_unstable_by_key(|(chunk, _)| chunk.key);
+        for (chunk, in_sync) in &contents.replicas {
+            let last = contents.configs.entry((chunk.key.volume, chunk.key.layer));
+            let last = last.or_default();
+            *last = in_sync.unwrap_or(0).max(chunk.incarnation).max(*last);
+        }
+        contents
+    }
+
+    /// The generation of the last owner of a volume that the disk has accepted, and the last configuration that the
+    /// disk has recorded.
+    pub(crate) fn last(&self, volume: &Volume) -> Option<(u32, u32)> {
+        let id = VolumeId(volume.id);
+        let seal = self.seals.get(&id).filter(|seal| **seal != Generation::LAST)?;
+        let config = self.configs.get(&(id, LayerId(volume.head)));
+        Some((seal.0, config.copied().unwrap_or(0)))
+    }
+
+    /// The replicas of a volume.
+    pub(crate) fn replicas_of(&self, volume: &Volume) -> &[(ChunkRef, Option<u32>)] {
+        let layer = |(chunk, _): &(ChunkRef, Option<u32>)| (chunk.key.volume.0, chunk.key.layer.0);
+        let wanted = (volume.id, volume.head);
+        let first = self.replicas.partition_point(|replica| layer(replica) < wanted);
+        let rest = &self.replicas[first..];
+        &rest[..rest.partition_point(|replica| layer(replica) == wanted)]
+    }
+}
