@@ -5,7 +5,7 @@
 //! they mean.
 
 // The nodes and the client are those of the data plane's tests.
-#[path = "../../dataplane/tests/cluster/mod.rs"]
+#[path = "../../dataplane/tests/cluster.rs"]
 mod cluster;
 
 use std::hint::black_box;

@@ -1,10 +1,9 @@
 //! Tests the fault-injecting disk: each fault must have its effect, and no other.
 
-mod support;
 
 use std::time::{Duration, Instant};
 
-use support::{Dice, Rig, crc32c};
+use crate::support::{Dice, Rig, crc32c};
 use unibody_dataplane::disk::faulty::{Fault, FaultHandle, FaultyDisk, Kinds, Rule};
 use unibody_dataplane::disk::file::DiskFile;
 use unibody_dataplane::disk::memory_disk::MemoryDisk;

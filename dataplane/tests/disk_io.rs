@@ -1,6 +1,5 @@
 //! Tests every kind of disk against a simple model (`support/model.rs`), and at its limits.
 
-mod support;
 
 use std::ffi::CString;
 use std::os::fd::{FromRawFd, OwnedFd};
@@ -10,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use io_uring::{opcode, squeue, types};
-use support::model::{DISK, random_run};
-use support::{Dice, Rig};
+use crate::support::model::{DISK, random_run};
+use crate::support::{Dice, Rig};
 use unibody_dataplane::disk::file::{DiskFile, FileBlocks, OpenError};
 use unibody_dataplane::disk::memory_disk::MemoryDisk;
 use unibody_dataplane::disk::open::OpenDisk;

@@ -1,5 +1,4 @@
-//! Checks that more exports do not need more threads. This test has its own binary, because it counts the threads of the
-//! process.
+//! Checks that more exports do not need more threads.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -52,6 +51,9 @@ fn get_features(stream: &mut UnixStream) {
 
 #[test]
 fn threads_do_not_grow_with_exports() {
+    if !crate::is_alone() {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let mut exports = vec![export(dir.path(), 0)];
     let few = threads();

@@ -4,8 +4,6 @@
 //! zeroed ranges, and the flush after a write for drivers that do not flush. Several requests are in flight together. They never
 //! share a sector, so the result of each read is known, but they often share a block.
 
-mod plane_world;
-mod support;
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -13,8 +11,8 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use plane_world::World;
-use support::Dice;
+use crate::plane_world::World;
+use crate::support::Dice;
 use unibody_dataplane::geometry::Geometry;
 use vhost::vhost_user::{Frontend, VhostUserFrontend};
 use vhost::{VhostBackend, VhostUserMemoryRegionInfo, VringConfigData};

@@ -3,15 +3,13 @@
 //!
 //! The allocator counts the allocations of the reactor's thread. The reactor itself counts the copied bytes.
 
-mod counting;
-mod plane_world;
 
 use std::mem::MaybeUninit;
 use std::path::Path;
 
 use blkio::{Blkio, Blkioq, Completion, MemoryRegion, ReqFlags};
-use counting::{TRIES, allocations_of};
-use plane_world::{SIZE, World};
+use crate::counting::{TRIES, allocations_of};
+use crate::plane_world::{SIZE, World};
 use unibody_dataplane::geometry::Geometry;
 
 struct Client {
@@ -66,6 +64,9 @@ impl Client {
 
 #[test]
 fn a_steady_load_allocates_nothing_and_copies_each_write_once() {
+    if !crate::is_alone() {
+        return;
+    }
     let world = World::start(Geometry::new(256 << 10, 1).unwrap(), None);
     let mut client = Client::connect(&world.socket);
     // Write everything once, so that all extents are allocated, tables have grown, and chunks are marked dirty.

@@ -1,12 +1,10 @@
 //! Checks that disks under a steady load allocate nothing, and make no system call except `io_uring_enter`, which many
 //! requests share.
 
-mod support;
 
-use std::alloc::{GlobalAlloc, Layout, System};
-use std::cell::Cell;
 
-use support::{Dice, Rig};
+use crate::counting::own_allocations;
+use crate::support::{Dice, Rig};
 use unibody_dataplane::buffers::BufferPool;
 use unibody_dataplane::disk::faulty::FaultyDisk;
 use unibody_dataplane::disk::file::DiskFile;
@@ -15,29 +13,6 @@ use unibody_dataplane::disk::null::NullDisk;
 use unibody_dataplane::disk::uring::UringDisk;
 use unibody_dataplane::disk::{Disk, Io};
 use unibody_dataplane::memory::{Arena, Payload, Seg};
-
-struct Counting;
-
-thread_local! {
-    static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
-}
-
-// SAFETY: this only counts, and passes all calls to the system's allocator.
-unsafe impl GlobalAlloc for Counting {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        ALLOCATIONS.with(|count| count.set(count.get() + 1));
-        // SAFETY: the caller's obligations.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, ptr: *mut u8, layout: Layout) {
-        // SAFETY: the caller's obligations.
-        unsafe { System.dealloc(ptr, layout) }
-    }
-}
-
-#[global_allocator]
-static ALLOCATOR: Counting = Counting;
 
 const DISK: u64 = 8 << 20;
 const B: u64 = 4096;
@@ -172,9 +147,9 @@ fn disks_allocate_nothing_and_share_system_calls() {
         let mut load = Load::new();
         let mut rig = rig(disk, &load);
         load.round(&mut rig);
-        let before = (ALLOCATIONS.with(Cell::get), rig.ring.stats());
+        let before = (own_allocations(), rig.ring.stats());
         let ios: u64 = (0..20).map(|_| load.round(&mut rig)).sum();
-        let allocations = ALLOCATIONS.with(Cell::get) - before.0;
+        let allocations = own_allocations() - before.0;
         assert_eq!(allocations, 0, "{name}: {allocations} allocations for {ios} I/Os");
         let stats = rig.ring.stats();
         let enters = stats.enters - before.1.enters;
@@ -254,6 +229,9 @@ fn run_filtered(disk: Box<dyn Disk>, trespass: bool) -> i32 {
 #[cfg(target_arch = "x86_64")]
 #[test]
 fn disks_make_no_other_system_call() {
+    if !crate::is_alone() {
+        return;
+    }
     let (_dir, disks) = disks();
     for (name, disk) in disks {
         let status = run_filtered(disk, false);

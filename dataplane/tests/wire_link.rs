@@ -2,11 +2,10 @@
 //! are slow or disappear. Reads must return what was written, no request may be answered twice, and no memory may be used
 //! after its request has ended.
 
-mod link_world;
 
 use std::collections::VecDeque;
 
-use link_world::{BLOCKS, DISKS, HEADER, World, bytes, chunk, offer, poke, put, span};
+use crate::link_world::{BLOCKS, DISKS, HEADER, World, bytes, chunk, offer, poke, put, span};
 use proptest::prelude::*;
 use unibody_dataplane::checksum::crc32c;
 use unibody_dataplane::ids::{BLOCK, BootId, DiskUuid, PowerId};

@@ -1,13 +1,12 @@
 //! Tests a volume that is mirrored over several data planes. The guest must read what it has written, even if connections,
 //! processes and disks fail.
 
-mod cluster;
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use cluster::{Cluster, Node, Relay, local, memory_disk, mix, wait_until};
+use crate::cluster::{Cluster, Node, Relay, local, memory_disk, mix, wait_until};
 use unibody_dataplane::disk::open::OpenDisk;
 use unibody_dataplane::disk::spec::Backend;
 use unibody_dataplane::ids::DiskUuid;
@@ -204,7 +203,7 @@ fn an_invalid_message_ends_only_its_own_connection() {
         if half {
             socket.shutdown(std::net::Shutdown::Write).unwrap();
         }
-        socket.set_read_timeout(Some(cluster::TIMEOUT)).unwrap();
+        socket.set_read_timeout(Some(crate::cluster::TIMEOUT)).unwrap();
         // Read until the connection ends. There is a reset if the node has not read all data.
         let mut rest = Vec::new();
         match socket.read_to_end(&mut rest) {
@@ -322,9 +321,9 @@ fn a_remote_disk_that_does_not_answer_is_abandoned_and_used_again_later() {
     let (up, service) = memory_disk(1, 1, 7);
     nodes[0].plane.add_disk(up, service).unwrap();
     let mut disk = OpenDisk::open(&Backend::Memory(256 << 20)).unwrap();
-    cluster::format(&mut disk, 2);
+    crate::cluster::format(&mut disk, 2);
     let mut handle = None;
-    let (up, service) = cluster::open(disk, 2, 2, 7, false, |disk| {
+    let (up, service) = crate::cluster::open(disk, 2, 2, 7, false, |disk| {
         let (faulty, switch) = FaultyDisk::new(disk);
         handle = Some(switch);
         Box::new(faulty)

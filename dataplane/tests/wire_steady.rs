@@ -1,11 +1,9 @@
 //! A volume under load, with one replica on the owner's node and one on another node. The reactors of both nodes must not
 //! allocate, and the owner's must copy each written byte only once.
 
-mod cluster;
-mod counting;
 
-use cluster::{Client, Cluster, Node, memory_disk, wait_until};
-use counting::{TRIES, allocations_of};
+use crate::cluster::{Client, Cluster, Node, memory_disk, wait_until};
+use crate::counting::{TRIES, allocations_of};
 use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::mirror::Phase;
 
@@ -19,6 +17,9 @@ fn load(client: &mut Client, write: bool, count: usize, blocks: usize) {
 
 #[test]
 fn requests_with_a_remote_replica_do_not_allocate() {
+    if !crate::is_alone() {
+        return;
+    }
     let cluster = Cluster::new(SIZE, &[DiskUuid(1), DiskUuid(2)]);
     let first = Node::start(1, &cluster, 1);
     let second = Node::start(2, &cluster, 2);

@@ -1,5 +1,5 @@
 //! The fuzz targets: one table for libFuzzer's programs (`fuzz_targets/`) and for the replay on a stable compiler
-//! (`tests/tests/corpora.rs`). How to add one: `README.md` beside this file.
+//! (`tools/tests/corpora.rs`). How to add one: `README.md` beside this file.
 
 use std::sync::OnceLock;
 

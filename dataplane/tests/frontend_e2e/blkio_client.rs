@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use blkio::{Blkio, Blkioq, Completion, MemoryRegion, ReqFlags};
 use unibody_dataplane::frontend::{DeviceConfig, DeviceId, Export};
 
-use crate::plane::TestPlane;
+use super::plane::TestPlane;
 
 pub(crate) fn config(bytes: u64) -> DeviceConfig {
     DeviceConfig {
@@ -117,66 +117,4 @@ fn libblkio_reads_what_it_has_written() {
             .load(Ordering::Relaxed),
         1
     );
-}
-
-/// Measures the requests per second of a device that does no I/O, with polling on both sides. Run it alone, in a release
-/// build: `cargo test --release --test frontend_e2e -- --ignored --nocapture null_speed`. If `SOCKET` is set, it measures the
-/// server on that socket instead.
-#[test]
-#[ignore = "a measurement"]
-fn null_speed() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("disk.sock");
-    let other = std::env::var_os("SOCKET");
-    let ours = other.is_none().then(|| {
-        let plane = TestPlane::new(0, true);
-        Export::new(DeviceId(1), config(1 << 30), &path, plane).unwrap()
-    });
-    let mut client = connect(other.as_ref().map_or(path.as_path(), Path::new), 1 << 20);
-    let seconds = std::env::var("SECONDS_EACH").map_or(1, |s| s.parse().unwrap());
-    for depth in [1usize, 32, 128] {
-        for write in [false, true] {
-            let base = client.memory.addr as *mut u8;
-            let mut random = 88172645463325252u64;
-            let mut submit = |queue: &mut Blkioq, tag: usize| {
-                random ^= random << 13;
-                random ^= random >> 7;
-                random ^= random << 17;
-                let at = (random % (1 << 18)) << 12;
-                let buffer = base.wrapping_add(tag * 4096);
-                if write {
-                    queue.write(at, buffer, 4096, tag, ReqFlags::empty());
-                } else {
-                    queue.read(at, buffer, 4096, tag, ReqFlags::empty());
-                }
-            };
-            for tag in 0..depth {
-                submit(&mut client.queue, tag);
-            }
-            let start = Instant::now();
-            let mut n = 0u64;
-            while start.elapsed() < Duration::from_secs(seconds) {
-                for _ in 0..64 {
-                    let mut room = [const { MaybeUninit::<Completion>::uninit() }; 128];
-                    let got = client.queue.do_io(&mut room, 0, None, None).unwrap();
-                    for slot in &room[..got] {
-                        // SAFETY: `do_io` filled that many.
-                        let done = unsafe { slot.assume_init_read() };
-                        assert_eq!(done.ret, 0);
-                        submit(&mut client.queue, done.user_data);
-                    }
-                    n += got as u64;
-                }
-            }
-            let rate = n as f64 / start.elapsed().as_secs_f64();
-            client.wait(depth);
-            println!(
-                "depth {depth} {}: {:.0} k/s",
-                if write { "write" } else { "read" },
-                rate / 1e3
-            );
-        }
-    }
-    drop(client);
-    drop(ours);
 }

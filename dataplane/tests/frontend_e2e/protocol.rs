@@ -20,8 +20,8 @@ use vhost::{VhostBackend, VhostUserMemoryRegionInfo, VringConfigData};
 use vmm_sys_util::eventfd::EventFd;
 use vmm_sys_util::sock_ctrl_msg::ScmSocket;
 
-use crate::blkio_client::config;
-use crate::plane::TestPlane;
+use super::blkio_client::config;
+use super::plane::TestPlane;
 
 const GUEST: u64 = 0x4000_0000;
 const USER: u64 = 0x5000_0000;

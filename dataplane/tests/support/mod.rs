@@ -1,5 +1,5 @@
 //! A minimal reactor for tests of disks: one ring and one disk.
-#![allow(dead_code, unreachable_pub, reason = "each test binary uses its part")]
+#![allow(dead_code, unreachable_pub, reason = "the tests of SPDK use a part of this")]
 
 pub mod model;
 

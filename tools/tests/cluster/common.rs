@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use unibody_vmm_adapter::{Process, RuntimeRoot, find};
 
-use crate::net::{Net, address};
+use crate::cluster::net::{Net, address};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_unibody");
 const TIMEOUT: Duration = Duration::from_secs(90);

@@ -5,8 +5,8 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
 
-use crate::common::{Cluster, wait_until};
-use crate::net::Net;
+use crate::cluster::common::{Cluster, wait_until};
+use crate::cluster::net::Net;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_unibody");
 const SMALL: [&str; 4] = ["--size", "128M", "--seconds", "2"];

@@ -14,8 +14,8 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::Value;
 use unibody_tests::guest::tool;
 
-use crate::common::{Cluster, wait_until};
-use crate::net::{Net, delete_space, run};
+use crate::cluster::common::{Cluster, wait_until};
+use crate::cluster::net::{Net, delete_space, run};
 
 /// How long a packet that should be dropped is waited for. On a slow machine such a check can only be too lenient.
 pub(crate) const SHORT: Duration = Duration::from_millis(300);

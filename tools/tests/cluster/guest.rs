@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use unibody_tests::guest::{GuestVolume, LinuxGuest, LinuxOptions, boot_files, tool};
 
-use crate::common::{Cluster, wait_until};
-use crate::{begin, end, pause};
+use crate::cluster::common::{Cluster, wait_until};
+use crate::cluster::{begin, end, pause};
 
 const SHORT: Duration = Duration::from_secs(60);
 const LONG: Duration = Duration::from_secs(300);

@@ -4,11 +4,11 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::MetadataExt;
 
-use crate::common::{Cluster, wait_until};
-use crate::fake_guest::{
+use crate::cluster::common::{Cluster, wait_until};
+use crate::cluster::fake_guest::{
     FakeGuest, LONG, SHORT, define, entry, inside, machines, must, passes, send, slow_failover, tap, udp,
 };
-use crate::net::{address, run};
+use crate::cluster::net::{address, run};
 
 /// The machine without a node.
 const OUTSIDE: usize = 4;

@@ -4,9 +4,9 @@ use std::sync::{Arc, Mutex};
 
 use serde_json::Value;
 
-use crate::common::{Cluster, wait_until};
-use crate::load::Load;
-use crate::{begin, end, pause};
+use crate::cluster::common::{Cluster, wait_until};
+use crate::cluster::load::Load;
+use crate::cluster::{begin, end, pause};
 
 fn leader(status: &Value) -> Option<usize> {
     let mut nodes = status["nodes"].as_array()?.iter();
@@ -99,7 +99,7 @@ fn a_node_that_sends_no_large_packets_leaves_the_other_copies_in_sync() {
     all().wait_until_healthy();
     let load = Load::start(&cluster);
     load.answers(1000);
-    let rule = format!("ip saddr {} meta length gt 1400 drop", crate::net::address(sick));
+    let rule = format!("ip saddr {} meta length gt 1400 drop", crate::cluster::net::address(sick));
     (1..=3)
         .filter(|node| *node != sick)
         .for_each(|node| all().net.filter(node, &rule));
@@ -128,7 +128,7 @@ fn a_bad_link_between_leader_and_owner_moves_the_lead() {
     let load = Load::start(&cluster);
     load.answers(1000);
     for (from, to) in [(first, owner), (owner, first)] {
-        let rule = format!("ip saddr {} meta length gt 1400 drop", crate::net::address(from));
+        let rule = format!("ip saddr {} meta length gt 1400 drop", crate::cluster::net::address(from));
         all().net.filter(to, &rule);
     }
     wait_until("the third node leads", || {

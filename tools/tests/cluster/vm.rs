@@ -5,8 +5,8 @@ use std::path::Path;
 
 use unibody_vmm_adapter::{RuntimeRoot, VmmKind, guest};
 
-use crate::common::{Cluster, wait_until};
-use crate::{begin, end};
+use crate::cluster::common::{Cluster, wait_until};
+use crate::cluster::{begin, end};
 
 /// The node on which the VM runs, according to the other nodes.
 fn place(cluster: &Cluster) -> Option<usize> {

@@ -10,8 +10,8 @@ use serde_json::Value;
 use unibody_tests::guest::Owned;
 use unibody_vmm_adapter::{RuntimeRoot, find};
 
-use crate::net::{Net, address};
-use crate::{PROGRAM, TIMEOUT, debian, documented, retry};
+use crate::debian::net::{Net, address};
+use crate::debian::{PROGRAM, TIMEOUT, debian, documented, retry};
 
 const PASSWORD: &str = "a test's password";
 /// These keep `ssh` from the files of the user who runs the test. A changed host key is refused.

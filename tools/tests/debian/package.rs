@@ -6,8 +6,8 @@ use std::process::Command;
 
 use unibody_tests::guest::{LinuxGuest, pvh};
 
-use crate::deb::Package;
-use crate::{PROGRAM, TIMEOUT, debian, documented, retry};
+use crate::debian::deb::Package;
+use crate::debian::{PROGRAM, TIMEOUT, debian, documented, retry};
 
 /// Prints the process ids of the node, and of the VMMs.
 const NODE: &str = "systemctl show --value --property MainPID unibody";

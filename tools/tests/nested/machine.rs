@@ -10,8 +10,8 @@ use anyhow::{Context, Result, ensure};
 use unibody_tests::guest::debian::Debian;
 use unibody_tests::guest::{Owned, tool};
 
-use crate::node::{TIMEOUT, output, tail};
-use crate::steps::FIRMWARE;
+use crate::nested::node::{TIMEOUT, output, tail};
+use crate::nested::steps::FIRMWARE;
 
 /// The kernel's command line of the machine. Its second disk has the files of the test.
 const CMDLINE: &str = "root=/dev/vda1 rw console=ttyS0 panic=-1 loglevel=4 mitigations=off tsc=nowatchdog no_timer_check \

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use unibody_control::cluster::NodeConfig;
 
-use super::client::Client;
+use crate::client::Client;
 use super::common::{Node, Place, fails, runs};
 
 const PIECE: u64 = 16 << 20;

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::client::Client;
-use crate::common::{Node, Place, fails, runs};
+use crate::node::common::{Node, Place, fails, runs};
 
 const FILE: &str = "[global]\nbs=8k\nsize=2m\nverify=crc32c\ndo_verify=0\nioengine=libaio\n[fill]\nrw=write\nfsync=16\n[mix]\nstonewall\nrw=randrw\niodepth=4\n\
                     numjobs=3\ngroup_reporting\n";

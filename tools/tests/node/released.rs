@@ -12,7 +12,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::archive::{pack, unpack};
-use super::client::Client;
+use crate::client::Client;
 use super::common::{Node, Place, output, program, runs};
 use super::stamp;
 

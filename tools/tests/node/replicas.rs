@@ -7,7 +7,7 @@ use std::path::Path;
 use serde_json::Value;
 use unibody_dataplane::checksum::crc32c;
 
-use super::client::Client;
+use crate::client::Client;
 use super::common::{Node, Scene, output};
 
 const BLOCK: usize = 4096;

@@ -8,7 +8,7 @@ use std::path::Path;
 use serde_json::Value;
 
 use super::archive::{pack, unpack};
-use super::client::Client;
+use crate::client::Client;
 use super::common::{Node, Place, Scene, runs};
 
 const MIB: usize = 1 << 20;

@@ -6,7 +6,7 @@ mod controller;
 use std::os::unix::fs::FileExt;
 use std::process::Stdio;
 
-use crate::common::{Node, Place, fails, fill, program, runs, verify};
+use crate::node::common::{Node, Place, fails, fill, program, runs, verify};
 
 const BYTES: u64 = 192 << 20;
 

@@ -7,8 +7,8 @@ use serde_json::json;
 use unibody_tests::guest::boot_disk;
 use unibody_vmm_adapter::VmmKind;
 
-use crate::common::{Cluster, can_run};
-use crate::viewer::{DOWN, ENTER, Screen, Viewer};
+use crate::vms::common::{Cluster, can_run};
+use crate::vms::viewer::{DOWN, ENTER, Screen, Viewer};
 
 /// A file that a test needs, and its Debian package.
 type Need = (&'static str, &'static str);
@@ -146,7 +146,7 @@ fn the_bios_boots_a_cdrom_unless_the_disk_has_a_system() {
     cluster.console_shows(1, "a", "from the CD-ROM");
     // An ejected CD-ROM is free at once.
     cluster.run(1, &["vm", "remove-volume", "a", "a.iso1"]);
-    crate::common::wait("the volume is deleted", || {
+    crate::vms::common::wait("the volume is deleted", || {
         let deleted = cluster.command(1, &["volume", "delete", "a.iso1"]).output();
         deleted.unwrap().status.success().then_some(())
     });

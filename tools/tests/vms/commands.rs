@@ -8,7 +8,7 @@ use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use serde_json::json;
 use unibody_vmm_adapter::{VmmKind, guest, offered_features};
 
-use crate::common::{Cluster, can_run, vm, wait};
+use crate::vms::common::{Cluster, can_run, vm, wait};
 
 /// One node with the volumes `web` and `data`, and the stopped VM `web`. Returns the VM's file, too.
 fn one_node() -> (Cluster, String) {

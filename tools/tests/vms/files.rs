@@ -2,7 +2,7 @@
 
 use std::process::{Command, Output};
 
-use crate::common::{Cluster, vm};
+use crate::vms::common::{Cluster, vm};
 
 const GOOD: &str =
     "# web server\r\nname = \"web1\"\r\n\r\nvcpus = 2\r\nmemory = \"64M\"\r\n[boot]\r\nkernel = \"/k\"\r\n";

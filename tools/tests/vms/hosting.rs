@@ -4,8 +4,8 @@ use std::process::Child;
 
 use unibody_vmm_adapter::VmmKind;
 
-use crate::common::{Cluster, can_run, vm, volume, wait};
-use crate::number;
+use crate::vms::common::{Cluster, can_run, vm, volume, wait};
+use crate::vms::number;
 
 /// A process that is killed at the end of the test.
 struct Background(Child);

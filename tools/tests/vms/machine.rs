@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use unibody_tests::guest::boot_disk;
 use unibody_vmm_adapter::{VmmKind, boot_id};
 
-use crate::common::{Cluster, KEY, can_run, vm, wait};
+use crate::vms::common::{Cluster, KEY, can_run, vm, wait};
 
 /// One node with the running VM `web`, which has booted a disk and has user data.
 fn booted(flags: &str) -> Cluster {

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::common::{Cluster, volume};
+use crate::vms::common::{Cluster, volume};
 
 /// Waits until a node has disks in these states, in the order of their names.
 fn wait_disks(cluster: &Cluster, node: &str, wanted: &[&str]) {

@@ -12,7 +12,7 @@ use serde_json::json;
 use unibody_tests::guest::Owned;
 use unibody_vmm_adapter::{RUNTIME_ENV, boot_id};
 
-use crate::common::wait;
+use crate::vms::common::wait;
 
 /// Makes `dir` that of a running VM. Returns the guest's side of its serial port.
 fn play_vmm(dir: &Path) -> File {

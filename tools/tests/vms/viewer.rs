@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::common::Cluster;
+use crate::vms::common::Cluster;
 
 /// Time for an emulated guest on a busy machine to show something.
 const SCREEN_TIMEOUT: Duration = Duration::from_secs(600);

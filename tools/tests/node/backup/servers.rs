@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::process::{Command, Stdio};
 
 use super::{Scene, tool, wait};
-use crate::common::program;
+use crate::node::common::program;
 
 #[test]
 fn a_repository_is_reached_by_sftp_only_on_the_known_server() {

@@ -12,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{PIECE, Scene, json, tool, wait};
-use crate::common::{Node, Place, program, runs};
+use crate::node::common::{Node, Place, program, runs};
 
 const MIB: u64 = 1 << 20;
 

@@ -5,8 +5,8 @@ use std::os::unix::fs::FileExt;
 use std::process::Command;
 
 use super::{node, tool};
-use crate::common::{Node, Place, program};
-use crate::places::Loop;
+use crate::node::common::{Node, Place, program};
+use crate::node::places::Loop;
 
 const MIB: usize = 1 << 20;
 

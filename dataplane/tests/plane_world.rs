@@ -1,6 +1,5 @@
 //! A whole data plane with one volume, mirrored on two disks in memory. A simple model of the control plane commits every
 //! proposal.
-#![allow(dead_code, unreachable_pub, reason = "each test binary uses its part")]
 
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
@@ -17,7 +16,7 @@ use unibody_dataplane::plane::{DiskIndex, DiskService, DiskUp, Event, Plane, Que
 use unibody_dataplane::store::{FormatOptions, OpenOptions, Store};
 
 /// Bytes of the volume.
-pub const SIZE: u64 = 64 << 20;
+pub(crate) const SIZE: u64 = 64 << 20;
 
 struct Sessions(Arc<Plane>);
 
@@ -127,15 +126,15 @@ fn decide(plane: &Plane, events: mpsc::Receiver<Event>, mut config: VolumeConfig
 }
 
 /// The data plane, and the socket of its volume.
-pub struct World {
-    pub plane: Arc<Plane>,
-    pub socket: PathBuf,
+pub(crate) struct World {
+    pub(crate) plane: Arc<Plane>,
+    pub(crate) socket: PathBuf,
     export: Option<Export>,
     _dir: tempfile::TempDir,
 }
 
 impl World {
-    pub fn start(geometry: Geometry, late: Option<Duration>) -> Self {
+    pub(crate) fn start(geometry: Geometry, late: Option<Duration>) -> Self {
         let core = unibody_dataplane::reactor::pin::allowed_cores()[0];
         let (plane, events) = Plane::start(&[core]).unwrap();
         let plane = Arc::new(plane);
@@ -173,7 +172,7 @@ impl World {
     }
 
     /// Removes the volume. All clients must have disconnected.
-    pub fn end(mut self) {
+    pub(crate) fn end(mut self) {
         self.export = None;
         assert!(self.plane.remove_volume(VolumeIndex(0)).gone.recv().is_ok());
     }

@@ -1,4 +1,4 @@
-//! Counts the allocations of each thread. A test binary that includes this module uses the counting allocator.
+//! Counts the allocations of each thread.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -14,9 +14,11 @@ static NEXT: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
     static SLOT: Cell<usize> = const { Cell::new(usize::MAX) };
+    static OWN: Cell<u64> = const { Cell::new(0) };
 }
 
 fn count() {
+    OWN.set(OWN.get() + 1);
     // A thread that is ending has no slot any more, and its allocations do not matter.
     let slot = SLOT.try_with(|slot| {
         if slot.get() == usize::MAX {
@@ -58,6 +60,11 @@ static ALLOCATOR: Counting = Counting;
 /// How often a load is repeated until it allocates nothing. Queues and tables grow until they have their largest size, and
 /// when that happens depends on how the threads are scheduled. Code that allocates for each request fails every try.
 pub(crate) const TRIES: usize = 5;
+
+/// Number of allocations so far of this thread.
+pub(crate) fn own_allocations() -> u64 {
+    OWN.get()
+}
 
 /// Number of allocations so far of all threads called `name`.
 pub(crate) fn allocations_of(name: &str) -> u64 {

@@ -2,10 +2,6 @@
 
 mod archive;
 mod backup;
-// These modules belong to the program. The tests use only a part of them.
-#[allow(dead_code)]
-#[path = "../../src/bench/client.rs"]
-mod client;
 mod common;
 mod disks;
 mod edges;

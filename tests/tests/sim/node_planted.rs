@@ -1,7 +1,6 @@
 //! Checks that the simulator of a node finds each planted bug within a number of seeds.
 //!
 //! This needs the feature `planted`. The test `simulator` shows that the same seeds find nothing without a planted bug.
-#![cfg(feature = "planted")]
 
 use unibody_dataplane::planted::{self, Bug};
 use unibody_tests::seeds::{Simulator, number};

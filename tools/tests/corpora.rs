@@ -3,7 +3,7 @@
 //! A target panics if it finds a bug. Nothing is random, so a failure repeats: each input is cut at every power of two, and gets
 //! one flipped bit in each of at most 64 places.
 
-#[path = "../fuzz/targets.rs"]
+#[path = "../../tests/fuzz/targets.rs"]
 mod targets;
 
 use std::collections::BTreeSet;
@@ -11,7 +11,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 fn fuzz_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fuzz")
 }
 
 /// The names of all files in a directory of `tests/fuzz`, without their extensions.

@@ -1,10 +1,6 @@
 //! Nodes of a cluster are killed, stopped, disconnected and replaced under a load that checks every read. The nodes are
 //! real processes, each in a network namespace of its own. `UNIBODY_DRILL_SECONDS` makes the first test longer.
 
-// This module belongs to the program. The tests use only a part of it.
-#[allow(dead_code)]
-#[path = "../../src/bench/client.rs"]
-mod client;
 mod common;
 mod drills;
 mod fake_guest;

@@ -2,7 +2,7 @@
 //!
 //! A simple model replaces the control state: all nodes share one configuration, and every allowed change is committed.
 
-#![allow(dead_code, reason = "each test binary uses its part")]
+#![allow(dead_code, reason = "the benchmark `wire` uses a part of this")]
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};

@@ -2,6 +2,7 @@
 
 mod file_systems;
 mod node;
+mod selfcheck;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -1,0 +1,13 @@
+//! Runs the simulators and the models. `docs/developing/testing.md` says how to run other seeds.
+
+mod cluster;
+mod cluster_clones;
+#[cfg(feature = "planted")]
+mod cluster_planted;
+mod cluster_snapshots;
+mod epochs_model;
+mod model;
+mod node;
+#[cfg(feature = "planted")]
+mod node_planted;
+mod node_snapshots;
