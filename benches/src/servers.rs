@@ -1,12 +1,11 @@
 //! Starts and stops the servers that are compared. Each is pinned to core 0.
 
-use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
+use unibody_harness::Owned;
 
 use crate::Args;
 use crate::spdk::{self, Bdev};
@@ -60,7 +59,7 @@ const FILE_SIZE: &str = "1536M";
 
 /// A running server. When this is dropped, the server is killed and its files are removed.
 pub(crate) struct Server {
-    child: Child,
+    process: Owned,
     socket: PathBuf,
     files: Vec<PathBuf>,
 }
@@ -68,22 +67,16 @@ pub(crate) struct Server {
 impl Server {
     /// Waits until a server that was started has made its socket.
     pub(crate) fn at(child: Child, socket: PathBuf, files: Vec<PathBuf>) -> Result<Self> {
-        let (mut server, end) = (
-            Server { child, socket, files },
-            Instant::now() + Duration::from_secs(30),
-        );
-        while !server.socket.exists() {
-            if let Some(status) = server.child.try_wait()? {
-                bail!(
-                    "the server ended before it created its socket ({status}): is the path of its program right?"
-                );
-            }
-            ensure!(
-                Instant::now() < end,
-                "the server did not create its socket within 30 s"
-            );
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        let process = Owned::new(child);
+        let mut server = Server {
+            process,
+            socket,
+            files,
+        };
+        server
+            .process
+            .wait_for_socket(&server.socket)
+            .context("is the path of its program right?")?;
         Ok(server)
     }
 
@@ -92,15 +85,14 @@ impl Server {
     }
 
     pub(crate) fn pid(&self) -> u32 {
-        self.child.id()
+        self.process.pid()
     }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // The server may have ended already, and its files may be gone.
-        self.child.kill().ok();
-        self.child.wait().ok();
+        self.process.kill();
+        // Its files may be gone.
         std::fs::remove_file(&self.socket).ok();
         for path in &self.files {
             if path.is_dir() {
@@ -122,7 +114,7 @@ fn file(args: &Args, place: Place, name: &str) -> PathBuf {
 
 pub(crate) const NO_SETPRIV: &str = "setpriv does not start: install util-linux";
 
-/// A command whose process is killed when this thread ends. A server that is stopped between its turns obeys no other signal.
+/// A command whose process is killed when this thread ends. A server that is stopped between its slices obeys no other signal.
 pub(crate) fn ending_with_us(program: impl AsRef<std::ffi::OsStr>) -> Command {
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL"]).arg(program);
@@ -133,8 +125,16 @@ pub(crate) fn ending_with_us(program: impl AsRef<std::ffi::OsStr>) -> Command {
 pub(crate) fn busy_loop() -> Result<Server> {
     let mut command = ending_with_us("taskset");
     command.args(["-c", "0", "sh", "-c", "while :; do :; done"]);
-    let (child, socket, files) = (command.spawn().context(NO_SETPRIV)?, PathBuf::new(), Vec::new());
-    Ok(Server { child, socket, files })
+    let (process, socket, files) = (
+        Owned::new(command.spawn().context(NO_SETPRIV)?),
+        PathBuf::new(),
+        Vec::new(),
+    );
+    Ok(Server {
+        process,
+        socket,
+        files,
+    })
 }
 
 /// Starts `unibody serve` and waits until it is ready. All its threads start on core 0, so the load generator has core 1 for
@@ -146,17 +146,14 @@ pub(crate) fn unibody(args: &Args, flags: &[String], socket: PathBuf, files: Vec
         .arg(&args.unibody)
         .args(["serve", "--cores", "0"])
         .args(flags);
-    let mut child = command
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
-        .context(NO_SETPRIV)?;
-    let output = child.stdout.take().context("no output")?;
-    let server = Server { child, socket, files };
-    let mut line = String::new();
-    BufReader::new(output).read_line(&mut line)?;
+    let (process, mut lines) = Owned::spawn(command.stderr(Stdio::null()));
+    let server = Server {
+        process,
+        socket,
+        files,
+    };
     ensure!(
-        line.trim() == "ready",
+        lines.any(|line| line == "ready"),
         "unibody serve {flags:?} did not say ready"
     );
     Ok(server)

@@ -1,7 +1,7 @@
-//! Loads servers in turns of a few milliseconds, with our own driver on core 1.
+//! Loads servers in slices of a few milliseconds, with our own driver on core 1.
 //!
-//! The speed of a virtual machine can change by half from one second to the next. Short turns expose all servers to the same
-//! changes. A server is stopped between its turns, because they share core 0 and SPDK never sleeps.
+//! The speed of a virtual machine can change by half from one second to the next. Short slices expose all servers to the same
+//! changes. A server is stopped between its slices, because they share core 0 and SPDK never sleeps.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::driver::{Driver, Load};
 use crate::servers::Server;
 use crate::{Args, Row};
 
-/// The measured part of a turn, and the part before it that refills the caches.
+/// The measured part of a slice, and the part before it that refills the caches.
 const SLICE: Duration = Duration::from_millis(50);
 const WARM_UP: Duration = Duration::from_millis(5);
 
@@ -23,7 +23,7 @@ fn signal(server: &Server, signal: Signal) -> Result<()> {
 }
 
 /// Lets a stopped server run while `work` does.
-fn turn<T>(server: &Server, work: impl FnOnce() -> Result<T>) -> Result<T> {
+fn slice<T>(server: &Server, work: impl FnOnce() -> Result<T>) -> Result<T> {
     signal(server, Signal::CONT)?;
     let done = work()?;
     signal(server, Signal::STOP).map(|()| done)
@@ -37,7 +37,7 @@ pub(crate) fn measure<const N: usize>(args: &Args, row: &Row, servers: [Server; 
         bytes: row.bs.trim_end_matches('K').parse::<usize>()? << 10,
         depth: row.depth.parse()?,
     };
-    let turns = (args.seconds / SLICE.as_secs_f64()).ceil().max(1.0);
+    let slices = (args.seconds / SLICE.as_secs_f64()).ceil().max(1.0);
     let measure = || {
         let mut core = CpuSet::new();
         core.set(1);
@@ -47,18 +47,18 @@ pub(crate) fn measure<const N: usize>(args: &Args, row: &Row, servers: [Server; 
             .try_for_each(|server| signal(server, Signal::STOP))?;
         let mut drivers = Vec::new();
         for server in &servers {
-            drivers.push(turn(server, || {
+            drivers.push(slice(server, || {
                 let mut driver = Driver::connect(server.socket())?;
                 driver.fill().map(|()| driver)
             })?);
         }
         let mut iops = [0.0; N];
-        for _ in 0..turns as u64 {
+        for _ in 0..slices as u64 {
             for ((server, driver), iops) in servers.iter().zip(&mut drivers).zip(&mut iops) {
-                *iops += turn(server, || {
+                *iops += slice(server, || {
                     driver.run(load, u64::MAX, WARM_UP)?;
                     driver.run(load, u64::MAX, SLICE)
-                })? / turns;
+                })? / slices;
             }
         }
         Ok(iops)

@@ -1,6 +1,5 @@
 //! Tests the fault-injecting disk: each fault must have its effect, and no other.
 
-
 use std::time::{Duration, Instant};
 
 use crate::support::{Dice, Rig, crc32c};

@@ -1,6 +1,5 @@
 //! Tests every kind of disk against a simple model (`support/model.rs`), and at its limits.
 
-
 use std::ffi::CString;
 use std::os::fd::{FromRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -8,9 +7,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use io_uring::{opcode, squeue, types};
 use crate::support::model::{DISK, random_run};
 use crate::support::{Dice, Rig};
+use io_uring::{opcode, squeue, types};
 use unibody_dataplane::disk::file::{DiskFile, FileBlocks, OpenError};
 use unibody_dataplane::disk::memory_disk::MemoryDisk;
 use unibody_dataplane::disk::open::OpenDisk;

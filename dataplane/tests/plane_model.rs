@@ -4,7 +4,6 @@
 //! zeroed ranges, and the flush after a write for drivers that do not flush. Several requests are in flight together. They never
 //! share a sector, so the result of each read is known, but they often share a block.
 
-
 use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;

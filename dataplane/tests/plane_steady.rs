@@ -3,13 +3,12 @@
 //!
 //! The allocator counts the allocations of the reactor's thread. The reactor itself counts the copied bytes.
 
-
 use std::mem::MaybeUninit;
 use std::path::Path;
 
-use blkio::{Blkio, Blkioq, Completion, MemoryRegion, ReqFlags};
 use crate::counting::{TRIES, allocations_of};
 use crate::plane_world::{SIZE, World};
+use blkio::{Blkio, Blkioq, Completion, MemoryRegion, ReqFlags};
 use unibody_dataplane::geometry::Geometry;
 
 struct Client {

@@ -1,8 +1,6 @@
 //! Checks that disks under a steady load allocate nothing, and make no system call except `io_uring_enter`, which many
 //! requests share.
 
-
-
 use crate::counting::own_allocations;
 use crate::support::{Dice, Rig};
 use unibody_dataplane::buffers::BufferPool;

@@ -2,7 +2,6 @@
 //! are slow or disappear. Reads must return what was written, no request may be answered twice, and no memory may be used
 //! after its request has ended.
 
-
 use std::collections::VecDeque;
 
 use crate::link_world::{BLOCKS, DISKS, HEADER, World, bytes, chunk, offer, poke, put, span};

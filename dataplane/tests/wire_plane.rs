@@ -1,7 +1,6 @@
 //! Tests a volume that is mirrored over several data planes. The guest must read what it has written, even if connections,
 //! processes and disks fail.
 
-
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;

@@ -1,7 +1,6 @@
 //! A volume under load, with one replica on the owner's node and one on another node. The reactors of both nodes must not
 //! allocate, and the owner's must copy each written byte only once.
 
-
 use crate::cluster::{Client, Cluster, Node, memory_disk, wait_until};
 use crate::counting::{TRIES, allocations_of};
 use unibody_dataplane::ids::DiskUuid;

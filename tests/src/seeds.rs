@@ -15,10 +15,10 @@ use crate::sim::{Run, Stats};
 /// Default number of chunks of a large volume.
 const LARGE_CHUNKS: u32 = 200;
 
-/// A simulator and the test binary that runs it.
+/// A simulator and the module of its tests.
 #[derive(Debug)]
 pub struct Simulator {
-    /// The test binary. Messages name it in the command that replays a seed.
+    /// The module. Messages name it in the command that replays a seed.
     pub test: &'static str,
     /// Runs a seed. If the second argument is true, it prints every event.
     pub run: fn(u64, bool) -> Run,
@@ -39,6 +39,14 @@ pub fn number(variable: &str) -> Option<u64> {
         text.parse()
             .unwrap_or_else(|_| panic!("{variable} must be a number, not {text}")),
     )
+}
+
+/// Chooses between the usual amount of work, and that of `cargo xtask test --full`, which sets `UNIBODY_FULL`.
+pub fn amount<T>(usual: T, full: T) -> T {
+    match std::env::var_os("UNIBODY_FULL") {
+        None => usual,
+        Some(_) => full,
+    }
 }
 
 /// The range in `UNIBODY_SEEDS`, if it is set.
@@ -67,7 +75,7 @@ impl Simulator {
         let error = run.verdict.as_ref().err()?;
         let error: String = error.chars().take(1_500).collect();
         Some(format!(
-            "seed {seed}: {error}\n  replay: UNIBODY_SEED={seed} UNIBODY_TRACE=1 cargo test -p unibody-tests --test {} -- --exact replay --nocapture",
+            "seed {seed}: {error}\n  replay: UNIBODY_SEED={seed} UNIBODY_TRACE=1 cargo only {}::replay --no-capture",
             self.test
         ))
     }
@@ -153,7 +161,7 @@ impl Simulator {
             if let Err(error) = run.verdict {
                 panic!(
                     "seed {seed}: {error:.1500}\n  replay: UNIBODY_CHUNKS={chunks} UNIBODY_SEEDS={seed}..{} UNIBODY_TRACE=1 \
-                     cargo test -p unibody-tests --test {} large -- --nocapture",
+                     cargo only {}::no_seed_finds_a_violation_with_a_large --no-capture",
                     seed + 1,
                     self.test
                 );
@@ -161,8 +169,9 @@ impl Simulator {
         });
     }
 
-    /// Checks that the simulator finds each planted bug of `within` in that number of seeds. The last number is the seed
-    /// that is tried first. A change of the code may outdate it, which only costs time.
+    /// Checks that the simulator finds each planted bug of `within` at its known seed, which is the last number, and that this
+    /// seed passes without the bug. A change of the code may outdate it: `UNIBODY_FULL` then searches among as many seeds as
+    /// the first number says, and prints the one that finds the bug.
     ///
     /// `UNIBODY_BUG_SEEDS=300` tries up to 300 seeds for each bug of `all` instead, and prints the first that finds each.
     /// `UNIBODY_BUGS=FlushEarly,SkipSeal` restricts this to some bugs.
@@ -185,20 +194,23 @@ impl Simulator {
             }
             None => within.to_vec(),
         };
+        let searches = further.is_some() || amount(false, true);
         let find = |&(bug, seeds, first): &(Bug, u64, u64)| {
             // This plants the bug for the current thread only.
             planted::set(Some(bug));
             let mut order = (first..seeds)
                 .take(1)
-                .chain((0..seeds).filter(|&seed| seed != first));
+                .chain((0..seeds).filter(|&seed| searches && seed != first));
             let found = order.find_map(|seed| Some((seed, (self.run)(seed, false).verdict.err()?)));
             planted::set(None);
             match &found {
                 Some((seed, error)) => {
                     let error: String = error.chars().take(110).collect();
                     println!("{bug:?}: seed {seed}: {error}");
+                    self.must_pass(*seed, &(self.run)(*seed, false));
                 }
-                None => println!("{bug:?}: not found within {seeds}"),
+                None if searches => println!("{bug:?}: not found within {seeds}"),
+                None => println!("{bug:?}: not found at seed {first}; UNIBODY_FULL=1 searches for another"),
             }
             found.is_none()
         };

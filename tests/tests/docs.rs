@@ -3,6 +3,7 @@
 //! * The paths in back quotes in the architecture and in the life of a write or a read exist, and `path.rs::name` is defined
 //!   there. In a table with a column `Function`, each name in back quotes in that column is defined in the row's file.
 //! * No Rust file is too long.
+//! * Each filter of a test command in a document matches a test.
 //! * Every decision record is in the index, and every dependency in `docs/dependencies.md`.
 //! * The code that the simulators run uses no clock, lock, thread, file or random number itself.
 //! * The files of the mirror do not import each other in a circle.
@@ -24,11 +25,6 @@ const CHECKED: &[(&str, usize)] = &[
 
 /// Most lines of a Rust file.
 const LINES_MAX: usize = 700;
-/// Exceptions: longer files, with the most lines that each may have. Split these files, and add no others.
-const LONG: &[(&str, usize)] = &[("tests/src/sim/world.rs", 750)];
-
-/// Paths that a document may name although they do not exist yet. Remove each from this list when it exists.
-const ANNOUNCED: &[&str] = &[];
 
 /// Top-level directories. A word in back quotes that begins with one of them is a path in the tree.
 const TOP: &[&str] = &[
@@ -232,16 +228,7 @@ fn paths_and_names_in_documents_exist() {
         let source_of = |path: &str| fs::read_to_string(root().join(path)).ok();
         let exists = |path: &str| {
             let found = root().join(path);
-            let found = if path.ends_with('/') {
-                found.is_dir()
-            } else {
-                found.exists()
-            };
-            assert!(
-                !found || !ANNOUNCED.contains(&path),
-                "{path} exists: remove it from ANNOUNCED"
-            );
-            found || ANNOUNCED.contains(&path)
+            found.exists() && (found.is_dir() || !path.ends_with('/'))
         };
         let (wrong, names) = check_names(&read(document), source_of, exists);
         assert!(wrong.is_empty(), "{document}:\n{}", wrong.join("\n"));
@@ -292,22 +279,69 @@ fn no_rust_file_is_too_long() {
     let files = files();
     let rust: Vec<_> = files.iter().filter(|path| path.ends_with(".rs")).collect();
     assert!(rust.len() > 20, "found only {} Rust files", rust.len());
-    let long: BTreeMap<_, _> = LONG.iter().copied().collect();
     let mut wrong = Vec::new();
-    for &path in &rust {
+    for path in rust {
         let lines = read(path).lines().count();
-        let max = long.get(path.as_str()).copied().unwrap_or(LINES_MAX);
-        if lines > max {
-            wrong.push(format!("{path} has {lines} lines, {max} are allowed: split it"));
+        if lines > LINES_MAX {
+            wrong.push(format!(
+                "{path} has {lines} lines, {LINES_MAX} are allowed: split it"
+            ));
         }
-        if lines * 10 < LINES_MAX * 9 && long.contains_key(path.as_str()) {
-            wrong.push(format!("{path} is short enough now: remove it from LONG"));
-        }
-    }
-    for path in long.keys().filter(|path| !rust.iter().any(|file| file == *path)) {
-        wrong.push(format!("{path} does not exist: remove it from LONG"));
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// The full names of the tests in a file, with the modules that its path and its `mod tests` give.
+fn test_names(path: &str, source: &str) -> Vec<String> {
+    let in_crate = path.split_once("/src/").or(path.split_once("/tests/"));
+    let file = in_crate.map_or(path, |(_, file)| file).trim_end_matches(".rs");
+    let module = file.trim_end_matches("/mod").replace('/', "::");
+    let inner = if source.contains("\\nmod tests {") {
+        "::tests"
+    } else {
+        ""
+    };
+    let tests = source.split("#[test]").skip(1);
+    let names = tests.filter_map(|rest| Some(rest.split_once("fn ")?.1.split_once('(')?.0));
+    names.map(|name| format!("{module}{inner}::{name}")).collect()
+}
+
+/// The commands in a document that could pass without a test: those of `cargo only` with a filter that matches none of
+/// `tests`, and all of `cargo test`, which does not mind that.
+fn dead_commands<'a>(text: &'a str, tests: &[String]) -> Vec<&'a str> {
+    let code = text.lines().flat_map(|line| match line.starts_with("    ") {
+        true => vec![line],
+        false => quoted(line).collect(),
+    });
+    let is_dead = |command: &&str| match command.split_once("cargo only ") {
+        Some((_, arguments)) => {
+            let words = arguments
+                .split_whitespace()
+                .take_while(|word| !word.starts_with(['-', '#']));
+            let mut filters = words.filter(|word| *word != "FILTER");
+            filters.any(|filter| !tests.iter().any(|test| test.contains(filter)))
+        }
+        None => command.contains("cargo test ") || command.contains("cargo nextest run "),
+    };
+    code.filter(is_dead).collect()
+}
+
+#[test]
+fn documented_filters_match_tests() {
+    let files = files();
+    let with = |ending: &'static str| files.iter().filter(move |path| path.ends_with(ending));
+    let tests: Vec<_> = with(".rs")
+        .flat_map(|path| test_names(path, &read(path)))
+        .collect();
+    for path in with(".md") {
+        assert_eq!(
+            dead_commands(&read(path), &tests),
+            [""; 0],
+            "{path}: use `cargo only` with the name of a test"
+        );
+    }
+    let text = "`cargo only ::documented_filters --no-capture`\\n    A=1 cargo only docs:: every_devise\\n`cargo test -p x`";
+    assert_eq!(dead_commands(text, &tests).len(), 2);
 }
 
 /// The numbers of lines whose code uses one of the names in [`IMPURE`].

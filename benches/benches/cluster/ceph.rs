@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::{Contender, Outcome, SPAN, Work, run_fio};
 
@@ -88,15 +88,11 @@ impl Ceph {
 
     /// Repeats the command `ceph {question}` until its output contains `answer`.
     fn wait_for(&self, question: &str, answer: &str) {
-        let begun = Instant::now();
         let words: Vec<&str> = question.split(' ').collect();
-        while !self.run_program("ceph", &words).contains(answer) {
-            assert!(
-                begun.elapsed() < TIMEOUT,
-                "the output of `ceph {question}` does not contain {answer:?}"
-            );
-            std::thread::sleep(Duration::from_millis(200));
-        }
+        let what = format!("`ceph {question}` says {answer:?}");
+        unibody_harness::wait_within(TIMEOUT, &what, || {
+            self.run_program("ceph", &words).contains(answer).then_some(())
+        });
     }
 
     fn fio(&self, args: &[&str]) -> String {

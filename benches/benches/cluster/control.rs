@@ -1,16 +1,16 @@
 //! Measures how long the control plane takes to create and attach volumes, and to react to failures.
 
-use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use blkio::{Blkio, Completion, ReqFlags};
-use serde_json::Value;
+use unibody_harness::{Cluster, retry};
 
 use super::median_and_range;
-use super::unibody::{Nodes, longest_write};
+use super::unibody::{longest_write, spawn_load};
 
-/// Pause between two checks.
+/// Time for a volume to be attached, and the pause between two attempts.
+const TIMEOUT: Duration = Duration::from_secs(90);
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// Reads the first block of a volume.
@@ -31,44 +31,14 @@ fn read_block(socket: &str) -> blkio::Result<()> {
 }
 
 /// Attaches the volume to a node and reads from it. Repeats both until they succeed. Returns the socket.
-fn attach(nodes: &Nodes, node: usize) -> String {
+fn attach(nodes: &Cluster, node: usize) -> String {
     let name = format!("n{node}");
-    loop {
-        if let Ok(socket) = nodes.try_run_on(node, &["volume", "attach", "v", "--on", &name])
-            && Path::new(&socket).exists()
-            && read_block(&socket).is_ok()
-        {
-            return socket;
-        }
-        sleep(PAUSE);
-    }
-}
-
-/// The number of the leader, from the status of the node `asked`.
-fn leader(nodes: &Nodes, asked: usize) -> Option<usize> {
-    let status: Value = serde_json::from_str(&nodes.try_run_on(asked, &["status", "--json"]).ok()?).ok()?;
-    let found = status["nodes"]
-        .as_array()?
-        .iter()
-        .find(|node| node["role"] == "leader")?;
-    found["name"].as_str()?.strip_prefix('n')?.parse().ok()
-}
-
-/// Waits until the volume is healthy again after a node was killed and restarted.
-fn wait_until_healthy(nodes: &Nodes) {
-    let is_healthy = |text: String| {
-        let status: Value = serde_json::from_str(&text).ok()?;
-        let volume = status["volumes"].as_array()?.first()?;
-        Some(volume["state"] == "healthy" && volume["in_sync"] == volume["replicas"])
+    let attempt = || -> anyhow::Result<String> {
+        let socket = nodes.try_run(node, &["volume", "attach", "v", "--on", &name])?;
+        read_block(socket.trim())?;
+        Ok(socket.trim().to_owned())
     };
-    while nodes
-        .try_run_on(1, &["status", "--json"])
-        .ok()
-        .and_then(is_healthy)
-        != Some(true)
-    {
-        sleep(PAUSE);
-    }
+    retry(TIMEOUT, PAUSE, attempt).expect("the volume should be attached")
 }
 
 /// Runs an action. Returns how long it took.
@@ -79,35 +49,40 @@ fn seconds(action: impl FnOnce()) -> f64 {
 }
 
 /// Prints one row for each measurement. The times are those that a user sees, so they include the start of the command.
-pub(crate) fn measure(nodes: &mut Nodes, runs: usize) {
+pub(crate) fn measure(nodes: &mut Cluster, runs: usize) {
     let (mut created, mut attached, mut longest_writes) = (Vec::new(), Vec::new(), Vec::new());
     let (mut owner_killed, mut owner_and_leader_killed) = (Vec::new(), Vec::new());
     for _ in 0..runs {
         attached.push(1e3 * seconds(|| drop(attach(nodes, 2))));
         // Kill a node with replicas that is neither the volume's owner, n1, nor the leader.
         let socket = attach(nodes, 1);
-        let load = nodes.spawn_load(&socket, 12);
+        let load = spawn_load(&socket, 12);
         sleep(Duration::from_secs(2));
-        let other = if leader(nodes, 1) == Some(3) { 2 } else { 3 };
+        let other = if nodes.leader(1) == Some(3) { 2 } else { 3 };
         nodes.kill(other);
         longest_writes.push(longest_write(load));
         nodes.restart(other);
-        wait_until_healthy(nodes);
+        nodes.wait_until_healthy();
         for (leads, times) in [(false, &mut owner_killed), (true, &mut owner_and_leader_killed)] {
-            let leader = leader(nodes, 1).expect("the cluster should have a leader");
+            let leader = nodes.leader(1).expect("the cluster should have a leader");
             let owner = if leads { leader } else { leader % 3 + 1 };
             attach(nodes, owner);
             nodes.kill(owner);
             times.push(seconds(|| drop(attach(nodes, owner % 3 + 1))));
             nodes.restart(owner);
-            wait_until_healthy(nodes);
+            nodes.wait_until_healthy();
         }
     }
     // This comes last, because replicas begin to move to the new disks.
-    nodes.add_disks("400G");
+    for node in 1..=3 {
+        nodes.run(
+            node,
+            &["disk", "add", &nodes.new_disk(&format!("more{node}"), "400G")],
+        );
+    }
     for _ in 0..runs {
-        created.push(1e3 * seconds(|| drop(nodes.run_on(1, &["volume", "create", "big", "--size", "1T"]))));
-        nodes.run_on(1, &["volume", "delete", "big"]);
+        created.push(1e3 * seconds(|| drop(nodes.run(1, &["volume", "create", "big", "--size", "1T"]))));
+        nodes.run(1, &["volume", "delete", "big"]);
     }
     for (name, unit, times, target) in [
         ("volume of 1 TiB created", "ms", created, "100"),

@@ -286,5 +286,5 @@ fn main() {
         let target = if peer.name == "Ceph" { "at most 0.25" } else { "" };
         print_row(work, "MiB", vec![our_mib], Some((peer.name, theirs, target)));
     }
-    control::measure(&mut ours, runs);
+    control::measure(&mut ours.cluster, runs);
 }

@@ -3,56 +3,53 @@
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use serde_json::{Value, json};
+use unibody_harness::{runs, wait_within};
 
-use crate::node::{Bench, SIZE, TIMEOUT, measure_idle, row, seconds};
+use crate::node::{Bench, SIZE, TIMEOUT, measure_idle, row, seconds, start};
 
 pub(crate) fn measure(bench: &Bench) {
-    let (state, control) = (bench.place("state"), bench.place("state/control.sock"));
-    let disks = ["d0", "d1"].map(|disk| bench.place(disk));
-    for disk in &disks {
-        bench.run(&["disk", "format", disk, "--size", "1T"]);
-    }
+    let (state, control) = (bench.dir.str("state"), bench.dir.str("state/control.sock"));
+    let disks = ["d0", "d1"].map(|disk| bench.dir.disk(disk, "1T"));
     let serve = [
         "serve", "--disk", &disks[0], "--disk", &disks[1], "--state", &state,
     ];
     let create = |number: usize| {
         let name = format!("v{number}");
-        let socket = bench.place(&format!("{name}.sock"));
+        let socket = bench.dir.str(&format!("{name}.sock"));
         let spec = json!({"command": "volume-create", "name": name, "size": SIZE, "mirror": 2, "stripe_width": 1,
             "socket": socket});
         ask(Path::new(&control), &spec);
     };
-    let mut node = bench.start(&serve);
+    let mut node = start(&serve);
     let begun = Instant::now();
     (0..bench.volumes).for_each(create);
     row(
         "one node: all volumes created, one after the other",
         seconds(begun),
     );
-    node.stop();
+    node.terminate(TIMEOUT);
     let begun = Instant::now();
-    let mut node = bench.start(&serve);
+    let mut node = start(&serve);
     row("one node: from the start to `ready`", seconds(begun));
     let status = json!({"command": "status"});
-    while !is_served(&ask(Path::new(&control), &status), bench.volumes) {
-        assert!(begun.elapsed() < TIMEOUT, "volumes are not served");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    wait_within(TIMEOUT, "all volumes are served", || {
+        is_served(&ask(Path::new(&control), &status), bench.volumes).then_some(())
+    });
     row(
         "one node: from the start until all volumes are served",
         seconds(begun),
     );
     let begun = Instant::now();
-    bench.run(&["status", "--control", &control]);
+    runs(&["status", "--control", &control]);
     row("one node: `status`", seconds(begun));
     let begun = Instant::now();
     create(bench.volumes);
     row("one node: one more volume", seconds(begun));
-    measure_idle(std::slice::from_ref(&node));
-    node.stop();
+    measure_idle(&[&node]);
+    node.terminate(TIMEOUT);
 }
 
 fn is_served(status: &Value, volumes: usize) -> bool {

@@ -7,13 +7,8 @@ use crate::cluster;
 use crate::node::{Bench, measure_idle, row, seconds};
 
 pub(crate) fn measure(bench: &Bench) {
-    let (homes, nodes, _) = cluster::start(bench);
-    let run = |line: &str| {
-        let words: Vec<_> = line.split(' ').chain(["--node-dir", &homes[0]]).collect();
-        bench.run(&words)
-    };
-    // The nodes report their disks and their format soon after they have joined.
-    std::thread::sleep(Duration::from_secs(5));
+    let nodes = cluster::start();
+    let run = |line: &str| nodes.run(1, &line.split(' ').collect::<Vec<_>>());
     run("vm create golden --disk 4G --memory 64M --no-start");
     let mut made = 0;
     for count in if bench.quick { &[10][..] } else { &[0, 100, 1000] } {
@@ -28,11 +23,11 @@ pub(crate) fn measure(bench: &Bench) {
         made = *count;
         println!(
             "| the files of a node with {made} clones | {} KiB |",
-            bytes_in(Path::new(&homes[0])) >> 10
+            bytes_in(Path::new(&nodes.home(1))) >> 10
         );
         if !bench.quick {
             std::thread::sleep(Duration::from_secs(20));
-            measure_idle(&nodes);
+            measure_idle(&[1, 2, 3].map(|node| nodes.process(node)));
         }
     }
 }

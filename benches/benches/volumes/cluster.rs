@@ -10,54 +10,25 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use unibody_harness::{Cluster, Plan, wait_within};
 
 use crate::guest::Guest;
-use crate::node::{Bench, Node, SIZE, TIMEOUT, measure_idle, row, seconds};
+use crate::node::{Bench, SIZE, TIMEOUT, measure_idle, row, seconds};
 
 /// Number of requests in flight while the volumes are created.
 const CREATORS: usize = 48;
 
-/// An address on loopback that was free a moment ago.
-pub(crate) fn free_address() -> String {
-    let free = std::net::TcpListener::bind("127.0.0.1:0").expect("a port should be free");
-    let address = free.local_addr().expect("a bound socket should have an address");
-    address.to_string()
-}
-
-/// Starts three nodes. Returns their directories, their processes, and the address of the first.
-pub(crate) fn start(bench: &Bench) -> ([String; 3], Vec<Node>, String) {
-    let homes = [1, 2, 3].map(|n| bench.place(&format!("n{n}")));
-    let mut nodes = Vec::new();
-    let mut address = String::new();
-    for (home, n) in homes.iter().zip(1..) {
-        let disk = bench.place(&format!("c{n}"));
-        bench.run(&["disk", "format", &disk, "--size", "1T"]);
-        let listen = free_address();
-        let token = match n {
-            1 => String::new(),
-            _ => bench.run(&["node", "token", "--dir", &homes[0]]),
-        };
-        let name = format!("n{n}");
-        let begin: &[&str] = if n == 1 {
-            &["node", "init"]
-        } else {
-            &["node", "join", &token]
-        };
-        let rest = [
-            "--dir", home, "--name", &name, "--listen", &listen, "--disk", &disk,
-        ];
-        nodes.push(bench.start(&[begin, &rest].concat()));
-        if n == 1 {
-            address = listen;
-        }
-    }
-    (homes, nodes, address)
+/// Starts three nodes. Their reactors share core 0.
+pub(crate) fn start() -> Cluster {
+    let plan = Plan::with(&["--cores", "0"]);
+    Plan { disk: "1T", ..plan }.start(3, 3)
 }
 
 /// Kills the leader if `kill_leader` is set, otherwise a follower.
 pub(crate) fn measure(bench: &Bench, kill_leader: bool) {
-    let (homes, mut nodes, address) = start(bench);
-    let token = bench.run(&["node", "token", "--api", "--dir", &homes[0]]);
+    let mut nodes = start();
+    let homes = [1, 2, 3].map(|node| nodes.home(node));
+    let (address, token) = (nodes.address(1), nodes.token(&["--api"]));
     let connect =
         || BufReader::new(TcpStream::connect(&address).expect("the node should accept connections"));
     let create = |api: &mut BufReader<TcpStream>, number: usize| {
@@ -65,13 +36,7 @@ pub(crate) fn measure(bench: &Bench, kill_leader: bool) {
         post(api, &address, &token, "/v1/volumes", &body)
     };
     let begun = Instant::now();
-    // The first volume can be created only when the disks of two nodes have been reported.
-    while let Err(why) = create(&mut connect(), 0) {
-        assert!(begun.elapsed() < Duration::from_secs(60), "{why}");
-        std::thread::sleep(Duration::from_secs(1));
-    }
-    let begun = Instant::now();
-    let next = AtomicUsize::new(1);
+    let next = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for _ in 0..CREATORS {
             scope.spawn(|| {
@@ -96,53 +61,23 @@ pub(crate) fn measure(bench: &Bench, kill_leader: bool) {
         let names = sockets.map(|socket| socket.expect("the directory should be readable").file_name());
         names.map(|name| name.to_string_lossy().into_owned()).collect()
     };
-    let begun = Instant::now();
-    while homes.iter().map(|home| served(home).len()).sum::<usize>() < bench.volumes {
-        assert!(begun.elapsed() < TIMEOUT, "volumes are not served");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-    let status = || -> Value {
-        let text = bench.run(&["status", "--json", "--node-dir", &homes[0]]);
-        serde_json::from_str(&text).expect("the status should be JSON")
-    };
-    // The nodes become voters some time after they have joined.
-    let leader = loop {
-        let status = status();
-        let members = status["nodes"]
-            .as_array()
-            .expect("the status should have a list of nodes");
-        let with_role = |role: &'static str| members.iter().filter(move |node| node["role"] == role);
-        if let (Some(leader), 2) = (with_role("leader").next(), with_role("voter").count()) {
-            break (1..=3)
-                .position(|n| leader["name"] == format!("n{n}"))
-                .expect("it is one of the three");
-        }
-        assert!(
-            begun.elapsed() < TIMEOUT,
-            "the cluster does not have three voters"
-        );
-        std::thread::sleep(Duration::from_millis(200));
-    };
+    let count = || homes.iter().map(|home| served(home).len()).sum::<usize>();
+    wait_within(TIMEOUT, "all volumes are served", || {
+        (count() >= bench.volumes).then_some(())
+    });
+    let leader = wait_within(TIMEOUT, "there is a leader", || nodes.leader(1)) - 1;
     let victim = if kill_leader { leader } else { (leader + 1) % 3 };
     let survivors = [(victim + 1) % 3, (victim + 2) % 3];
-    measure_idle(&nodes);
+    measure_idle(&[1, 2, 3].map(|node| nodes.process(node)));
     let begun = Instant::now();
-    bench.run(&["status", "--node-dir", &homes[0]]);
+    nodes.run(1, &["status"]);
     row("cluster: `status`", seconds(begun));
 
     // This volume needs nothing from the victim: its only replica is on its owner.
     let owner = format!("n{}", survivors[0] + 1);
     let body = json!({"name": "bystander", "size": SIZE, "mirror": 1, "stripe_width": 1, "near": owner});
     post(&mut connect(), &address, &token, "/v1/volumes", &body).expect("the disks should have enough space");
-    bench.run(&[
-        "volume",
-        "attach",
-        "bystander",
-        "--on",
-        &owner,
-        "--node-dir",
-        &homes[0],
-    ]);
+    nodes.run(1, &["volume", "attach", "bystander", "--on", &owner]);
     let socket = format!("{}/volumes/bystander.sock", homes[survivors[0]]);
     let (running, stop) = mpsc::channel();
     let bystander = std::thread::spawn(move || longest_pause(&socket, &stop));
@@ -155,20 +90,16 @@ pub(crate) fn measure(bench: &Bench, kill_leader: bool) {
         bench.volumes
     );
     let begun = Instant::now();
-    nodes[victim].kill();
+    nodes.kill(victim + 1);
     let mut first = None;
-    loop {
+    wait_within(TIMEOUT, "the volumes are served again", || {
         let now: BTreeSet<String> = survivors.iter().flat_map(|&n| served(&homes[n])).collect();
         let back = lost.intersection(&now).count();
         if back > 0 && first.is_none() {
             first = Some(seconds(begun));
         }
-        if back == lost.len() {
-            break;
-        }
-        assert!(begun.elapsed() < TIMEOUT, "volumes are not served again");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+        (back == lost.len()).then_some(())
+    });
     let who = if kill_leader { "the leader" } else { "a follower" };
     let death = format!("cluster: from the death of {who}");
     row(

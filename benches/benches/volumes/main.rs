@@ -8,8 +8,8 @@
 //! * `--only pause`: how long a snapshot holds the disks of a VM
 //! * `--only clones`: 100 and 1,000 clones of a VM in a cluster of three
 //!
-//! `--volumes N` sets their number (default 10,000). `--quick` takes small sizes, to show that the benchmark works. The
-//! environment variable `UNIBODY` can name another program than the release build.
+//! `--volumes N` sets their number (default 10,000). `--quick` takes small sizes, to show that the benchmark works; so
+//! each part is also a test. The environment variable `UNIBODY` can name another program than the release build.
 
 mod alone;
 mod clones;
@@ -20,29 +20,25 @@ mod pause;
 mod restart;
 mod snapshots;
 
-use std::fs;
-use std::path::{Path, PathBuf};
-
 use node::Bench;
+use unibody_harness::Place;
 
 fn main() {
     let args: Vec<String> = std::env::args().collect();
     let after = |flag: &str| args.iter().skip_while(|arg| *arg != flag).nth(1);
-    let quick = args.iter().any(|arg| arg == "--quick");
+    let has = |flag: &str| args.iter().any(|arg| arg == flag);
+    // Only `cargo bench` passes `--bench`. A test runner lists the parts, and names one with `--exact`.
+    let quick = has("--quick") || !has("--bench");
     let volumes = match after("--volumes") {
         Some(number) => number.parse().expect("--volumes should have a number"),
         None if quick => 100,
         None => 10_000,
     };
-    let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/release/unibody");
-    let program = std::env::var_os("UNIBODY").map_or(program, PathBuf::from);
-    assert!(
-        program.exists(),
-        "{} does not exist: run `cargo build --release -p unibody-tools`",
-        program.display()
-    );
-    let only = after("--only").map_or("", String::as_str);
-    println!("| {volumes} volumes | |\n| --- | --- |");
+    let only = after("--only").or(after("--exact"));
+    if !has("--list") {
+        println!("| {volumes} volumes | |\n| --- | --- |");
+    }
+    let mut is_known = false;
     for (name, work) in [
         ("restart", restart::measure as fn(&Bench)),
         ("alone", alone::measure),
@@ -55,15 +51,16 @@ fn main() {
         ("backup", snapshots::backup),
         ("clones", clones::measure),
     ] {
-        if only.is_empty() || only == name {
-            let dir = tempfile::tempdir().expect("a temporary directory should be created");
-            let program = fs::canonicalize(&program).expect("the program should exist");
+        if has("--list") && !has("--ignored") {
+            println!("{name}: test");
+        } else if !has("--list") && only.is_none_or(|only| only == name) {
+            is_known = true;
             work(&Bench {
-                program,
-                dir: dir.path().to_owned(),
+                dir: Place::new(),
                 volumes,
                 quick,
             });
         }
     }
+    assert!(is_known || has("--list"), "there is no part {only:?}");
 }

@@ -1,8 +1,10 @@
 //! How long a snapshot of a VM holds the requests of its disks back, while all of them are written to.
 
-use std::fs::{self, File};
+use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+
+use unibody_harness::Plan;
 
 use crate::guest::Guest;
 use crate::node::{Bench, spread};
@@ -14,18 +16,14 @@ pub(crate) fn measure(bench: &Bench) {
 }
 
 fn on_cores(bench: &Bench, cores: &str) {
-    let place = |name: &str| bench.place(&format!("{}{name}", cores.len()));
-    let [home, disk, log, file] = ["node", "disk", "log", "vm.toml"].map(place);
-    bench.run(&["disk", "format", &disk, "--size", "8G"]);
-    let listen = crate::cluster::free_address();
-    let init = format!(
-        "node init --dir {home} --name n1 --cores {cores} --listen {listen} --disk {disk} --log unibody_control::snapshots=debug"
-    );
-    let errors = File::create(&log).expect("the log should be created");
-    let _node = bench.start_with(&init.split(' ').collect::<Vec<_>>(), errors.into());
-    let run = |line: &str| bench.run(&line.split(' ').chain(["--node-dir", &home]).collect::<Vec<_>>());
-    // The node reports its disk and its format soon after it has started.
-    std::thread::sleep(Duration::from_secs(3));
+    let plan = Plan::with(&["--cores", cores, "--log", "unibody_control::snapshots=debug"]);
+    let node = Plan { disk: "8G", ..plan }.start(1, 1);
+    let run = |line: &str| {
+        node.run(1, &line.split(' ').collect::<Vec<_>>())
+            .trim()
+            .to_owned()
+    };
+    let file = node.str("vm.toml");
     let mut definition = "name = 'vm'\nmemory = '64M'\n[boot]\nkernel = '/kernel'\n".to_owned();
     for n in 0..DISKS {
         run(&format!("volume create v{n} --size 64M --mirror 1"));
@@ -51,8 +49,7 @@ fn on_cores(bench: &Bench, cores: &str) {
         is_over.store(true, Ordering::Relaxed);
     });
     let pause = |line: &str| line.split_once(" µs")?.0.rsplit(' ').next()?.parse().ok();
-    let log = fs::read_to_string(log).expect("the log should be read");
-    let pauses: Vec<f64> = log.lines().filter_map(pause).collect();
+    let pauses: Vec<f64> = node.log(1).lines().filter_map(pause).collect();
     let long = pauses.iter().filter(|&&us| us >= 1000.0).count();
     println!("| pauses of 1 ms or more | {long} of {} |", pauses.len());
     spread(

@@ -7,9 +7,10 @@ use std::time::Instant;
 
 use unibody_dataplane::ids::EXTENT;
 use unibody_dataplane::store::layout::Layout;
+use unibody_harness::{Owned, Place, runs};
 
 use crate::guest::Guest;
-use crate::node::{Bench, Node, seconds};
+use crate::node::{Bench, TIMEOUT, seconds, start};
 
 const GIB: u64 = 1 << 30;
 const TIB: u64 = 1 << 40;
@@ -42,33 +43,36 @@ pub(crate) fn measure(bench: &Bench) {
         ],
     };
     for case in cases {
-        measure_case(bench, &case);
+        measure_case(&case);
     }
 }
 
-fn measure_case(bench: &Bench, case: &Case) {
-    let dir = tempfile::tempdir_in(&bench.dir).expect("a temporary directory should be created");
-    let place = |name: &str| dir.path().join(name).display().to_string();
+fn measure_case(case: &Case) {
+    let dir = Place::new();
+    let place = |name: &str| dir.str(name);
     let disks: Vec<_> = (0..case.disks).map(|n| place(&format!("d{n}"))).collect();
     let (state, socket) = (place("state"), place("v.sock"));
     let volume = format!("v,size={},mirror=1,socket={socket}", case.volume);
     let mut serve = vec!["serve", "--state", &state, "--volume", &volume];
     for disk in &disks {
-        bench.run(&["disk", "format", disk, "--size", &case.disk.to_string()]);
+        runs(&["disk", "format", disk, "--size", &case.disk.to_string()]);
         serve.extend(["--disk", disk]);
     }
-    let mut node = bench.start(&serve);
+    let mut node = start(&serve);
     Guest::connect(&socket).fill(case.written.max(EXTENT as u64));
     for (how, end) in [
-        ("an orderly end", Node::stop as fn(&mut Node)),
-        ("a crash", Node::kill),
+        (
+            "an orderly end",
+            (|node| _ = node.terminate(TIMEOUT)) as fn(&mut Owned),
+        ),
+        ("a crash", Owned::kill),
     ] {
         let (mut first_write, mut reading) = (Vec::new(), Vec::new());
         for _ in 0..3 {
             end(&mut node);
             reading.push(read_records(&disks, case.disk));
             let begun = Instant::now();
-            node = bench.start(&serve);
+            node = start(&serve);
             Guest::connect(&socket).write([case.volume / 2]);
             first_write.push(seconds(begun));
         }

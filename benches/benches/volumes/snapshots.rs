@@ -8,34 +8,35 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use unibody_dataplane::ids::BLOCK;
+use unibody_harness::{Owned, run, runs, wait_within};
 
 use crate::guest::Guest;
-use crate::node::{Bench, Node, TIMEOUT, run_other, seconds, spread};
+use crate::node::{Bench, TIMEOUT, seconds, spread, start};
 
 /// A node by itself, with a volume `v`.
 struct Alone<'a> {
     bench: &'a Bench,
     socket: String,
-    _node: Node,
+    _node: Owned,
 }
 
 impl<'a> Alone<'a> {
     /// Starts a node with as many new disks as the volume has copies.
     fn start(bench: &'a Bench, disks: &[&str], size: u64) -> Self {
-        fs::remove_dir_all(&bench.dir)
-            .and_then(|()| fs::create_dir(&bench.dir))
+        fs::remove_dir_all(bench.dir.path(""))
+            .and_then(|()| fs::create_dir(bench.dir.path("")))
             .expect("the directory should be emptied");
-        let mut serve = vec!["serve".to_owned(), "--state".into(), bench.place("state")];
+        let mut serve = vec!["serve".to_owned(), "--state".into(), bench.dir.str("state")];
         for (n, size) in disks.iter().enumerate() {
-            let disk = bench.place(&format!("d{n}"));
-            bench.run(&["disk", "format", &disk, "--size", size]);
+            let disk = bench.dir.str(&format!("d{n}"));
+            runs(&["disk", "format", &disk, "--size", size]);
             serve.extend(["--disk".into(), disk]);
         }
         let serve: Vec<_> = serve.iter().map(String::as_str).collect();
         let alone = Alone {
             bench,
-            socket: bench.place("v.sock"),
-            _node: bench.start(&serve),
+            socket: bench.dir.str("v.sock"),
+            _node: start(&serve),
         };
         alone.run(&format!(
             "volume create v --size {size} --mirror {} --socket {}",
@@ -46,9 +47,9 @@ impl<'a> Alone<'a> {
     }
 
     fn run(&self, line: &str) -> String {
-        let control = self.bench.place("state/control.sock");
+        let control = self.bench.dir.str("state/control.sock");
         let words: Vec<_> = line.split(' ').chain(["--control", &control]).collect();
-        self.bench.run(&words)
+        runs(&words)
     }
 
     fn is_freeing(&self) -> bool {
@@ -56,11 +57,9 @@ impl<'a> Alone<'a> {
     }
 
     fn wait_until_freed(&self) {
-        let begun = Instant::now();
-        while self.is_freeing() {
-            assert!(begun.elapsed() < TIMEOUT, "the space is not freed");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        wait_within(TIMEOUT, "the space is freed", || {
+            (!self.is_freeing()).then_some(())
+        });
     }
 }
 
@@ -129,7 +128,7 @@ fn write_twice(guest: &mut Guest, size: u64) -> [f64; 2] {
     [0, count].map(|first| count as f64 / 1000.0 / timed(|| guest.write(scattered(size, first, count))))
 }
 
-fn serve_qcow2(image: &str, socket: &str) -> Node {
+fn serve_qcow2(image: &str, socket: &str) -> Owned {
     fs::remove_file(socket).ok();
     let file = format!("driver=file,filename={image},aio=io_uring,cache.direct=on,node-name=f");
     let export = format!(
@@ -146,18 +145,16 @@ fn serve_qcow2(image: &str, socket: &str) -> Node {
         "--export",
         &export,
     ]);
-    let (node, begun) = (
-        Node(command.spawn().expect("qemu-storage-daemon should be installed")),
-        Instant::now(),
-    );
-    while !Path::new(socket).exists() {
-        assert!(
-            begun.elapsed() < Duration::from_secs(30),
-            "qemu-storage-daemon does not start"
-        );
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    node
+    let mut server = Owned::new(command.spawn().expect("qemu-storage-daemon should be installed"));
+    server
+        .wait_for_socket(Path::new(socket))
+        .expect("qemu-storage-daemon should start");
+    server
+}
+
+/// Runs another program to its end.
+fn run_other(program: &str, args: &[&str]) {
+    run(Command::new(program).args(args)).expect("the program should succeed");
 }
 
 pub(crate) fn overwrite(bench: &Bench) {
@@ -172,14 +169,14 @@ pub(crate) fn overwrite(bench: &Bench) {
         let [first, second] = write_twice(&mut guest, size);
         drop((guest, alone));
 
-        let (image, socket) = (bench.place("v.qcow2"), bench.place("q.sock"));
+        let (image, socket) = (bench.dir.str("v.qcow2"), bench.dir.str("q.sock"));
         run_other("qemu-img", &["create", "-f", "qcow2", &image, &size.to_string()]);
         let mut server = serve_qcow2(&image, &socket);
         let mut guest = Guest::connect(&socket);
         guest.fill(size);
         let their_plain = write_twice(&mut guest, size)[1];
         drop(guest);
-        server.stop();
+        server.terminate(TIMEOUT);
         run_other("qemu-img", &["snapshot", "-c", "s", &image]);
         let _server = serve_qcow2(&image, &socket);
         let [their_first, their_second] = write_twice(&mut Guest::connect(&socket), size);
@@ -261,7 +258,7 @@ pub(crate) fn backup(bench: &Bench) {
     for _ in 0..runs {
         let alone = Alone::start(bench, &["8G"], size);
         let [raw, password, ours, theirs] =
-            ["v.raw", "password", "ours", "theirs"].map(|name| bench.place(name));
+            ["v.raw", "password", "ours", "theirs"].map(|name| bench.dir.str(name));
         let fill = || {
             std::io::copy(
                 &mut fs::File::open("/dev/urandom")?.take(size),

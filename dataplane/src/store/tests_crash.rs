@@ -457,9 +457,9 @@ fn planted_bugs_are_found() {
     // directly.
     let alone = |bug: &&Bug| !matches!(bug, Bug::CleanAboveStable | Bug::ForgetFailedFlush);
     for &bug in Bug::STORE.iter().filter(alone) {
-        // ReuseEarly needs 657 seeds, because zeroing waits for other operations on its extent. The others need only a
-        // few.
-        let found = (0..1000).find(|&seed| {
+        // ReuseEarly is rare, because zeroing waits for other operations on its extent. The others need only a few seeds.
+        let known = if bug == Bug::ReuseEarly { 656 } else { 0 };
+        let found = (known..1000).chain(0..known).find(|&seed| {
             planted::set(Some(bug));
             let run = std::panic::catch_unwind(|| lives(seed, None, 8, 1500));
             planted::set(None);

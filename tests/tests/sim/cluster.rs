@@ -1,18 +1,12 @@
-//! Runs the simulator of a cluster with many seeds, and with the seeds that once found a bug. `tests/src/seeds.rs` says how
-//! to run other seeds.
-
-use std::ops::Range;
+//! Runs the simulator of a cluster with many seeds, and with the seeds that once found a bug.
 
 use unibody_tests::cluster::{self, Profile};
-use unibody_tests::seeds::{Simulator, for_each_seed};
+use unibody_tests::seeds::{Simulator, amount, for_each_seed};
 
 const CLUSTER: Simulator = Simulator {
-    test: "cluster_sim",
+    test: "cluster",
     run: cluster::run_seed,
 };
-
-/// The seeds of the default run.
-const SEEDS: Range<u64> = 0..5_000;
 
 /// Seeds that once found a bug, with a description of it.
 const REGRESSIONS: &[(u64, &str)] = &[
@@ -175,12 +169,12 @@ fn replay() {
 
 #[test]
 fn no_seed_finds_a_violation_and_seeds_replay() {
-    CLUSTER.all(SEEDS, 10, PROBES);
+    CLUSTER.all(amount(0..1_000, 0..5_000), 10, PROBES);
 }
 
 #[test]
 fn no_seed_finds_a_violation_with_a_large_volume() {
-    CLUSTER.large(0..16, |seed, chunks, trace| {
+    CLUSTER.large(amount(0..4, 0..16), |seed, chunks, trace| {
         let mut profile = Profile::draw(seed);
         profile.base = profile.base.with_chunks(chunks);
         cluster::run(profile, trace)

@@ -1,17 +1,17 @@
-//! Runs the simulator of a cluster with several volumes and clones. `tests/src/seeds.rs` says how to run other seeds.
+//! Runs the simulator of a cluster with several volumes and clones.
 
 use unibody_tests::cluster;
-use unibody_tests::seeds::Simulator;
+use unibody_tests::seeds::{Simulator, amount};
 
 const CLUSTER: Simulator = Simulator {
-    test: "snapshots_clones",
+    test: "cluster_clones",
     run: cluster::run_with_clones,
 };
 
 #[test]
 fn seeds() {
     CLUSTER.all(
-        0..200,
+        amount(0..50, 0..200),
         20,
         &[
             "clone cloned",
@@ -27,7 +27,7 @@ fn replay() {
     CLUSTER.replay();
 }
 
-/// The planted bugs that need a clone whose base has another owner. The numbers are those of `snapshots_sim`.
+/// The planted bugs that need a clone whose base has another owner. The numbers are those of `node_snapshots`.
 #[cfg(feature = "planted")]
 #[test]
 fn each_planted_bug_is_found() {

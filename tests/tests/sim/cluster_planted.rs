@@ -1,6 +1,4 @@
 //! Checks that the simulator of a cluster finds each planted bug within a number of seeds.
-//!
-//! This needs the feature `planted`. The test `cluster_sim` shows that the same seeds find nothing without a planted bug.
 
 use unibody_dataplane::ids::{BootId, DiskUuid, PowerId};
 use unibody_dataplane::planted::{self, Bug};
@@ -10,7 +8,7 @@ use unibody_tests::cluster;
 use unibody_tests::seeds::Simulator;
 use unibody_tests::sim::disk::VirtualDisk;
 
-/// The planted bugs, the number of seeds, beginning with zero, within which each must be found, and the seed to try first.
+/// The planted bugs, the number of seeds, beginning with zero, within which each must be found, and the known seed.
 const FOUND: &[(Bug, u64, u64)] = &[
     (Bug::LateAnswer, 400, 43),
     (Bug::NewPeerIsOld, 400, 9),
@@ -48,7 +46,7 @@ const FOUND: &[(Bug, u64, u64)] = &[
 #[test]
 fn each_planted_bug_is_found() {
     let cluster = Simulator {
-        test: "cluster_sim",
+        test: "cluster",
         run: cluster::run_seed,
     };
     cluster.finds(FOUND, &[Bug::CLUSTER, Bug::MIRROR, Bug::STORE]);

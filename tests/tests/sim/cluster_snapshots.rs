@@ -1,17 +1,17 @@
-//! Runs the simulator of a cluster whose owners take snapshots. `tests/src/seeds.rs` says how to run other seeds.
+//! Runs the simulator of a cluster whose owners take snapshots.
 
 use unibody_tests::cluster;
-use unibody_tests::seeds::Simulator;
+use unibody_tests::seeds::{Simulator, amount};
 
 const CLUSTER: Simulator = Simulator {
-    test: "snapshots_cluster",
+    test: "cluster_snapshots",
     run: cluster::run_with_snapshots,
 };
 
 #[test]
 fn seeds() {
     CLUSTER.all(
-        0..400,
+        amount(0..100, 0..400),
         20,
         &[
             "cut refused",
@@ -54,7 +54,7 @@ fn replay() {
     CLUSTER.replay();
 }
 
-/// The planted bugs that need a cluster. The numbers are those of `snapshots_sim`.
+/// The planted bugs that need a cluster. The numbers are those of `node_snapshots`.
 #[cfg(feature = "planted")]
 #[test]
 fn each_planted_bug_is_found() {

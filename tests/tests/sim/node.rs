@@ -1,21 +1,16 @@
-//! Runs the simulator of a node with many seeds, and with the seeds that once found a bug. `tests/src/seeds.rs` says how to
-//! run other seeds.
+//! Runs the simulator of a node with many seeds, and with the seeds that once found a bug.
 
-use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use unibody_dataplane::store::Position;
-use unibody_tests::seeds::{Simulator, for_each_seed, number};
+use unibody_tests::seeds::{Simulator, amount, for_each_seed, number};
 use unibody_tests::sim::script::{self, Crash};
 use unibody_tests::sim::{self, Profile};
 
 const NODE: Simulator = Simulator {
-    test: "simulator",
+    test: "node",
     run: sim::run_seed,
 };
-
-/// The seeds of the default run.
-const SEEDS: Range<u64> = 0..2_000;
 
 /// Seeds that once found a bug, with a description of it.
 const REGRESSIONS: &[(u64, &str)] = &[
@@ -137,13 +132,13 @@ fn replay() {
 }
 
 #[test]
-fn no_seed_finds_a_violation_and_every_seed_replays() {
-    NODE.all(SEEDS, 1, PROBES);
+fn no_seed_finds_a_violation_and_seeds_replay() {
+    NODE.all(amount(0..1_000, 0..2_000), amount(10, 1), PROBES);
 }
 
 #[test]
 fn no_seed_finds_a_violation_with_a_large_volume() {
-    NODE.large(0..16, |seed, chunks, trace| {
+    NODE.large(amount(0..4, 0..16), |seed, chunks, trace| {
         sim::run(Profile::draw(seed).with_chunks(chunks), trace)
     });
 }
@@ -202,9 +197,6 @@ fn an_older_copy_that_passes_for_its_disk_serves_no_old_data_beside_the_newer_re
     assert!((0..100).any(reads_old_data), "a longer interval should do harm");
 }
 
-/// Number of seeds of the exhaustive mode. Each runs every script with a crash at every crash point.
-const DRAWS: u64 = 16;
-
 /// `UNIBODY_CRASH=2,5,17,power` replays one crash. The values are the script, the seed, the crash point, and `kill` or `power`.
 #[test]
 fn a_crash_after_any_device_write_of_a_script_does_no_harm() {
@@ -226,7 +218,8 @@ fn a_crash_after_any_device_write_of_a_script_does_no_harm() {
     }
     let runs = AtomicU64::new(0);
     let scripts = script::SCRIPTS.len() as u64;
-    let draws = number("UNIBODY_DRAWS").unwrap_or(DRAWS);
+    // Each draw runs every script with a crash at every crash point.
+    let draws = number("UNIBODY_DRAWS").unwrap_or(amount(4, 16));
     for_each_seed(0..scripts * draws, |n| {
         let (seed, n) = (n / scripts, n % scripts);
         let (name, script) = script::SCRIPTS[n as usize];

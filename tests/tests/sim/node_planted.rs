@@ -1,12 +1,10 @@
 //! Checks that the simulator of a node finds each planted bug within a number of seeds.
-//!
-//! This needs the feature `planted`. The test `simulator` shows that the same seeds find nothing without a planted bug.
 
 use unibody_dataplane::planted::{self, Bug};
 use unibody_tests::seeds::{Simulator, number};
 use unibody_tests::sim::{self, script};
 
-/// The planted bugs, the number of seeds, beginning with zero, within which each must be found, and the seed to try first.
+/// The planted bugs, the number of seeds, beginning with zero, within which each must be found, and the known seed.
 const FOUND: &[(Bug, u64, u64)] = &[
     (Bug::AckAtFirst, 500, 161),
     (Bug::SkipSeal, 300, 73),
@@ -82,7 +80,7 @@ fn the_exhaustive_mode_finds_bugs() {
 #[test]
 fn each_planted_bug_is_found() {
     let node = Simulator {
-        test: "simulator",
+        test: "node",
         run: sim::run_seed,
     };
     node.finds(FOUND, &[Bug::MIRROR, Bug::STORE]);

@@ -1,17 +1,12 @@
-//! Runs the simulator of a node with snapshots, restores and clones. `tests/src/seeds.rs` says how to run other seeds.
+//! Runs the simulator of a node with snapshots, restores and clones.
 
-use std::ops::Range;
-
-use unibody_tests::seeds::Simulator;
+use unibody_tests::seeds::{Simulator, amount};
 use unibody_tests::sim;
 
 const SNAPSHOTS: Simulator = Simulator {
-    test: "snapshots_sim",
+    test: "node_snapshots",
     run: sim::run_with_snapshots,
 };
-
-/// The seeds of the default run.
-const SEEDS: Range<u64> = 0..400;
 
 /// Seeds that once found a bug, with a description of it.
 const REGRESSIONS: &[(u64, &str)] = &[
@@ -43,7 +38,7 @@ const PROBES: &[&str] = &[
 
 #[test]
 fn seeds() {
-    SNAPSHOTS.all(SEEDS, 20, PROBES);
+    SNAPSHOTS.all(amount(0..100, 0..400), 20, PROBES);
 }
 
 #[test]
@@ -56,7 +51,7 @@ fn replay() {
     SNAPSHOTS.replay();
 }
 
-/// The planted bugs, the number of seeds, beginning with zero, within which each must be found, and the seed to try first.
+/// The planted bugs, the number of seeds, beginning with zero, within which each must be found, and the known seed.
 #[cfg(feature = "planted")]
 #[test]
 fn each_planted_bug_is_found() {

@@ -4,9 +4,10 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
+use unibody_harness::net::Net;
+use unibody_harness::{Cluster, Plan};
 
-use crate::cluster::common::{Cluster, wait_until};
-use crate::cluster::net::Net;
+use crate::cluster::wait_until;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_unibody");
 const SMALL: [&str; 4] = ["--size", "128M", "--seconds", "2"];
@@ -96,9 +97,12 @@ fn run_until(mut command: Command, step: &str) -> Child {
 
 /// Three nodes, and a filled volume `v` on the first, with its socket.
 fn begin(test: &str) -> Option<(Cluster, String)> {
-    let cluster = Cluster::start(Net::new(test, 3)?, 3, 3);
+    let cluster = Plan::on(Net::new(test, 3)?).start(3, 3);
     cluster.run(1, &["volume", "create", "v", "--size", "192M", "--mirror", "2"]);
-    let socket = cluster.run(1, &["volume", "attach", "v", "--on", "n1"]);
+    let socket = cluster
+        .run(1, &["volume", "attach", "v", "--on", "n1"])
+        .trim()
+        .to_owned();
     stamps(&socket, "--fill", "1");
     cluster.wait_until_healthy();
     Some((cluster, socket))
@@ -121,7 +125,7 @@ fn stamps(socket: &str, mode: &str, seed: &str) {
 /// Waits until only `v` is left, with all its copies.
 fn wait_until_as_before(cluster: &Cluster) {
     wait_until("the drill has left nothing", || {
-        cluster.status(1).is_some_and(|status| {
+        cluster.try_status(1).is_some_and(|status| {
             status["volumes"].as_array().unwrap().len() == 1 && status["vms"] == serde_json::json!([])
         })
     });
@@ -134,7 +138,7 @@ fn a_drill_touches_only_its_volumes_and_leaves_nothing_behind() {
         return;
     };
     let replicas = || {
-        cluster.status(1).unwrap()["disks"]
+        cluster.try_status(1).unwrap()["disks"]
             .as_array()
             .unwrap()
             .iter()
@@ -205,7 +209,7 @@ fn a_drill_whose_program_is_killed_or_that_meets_a_real_failure_is_ended_by_the_
         output.status.code() == Some(3) && text.contains("interrupted: node n3 does not answer"),
         "{text}"
     );
-    cluster.restart(3);
+    cluster.launch(3);
     wait_until_as_before(&cluster);
     stamps(&socket, "--verify-only", "2");
     cluster.end();

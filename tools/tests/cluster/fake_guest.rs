@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::Value;
-use unibody_tests::guest::tool;
+use unibody_harness::net::{Net, delete_space, run};
+use unibody_harness::{Cluster, tool};
 
-use crate::cluster::common::{Cluster, wait_until};
-use crate::cluster::net::{Net, delete_space, run};
+use crate::cluster::wait_until;
 
 /// How long a packet that should be dropped is waited for. On a slow machine such a check can only be too lenient.
 pub(crate) const SHORT: Duration = Duration::from_millis(300);
@@ -80,7 +80,7 @@ pub(crate) fn passes(from: &UdpSocket, to: &UdpSocket) -> bool {
 
 /// The entry with this name in a list of the status. Null if there is none.
 pub(crate) fn entry(cluster: &Cluster, node: usize, list: &str, name: &str) -> Value {
-    let status = cluster.status(node).unwrap_or_default();
+    let status = cluster.try_status(node).unwrap_or_default();
     let mut all = status[list].as_array().into_iter().flatten();
     all.find(|entry| entry["name"] == name)
         .cloned()

@@ -4,11 +4,13 @@
 use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
-use crate::cluster::common::{Cluster, wait_until};
+use unibody_harness::net::{address, run};
+use unibody_harness::{Cluster, Plan};
+
 use crate::cluster::fake_guest::{
     FakeGuest, LONG, define, entry, machines, must, passes, send, slow_failover, tap, udp,
 };
-use crate::cluster::net::{address, run};
+use crate::cluster::wait_until;
 
 /// The machine without a node.
 const OUTSIDE: usize = 4;
@@ -59,7 +61,7 @@ fn a_vm_is_cut_off_before_it_is_placed_elsewhere_unless_it_has_no_ha() {
     let Some(net) = machines("a_vm_is_cut_off_before_it_is_placed_elsewhere", OUTSIDE) else {
         return;
     };
-    let mut cluster = Cluster::start(net, 3, 0);
+    let mut cluster = Plan::on(net).start(3, 0);
     for node in 1..=3 {
         for command in [
             "link add name br0 up type bridge",
@@ -104,7 +106,7 @@ fn a_vm_is_cut_off_before_it_is_placed_elsewhere_unless_it_has_no_ha() {
             );
         }
         match is_killed {
-            true => cluster.restart(2),
+            true => cluster.launch(2),
             false => cluster.resume(2),
         }
         wait_until("the old processes end", || {
@@ -129,8 +131,8 @@ fn a_vm_is_cut_off_before_it_is_placed_elsewhere_unless_it_has_no_ha() {
             .contains("no lease for 10 s")
     });
     pinned.assert_open("although it has no HA");
-    cluster.restart(1);
-    cluster.restart(3);
+    cluster.launch(1);
+    cluster.launch(3);
     wait_until("the VM is connected again", || path.is_open());
     assert_eq!(cluster.vmm(2, "nat"), process);
     wait_until("the events have both", || {
@@ -140,7 +142,7 @@ fn a_vm_is_cut_off_before_it_is_placed_elsewhere_unless_it_has_no_ha() {
 }
 
 fn leader(cluster: &Cluster) -> Option<usize> {
-    let status = cluster.status(1)?;
+    let status = cluster.try_status(1)?;
     let mut nodes = status["nodes"].as_array()?.iter();
     let leader = nodes.find(|node| node["role"] == "leader" && node["alive"] == true)?;
     leader["name"].as_str()?.strip_prefix('n')?.parse().ok()
@@ -170,10 +172,10 @@ fn disturb(cluster: &mut Cluster, round: usize) {
         // On a slow machine the election may take longer, but the node has to return within the VM timeout.
         std::thread::sleep(ELECTION);
     } else {
-        cluster.signal(node, "-TERM");
+        cluster.process(node).signal(unibody_harness::Signal::TERM);
         cluster.wait_end(node);
     }
-    cluster.restart(node);
+    cluster.launch(node);
     // A node checks its networks only after it has renewed the timeouts.
     wait_until("the node is back", || {
         entry(cluster, node, "nodes", &format!("n{node}"))["notices"]
@@ -187,7 +189,7 @@ fn the_loss_of_the_leader_and_restarts_cut_nobody_off() {
     let Some(net) = machines("the_loss_of_the_leader_and_restarts_cut_nobody_off", OUTSIDE) else {
         return;
     };
-    let mut cluster = Cluster::start(net, 3, 0);
+    let mut cluster = Plan::on(net).start(3, 0);
     let seconds = std::env::var("UNIBODY_DRILL_SECONDS")
         .ok()
         .and_then(|text| text.parse().ok());

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use unibody_tests::guest::{GuestVolume, LinuxGuest, LinuxOptions, boot_files, tool};
+use unibody_harness::guest::{GuestVolume, LinuxGuest, LinuxOptions, boot_files};
+use unibody_harness::{Cluster, tool};
 
-use crate::cluster::common::{Cluster, wait_until};
-use crate::cluster::{begin, end, pause};
+use crate::cluster::{begin, end, pause, wait_until};
 
 const SHORT: Duration = Duration::from_secs(60);
 const LONG: Duration = Duration::from_secs(300);
@@ -59,7 +59,9 @@ fn a_linux_guest_keeps_its_file_system_when_nodes_fail() {
     cluster
         .lock()
         .unwrap()
-        .run(1, &["volume", "attach", "v", "--on", "n1"]);
+        .run(1, &["volume", "attach", "v", "--on", "n1"])
+        .trim()
+        .to_owned();
     cluster.lock().unwrap().wait_until_healthy();
     let workdir = tempfile::tempdir().unwrap();
     let mut guest = start(&cluster, workdir.path());
@@ -74,17 +76,17 @@ fn a_linux_guest_keeps_its_file_system_when_nodes_fail() {
     for node in [2, 3] {
         cluster.lock().unwrap().kill(node);
         write_mark(&mut guest, &mut marks, &format!("without-n{node}"));
-        cluster.lock().unwrap().restart(node);
+        cluster.lock().unwrap().launch(node);
         cluster.lock().unwrap().wait_until_healthy();
     }
     // The owner can not reach one of the other nodes, and continues with the rest.
     {
         let cluster = cluster.lock().unwrap();
-        cluster.net.cut(1, 2);
-        cluster.net.cut(2, 1);
+        cluster.net().cut(1, 2);
+        cluster.net().cut(2, 1);
     }
     write_mark(&mut guest, &mut marks, "cut-off-from-n2");
-    cluster.lock().unwrap().net.reconnect();
+    cluster.lock().unwrap().net().reconnect();
     cluster.lock().unwrap().wait_until_healthy();
     guest
         .must("test ! -e /run/code", SHORT)
@@ -93,7 +95,7 @@ fn a_linux_guest_keeps_its_file_system_when_nodes_fail() {
     {
         let mut cluster = cluster.lock().unwrap();
         cluster.kill(1);
-        cluster.restart(1);
+        cluster.launch(1);
     }
     write_mark(&mut guest, &mut marks, "n1-was-killed");
     let (code, said) = guest.finish(LONG).unwrap();
@@ -114,7 +116,7 @@ fn a_linux_guest_keeps_its_file_system_when_nodes_fail() {
         let mut cluster = cluster.lock().unwrap();
         (1..=3).for_each(|node| cluster.kill(node));
         drop(guest);
-        (1..=3).for_each(|node| cluster.restart(node));
+        (1..=3).for_each(|node| cluster.launch(node));
         cluster.wait_until_healthy();
     }
     let mut guest = start(&cluster, workdir.path());

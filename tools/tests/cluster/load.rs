@@ -12,10 +12,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use unibody_harness::Cluster;
 use unibody_tests::checker::Checker;
 
 use crate::client::Client;
-use crate::cluster::common::Cluster;
 
 const BLOCK: usize = 4096;
 /// Number of blocks in use. They are spread over the whole volume.
@@ -112,7 +112,7 @@ impl Load {
     /// have been sent.
     pub(crate) fn use_former_owner(&self) {
         self.signals.use_former.store(true, Ordering::Relaxed);
-        crate::cluster::common::wait_until("the former owner gets requests", || {
+        crate::cluster::wait_until("the former owner gets requests", || {
             assert!(!self.thread.is_finished(), "the load has found an error");
             self.signals.former_requests.load(Ordering::Relaxed) >= DEPTH as u64
         });
@@ -121,7 +121,7 @@ impl Load {
     /// Waits for this number of further answers.
     pub(crate) fn answers(&self, more: u64) {
         let wanted = self.answered() + more;
-        crate::cluster::common::wait_until("the load gets answers", || {
+        crate::cluster::wait_until("the load gets answers", || {
             assert!(!self.thread.is_finished(), "the load has found an error");
             self.answered() >= wanted
         });

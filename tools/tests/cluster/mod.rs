@@ -1,28 +1,32 @@
 //! Nodes of a cluster are killed, stopped, disconnected and replaced under a load that checks every read. The nodes are
 //! real processes, each in a network namespace of its own. `UNIBODY_DRILL_SECONDS` makes the first test longer.
 
-mod common;
 mod drills;
 mod fake_guest;
 mod fencing;
 mod guest;
 mod load;
-mod net;
 mod networks;
 mod sick;
+mod upgrade;
 mod vm;
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use common::{Cluster, wait_until};
 use load::Load;
-use net::Net;
+use unibody_harness::net::Net;
+use unibody_harness::{Cluster, Plan, wait_within};
+
+/// Waits until `condition` is true. `name` describes it in the panic after a timeout.
+fn wait_until(name: &str, mut condition: impl FnMut() -> bool) {
+    wait_within(Duration::from_secs(90), name, || condition().then_some(()));
+}
 
 /// A cluster that serves one mirrored volume.
 fn begin(test: &str, nodes: usize, disks: usize) -> Option<Arc<Mutex<Cluster>>> {
-    let cluster = Cluster::start(Net::new(test, nodes + 1)?, nodes, disks);
+    let cluster = Plan::on(Net::new(test, nodes + 1)?).start(nodes, disks);
     cluster.run(1, &["volume", "create", "v", "--size", "256M", "--mirror", "2"]);
     cluster.wait_until_healthy();
     Some(Arc::new(Mutex::new(cluster)))
@@ -60,7 +64,7 @@ fn nodes_are_killed_at_random_under_load() {
         let node = (random >> 33) % 3 + 1;
         cluster.lock().unwrap().kill(node);
         pause((random >> 40 & 0xff) as f64 / 100.0);
-        cluster.lock().unwrap().restart(node);
+        cluster.lock().unwrap().launch(node);
         pause((random >> 48 & 0xff) as f64 / 60.0);
     }
     load.answers(1000);
@@ -87,14 +91,14 @@ fn an_owner_that_was_stopped_past_its_lease_answers_nothing() {
     let others: Vec<usize> = (1..=3).filter(|&node| node != zombie).collect();
     for &other in &others {
         let cluster = cluster.lock().unwrap();
-        cluster.net.cut(zombie, other);
-        cluster.net.cut(other, zombie);
+        cluster.net().cut(zombie, other);
+        cluster.net().cut(other, zombie);
     }
     load.use_former_owner();
     cluster.lock().unwrap().resume(zombie);
     load.answers(3000);
     pause(1.0);
-    cluster.lock().unwrap().net.reconnect();
+    cluster.lock().unwrap().net().reconnect();
     load.answers(3000);
     let done = load.end();
     assert_eq!(done.moves, 1);
@@ -117,24 +121,24 @@ fn partitions_lose_no_data() {
     // Disconnected in both directions, the node loses the volume to another one.
     for &other in &others {
         let cluster = cluster.lock().unwrap();
-        cluster.net.cut(owner, other);
-        cluster.net.cut(other, owner);
+        cluster.net().cut(owner, other);
+        cluster.net().cut(other, owner);
     }
     wait_until("another node owns the volume", || {
         let now = cluster.lock().unwrap().owner();
         now.is_some_and(|now| now != owner)
     });
     load.answers(1000);
-    cluster.lock().unwrap().net.reconnect();
+    cluster.lock().unwrap().net().reconnect();
     load.answers(1000);
     cluster.lock().unwrap().wait_until_healthy();
     // Disconnected in one direction only, between the owner and a node with replicas; then in the other direction.
     let owner = cluster.lock().unwrap().owner().unwrap();
     let other = owner % 3 + 1;
     for (from, to) in [(owner, other), (other, owner)] {
-        cluster.lock().unwrap().net.cut(from, to);
+        cluster.lock().unwrap().net().cut(from, to);
         pause(5.0);
-        cluster.lock().unwrap().net.reconnect();
+        cluster.lock().unwrap().net().reconnect();
         load.answers(1000);
     }
     load.end();
@@ -178,7 +182,7 @@ fn all_nodes_are_killed_at_once() {
         load.answers(2000);
         let mut all = cluster.lock().unwrap();
         (1..=3).for_each(|node| all.kill(node));
-        (1..=3).for_each(|node| all.restart(node));
+        (1..=3).for_each(|node| all.launch(node));
     }
     load.answers(2000);
     load.end();
@@ -206,7 +210,7 @@ fn reads_and_writes_continue_without_a_majority() {
         load.answered() > before + 5000,
         "I/O should continue without a majority"
     );
-    (3..=5).for_each(|node| cluster.lock().unwrap().restart(node));
+    (3..=5).for_each(|node| cluster.lock().unwrap().launch(node));
     load.answers(1000);
     let done = load.end();
     assert_eq!(done.moves, 0, "{done:?}");
@@ -222,7 +226,7 @@ fn a_node_is_replaced_by_one_with_empty_disks() {
     load.answers(1000);
     {
         let mut cluster = cluster.lock().unwrap();
-        let status = cluster.status(1).unwrap();
+        let status = cluster.try_status(1).unwrap();
         let disks = status["disks"].as_array().unwrap();
         let lost = disks.iter().find(|disk| disk["node"] == "n3").unwrap()["uuid"]
             .as_str()
@@ -237,7 +241,7 @@ fn a_node_is_replaced_by_one_with_empty_disks() {
     load.answers(1000);
     wait_until("the lost node can be removed", || {
         let cluster = cluster.lock().unwrap();
-        let status = cluster.status(1);
+        let status = cluster.try_status(1);
         let without = |status: &serde_json::Value| {
             let disks = status["disks"].as_array().unwrap();
             disks.len() == 3 && disks.iter().all(|disk| disk["node"] != "n3")
@@ -265,14 +269,14 @@ fn a_node_without_its_state_joins_under_another_name_and_keeps_its_disk() {
         cluster.wait_until_healthy();
         cluster.kill(1);
         std::fs::remove_file(Path::new(&cluster.home(1)).join("cluster.redb")).unwrap();
-        cluster.restart(1);
+        cluster.launch(1);
         cluster.wait_end(1);
         let config = Path::new(&cluster.home(1)).join("node.json");
         let text = std::fs::read_to_string(&config).unwrap();
         let renamed = text.replace("\"name\": \"n1\"", "\"name\": \"again\"");
         assert_ne!(text, renamed);
         std::fs::write(config, renamed).unwrap();
-        cluster.restart(1);
+        cluster.launch(1);
         wait_until("the disk belongs to the new node", || {
             let has_moved = |status: &serde_json::Value| {
                 let disks = status["disks"].as_array().unwrap();
@@ -283,7 +287,7 @@ fn a_node_without_its_state_joins_under_another_name_and_keeps_its_disk() {
                     && disks.iter().filter(is_moved).count() == 1
                     && volumes.iter().all(|volume| volume["owner"] != "n1")
             };
-            cluster.status(2).as_ref().is_some_and(has_moved)
+            cluster.try_status(2).as_ref().is_some_and(has_moved)
         });
         cluster.run(2, &["node", "remove", "n1"]);
         wait_until("full redundancy is back", || {
@@ -313,7 +317,7 @@ fn a_node_that_joins_gets_its_share_of_replicas_under_load() {
     load.answers(1000);
     cluster.lock().unwrap().join(4, true);
     wait_until("every disk has its share", || {
-        let status = cluster.lock().unwrap().status(1);
+        let status = cluster.lock().unwrap().try_status(1);
         let even = |status: &serde_json::Value| {
             let disks = status["disks"].as_array().unwrap();
             disks.len() == 4 && disks.iter().all(|disk| disk["replicas"] == 3)

@@ -4,11 +4,13 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::MetadataExt;
 
-use crate::cluster::common::{Cluster, wait_until};
+use unibody_harness::net::{address, run};
+use unibody_harness::{Cluster, Plan};
+
 use crate::cluster::fake_guest::{
     FakeGuest, LONG, SHORT, define, entry, inside, machines, must, passes, send, slow_failover, tap, udp,
 };
-use crate::cluster::net::{address, run};
+use crate::cluster::wait_until;
 
 /// The machine without a node.
 const OUTSIDE: usize = 4;
@@ -125,7 +127,7 @@ fn a_nat_network_spans_nodes_is_guarded_and_repaired_and_leaves_nothing_behind()
     let Some(net) = machines("a_nat_network_spans_nodes", OUTSIDE) else {
         return;
     };
-    let mut cluster = Cluster::start(net, 3, 0);
+    let mut cluster = Plan::on(net).start(3, 0);
     let [first, second, third, outside] = [1, 2, 3, OUTSIDE].map(|machine| cluster.space(machine));
     // The second machine has Docker's rules, and the third uses the subnet.
     for rule in ["-N DOCKER-USER", "-A FORWARD -j DOCKER-USER", "-P FORWARD DROP"] {
@@ -162,7 +164,7 @@ fn a_nat_network_spans_nodes_is_guarded_and_repaired_and_leaves_nothing_behind()
     wait_until("the blocked tunnel is reported", || {
         has_notice(&cluster, 1, "receives nothing from 10.77.0.2")
     });
-    cluster.net.reconnect();
+    cluster.net().reconnect();
     wait_until("the tunnel works", || {
         !has_notice(&cluster, 1, "receives nothing")
     });
@@ -188,7 +190,7 @@ fn a_nat_network_spans_nodes_is_guarded_and_repaired_and_leaves_nothing_behind()
     must(&first, &format!("kill -HUP {}", servers[0]));
     wait_until("the server has no names", || !web.finds("db", &db));
     std::fs::write(&file, names).unwrap();
-    cluster.restart(1);
+    cluster.launch(1);
     web.resolves("db", &db);
     wait_until("the node has run a round", || {
         has_notice(&cluster, 1, "no default route")
@@ -235,7 +237,11 @@ fn nodes_on_one_machine_share_a_network() {
     let Some(net) = machines("nodes_on_one_machine_share_a_network", 1) else {
         return;
     };
-    let mut cluster = Cluster::start_shared(net, 3);
+    let mut cluster = Plan {
+        is_shared: true,
+        ..Plan::on(net)
+    }
+    .start(3, 0);
     let space = cluster.space(1);
     create(&cluster, "lab");
     define(&cluster, "a", IN_LAB);
@@ -271,8 +277,8 @@ fn a_bridged_network_uses_a_free_interface_or_the_operators_bridge() {
     let Some(net) = machines("a_bridged_network_uses_a_free_interface", 1) else {
         return;
     };
-    let cluster = Cluster::start(net, 1, 0);
-    let (host, middle) = (cluster.space(1), cluster.net.space(0));
+    let cluster = Plan::on(net).start(1, 0);
+    let (host, middle) = (cluster.space(1), cluster.net().space(0));
     for name in ["spare0", "spare1"] {
         must(
             &middle,

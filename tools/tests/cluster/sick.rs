@@ -3,10 +3,10 @@
 use std::sync::{Arc, Mutex};
 
 use serde_json::Value;
+use unibody_harness::Cluster;
 
-use crate::cluster::common::{Cluster, wait_until};
 use crate::cluster::load::Load;
-use crate::cluster::{begin, end, pause};
+use crate::cluster::{begin, end, pause, wait_until};
 
 fn leader(status: &Value) -> Option<usize> {
     let mut nodes = status["nodes"].as_array()?.iter();
@@ -17,38 +17,38 @@ fn leader(status: &Value) -> Option<usize> {
 /// Makes the leader the owner of the volume, and gives it a fault under load. `cause`: words of the notice and the event.
 fn drill(cluster: Arc<Mutex<Cluster>>, rule: &str, cause: &str) {
     let all = || cluster.lock().unwrap();
-    let sick = leader(&all().status(1).unwrap()).unwrap();
+    let sick = leader(&all().try_status(1).unwrap()).unwrap();
     let (name, healthy) = (format!("n{sick}"), sick % 3 + 1);
     all().run(1, &["volume", "attach", "v", "--on", &name]);
     all().wait_until_healthy();
     let load = Load::start(&cluster);
     load.answers(1000);
 
-    all().net.filter(sick, rule);
-    let volume = || Some(all().status(healthy)?["volumes"][0].clone());
+    all().net().filter(sick, rule);
+    let volume = || Some(all().try_status(healthy)?["volumes"][0].clone());
     wait_until("a healthy node serves the volume", || {
         volume().is_some_and(|volume| volume["owner"] != *name && volume["socket"].is_string())
     });
     load.answers(2000);
     let is_named = |text: &str| text.contains(cause) && text.contains(&name);
     wait_until("the status and the events name the cause", || {
-        let status = all().status(healthy).unwrap_or_default();
+        let status = all().try_status(healthy).unwrap_or_default();
         let events = all().run(healthy, &["events"]);
         is_named(&status.to_string()) && events.lines().any(is_named)
     });
     // An owner that tries the sick node again makes its replicas stale again, and that takes entries of the log.
-    let applied = || Some(all().status(healthy)?["applied"].as_u64().unwrap());
+    let applied = || Some(all().try_status(healthy)?["applied"].as_u64().unwrap());
     wait_until("the owner leaves the sick node alone", || {
         let before = applied();
         pause(7.0);
         before.is_some() && applied() == before
     });
-    assert_ne!(leader(&all().status(healthy).unwrap()), Some(sick));
+    assert_ne!(leader(&all().try_status(healthy).unwrap()), Some(sick));
 
-    all().net.reconnect();
+    all().net().reconnect();
     all().wait_until_healthy();
     wait_until("the link is reported as good", || {
-        let status = all().status(healthy);
+        let status = all().try_status(healthy);
         status.is_some_and(|status| !status.to_string().contains(cause))
             && all().run(healthy, &["events"]).contains("works again")
     });
@@ -94,22 +94,25 @@ fn a_node_that_sends_no_large_packets_leaves_the_other_copies_in_sync() {
         return;
     };
     let all = || cluster.lock().unwrap();
-    let sick = leader(&all().status(1).unwrap()).unwrap() % 3 + 1;
+    let sick = leader(&all().try_status(1).unwrap()).unwrap() % 3 + 1;
     all().run(1, &["volume", "attach", "v", "--on", &format!("n{sick}")]);
     all().wait_until_healthy();
     let load = Load::start(&cluster);
     load.answers(1000);
-    let rule = format!("ip saddr {} meta length gt 1400 drop", crate::cluster::net::address(sick));
+    let rule = format!(
+        "ip saddr {} meta length gt 1400 drop",
+        unibody_harness::net::address(sick)
+    );
     (1..=3)
         .filter(|node| *node != sick)
-        .for_each(|node| all().net.filter(node, &rule));
+        .for_each(|node| all().net().filter(node, &rule));
     wait_until("another node owns the volume", || {
         all().owner().is_some_and(|owner| owner != sick)
     });
     all().kill(sick);
     load.answers(2000);
-    all().net.reconnect();
-    all().restart(sick);
+    all().net().reconnect();
+    all().launch(sick);
     load.end();
     end(cluster);
 }
@@ -121,21 +124,24 @@ fn a_bad_link_between_leader_and_owner_moves_the_lead() {
         return;
     };
     let all = || cluster.lock().unwrap();
-    let first = leader(&all().status(1).unwrap()).unwrap();
+    let first = leader(&all().try_status(1).unwrap()).unwrap();
     let (owner, third) = (first % 3 + 1, (first + 1) % 3 + 1);
     all().run(1, &["volume", "attach", "v", "--on", &format!("n{owner}")]);
     all().wait_until_healthy();
     let load = Load::start(&cluster);
     load.answers(1000);
     for (from, to) in [(first, owner), (owner, first)] {
-        let rule = format!("ip saddr {} meta length gt 1400 drop", crate::cluster::net::address(from));
-        all().net.filter(to, &rule);
+        let rule = format!(
+            "ip saddr {} meta length gt 1400 drop",
+            unibody_harness::net::address(from)
+        );
+        all().net().filter(to, &rule);
     }
     wait_until("the third node leads", || {
-        all().status(third).and_then(|status| leader(&status)) == Some(third)
+        all().try_status(third).and_then(|status| leader(&status)) == Some(third)
     });
     load.answers(2000);
-    all().net.reconnect();
+    all().net().reconnect();
     load.end();
     end(cluster);
 }

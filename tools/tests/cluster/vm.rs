@@ -3,14 +3,14 @@
 
 use std::path::Path;
 
+use unibody_harness::Cluster;
 use unibody_vmm_adapter::{RuntimeRoot, VmmKind, guest};
 
-use crate::cluster::common::{Cluster, wait_until};
-use crate::cluster::{begin, end};
+use crate::cluster::{begin, end, wait_until};
 
 /// The node on which the VM runs, according to the other nodes.
 fn place(cluster: &Cluster) -> Option<usize> {
-    let status = cluster.status(1)?;
+    let status = cluster.try_status(1)?;
     let vm = &status["vms"][0];
     let node = vm["node"].as_str().filter(|_| vm["state"] == "running")?;
     node.strip_prefix('n')?.parse().ok()
@@ -26,8 +26,8 @@ fn leave_behind(cluster: &Cluster, serial: &Path) -> usize {
     });
     cluster.wait_until_healthy();
     for other in [1, 3] {
-        cluster.net.cut(2, other);
-        cluster.net.cut(other, 2);
+        cluster.net().cut(2, other);
+        cluster.net().cut(other, 2);
     }
     let mut to = None;
     wait_until("the VM runs elsewhere", || {
@@ -66,7 +66,7 @@ fn the_old_process_of_a_moved_vm_ends_when_its_node_reconnects_or_was_removed() 
 
     let to = leave_behind(&cluster, &serial);
     let runs = cluster.vmm(to, "web");
-    cluster.net.reconnect();
+    cluster.net().reconnect();
     wait_until("the old process ends", || cluster.vmm(2, "web").is_none());
     cluster.wait_until_healthy();
     assert!(
@@ -76,14 +76,14 @@ fn the_old_process_of_a_moved_vm_ends_when_its_node_reconnects_or_was_removed() 
 
     cluster.run(1, &["vm", "kill", "web"]);
     leave_behind(&cluster, &serial);
-    let disks = cluster.status(1).unwrap()["disks"].clone();
+    let disks = cluster.try_status(1).unwrap()["disks"].clone();
     let mut disks = disks.as_array().unwrap().iter();
     let lost = disks.find(|disk| disk["node"] == "n2").unwrap()["uuid"]
         .as_str()
         .unwrap();
     cluster.remove_disk(lost);
     wait_until("the node can be removed", || {
-        let status = cluster.status(1);
+        let status = cluster.try_status(1);
         status.is_some_and(|status| {
             let mut disks = status["disks"].as_array().unwrap().iter();
             disks.all(|disk| disk["node"] != "n2")
@@ -94,7 +94,7 @@ fn the_old_process_of_a_moved_vm_ends_when_its_node_reconnects_or_was_removed() 
         cluster.vmm(2, "web").is_some(),
         "the node can not know yet that it was removed"
     );
-    cluster.net.reconnect();
+    cluster.net().reconnect();
     cluster.wait_end(2);
     assert!(
         cluster.vmm(2, "web").is_none(),

@@ -7,10 +7,10 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use unibody_tests::guest::Owned;
+use unibody_harness::Owned;
+use unibody_harness::net::{Net, address};
 use unibody_vmm_adapter::{RuntimeRoot, find};
 
-use crate::debian::net::{Net, address};
 use crate::debian::{PROGRAM, TIMEOUT, debian, documented, retry};
 
 const PASSWORD: &str = "a test's password";
@@ -145,7 +145,7 @@ impl Machines {
             keys.write_all(typed.as_bytes()).unwrap();
         }
         keys.write_all(b"\x1d").unwrap();
-        assert!(console.wait(TIMEOUT), "Ctrl-] should end the console");
+        assert!(console.wait(TIMEOUT).is_some(), "Ctrl-] should end the console");
     }
 
     /// Kills a node and its VM.

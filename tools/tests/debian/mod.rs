@@ -1,18 +1,12 @@
 //! Follows `docs/using/first-vm.md` with a real Debian under emulation: as the guest of a cluster, and as a machine with the package.
 
-#[path = "../../xtask/src/deb.rs"]
-mod deb;
 mod first_vm;
-// These tests use only a part of it.
-#[allow(dead_code)]
-#[path = "../cluster/net.rs"]
-mod net;
 mod package;
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use unibody_tests::guest::debian::Debian;
+use unibody_harness::guest::debian::Debian;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_unibody");
 /// Time for each step. The slowest is a boot, which takes a minute on an idle machine.
@@ -38,13 +32,9 @@ fn documented(beginning: &str) -> String {
 
 /// Repeats `attempt` until it succeeds. After a timeout, panics with its last error.
 #[track_caller]
-fn retry<T>(mut attempt: impl FnMut() -> anyhow::Result<T>) -> T {
-    let end = Instant::now() + TIMEOUT;
-    loop {
-        match attempt() {
-            Ok(value) => return value,
-            Err(error) => assert!(Instant::now() < end, "not within {TIMEOUT:?}: {error:#}"),
-        }
-        std::thread::sleep(Duration::from_secs(1));
+fn retry<T>(attempt: impl FnMut() -> anyhow::Result<T>) -> T {
+    match unibody_harness::retry(TIMEOUT, Duration::from_secs(1), attempt) {
+        Ok(value) => value,
+        Err(error) => panic!("not within {TIMEOUT:?}: {error:#}"),
     }
 }

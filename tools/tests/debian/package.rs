@@ -4,9 +4,9 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use unibody_tests::guest::{LinuxGuest, pvh};
+use unibody_harness::guest::{LinuxGuest, pvh};
+use xtask::deb::Package;
 
-use crate::debian::deb::Package;
 use crate::debian::{PROGRAM, TIMEOUT, debian, documented, retry};
 
 /// Prints the process ids of the node, and of the VMMs.

@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use serde_json::json;
 use unibody_client::socket::Request;
-use unibody_tests::guest::{GuestVolume, LinuxGuest, LinuxOptions};
+use unibody_harness::guest::{GuestVolume, LinuxGuest, LinuxOptions};
 
 use super::node::Node;
 use super::{LONG, cache, wait_for_writes};

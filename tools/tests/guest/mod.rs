@@ -12,7 +12,8 @@ use anyhow::{Result, ensure};
 use node::Node;
 use unibody_client::socket::Request;
 use unibody_client::status::NodeStatus;
-use unibody_tests::guest::{GuestVolume, LinuxGuest, LinuxOptions, boot_disk, pvh, wait_until};
+use unibody_harness::guest::{GuestVolume, LinuxGuest, LinuxOptions, boot_disk, pvh};
+use unibody_harness::wait_until;
 use unibody_vmm_adapter::{CloudHypervisor, Phase, Qemu, RuntimeRoot, VmSpec, Vmm, VmmKind, swap};
 
 const SHORT: Duration = Duration::from_secs(60);

@@ -1,29 +1,21 @@
 //! A node with disk files, as a child process.
 
-use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Command;
+use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
 use unibody_client::socket::{Request, call};
 use unibody_client::status::NodeStatus;
+use anyhow::{Result, anyhow, ensure};
+use unibody_harness::retry;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A node. It is killed when this is dropped.
 pub(crate) struct Node {
-    child: Child,
+    process: unibody_harness::Node,
     dir: PathBuf,
     disks: usize,
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        // It may have ended already.
-        self.child.kill().ok();
-        self.child.wait().ok();
-    }
 }
 
 impl Node {
@@ -51,30 +43,14 @@ impl Node {
 
     /// Starts a node on the first `disks` disks of `dir`, serving volume `v` as `dir/v.sock`.
     pub(crate) fn start(dir: &Path, disks: usize, volume: &str) -> Result<Self> {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_unibody"));
-        command
-            .arg("serve")
-            .args(["--cores", "0"])
-            .arg("--state")
-            .arg(dir.join("state"));
-        for disk in 0..disks {
-            command.arg("--disk").arg(disk_path(dir, disk));
-        }
-        command.args([
-            "--volume",
-            &format!("v,{volume},socket={}", dir.join("v.sock").display()),
-        ]);
-        let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
-        let output = child.stdout.take().context("the node has no output")?;
-        let node = Node {
-            child,
-            dir: dir.to_path_buf(),
-            disks,
-        };
-        let mut line = String::new();
-        BufReader::new(output).read_line(&mut line)?;
-        ensure!(line == "ready\n", "the node did not start");
-        Ok(node)
+        let mut flags = vec![
+            format!("--state={}", dir.join("state").display()),
+            format!("--volume=v,{volume},socket={}", dir.join("v.sock").display()),
+        ];
+        flags.extend((0..disks).map(|disk| format!("--disk={}", disk_path(dir, disk).display())));
+        let process = unibody_harness::Node::start(&flags.iter().map(String::as_str).collect::<Vec<_>>());
+        let dir = dir.to_path_buf();
+        Ok(Node { process, dir, disks })
     }
 
     /// The volume's socket.
@@ -99,17 +75,11 @@ impl Node {
 
     /// Waits until `condition` is true for the node's status. `name` describes it in the error after a timeout.
     pub(crate) fn wait(&self, name: &str, condition: impl Fn(&NodeStatus) -> bool) -> Result<()> {
-        let end = Instant::now() + TIMEOUT;
-        loop {
-            let status = self.status()?;
-            if condition(&status) {
-                return Ok(());
-            }
-            if Instant::now() > end {
-                bail!("{name}: not within {} s: {status:?}", TIMEOUT.as_secs());
-            }
-            std::thread::sleep(Duration::from_millis(100));
-        }
+        let look = || match self.status() {
+            Ok(status) if !condition(&status) => Err(anyhow!("{name}: not within {TIMEOUT:?}: {status:?}")),
+            outcome => Ok(outcome.map(drop)),
+        };
+        retry(TIMEOUT, Duration::from_millis(100), look)?
     }
 
     /// Waits until every replica is in sync and nothing is left to compare.
@@ -123,22 +93,15 @@ impl Node {
     }
 
     /// Kills the node.
-    pub(crate) fn kill(mut self) -> Result<()> {
-        self.child.kill()?;
-        self.child.wait()?;
+    pub(crate) fn kill(self) -> Result<()> {
+        self.process.kill();
         Ok(())
     }
 
     /// Ends the node with SIGTERM, and checks every disk offline.
-    pub(crate) fn finish(mut self) -> Result<()> {
-        ensure!(
-            Command::new("kill")
-                .arg(self.child.id().to_string())
-                .status()?
-                .success()
-        );
-        let status = self.child.wait()?;
-        ensure!(status.success(), "the node ended with {status}");
+    pub(crate) fn finish(self) -> Result<()> {
+        let code = self.process.terminate();
+        ensure!(code == Some(0), "the node ended with {code:?}");
         for disk in 0..self.disks {
             let report = unibody_control::disks::check_disk(&disk_path(&self.dir, disk), &mut |_, _| {})?;
             let first = report.findings.first().map(ToString::to_string);

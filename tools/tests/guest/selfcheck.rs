@@ -7,8 +7,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use unibody_tests::guest::backend::StorageDaemon;
-use unibody_tests::guest::{GuestVolume, LinuxGuest, LinuxOptions, boot_files, pvh, tool, wait_until};
+use unibody_harness::guest::backend::StorageDaemon;
+use unibody_harness::guest::{GuestVolume, LinuxGuest, LinuxOptions, boot_files, pvh};
+use unibody_harness::{tool, wait_until};
 use unibody_vmm_adapter::{
     CloudHypervisor, Phase, Qemu, RuntimeRoot, Stopped, VmSpec, Vmm, VmmError, VmmKind, VolumeSpec, swap,
 };

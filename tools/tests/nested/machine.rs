@@ -7,8 +7,8 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use unibody_tests::guest::debian::Debian;
-use unibody_tests::guest::{Owned, tool};
+use unibody_harness::guest::debian::Debian;
+use unibody_harness::{Owned, tool};
 
 use crate::nested::node::{TIMEOUT, output, tail};
 use crate::nested::steps::FIRMWARE;
@@ -94,7 +94,7 @@ fn follow(mut qemu: Owned, log: File) -> Result<()> {
         log.read_until(b'\n', &mut line)?;
         if !line.ends_with(b"\n") {
             ensure!(
-                !qemu.wait(Duration::from_secs(1)),
+                qemu.wait(Duration::from_secs(1)).is_none(),
                 "QEMU has ended before the test"
             );
             ensure!(heard.elapsed() < 2 * SLOWDOWN * TIMEOUT, "the machine is silent");

@@ -4,12 +4,11 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
 use std::process::{ChildStdin, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use unibody_tests::guest::Owned;
+use unibody_harness::{Owned, Signal, retry, run};
 
 /// Time for each wait, by the machine's clock. The longest is for a boot.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(300);
@@ -27,15 +26,7 @@ const DIRECTORIES: &str = "/srv/a /srv/b /mnt/a /mnt/b";
 
 /// The output of a command that must succeed.
 pub(crate) fn output(command: &mut Command) -> Result<String> {
-    let output = command.output().with_context(|| format!("{command:?}"))?;
-    let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-    let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(
-        output.status.success(),
-        "{command:?}: {}\n{text}\n{errors}",
-        output.status
-    );
-    Ok(text)
+    Ok(String::from_utf8_lossy(&run(command)?.stdout).trim().to_owned())
 }
 
 fn read(path: impl AsRef<Path>) -> String {
@@ -57,14 +48,8 @@ pub(crate) fn print_logs() {
 
 /// Repeats `check` until it has a result or fails.
 pub(crate) fn wait<T>(what: &str, mut check: impl FnMut() -> Result<Option<T>>) -> Result<T> {
-    let end = Instant::now() + TIMEOUT;
-    while Instant::now() < end {
-        if let Some(result) = check()? {
-            return Ok(result);
-        }
-        std::thread::sleep(PAUSE);
-    }
-    bail!("waited {TIMEOUT:?} for {what}")
+    let outcome = retry(TIMEOUT, PAUSE, || check().transpose().ok_or(()));
+    outcome.unwrap_or_else(|()| bail!("waited {TIMEOUT:?} for {what}"))
 }
 
 fn command(words: &str) -> Command {
@@ -109,10 +94,9 @@ impl Node {
 
     /// Ends the node with a signal, and starts it again after `meanwhile`.
     pub(crate) fn restart(&mut self, signal: Signal, meanwhile: impl FnOnce() -> Result<()>) -> Result<()> {
-        let pid = Pid::from_raw(self.0.pid().try_into()?).context("the node has no process id")?;
         ensure!(self.0.is_alive(), "the node has ended by itself");
-        kill_process(pid, signal)?;
-        ensure!(self.0.wait(TIMEOUT), "the node does not end");
+        self.0.signal(signal);
+        ensure!(self.0.wait(TIMEOUT).is_some(), "the node does not end");
         meanwhile()?;
         *self = Node::start()?;
         Ok(())
@@ -171,7 +155,7 @@ impl Load {
     /// Ends the load, and checks its files and the kernel's log. Returns the last round.
     pub(crate) fn stop(mut self) -> Result<u64> {
         ssh("touch /run/stop")?;
-        ensure!(self.0.wait(TIMEOUT), "the load does not end");
+        ensure!(self.0.wait(TIMEOUT).is_some(), "the load does not end");
         let last = Load::round().context("the load has failed")?;
         ensure!(check_files()? == last, "files of round {last} are missing");
         let errors = ssh("rm /run/stop; dmesg | grep -E 'I/O error|EXT4-fs error|not a head' || true")?;

@@ -8,7 +8,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 
-use crate::nested::node::{Console, Load, Node, check_files, has_lost_disk, json, output, ssh, unibody, wait};
+use crate::nested::node::{
+    Console, Load, Node, check_files, has_lost_disk, json, output, ssh, unibody, wait,
+};
 
 /// Where the manual says to put the firmware, and where Debian's package has it.
 pub(crate) const FIRMWARE: [&str; 2] = [

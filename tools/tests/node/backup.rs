@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use unibody_control::cluster::NodeConfig;
 
-use crate::client::Client;
 use super::common::{Node, Place, fails, runs};
+use crate::client::Client;
 
 const PIECE: u64 = 16 << 20;
 /// Four pieces and a short one.
@@ -57,14 +57,10 @@ fn assert_equal(one: &str, other: &str) {
 }
 
 fn wait<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let end = Instant::now() + Duration::from_secs(120);
-    loop {
-        if let Some(found) = look() {
-            return found;
-        }
-        assert!(Instant::now() < end, "{what}: not in time");
-        std::thread::sleep(Duration::from_millis(200));
-    }
+    let found = unibody_harness::retry(Duration::from_secs(120), Duration::from_millis(200), || {
+        look().ok_or(())
+    });
+    found.unwrap_or_else(|()| panic!("{what}: not in time"))
 }
 
 /// Waits until the only schedule has run. Returns that run.
@@ -365,11 +361,7 @@ fn a_schedule_runs_by_itself_and_forgets_only_its_own_backups() {
 /// A cluster of one node.
 fn found(place: &Place, name: &str) -> Node {
     let (dir, disk) = (place.str(name), place.disk(&format!("{name}.img"), "1G"));
-    let address = std::net::TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .to_string();
+    let address = unibody_harness::free_address();
     let flags = [
         "node", "init", "--dir", &dir, "--name", name, "--listen", &address, "--disk", &disk,
     ];

@@ -7,11 +7,7 @@ fn status_promises_only_the_redundancy_that_is_there() {
     let place = Place::new();
     let start = |name: &str, how: &[&str]| {
         let (dir, disk) = (place.str(name), place.disk(&format!("{name}.img"), "256M"));
-        let address = std::net::TcpListener::bind("127.0.0.1:0")
-            .unwrap()
-            .local_addr()
-            .unwrap()
-            .to_string();
+        let address = unibody_harness::free_address();
         let flags = [
             "--dir", &dir, "--name", name, "--listen", &address, "--disk", &disk,
         ];

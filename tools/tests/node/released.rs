@@ -2,9 +2,8 @@
 //!
 //! `first-release.bin` has two directories of a node by itself, each with two disks, a mirrored and an unmirrored
 //! volume, and the node's status. One node was stopped cleanly, the other was killed during writes. To make the file
-//! again, run the test `make_the_fixture` with the program of the release in `UNIBODY_RELEASE`.
+//! again, run the test `make_the_fixture` with the program of the release in `UNIBODY`.
 
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -12,9 +11,9 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::archive::{pack, unpack};
-use crate::client::Client;
 use super::common::{Node, Place, output, program, runs};
 use super::stamp;
+use crate::client::Client;
 
 const FIXTURE: &[u8] = include_bytes!("first-release.bin");
 /// The two directories.
@@ -87,8 +86,8 @@ fn part(place: &Place, (volume, at, size, act): (&str, usize, usize, Act)) -> Ve
 #[ignore = "needs the program of the release"]
 fn make_the_fixture() {
     assert!(
-        std::env::var_os("UNIBODY_RELEASE").is_some(),
-        "set UNIBODY_RELEASE to the program of the release"
+        std::env::var_os("UNIBODY").is_some(),
+        "set UNIBODY to the program of the release"
     );
     let all = tempfile::tempdir().unwrap();
     for ending in ENDINGS {
@@ -329,12 +328,7 @@ fn the_first_manual_is_still_right_for_a_node_by_itself() {
 fn the_first_manual_is_still_right_for_a_cluster() {
     let place = Place::new();
     let (home, disk) = (place.str("node"), place.disk("a.img", "256M"));
-    // The port was free a moment ago, and most likely still is.
-    let listen = TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .to_string();
+    let listen = unibody_harness::free_address();
     let json = |text: &str| -> Value { serde_json::from_str(text).unwrap() };
     let start = |command: &[&str]| {
         let (node, line) = Node::spawn(

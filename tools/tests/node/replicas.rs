@@ -7,8 +7,8 @@ use std::path::Path;
 use serde_json::Value;
 use unibody_dataplane::checksum::crc32c;
 
-use crate::client::Client;
 use super::common::{Node, Scene, output};
+use crate::client::Client;
 
 const BLOCK: usize = 4096;
 

@@ -1,6 +1,5 @@
 //! A node that systemd runs.
 
-use std::net::TcpListener;
 use std::os::unix::net::UnixDatagram;
 use std::process::Stdio;
 use std::time::Duration;
@@ -11,9 +10,7 @@ use super::common::{Place, program, runs};
 fn a_node_that_was_only_set_up_is_run_by_systemd_which_hears_when_it_is_ready() {
     let place = Place::new();
     let (dir, disk) = (place.str("node"), place.disk("a.img", "256M"));
-    let free = TcpListener::bind("127.0.0.1:0").unwrap();
-    let listen = free.local_addr().unwrap().to_string();
-    drop(free);
+    let listen = unibody_harness::free_address();
     let init = [
         "node",
         "init",

@@ -2,8 +2,9 @@
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::net::TcpListener;
 use std::process::{Command, Stdio};
+
+use unibody_harness::free_address;
 
 use super::common::{Node, Place, fails, output, program, runs};
 
@@ -18,14 +19,6 @@ fn setup(place: &Place, answers: &str) -> (serde_json::Value, String) {
     let result: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(output.status.success(), result["error"].is_null());
     (result, String::from_utf8(output.stderr).unwrap())
-}
-
-fn free_address() -> String {
-    TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .to_string()
 }
 
 fn empty_disk(place: &Place, name: &str) -> String {

@@ -8,8 +8,8 @@ use std::path::Path;
 use serde_json::Value;
 
 use super::archive::{pack, unpack};
-use crate::client::Client;
 use super::common::{Node, Place, Scene, runs};
+use crate::client::Client;
 
 const MIB: usize = 1 << 20;
 

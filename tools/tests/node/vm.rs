@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use unibody_tests::guest::wait_until;
+use unibody_harness::wait_until;
 use unibody_vmm_adapter::{RuntimeRoot, VmSpec, Vmm, VmmKind, guest};
 
 use super::common::{Node, Place};
@@ -205,14 +205,8 @@ fn a_vm_keeps_running_after_vm_start_exits_and_the_node_is_killed() {
         serde_json::from_str(&vm(&[arguments, &["--json"]].concat())).unwrap()
     };
     vm(&["start", &spec]);
-    let end = std::time::Instant::now() + Duration::from_secs(60);
-    while guest::verdict(&serial).is_none() {
-        assert!(
-            std::time::Instant::now() < end,
-            "the guest has reported no result"
-        );
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    let has_reported = wait_until(Duration::from_secs(60), || guest::verdict(&serial).is_some());
+    assert!(has_reported, "the guest has reported no result");
     assert!(running());
     node.kill();
     assert!(running());

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::json;
-use unibody_tests::guest::boot_disk;
+use unibody_harness::guest::boot_disk;
 use unibody_vmm_adapter::VmmKind;
 
 use crate::vms::common::{Cluster, can_run};

@@ -1,6 +1,6 @@
 //! VMs that are made of a disk image.
 
-use unibody_tests::guest::boot_disk;
+use unibody_harness::guest::boot_disk;
 use unibody_vmm_adapter::VmmKind;
 
 use super::common::{Cluster, can_run, vm};

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
-use unibody_tests::guest::boot_disk;
+use unibody_harness::guest::boot_disk;
 use unibody_vmm_adapter::{VmmKind, boot_id};
 
 use crate::vms::common::{Cluster, KEY, can_run, vm, wait};

@@ -1,6 +1,5 @@
 //! Commands for the nodes, disks and volumes of a cluster, from a node and from another machine.
 
-use std::net::TcpListener;
 use std::path::Path;
 
 use serde_json::Value;
@@ -31,7 +30,7 @@ fn disks_volumes_and_nodes_are_worked_on_from_any_node_and_from_elsewhere() {
     });
     assert!(cluster.far(address, &["status"]).contains("Space: "));
 
-    let more = cluster.disk("more.img");
+    let more = cluster.new_disk("more.img", "1G");
     cluster.run(1, &["disk", "add", &more, "--on", "n2"]);
     wait_disks(&cluster, "n2", &["online", "online"]);
     cluster.run(1, &["disk", "fail", &more, "--on", "n2"]);
@@ -87,8 +86,7 @@ fn what_was_wrong_with_a_new_node_can_be_put_right() {
     let secret = token.split('-').nth(1).unwrap();
     let foreign = token.replace(secret, &"0".repeat(secret.len()));
     let elsewhere = token.replace(&taken, "192.0.2.1:7400");
-    let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let free = &free.to_string();
+    let free = &unibody_harness::free_address();
     let wrong: &[(&[&str], &str)] = &[
         (&["init", "--listen", "foo"], "HOST:PORT"),
         (&["init", "--listen", "0.0.0.0:7400"], "--address"),

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::MetadataExt;
 
-use unibody_tests::guest::boot_disk;
+use unibody_harness::guest::boot_disk;
 use unibody_vmm_adapter::VmmKind;
 
 use super::common::{Cluster, can_run, vm, volume, wait};

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use rustix::pty::{OpenptFlags, openpt, ptsname, unlockpt};
 use rustix::termios::{OptionalActions, tcgetattr, tcsetattr};
 use serde_json::json;
-use unibody_tests::guest::Owned;
+use unibody_harness::Owned;
 use unibody_vmm_adapter::{RUNTIME_ENV, boot_id};
 
 use crate::vms::common::wait;

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::vms::common::Cluster;
 
@@ -115,8 +115,7 @@ impl Viewer {
     /// Waits until `find` finds something on the screen. The last screen is kept as `WHAT.ppm` in `target/tmp`.
     pub(crate) fn wait<T>(&mut self, what: &str, find: impl Fn(&Screen) -> Option<T>) -> T {
         let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{what}.ppm"));
-        let end = Instant::now() + SCREEN_TIMEOUT;
-        loop {
+        let look = || {
             self.refresh();
             let header = format!("P6 {} {} 255\n", self.screen[0].len(), self.screen.len());
             std::fs::write(
@@ -124,15 +123,9 @@ impl Viewer {
                 [header.as_bytes(), self.screen.concat().as_flattened()].concat(),
             )
             .unwrap();
-            if let Some(found) = find(&self.screen) {
-                return found;
-            }
-            assert!(
-                Instant::now() < end,
-                "the screen does not show {what}: see {}",
-                file.display()
-            );
-            std::thread::sleep(Duration::from_secs(2));
-        }
+            find(&self.screen).ok_or(())
+        };
+        let found = unibody_harness::retry(SCREEN_TIMEOUT, Duration::from_secs(2), look);
+        found.unwrap_or_else(|()| panic!("the screen does not show {what}: see {}", file.display()))
     }
 }

@@ -37,15 +37,15 @@ const FILES: &[(&str, &str, &str)] = &[
 ];
 
 /// What goes into a package.
-pub(crate) struct Package<'a> {
+pub struct Package<'a> {
     /// The root of the source tree.
-    pub(crate) source: &'a Path,
+    pub source: &'a Path,
     /// The program `unibody`, built for this machine.
-    pub(crate) program: &'a Path,
+    pub program: &'a Path,
     /// The Debian revision, which follows the version.
-    pub(crate) revision: u32,
+    pub revision: u32,
     /// As for `dpkg-deb -Z`.
-    pub(crate) compression: &'a str,
+    pub compression: &'a str,
 }
 
 fn run(command: &mut Command) -> Result<String> {
@@ -62,7 +62,7 @@ fn run(command: &mut Command) -> Result<String> {
 
 impl Package<'_> {
     /// Writes the package into the directory `out`. Returns its path.
-    pub(crate) fn build(&self, out: &Path) -> Result<PathBuf> {
+    pub fn build(&self, out: &Path) -> Result<PathBuf> {
         let out = std::path::absolute(out)?;
         // The tools of dpkg-dev expect this layout.
         let (debian, root) = (out.join("debian"), out.join("debian/tmp"));

@@ -1,59 +1,29 @@
 //! Project automation. `cargo xtask test` is everything CI runs, and installs what it needs for that.
-//!
-//! `--quick` leaves out what is slow (guests, most seeds), `--soak` runs many more seeds. `--nested` runs only the test of a
-//! Debian under Cloud Hypervisor. `cargo xtask deb` builds the Debian package.
+//! `docs/developing/testing.md` describes its flags. `cargo xtask deb` builds the Debian package.
 
-mod deb;
+mod install;
+mod select;
+mod step;
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
-use std::time::Instant;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
+use install::{prebuilt, works};
+use step::{cargo, output, run, source, step, target};
+use xtask::deb;
 
-/// Debian packages the tests use, and the program or file that shows that they are there.
-const PACKAGES: &[(&str, &str)] = &[
-    ("gcc", "/usr/bin/gcc"),
-    ("qemu-system-x86", "/usr/bin/qemu-system-x86_64"),
-    ("qemu-utils", "/usr/bin/qemu-img"),
-    ("libnbd-bin", "/usr/bin/nbdcopy"),
-    ("curl", "/usr/bin/curl"),
-    ("xz-utils", "/usr/bin/xz"),
-    ("zstd", "/usr/bin/zstd"),
-    ("restic", "/usr/bin/restic"),
-    ("rclone", "/usr/bin/rclone"),
-    ("bzip2", "/bin/bzip2"),
-    ("fio", "/usr/bin/fio"),
-    ("busybox-static", "/bin/busybox"),
-    ("iproute2", "/usr/sbin/ip"),
-    ("nftables", "/usr/sbin/nft"),
-    ("cpio", "/usr/bin/cpio"),
-    ("e2fsprogs", "/sbin/mkfs.ext4"),
-    ("btrfs-progs", "/sbin/mkfs.btrfs"),
-    ("xfsprogs", "/sbin/mkfs.xfs"),
-    ("strace", "/usr/bin/strace"),
-    ("dnsmasq-base", "/usr/sbin/dnsmasq"),
-    ("ovmf", "/usr/share/OVMF/OVMF_CODE_4M.fd"),
-    ("openssh-client", "/usr/bin/ssh"),
-    ("xorriso", "/usr/bin/xorriso"),
-    ("mtools", "/usr/bin/mcopy"),
-    ("ethtool", "/usr/sbin/ethtool"),
-    ("iptables", "/usr/sbin/iptables"),
-    (
-        "debian-installer-12-netboot-amd64",
-        "/usr/lib/debian-installer/images/12/amd64",
-    ),
-    ("mmdebstrap", "/usr/bin/mmdebstrap"),
-    ("time", "/usr/bin/time"),
-    ("fdisk", "/sbin/sfdisk"),
-    ("libfaketime", "/usr/lib/x86_64-linux-gnu/faketime"),
-    ("dpkg-dev", "/usr/bin/dpkg-shlibdeps"),
-];
+/// Any other selection of packages or features would compile the dependencies again.
+const ALL: &str = "--workspace --all-features";
+/// Number of tests in each list of the slowest.
+const SLOWEST: usize = 15;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd)]
 enum Amount {
     Quick,
     Normal,
+    Full,
     Soak,
 }
 
@@ -63,17 +33,19 @@ fn main() -> ExitCode {
     let result = match arguments[..] {
         ["test"] => test(Amount::Normal),
         ["test", "--quick"] => test(Amount::Quick),
+        ["test", "--full"] => test(Amount::Full),
         ["test", "--soak"] => test(Amount::Soak),
         ["test", "--nested"] => nested(),
         ["deb"] => package(None),
         ["deb", "--program", program] => package(Some(program)),
         _ => {
             eprintln!(
-                "use: cargo xtask test [--quick | --soak | --nested]\n     cargo xtask deb [--program PATH]"
+                "use: cargo xtask test [--quick | --full | --soak | --nested]\n     cargo xtask deb [--program PATH]"
             );
             return ExitCode::from(2);
         }
     };
+    step::print_times();
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -85,50 +57,123 @@ fn main() -> ExitCode {
 
 /// Packages the given program, or else a release build. Prints the path of the package.
 fn package(program: Option<&str>) -> Result<()> {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../..")
-        .canonicalize()?;
-    let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| source.join("target"), PathBuf::from);
     if program.is_none() {
-        let build = ["build", "--release", "--locked", "--package", "unibody-tools"];
-        run(Command::new("cargo").args(build).arg("--target-dir").arg(&target))?;
+        run(cargo("build --release --locked --package unibody-tools --target-dir").arg(target()))?;
     }
     let package = deb::Package {
-        source: &source,
-        program: &program.map_or_else(|| target.join("release/unibody"), PathBuf::from),
+        source: source(),
+        program: &program.map_or_else(|| target().join("release/unibody"), PathBuf::from),
         revision: 1,
         compression: "xz",
     };
-    println!("{}", package.build(&target.join("debian"))?.display());
+    println!("{}", package.build(&target().join("debian"))?.display());
     Ok(())
 }
 
 fn test(amount: Amount) -> Result<()> {
-    step("packages", install_packages)?;
-    step("format", || cargo(&["fmt", "--all", "--check"]))?;
-    step("lints", || {
-        cargo(&[
-            "clippy",
-            "--workspace",
-            "--all-targets",
-            "--all-features",
-            "--quiet",
-            "--",
-            "--deny",
-            "warnings",
-        ])
-    })?;
-    step("licences and sources", dependencies)?;
-    step("documentation", || {
-        run(Command::new("cargo")
-            .args(["doc", "--workspace", "--no-deps", "--quiet"])
-            .env("RUSTDOCFLAGS", "--deny warnings"))
-    })?;
-    step("tests", || tests(amount))?;
-    match amount {
-        Amount::Quick => Ok(()),
-        Amount::Normal | Amount::Soak => step("benchmark of volumes, small", small_benchmark),
+    std::env::set_current_dir(source())?;
+    // This is the only package that the compilation needs.
+    if !works("gcc", "--version") {
+        install::packages()?;
     }
+    let mut nextest = cargo(&format!("nextest run {ALL} --no-fail-fast --no-tests=fail"));
+    std::thread::scope(|scope| {
+        let prepared = scope.spawn(|| prepare(amount, &mut nextest));
+        compile(amount).and(prepared.join().expect("the preparation should not panic"))
+    })?;
+    let usual = format!("not ({})", select::filter(select::FULL_ONLY));
+    match amount {
+        Amount::Quick => nextest
+            .env("UNIBODY_SEEDS", "100")
+            .args(["-E", &format!("{usual} & ({})", affected())]),
+        Amount::Normal => nextest.args(["-E", &usual]),
+        Amount::Full => nextest.env("UNIBODY_FULL", "1"),
+        Amount::Soak => nextest
+            .envs([("UNIBODY_FULL", "1"), ("UNIBODY_SEEDS", "50000")])
+            .args(["--profile", "soak"]),
+    };
+    let times = target().join("test-times");
+    fs::write(&times, "")?;
+    let outcome = step("tests", || run(nextest.env("UNIBODY_TIMES", &times)));
+    outcome.and(print_slowest(&times))
+}
+
+/// Gets what the tests need besides their programs, and tells `nextest` where it is.
+fn prepare(amount: Amount, nextest: &mut Command) -> Result<()> {
+    step("packages, beside the compilation", || {
+        nextest.envs(prebuilt("minio-server", "minio").map(|minio| ("UNIBODY_MINIO", minio)));
+        install::packages()
+    })?;
+    if amount >= Amount::Full {
+        step("Debian image, beside the compilation", install::debian_image)?;
+        nextest.env(
+            "UNIBODY_RELEASES",
+            step("releases, beside the compilation", install::releases)?,
+        );
+    }
+    Ok(())
+}
+
+/// Checks the source, and compiles the tests.
+fn compile(amount: Amount) -> Result<()> {
+    step("format", || run(&mut cargo("fmt --all --check")))?;
+    step("lints", || {
+        run(&mut cargo(&format!(
+            "clippy {ALL} --all-targets --quiet -- --deny warnings"
+        )))
+    })?;
+    if amount > Amount::Quick {
+        step("licences and sources", dependencies)?;
+        step("documentation", || {
+            run(cargo(&format!("doc {ALL} --no-deps --quiet")).env("RUSTDOCFLAGS", "--deny warnings"))
+        })?;
+    }
+    step("compilation", || {
+        if !works("cargo-nextest", "--version") {
+            run(&mut cargo("install --locked --quiet cargo-nextest"))?;
+        }
+        run(&mut cargo(&format!("nextest run {ALL} --no-run --cargo-quiet")))?;
+        let list = output(&mut cargo(&format!(
+            "nextest list {ALL} --message-format oneline"
+        )))?;
+        select::check(&list, &fs::read_to_string(".config/nextest.toml")?)
+    })
+}
+
+/// The filter for the tests that the unpublished changes can affect.
+fn affected() -> String {
+    let changed =
+        select::changed(source()).inspect_err(|error| println!("the changes are not known: {error:#}"));
+    let selectors = changed.ok().and_then(|paths| select::affected(&paths));
+    println!(
+        "selected: {}",
+        selectors
+            .as_ref()
+            .map_or("all tests".into(), |some| format!("{some:#?}"))
+    );
+    selectors.map_or("all()".into(), |some| select::filter(&some))
+}
+
+/// Prints the tests that took longest, and those that took most CPU time, from the lines of `.config/run-test.sh`.
+fn print_slowest(times: &Path) -> Result<()> {
+    let text = fs::read_to_string(times)?;
+    let parse = |line| {
+        let [wall, user, system, test] = str::splitn(line, 4, ' ').collect::<Vec<_>>().try_into().ok()?;
+        let seconds = |text: &str| text.parse::<f64>().ok();
+        Some(([seconds(wall)?, seconds(user)? + seconds(system)?], test))
+    };
+    let mut tests: Vec<_> = text.lines().filter_map(parse).collect();
+    for (column, title) in ["the longest tests", "the tests with the most CPU time"]
+        .iter()
+        .enumerate()
+    {
+        tests.sort_by(|(a, _), (b, _)| b[column].total_cmp(&a[column]));
+        println!("\n wall s   CPU s  {title}");
+        for ([wall, cpu], test) in tests.iter().take(SLOWEST) {
+            println!("{wall:7.0} {cpu:7.0}  {test}");
+        }
+    }
+    Ok(())
 }
 
 /// Runs a Debian under Cloud Hypervisor, in an emulated machine that has KVM.
@@ -138,100 +183,15 @@ fn nested() -> Result<()> {
             "set UNIBODY_CLOUD_HYPERVISOR to the path of Cloud Hypervisor; docs/using/vms.md says where to get it"
         );
     }
-    step("packages", install_packages)?;
+    step("packages", install::packages)?;
     step("Debian under Cloud Hypervisor", || {
-        run(Command::new("cargo")
-            .args(["test", "--workspace", "--all-features", "--test", "nested"])
-            .args(["--", "--ignored", "--nocapture", "--quiet"]))
+        run(&mut cargo(
+            "only nested:: --run-ignored only --no-capture --profile soak",
+        ))
     })
 }
 
-/// Shows that the benchmark still works. It uses the program that the tests have built, so its figures mean nothing.
-fn small_benchmark() -> Result<()> {
-    let program = std::env::current_exe()?.with_file_name("unibody");
-    run(Command::new("cargo")
-        .args([
-            "test",
-            "--workspace",
-            "--all-features",
-            "--bench",
-            "volumes",
-            "--",
-            "--quick",
-        ])
-        .env("UNIBODY", program))
-}
-
-/// Runs one step and says how long it took.
-fn step(name: &str, body: impl FnOnce() -> Result<()>) -> Result<()> {
-    println!("==> {name}");
-    let start = Instant::now();
-    body().with_context(|| format!("step `{name}` failed"))?;
-    println!("==> {name}: {:.1} s", start.elapsed().as_secs_f64());
-    Ok(())
-}
-
-fn run(command: &mut Command) -> Result<()> {
-    let status = command
-        .status()
-        .with_context(|| format!("{command:?} can not be started"))?;
-    if !status.success() {
-        bail!("{command:?}: {status}");
-    }
-    Ok(())
-}
-
-fn cargo(arguments: &[&str]) -> Result<()> {
-    run(Command::new("cargo").args(arguments))
-}
-
-fn works(program: &str, argument: &str) -> bool {
-    Command::new(program)
-        .arg(argument)
-        .output()
-        .is_ok_and(|output| output.status.success())
-}
-
-fn missing_packages() -> Vec<&'static str> {
-    let missing = PACKAGES.iter().filter(|(_, file)| !Path::new(file).exists());
-    missing.map(|&(name, _)| name).collect()
-}
-
-fn install_packages() -> Result<()> {
-    let missing = missing_packages();
-    // The guests' kernel is fetched, not installed, so its package must be known.
-    let lists = Command::new("apt-cache")
-        .args(["show", "linux-image-cloud-amd64"])
-        .output();
-    if missing.is_empty() && lists.is_ok_and(|output| output.status.success()) {
-        return Ok(());
-    }
-    if !works("apt-get", "--version") || !rustix::process::geteuid().is_root() {
-        match missing.is_empty() {
-            true => bail!("the list of Debian packages is needed: run `apt-get update`, or this, as root"),
-            false => bail!(
-                "these Debian packages are needed: {}; install them, or run this as root",
-                missing.join(" ")
-            ),
-        }
-    }
-    run(Command::new("apt-get").args(["update", "-qq"]))?;
-    install(&missing)?;
-    // apt may have removed one package to install another: qemu-system-x86 conflicts with a backport of qemu-utils.
-    install(&missing_packages())
-}
-
-fn install(missing: &[&str]) -> Result<()> {
-    if missing.is_empty() {
-        return Ok(());
-    }
-    run(Command::new("apt-get")
-        .args(["install", "-y", "-qq", "--no-install-recommends"])
-        .args(missing)
-        .env("DEBIAN_FRONTEND", "noninteractive"))
-}
-
-/// Advisories need a database that can not be had everywhere; the rest is checked.
+/// Advisories need a database that cannot be had everywhere; the rest is checked.
 fn dependencies() -> Result<()> {
     let check = ["--log-level", "error", "check", "bans", "licenses", "sources"];
     if !works("cargo-deny", "--version") {
@@ -239,62 +199,7 @@ fn dependencies() -> Result<()> {
             return run(Command::new(program).args(check));
         }
         // Unoptimised: it runs for a second, and takes minutes to build.
-        cargo(&["install", "--locked", "--quiet", "--debug", "cargo-deny"])?;
+        run(&mut cargo("install --locked --quiet --debug cargo-deny"))?;
     }
     run(Command::new("cargo-deny").args(check))
-}
-
-/// Installs conda-forge's package `name` beside this program, if micromamba is there and has it. Returns its `program`.
-fn prebuilt(name: &str, program: &str) -> Option<PathBuf> {
-    let prefix = std::env::current_exe()
-        .ok()?
-        .with_file_name(format!("{name}.prefix"));
-    let program = prefix.join("bin").join(program);
-    if !program.exists() {
-        let create = [
-            "create",
-            "--yes",
-            "--quiet",
-            "--override-channels",
-            "--channel",
-            "conda-forge",
-            name,
-            "--prefix",
-        ];
-        Command::new("micromamba")
-            .args(create)
-            .arg(&prefix)
-            .output()
-            .ok()?;
-    }
-    works(program.to_str()?, "--version").then_some(program)
-}
-
-fn tests(amount: Amount) -> Result<()> {
-    if !works("cargo-nextest", "--version") {
-        cargo(&["install", "--locked", "--quiet", "cargo-nextest"])?;
-    }
-    let mut command = Command::new("cargo");
-    command.args([
-        "nextest",
-        "run",
-        "--workspace",
-        "--all-features",
-        "--no-fail-fast",
-    ]);
-    if let Some(minio) = prebuilt("minio-server", "minio") {
-        command.env("UNIBODY_MINIO", minio);
-    }
-    match amount {
-        Amount::Quick => {
-            command
-                .env("UNIBODY_SEEDS", "100")
-                .args(["-E", "not (binary(/^guest/) | binary(debian) | test(/planted/))"]);
-        }
-        Amount::Normal => {}
-        Amount::Soak => {
-            command.env("UNIBODY_SEEDS", "50000").args(["--profile", "soak"]);
-        }
-    }
-    run(&mut command)
 }

@@ -1,7 +1,6 @@
 //! Repositories on real servers for SFTP and S3, on the loopback.
 
 use std::io::{BufRead, BufReader};
-use std::net::TcpListener;
 use std::process::{Command, Stdio};
 
 use super::{Scene, tool, wait};
@@ -84,11 +83,7 @@ impl Drop for Server {
 fn a_repository_is_reached_by_s3_in_the_region_of_its_server() {
     let minio = std::env::var_os("UNIBODY_MINIO").unwrap_or_else(|| "minio".into());
     let mut scene = Scene::new();
-    let address = TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .to_string();
+    let address = unibody_harness::free_address();
     let mut server = Command::new(minio);
     server.args([
         "server",

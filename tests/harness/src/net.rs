@@ -5,13 +5,13 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// The network. It is removed when this is dropped.
-pub(crate) struct Net {
+pub struct Net {
     name: String,
     machines: usize,
 }
 
 /// Runs a command whose words are separated by spaces, and returns its output.
-pub(crate) fn run(command: &str) -> Result<String, String> {
+pub fn run(command: &str) -> Result<String, String> {
     let words: Vec<&str> = command.split(' ').collect();
     let output = Command::new(words[0]).args(&words[1..]).output();
     let output = output.map_err(|error| format!("{command}: {error}"))?;
@@ -24,7 +24,7 @@ pub(crate) fn run(command: &str) -> Result<String, String> {
 impl Net {
     /// Creates a network with this number of machines. If that is not allowed, or `ip` or `nft` is missing, prints that
     /// `test` is skipped and returns `None`.
-    pub(crate) fn new(test: &str, machines: usize) -> Option<Self> {
+    pub fn new(test: &str, machines: usize) -> Option<Self> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let net = Net {
@@ -68,23 +68,23 @@ impl Net {
     }
 
     /// Name of a machine's namespace.
-    pub(crate) fn space(&self, machine: usize) -> String {
+    pub fn space(&self, machine: usize) -> String {
         format!("{}-{machine}", self.name)
     }
 
     /// Drops everything that one machine sends to another.
-    pub(crate) fn cut(&self, from: usize, to: usize) {
+    pub fn cut(&self, from: usize, to: usize) {
         self.filter(to, &format!("ip saddr {} drop", address(from)));
     }
 
     /// Adds a rule of nftables for the packets that a machine receives.
-    pub(crate) fn filter(&self, machine: usize, rule: &str) {
+    pub fn filter(&self, machine: usize, rule: &str) {
         let space = self.space(machine);
         run(&format!("ip netns exec {space} nft add rule inet cut in {rule}")).unwrap();
     }
 
     /// Connects all machines again.
-    pub(crate) fn reconnect(&self) {
+    pub fn reconnect(&self) {
         for machine in 1..=self.machines {
             run(&format!(
                 "ip netns exec {} nft flush chain inet cut in",
@@ -96,7 +96,7 @@ impl Net {
 }
 
 /// The address of a machine.
-pub(crate) fn address(machine: usize) -> String {
+pub fn address(machine: usize) -> String {
     format!("10.77.0.{machine}")
 }
 
@@ -109,7 +109,7 @@ impl Drop for Net {
 }
 
 /// Deletes a namespace of a test if it exists, with the `dnsmasq` that outlives its nodes, and the files of that.
-pub(crate) fn delete_space(space: &str) {
+pub fn delete_space(space: &str) {
     let Ok(file) = std::fs::metadata(format!("/run/netns/{space}")) else {
         return;
     };

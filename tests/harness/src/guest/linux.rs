@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 
 use super::cpio::Archive;
-use super::{Owned, POLL, kernel, run, tail, tool};
+use super::{kernel, tail};
+use crate::{Owned, retry, run, tool};
 
 /// Time for the guest to accept commands. It boots within a minute, but the machine may be busy.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -207,7 +208,7 @@ impl LinuxGuest {
     /// QEMU does not end within `timeout`.
     pub fn end(mut self, line: &str, timeout: Duration) -> Result<()> {
         writeln!(self.port, "{line}").with_context(|| self.trouble(line))?;
-        if !self.qemu.wait(timeout) {
+        if self.qemu.wait(timeout).is_none() {
             bail!("{}", self.trouble(line));
         }
         Ok(())
@@ -276,21 +277,22 @@ pub fn boot_files(cache: &Path, workdir: &Path) -> Result<(PathBuf, PathBuf)> {
 }
 
 fn connect(socket: &Path, qemu: &mut Owned) -> Result<UnixStream> {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
-        match UnixStream::connect(socket) {
-            Ok(stream) => return Ok(stream),
-            Err(error) if !qemu.is_alive() || Instant::now() >= deadline => return Err(error.into()),
-            Err(_) => std::thread::sleep(POLL),
-        }
-    }
+    let attempt = || match UnixStream::connect(socket) {
+        Err(error) if qemu.is_alive() => Err(error),
+        outcome => Ok(outcome),
+    };
+    Ok(retry(
+        Duration::from_secs(60),
+        Duration::from_millis(20),
+        attempt,
+    )??)
 }
 
 /// The archive with the guest's root file system.
 fn initramfs_bytes(kernel: &kernel::Kernel) -> Result<Vec<u8>> {
     let mut archive = Archive::default();
     archive.device("dev/console", 5, 1);
-    archive.file("init", include_bytes!("../../guest/init.sh"));
+    archive.file("init", include_bytes!("init.sh"));
     archive.file("bin/busybox", &fs::read(tool("busybox", "busybox-static")?)?);
     for (list, modules) in [("order", &kernel.modules), ("file-systems", &kernel.file_systems)] {
         let mut order = String::new();

@@ -1,17 +1,14 @@
-//! A real Debian 12 cloud image, with GRUB, systemd, cloud-init and sshd. `tests/guest/debian.sh` builds it.
-//!
-//! Invariant: the copy of the script in the cache gets its final name last. So an image is used only if it is complete and was
-//! built by the present script.
+//! A real Debian 12 cloud image, with GRUB, systemd, cloud-init and sshd. `debian.sh` builds it.
 
-use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use super::{LinuxGuest, run, tool};
+use super::LinuxGuest;
+use crate::{run, tool};
 
-const SCRIPT: &str = include_str!("../../guest/debian.sh");
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/guest/debian.sh");
 /// The kernel's command line of a guest that executes commands.
 const CMDLINE: &str = "root=/dev/vda1 rw console=ttyS0 panic=-1 loglevel=4 mitigations=off tsc=nowatchdog no_timer_check \
                        cryptomgr.notests cloud-init=disabled systemd.mask=ssh.service systemd.wants=commands.service \
@@ -40,23 +37,8 @@ impl Debian {
     /// # Errors
     /// The build fails. The message has its output.
     pub fn get(cache: &Path) -> Result<Self> {
-        fs::create_dir_all(cache).with_context(|| format!("making {}", cache.display()))?;
-        let lock = File::create(cache.join("debian.lock"))?;
-        lock.lock()
-            .context("waiting for another test that builds the image")?;
-        let dir = cache.join("debian");
-        if !fs::read_to_string(dir.join("built.sh")).is_ok_and(|built| built == SCRIPT) {
-            if dir.exists() {
-                fs::remove_dir_all(&dir)?;
-            }
-            fs::create_dir(&dir)?;
-            fs::write(dir.join("build.sh"), SCRIPT)?;
-            run(Command::new("unshare")
-                .args(["--mount", "sh", "build.sh"])
-                .current_dir(&dir))?;
-            fs::rename(dir.join("build.sh"), dir.join("built.sh"))?;
-        }
-        Ok(Debian(dir))
+        run(Command::new("unshare").args(["--mount", "sh", SCRIPT]).arg(cache))?;
+        Ok(Debian(cache.join("debian")))
     }
 
     /// The path of the qcow2 file.

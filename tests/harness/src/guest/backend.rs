@@ -3,14 +3,11 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 
-use super::{Owned, tail, tool, wait_until};
-
-/// Time for the daemon to create its socket.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
+use super::tail;
+use crate::{Owned, tool};
 
 /// A running qemu-storage-daemon. It is killed when this is dropped.
 pub struct StorageDaemon {
@@ -40,13 +37,7 @@ impl StorageDaemon {
             .spawn()
             .context("starting qemu-storage-daemon")?;
         let mut process = Owned::new(child);
-        if !wait_until(START_TIMEOUT, || socket.exists() || !process.is_alive()) || !process.is_alive() {
-            bail!(
-                "qemu-storage-daemon does not serve {}:\n{}",
-                socket.display(),
-                tail(&log)
-            );
-        }
+        process.wait_for_socket(socket).with_context(|| tail(&log))?;
         Ok(StorageDaemon {
             process,
             socket: socket.to_path_buf(),

@@ -10,7 +10,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
-use super::{run, tool};
+use crate::{run, tool};
 
 /// The package that always depends on the current kernel's package.
 const META_PACKAGE: &str = "linux-image-cloud-amd64";

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use unibody_vmm_adapter::guest;
 
-use super::wait_until;
+use crate::retry;
 
 /// Writes the guest's kernel image to `cache`. Returns its path.
 ///
@@ -33,12 +33,8 @@ pub fn build(cache: &Path) -> Result<PathBuf> {
 /// # Errors
 /// The guest reports `FAIL`, or nothing within `timeout`.
 pub fn verdict(serial_log: &Path, timeout: Duration) -> Result<String> {
-    let mut found = None;
-    wait_until(timeout, || {
-        found = guest::verdict(serial_log);
-        found.is_some()
-    });
-    match found {
+    let look = || guest::verdict(serial_log).ok_or(());
+    match retry(timeout, Duration::from_millis(20), look).ok() {
         Some(Ok(rest)) => Ok(rest),
         Some(Err(said)) => bail!("the guest reports: {said}"),
         None => bail!(

@@ -1,9 +1,19 @@
 #!/bin/sh
-# Builds a Debian 12 cloud image in the current directory: debian.qcow2, and copies of its kernel and initramfs. It needs root,
-# and a mount namespace of its own. The image boots by BIOS and by UEFI, and is made to boot fast under emulation.
+# `unshare --mount sh debian.sh CACHE` builds a Debian 12 cloud image in CACHE/debian, unless it is there: debian.qcow2, and copies
+# of its kernel and initramfs. It needs root. The image boots by BIOS and by UEFI, and is made to boot fast under emulation.
 set -eu
 export PATH=/usr/sbin:/usr/bin:/sbin:/bin LC_ALL=C
 umask 022
+
+# The copy of this script gets its final name last. So an image is used only if it is complete and this script has built it.
+mkdir -p "$1"
+exec 9>"$1/debian.lock"
+flock 9
+if cmp -s "$0" "$1/debian/built.sh"; then exit; fi
+rm -rf --one-file-system "$1/debian"
+mkdir "$1/debian"
+cp "$0" "$1/debian/build.sh"
+cd "$1/debian"
 
 mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Origin: Debian' 'Label: Debian' | head -n 1)
 [ -n "$mirror" ] || { echo "apt knows no Debian mirror: run apt-get update" >&2; exit 1; }
@@ -91,3 +101,4 @@ mcopy -i disk@@1M root/boot/grub/core.efi ::EFI/BOOT/BOOTX64.EFI
 mke2fs -q -F -t ext4 -d root -E offset=4194304,nodiscard,assume_storage_prezeroed=1 disk 1532M
 qemu-img convert -f raw -O qcow2 disk debian.qcow2
 rm -rf --one-file-system root disk apt.conf
+mv build.sh built.sh

@@ -1,0 +1,22 @@
+//! Starts nodes, network namespaces and guests for tests and benchmarks.
+//!
+//! Invariants: every wait has a timeout. Every process is killed when its owner is dropped. Tests can run side by side: each
+//! has its own directory, loopback address and namespaces. A function without a `Result` panics if it fails.
+
+mod cluster;
+pub mod guest;
+mod machine;
+pub mod net;
+mod node;
+mod process;
+mod program;
+mod vms;
+mod wait;
+
+pub use cluster::{Cluster, Plan};
+pub use machine::{free_address, tool};
+pub use node::Node;
+pub use process::{Owned, run};
+pub use program::{Place, fails, output, program, program_path, runs, runs_in};
+pub use rustix::process::Signal;
+pub use wait::{retry, wait, wait_until, wait_within};

@@ -1,0 +1,41 @@
+//! What a test takes from the machine: programs, addresses and cores.
+
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU16, Ordering};
+
+use anyhow::{Context, Result};
+use unibody_dataplane::reactor::pin::allowed_cores;
+
+/// Finds a program of the machine. The error names the Debian package with it.
+pub fn tool(name: &str, package: &str) -> Result<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let more = ["/bin", "/sbin", "/usr/bin", "/usr/sbin"].map(PathBuf::from);
+    let found = std::env::split_paths(&path)
+        .chain(more)
+        .map(|dir| dir.join(name))
+        .find(|path| path.is_file());
+    found.with_context(|| {
+        format!("{name} is missing: install the Debian package {package} (`cargo xtask test` does so)")
+    })
+}
+
+/// An address and port for a server, which no other test can take, even while the server is down.
+///
+/// The address is one of loopback that is made of the process id. The ports are below those that the kernel hands out.
+pub fn free_address() -> String {
+    static NEXT: AtomicU16 = AtomicU16::new(10_000);
+    // A process id has at most 22 bits.
+    let own = Ipv4Addr::from_bits(Ipv4Addr::new(127, 64, 0, 0).to_bits() + std::process::id());
+    let mut ports = (0..1_000).map(|_| NEXT.fetch_add(1, Ordering::Relaxed));
+    // A service of the machine may listen at all addresses.
+    let port = ports.find(|&port| TcpListener::bind((own, port)).is_ok());
+    format!("{own}:{}", port.expect("a port on loopback should be free"))
+}
+
+/// The flag that gives a test's `node`th node a core, unless `flags` choose one. By default all reactors would share core 0.
+pub(crate) fn core_flag(node: usize, flags: &[&str]) -> Option<String> {
+    let cores = allowed_cores();
+    let core = cores[(std::process::id() as usize + node) % cores.len()];
+    (!flags.contains(&"--cores") && !flags.contains(&"--config")).then(|| format!("--cores={core}"))
+}

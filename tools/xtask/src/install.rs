@@ -1,0 +1,165 @@
+//! Installs what the checks need: Debian packages, tools, the Debian image, and released versions of the program.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Result, bail};
+
+use crate::step::{cargo, run, source, target};
+
+/// The commits of the releases from which a cluster can be upgraded.
+const RELEASES: &[&str] = &["548359f", "382bbf0"];
+
+/// Debian packages the tests use, and the program or file that shows that they are there.
+const PACKAGES: &[(&str, &str)] = &[
+    ("gcc", "/usr/bin/gcc"),
+    ("qemu-system-x86", "/usr/bin/qemu-system-x86_64"),
+    ("qemu-utils", "/usr/bin/qemu-img"),
+    ("libnbd-bin", "/usr/bin/nbdcopy"),
+    ("curl", "/usr/bin/curl"),
+    ("xz-utils", "/usr/bin/xz"),
+    ("zstd", "/usr/bin/zstd"),
+    ("restic", "/usr/bin/restic"),
+    ("rclone", "/usr/bin/rclone"),
+    ("bzip2", "/bin/bzip2"),
+    ("fio", "/usr/bin/fio"),
+    ("busybox-static", "/bin/busybox"),
+    ("iproute2", "/usr/sbin/ip"),
+    ("nftables", "/usr/sbin/nft"),
+    ("cpio", "/usr/bin/cpio"),
+    ("e2fsprogs", "/sbin/mkfs.ext4"),
+    ("btrfs-progs", "/sbin/mkfs.btrfs"),
+    ("xfsprogs", "/sbin/mkfs.xfs"),
+    ("strace", "/usr/bin/strace"),
+    ("dnsmasq-base", "/usr/sbin/dnsmasq"),
+    ("ovmf", "/usr/share/OVMF/OVMF_CODE_4M.fd"),
+    ("openssh-client", "/usr/bin/ssh"),
+    ("xorriso", "/usr/bin/xorriso"),
+    ("mtools", "/usr/bin/mcopy"),
+    ("ethtool", "/usr/sbin/ethtool"),
+    ("iptables", "/usr/sbin/iptables"),
+    (
+        "debian-installer-12-netboot-amd64",
+        "/usr/lib/debian-installer/images/12/amd64",
+    ),
+    ("mmdebstrap", "/usr/bin/mmdebstrap"),
+    ("time", "/usr/bin/time"),
+    ("fdisk", "/sbin/sfdisk"),
+    ("libfaketime", "/usr/lib/x86_64-linux-gnu/faketime"),
+    ("dpkg-dev", "/usr/bin/dpkg-shlibdeps"),
+];
+
+pub(crate) fn works(program: &str, argument: &str) -> bool {
+    Command::new(program)
+        .arg(argument)
+        .output()
+        .is_ok_and(|output| output.status.success())
+}
+
+fn missing_packages() -> Vec<&'static str> {
+    let missing = PACKAGES.iter().filter(|(_, file)| !Path::new(file).exists());
+    missing.map(|&(name, _)| name).collect()
+}
+
+/// Installs the Debian packages that are missing.
+pub(crate) fn packages() -> Result<()> {
+    let missing = missing_packages();
+    // The guests' kernel is fetched, not installed, so its package must be known.
+    let lists = Command::new("apt-cache")
+        .args(["show", "linux-image-cloud-amd64"])
+        .output();
+    if missing.is_empty() && lists.is_ok_and(|output| output.status.success()) {
+        return Ok(());
+    }
+    if !works("apt-get", "--version") || !rustix::process::geteuid().is_root() {
+        match missing.is_empty() {
+            true => bail!("the list of Debian packages is needed: run `apt-get update`, or this, as root"),
+            false => bail!(
+                "these Debian packages are needed: {}; install them, or run this as root",
+                missing.join(" ")
+            ),
+        }
+    }
+    run(Command::new("apt-get").args(["update", "-qq"]))?;
+    install(&missing)?;
+    // apt may have removed one package to install another: qemu-system-x86 conflicts with a backport of qemu-utils.
+    install(&missing_packages())
+}
+
+fn install(missing: &[&str]) -> Result<()> {
+    if missing.is_empty() {
+        return Ok(());
+    }
+    run(Command::new("apt-get")
+        .args(["install", "-y", "-qq", "--no-install-recommends"])
+        .args(missing)
+        .env("DEBIAN_FRONTEND", "noninteractive"))
+}
+
+/// Installs conda-forge's package `name` beside this program, if micromamba is there and has it. Returns its `program`.
+pub(crate) fn prebuilt(name: &str, program: &str) -> Option<PathBuf> {
+    let prefix = std::env::current_exe()
+        .ok()?
+        .with_file_name(format!("{name}.prefix"));
+    let program = prefix.join("bin").join(program);
+    if !program.exists() {
+        let create = [
+            "create",
+            "--yes",
+            "--quiet",
+            "--override-channels",
+            "--channel",
+            "conda-forge",
+            name,
+            "--prefix",
+        ];
+        Command::new("micromamba")
+            .args(create)
+            .arg(&prefix)
+            .output()
+            .ok()?;
+    }
+    works(program.to_str()?, "--version").then_some(program)
+}
+
+/// Builds the image of the Debian tests. Without root they are skipped.
+pub(crate) fn debian_image() -> Result<()> {
+    if !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    let script = source().join("tests/harness/src/guest/debian.sh");
+    run(Command::new("unshare")
+        .args(["--mount", "sh"])
+        .arg(script)
+        .arg(target().join("tmp")))
+}
+
+/// Builds each release from git's history, once. Returns their programs, as a list like `PATH`.
+pub(crate) fn releases() -> Result<OsString> {
+    let dir = target().join("releases");
+    let tree = dir.join("tree");
+    for release in RELEASES.iter().filter(|release| !dir.join(release).exists()) {
+        std::fs::remove_dir_all(&tree).ok();
+        run(Command::new("git")
+            .args(["clone", "--quiet", "--shared", "--no-checkout", "."])
+            .arg(&tree))?;
+        run(Command::new("git")
+            .args(["checkout", "--quiet", release])
+            .current_dir(&tree))?;
+        run(cargo("build --quiet --locked --package unibody-tools")
+            .envs([
+                ("CARGO_PROFILE_DEV_OPT_LEVEL", "0"),
+                ("CARGO_PROFILE_DEV_DEBUG", "false"),
+            ])
+            .env("CARGO_TARGET_DIR", dir.join("build"))
+            .current_dir(&tree))?;
+        std::fs::rename(dir.join("build/debug/unibody"), dir.join(release))?;
+    }
+    for leftover in [tree, dir.join("build")] {
+        std::fs::remove_dir_all(leftover).ok();
+    }
+    Ok(std::env::join_paths(
+        RELEASES.iter().map(|release| dir.join(release)),
+    )?)
+}

@@ -1,0 +1,3 @@
+//! The part of the automation that tests use too.
+
+pub mod deb;
