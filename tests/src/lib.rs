@@ -3,6 +3,5 @@
 //! `docs/developing/testing.md` says what is simulated and how to replay a seed.
 
 pub mod checker;
-pub mod cluster;
 pub mod seeds;
 pub mod sim;

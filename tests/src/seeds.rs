@@ -10,7 +10,7 @@ use rayon::prelude::*;
 #[cfg(feature = "planted")]
 use unibody_dataplane::planted::{self, Bug};
 
-use crate::sim::{Run, Stats};
+use crate::sim::common::run::{Run, Stats, guarded};
 
 /// Default number of chunks of a large volume.
 const LARGE_CHUNKS: u32 = 200;
@@ -156,7 +156,7 @@ impl Simulator {
         let chunks = chosen.map_or(LARGE_CHUNKS, |chunks| chunks as u32);
         let trace = std::env::var("UNIBODY_TRACE").is_ok();
         for_each_seed(chosen.and(selected_seeds()).unwrap_or(default), |seed| {
-            let run = crate::sim::guarded(move || run(seed, chunks, trace));
+            let run = guarded(move || run(seed, chunks, trace));
             println!("seed {seed}: {} events", run.stats.events);
             if let Err(error) = run.verdict {
                 panic!(

@@ -1,7 +1,8 @@
 //! Runs the simulator of a cluster with many seeds, and with the seeds that once found a bug.
 
-use unibody_tests::cluster::{self, Profile};
 use unibody_tests::seeds::{Simulator, amount, for_each_seed};
+use unibody_tests::sim::cluster::{self, Profile};
+use unibody_tests::sim::common::run::guarded;
 
 const CLUSTER: Simulator = Simulator {
     test: "cluster",
@@ -189,7 +190,7 @@ fn seeds_that_once_found_a_bug_pass() {
 #[test]
 fn runs_without_faults_have_no_errors() {
     for_each_seed(0..40, |seed| {
-        let run = cluster::guarded(move || cluster::run(Profile::calm(seed), false));
+        let run = guarded(move || cluster::run(Profile::calm(seed), false));
         CLUSTER.must_pass(seed, &run);
         assert_eq!(run.stats.ops_failed, 0, "seed {seed}: {:?}", run.stats);
     });

@@ -4,9 +4,9 @@ use unibody_dataplane::ids::{BootId, DiskUuid, PowerId};
 use unibody_dataplane::planted::{self, Bug};
 use unibody_dataplane::store::{OpenError, OpenOptions, Position, Store};
 use unibody_state::{Command, Disk, FORMAT, NodeId, State};
-use unibody_tests::cluster;
 use unibody_tests::seeds::Simulator;
-use unibody_tests::sim::disk::VirtualDisk;
+use unibody_tests::sim::cluster;
+use unibody_tests::sim::common::disk::VirtualDisk;
 
 /// The planted bugs, the number of seeds, beginning with zero, within which each must be found, and the known seed.
 const FOUND: &[(Bug, u64, u64)] = &[

@@ -1,7 +1,7 @@
 //! Runs the simulator of a cluster whose owners take snapshots.
 
-use unibody_tests::cluster;
 use unibody_tests::seeds::{Simulator, amount};
+use unibody_tests::sim::cluster;
 
 const CLUSTER: Simulator = Simulator {
     test: "cluster_snapshots",

@@ -4,12 +4,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use unibody_dataplane::store::Position;
 use unibody_tests::seeds::{Simulator, amount, for_each_seed, number};
-use unibody_tests::sim::script::{self, Crash};
-use unibody_tests::sim::{self, Profile};
+use unibody_tests::sim::common::run::guarded;
+use unibody_tests::sim::node::script::{self, Crash};
+use unibody_tests::sim::node::{self, Profile};
 
 const NODE: Simulator = Simulator {
     test: "node",
-    run: sim::run_seed,
+    run: node::run_seed,
 };
 
 /// Seeds that once found a bug, with a description of it.
@@ -139,7 +140,7 @@ fn no_seed_finds_a_violation_and_seeds_replay() {
 #[test]
 fn no_seed_finds_a_violation_with_a_large_volume() {
     NODE.large(amount(0..4, 0..16), |seed, chunks, trace| {
-        sim::run(Profile::draw(seed).with_chunks(chunks), trace)
+        node::run(Profile::draw(seed).with_chunks(chunks), trace)
     });
 }
 
@@ -151,7 +152,7 @@ fn seeds_that_once_found_a_bug_pass() {
 #[test]
 fn runs_without_faults_have_no_errors() {
     for_each_seed(0..40, |seed| {
-        let run = sim::guarded(move || sim::run(Profile::calm(seed), false));
+        let run = guarded(move || node::run(Profile::calm(seed), false));
         NODE.must_pass(seed, &run);
         let room = run
             .stats
@@ -171,7 +172,7 @@ fn runs_without_faults_have_no_errors() {
 fn a_replica_with_blocks_that_keep_going_bad_is_moved_and_reads_still_work() {
     let (weak, moved) = (AtomicU64::new(0), AtomicU64::new(0));
     for_each_seed(0..60, |seed| {
-        let run = sim::guarded(move || sim::run(Profile::weak(seed), false));
+        let run = guarded(move || node::run(Profile::weak(seed), false));
         NODE.must_pass(seed, &run);
         assert_eq!(run.stats.ops_failed, 0, "seed {seed}: {:?}", run.stats);
         let seen = |what| run.stats.seen.get(what).copied().unwrap_or(0);
@@ -184,8 +185,7 @@ fn a_replica_with_blocks_that_keep_going_bad_is_moved_and_reads_still_work() {
 
 #[test]
 fn an_older_copy_that_passes_for_its_disk_serves_no_old_data_beside_the_newer_replica() {
-    let run =
-        |seed, record_ms| sim::guarded(move || sim::run(Profile::recent_copies(seed, record_ms), false));
+    let run = |seed, record_ms| guarded(move || node::run(Profile::recent_copies(seed, record_ms), false));
     for_each_seed(0..100, |seed| {
         let verdict = run(seed, Position::RECORD_INTERVAL_MS).verdict;
         assert_eq!(verdict, Ok(()), "seed {seed}");
@@ -240,5 +240,5 @@ fn a_crash_after_any_device_write_of_a_script_does_no_harm() {
 
 #[test]
 fn different_seeds_are_different_runs() {
-    assert_ne!(sim::run_seed(1, false).trace, sim::run_seed(2, false).trace);
+    assert_ne!(node::run_seed(1, false).trace, node::run_seed(2, false).trace);
 }

@@ -2,7 +2,7 @@
 
 use unibody_dataplane::planted::{self, Bug};
 use unibody_tests::seeds::{Simulator, number};
-use unibody_tests::sim::{self, script};
+use unibody_tests::sim::node::{self, script};
 
 /// The planted bugs, the number of seeds, beginning with zero, within which each must be found, and the known seed.
 const FOUND: &[(Bug, u64, u64)] = &[
@@ -79,9 +79,9 @@ fn the_exhaustive_mode_finds_bugs() {
 
 #[test]
 fn each_planted_bug_is_found() {
-    let node = Simulator {
+    let simulator = Simulator {
         test: "node",
-        run: sim::run_seed,
+        run: node::run_seed,
     };
-    node.finds(FOUND, &[Bug::MIRROR, Bug::STORE]);
+    simulator.finds(FOUND, &[Bug::MIRROR, Bug::STORE]);
 }

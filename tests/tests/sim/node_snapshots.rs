@@ -1,11 +1,11 @@
 //! Runs the simulator of a node with snapshots, restores and clones.
 
 use unibody_tests::seeds::{Simulator, amount};
-use unibody_tests::sim;
+use unibody_tests::sim::node;
 
 const SNAPSHOTS: Simulator = Simulator {
     test: "node_snapshots",
-    run: sim::run_with_snapshots,
+    run: node::run_with_snapshots,
 };
 
 /// Seeds that once found a bug, with a description of it.

@@ -15,7 +15,7 @@
 //! reached within the bounds of a search, breadth first. Each search must also reach all rare events (properties of the kind
 //! `sometimes`) that its bounds allow, and the checker must find each planted bug.
 //!
-//! The model describes the protocol, not the code. The simulators (`tests/src/cluster`) check that the code follows it. Each
+//! The model describes the protocol, not the code. The simulators (`tests/src/sim/cluster`) check that the code follows it. Each
 //! module and `docs/developing/testing.md` say what is left out.
 
 mod action;
@@ -31,10 +31,9 @@ mod system;
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use stateright::{Checker, Expectation, HasDiscoveries, Model};
-
 use bug::Bug;
 use search::{DECEIVED, FENCED, REMAINS, Search};
+use stateright::{Checker, Expectation, HasDiscoveries, Model};
 
 /// Most replicas. A search uses two or three.
 const SLOTS: usize = 3;

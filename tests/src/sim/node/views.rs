@@ -1,0 +1,345 @@
+//! Checks what snapshots show, by reading single replicas as the owner of a clone does: at random moments, and completely at
+//! the end. Then checks that deleting all snapshots leaves one record for each extent.
+
+use unibody_dataplane::config::{SlotState, VolumeConfig};
+use unibody_dataplane::ids::{BLOCK, BlockMask, ChunkKey, Generation, Version};
+use unibody_dataplane::mirror::RequestId;
+use unibody_dataplane::replica::{self, ChunkRef, Header, Reply, Request, Span};
+use unibody_dataplane::store::{EpochUsage, Portion, Tag};
+
+use super::snapshots::{VIEWER, View};
+use super::world::World;
+use crate::sim::common::buffer::Buffer;
+use crate::sim::common::content::{SECTORS, writer_of};
+use crate::sim::common::disk::SECTOR;
+use crate::sim::common::events::Timeline;
+use crate::sim::common::profile::Damage;
+use crate::sim::common::run::{Checked, note};
+
+/// Virtual time for a read of a view, or for a sweep, once the faults have ended.
+const WAIT_US: u64 = 120_000_000;
+
+/// A read of one extent of a view.
+pub(super) struct ViewRead {
+    /// The view: the number of its volume, and its version.
+    view: (u32, Version),
+    /// The first block, in the volume.
+    block: u64,
+    /// Which base is read, counted from one, and the blocks that were absent above it.
+    level: usize,
+    wanted: BlockMask,
+    /// Picks the replica.
+    choice: usize,
+    begun: u64,
+    /// It is kept until the end of the run, since a disk that was killed may still write to it.
+    memory: Buffer,
+    is_over: bool,
+}
+
+impl World {
+    /// The volume at a level of a view, and the version that is read from it.
+    fn level(&self, (id, version): (u32, Version), level: usize) -> Option<(VolumeConfig, Version)> {
+        let volume = self.control.volumes.values().find(|volume| volume.id == id)?;
+        let Some(above) = level.checked_sub(1) else {
+            return Some((volume.to_config(), version));
+        };
+        let (base, retained) = self.control.bases_of(volume).nth(above)?;
+        Some((base.to_config(), retained.version.version()))
+    }
+
+    /// Handles the answers so far, and begins to read a random extent of a random view.
+    pub(super) fn read_some_view(&mut self) -> Checked {
+        self.handle_view_answers()?;
+        let n = self.random.below(self.snapshots.views.len() as u64) as usize;
+        let Some(&view) = self
+            .snapshots
+            .views
+            .keys()
+            .nth(n)
+            .filter(|_| self.snapshots.reads.len() < 300)
+        else {
+            return Ok(());
+        };
+        let (_, sector, _) = self.load.draw(&self.profile, &mut self.random);
+        let choice = self.random.below(12) as usize;
+        self.read_view(view, sector / SECTORS / 16 * 16, choice)
+    }
+
+    fn read_view(&mut self, view: (u32, Version), block: u64, choice: usize) -> Checked {
+        self.clock += 1;
+        let (begun, memory) = (self.clock, Buffer::new(16));
+        self.snapshots.reads.push(ViewRead {
+            view,
+            block,
+            level: 0,
+            wanted: !0,
+            choice,
+            begun,
+            memory,
+            is_over: false,
+        });
+        self.send_view_read(self.snapshots.reads.len() - 1)
+    }
+
+    fn send_view_read(&mut self, n: usize) -> Checked {
+        let ViewRead {
+            view,
+            block,
+            level,
+            choice,
+            ..
+        } = self.snapshots.reads[n];
+        let Some((mut config, version)) = self.level(view, level) else {
+            return self.check_view(n, self.snapshots.reads[n].wanted, 0, 0);
+        };
+        if let Some(old) = &self.snapshots.views[&(config.id.0, version)].cloned
+            && self.faulty
+            && choice < 6
+        {
+            config = old.clone();
+        }
+        let piece = config.geometry.piece(block, 16);
+        let slots = config.chunks[piece.chunk as usize].iter();
+        let in_sync: Vec<_> = slots.filter(|slot| slot.state == SlotState::InSync).collect();
+        let slot = in_sync[choice % in_sync.len()];
+        let Some(node) = self
+            .node(slot.disk)
+            .filter(|&node| self.nodes[node].store.is_some())
+        else {
+            return self.check_view(n, 0, 0, !0);
+        };
+        let key = ChunkKey {
+            volume: config.id,
+            layer: config.head,
+            chunk: piece.chunk,
+        };
+        let request = Request::Read {
+            span: Span {
+                chunk: ChunkRef {
+                    key,
+                    incarnation: slot.incarnation,
+                },
+                extent: piece.extent,
+                first: 0,
+                count: 16,
+            },
+            raw: false,
+            view: replica::View::Base(config.history.epochs(version)),
+            data: self.snapshots.reads[n].memory.payload(),
+        };
+        let header = Header {
+            volume: config.id,
+            generation: Generation(0),
+            stable: Version::ZERO,
+        };
+        self.tag += 1;
+        let tag = self.tag;
+        note!(
+            self,
+            "view read {n} of {view:x?} level {level} at disk {node}: chunk {} extent {}",
+            piece.chunk,
+            piece.extent
+        );
+        self.nodes[node].tags.insert(tag, (VIEWER, RequestId(n as u32)));
+        self.store(node, |store, out| store.submit(Tag(tag), header, request, out))
+    }
+
+    fn handle_view_answers(&mut self) -> Checked {
+        while let Some((n, reply)) = self.snapshots.answers.pop() {
+            let n = n as usize;
+            let read = &mut self.snapshots.reads[n];
+            if !self.snapshots.views.contains_key(&read.view) {
+                read.is_over = true;
+                continue;
+            }
+            let Reply::Read {
+                holes, absent, bad, ..
+            } = reply
+            else {
+                self.check_view(n, 0, 0, !0)?;
+                continue;
+            };
+            let wanted = read.wanted;
+            self.check_view(n, wanted & holes & !absent, wanted & !holes & !bad, wanted & bad)?;
+            if wanted & absent != 0 {
+                let read = &mut self.snapshots.reads[n];
+                (read.level, read.wanted, read.is_over) = (read.level + 1, wanted & absent, false);
+                self.send_view_read(n)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the blocks that a read has found to be zeros, to have data, or to be unreadable.
+    fn check_view(&mut self, n: usize, zeros: BlockMask, data: BlockMask, bad: BlockMask) -> Checked {
+        self.clock += 1;
+        let is_sound =
+            self.profile.damage == Damage::None && !self.profile.has_io_errors() && !self.is_too_small();
+        let read = &mut self.snapshots.reads[n];
+        read.is_over = true;
+        let fail = |why: String| format!("view {:x?}, read {n}: {why}", read.view);
+        if bad != 0 && is_sound && read.choice >= 12 {
+            return Err(fail(format!(
+                "blocks {bad:#x} from {} on cannot be read after healing",
+                read.block
+            )));
+        }
+        let view = self.snapshots.views.get_mut(&read.view);
+        let View { checker, found, .. } = view.expect("the view is retained");
+        for b in (0..16).filter(|b| (zeros | data) >> b & 1 != 0) {
+            for (bytes, sector) in read.memory.bytes(b, 1)[..BLOCK]
+                .chunks(SECTOR)
+                .zip((read.block + b as u64) * SECTORS..)
+            {
+                let id = if data >> b & 1 != 0 {
+                    writer_of(bytes, sector).map_err(fail)?
+                } else {
+                    0
+                };
+                checker.read(sector, id, read.begun, self.clock).map_err(fail)?;
+                if read.choice >= 12 {
+                    found.insert(sector, id);
+                }
+            }
+        }
+        self.count("view checked");
+        Ok(())
+    }
+
+    fn run_until(&mut self, what: &str, is_done: impl Fn(&mut World) -> Result<bool, String>) -> Checked {
+        let until = self.now + WAIT_US;
+        while !is_done(self)? {
+            self.step()?;
+            if self.now > until {
+                return Err(format!("{what} does not end: {}", self.unhealed()));
+            }
+        }
+        Ok(())
+    }
+
+    /// The checks at the end of a run with snapshots.
+    pub(super) fn check_snapshots(&mut self) -> Checked {
+        if self.profile.snapshots == 0 {
+            return Ok(());
+        }
+        self.handle_view_answers()?;
+        for view in self.snapshots.views.keys().copied().collect::<Vec<_>>() {
+            let touched = self.snapshots.views[&view].checker.touched();
+            let mut blocks: Vec<_> = touched.iter().map(|sector| sector / SECTORS / 16 * 16).collect();
+            blocks.dedup();
+            let first = self.snapshots.reads.len();
+            let copies = self.profile.mirror as usize;
+            for (block, replica) in blocks
+                .into_iter()
+                .flat_map(|block| (0..copies).map(move |n| (block, n)))
+            {
+                self.read_view(view, block, 12 + replica)?;
+            }
+            self.run_until("a read of a view", |world| {
+                world.handle_view_answers()?;
+                Ok(world.snapshots.reads[first..].iter().all(|read| read.is_over))
+            })?;
+            self.snapshots.reads.truncate(first);
+        }
+        self.check_changes()?;
+        if self.is_too_small() {
+            return Ok(());
+        }
+        self.check_freeing()?;
+        self.read_everything()
+    }
+
+    /// Checks that an incremental backup would read every sector in which a snapshot differs from the one before.
+    fn check_changes(&mut self) -> Checked {
+        let (config, views) = (self.config(), &self.snapshots.views);
+        for pair in config.history.retained.windows(2) {
+            let [older, newer] = [0, 1].map(|n| &views[&(config.id.0, pair[n])].found);
+            let [since, view] = [0, 1].map(|n| config.history.epochs(pair[n]));
+            let portion = Portion {
+                volume: config.id,
+                from: 0,
+                limit: usize::MAX,
+            };
+            let differs = |(sector, id): &(&u64, &u64)| newer.get(sector).is_some_and(|other| other != *id);
+            for node in &self.nodes {
+                let mut found = Vec::new();
+                if let Some(store) = &node.store {
+                    store.find_changes(portion, &view, Some(&since), &mut found);
+                }
+                for (sector, _) in older.iter().filter(differs) {
+                    let (c, offset) = config.geometry.locate(sector * SECTOR as u64);
+                    let mut slots = config.chunks[c as usize].iter();
+                    let slot = slots.find(|slot| slot.disk == node.uuid && slot.state == SlotState::InSync);
+                    let misses = |(chunk, regions): &(ChunkRef, u64)| {
+                        slot.is_some_and(|slot| (c, slot.incarnation) == (chunk.key.chunk, chunk.incarnation))
+                            && regions >> (offset >> 20) & 1 == 0
+                    };
+                    if found.iter().any(misses) {
+                        return Err(format!(
+                            "sector {sector} differs in the views {pair:x?}, but is not reported as changed"
+                        ));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn check_freeing(&mut self) -> Checked {
+        let latest = |world: &World| world.control.volumes[&world.name].past.latest;
+        // A cut that an earlier owner has left is merged by the next sweep.
+        let before = latest(self);
+        for _ in 0..3 {
+            self.take()?;
+            let until = self.now + 5_000_000;
+            self.run_until("a snapshot", |world| {
+                Ok(latest(world) != before || world.now > until)
+            })?;
+        }
+        if latest(self) == before {
+            return Err("a volume that has healed takes no snapshot".into());
+        }
+        let until = self.now + 3_000_000;
+        self.run_until("a pause", |world| Ok(world.now > until))?;
+        let past = self.control.volumes[&self.name].past.clone();
+        past.snapshots()
+            .try_for_each(|(_, retained)| self.delete(retained.version))?;
+        self.run_until("the sweep", |world| {
+            Ok(world
+                .control
+                .volumes
+                .values()
+                .all(|volume| volume.past.unswept.is_none()))
+        })?;
+        let config = self.config();
+        let mut usage = EpochUsage::new();
+        for node in self.nodes.iter().filter(|node| {
+            config
+                .chunks
+                .iter()
+                .all(|slots| slots.iter().any(|slot| slot.disk == node.uuid))
+        }) {
+            node.store.iter().for_each(|store| {
+                _ = store.count_epochs(
+                    Portion {
+                        volume: config.id,
+                        from: 0,
+                        limit: usize::MAX,
+                    },
+                    &mut usage,
+                )
+            });
+        }
+        let is_sound = self.profile.damage == Damage::None && !self.profile.has_io_errors();
+        if is_sound
+            && (usage.keys().any(|(_, above)| *above != Version::ZERO) || !config.history.branches.is_empty())
+        {
+            return Err(format!(
+                "records are left after the last snapshot was swept: {usage:x?}, {:x?}",
+                config.history
+            ));
+        }
+        self.count("all snapshots swept");
+        Ok(())
+    }
+}
