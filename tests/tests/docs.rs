@@ -296,7 +296,7 @@ fn test_names(path: &str, source: &str) -> Vec<String> {
     let in_crate = path.split_once("/src/").or(path.split_once("/tests/"));
     let file = in_crate.map_or(path, |(_, file)| file).trim_end_matches(".rs");
     let module = file.trim_end_matches("/mod").replace('/', "::");
-    let inner = if source.contains("\\nmod tests {") {
+    let inner = if source.contains("\nmod tests {") {
         "::tests"
     } else {
         ""
@@ -340,7 +340,7 @@ fn documented_filters_match_tests() {
             "{path}: use `cargo only` with the name of a test"
         );
     }
-    let text = "`cargo only ::documented_filters --no-capture`\\n    A=1 cargo only docs:: every_devise\\n`cargo test -p x`";
+    let text = "`cargo only ::documented_filters --no-capture`\n    A=1 cargo only docs:: every_devise\n`cargo test -p x`";
     assert_eq!(dead_commands(text, &tests).len(), 2);
 }
 

@@ -1,7 +1,7 @@
 //! Checks that the simulator of a node finds each planted bug within a number of seeds.
 
 use unibody_dataplane::planted::{self, Bug};
-use unibody_tests::seeds::{Simulator, number};
+use unibody_tests::seeds::{Simulator, amount, number};
 use unibody_tests::sim::node::{self, script};
 
 /// The planted bugs, the number of seeds, beginning with zero, within which each must be found, and the known seed.
@@ -34,20 +34,20 @@ const FOUND: &[(Bug, u64, u64)] = &[
     (Bug::SettleByChecksum, 200, 5),
 ];
 
-/// Bugs that the exhaustive mode must find within its first [`DRAWS`] seeds.
-const EXHAUSTED: &[Bug] = &[
-    Bug::AckAtFirst,
-    Bug::WritesIgnoreConflicts,
-    Bug::SkipReconcile,
-    Bug::RebuildForgetsTrims,
-    Bug::RebuildWithoutLock,
-    Bug::PromoteWithoutFlush,
-    Bug::PromoteWithoutCompare,
-    Bug::FlushEarly,
-    Bug::PendingPromotionForgotten,
-    Bug::AckBeforeJournal,
-    Bug::SkipDirtyMark,
-    Bug::FreeJournalEarly,
+/// Bugs that the exhaustive mode must find within its first [`DRAWS`] seeds, with the known draw and script.
+const EXHAUSTED: &[(Bug, (u64, usize))] = &[
+    (Bug::AckAtFirst, (0, 5)),
+    (Bug::WritesIgnoreConflicts, (0, 0)),
+    (Bug::SkipReconcile, (0, 0)),
+    (Bug::RebuildForgetsTrims, (0, 2)),
+    (Bug::RebuildWithoutLock, (0, 1)),
+    (Bug::PromoteWithoutFlush, (4, 4)),
+    (Bug::PromoteWithoutCompare, (0, 2)),
+    (Bug::FlushEarly, (0, 0)),
+    (Bug::PendingPromotionForgotten, (12, 2)),
+    (Bug::AckBeforeJournal, (4, 3)),
+    (Bug::SkipDirtyMark, (0, 0)),
+    (Bug::FreeJournalEarly, (0, 0)),
 ];
 /// Number of seeds of the exhaustive mode.
 const DRAWS: u64 = 20;
@@ -55,24 +55,30 @@ const DRAWS: u64 = 20;
 #[test]
 fn the_exhaustive_mode_finds_bugs() {
     let further = number("UNIBODY_BUG_DRAWS");
-    let draws = further.unwrap_or(DRAWS);
-    let all = Bug::MIRROR.iter().chain(Bug::STORE).copied();
-    for bug in all.filter(|bug| further.is_some() || EXHAUSTED.contains(bug)) {
+    let draws = further.unwrap_or(amount(0, DRAWS));
+    for &bug in Bug::MIRROR.iter().chain(Bug::STORE) {
+        let known = EXHAUSTED
+            .iter()
+            .find(|(other, _)| *other == bug)
+            .map(|(_, place)| *place);
+        if known.is_none() && further.is_none() {
+            continue;
+        }
+        let failure = |(draw, n): (u64, usize)| script::exhaust(script::SCRIPTS[n].1, draw).failed;
+        let others = (0..draws).flat_map(|draw| (0..script::SCRIPTS.len()).map(move |n| (draw, n)));
         planted::set(Some(bug));
-        let found = (0..draws).find_map(|seed| {
-            script::SCRIPTS.iter().find_map(|(name, script)| {
-                let failed = script::exhaust(script, seed).failed;
-                failed.map(|(crash, error)| (seed, name, crash, error))
-            })
-        });
+        let found = known
+            .into_iter()
+            .chain(others)
+            .find_map(|place| Some((place, failure(place)?)));
         planted::set(None);
         match found {
-            Some((seed, name, crash, error)) => {
-                let error: String = error.chars().take(110).collect();
-                println!("{bug:?}: draw {seed}, {name}, {crash:?}: {error}");
+            Some((place, (crash, error))) => {
+                println!("{bug:?}: draw and script {place:?}, {crash:?}: {error:.110}");
+                assert_eq!(failure(place), None, "{place:?} fails without {bug:?} too");
             }
             None if further.is_some() => println!("{bug:?}: not found"),
-            None => panic!("{bug:?} was not found within {draws} draws"),
+            None => panic!("{bug:?} was not found; UNIBODY_FULL=1 searches {DRAWS} draws"),
         }
     }
 }

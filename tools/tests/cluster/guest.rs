@@ -59,9 +59,7 @@ fn a_linux_guest_keeps_its_file_system_when_nodes_fail() {
     cluster
         .lock()
         .unwrap()
-        .run(1, &["volume", "attach", "v", "--on", "n1"])
-        .trim()
-        .to_owned();
+        .run(1, &["volume", "attach", "v", "--on", "n1"]);
     cluster.lock().unwrap().wait_until_healthy();
     let workdir = tempfile::tempdir().unwrap();
     let mut guest = start(&cluster, workdir.path());

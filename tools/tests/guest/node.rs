@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, ensure};
 use unibody_client::socket::{Request, call};
 use unibody_client::status::NodeStatus;
-use anyhow::{Result, anyhow, ensure};
 use unibody_harness::retry;
 
 const TIMEOUT: Duration = Duration::from_secs(120);

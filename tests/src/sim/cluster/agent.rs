@@ -58,7 +58,7 @@ impl Cluster {
             let entry = &self.drives[drive];
             let known = || self.sites[node].state.disks.get(&Disk(entry.uuid));
             // A late report of an earlier boot may have replaced the current one. Then report the current one again.
-            let wrong = self.seats[entry.seat].node == node
+            let wrong = entry.node == node
                 && entry.store.is_some()
                 && known().is_some_and(|d| d.boot != entry.boot.0);
             let asked = |proposal: &super::consensus::PendingProposal| {
@@ -402,7 +402,7 @@ impl Cluster {
                 }
                 self.send_local(id, drive, request, header, what);
             }
-            mirror::Effect::ZeroFill { data, len } => crate::sim::work::fill_zeros(data, len),
+            mirror::Effect::ZeroFill { data, len } => crate::sim::common::op::fill_zeros(data, len),
             mirror::Effect::Merge { op, head, tail } => {
                 let delay = self.random.range(1, 100);
                 self.after(
