@@ -87,6 +87,7 @@ fn what_was_wrong_with_a_new_node_can_be_put_right() {
     let foreign = token.replace(secret, &"0".repeat(secret.len()));
     let elsewhere = token.replace(&taken, "192.0.2.1:7400");
     let free = &unibody_harness::free_address();
+    let another_port = format!("--listen {}:PORT", taken.split_once(':').unwrap().0);
     let wrong: &[(&[&str], &str)] = &[
         (&["init", "--listen", "foo"], "HOST:PORT"),
         (&["init", "--listen", "0.0.0.0:7400"], "--address"),
@@ -97,7 +98,7 @@ fn what_was_wrong_with_a_new_node_can_be_put_right() {
             &["join", &elsewhere, "--listen", free],
             "cluster is at 192.0.2.1:7400",
         ),
-        (&["join", &token, "--listen", &taken], "--listen 127.0.0.1:PORT"),
+        (&["join", &token, "--listen", &taken], &another_port),
         (&["join", &token, "--listen", free, "--name", "n1"], "n1 already"),
     ];
     for (arguments, why) in wrong {
