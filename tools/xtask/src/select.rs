@@ -16,7 +16,11 @@ pub(crate) const FULL_ONLY: &[&str] = &[
 ];
 
 const TREE: &[&str] = &["unibody-tests::docs"];
-const COMMANDS: &[&str] = &["unibody-tools::bin/unibody", "unibody-tools::program node::"];
+const COMMANDS: &[&str] = &[
+    "unibody-client",
+    "unibody-tools::bin/unibody",
+    "unibody-tools::program node::",
+];
 const CONTROL: &[&str] = &["unibody-control", "unibody-tools::program corpora::"];
 const DRILLS: &[&str] = &[
     "unibody-tools::program cluster::all_nodes_are_killed_at_once",
