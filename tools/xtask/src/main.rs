@@ -134,7 +134,7 @@ fn compile(amount: Amount) -> Result<()> {
         }
         run(&mut cargo(&format!("nextest run {ALL} --no-run --cargo-quiet")))?;
         let list = output(&mut cargo(&format!(
-            "nextest list {ALL} --message-format oneline"
+            "nextest list {ALL} --run-ignored all --message-format oneline"
         )))?;
         select::check(&list, &fs::read_to_string(".config/nextest.toml")?)
     })
