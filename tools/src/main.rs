@@ -1,34 +1,29 @@
 //! `unibody`: serve a node's data plane, and everything an operator does with it.
 
-/// As in the standard library, but whoever reads may go when he has seen enough: that ends the command, without a word.
+/// Like the standard macro, but a closed pipe ends the command quietly, with status 0.
 macro_rules! println {
     () => { $crate::output::say(format_args!("")) };
     ($($text:tt)*) => { $crate::output::say(format_args!($($text)*)) };
 }
-/// As in the standard library, but nobody has to read it: a node does not end with the program that took its output.
+/// Like the standard macro, but write errors are ignored: a node must outlive the reader of its output.
 macro_rules! eprintln {
     ($($text:tt)*) => {{
         std::io::Write::write_fmt(&mut std::io::stderr(), format_args!("{}\n", format_args!($($text)*))).ok();
     }};
 }
 
-mod backup;
 mod bench;
 mod commands;
-mod create;
 mod daemon;
 mod demo;
-mod drill;
 mod flags;
-mod host;
-mod image;
-mod load;
 mod output;
-mod snapshot;
+mod signals;
 
 use std::process::ExitCode;
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
+use commands::{backup, drill, image, snapshot};
 use daemon::log::LogArgs;
 use output::Out;
 
@@ -77,7 +72,7 @@ enum Command {
     /// Back up VMs and volumes to a restic repository; list, verify, schedule and restore backups.
     Backup(backup::BackupArgs),
     /// Import, list and delete the images that VMs and volumes are cloned from.
-    Image(snapshot::images::ImageArgs),
+    Image(image::ImageArgs),
     /// Create, list, change and delete the networks of VMs.
     Network(network::NetworkArgs),
     /// Start, stop, watch and swap virtual machines.
@@ -93,7 +88,7 @@ enum Command {
 }
 
 impl Command {
-    /// How to log: what a command does without a node is logged, too, as far as it is worth a line by default.
+    /// The settings of the log. Commands that run no node have the default ones.
     fn log(&self) -> LogArgs {
         match self {
             Command::Serve(args) => args.log.clone(),
@@ -109,8 +104,7 @@ struct StatusArgs {
     node: flags::node::NodeArgs,
 }
 
-/// Says how the program is used: because that was asked for, or because it was called wrongly, to scripts in their
-/// form.
+/// Prints the help, or an error in the command line. With --json that error is also printed as JSON.
 fn usage(error: &clap::Error) -> ExitCode {
     let mut words = std::env::args_os().take_while(|word| word != "--");
     if error.use_stderr() && words.any(|word| word == "--json") {
@@ -118,7 +112,7 @@ fn usage(error: &clap::Error) -> ExitCode {
         let text = text.strip_prefix("error: ").unwrap_or(&text).trim_end();
         output::tell(serde_json::json!({ "error": text }));
     }
-    // A terminal that has gone does not want to know.
+    // The terminal may be closed.
     error.print().ok();
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2))
 }
@@ -144,11 +138,11 @@ fn main() -> ExitCode {
         Command::Volume(command) => volume::run(command, out),
         Command::Snapshot(args) => snapshot::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Backup(args) => backup::run(args, out).map(|()| ExitCode::SUCCESS),
-        Command::Image(args) => snapshot::images::run(args, out).map(|()| ExitCode::SUCCESS),
+        Command::Image(args) => image::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Network(args) => network::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Vm(args) => vm::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Bench(args) => bench::run(args, out).map(|()| ExitCode::SUCCESS),
-        Command::Drill(args) => drill::run(&args, out),
+        Command::Drill(args) => drill::run(args, out),
         Command::Setup(args) => setup::run(&args, out).map(|()| ExitCode::SUCCESS),
         Command::Manual(args) => manual::run(&args, &Cli::command(), out).map(|()| ExitCode::SUCCESS),
         Command::Demo(_) if json => Err(anyhow::anyhow!("the demo is for people: it has no JSON")),

@@ -1,9 +1,5 @@
 //! Tests of the program, with real processes.
 
-// This module belongs to the program. The tests use only a part of it.
-#[allow(dead_code)]
-#[path = "../src/bench/client.rs"]
-mod client;
 mod cluster;
 mod corpora;
 mod debian;
@@ -11,3 +7,5 @@ mod guest;
 mod nested;
 mod node;
 mod vms;
+
+use unibody_jobs::volume_io as client;

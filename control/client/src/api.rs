@@ -341,6 +341,21 @@ pub struct NewVolume {
     pub near: Option<String>,
 }
 
+impl NewVolume {
+    /// A volume with the usual stripes, for any node.
+    pub fn new(name: &str, size: u64, mirror: u32) -> Self {
+        NewVolume {
+            name: name.to_owned(),
+            size,
+            mirror,
+            stripe_unit: unit(),
+            stripe_width: None,
+            read_only: false,
+            near: None,
+        }
+    }
+}
+
 fn two() -> u32 {
     2
 }

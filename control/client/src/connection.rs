@@ -76,6 +76,11 @@ impl Credentials {
         }
     }
 
+    /// The certificate of the cluster, as PEM.
+    pub fn certificate(&self) -> String {
+        tls::certificate(&self.token)
+    }
+
     /// The value of the header `authorization`.
     pub fn bearer(&self) -> String {
         format!("Bearer {}", self.token)

@@ -143,6 +143,25 @@ pub struct VolumeStatus {
     pub counters: Counters,
 }
 
+impl VolumeStatus {
+    /// Whether it is an image.
+    pub fn is_image(&self) -> bool {
+        self.past.as_ref().is_some_and(|past| past.image)
+    }
+
+    /// Whether an operator can list snapshots of it. An image has one that is not listed.
+    pub fn has_snapshots(&self) -> bool {
+        self.past
+            .as_ref()
+            .is_some_and(|past| past.snapshots > 0 && !past.image)
+    }
+
+    /// Whether every replica is in sync and nothing is left to compare.
+    pub fn is_healed(&self) -> bool {
+        self.state == "healthy" && self.regions_to_heal == 0 && self.in_sync == self.replicas
+    }
+}
+
 /// The status of a reactor.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ReactorStatus {

@@ -2,8 +2,9 @@
 //! causes.
 
 use std::io::{self, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use anyhow::{Context, bail};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -63,6 +64,45 @@ fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> 
     match String::from_utf16(&units) {
         Ok(text) if rest.is_empty() => Ok(text),
         _ => Err("it starts like UTF-16, but is damaged: save it as UTF-8".into()),
+    }
+}
+
+/// [`read`], with the path in the error.
+pub fn read_file(path: &Path) -> anyhow::Result<String> {
+    read(path).with_context(|| format!("{} can not be read", path.display()))
+}
+
+/// Formats a size: `64 KiB`, `10 GiB`.
+pub fn size(bytes: u64) -> String {
+    const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
+    let mut value = bytes as f64;
+    let mut unit = 0;
+    while value >= 1024.0 && unit + 1 < UNITS.len() {
+        value /= 1024.0;
+        unit += 1;
+    }
+    if unit == 0 || value.fract() < 0.05 {
+        format!("{value:.0} {}", UNITS[unit])
+    } else {
+        format!("{value:.1} {}", UNITS[unit])
+    }
+}
+
+/// The error for a path that is not UTF-8.
+pub fn not_text(path: &Path) -> String {
+    format!(
+        "{} is not UTF-8: rename the file or directory, or use another path",
+        path.display()
+    )
+}
+
+/// An absolute path, which is right for a node in any directory.
+pub fn whole_path(path: &Path) -> anyhow::Result<PathBuf> {
+    let whole = std::path::absolute(path)
+        .with_context(|| format!("the absolute path of {} can not be found", path.display()))?;
+    match whole.to_str() {
+        Some(_) => Ok(whole),
+        None => bail!(not_text(&whole)),
     }
 }
 
@@ -132,6 +172,14 @@ pub fn chain(error: &dyn std::error::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sizes_are_readable() {
+        assert_eq!(size(0), "0 B");
+        assert_eq!(size(4096), "4 KiB");
+        assert_eq!(size(1 << 30), "1 GiB");
+        assert_eq!(size(3 << 29), "1.5 GiB");
+    }
     use crate::local_request::Fault;
 
     #[test]

@@ -5,9 +5,8 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use unibody_client::api::Problem;
 use unibody_state::planner::PlanError;
-use unibody_state::{Refused, State};
+use unibody_state::{NodeId, Refused, State};
 
-use super::names::name_of;
 use crate::raft::ProposeError;
 
 /// An HTTP status, and a message that says what is wrong and what to do.
@@ -74,6 +73,12 @@ impl From<PlanError> for Failure {
             PlanError::TooMuch { .. } | PlanError::TooLarge => bad_request(error.to_string()),
         }
     }
+}
+
+/// The name of a node, or its number if the node is not in the state.
+pub(super) fn name_of(state: &State, node: NodeId) -> String {
+    let record = state.nodes.get(&node);
+    record.map_or_else(|| node.to_string(), |record| record.name.clone())
 }
 
 /// Turns a refusal into a message for operators, with the names of nodes, readable sizes and the command that helps.

@@ -4,6 +4,7 @@ use axum::http::StatusCode;
 use unibody_state::{NodeId, State};
 
 use super::failure::Failure;
+pub(super) use super::failure::name_of;
 
 /// Finds a node by its name or number.
 pub(super) fn find_node(state: &State, name: &str) -> Result<NodeId, Failure> {
@@ -22,10 +23,4 @@ pub(super) fn find_node(state: &State, name: &str) -> Result<NodeId, Failure> {
 /// Like [`find_node`], for a request in which the name is optional.
 pub(super) fn find_optional(state: &State, name: Option<&str>) -> Result<Option<NodeId>, Failure> {
     name.map(|name| find_node(state, name)).transpose()
-}
-
-/// The name of a node, or its number if the node is not in the state.
-pub(super) fn name_of(state: &State, node: NodeId) -> String {
-    let record = state.nodes.get(&node);
-    record.map_or_else(|| node.to_string(), |record| record.name.clone())
 }

@@ -1,7 +1,8 @@
 //! Chooses the address and the size of each request of a lane.
 
+use unibody_jobs::load::work::{Random, Work};
+
 use super::details::{Details, Kind, Sizes, Spread};
-use super::work::{Random, Work};
 
 /// The terms of Zipf's sum that are added one by one. An integral stands for the others.
 const ZIPF_TERMS: u64 = 1000;

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use unibody_jobs::load::work::{Pattern, Random, Size, Work};
+
 use super::search::Target;
 use super::steady::Steady;
-use super::work::{Pattern, Random, Size, Work};
 
 /// What a request does. The first three index what is given for each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

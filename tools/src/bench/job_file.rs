@@ -3,33 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
+use unibody_jobs::load::work::Pattern;
 
 use super::details::Details;
-use super::options::{Section, has_no_effect};
-use super::work::{Pattern, Work};
-
-/// Most jobs of a file, with their copies.
-pub(super) const JOBS_MAX: usize = 256;
-
-/// A job of a file.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Job {
-    pub(crate) name: String,
-    pub(super) work: Work,
-    pub(super) details: Details,
-    /// Its `iodepth`, even if its engine has less in flight.
-    pub(super) depth_written: usize,
-    pub(crate) copies: u16,
-    /// Jobs of one stage run at the same time, and stages in turn.
-    pub(super) stage: usize,
-    /// Its group in the report. Each stage begins one.
-    pub(crate) group: usize,
-    /// Its group is reported as one job.
-    pub(crate) is_merged: bool,
-    /// Its options as they were written, without the global ones.
-    pub(crate) options: BTreeMap<String, String>,
-}
+use super::options::{JOBS_MAX, Job, Section, has_no_effect};
 
 /// A job file.
 #[derive(Debug, Default)]
@@ -88,8 +66,7 @@ fn typing_error(section: &Section, key: &str, value: &str) -> Option<&'static st
 
 /// Reads a job file.
 pub(crate) fn read(path: &Path) -> Result<JobFile> {
-    let text =
-        unibody_client::text::read(path).with_context(|| format!("{} can not be read", path.display()))?;
+    let text = unibody_client::text::read_file(path)?;
     match parse(&text) {
         Ok(file) => Ok(file),
         Err(errors) => {
@@ -215,8 +192,9 @@ fn parse(text: &str) -> Result<JobFile, Vec<(usize, String)>> {
 mod tests {
     use std::time::Duration;
 
+    use unibody_jobs::load::work::{Length, Size, Work};
+
     use super::*;
-    use crate::bench::work::{Length, Size};
 
     const FILE: &str = "; a comment\n[global]\nioengine=libaio\ndirect=1\nbs = 8K # eight\nruntime=2m\ntime_based\n\n[mixed]\n\
                         rw=randrw\nrwmixwrite=20\nrate_iops=800\niodepth=4\nnumjobs=2\n[whole]\nstonewall\ntime_based=0\n\
@@ -344,7 +322,7 @@ mod tests {
             "0",
             "",
         ];
-        let mut random = crate::bench::work::Random::new(1);
+        let mut random = unibody_jobs::load::work::Random::new(1);
         let more = "bssplit=4k/50:8k/,16k\nrw=rw:-8k\n[c]\nrw=randread:4\nbsrange=4k-16k\nba=512\nss=bw:1%\nss_dur=3\n\
                     random_distribution=zoned:50/5:50/\nrate=1m,2m\nrate_iops=0\nwait_for=whole\nloops=2\n";
         let whole = format!("{FILE}{more}");

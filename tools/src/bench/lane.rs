@@ -6,11 +6,12 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use unibody_jobs::load::work::{Length, Pattern, Work, due};
+
 use super::addresses::{Addresses, Range};
 use super::details::{Details, Kind};
 use super::report::Report;
 use super::search::{Next, Search};
-use super::work::{Length, Pattern, Work, due};
 
 /// A load, and its place among those that run with it.
 #[derive(Clone, Default)]

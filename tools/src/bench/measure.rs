@@ -4,15 +4,16 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
+use unibody_jobs::load::stamp;
+use unibody_jobs::load::work::{Pattern, Size};
+use unibody_jobs::volume_io;
+use unibody_jobs::volume_io::Client;
 
 use super::addresses::Range;
-use super::client::{self, Client};
 use super::details::Kind;
 use super::lane::{Lane, Load, Phase, Request, Stream};
 use super::report::{Report, Usage};
-use super::stamp;
 use super::turns::Turns;
-use super::work::{Pattern, Size};
 use crate::output::progress::Bar;
 
 /// Most requests in flight on a queue. Each takes three of its 1024 entries.
@@ -276,7 +277,7 @@ pub(super) fn measure(plan: &Plan<'_>, turns: &mut Turns, mut bar: Bar) -> Resul
     let usages = || [pid, Some(std::process::id())].map(|pid| pid.and_then(Usage::of));
     let (mut before, mut sampled) = (None, from);
     let (mut polls, mut polls_empty) = (0, 0);
-    let mut done = Vec::with_capacity(client::TAKE);
+    let mut done = Vec::with_capacity(volume_io::TAKE);
     let (mut now, mut last_answer, mut rounds_without) = (start, start, 0u32);
     while turns.advance(&mut streams, now) {
         if before.is_none() && now >= from {
@@ -351,10 +352,10 @@ pub(super) fn measure(plan: &Plan<'_>, turns: &mut Turns, mut bar: Bar) -> Resul
                 None => bar.show(all.min(lanes.iter().map(|lane| lane.moved).sum()), all),
             }
         }
-        if now.duration_since(last_answer) > client::TIMEOUT {
+        if now.duration_since(last_answer) > volume_io::TIMEOUT {
             bail!(
                 "no request was answered for {} s: check whether the node is running",
-                client::TIMEOUT.as_secs()
+                volume_io::TIMEOUT.as_secs()
             );
         }
     }

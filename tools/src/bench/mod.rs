@@ -5,7 +5,6 @@
 //! * `client`: the connection to a volume; `stamp`: blocks that can be verified
 
 mod addresses;
-pub(crate) mod client;
 mod details;
 pub(crate) mod job_file;
 mod lane;
@@ -13,11 +12,9 @@ mod measure;
 mod options;
 pub(crate) mod report;
 mod search;
-pub(crate) mod stamp;
 mod steady;
 mod turns;
 mod values;
-pub(crate) mod work;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -25,16 +22,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use clap::{Args, ValueEnum};
 use details::{Details, Kind};
-use job_file::Job;
 use lane::Load;
 use measure::{Plan, measure};
+use options::Job;
 use report::Report;
 use serde_json::{Value, json};
 use turns::Turns;
-use work::{Length, Pattern, REQUEST_MAX, Size, Work};
+use unibody_client::text::size;
+use unibody_jobs::load::work::{Length, Pattern, REQUEST_MAX, Size, Work};
 
 use crate::output::progress::Bar;
-use crate::output::{self, Out, parse_size};
+use crate::output::{Out, parse_size};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Rw {
@@ -117,10 +115,7 @@ pub(crate) struct BenchArgs {
 /// Reads the size of a request. All requests in flight have to fit into memory.
 fn request_size(text: &str) -> Result<u64, String> {
     match parse_size(text)? {
-        bytes if bytes > REQUEST_MAX => Err(format!(
-            "a request can have {} at most",
-            output::size(REQUEST_MAX)
-        )),
+        bytes if bytes > REQUEST_MAX => Err(format!("a request can have {} at most", size(REQUEST_MAX))),
         bytes => Ok(bytes),
     }
 }

@@ -1,18 +1,41 @@
 //! What each option of fio means here. It means what it means to fio, or is known not to change the requests, or is
 //! refused. Where a job differs from fio's all the same, it has a notice.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use unibody_jobs::load::stamp::BLOCK;
+use unibody_jobs::load::work::{Length, Pattern, Size, Work};
+
 use super::details::{Details, Exit, Kind, Sizes, Spread};
-use super::job_file::{JOBS_MAX, Job};
 use super::search::Target;
-use super::stamp::BLOCK;
 use super::steady::{Criterion, Steady};
 use super::values::{
     by_kind, bytes, count, criterion, distribution, flag, number, range, request, sectors, size, split, time,
     time_in,
 };
-use super::work::{Length, Pattern, Size};
+
+/// Most jobs of a file, with their copies.
+pub(super) const JOBS_MAX: usize = 256;
+
+/// A job of a file.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Job {
+    pub(crate) name: String,
+    pub(super) work: Work,
+    pub(super) details: Details,
+    /// Its `iodepth`, even if its engine has less in flight.
+    pub(super) depth_written: usize,
+    pub(crate) copies: u16,
+    /// Jobs of one stage run at the same time, and stages in turn.
+    pub(super) stage: usize,
+    /// Its group in the report. Each stage begins one.
+    pub(crate) group: usize,
+    /// Its group is reported as one job.
+    pub(crate) is_merged: bool,
+    /// Its options as they were written, without the global ones.
+    pub(crate) options: BTreeMap<String, String>,
+}
 
 /// Most requests of a job in flight.
 const DEPTH_MAX: u64 = 4096;
@@ -356,9 +379,9 @@ impl Section {
 }
 
 impl Job {
-    /// The load of a job that says no more than a [`Work`](super::work::Work) can, for a caller that makes the requests
+    /// The load of a job that says no more than a [`Work`](unibody_jobs::load::work::Work) can, for a caller that makes the requests
     /// itself. It has the depth that is written, and one rate for reads and writes together.
-    pub(crate) fn plain_work(&self) -> Option<super::work::Work> {
+    pub(crate) fn plain_work(&self) -> Option<unibody_jobs::load::work::Work> {
         let (mut work, details) = (self.work.clone(), &self.details);
         let plain = Details {
             spread: if details.spread == Spread::Once {

@@ -3,9 +3,10 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use unibody_jobs::load::work::{REQUEST_MAX, Size};
+
 use super::details::{Sizes, Spread};
 use super::steady::{Criterion, Measure};
-use super::work::{REQUEST_MAX, Size};
 
 /// Longest time, microseconds.
 const TIME_MAX: u64 = 1_000_000_000_000_000;

@@ -27,10 +27,10 @@ pub(crate) enum ClusterCommand {
 
 pub(crate) fn run(command: ClusterCommand, out: Out) -> Result<()> {
     let settings = match command {
-        ClusterCommand::Show { node } => node.cluster()?.get("/v1/settings")?,
+        ClusterCommand::Show { node } => node.cluster()?.settings()?,
         ClusterCommand::Set { vm_timeout, node } => {
             let settings = Settings { vm_timeout };
-            node.cluster()?.put::<()>("/v1/settings", &settings)?;
+            node.cluster()?.set_settings(&settings)?;
             settings
         }
     };

@@ -3,18 +3,17 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use clap::Subcommand;
-use serde_json::{Value, json};
-use unibody_client::api::GivenUp;
-use unibody_client::local_request::{Fault, LocalRequest};
-use unibody_client::socket::{Request, call};
+use serde_json::json;
+use unibody_client::local_request::Fault;
 use unibody_dataplane::store::Verdict;
 
-use crate::flags::node::{NodeArgs, Target, segment};
+use crate::flags::node::NodeArgs;
 use crate::flags::text_path;
+use crate::output;
 use crate::output::progress::Bar;
-use crate::output::{self, Out, disk_findings, parse_size};
+use crate::output::{Out, disk_findings, parse_size};
 
 #[derive(Subcommand)]
 pub(crate) enum DiskCommand {
@@ -176,8 +175,7 @@ pub(crate) fn run(command: DiskCommand, out: Out) -> Result<ExitCode> {
         DiskCommand::List { node } => output::disks(&node, out)?,
         DiskCommand::Add { spec, on, node } => {
             let spec = super::node::absolute(&spec)?;
-            let far = LocalRequest::DiskAdd { spec: spec.clone() };
-            let added = either(&node, on, Request::DiskAdd { spec }, far)?;
+            let added = node.target()?.add_disk(on.as_deref(), spec)?;
             out.done("", &added)?;
         }
         DiskCommand::Fail {
@@ -186,15 +184,7 @@ pub(crate) fn run(command: DiskCommand, out: Out) -> Result<ExitCode> {
             on,
             node,
         } => {
-            let far = LocalRequest::DiskFail {
-                disk: disk.clone(),
-                force,
-            };
-            let near = Request::DiskFail {
-                disk: named(&disk),
-                force,
-            };
-            either(&node, on, near, far)?;
+            node.target()?.fail_disk(on.as_deref(), &disk, force)?;
             out.done("", &json!({ "disk": disk, "failed": true }))?;
         }
         DiskCommand::Return {
@@ -203,17 +193,7 @@ pub(crate) fn run(command: DiskCommand, out: Out) -> Result<ExitCode> {
             on,
             node,
         } => {
-            match node.target()? {
-                Target::Cluster(client) if older => {
-                    client
-                        .post::<Option<Value>>(&format!("/v1/disks/{}/accept-older", segment(&disk)), &())?;
-                }
-                _ => {
-                    let far = LocalRequest::DiskReturn { disk: disk.clone() };
-                    let disk = named(&disk);
-                    either(&node, on, Request::DiskReturn { disk, older }, far)?;
-                }
-            }
+            node.target()?.return_disk(on.as_deref(), &disk, older)?;
             out.done("", &json!({ "disk": disk, "returned": true }))?;
         }
         DiskCommand::Replace {
@@ -221,27 +201,17 @@ pub(crate) fn run(command: DiskCommand, out: Out) -> Result<ExitCode> {
             spec,
             lost,
             node,
-        } => match node.target()? {
-            Target::Alone(control) => {
-                let spec = super::node::absolute(&spec)?;
-                let request = Request::DiskReplace {
-                    disk: named(&disk),
-                    spec: spec.clone(),
-                    lost,
-                };
-                call(&control, &request)?;
-                out.done("", &json!({ "disk": disk, "replaced_by": spec }))?;
-            }
-            Target::Cluster(_) => bail!(
-                "a disk of a cluster is not replaced in one step: `unibody disk add` another one, then `unibody disk remove` this one"
-            ),
-        },
+        } => {
+            let spec = super::node::absolute(&spec)?;
+            node.target()?.replace_disk(&disk, spec.clone(), lost)?;
+            out.done("", &json!({ "disk": disk, "replaced_by": spec }))?;
+        }
         DiskCommand::Remove {
             disk,
             lost: false,
             node,
         } => {
-            node.cluster()?.delete(&format!("/v1/disks/{}", segment(&disk)))?;
+            node.cluster()?.remove_disk(&disk)?;
             let text = format!(
                 "{disk} is being emptied, then it is removed. Until then `unibody disk return {disk} --on NODE` keeps it"
             );
@@ -252,8 +222,7 @@ pub(crate) fn run(command: DiskCommand, out: Out) -> Result<ExitCode> {
             lost: true,
             node,
         } => {
-            let path = format!("/v1/disks/{}/give-up", segment(&disk));
-            let given_up: GivenUp = node.cluster()?.post(&path, &())?;
+            let given_up = node.cluster()?.give_up_disk(&disk)?;
             let line = |(volume, chunks): (&String, &u64)| {
                 format!("volume {volume}: {chunks} chunks have no copy that can be read now")
             };
@@ -267,43 +236,12 @@ pub(crate) fn run(command: DiskCommand, out: Out) -> Result<ExitCode> {
             on,
             node,
         } => {
-            let far = LocalRequest::DiskFault {
-                disk: disk.clone(),
-                fault: fault.clone(),
-            };
             let what = json!({ "disk": disk, "fault": fault });
-            let disk = named(&disk);
-            either(&node, on, Request::DiskFault { disk, fault }, far)?;
+            node.target()?.set_fault(on.as_deref(), &disk, fault)?;
             out.done("", &what)?;
         }
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// The name of a disk for its node, which may run in another directory: the absolute path of the file, if there is one.
-/// `mem1` is a disk in memory, even if there is a file of that name.
-fn named(disk: &str) -> String {
-    let numbered = |kind| {
-        let number = disk.strip_prefix(kind);
-        number.is_some_and(|number: &str| {
-            !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())
-        })
-    };
-    match std::fs::canonicalize(disk) {
-        Ok(path) if !numbered("mem") && !numbered("null") => path.to_str().unwrap_or(disk).to_owned(),
-        _ => disk.to_owned(),
-    }
-}
-
-/// Sends a request to a node by itself, or to one node of a cluster.
-fn either(node: &NodeArgs, on: Option<String>, alone: Request, far: LocalRequest) -> Result<Value> {
-    match node.target()? {
-        Target::Alone(_) if on.is_some() => {
-            bail!("--on names a node of a cluster, and this is a node by itself: leave it out")
-        }
-        Target::Alone(control) => Ok(call(&control, &alone)?),
-        Target::Cluster(client) => client.command(on.as_deref(), &far),
-    }
 }
 
 fn check(path: &std::path::Path, out: Out) -> Result<ExitCode> {
@@ -326,7 +264,7 @@ fn check(path: &std::path::Path, out: Out) -> Result<ExitCode> {
         Verdict::Unusable => ("unusable", 2),
     };
     let mut lines: Vec<String> = report.findings.iter().map(ToString::to_string).collect();
-    let findings: Vec<Value> = report.findings.iter().map(disk_findings::json).collect();
+    let findings: Vec<_> = report.findings.iter().map(disk_findings::json).collect();
     let value = json!({
         "disk": report.uuid.map(|uuid| uuid.to_string()),
         "verdict": verdict,

@@ -5,11 +5,12 @@ use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use unibody_client::Client;
 use unibody_client::api::{ClusterStatus, NodeSummary, VmSummary, VolumeSummary};
+use unibody_client::text::size;
 
-use crate::flags::node::Client;
+use crate::output::Out;
 use crate::output::progress::Bar;
-use crate::output::{Out, size};
 
 /// Pause between two checks.
 const PAUSE: Duration = Duration::from_millis(500);

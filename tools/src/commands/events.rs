@@ -29,7 +29,7 @@ pub(crate) struct EventsArgs {
 
 pub(crate) fn run(args: &EventsArgs, out: Out) -> Result<()> {
     let client = args.node.cluster()?;
-    let mut events: Vec<EventRecord> = client.get("/v1/events")?;
+    let mut events = client.events()?;
     let mut after = events.last().map_or(0, |event| event.number);
     events.drain(..events.len().saturating_sub(args.last.unwrap_or(usize::MAX)));
     if !args.follow {
@@ -45,7 +45,7 @@ pub(crate) fn run(args: &EventsArgs, out: Out) -> Result<()> {
                 false => println!("{}", line(&event)),
             }
         }
-        match client.get(&format!("/v1/events?after={after}&wait={WAIT_SECONDS}")) {
+        match client.events_after(after, WAIT_SECONDS) {
             Ok(new) => (events, has_failed) = (new, false),
             // The node may be restarting. The next request continues after the last event.
             Err(error) => {

@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use serde_json::json;
-use unibody_client::api::{NetworkEdit, NetworkSummary, NewNetwork};
+use unibody_client::Client;
+use unibody_client::api::{NetworkEdit, NewNetwork};
 
-use crate::flags::node::{Client, NodeArgs, segment};
-use crate::output::{self, Out};
+use crate::flags::node::NodeArgs;
+use crate::output;
+use crate::output::Out;
 
 #[derive(Args)]
 pub(crate) struct NetworkArgs {
@@ -81,7 +83,7 @@ fn interfaces(values: &[String]) -> Result<(Option<String>, BTreeMap<String, Str
 
 /// Prints a network after a change.
 fn show(client: &Client, name: &str, out: Out) -> Result<()> {
-    let networks: Vec<NetworkSummary> = client.get("/v1/networks")?;
+    let networks = client.networks()?;
     let network = networks.into_iter().find(|network| network.name == name);
     let network = network.with_context(|| format!("network {name} was deleted in the meantime"))?;
     match out.json {
@@ -115,10 +117,10 @@ pub(crate) fn run(args: NetworkArgs, out: Out) -> Result<()> {
                 exceptions,
                 vlan,
             };
-            client.post::<()>("/v1/networks", &network)?;
+            client.create_network(&network)?;
             show(&client, &network.name, out)
         }
-        NetworkCommand::List => output::networks(&client.get::<Vec<NetworkSummary>>("/v1/networks")?, out),
+        NetworkCommand::List => output::networks(&client.networks()?, out),
         NetworkCommand::Edit {
             name,
             subnet,
@@ -133,11 +135,11 @@ pub(crate) fn run(args: NetworkArgs, out: Out) -> Result<()> {
                 mtu,
                 exceptions,
             };
-            client.post::<()>(&format!("/v1/networks/{}/edit", segment(&name)), &edit)?;
+            client.edit_network(&name, &edit)?;
             show(&client, &name, out)
         }
         NetworkCommand::Delete { name } => {
-            client.delete(&format!("/v1/networks/{}", segment(&name)))?;
+            client.delete_network(&name)?;
             out.done("", &json!({ "network": name, "deleted": true }))
         }
     }

@@ -2,32 +2,29 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use serde_json::json;
-use unibody_client::api::Drain;
 use unibody_client::text;
+use unibody_client::text::whole_path;
 use unibody_control::address::Address;
-use unibody_control::api;
-use unibody_control::cluster::{JoinToken, Member, MemberHandle, NodeConfig, NodeSetup};
+use unibody_control::cluster::{JoinToken, NodeConfig, NodeSetup};
 use unibody_control::raft::Start;
 use unibody_dataplane::disk::open::OpenDisk;
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
 use unibody_dataplane::store::Store;
 use unibody_state::{Refused, is_name};
-use unibody_vmm_adapter::RuntimeRoot;
 
 use super::drain::wait_empty;
 use super::node_vms;
 use crate::daemon::log::LogArgs;
-use crate::daemon::{ready, systemd};
-use crate::flags::node::{NODE_DIR, NodeArgs, SYSTEM_DIR, runtime, segment};
-use crate::flags::{SECONDS_MAX, whole_disk_path, whole_path};
-use crate::host::Host;
-use crate::output::{self, Out, parse_size};
+use crate::daemon::node::{MOVE, is_here, join_token, reaches_far, run_node};
+use crate::flags::node::{NODE_DIR, NodeArgs, SYSTEM_DIR};
+use crate::flags::{SECONDS_MAX, whole_disk_path};
+use crate::output;
+use crate::output::{Out, parse_size};
 
 /// The default port of a node.
 pub(crate) const PORT: u16 = 7400;
@@ -38,9 +35,6 @@ const SHUTDOWN_SECONDS: u64 = 60;
 const DIRECTORY_BYTES_MAX: usize = 92;
 /// The unit that the package installs.
 const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/unibody.service";
-/// How to make a node reachable that listens only on the loopback address.
-const MOVE: &str = "set `listen` and `address` in its node.json to its machine's address in the cluster's network, and restart it with \
-                    `unibody node run`";
 
 #[derive(Subcommand)]
 pub(crate) enum NodeCommand {
@@ -181,37 +175,6 @@ fn read_token(given: &str) -> Result<JoinToken> {
         token => token.to_owned(),
     };
     text.parse().map_err(anyhow::Error::msg)
-}
-
-/// Whether nodes on other machines can reach a node at an address. An error if no node can.
-fn reaches_far(listen: &str, address: &str) -> Result<bool> {
-    let parsed: Address = address.parse()?;
-    let host = parsed.host();
-    let ip: Option<IpAddr> = host.parse().ok();
-    if ip.is_some_and(|ip| ip.is_unspecified()) {
-        bail!(
-            "other nodes can not connect to {host}, which stands for all addresses of this machine: name one of them with --address"
-        );
-    }
-    let ip = match ip {
-        // Other nodes resolve a name by themselves. But the node listens at the address that this machine finds, which
-        // is often the loopback.
-        None if address == listen => {
-            let found = address.to_socket_addrs().ok();
-            found.and_then(|mut found| Some(found.next()?.ip()))
-        }
-        ip => ip,
-    };
-    Ok(host != "localhost" && !ip.is_some_and(|ip| ip.is_loopback()))
-}
-
-/// Whether an address belongs to this machine.
-pub(crate) fn is_here(address: &str) -> bool {
-    // The system refuses to bind a socket to a foreign address.
-    let is_ours = |there: SocketAddr| UdpSocket::bind((there.ip(), 0)).is_ok();
-    address
-        .to_socket_addrs()
-        .is_ok_and(|mut found| found.any(is_ours))
 }
 
 /// Refuses an address at which the nodes at `seeds`, which the token names, could not reach a new node.
@@ -405,7 +368,7 @@ pub(crate) fn run(command: NodeCommand, out: Out) -> Result<()> {
             out.done(&token, &json!({ "token": token }))
         }
         NodeCommand::Certificate { node } => {
-            let certificate = node.cluster()?.certificate();
+            let certificate = node.cluster()?.connection().0.certificate();
             out.done(certificate.trim_end(), &json!({ "certificate": certificate }))
         }
         NodeCommand::Hosting(command) => node_vms::run(command, out),
@@ -416,116 +379,18 @@ pub(crate) fn run(command: NodeCommand, out: Out) -> Result<()> {
             wait,
             node,
         } => {
-            let path = format!("/v1/nodes/{}/drain", segment(&name));
             let client = node.cluster()?;
-            client.post::<()>(&path, &Drain { on: !off })?;
+            client.drain_node(&name, !off)?;
             if wait {
                 wait_empty(&client, &name, out)?;
             }
             out.done("", &json!({ "node": name, "draining": !off, "empty": wait }))
         }
         NodeCommand::Remove { name, node } => {
-            node.cluster()?.delete(&format!("/v1/nodes/{}", segment(&name)))?;
+            node.cluster()?.remove_node(&name)?;
             out.done("", &json!({ "node": name, "removed": true }))
         }
     }
-}
-
-/// The join token with the address of the node in this directory.
-pub(crate) fn join_token(dir: &Path) -> Result<JoinToken> {
-    let config = NodeConfig::load(dir)?;
-    Ok(config.join_token(vec![config.address.clone()]))
-}
-
-/// Warns if other machines can not reach a node that is restarted. Its address may have been edited.
-fn warn_if_unreachable(config: &NodeConfig) {
-    let NodeConfig { listen, address, .. } = config;
-    // The start refuses an invalid address.
-    if matches!(reaches_far(listen, address), Ok(false))
-        && let Some(other) = config.seeds.iter().find(|seed| !is_here(seed))
-    {
-        tracing::warn!(
-            "only this machine can reach the node at {address}, and another node is at {other}: {MOVE}"
-        );
-    }
-}
-
-/// Runs a node until it is stopped; with `setup_only` only until it is ready.
-fn run_node(dir: &Path, start: &Start, setup_only: bool, shutdown_seconds: u64, out: Out) -> Result<()> {
-    let config = NodeConfig::load(dir)?;
-    let dir = whole_path(dir)?;
-    let stop = unibody_control::stop_on_signals().context("signals can not be caught")?;
-    crate::daemon::serve::raise_file_limit();
-    let resumes = matches!(start, Start::Resume(_));
-    if resumes {
-        warn_if_unreachable(&config);
-    }
-    let running: Arc<OnceLock<MemberHandle>> = Arc::default();
-    let host = Arc::new(Host::new(RuntimeRoot::new(runtime(&dir))));
-    let (started, vms) = (Arc::clone(&running), Arc::clone(&host));
-    std::thread::Builder::new()
-        .name("signals".into())
-        .spawn(move || {
-            // The channel stays open as long as the process runs.
-            while stop.recv().is_ok() {
-                match started.get() {
-                    Some(agent) => {
-                        systemd::before_stop(&*vms, Duration::from_secs(shutdown_seconds));
-                        agent.stop();
-                    }
-                    // The node has not opened anything yet. It may wait for its address or for other nodes for a long
-                    // time.
-                    None if resumes => std::process::exit(0),
-                    // A new node ends only after the cluster has accepted or refused it.
-                    None => started.wait().stop(),
-                }
-            }
-        })?;
-    let mut agent = match Member::start(&dir, config, start, host.clone()) {
-        Ok(agent) => agent,
-        Err(error) => {
-            if error.is_outside(start) {
-                NodeConfig::unmake(&dir).with_context(|| format!("{} can not be removed", dir.display()))?;
-            }
-            return Err(error.into());
-        }
-    };
-    api::serve(&mut agent, host);
-    tracing::info!("node {} listens at {}", agent.config().name, agent.address());
-    running.get_or_init(|| agent.handle());
-    // One line in either form, for programs that wait for it.
-    let line = match out.json {
-        true => json!({
-            "ready": true,
-            "node": agent.config().name,
-            "address": agent.address().to_string(),
-            "join": join_token(&dir)?.to_string(),
-        })
-        .to_string(),
-        false => "ready".to_owned(),
-    };
-    let (watch, handle) = (ready::Watch::new(&agent, start), agent.handle());
-    let (failed, failure) = std::sync::mpsc::channel();
-    std::thread::Builder::new().name("ready".into()).spawn(move || {
-        if watch.wait().is_some() {
-            if let Some(why) = setup_only.then(|| watch.unusable_disk()).flatten() {
-                failed.send(why).ok();
-            } else {
-                output::tell(line);
-                systemd::is_ready();
-            }
-        }
-        if setup_only {
-            handle.stop();
-        }
-    })?;
-    agent.run()?;
-    if let Ok(why) = failure.try_recv() {
-        bail!(
-            "the node is set up, but {why}. Start the node, and give it another disk with `unibody disk add`"
-        );
-    }
-    Ok(())
 }
 
 #[cfg(test)]

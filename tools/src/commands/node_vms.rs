@@ -3,11 +3,12 @@
 use anyhow::{Context, Result};
 use clap::Subcommand;
 use serde_json::json;
-use unibody_client::api::{ClusterStatus, FailOver, Maintenance, NodeMemory};
+use unibody_client::api::{ClusterStatus, FailOver};
+use unibody_client::text::size;
 
 use super::drain::{find_node, wait_for_maintenance};
-use crate::flags::node::{NodeArgs, segment};
-use crate::output::{Out, parse_size, size};
+use crate::flags::node::NodeArgs;
+use crate::output::{Out, parse_size};
 
 /// The fixed part of the memory that is kept for the system and the node, bytes.
 const RESERVE_BYTES: u64 = 2 << 30;
@@ -57,7 +58,6 @@ pub(crate) enum HostingCommand {
 }
 
 pub(crate) fn run(command: HostingCommand, out: Out) -> Result<()> {
-    let path = |name: &str, what: &str| format!("/v1/nodes/{}/{what}", segment(name));
     match command {
         HostingCommand::Maintenance {
             name,
@@ -66,7 +66,7 @@ pub(crate) fn run(command: HostingCommand, out: Out) -> Result<()> {
             node,
         } => {
             let client = node.cluster()?;
-            client.post::<()>(&path(&name, "maintenance"), &Maintenance { on: !off })?;
+            client.set_maintenance(&name, !off)?;
             let warnings = match off {
                 true => Vec::new(),
                 false => reboot_warnings(&client.status()?, &name)?,
@@ -96,7 +96,7 @@ pub(crate) fn run(command: HostingCommand, out: Out) -> Result<()> {
         } => {
             let client = node.cluster()?;
             if reset || memory.is_some() {
-                client.post::<()>(&path(&name, "memory"), &NodeMemory { memory })?;
+                client.set_memory(&name, memory)?;
             }
             let status = client.status()?;
             let node = find_node(&status, &name)?;
@@ -108,9 +108,7 @@ pub(crate) fn run(command: HostingCommand, out: Out) -> Result<()> {
             )
         }
         HostingCommand::FailOver { name, vms, node } => {
-            let FailOver { vms } = node
-                .cluster()?
-                .post(&path(&name, "fail-over"), &FailOver { vms })?;
+            let FailOver { vms } = node.cluster()?.fail_over(&name, vms)?;
             let text = match vms.is_empty() {
                 true => format!("{name}: has no VMs"),
                 false => format!("{name}: these VMs leave it: {}", vms.join(", ")),

@@ -6,13 +6,11 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use clap::Args;
 use serde_json::json;
-use unibody_client::replicas::{Copies, VerifyAction, VerifyRequest, VerifySummary};
-use unibody_client::socket;
-use unibody_client::socket::{Request, call};
-use unibody_client::status::DiskStatus;
+use unibody_client::Target;
+use unibody_client::replicas::{Copies, VerifyAction, VerifySummary};
 use unibody_state::MIRROR_MAX;
 
-use crate::flags::node::{NodeArgs, Target, segment};
+use crate::flags::node::NodeArgs;
 use crate::output::Out;
 use crate::output::progress::Bar;
 
@@ -58,12 +56,7 @@ pub(crate) fn set(args: SetArgs, out: Out) -> Result<()> {
         node,
     } = args;
     let copies = Copies { mirror, vm };
-    let changed: Vec<String> = match node.target()? {
-        Target::Alone(control) => {
-            serde_json::from_value(call(&control, &Request::VolumeMirror { name, copies })?)?
-        }
-        Target::Cluster(client) => client.post(&format!("/v1/volumes/{}/mirror", segment(&name)), &copies)?,
-    };
+    let changed = node.target()?.set_copies(&name, copies)?;
     let noun = if mirror == 1 { "copy" } else { "copies" };
     let text = match changed.is_empty() {
         true => "nothing has to change".into(),
@@ -75,26 +68,11 @@ pub(crate) fn set(args: SetArgs, out: Out) -> Result<()> {
     out.done(&text, &json!({ "volumes": changed, "mirror": mirror }))
 }
 
-fn ask(target: &Target, name: &str, action: Option<VerifyAction>) -> Result<VerifySummary> {
-    let path = format!("/v1/volumes/{}/verify", segment(name));
-    match (target, action) {
-        (Target::Alone(control), action) => {
-            let name = name.to_owned();
-            Ok(serde_json::from_value(call(
-                control,
-                &Request::VolumeVerify { name, action },
-            )?)?)
-        }
-        (Target::Cluster(client), None) => client.get(&path),
-        (Target::Cluster(client), Some(action)) => client.post(&path, &VerifyRequest { action }),
-    }
-}
-
 /// Waits until no pass is running and no copies are being put back.
 fn wait(target: &Target, name: &str, out: Out) -> Result<VerifySummary> {
     let (mut bar, mut is_told) = (Bar::new(name, out), false);
     loop {
-        let summary = ask(target, name, None)?;
+        let summary = target.verify(name, None)?;
         if let Some(problem) = summary.problem {
             bar.end();
             bail!("{problem}");
@@ -118,10 +96,7 @@ fn wait(target: &Target, name: &str, out: Out) -> Result<VerifySummary> {
 
 /// The identity of the disk with this name. Any other text is taken for the beginning of an identity.
 fn identity(target: &Target, disk: String) -> Result<String> {
-    let disks: Vec<DiskStatus> = match target {
-        Target::Alone(control) => socket::status(control)?.disks,
-        Target::Cluster(client) => client.status()?.disks.into_iter().map(|disk| disk.disk).collect(),
-    };
+    let (disks, _) = target.disks_and_volumes()?;
     let mut named = disks.into_iter().filter(|known| known.name == disk);
     Ok(match (named.next(), named.next()) {
         (Some(only), None) => only.uuid,
@@ -141,24 +116,17 @@ pub(crate) fn verify(args: VerifyArgs, out: Out) -> Result<ExitCode> {
     let target = args.node.target()?;
     let names = match args.name {
         Some(name) => vec![name],
-        None => super::volume::statuses(&target)?
-            .into_iter()
-            .map(|volume| volume.name)
-            .collect(),
+        None => target.volumes()?.into_iter().map(|volume| volume.name).collect(),
     };
     if args.acknowledge {
         out.done(
             "",
-            &json!(ask(&target, &names[0], Some(VerifyAction::Acknowledge))?),
+            &json!(target.verify(&names[0], Some(VerifyAction::Acknowledge))?),
         )?;
         return Ok(ExitCode::SUCCESS);
     }
     if let Some(disk) = args.take {
-        ask(
-            &target,
-            &names[0],
-            Some(VerifyAction::Take(identity(&target, disk)?)),
-        )?;
+        target.verify(&names[0], Some(VerifyAction::Take(identity(&target, disk)?)))?;
         let summary = wait(&target, &names[0], out)?;
         let (taken, all) = (summary.blocks_taken, summary.blocks_differing);
         out.done(
@@ -170,7 +138,7 @@ pub(crate) fn verify(args: VerifyArgs, out: Out) -> Result<ExitCode> {
     }
     let mut summaries = std::collections::BTreeMap::new();
     for name in &names {
-        summaries.insert(name, ask(&target, name, Some(VerifyAction::Begin))?);
+        summaries.insert(name, target.verify(name, Some(VerifyAction::Begin))?);
     }
     for (name, summary) in summaries.iter_mut().filter(|_| !args.no_wait) {
         *summary = wait(&target, name, out)?;

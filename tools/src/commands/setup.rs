@@ -16,6 +16,7 @@ use unibody_state::{Refused, is_name};
 
 use super::node;
 use super::node::PORT;
+use crate::daemon::node::{is_here, join_token};
 use crate::flags::node::SYSTEM_DIR;
 use crate::output::Out;
 
@@ -91,10 +92,7 @@ fn ask_address(token: Option<&JoinToken>) -> Result<String> {
     ask("Address of this node", &default, |answer| {
         let address = answer.parse().map_or_else(|_| answer.to_owned(), with_port);
         address.parse::<Address>()?;
-        ensure!(
-            node::is_here(&address),
-            "{address} is not an address of this machine"
-        );
+        ensure!(is_here(&address), "{address} is not an address of this machine");
         node::check_address(&address, &address, seeds)?;
         Ok(address)
     })
@@ -238,7 +236,7 @@ pub(crate) fn run(args: &WizardArgs, out: Out) -> Result<()> {
     let token = token.map(|token| token.to_string()).unwrap_or_default();
     steps.iter().try_for_each(|step| execute(step, &token))?;
 
-    let join = node::join_token(dir)?.to_string();
+    let join = join_token(dir)?.to_string();
     let state = match start {
         true => "runs: see `unibody status`".to_owned(),
         false => format!("is set up: `unibody node run --dir {}` runs it", args.dir),

@@ -8,12 +8,13 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::Args;
 use serde::Serialize;
-use unibody_client::socket;
+use unibody_client::text::size;
 use unibody_client::usage::{NodeUsage, Usage, VmUsage};
+use unibody_client::{Target, socket};
 use unibody_vmm_adapter::RuntimeRoot;
 
-use crate::flags::node::{NodeArgs, Target};
-use crate::output::{Out, size, table};
+use crate::flags::node::NodeArgs;
+use crate::output::{Out, table};
 
 /// Moves the cursor to the top, and clears the terminal.
 const CLEAR: &str = "\x1b[H\x1b[J";
@@ -75,7 +76,7 @@ pub(crate) fn run(args: &TopArgs, out: Out) -> Result<()> {
     let target = args.node.target()?;
     let read = || match &target {
         Target::Cluster(client) => client
-            .get("/v1/usage")
+            .usage()
             .context("the load can not be read (a node of an older version does not report it)"),
         Target::Alone(control) => usage_of_this_machine(control),
     };

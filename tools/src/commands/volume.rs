@@ -2,27 +2,20 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use serde_json::json;
-use unibody_client::api::{Attached, NewVolume, OnNode, Resize};
-use unibody_client::snapshots::{Action, Kind};
-use unibody_client::socket::{Request, VolumeSpec, call};
-use unibody_client::status::VolumeStatus;
+use unibody_client::{Serving, Target};
 use unibody_dataplane::frontend::QUEUES_MAX;
+use unibody_jobs::clones::Clones;
+use unibody_jobs::image::{ExportVolume, Format, ServeNbd};
+use unibody_jobs::volumes::CreateVolume;
 
-use crate::flags::node::{NodeArgs, Target, segment};
-use crate::flags::whole_path;
-use crate::image::{self, Format, Import};
+use super::replicas;
+use crate::flags;
+use crate::flags::node::NodeArgs;
 use crate::output::{self, Out, parse_size};
-use crate::snapshot;
-
-/// How long a node may take to notice that nobody uses a volume any more.
-const NOTICED: Duration = Duration::from_secs(10);
-/// Bytes of a stripe unit if nothing else is said.
-pub(crate) const STRIPE_UNIT: u64 = 256 << 10;
 
 #[derive(Subcommand)]
 pub(crate) enum VolumeCommand {
@@ -57,18 +50,18 @@ pub(crate) enum VolumeCommand {
         node: NodeArgs,
     },
     /// Change the number of copies of a volume, an image or all volumes of a VM.
-    Set(super::replicas::SetArgs),
+    Set(replicas::SetArgs),
     /// Compare every byte of all copies, and make them equal where they differ. Exits with 1 if any did.
-    Verify(super::replicas::VerifyArgs),
+    Verify(replicas::VerifyArgs),
     /// Make clones of a volume or an image. Nothing is copied, and each clone can be written at once.
     Clone {
         #[command(flatten)]
-        clones: snapshot::clones::CloneArgs,
+        clones: CloneArgs,
         #[command(flatten)]
         node: NodeArgs,
     },
     /// Write a volume into a disk image, or serve it to programs that speak NBD.
-    Export(image::ExportArgs),
+    Export(ExportArgs),
     /// Delete a volume and all of its data.
     Delete {
         /// Its name.
@@ -100,7 +93,7 @@ impl NewSize {
         match self {
             NewSize::Exactly(size) => Ok(size),
             NewSize::More(more) => {
-                let volume = statuses(target)?.into_iter().find(|volume| volume.name == name);
+                let volume = target.volume(name)?;
                 let volume = volume
                     .with_context(|| format!("there is no volume {name}: see `unibody volume list`"))?;
                 Ok(volume.size.saturating_add(more))
@@ -124,16 +117,11 @@ pub(crate) struct ServeArgs {
 }
 
 impl ServeArgs {
-    /// The socket as an absolute path, since the node may run in another directory.
-    fn socket(&self) -> Result<Option<PathBuf>> {
-        self.socket.as_deref().map(whole_path).transpose()
-    }
-
-    fn refuse_in_cluster(&self) -> Result<()> {
-        if self.socket.is_some() || self.queues.is_some() {
-            bail!("a cluster chooses the socket and the number of queues: leave out --socket and --queues");
+    fn serving(self) -> Serving {
+        Serving {
+            socket: self.socket,
+            queues: self.queues,
         }
-        Ok(())
     }
 }
 
@@ -149,7 +137,7 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_name = "IMAGE")]
     from: Option<String>,
     /// The image's format [default: what its name says].
-    #[arg(long, value_enum, requires = "from")]
+    #[arg(long, value_parser = flags::format(), requires = "from")]
     format: Option<Format>,
     /// Number of copies of all data, 1 to 3.
     #[arg(long, default_value_t = 2)]
@@ -169,225 +157,144 @@ pub(crate) struct CreateArgs {
     node: NodeArgs,
 }
 
+#[derive(Args)]
+pub(crate) struct ExportArgs {
+    /// The volume.
+    name: String,
+    /// The file to write; - is the standard output. Its name says the format, unless --format does.
+    #[arg(required_unless_present = "nbd")]
+    to: Option<String>,
+    /// The format [default: what the name says, else raw].
+    #[arg(long, value_parser = flags::format())]
+    format: Option<Format>,
+    /// Overwrite an existing file.
+    #[arg(long)]
+    force: bool,
+    /// Serve the volume on this socket for programs that speak NBD, until the command is interrupted.
+    #[arg(long, value_name = "SOCKET", conflicts_with_all = ["to", "format", "force"])]
+    nbd: Option<PathBuf>,
+    /// Read this snapshot of the volume. The volume may be in use.
+    #[arg(long, conflicts_with = "writable")]
+    snapshot: Option<String>,
+    /// Let NBD clients write to the volume.
+    #[arg(long, requires = "nbd")]
+    writable: bool,
+    #[command(flatten)]
+    node: NodeArgs,
+}
+
+#[derive(Args)]
+pub(crate) struct CloneArgs {
+    /// What to clone.
+    name: String,
+    /// The names of the clones. 'w{1..100}' stands for w1 to w100, and 'w{001..100}' for w001 to w100.
+    #[arg(required = true)]
+    clones: Vec<String>,
+    /// Clone this snapshot, not the present state.
+    #[arg(long)]
+    snapshot: Option<String>,
+}
+
+impl From<CloneArgs> for Clones {
+    fn from(
+        CloneArgs {
+            name,
+            clones,
+            snapshot,
+        }: CloneArgs,
+    ) -> Self {
+        Clones {
+            name,
+            clones,
+            snapshot,
+        }
+    }
+}
+
 pub(crate) fn run(command: VolumeCommand, out: Out) -> Result<ExitCode> {
     match command {
-        VolumeCommand::Create(args) => out.done("", &create_on(&args.node.target()?, args, out)?)?,
-        VolumeCommand::Set(args) => super::replicas::set(args, out)?,
-        VolumeCommand::Verify(args) => return super::replicas::verify(args, out),
-        VolumeCommand::Export(args) => image::export(&args, out)?,
+        VolumeCommand::Create(args) => create(args, out)?,
+        VolumeCommand::Set(args) => replicas::set(args, out)?,
+        VolumeCommand::Verify(args) => return replicas::verify(args, out),
+        VolumeCommand::Export(args) => export(args, out)?,
         VolumeCommand::List { node } => output::volumes(&node, out)?,
         VolumeCommand::Attach {
             name,
             on,
             serve,
             node,
-        } => match node.target()? {
-            Target::Alone(_) if on.is_some() => {
-                bail!("--on names a node of a cluster, and this is a node by itself: leave it out")
-            }
-            Target::Alone(control) => {
-                let socket = serve.socket()?;
-                let socket = socket
-                    .context("a node by itself needs a path for the volume's socket: add --socket PATH")?;
-                let spec = VolumeSpec {
-                    name,
-                    size: None,
-                    mirror: None,
-                    stripe_width: None,
-                    stripe_unit: None,
-                    socket: Some(socket.clone()),
-                    queues: serve.queues,
-                    read_only: serve.read_only,
-                };
-                call(&control, &Request::VolumeServe(spec))?;
-                out.done(&socket.display().to_string(), &json!({ "socket": socket }))?;
-            }
-            Target::Cluster(client) => {
-                serve.refuse_in_cluster()?;
-                if serve.read_only {
-                    bail!(
-                        "a cluster makes a volume read-only for a VM: use `unibody vm add-volume VM {name} --read-only`, or `readonly = true` in its definition. For other programs use `unibody volume export {name} --nbd SOCKET`"
-                    );
-                }
-                let path = format!("/v1/volumes/{}/attach", segment(&name));
-                let attached: Attached = client.post(&path, &OnNode { node: on })?;
-                out.done(&attached.socket.display().to_string(), &json!(attached))?;
-            }
-        },
+        } => {
+            let read_only = serve.read_only;
+            let (node, socket) = node.target()?.attach(&name, on, &serve.serving(), read_only)?;
+            let value = match node {
+                Some(node) => json!({ "node": node, "socket": socket }),
+                None => json!({ "socket": socket }),
+            };
+            out.done(&socket.display().to_string(), &value)?;
+        }
         VolumeCommand::Resize { name, size, node } => {
             let target = node.target()?;
             let size = size.of(&target, &name)?;
-            match target {
-                Target::Alone(control) => {
-                    let name = name.clone();
-                    warn(&call(&control, &Request::VolumeResize { name, size })?);
-                }
-                Target::Cluster(client) => {
-                    let path = format!("/v1/volumes/{}/resize", segment(&name));
-                    client.post::<()>(&path, &Resize { size })?;
-                    output::warn_if_too_large(&client);
-                }
-            }
+            output::warn(
+                target
+                    .resize_volume(&name, size)?
+                    .or_else(|| target.space_warning()),
+            );
             out.done("", &json!({ "volume": name, "size": size }))?;
         }
-        VolumeCommand::Clone { clones, node } => snapshot::clones::volume(&node.target()?, &clones, out)?,
+        VolumeCommand::Clone { clones, node } => {
+            let clones = Clones::from(clones);
+            let volumes = clones.of_volume(&node.target()?, &out.caller())?;
+            out.done("", &json!({ "of": clones.name, "volumes": volumes }))?;
+        }
         VolumeCommand::Delete {
             name,
             snapshots,
             node,
         } => {
-            delete(&node.target()?, &name, snapshots)?;
+            node.target()?.delete_volume(&name, snapshots)?;
             out.done("", &json!({ "volume": name, "deleted": true }))?;
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn delete(target: &Target, name: &str, with_snapshots: bool) -> Result<()> {
-    match target {
-        _ if with_snapshots => snapshot::ask(target, Kind::Volume, name, Action::DeleteVolume)?,
-        Target::Alone(control) => {
-            let name = name.to_owned();
-            call(control, &Request::VolumeDelete { name })?;
+fn create(args: CreateArgs, out: Out) -> Result<()> {
+    let job = CreateVolume {
+        name: args.name,
+        size: args.size,
+        from: args.from,
+        format: args.format,
+        mirror: args.mirror,
+        stripe_width: args.stripe_width,
+        stripe_unit: Some(args.stripe_unit),
+        read_only: args.serve.read_only,
+        serving: args.serve.serving(),
+        near: args.near,
+    };
+    out.done("", &json!(job.run(&args.node.target()?, &out.caller())?))
+}
+
+fn export(args: ExportArgs, out: Out) -> Result<()> {
+    let (target, caller, name, snapshot) = (args.node.target()?, out.caller(), args.name, args.snapshot);
+    if let Some(socket) = args.nbd {
+        let writable = args.writable;
+        return ServeNbd {
+            name,
+            snapshot,
+            socket,
+            writable,
         }
-        Target::Cluster(client) => client.delete(&format!("/v1/volumes/{}", segment(name)))?,
+        .run(&target, &caller);
     }
-    Ok(())
-}
-
-/// Prints the warning in an answer of a node by itself, if there is one.
-fn warn(answer: &serde_json::Value) {
-    if let Some(warning) = answer["warning"].as_str() {
-        eprintln!("unibody: {warning}");
+    let (to, format, force) = (args.to.unwrap_or_else(|| "-".into()), args.format, args.force);
+    let exported = ExportVolume {
+        name,
+        snapshot,
+        to,
+        format,
+        force,
     }
-}
-
-/// The status of all volumes.
-pub(crate) fn statuses(target: &Target) -> Result<Vec<VolumeStatus>> {
-    Ok(match target {
-        Target::Alone(control) => unibody_client::socket::status(control)?.volumes,
-        Target::Cluster(client) => client
-            .status()?
-            .volumes
-            .into_iter()
-            .map(|volume| volume.volume)
-            .collect(),
-    })
-}
-
-impl CreateArgs {
-    /// The arguments for a volume that is filled from a disk image.
-    pub(crate) fn imported(
-        name: &str,
-        from: String,
-        format: Option<Format>,
-        mirror: u32,
-        socket: Option<PathBuf>,
-    ) -> Self {
-        CreateArgs {
-            name: name.to_owned(),
-            size: None,
-            from: Some(from),
-            format,
-            mirror,
-            stripe_width: None,
-            stripe_unit: STRIPE_UNIT,
-            serve: ServeArgs {
-                socket,
-                queues: None,
-                read_only: false,
-            },
-            near: None,
-            node: NodeArgs::default(),
-        }
-    }
-}
-
-/// Creates a volume, and returns its description.
-pub(crate) fn create_on(target: &Target, args: CreateArgs, out: Out) -> Result<serde_json::Value> {
-    if args.from.is_some() && args.serve.read_only {
-        bail!(
-            "an image can not be written to a volume that refuses writes: leave out --read-only here, and give it to `unibody vm add-volume` (on a node by itself: to `unibody volume attach`)"
-        );
-    }
-    if args.from.is_some() && matches!(target, Target::Alone(_)) && args.serve.socket.is_none() {
-        bail!("a node by itself needs a path for the volume's socket: add --socket PATH");
-    }
-    match target {
-        Target::Alone(_) if args.near.is_some() => {
-            bail!("--near names a node of a cluster, and this is a node by itself: leave it out");
-        }
-        Target::Alone(_) => {}
-        Target::Cluster(_) => args.serve.refuse_in_cluster()?,
-    }
-    // An image can be long on its way.
-    if args.from.is_some() && statuses(target)?.iter().any(|volume| volume.name == args.name) {
-        bail!("there is a volume {} already", args.name);
-    }
-    let import = args.from.as_deref();
-    let import = import
-        .map(|from| Import::open(from, args.format, args.size))
-        .transpose()?;
-    let size = import.as_ref().map(|import| import.size).or(args.size);
-    let size = size.context("--size is needed")?;
-    let created = json!({ "volume": args.name, "size": size, "mirror": args.mirror });
-    match target {
-        Target::Alone(control) => {
-            let spec = VolumeSpec {
-                name: args.name.clone(),
-                size: Some(size),
-                mirror: Some(args.mirror),
-                stripe_width: args.stripe_width,
-                stripe_unit: Some(args.stripe_unit),
-                socket: args.serve.socket()?,
-                queues: args.serve.queues,
-                read_only: args.serve.read_only,
-            };
-            warn(&call(control, &Request::VolumeCreate(spec))?);
-        }
-        Target::Cluster(client) => {
-            let new = NewVolume {
-                name: args.name.clone(),
-                size,
-                mirror: args.mirror,
-                stripe_unit: args.stripe_unit,
-                stripe_width: args.stripe_width,
-                read_only: args.serve.read_only,
-                near: args.near,
-            };
-            client.post::<()>("/v1/volumes", &new)?;
-            output::warn_if_too_large(client);
-        }
-    }
-    if let Some(import) = import {
-        fill(target, &args.name, import, out)?;
-    }
-    Ok(created)
-}
-
-/// Writes an image onto a new volume, or deletes that.
-pub(crate) fn fill(target: &Target, name: &str, import: Import, out: Out) -> Result<()> {
-    let written = image::socket(target, name).and_then(|socket| import.write(&socket, out));
-    // Half an image is worse than none.
-    written.map_err(|error| match delete_unused(target, name) {
-        Ok(()) => error,
-        Err(stays) => error.context(format!(
-            "{name} is incomplete, and could not be deleted: {stays:#}"
-        )),
-    })
-}
-
-/// Deletes a volume that this program has just used: its node may notice the end of the connection a little later.
-pub(crate) fn delete_unused(target: &Target, name: &str) -> Result<()> {
-    delete_when_unused(target, name, false)
-}
-
-pub(crate) fn delete_when_unused(target: &Target, name: &str, with_snapshots: bool) -> Result<()> {
-    let end = Instant::now() + NOTICED;
-    loop {
-        match delete(target, name, with_snapshots) {
-            Err(_) if Instant::now() < end => std::thread::sleep(Duration::from_millis(100)),
-            outcome => return outcome,
-        }
-    }
+    .run(&target, &caller)?;
+    exported.map_or(Ok(()), |exported| out.done("", &json!(exported)))
 }

@@ -273,7 +273,7 @@ mod tests {
         let all = logged(Some("debug,openraft=warn"), false, report);
         assert_eq!(all.lines().count(), 4, "{all}");
         assert!(
-            all.starts_with("unibody: disk d0 is gone [error unibody::log::tests disk=d0]\n"),
+            all.starts_with("unibody: disk d0 is gone [error unibody::daemon::log::tests disk=d0]\n"),
             "{all}"
         );
         assert_eq!("".parse(), Ok(Filter::default()));

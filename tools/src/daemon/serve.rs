@@ -7,12 +7,12 @@ use clap::Args;
 use serde::Deserialize;
 use unibody_client::socket::VolumeSpec;
 use unibody_client::text;
+use unibody_client::text::whole_path;
 use unibody_control::alone::{Alone, Options};
 use unibody_dataplane::disk::spec::{Backend, DiskSpec, split};
 
 use super::log::LogArgs;
 use super::systemd;
-use crate::flags::whole_path;
 use crate::output::{self, Out, parse_size};
 
 #[derive(Args)]

@@ -6,11 +6,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
+use std::sync::Once;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Once, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use unibody_client::vm_host::VmHost;
+use unibody_jobs::host::Host;
 
 /// The variable in which the unit passes its name.
 const UNIT_ENV: &str = "UNIBODY_UNIT";
@@ -18,9 +19,6 @@ const UNIT_ENV: &str = "UNIBODY_UNIT";
 const STOP_VMS: &str = "/run/unibody-stop-vms";
 /// Time that a stop may need besides the wait for guests: to finish starts, kill VMs and close the disks.
 const STOP_RESERVE: Duration = Duration::from_secs(180);
-
-/// Each start of a VM holds this for reading. The shutdown takes it for writing, and never releases it.
-static STARTS: RwLock<()> = RwLock::new(());
 
 fn notify(message: &str) {
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else {
@@ -49,12 +47,6 @@ pub(crate) fn needs_time(time: Duration) {
 /// To be called once the node serves.
 pub(crate) fn is_ready() {
     notify("READY=1");
-}
-
-/// To be held during the start of a VM. Once the machine shuts down, this blocks until the process ends. An error would
-/// count as a fault of the VM, and move it to another node.
-pub(crate) fn start_permit() -> RwLockReadGuard<'static, ()> {
-    STARTS.read().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Moves the process of a VM into a scope of its own, if the node is a service. If that fails the VM stays in the service's
@@ -104,16 +96,16 @@ fn machine_shuts_down() -> bool {
 
 /// To be called before the node stops, while it still serves its volumes. If the machine shuts down, this shuts all guests
 /// down side by side, and kills those that take longer than `timeout`. Otherwise the VMs keep running.
-pub(crate) fn before_stop(host: &dyn VmHost, timeout: Duration) {
+pub(crate) fn before_stop(host: &Host, timeout: Duration) {
     static DONE: Once = Once::new();
     if std::env::var_os(UNIT_ENV).is_some() && (Path::new(STOP_VMS).exists() || machine_shuts_down()) {
         DONE.call_once(|| stop_vms(host, timeout));
     }
 }
 
-fn stop_vms(host: &dyn VmHost, timeout: Duration) {
+fn stop_vms(host: &Host, timeout: Duration) {
     needs_time(timeout + STOP_RESERVE);
-    std::mem::forget(STARTS.write());
+    host.block_starts();
     let names = host.running().unwrap_or_else(|error| {
         tracing::error!("the VMs can not be listed, so their guests are not shut down: {error}");
         Vec::new()

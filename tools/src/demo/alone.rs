@@ -8,11 +8,11 @@ use anyhow::{Context, Result};
 use unibody_client::socket;
 use unibody_client::socket::{Request, call};
 use unibody_client::status::NodeStatus;
+use unibody_jobs::load::Load;
 use unibody_vmm_adapter::{RuntimeRoot, VmSpec, Vmm, VmmKind, guest};
 
-use super::process::{self, Process};
-use super::{Story, check_disk, guest_says, is_healed, wait};
-use crate::load::Load;
+use super::process::Process;
+use super::{Story, check_disk, guest_says, process, wait};
 
 const DISKS: usize = 4;
 const DISK_BYTES: u64 = 1 << 30;
@@ -61,7 +61,12 @@ impl Node {
     /// Waits until all replicas are in sync. Returns how long that took.
     fn heal(&self) -> Result<Duration> {
         let (took, ()) = wait("redundancy is back", || {
-            Ok(self.status()?.volumes.iter().all(is_healed).then_some(()))
+            Ok(self
+                .status()?
+                .volumes
+                .iter()
+                .all(unibody_client::status::VolumeStatus::is_healed)
+                .then_some(()))
         })?;
         Ok(took)
     }

@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use unibody_client::api::{Attached, ClusterStatus, NewVolume, OnNode, VmDefinition, VmSummary};
+use unibody_client::api::{ClusterStatus, NewVolume, VmDefinition, VmSummary};
+use unibody_client::{Serving, Target};
+use unibody_jobs::load::Load;
 use unibody_vmm_adapter::{RuntimeRoot, VmmKind, find, guest};
 
 use super::nodes::{Cluster, NODES, disk, home, name};
-use super::{Story, check_disk, guest_says, is_healed, wait};
+use super::{Story, check_disk, guest_says, wait};
 use crate::flags::node::runtime;
-use crate::load::Load;
 
 /// The volume of the client, and that of the VM.
 const DATA: &str = "data";
@@ -22,21 +23,13 @@ const VM: &str = "web1";
 impl Cluster {
     /// Creates a volume with two copies and attaches it to a node. Returns its socket.
     fn volume(&self, name: &str, size: u64, node: usize) -> Result<PathBuf> {
+        let near = Some(self::name(node));
         let new = NewVolume {
-            name: name.into(),
-            size,
-            mirror: 2,
-            stripe_unit: 256 << 10,
-            stripe_width: None,
-            read_only: false,
-            near: Some(self::name(node)),
+            near,
+            ..NewVolume::new(name, size, 2)
         };
-        self.client.post::<()>("/v1/volumes", &new)?;
-        let on = OnNode {
-            node: Some(self::name(node)),
-        };
-        let attached: Attached = self.client.post(&format!("/v1/volumes/{name}/attach"), &on)?;
-        Ok(attached.socket)
+        Target::from(&self.client).create_volume(&new, &Serving::default())?;
+        Ok(self.client.attach(name, new.near)?.socket)
     }
 
     /// Waits until all nodes answer and all replicas are in sync. Returns how long that took.
@@ -44,7 +37,7 @@ impl Cluster {
         let (took, ()) = wait("redundancy is back", || {
             let status = self.client.status()?;
             let nodes = status.nodes.iter().all(|node| node.alive);
-            let volumes = status.volumes.iter().all(|volume| is_healed(&volume.volume));
+            let volumes = status.volumes.iter().all(|volume| volume.volume.is_healed());
             Ok((nodes && volumes).then_some(()))
         })?;
         Ok(took)
@@ -84,18 +77,14 @@ impl Cluster {
             text(self.serial()),
             text(self.dir.join("guest")),
         );
-        let path = format!("/v1/vms/{VM}");
-        self.client.put::<()>(
-            &path,
+        self.client.define_vm(
+            VM,
             &VmDefinition {
                 definition,
                 ..VmDefinition::default()
             },
         )?;
-        let on = OnNode {
-            node: Some(name(node)),
-        };
-        self.client.post::<()>(&format!("{path}/start"), &on)?;
+        self.client.start_vm(VM, Some(name(node)))?;
         wait("the VM runs", || self.vm_runs())?;
         guest_says(&self.serial()).map(Ok)
     }
@@ -107,7 +96,7 @@ impl Cluster {
     /// Stops the VM. The guest may not support a shutdown, so it is killed too.
     fn stop_vm(&self) -> Result<()> {
         let node = self.vm()?.node.context("the VM is placed on no node")?;
-        self.client.post::<()>(&format!("/v1/vms/{VM}/stop"), &())?;
+        self.client.stop_vm(VM, 60)?;
         let root = RuntimeRoot::new(runtime(&self.dir.join(node)));
         wait("the VM is stopped", || {
             if let Some(vmm) = find(&root, VM)? {

@@ -18,10 +18,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
-use unibody_client::status::VolumeStatus;
+use unibody_jobs::load::work::{Pattern, Size, Work};
 use unibody_vmm_adapter::guest;
-
-use crate::bench::work::{Pattern, Size, Work};
 
 /// Time for each step.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -117,11 +115,6 @@ fn wait<T>(what: &str, mut look: impl FnMut() -> Result<Option<T>>) -> Result<(D
 fn guest_says(serial: &Path) -> Result<String> {
     let (_, said) = wait("the guest reports a result", || Ok(guest::verdict(serial)))?;
     said.map_err(|said| anyhow::anyhow!("the guest reports: {said}"))
-}
-
-/// Whether every replica is in sync and nothing is left to compare.
-pub(crate) fn is_healed(volume: &VolumeStatus) -> bool {
-    volume.state == "healthy" && volume.regions_to_heal == 0 && volume.in_sync == volume.replicas
 }
 
 /// Checks a disk that no node is using.

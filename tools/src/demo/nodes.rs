@@ -4,11 +4,13 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use unibody_client::Client;
+use unibody_jobs::drill::Machines;
 
-use super::process::{self, Process};
-use super::wait;
-use crate::commands::node::join_token;
-use crate::flags::node::{Client, runtime};
+use super::process::Process;
+use super::{process, wait};
+use crate::daemon::node::join_token;
+use crate::flags::node::{client_of, runtime};
 
 pub(crate) const NODES: usize = 3;
 /// Size of a disk. The files are sparse, so they take only the space that is written.
@@ -67,7 +69,7 @@ impl Cluster {
         let cluster = Cluster {
             dir: dir.to_path_buf(),
             nodes: nodes.into_iter().map(Some).collect(),
-            client: Client::of(&home(dir, 0))?,
+            client: client_of(&home(dir, 0))?,
         };
         wait("all nodes are voters", || {
             let status = cluster.client.status()?;
@@ -96,14 +98,6 @@ impl Cluster {
             .kill()
     }
 
-    /// Stops the process of a node, or lets it go on.
-    pub(crate) fn freeze(&self, node: usize, is_frozen: bool) -> Result<()> {
-        self.nodes[node]
-            .as_ref()
-            .context("the node was killed")?
-            .freeze(is_frozen)
-    }
-
     pub(crate) fn restart(&mut self, node: usize) -> Result<()> {
         let home = home(&self.dir, node).display().to_string();
         let mut process = Process::start(["node", "run", "--dir", &home], &log(&self.dir, node))?;
@@ -116,6 +110,27 @@ impl Cluster {
         let nodes: Vec<_> = self.nodes.into_iter().flatten().collect();
         nodes.iter().try_for_each(Process::terminate)?;
         nodes.into_iter().try_for_each(Process::ended)
+    }
+}
+
+/// The number of the node with this name.
+fn number(node: &str) -> Result<usize> {
+    (0..NODES)
+        .find(|&number| name(number) == node)
+        .context("the victim is unknown")
+}
+
+impl Machines for Cluster {
+    fn set_running(&mut self, node: &str, runs: bool) -> Result<()> {
+        match runs {
+            true => self.restart(number(node)?),
+            false => self.kill(number(node)?),
+        }
+    }
+
+    fn set_frozen(&mut self, node: &str, is_frozen: bool) -> Result<()> {
+        let process = self.nodes[number(node)?].as_ref();
+        process.context("the node was killed")?.freeze(is_frozen)
     }
 }
 

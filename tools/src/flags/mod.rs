@@ -1,11 +1,13 @@
-//! Checks values of the command line that several commands take: paths, times, and the size of a VM.
+//! Values of the command line that several commands take: paths, formats, and the size of a VM. `node` finds the node.
 
 pub(crate) mod node;
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
-use clap::builder::{PathBufValueParser, TypedValueParser};
+use anyhow::Result;
+use clap::builder::{PathBufValueParser, PossibleValue, PossibleValuesParser, TypedValueParser};
+use unibody_client::text::{not_text, whole_path};
+use unibody_jobs::image::Format;
 use unibody_vmm_adapter::spec::{MEMORY_BYTES_MAX, MEMORY_BYTES_MIN, Memory, VCPUS_MAX};
 
 /// The longest time that can be given, seconds. It can be added to any clock time without an overflow.
@@ -35,29 +37,37 @@ pub(crate) fn name(text: &str) -> Result<String, String> {
     }
 }
 
+/// A parser for an enum of a job, from the words of its JSON, each with its help.
+pub(crate) fn one_of<T>(words: &[(&'static str, &'static str)]) -> impl TypedValueParser<Value = T> + use<T>
+where
+    T: serde::de::DeserializeOwned + Clone + Send + Sync + 'static,
+{
+    let values = words
+        .iter()
+        .map(|&(word, help)| PossibleValue::new(word).help(help));
+    PossibleValuesParser::new(values).try_map(|word| serde_json::from_value::<T>(word.into()))
+}
+
+/// A parser for the format of a disk image.
+pub(crate) fn format() -> impl TypedValueParser<Value = Format> {
+    one_of(&[
+        ("raw", "As on the disk; an ISO image, too"),
+        ("qcow2", "QEMU, and most clouds"),
+        ("vmdk", "VMware"),
+        ("vhd", "Hyper-V's older one, and Azure"),
+        ("vhd-fixed", "A VHD without holes, as Azure takes it"),
+        ("vdi", "VirtualBox"),
+        ("vhdx", "Hyper-V"),
+        ("ova", "An OVA, or another tar archive with disks; only read"),
+    ])
+}
+
 /// A parser for paths that have to be UTF-8, because they are kept or printed as JSON.
 pub(crate) fn text_path() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(|path| match path.to_str() {
         Some(_) => Ok(path),
         None => Err(not_text(&path)),
     })
-}
-
-fn not_text(path: &Path) -> String {
-    format!(
-        "{} is not UTF-8: rename the file or directory, or use another path",
-        path.display()
-    )
-}
-
-/// An absolute path, which is right for a node in any directory.
-pub(crate) fn whole_path(path: &Path) -> Result<PathBuf> {
-    let whole = std::path::absolute(path)
-        .with_context(|| format!("the absolute path of {} can not be found", path.display()))?;
-    match whole.to_str() {
-        Some(_) => Ok(whole),
-        None => bail!(not_text(&whole)),
-    }
 }
 
 /// [`whole_path`] for a disk, which may be a device of SPDK.

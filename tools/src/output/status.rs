@@ -4,14 +4,14 @@ use std::fmt::{Display, Write};
 
 use anyhow::Result;
 use unibody_client::api::{
-    Balance, ClusterStatus, DiskSummary, NetworkSummary, NicSummary, NodeSummary, Space, VmSummary,
-    VolumeSummary,
+    Balance, ClusterStatus, DiskSummary, NetworkSummary, NicSummary, NodeSummary, VmSummary, VolumeSummary,
 };
-use unibody_client::socket;
 use unibody_client::status::{DiskStatus, NodeStatus, VolumeStatus};
+use unibody_client::text::size;
+use unibody_client::{Client, Target, socket};
 
-use super::{Out, json, size};
-use crate::flags::node::{Client, NodeArgs, Target};
+use super::{Out, json};
+use crate::flags::node::NodeArgs;
 
 /// The text of an answer. It is printed at once, since a system call for each of thousands of lines takes longer than
 /// everything else.
@@ -157,23 +157,6 @@ fn space(status: &ClusterStatus) -> String {
         size(space.disks),
         size(space.promised)
     )
-}
-
-/// Warns if the volumes together are larger than the disks.
-pub(crate) fn warn_if_too_large(client: &Client) {
-    // The command itself has succeeded, so an error here is ignored.
-    if let Ok(ClusterStatus {
-        space: Space { disks, promised, .. },
-        ..
-    }) = client.status()
-        && promised > disks
-    {
-        eprintln!(
-            "unibody: full volumes would take {} with all copies, and the disks hold {}: add disks before guests have written that much",
-            size(promised),
-            size(disks)
-        );
-    }
 }
 
 /// How much data is being healed, and when that will be done.

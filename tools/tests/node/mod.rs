@@ -8,6 +8,7 @@ mod edges;
 mod health;
 mod images;
 mod jobs;
+mod library;
 mod lost;
 mod older;
 mod places;
@@ -23,14 +24,13 @@ mod small;
 mod snapshots;
 #[cfg(feature = "spdk")]
 mod spdk;
-#[path = "../../src/bench/stamp.rs"]
-mod stamp;
 mod vm;
 
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use common::{Node, Place, fails, output, runs};
+use unibody_jobs::load::stamp;
 
 /// Runs a demo. It fails by itself if anything is wrong, so the test only checks that it has got to the end.
 fn demo(flags: &[&str], vm_output: [&str; 2]) {

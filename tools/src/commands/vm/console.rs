@@ -11,9 +11,8 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::net::{SendFlags, send};
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
+use unibody_client::Client;
 use unibody_vmm_adapter::RuntimeRoot;
-
-use crate::flags::node::Client;
 
 /// Ctrl-], as with `virsh console` and telnet.
 const END: u8 = 0x1d;
@@ -78,7 +77,7 @@ fn keys() -> std::io::Result<File> {
 
 /// Opens the console of a cluster's VM. Reconnects until the user presses Ctrl-] or the VM is stopped.
 pub(crate) fn in_cluster(client: &Client, name: &str) -> Result<()> {
-    let mut line = client.stream(name, "console")?.socket;
+    let mut line = super::stream(client, name, "console")?.socket;
     loop {
         eprintln!("{HINT}");
         let raw = Raw::begin()?;
@@ -106,7 +105,7 @@ pub(crate) fn in_cluster(client: &Client, name: &str) -> Result<()> {
                     Some(_) => {}
                 }
             }
-            match client.stream(name, "console").map_err(|error| error.to_string()) {
+            match super::stream(client, name, "console").map_err(|error| error.to_string()) {
                 Ok(stream) => break stream.socket,
                 Err(why) if why != reported => {
                     eprintln!("unibody: still trying: {why}");

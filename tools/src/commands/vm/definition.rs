@@ -6,14 +6,15 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
-use unibody_client::api::{VmDefinition, VmDetail};
+use unibody_client::Client;
+use unibody_client::api::VmDefinition;
+use unibody_client::text::size;
+use unibody_jobs::host;
 use unibody_vmm_adapter::spec::Memory;
 use unibody_vmm_adapter::{USER, VmSpec, VmmKind, check_user_data};
 
-use super::path;
-use crate::flags::node::Client;
-use crate::output::{self, Out};
-use crate::{flags, host};
+use crate::flags;
+use crate::output::Out;
 
 /// The specification of a cluster's VM as a file that `vm define` reads.
 fn to_file(spec: &VmSpec) -> Result<String> {
@@ -29,11 +30,8 @@ fn without_sockets(mut spec: VmSpec) -> VmSpec {
 
 /// The specification of a cluster's VM, and the form in which the cluster keeps it.
 pub(super) fn fetch(client: &Client, name: &str) -> Result<(VmSpec, Value)> {
-    let detail: VmDetail = client.get(&path(name))?;
-    Ok((
-        without_sockets(host::spec_of(&detail.definition)?),
-        detail.definition,
-    ))
+    let detail = client.vm(name)?;
+    Ok((host::spec_of(&detail.definition)?, detail.definition))
 }
 
 /// Defines the VM of a file, and returns its name. If the VM loses volumes, a user at a terminal is asked and a
@@ -60,8 +58,8 @@ pub(super) fn define(client: &Client, file: &Path, vmm: Option<VmmKind>, force: 
             bail!("{loss}. Nothing was changed: add --force, or start from `unibody vm show {name} --toml`");
         }
     }
-    client.put::<()>(
-        &path(&name),
+    client.define_vm(
+        &name,
         &VmDefinition {
             definition,
             ..VmDefinition::default()
@@ -96,18 +94,14 @@ pub(super) fn set(client: &Client, args: &SetArgs, out: Out) -> Result<()> {
         // A volume has at most one queue for each virtual CPU.
         volume.queues = volume.queues.min(new.vcpus.try_into()?);
     }
-    let mut text = format!(
-        "{name}: cpus {}, memory {}",
-        new.vcpus,
-        output::size(new.memory.0)
-    );
+    let mut text = format!("{name}: cpus {}, memory {}", new.vcpus, size(new.memory.0));
     if new != old {
         let definition = VmDefinition {
             definition: new.to_toml()?,
             replaces: Some(stored),
             only_new: false,
         };
-        client.put::<()>(&path(name), &definition)?;
+        client.define_vm(name, &definition)?;
         text += &format!("; if it runs, `unibody vm reboot {name}` applies that");
     }
     out.done(
@@ -122,7 +116,7 @@ pub(super) fn warn_of_first_boot(spec: &VmSpec) {
         return;
     };
     for (number, key) in (1..).zip(&cloud_init.ssh_keys) {
-        if let Err(why) = crate::create::keys::check(key) {
+        if let Err(why) = unibody_jobs::vm::keys::check(key) {
             eprintln!("unibody: warning: entry {number} of cloud_init.ssh_keys {why}");
         }
     }
@@ -171,8 +165,8 @@ pub(super) fn edit(client: &Client, name: &str, out: Out) -> Result<()> {
             "a VM can not be renamed: keep `name = \"{name}\"`"
         );
         if new != old {
-            client.put::<()>(
-                &path(name),
+            client.define_vm(
+                name,
                 &VmDefinition {
                     definition,
                     replaces: Some(stored.clone()),
@@ -239,7 +233,7 @@ fn summary(spec: &VmSpec) -> String {
     let yes = |is: bool| if is { "yes" } else { "no" };
     row("name", &spec.name);
     row("cpus", &spec.vcpus.to_string());
-    row("memory", &output::size(spec.memory.0));
+    row("memory", &size(spec.memory.0));
     row("vmm", &spec.vmm.map_or("any".to_owned(), |vmm| vmm.to_string()));
     match (&spec.boot.kernel, &spec.boot.variables) {
         (Some(kernel), _) => row("boot", &kernel.to_string_lossy()),

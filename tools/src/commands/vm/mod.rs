@@ -2,6 +2,7 @@
 //! definitions and chooses the nodes.
 
 mod console;
+mod create;
 mod definition;
 mod remote;
 mod state;
@@ -11,24 +12,29 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
+use create::{CreateArgs, create};
 use serde_json::{Value, json};
 use state::{Kills, process_text, until, until_started, until_under};
-use unibody_client::api::{OnNode, Swap, VmDetail, VmStop, VolumeOff};
 use unibody_client::local_request::LocalRequest;
-use unibody_client::text;
 use unibody_client::vm_host::VmVolume;
+use unibody_client::{Client, Target, segment, text};
+use unibody_control::api::Stream;
+use unibody_jobs::clones::Clones;
+use unibody_jobs::host;
+use unibody_jobs::vm::delete::{DeleteVm, Deleted};
 use unibody_state::is_name;
 use unibody_vmm_adapter::{
     RuntimeRoot, Started, Stopped, VmSpec, VmStatus, Vmm, VmmKind, VolumeSpec, choose, find, swap,
 };
 
-use crate::create::{CreateArgs, create};
+use super::volume::CloneArgs;
+use crate::daemon::worker;
 use crate::flags::SECONDS_MAX;
-use crate::flags::node::{Client, NodeArgs, Target, segment};
-use crate::host;
-use crate::output::{self, Out};
+use crate::flags::node::NodeArgs;
+use crate::output;
+use crate::output::Out;
 
-/// Time for a VM to start, or for a volume to be attached to its node.
+/// Time for a VM to start.
 const START: Duration = Duration::from_secs(60);
 /// Time for a VM to be killed, and for its node to report that.
 const KILL: Duration = Duration::from_secs(30);
@@ -48,7 +54,7 @@ enum VmCommand {
     /// Make clones of a VM, each with its own disks and addresses. Nothing is copied, and the VM may be running.
     Clone {
         #[command(flatten)]
-        clones: crate::snapshot::clones::CloneArgs,
+        clones: CloneArgs,
         /// Start the clones.
         #[arg(long)]
         start: bool,
@@ -194,7 +200,7 @@ enum VmCommand {
     },
     /// A child process of a node.
     #[command(subcommand, hide = true)]
-    Worker(host::worker::Task),
+    Worker(worker::Task),
 }
 
 #[derive(Args)]
@@ -221,13 +227,19 @@ impl GuestTimeout {
     }
 }
 
-/// The path of a VM in the API.
-fn path(name: &str) -> String {
-    format!("/v1/vms/{}", segment(name))
+/// Opens a stream to a VM. `endpoint` is `console`, `vnc` or `port/N`.
+fn stream(client: &Client, vm: &str, endpoint: &str) -> Result<Stream> {
+    let (credentials, address, security) = client.connection();
+    Ok(Stream::open(
+        credentials,
+        address,
+        security,
+        &format!("/v1/vms/{}/{endpoint}", segment(vm)),
+    )?)
 }
 
 fn read_spec(path: &Path) -> Result<VmSpec> {
-    let text = text::read(path).with_context(|| format!("{} can not be read", path.display()))?;
+    let text = text::read_file(path)?;
     let file = std::path::absolute(path)?;
     VmSpec::parse_in(&text, file.parent().unwrap_or(Path::new("/")))
         .with_context(|| format!("{} is not a VM's specification", path.display()))
@@ -253,10 +265,10 @@ impl Here {
 pub(crate) fn run(args: VmArgs, out: Out) -> Result<()> {
     let VmArgs { node, command } = args;
     if let VmCommand::Worker(task) = command {
-        return host::worker::run(task);
+        return worker::run(task);
     }
     match node.target()? {
-        Target::Cluster(client) => in_cluster(client, command, out),
+        Target::Cluster(client) => in_cluster(client, &node, command, out),
         Target::Alone(_) => here(&Here(RuntimeRoot::from_env()), command, out),
     }
 }
@@ -276,7 +288,7 @@ fn here(here: &Here, command: VmCommand, out: Out) -> Result<()> {
         | VmCommand::Delete { .. } => {
             bail!("this command needs a cluster: name one of its nodes with --node-dir or --api")
         }
-        VmCommand::Worker(task) => host::worker::run(task)?,
+        VmCommand::Worker(task) => worker::run(task)?,
         VmCommand::Start { spec, vmm, .. } => start(root, read_spec(&spec)?, vmm, out)?,
         VmCommand::Show { name, toml } => {
             let vmm = Some(here.vmm(&name)?.kind());
@@ -385,9 +397,9 @@ fn here(here: &Here, command: VmCommand, out: Out) -> Result<()> {
     Ok(())
 }
 
-fn in_cluster(client: Client, command: VmCommand, out: Out) -> Result<()> {
+fn in_cluster(client: Client, node: &NodeArgs, command: VmCommand, out: Out) -> Result<()> {
     let start = |name: &str, on: Option<String>| -> Result<()> {
-        client.post::<()>(&format!("{}/start", path(name)), &OnNode { node: on })?;
+        client.start_vm(name, on)?;
         state::report_start(&client, name, out)
     };
     match command {
@@ -395,15 +407,14 @@ fn in_cluster(client: Client, command: VmCommand, out: Out) -> Result<()> {
             true => start(&args.name, None)?,
             false => out.done("", &json!({ "vm": args.name }))?,
         },
-        VmCommand::Worker(task) => host::worker::run(task)?,
+        VmCommand::Worker(task) => worker::run(task)?,
         VmCommand::Clone { clones, start } => {
-            crate::snapshot::clones::vm(
-                &client,
-                &definition::fetch(&client, &clones.name)?.0,
-                &clones,
-                start,
-                out,
-            )?;
+            let clones = Clones::from(clones);
+            let vms = clones.of_vm(&(&client).into(), &out.caller())?;
+            for vm in vms.iter().filter(|_| start) {
+                client.start_vm(vm, None)?;
+            }
+            out.done("", &json!({ "of": clones.name, "vms": vms }))?;
         }
         VmCommand::Show { name, toml } => definition::show(&definition::fetch(&client, &name)?.0, toml, out)?,
         VmCommand::Edit { name } => definition::edit(&client, &name, out)?,
@@ -425,23 +436,22 @@ fn in_cluster(client: Client, command: VmCommand, out: Out) -> Result<()> {
         VmCommand::Stop { name, guest } => {
             let seconds = guest.timeout;
             let kills = Kills::watch(&client, &name)?;
-            client.post::<()>(&format!("{}/stop", path(&name)), &VmStop { seconds })?;
+            client.stop_vm(&name, seconds)?;
             until(&client, &name, "stopped", guest.timeout() + KILL)?;
             let killed = kills.was_killed();
             let text = format!("{name}: {}", guest.outcome(killed));
             out.done(&text, &json!({ "vm": name, "stopped": true, "killed": killed }))?;
         }
         VmCommand::Reboot { name, guest } => {
-            let client = client.with_more_time(guest.timeout());
             let (seconds, kills) = (guest.timeout, Kills::watch(&client, &name)?);
-            client.post::<()>(&format!("{}/reboot", path(&name)), &VmStop { seconds })?;
+            client.reboot_vm(&name, seconds)?;
             let killed = kills.was_killed();
             let node = until_started(&client, &name)?.summary.node;
             let text = format!("{name}: {}, then started again", guest.outcome(killed));
             out.done(&text, &json!({ "vm": name, "node": node, "killed": killed }))?;
         }
         VmCommand::Kill { name } => {
-            client.post::<()>(&format!("{}/kill", path(&name)), &())?;
+            client.kill_vm(&name)?;
             until(&client, &name, "stopped", KILL)?;
             out.done("", &json!({ "vm": name, "stopped": "killed" }))?;
         }
@@ -449,22 +459,30 @@ fn in_cluster(client: Client, command: VmCommand, out: Out) -> Result<()> {
             name,
             volumes,
             snapshots,
-        } => delete(client, &name, (volumes, snapshots), out)?,
+        } => delete(
+            &client,
+            &DeleteVm {
+                name,
+                volumes,
+                snapshots,
+            },
+            out,
+        )?,
         VmCommand::Console { name } => console::in_cluster(&client, &name)?,
-        VmCommand::Ssh(args) => remote::ssh(&client, &args)?,
+        VmCommand::Ssh(args) => remote::ssh(&client, node, &args)?,
         VmCommand::Vnc(args) => remote::vnc(&client, &args, out)?,
         VmCommand::Connect(args) => remote::connect(&client, &args)?,
         VmCommand::List => output::vms(&client, out)?,
         VmCommand::Status { name } => {
-            let detail: VmDetail = client.get(&path(&name))?;
+            let detail = client.vm(&name)?;
             out.done(&state::text(&detail), &json!(detail))?;
         }
         VmCommand::Pause { name } => {
-            client.post::<()>(&format!("{}/pause", path(&name)), &())?;
+            client.pause_vm(&name, true)?;
             out.done("", &json!({ "vm": name, "paused": true }))?;
         }
         VmCommand::Resume { name } => {
-            client.post::<()>(&format!("{}/resume", path(&name)), &())?;
+            client.pause_vm(&name, false)?;
             out.done("", &json!({ "vm": name, "paused": false }))?;
         }
         VmCommand::AddVolume { socket: Some(_), .. } => {
@@ -482,33 +500,21 @@ fn in_cluster(client: Client, command: VmCommand, out: Out) -> Result<()> {
                 readonly,
                 queues,
             };
-            let client = client.with_more_time(START);
-            client.post::<()>(&format!("{}/volumes", path(&name)), &add)?;
+            client.add_volume(&name, &add)?;
             out.done("", &json!({ "vm": name, "added": add.volume }))?;
         }
         VmCommand::RemoveVolume { name, volume, guest } => {
-            let seconds = guest.timeout;
-            let off = VolumeOff {
-                volume: volume.clone(),
-                seconds,
-            };
-            let client = client.with_more_time(guest.timeout());
-            client.post::<()>(&format!("{}/volumes/remove", path(&name)), &off)?;
+            client.remove_volume(&name, volume.clone(), guest.timeout)?;
             out.done("", &json!({ "vm": name, "removed": volume }))?;
         }
         VmCommand::Swap { name, to, guest } => {
-            let client = client.with_more_time(guest.timeout());
-            let ask = Swap {
-                to: to.to_string(),
-                seconds: guest.timeout,
-            };
             let kills = Kills::watch(&client, &name)?;
-            client.post::<()>(&format!("{}/swap", path(&name)), &ask)?;
+            client.swap_vm(&name, to.to_string(), guest.timeout)?;
             let killed = kills.was_killed();
             if killed {
                 eprintln!("unibody: VM {name} was {}", guest.outcome(killed));
             }
-            let detail = until_under(&client, &path(&name), to)?;
+            let detail = until_under(&client, &name, to)?;
             let text = match &detail.summary.node {
                 Some(node) => format!("{name}: runs under {to} on {node}"),
                 None => format!("{name}: will run under {to}"),
@@ -535,43 +541,8 @@ fn is_known(client: &Client, word: &Path) -> Result<bool> {
     Ok(known)
 }
 
-/// Deletes a VM, and its volumes if that is asked for.
-fn delete(client: Client, name: &str, (with_volumes, with_snapshots): (bool, bool), out: Out) -> Result<()> {
-    let volumes = client.get::<VmDetail>(&path(name))?.summary.volumes;
-    let target = Target::Cluster(client.clone());
-    let statuses = if with_volumes {
-        super::volume::statuses(&target)?
-    } else {
-        Vec::new()
-    };
-    let has_snapshots = |name: &String| {
-        let status = statuses.iter().find(|status| status.name == *name);
-        status
-            .and_then(|status| status.past.as_ref())
-            .is_some_and(|past| past.snapshots > 0 && !past.image)
-    };
-    if let Some(volume) = volumes
-        .iter()
-        .find(|volume| has_snapshots(volume) && !with_snapshots)
-    {
-        bail!("volume {volume} has snapshots: add --snapshots to delete them too");
-    }
-    client.delete(&path(name))?;
-    let is_image = |name: &str| {
-        let mut statuses = statuses.iter();
-        statuses.any(|status| status.name == name && status.past.as_ref().is_some_and(|past| past.image))
-    };
-    let (deleted, kept): (Vec<_>, Vec<_>) = volumes
-        .into_iter()
-        .partition(|name| with_volumes && !is_image(name));
-    for (index, volume) in deleted.iter().enumerate() {
-        super::volume::delete_when_unused(&target, volume, has_snapshots(volume)).with_context(|| {
-            format!(
-                "VM {name} is deleted, but these volumes are not: {}",
-                deleted[index..].join(", ")
-            )
-        })?;
-    }
+fn delete(client: &Client, job: &DeleteVm, out: Out) -> Result<()> {
+    let (name, Deleted { deleted, kept }) = (&job.name, job.run(&client.into())?);
     let text = match kept[..] {
         [] => String::new(),
         _ => format!(

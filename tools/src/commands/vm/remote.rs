@@ -2,7 +2,8 @@
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io;
+use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
@@ -12,10 +13,10 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use clap::{Args, value_parser};
 use serde_json::{Value, json};
-use unibody_client::api::VmDetail;
+use unibody_client::{Client, segment};
 use unibody_vmm_adapter::{RuntimeRoot, USER};
 
-use crate::flags::node::{Client, segment};
+use crate::flags::node::NodeArgs;
 use crate::output::Out;
 
 /// The usual ports of VNC displays.
@@ -57,10 +58,10 @@ pub(crate) struct ConnectArgs {
 }
 
 /// Replaces this process by ssh.
-pub(crate) fn ssh(client: &Client, args: &SshArgs) -> Result<()> {
-    let vm: VmDetail = client.get(&format!("/v1/vms/{}", segment(&args.name)))?;
+pub(crate) fn ssh(client: &Client, node: &NodeArgs, args: &SshArgs) -> Result<()> {
+    let vm = client.vm(&args.name)?;
     let mut ssh = ssh_command(args, &vm.definition["spec"]["cloud_init"])?;
-    client.hand_to(&mut ssh);
+    node.hand_to(&mut ssh)?;
     Err(ssh.exec()).context("ssh can not be started (Debian: openssh-client)")
 }
 
@@ -95,7 +96,7 @@ fn ssh_command(args: &SshArgs, cloud_init: &Value) -> Result<Command> {
 
 /// Connects the standard input and output to a port of a guest, until the guest closes.
 pub(crate) fn connect(client: &Client, ConnectArgs { name, port }: &ConnectArgs) -> Result<()> {
-    let stream = client.stream(name, &format!("port/{port}"))?;
+    let stream = super::stream(client, name, &format!("port/{port}"))?;
     let guest = stream.socket.try_clone()?;
     std::thread::Builder::new().spawn(move || {
         // The other direction reports a broken connection.
@@ -129,7 +130,7 @@ fn copy(mut from: impl Read, mut to: impl Write) -> io::Result<()> {
 
 /// `vm vnc` for a VM of a cluster.
 pub(crate) fn vnc(client: &Client, args: &VncArgs, out: Out) -> Result<()> {
-    serve_screen(args, out, |name| Ok(client.stream(name, "vnc")?.socket))
+    serve_screen(args, out, |name| Ok(super::stream(client, name, "vnc")?.socket))
 }
 
 /// `vm vnc` for a VM of this machine that no cluster has.

@@ -4,13 +4,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
+use unibody_client::Client;
 use unibody_client::api::{VmDetail, VmSummary};
 use unibody_client::local_request::LocalRequest;
 use unibody_client::vm_host::VmAct;
 use unibody_vmm_adapter::{Phase, VmmKind};
 
-use super::{START, path};
-use crate::flags::node::Client;
+use super::START;
 use crate::output::Out;
 
 /// Pause between two checks of a VM's state.
@@ -52,7 +52,7 @@ fn has_started(detail: &VmDetail) -> bool {
 pub(super) fn until_started(client: &Client, name: &str) -> Result<VmDetail> {
     let (end, mut told) = (Instant::now() + START, None);
     loop {
-        let detail: VmDetail = client.get(&path(name))?;
+        let detail = client.vm(name)?;
         let vm = &detail.summary;
         if matches!(vm.state.as_str(), "running" | "paused") && has_started(&detail) {
             return Ok(detail);
@@ -186,10 +186,10 @@ pub(super) fn text(detail: &VmDetail) -> String {
 }
 
 /// Waits until a VM runs under the wanted VMM, or is placed on no node.
-pub(super) fn until_under(client: &Client, path: &str, to: VmmKind) -> Result<VmDetail> {
+pub(super) fn until_under(client: &Client, name: &str, to: VmmKind) -> Result<VmDetail> {
     let end = Instant::now() + START;
     loop {
-        let detail: VmDetail = client.get(path)?;
+        let detail = client.vm(name)?;
         if detail.summary.node.is_none() || detail.process["vmm"] == json!(to) && has_started(&detail) {
             return Ok(detail);
         }

@@ -1,7 +1,7 @@
 //! Backups beside other programs, damage, wrong clocks, and repositories and disks that are full.
 
 #[allow(dead_code)]
-#[path = "../../../src/backup/repository/cipher.rs"]
+#[path = "../../../../control/jobs/src/backup/repository/cipher.rs"]
 mod cipher;
 
 use std::io::Write;

@@ -1,0 +1,439 @@
+//! The client for the API of a cluster. What a node by itself can do too is in [`Target`](crate::Target).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::api::{
+    Attached, ClusterStatus, DiskSummary, Drain, EventRecord, FailOver, GivenUp, Maintenance, NetworkEdit,
+    NetworkSummary, NewNetwork, NodeMemory, OnNode, Problem, Settings, Space, Swap, VmDefinition, VmDetail,
+    VmStop, VolumeOff,
+};
+use crate::connection::{Credentials, Security, Untrusted};
+use crate::drills::{DrillStatus, NewDrill, Renewal, Step};
+use crate::local_request::LocalRequest;
+use crate::text::size;
+use crate::usage::Usage;
+use crate::vm_host::VmVolume;
+
+/// Time for a node to answer. Some requests wait for other nodes.
+const TIMEOUT: Duration = Duration::from_secs(90);
+/// Longest answer, bytes.
+const ANSWER_MAX: u64 = 64 << 20;
+
+/// The API of one node of a cluster. A call fails if the node does not answer or refuses; the error says what to do.
+#[derive(Clone)]
+pub struct Client {
+    address: String,
+    credentials: Credentials,
+    security: Security,
+    agent: ureq::Agent,
+}
+
+fn agent(credentials: &Credentials, security: Security, timeout: Duration) -> ureq::Agent {
+    let config = ureq::Agent::config_builder()
+        .timeout_global(Some(timeout))
+        .http_status_as_error(false)
+        .proxy(None);
+    credentials.agent(config.build(), security)
+}
+
+/// The path of a VM, a node or the like, followed by `rest`.
+pub(crate) fn path(kind: &str, name: &str, rest: &str) -> String {
+    format!("/v1/{kind}/{}{rest}", segment(name))
+}
+
+impl Client {
+    /// The client for `HOST:PORT`. With `https://` in front, a node without TLS is refused; with `http://`, TLS is not tried.
+    pub fn new(address: &str, token: &str) -> Self {
+        Client::with(address, Credentials::new(token))
+    }
+
+    fn with(given: &str, credentials: Credentials) -> Self {
+        let (security, address) = match given.split_once("://") {
+            Some(("https", address)) => (Security::Tls, address),
+            Some(("http", address)) => (Security::Plain, address),
+            _ => (Security::TlsIfSupported, given),
+        };
+        Client {
+            address: address.trim_end_matches('/').to_owned(),
+            agent: agent(&credentials, security, TIMEOUT),
+            credentials,
+            security,
+        }
+    }
+
+    /// The same client with a longer timeout.
+    pub fn with_more_time(&self, more: Duration) -> Self {
+        Client {
+            agent: agent(&self.credentials, self.security, TIMEOUT + more),
+            ..self.clone()
+        }
+    }
+
+    /// The API of another node of the same cluster.
+    pub fn at(&self, address: &str) -> Self {
+        Client::with(address, self.credentials.clone())
+    }
+
+    /// What another connection to the same node needs: the credentials, the address, and whether it is encrypted.
+    pub fn connection(&self) -> (&Credentials, &str, Security) {
+        (&self.credentials, &self.address, self.security)
+    }
+
+    fn request<B>(
+        &self,
+        method: fn(&ureq::Agent, String) -> ureq::RequestBuilder<B>,
+        path: &str,
+    ) -> ureq::RequestBuilder<B> {
+        method(&self.agent, format!("http://{}{path}", self.address))
+            .header("authorization", self.credentials.bearer())
+    }
+
+    fn answer<T: DeserializeOwned>(
+        &self,
+        answer: Result<ureq::http::Response<ureq::Body>, ureq::Error>,
+    ) -> Result<T> {
+        if let Err(ureq::Error::Io(error)) = &answer
+            && let Some(why) = Untrusted::of(error)
+        {
+            bail!("the node at {} can not be used: {why}", self.address);
+        }
+        let mut answer = answer.with_context(|| {
+            format!(
+                "no node answers at {}: start it with `unibody node run`, or name another one with --api",
+                self.address
+            )
+        })?;
+        let is_success = answer.status().is_success();
+        let body = answer
+            .body_mut()
+            .with_config()
+            .limit(ANSWER_MAX)
+            .read_to_string()?;
+        if !is_success {
+            let problem: Result<Problem, _> = serde_json::from_str(&body);
+            bail!(problem.map_or(body, |problem| problem.error));
+        }
+        let text = if body.is_empty() { "null" } else { &body };
+        serde_json::from_str(text).context(
+            "the answer of the node can not be read: do the node and this program have the same version?",
+        )
+    }
+
+    pub(crate) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        self.answer(self.request(ureq::Agent::get, path).call())
+    }
+
+    pub(crate) fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T> {
+        self.answer(self.request(ureq::Agent::post, path).send_json(body))
+    }
+
+    pub(crate) fn put(&self, path: &str, body: &impl Serialize) -> Result<()> {
+        self.answer(self.request(ureq::Agent::put, path).send_json(body))
+    }
+
+    pub(crate) fn delete(&self, path: &str) -> Result<()> {
+        self.answer(self.request(ureq::Agent::delete, path).call())
+    }
+
+    /// The status of the cluster.
+    pub fn status(&self) -> Result<ClusterStatus> {
+        self.get("/v1/status")
+    }
+
+    /// A warning if the volumes together are larger than the disks. There is none if the node does not answer.
+    pub fn space_warning(&self) -> Option<String> {
+        let Space { disks, promised, .. } = self.status().ok()?.space;
+        (promised > disks).then(|| {
+            format!(
+                "full volumes would take {} with all copies, and the disks hold {}: add disks before guests have written that much",
+                size(promised),
+                size(disks)
+            )
+        })
+    }
+
+    /// Sends a request to one node: the named one, otherwise the one that has the disk in question, otherwise the one
+    /// that this client talks to.
+    pub fn command(&self, node: Option<&str>, request: &LocalRequest) -> Result<Value> {
+        let node = match node {
+            Some(node) => node.to_owned(),
+            None => node_for(self.status()?, request)?,
+        };
+        self.post(&path("nodes", &node, "/command"), request)
+    }
+
+    /// What volumes and VMs have used so far.
+    pub fn usage(&self) -> Result<Usage> {
+        self.get("/v1/usage")
+    }
+
+    /// The latest events.
+    pub fn events(&self) -> Result<Vec<EventRecord>> {
+        self.get("/v1/events")
+    }
+
+    /// The events after the one with this number. It waits up to `seconds` for the first.
+    pub fn events_after(&self, number: u64, seconds: u64) -> Result<Vec<EventRecord>> {
+        self.get(&format!("/v1/events?after={number}&wait={seconds}"))
+    }
+
+    /// The settings of the cluster.
+    pub fn settings(&self) -> Result<Settings> {
+        self.get("/v1/settings")
+    }
+
+    /// Replaces them.
+    pub fn set_settings(&self, settings: &Settings) -> Result<()> {
+        self.put("/v1/settings", settings)
+    }
+
+    /// Starts or ends the draining of a node.
+    pub fn drain_node(&self, node: &str, on: bool) -> Result<()> {
+        self.post(&path("nodes", node, "/drain"), &Drain { on })
+    }
+
+    /// Starts or ends the maintenance of a node.
+    pub fn set_maintenance(&self, node: &str, on: bool) -> Result<()> {
+        self.post(&path("nodes", node, "/maintenance"), &Maintenance { on })
+    }
+
+    /// Sets the memory for VMs on a node. With `None` its configuration applies again.
+    pub fn set_memory(&self, node: &str, memory: Option<u64>) -> Result<()> {
+        self.post(&path("nodes", node, "/memory"), &NodeMemory { memory })
+    }
+
+    /// Moves these VMs, or all, off a node that is switched off.
+    pub fn fail_over(&self, node: &str, vms: Vec<String>) -> Result<FailOver> {
+        self.post(&path("nodes", node, "/fail-over"), &FailOver { vms })
+    }
+
+    /// Removes a node from the cluster.
+    pub fn remove_node(&self, node: &str) -> Result<()> {
+        self.delete(&path("nodes", node, ""))
+    }
+
+    /// Has a disk emptied, and then removed.
+    pub fn remove_disk(&self, disk: &str) -> Result<()> {
+        self.delete(&path("disks", disk, ""))
+    }
+
+    /// Gives up a disk that is gone for good.
+    pub fn give_up_disk(&self, disk: &str) -> Result<GivenUp> {
+        self.post(&path("disks", disk, "/give-up"), &())
+    }
+
+    /// Has a volume served: on this node, or on the one that serves it now.
+    pub fn attach(&self, volume: &str, node: Option<String>) -> Result<Attached> {
+        self.post(&path("volumes", volume, "/attach"), &OnNode { node })
+    }
+
+    /// All networks.
+    pub fn networks(&self) -> Result<Vec<NetworkSummary>> {
+        self.get("/v1/networks")
+    }
+
+    /// Creates a network.
+    pub fn create_network(&self, new: &NewNetwork) -> Result<()> {
+        self.post("/v1/networks", new)
+    }
+
+    /// Changes a network.
+    pub fn edit_network(&self, name: &str, edit: &NetworkEdit) -> Result<()> {
+        self.post(&path("networks", name, "/edit"), edit)
+    }
+
+    /// Deletes a network.
+    pub fn delete_network(&self, name: &str) -> Result<()> {
+        self.delete(&path("networks", name, ""))
+    }
+
+    /// The state, definition and process of a VM.
+    pub fn vm(&self, name: &str) -> Result<VmDetail> {
+        self.get(&path("vms", name, ""))
+    }
+
+    /// Defines a VM, or changes its definition.
+    pub fn define_vm(&self, name: &str, definition: &VmDefinition) -> Result<()> {
+        self.put(&path("vms", name, ""), definition)
+    }
+
+    /// Defines a VM, unless there is one with this name.
+    pub fn define_new_vm(&self, name: &str, definition: String) -> Result<()> {
+        let new = VmDefinition {
+            definition,
+            replaces: None,
+            only_new: true,
+        };
+        self.define_vm(name, &new)
+    }
+
+    /// Deletes a stopped VM. Its volumes stay.
+    pub fn delete_vm(&self, name: &str) -> Result<()> {
+        self.delete(&path("vms", name, ""))
+    }
+
+    /// Has a VM started. It does not wait for that.
+    pub fn start_vm(&self, name: &str, node: Option<String>) -> Result<()> {
+        self.post(&path("vms", name, "/start"), &OnNode { node })
+    }
+
+    /// Has a VM shut down, or killed after `seconds`. It does not wait for that.
+    pub fn stop_vm(&self, name: &str, seconds: u64) -> Result<()> {
+        self.post(&path("vms", name, "/stop"), &VmStop { seconds })
+    }
+
+    /// Shuts a VM down, or kills it after `seconds`, and has it started again.
+    pub fn reboot_vm(&self, name: &str, seconds: u64) -> Result<()> {
+        self.for_guest(seconds)
+            .post(&path("vms", name, "/reboot"), &VmStop { seconds })
+    }
+
+    /// The same, under another VMM.
+    pub fn swap_vm(&self, name: &str, to: String, seconds: u64) -> Result<()> {
+        self.for_guest(seconds)
+            .post(&path("vms", name, "/swap"), &Swap { to, seconds })
+    }
+
+    /// Has a VM ended at once.
+    pub fn kill_vm(&self, name: &str) -> Result<()> {
+        self.post(&path("vms", name, "/kill"), &())
+    }
+
+    /// Stops the virtual CPUs of a VM, or lets them run again.
+    pub fn pause_vm(&self, name: &str, is_paused: bool) -> Result<()> {
+        self.post(
+            &path("vms", name, if is_paused { "/pause" } else { "/resume" }),
+            &(),
+        )
+    }
+
+    /// Adds a volume to a VM. Its node may need a minute to attach it.
+    pub fn add_volume(&self, vm: &str, volume: &VmVolume) -> Result<()> {
+        self.for_guest(60).post(&path("vms", vm, "/volumes"), volume)
+    }
+
+    /// Removes a volume from a VM, whose guest has `seconds` to release it.
+    pub fn remove_volume(&self, vm: &str, volume: String, seconds: u64) -> Result<()> {
+        self.for_guest(seconds).post(
+            &path("vms", vm, "/volumes/remove"),
+            &VolumeOff { volume, seconds },
+        )
+    }
+
+    /// Begins a drill, and creates its volume.
+    pub fn begin_drill(&self, name: &str, new: &NewDrill) -> Result<()> {
+        self.put(&path("drills", name, ""), new)
+    }
+
+    /// Keeps a drill alive, and changes what it does if there is a step.
+    pub fn renew_drill(&self, name: &str, step: Option<Step>) -> Result<()> {
+        self.post(&path("drills", name, "/renew"), &Renewal { step })
+    }
+
+    /// The state of a drill.
+    pub fn drill(&self, name: &str) -> Result<DrillStatus> {
+        self.get(&path("drills", name, ""))
+    }
+
+    /// The disks of each chunk of a drill's volume.
+    pub fn drill_placement(&self, name: &str) -> Result<Vec<Vec<String>>> {
+        self.get(&path("drills", name, "/placement"))
+    }
+
+    /// Fetches bytes from the node, to measure its link. Returns their number.
+    pub fn drill_probe(&self, name: &str) -> Result<u64> {
+        match self
+            .request(ureq::Agent::get, &path("drills", name, "/probe"))
+            .call()
+        {
+            Ok(answer) if answer.status().is_success() => Ok(std::io::copy(
+                &mut answer.into_body().into_reader(),
+                &mut std::io::sink(),
+            )?),
+            failed => self.answer(failed),
+        }
+    }
+
+    /// Ends a drill.
+    pub fn end_drill(&self, name: &str) -> Result<()> {
+        self.delete(&path("drills", name, ""))
+    }
+
+    fn for_guest(&self, seconds: u64) -> Self {
+        self.with_more_time(Duration::from_secs(seconds))
+    }
+}
+
+/// The node for a request if none was named.
+fn node_for(status: ClusterStatus, request: &LocalRequest) -> Result<String> {
+    let (LocalRequest::DiskFail { disk, .. }
+    | LocalRequest::DiskReturn { disk }
+    | LocalRequest::DiskFault { disk, .. }) = request
+    else {
+        return Ok(status.node);
+    };
+    let is_it = |found: &&DiskSummary| found.disk.name == *disk || found.disk.uuid == *disk;
+    let nodes: BTreeSet<_> = status.disks.iter().filter(is_it).map(|disk| &disk.node).collect();
+    match nodes.first() {
+        _ if nodes.contains(&status.node) => Ok(status.node),
+        Some(node) if nodes.len() == 1 => Ok((*node).clone()),
+        Some(_) => {
+            bail!("several nodes have a disk {disk}: name the node with --on, or use the disk's identity")
+        }
+        None => bail!("there is no disk {disk}: see `unibody disk list`"),
+    }
+}
+
+/// A name as a segment of a URL's path. The node refuses invalid names.
+pub fn segment(name: &str) -> String {
+    let fits = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
+    let escape = |byte: u8| match fits(byte) {
+        true => char::from(byte).to_string(),
+        false => format!("%{byte:02X}"),
+    };
+    name.bytes().map(escape).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_is_found_by_its_name_or_identity_on_whichever_node_has_it() {
+        let disk = |node: &str, name: &str, uuid: &str| {
+            let mut disk = DiskSummary {
+                node: node.into(),
+                ..DiskSummary::default()
+            };
+            (disk.disk.name, disk.disk.uuid) = (name.into(), uuid.into());
+            disk
+        };
+        let status = ClusterStatus {
+            node: "n1".into(),
+            disks: vec![
+                disk("n1", "/a", "1"),
+                disk("n2", "/a", "2"),
+                disk("n2", "/b", "3"),
+                disk("n2", "/c", "4"),
+                disk("n3", "/c", "5"),
+            ],
+            ..ClusterStatus::default()
+        };
+        let node = |disk: &str| {
+            let disk = disk.to_owned();
+            node_for(status.clone(), &LocalRequest::DiskReturn { disk })
+        };
+        assert_eq!(node("/b").unwrap(), "n2");
+        assert_eq!(node("2").unwrap(), "n2");
+        assert_eq!(node("/a").unwrap(), "n1", "the node that answers");
+        assert!(node("/c").unwrap_err().to_string().contains("--on"));
+        assert!(node("/d").is_err());
+        assert_eq!(node_for(status.clone(), &LocalRequest::Vmms).unwrap(), "n1");
+    }
+}

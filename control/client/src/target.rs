@@ -1,0 +1,524 @@
+//! One client for both kinds of node. Each call goes to the control socket or to the API.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use unibody_state::{BackupJob, BackupRepository, Schedule};
+
+use crate::api::{NewVolume, Resize};
+use crate::backups::{BackupRequest, BackupSettings, NewBackupSchedule};
+use crate::cluster::{Client, path, segment};
+use crate::local_request::{Fault, LocalRequest};
+use crate::replicas::{Copies, VerifyAction, VerifyRequest, VerifySummary};
+use crate::snapshots::{
+    Action, Changes, Kind, NewClones, NewSnapshot, Restore, SnapshotList, SnapshotRequest,
+};
+use crate::socket::{self, Request, VolumeSpec};
+use crate::status::{DiskStatus, VolumeStatus};
+use crate::text::whole_path;
+
+/// How long a node may take to notice that nobody uses a volume any more.
+const NOTICED: Duration = Duration::from_secs(10);
+/// A request for many clones takes this much longer than others.
+const CLONING: Duration = Duration::from_secs(900);
+const NO_NODES: &str = "--on names a node of a cluster, and this is a node by itself: leave it out";
+
+/// A node by itself or a cluster. A call fails if the node does not answer or refuses; the error says what to do.
+#[derive(Clone)]
+pub enum Target {
+    /// A node by itself, at this control socket.
+    Alone(PathBuf),
+    /// A cluster.
+    Cluster(Client),
+}
+
+impl From<&Client> for Target {
+    fn from(client: &Client) -> Self {
+        Target::Cluster(client.clone())
+    }
+}
+
+/// How a node by itself serves a volume. A cluster chooses that itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Serving {
+    /// The vhost-user socket. Without one the volume is not served.
+    pub socket: Option<PathBuf>,
+    /// The number of virtqueues.
+    pub queues: Option<u16>,
+}
+
+impl Serving {
+    /// One queue at this socket, if there is one.
+    pub fn at(socket: Option<PathBuf>) -> Self {
+        Serving { socket, queues: None }
+    }
+
+    fn spec(&self, name: &str, read_only: bool) -> Result<VolumeSpec> {
+        Ok(VolumeSpec {
+            name: name.to_owned(),
+            size: None,
+            mirror: None,
+            stripe_width: None,
+            stripe_unit: None,
+            // The node may run in another directory.
+            socket: self.socket.as_deref().map(whole_path).transpose()?,
+            queues: self.queues,
+            read_only,
+        })
+    }
+}
+
+fn call<T: DeserializeOwned>(control: &Path, request: &Request) -> Result<T> {
+    Ok(serde_json::from_value(socket::call(control, request)?)?)
+}
+
+/// Sends a request, and returns the warning in its answer.
+fn call_for_warning(control: &Path, request: &Request) -> Result<Option<String>> {
+    Ok(socket::call(control, request)?["warning"]
+        .as_str()
+        .map(str::to_owned))
+}
+
+/// The name of a disk for its node, which may run in another directory: the absolute path of the file, if there is one.
+/// `mem1` is a disk in memory, even if there is a file of that name.
+fn named(disk: &str) -> String {
+    let numbered = |kind| {
+        let number = disk.strip_prefix(kind);
+        number.is_some_and(|number: &str| {
+            !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())
+        })
+    };
+    match std::fs::canonicalize(disk) {
+        Ok(path) if !numbered("mem") && !numbered("null") => path.to_str().unwrap_or(disk).to_owned(),
+        _ => disk.to_owned(),
+    }
+}
+
+impl Target {
+    /// The client for what only a cluster can do.
+    pub fn cluster(&self) -> Result<&Client> {
+        match self {
+            Target::Cluster(client) => Ok(client),
+            Target::Alone(_) => {
+                bail!("this command needs a cluster: name one of its nodes with --node-dir or --api")
+            }
+        }
+    }
+
+    /// Whether it is a node by itself.
+    pub fn is_alone(&self) -> bool {
+        matches!(self, Target::Alone(_))
+    }
+
+    /// The status of all disks and volumes.
+    pub fn disks_and_volumes(&self) -> Result<(Vec<DiskStatus>, Vec<VolumeStatus>)> {
+        Ok(match self {
+            Target::Alone(control) => socket::status(control).map(|status| (status.disks, status.volumes))?,
+            Target::Cluster(client) => {
+                let status = client.status()?;
+                let disks = status.disks.into_iter().map(|disk| disk.disk).collect();
+                (
+                    disks,
+                    status.volumes.into_iter().map(|volume| volume.volume).collect(),
+                )
+            }
+        })
+    }
+
+    /// The status of all volumes.
+    pub fn volumes(&self) -> Result<Vec<VolumeStatus>> {
+        Ok(self.disks_and_volumes()?.1)
+    }
+
+    /// The status of a volume, if it exists.
+    pub fn volume(&self, name: &str) -> Result<Option<VolumeStatus>> {
+        Ok(self.volumes()?.into_iter().find(|volume| volume.name == name))
+    }
+
+    /// Refuses what this kind of node cannot do with a volume.
+    pub fn check_serving(&self, serving: &Serving, needs_socket: bool) -> Result<()> {
+        match self {
+            Target::Alone(_) if needs_socket && serving.socket.is_none() => {
+                bail!("a node by itself needs a path for the volume's socket: add --socket PATH")
+            }
+            Target::Cluster(_) if *serving != Serving::default() => {
+                bail!(
+                    "a cluster chooses the socket and the number of queues: leave out --socket and --queues"
+                )
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Creates a volume. Returns the warning of a node by itself; for a cluster see [`Target::space_warning`].
+    pub fn create_volume(&self, new: &NewVolume, serving: &Serving) -> Result<Option<String>> {
+        match self {
+            Target::Alone(control) => {
+                let spec = VolumeSpec {
+                    size: Some(new.size),
+                    mirror: Some(new.mirror),
+                    stripe_width: new.stripe_width,
+                    stripe_unit: Some(new.stripe_unit),
+                    ..serving.spec(&new.name, new.read_only)?
+                };
+                call_for_warning(control, &Request::VolumeCreate(spec))
+            }
+            Target::Cluster(client) => client.post("/v1/volumes", new).map(|()| None),
+        }
+    }
+
+    /// Enlarges a volume. Returns a warning like [`Target::create_volume`].
+    pub fn resize_volume(&self, name: &str, size: u64) -> Result<Option<String>> {
+        match self {
+            Target::Alone(control) => call_for_warning(
+                control,
+                &Request::VolumeResize {
+                    name: name.into(),
+                    size,
+                },
+            ),
+            Target::Cluster(client) => client
+                .post(&path("volumes", name, "/resize"), &Resize { size })
+                .map(|()| None),
+        }
+    }
+
+    /// See [`Client::space_warning`]. A node by itself warns in its answers instead.
+    pub fn space_warning(&self) -> Option<String> {
+        self.cluster().ok()?.space_warning()
+    }
+
+    /// Has a volume served. Returns the node of a cluster that does so, and the socket.
+    pub fn attach(
+        &self,
+        name: &str,
+        on: Option<String>,
+        serving: &Serving,
+        read_only: bool,
+    ) -> Result<(Option<String>, PathBuf)> {
+        ensure!(on.is_none() || !self.is_alone(), NO_NODES);
+        self.check_serving(serving, true)?;
+        match self {
+            Target::Alone(control) => {
+                let spec = serving.spec(name, read_only)?;
+                let served = spec.socket.clone().unwrap_or_default();
+                socket::call(control, &Request::VolumeServe(spec))?;
+                Ok((None, served))
+            }
+            Target::Cluster(_) if read_only => bail!(
+                "a cluster makes a volume read-only for a VM: use `unibody vm add-volume VM {name} --read-only`, or `readonly = true` in its definition. For other programs use `unibody volume export {name} --nbd SOCKET`"
+            ),
+            Target::Cluster(client) => client
+                .attach(name, on)
+                .map(|attached| (Some(attached.node), attached.socket)),
+        }
+    }
+
+    /// The socket of a volume on this machine. A cluster first attaches the volume to this node, unless it is in use elsewhere.
+    pub fn local_socket(&self, name: &str) -> Result<PathBuf> {
+        let socket = match self {
+            Target::Alone(_) => {
+                let volume = self
+                    .volume(name)?
+                    .with_context(|| format!("there is no volume {name}"))?;
+                volume.socket.with_context(|| {
+                    format!("{name} is not served: `unibody volume attach {name} --socket PATH` does that")
+                })?
+            }
+            Target::Cluster(client) => client.attach(name, Some(client.status()?.node))?.socket,
+        };
+        ensure!(
+            socket.exists(),
+            "{} is not on this machine: run the command where the node is that it asks",
+            socket.display()
+        );
+        Ok(socket)
+    }
+
+    /// Deletes a volume. Without `with_snapshots`, one that has any is refused.
+    pub fn delete_volume(&self, name: &str, with_snapshots: bool) -> Result<()> {
+        match self {
+            _ if with_snapshots => self.ask(Kind::Volume, name, Action::DeleteVolume),
+            Target::Alone(control) => {
+                call::<Value>(control, &Request::VolumeDelete { name: name.into() }).map(drop)
+            }
+            Target::Cluster(client) => client.delete(&path("volumes", name, "")),
+        }
+    }
+
+    /// The same for a volume that was just used: its node may notice the end of the connection a little later.
+    pub fn delete_when_unused(&self, name: &str, with_snapshots: bool) -> Result<()> {
+        let end = Instant::now() + NOTICED;
+        loop {
+            match self.delete_volume(name, with_snapshots) {
+                Err(_) if Instant::now() < end => std::thread::sleep(Duration::from_millis(100)),
+                outcome => return outcome,
+            }
+        }
+    }
+
+    /// Changes the number of copies. Returns the volumes that have changed.
+    pub fn set_copies(&self, name: &str, copies: Copies) -> Result<Vec<String>> {
+        match self {
+            Target::Alone(control) => call(
+                control,
+                &Request::VolumeMirror {
+                    name: name.into(),
+                    copies,
+                },
+            ),
+            Target::Cluster(client) => client.post(&path("volumes", name, "/mirror"), &copies),
+        }
+    }
+
+    /// Carries out an action, if there is one, and says where the verification of a volume stands.
+    pub fn verify(&self, name: &str, action: Option<VerifyAction>) -> Result<VerifySummary> {
+        let path = path("volumes", name, "/verify");
+        match (self, action) {
+            (Target::Alone(control), action) => call(
+                control,
+                &Request::VolumeVerify {
+                    name: name.into(),
+                    action,
+                },
+            ),
+            (Target::Cluster(client), None) => client.get(&path),
+            (Target::Cluster(client), Some(action)) => client.post(&path, &VerifyRequest { action }),
+        }
+    }
+
+    /// Sends a request to a node by itself, or to the node `on` of a cluster.
+    fn on_node(&self, on: Option<&str>, alone: &Request, in_cluster: &LocalRequest) -> Result<Value> {
+        match self {
+            Target::Alone(_) if on.is_some() => bail!(NO_NODES),
+            Target::Alone(control) => call(control, alone),
+            Target::Cluster(client) => client.command(on, in_cluster),
+        }
+    }
+
+    /// Adds a disk, written as for `--disk`. Returns its status.
+    pub fn add_disk(&self, on: Option<&str>, spec: String) -> Result<Value> {
+        self.on_node(
+            on,
+            &Request::DiskAdd { spec: spec.clone() },
+            &LocalRequest::DiskAdd { spec },
+        )
+    }
+
+    /// Takes a disk out of service; with `force` even if it has the only copy of some data.
+    pub fn fail_disk(&self, on: Option<&str>, disk: &str, force: bool) -> Result<()> {
+        let alone = Request::DiskFail {
+            disk: named(disk),
+            force,
+        };
+        self.on_node(
+            on,
+            &alone,
+            &LocalRequest::DiskFail {
+                disk: disk.into(),
+                force,
+            },
+        )
+        .map(drop)
+    }
+
+    /// Puts a disk back into service; with `older` even if it is an older copy of itself.
+    pub fn return_disk(&self, on: Option<&str>, disk: &str, older: bool) -> Result<()> {
+        let alone = Request::DiskReturn {
+            disk: named(disk),
+            older,
+        };
+        match self {
+            Target::Cluster(client) if older => client.post(&path("disks", disk, "/accept-older"), &()),
+            _ => self.on_node(on, &alone, &LocalRequest::DiskReturn { disk: disk.into() }),
+        }
+        .map(drop)
+    }
+
+    /// Injects a fault into a disk.
+    pub fn set_fault(&self, on: Option<&str>, disk: &str, fault: Fault) -> Result<()> {
+        let alone = Request::DiskFault {
+            disk: named(disk),
+            fault: fault.clone(),
+        };
+        self.on_node(
+            on,
+            &alone,
+            &LocalRequest::DiskFault {
+                disk: disk.into(),
+                fault,
+            },
+        )
+        .map(drop)
+    }
+
+    /// Replaces a failed disk of a node by itself.
+    pub fn replace_disk(&self, disk: &str, spec: String, lost: bool) -> Result<()> {
+        let Target::Alone(control) = self else {
+            bail!(
+                "a disk of a cluster is not replaced in one step: `unibody disk add` another one, then `unibody disk remove` this one"
+            );
+        };
+        call::<Value>(
+            control,
+            &Request::DiskReplace {
+                disk: named(disk),
+                spec,
+                lost,
+            },
+        )
+        .map(drop)
+    }
+
+    fn ask<T: DeserializeOwned>(&self, kind: Kind, name: &str, action: Action) -> Result<T> {
+        let client = match self {
+            Target::Cluster(client) => client,
+            Target::Alone(control) => {
+                return call(
+                    control,
+                    &Request::Snapshots(SnapshotRequest {
+                        kind,
+                        name: name.into(),
+                        action,
+                    }),
+                );
+            }
+        };
+        let subject = format!("{}/{}", json!(kind).as_str().unwrap_or_default(), segment(name));
+        let (snapshots, volume) = (format!("/v1/snapshots/{subject}"), path("volumes", name, ""));
+        let done = |()| Value::Null;
+        let answer: Value = match action {
+            Action::List => client.get(&snapshots),
+            Action::Take(new) => client.post(&snapshots, &new),
+            Action::Delete(snapshot) => client
+                .delete(&format!("{snapshots}/{}", segment(&snapshot)))
+                .map(done),
+            Action::Restore(snapshot, how) => {
+                client.post(&format!("{snapshots}/{}/restore", segment(&snapshot)), &how)
+            }
+            Action::Changes(snapshot, since) => {
+                let since = segment(since.as_deref().unwrap_or("-"));
+                client.get(&format!("{volume}/changes/{since}/{}", segment(&snapshot)))
+            }
+            Action::Schedule(schedule) => client
+                .put(&format!("/v1/schedules/{subject}"), &schedule)
+                .map(done),
+            Action::Clone(new) => client
+                .with_more_time(CLONING)
+                .post(&format!("{volume}/clone"), &new),
+            Action::MakeImage => client.post(&format!("{volume}/image"), &()),
+            Action::DeleteVolume => client.delete(&format!("{volume}/with-snapshots")).map(done),
+        }?;
+        Ok(serde_json::from_value(answer)?)
+    }
+
+    fn ask_about_backups<T: DeserializeOwned>(&self, request: BackupRequest) -> Result<T> {
+        let client = match self {
+            Target::Cluster(client) => client,
+            Target::Alone(control) => return call(control, &Request::Backups { request }),
+        };
+        let (repository, done) = (
+            |location| path("backups/repositories", location, ""),
+            |()| Value::Null,
+        );
+        let answer: Value = match &request {
+            BackupRequest::Settings => client.get("/v1/backups"),
+            BackupRequest::Secrets(location) => client.get(&repository(location)),
+            BackupRequest::Connect(new) => client.put("/v1/backups/repositories", new).map(done),
+            BackupRequest::Disconnect(location) => client.delete(&repository(location)).map(done),
+            BackupRequest::Schedule(new) => client.put("/v1/backups/schedules", new).map(done),
+        }?;
+        Ok(serde_json::from_value(answer)?)
+    }
+
+    /// The snapshots of a VM or volume.
+    pub fn snapshots(&self, kind: Kind, of: &str) -> Result<SnapshotList> {
+        self.ask(kind, of, Action::List)
+    }
+
+    /// Takes a snapshot. It expires after `seconds`, if they are given.
+    pub fn take_snapshot(&self, kind: Kind, of: &str, name: &str, seconds: Option<u32>) -> Result<()> {
+        self.ask(
+            kind,
+            of,
+            Action::Take(NewSnapshot {
+                name: name.into(),
+                seconds,
+            }),
+        )
+    }
+
+    /// Deletes a snapshot.
+    pub fn delete_snapshot(&self, kind: Kind, of: &str, name: &str) -> Result<()> {
+        self.ask(kind, of, Action::Delete(name.into()))
+    }
+
+    /// Goes back to a snapshot; see [`Restore`]. Returns the volumes that were restored.
+    pub fn restore_snapshot(&self, kind: Kind, of: &str, name: &str, discard: bool) -> Result<Vec<String>> {
+        self.ask(kind, of, Action::Restore(name.into(), Restore { discard }))
+    }
+
+    /// Sets the schedule of snapshots.
+    pub fn schedule_snapshots(&self, kind: Kind, of: &str, schedule: Schedule) -> Result<()> {
+        self.ask(kind, of, Action::Schedule(schedule))
+    }
+
+    /// Where a snapshot of a volume may differ from an earlier one, or from zeros.
+    pub fn changes(&self, volume: &str, snapshot: &str, since: Option<String>) -> Result<Changes> {
+        self.ask(Kind::Volume, volume, Action::Changes(snapshot.into(), since))
+    }
+
+    /// Makes clones of a volume; see [`NewClones`].
+    pub fn clone_volume(
+        &self,
+        volume: &str,
+        names: Vec<String>,
+        snapshot: Option<&str>,
+        seconds: Option<u32>,
+    ) -> Result<()> {
+        let snapshot = snapshot.map(str::to_owned);
+        self.ask(
+            Kind::Volume,
+            volume,
+            Action::Clone(NewClones {
+                names,
+                snapshot,
+                seconds,
+            }),
+        )
+    }
+
+    /// Makes a volume an image.
+    pub fn make_image(&self, volume: &str) -> Result<()> {
+        self.ask(Kind::Volume, volume, Action::MakeImage)
+    }
+
+    /// The repositories and schedules of backups.
+    pub fn backup_settings(&self) -> Result<BackupSettings> {
+        self.ask_about_backups(BackupRequest::Settings)
+    }
+
+    /// The node's copy of the secrets of a repository.
+    pub fn repository_secrets(&self, location: &str) -> Result<BackupRepository> {
+        self.ask_about_backups(BackupRequest::Secrets(location.into()))
+    }
+
+    /// Has the node keep a repository and its secrets.
+    pub fn connect_repository(&self, repository: BackupRepository) -> Result<()> {
+        self.ask_about_backups(BackupRequest::Connect(repository))
+    }
+
+    /// Has the node drop the secrets and schedules of a repository.
+    pub fn disconnect_repository(&self, location: &str) -> Result<()> {
+        self.ask_about_backups(BackupRequest::Disconnect(location.into()))
+    }
+
+    /// Sets a schedule of backups. All zeros end it.
+    pub fn schedule_backups(&self, job: BackupJob, keep: Schedule) -> Result<()> {
+        self.ask_about_backups(BackupRequest::Schedule(NewBackupSchedule { job, keep }))
+    }
+}

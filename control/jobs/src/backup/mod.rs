@@ -1,0 +1,267 @@
+//! Backups of VMs and volumes in restic repositories. With its location and password, a repository can be listed, verified and
+//! pruned while no node answers.
+//!
+//! * `store`, `restore`: from volumes to a backup, and back; `manifest`: the files of a backup
+//! * `verify`: reads backups; `watch`: ends a run whose snapshot takes a guest's last space
+//! * `choose`: which backups are meant, and which a schedule keeps
+//! * `access`: which repository is meant, and its secrets; `location`: how its place is written
+//! * `repository`: restic's format; `storage`, `directory`, `rclone`: where its files are
+
+mod access;
+mod choose;
+mod directory;
+mod location;
+mod manifest;
+mod rclone;
+mod repository;
+mod restore;
+mod storage;
+mod store;
+mod verify;
+mod watch;
+
+pub use access::Access;
+use anyhow::{Context, Result, bail, ensure};
+use choose::Choice;
+use repository::Repository;
+pub use repository::{Backup, Label};
+pub use restore::{Lost, RestoreBackup, Restored};
+use serde::{Deserialize, Serialize};
+pub use store::Stored;
+use unibody_client::Target;
+use unibody_state::{BackupJob, BackupSchedule};
+
+use crate::caller::Caller;
+
+/// Whether a name stands for a VM. Fails if there is no volume with it either.
+fn is_vm(target: &Target, name: &str, is_volume: bool) -> Result<bool> {
+    if let Ok(client) = target.cluster()
+        && !is_volume
+        && client.status()?.vms.iter().any(|vm| vm.name == name)
+    {
+        return Ok(true);
+    }
+    ensure!(
+        target.volume(name)?.is_some(),
+        "there is no {}volume {name}: see `unibody status`",
+        if is_volume { "" } else { "VM or " }
+    );
+    Ok(false)
+}
+
+/// Backs up a volume, or a VM with all its disks. The first run makes the repository.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MakeBackup {
+    /// The repository.
+    #[serde(default)]
+    pub repository: Access,
+    /// The VM or volume.
+    pub name: String,
+    /// The name is that of a volume, even if there is a VM with this name.
+    #[serde(default)]
+    pub volume: bool,
+    /// Read all data, not only what has changed.
+    #[serde(default)]
+    pub full: bool,
+}
+
+impl MakeBackup {
+    /// Runs the job.
+    pub fn run(&self, target: &Target, caller: &Caller) -> Result<Stored> {
+        let (vm, name) = (is_vm(target, &self.name, self.volume)?, self.name.clone());
+        let (repository, location) = self.repository.connect(target, false, caller)?;
+        caller.needs_cleanup();
+        store::store(
+            target,
+            &repository,
+            &BackupJob { name, vm, location },
+            (false, self.full),
+            caller,
+        )
+    }
+}
+
+/// Lists the backups in a repository.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ListBackups {
+    /// The repository.
+    #[serde(default)]
+    pub repository: Access,
+    /// Only those of this VM or volume.
+    pub name: Option<String>,
+    /// Only those of volumes.
+    #[serde(default)]
+    pub volume: bool,
+}
+
+impl ListBackups {
+    /// Returns them, oldest first.
+    pub fn run(&self, target: &Target, caller: &Caller) -> Result<Vec<Backup>> {
+        let mut backups = self.repository.open(target, caller)?.backups()?;
+        backups.retain(|backup| self.name.as_ref().is_none_or(|name| *name == backup.label.name));
+        backups.retain(|backup| !(self.volume && backup.label.vm));
+        Ok(backups)
+    }
+}
+
+/// The result of a verification that has found no damage.
+#[derive(Debug, Serialize)]
+pub struct Verified {
+    /// The number of backups.
+    pub backups: usize,
+    /// The bytes that were read.
+    pub read: u64,
+}
+
+/// Checks that backups are complete, and reads their data.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct VerifyBackups {
+    /// The repository.
+    #[serde(default)]
+    pub repository: Access,
+    /// `NAME` or `NAME@WHEN`. Without it, all backups.
+    pub backup: Option<String>,
+    /// The name is that of a volume, even if there is a VM with this name.
+    #[serde(default)]
+    pub volume: bool,
+    /// The part of the data to read, percent.
+    pub sample: u8,
+}
+
+impl VerifyBackups {
+    /// Fails if a backup is damaged.
+    pub fn run(&self, target: &Target, caller: &Caller) -> Result<Verified> {
+        let choice = self
+            .backup
+            .as_deref()
+            .map(|text| Choice::parse(text, self.volume))
+            .transpose()?;
+        let repository = self.repository.open(target, caller)?;
+        caller.needs_cleanup();
+        let _lock = repository.lock_to_read()?;
+        let backups = repository.backups()?;
+        let (chosen, unlisted) = match choice {
+            Some(choice) => (choice.among(&backups)?, Vec::new()),
+            None => (backups.iter().collect(), repository.damaged_files()),
+        };
+        ensure!(
+            chosen.len() + unlisted.len() > 0,
+            "the repository has no backups: make one with `unibody backup run`"
+        );
+        verify::verify(&repository, (&chosen, unlisted), self.sample, caller)
+    }
+}
+
+/// Removes one backup, and frees its space.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ForgetBackup {
+    /// The repository.
+    #[serde(default)]
+    pub repository: Access,
+    /// `NAME@WHEN`.
+    pub backup: String,
+    /// The name is that of a volume, even if there is a VM with this name.
+    #[serde(default)]
+    pub volume: bool,
+}
+
+impl ForgetBackup {
+    /// Returns the backup.
+    pub fn run(&self, target: &Target, caller: &Caller) -> Result<Backup> {
+        let (backup, choice) = (&self.backup, Choice::parse(&self.backup, self.volume)?);
+        ensure!(
+            choice.has_time(),
+            "say which backup: {backup}@ID, with an ID from `unibody backup list`"
+        );
+        let repository = self.repository.open(target, caller)?;
+        let backups = repository.backups()?;
+        let chosen = choice.among(&backups)?;
+        ensure!(
+            chosen.len() == 1,
+            "{backup} names {} backups: use an ID from `unibody backup list`",
+            chosen.len()
+        );
+        caller.needs_cleanup();
+        forget(&repository, &chosen, caller)?;
+        Ok(chosen[0].clone())
+    }
+}
+
+/// Frees the space of data that no backup needs.
+pub fn prune(repository: &Access, target: &Target, caller: &Caller) -> Result<()> {
+    let repository = repository.open(target, caller)?;
+    caller.needs_cleanup();
+    if let Some(other) = repository.prune()? {
+        bail!("{other} uses the repository: try again when it has ended");
+    }
+    Ok(())
+}
+
+/// What a schedule for this VM or volume backs up. The repository is made if needed, and the node keeps its secrets.
+pub fn prepare_schedule(
+    repository: &Access,
+    name: &str,
+    is_volume: bool,
+    target: &Target,
+    caller: &Caller,
+) -> Result<BackupJob> {
+    let vm = is_vm(target, name, is_volume)?;
+    let (_, location) = repository.connect(target, true, caller)?;
+    Ok(BackupJob {
+        name: name.to_owned(),
+        vm,
+        location,
+    })
+}
+
+/// One run of a schedule: makes a backup, and forgets those that the schedule no longer keeps.
+pub fn run_scheduled(job: &BackupJob, target: &Target, caller: &Caller) -> Result<()> {
+    let repository = access::open_known(target, &job.location, caller)?;
+    let stored = store::store(target, &repository, job, (true, false), caller)?;
+    // The operator may have asked for more backups meanwhile.
+    match target
+        .backup_settings()?
+        .schedules
+        .iter()
+        .find(|now| now.job == *job)
+    {
+        Some(schedule) => forget_old(&repository, schedule, &stored.backup, caller)
+            .context("the backup was made, but old ones keep their space"),
+        None => Ok(()),
+    }
+}
+
+/// Forgets the backups of a schedule that it no longer keeps. Never the new one, whatever the clocks have said.
+fn forget_old(
+    repository: &Repository,
+    schedule: &BackupSchedule,
+    new: &Backup,
+    caller: &Caller,
+) -> Result<()> {
+    let (mut backups, job) = (repository.backups()?, &schedule.job);
+    backups.retain(|Backup { label, .. }| label.scheduled && (&label.name, label.vm) == (&job.name, job.vm));
+    let times: Vec<_> = backups.iter().map(|backup| backup.label.time).collect();
+    let judged = backups.iter().zip(choose::kept(&times, schedule.keep));
+    let old: Vec<_> = judged
+        .filter(|(backup, is_kept)| !is_kept && backup.id != new.id)
+        .map(|(backup, _)| backup)
+        .collect();
+    match old.is_empty() {
+        true => Ok(()),
+        false => forget(repository, &old, caller),
+    }
+}
+
+/// Removes backups, and frees their space unless another program uses the repository.
+fn forget(repository: &Repository, backups: &[&Backup], caller: &Caller) -> Result<()> {
+    repository.forget(backups)?;
+    let pruned = repository.prune();
+    if let Some(other) = pruned.context("the space of forgotten backups was not freed")? {
+        caller.warn(format!("{other} uses the repository, so the space is freed by the next `forget`, or by `unibody backup prune`"));
+    }
+    Ok(())
+}

@@ -1,0 +1,382 @@
+//! A restic repository. No other module uses `rustic_core`.
+//!
+//! A backup is one of restic's snapshots. It has the tags `unibody` and `vm` or `volume`, and one directory with the name
+//! of its VM or volume. Paths in this module are relative to that directory.
+//!
+//! * `backend`: the files as the library sees them; `source`: what it stores; `index`: what it reads
+//! * `lock`, `mend`, `prune`: sharing a repository, getting over damage, and freeing space; `cipher`: what these write with
+
+mod backend;
+mod cipher;
+mod index;
+mod lock;
+mod mend;
+mod prune;
+mod source;
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+
+use anyhow::{Context, Result, bail};
+use backend::{Backend, guard};
+use cipher::Cipher;
+pub(super) use index::{Files, Index};
+pub(super) use lock::Lock;
+use rustic_core::jiff::Timestamp;
+use rustic_core::repofile::{Chunker, PackId, SnapshotFile};
+use rustic_core::{
+    BackupOptions, ConfigOptions, Credentials, FileType, KeyOptions, OpenStatus, RepositoryBackends,
+    RepositoryOptions, TreeId,
+};
+use serde::Serialize;
+pub(super) use source::{Content, NewFile};
+use unibody_state::BackupRepository;
+
+use super::storage::CONFIG;
+use crate::caller::Caller;
+
+const TAG: &str = "unibody";
+const SCHEDULED: &str = "scheduled";
+/// The beginning of the tag with [`Backup::order`]. A backup has it only if that is not its time.
+const ORDER: &str = "order=";
+
+/// What is said about a backup when it is made.
+#[derive(Clone, Debug, Serialize)]
+pub struct Label {
+    /// The VM or volume.
+    pub name: String,
+    /// Whether it is a VM.
+    pub vm: bool,
+    /// A schedule has made it, and may forget it.
+    pub scheduled: bool,
+    /// Seconds since 1970.
+    pub time: u64,
+}
+
+/// A backup in a repository.
+#[derive(Clone, Debug, Serialize)]
+pub struct Backup {
+    /// The identity of restic's snapshot.
+    pub id: String,
+    /// What it is of.
+    #[serde(flatten)]
+    pub label: Label,
+    /// The bytes of all its files.
+    pub data: u64,
+    /// The bytes by which it has enlarged the repository.
+    pub added: u64,
+    #[serde(skip)]
+    tree: TreeId,
+    /// Its time in nanoseconds, or more if an earlier backup claims a later one. So no clock can make an old one the newest.
+    #[serde(skip)]
+    order: i128,
+}
+
+impl Backup {
+    fn of(snapshot: &SnapshotFile) -> Option<Self> {
+        let path = snapshot
+            .paths
+            .iter()
+            .next()
+            .filter(|_| snapshot.tags.contains(TAG))?;
+        let summary = snapshot.summary.as_ref();
+        let order = snapshot
+            .tags
+            .iter()
+            .find_map(|tag| tag.strip_prefix(ORDER)?.parse().ok());
+        Some(Backup {
+            order: order.unwrap_or(snapshot.time.timestamp().as_nanosecond()),
+            id: snapshot.id.to_hex().to_string(),
+            label: Label {
+                name: path.strip_prefix('/')?.to_owned(),
+                vm: snapshot.tags.contains("vm"),
+                scheduled: snapshot.tags.contains(SCHEDULED),
+                time: snapshot.time.timestamp().as_second().try_into().ok()?,
+            },
+            data: summary.map_or(0, |summary| summary.total_bytes_processed),
+            added: summary.map_or(0, |summary| summary.data_added_packed),
+            tree: snapshot.tree,
+        })
+    }
+
+    /// The beginning of its identity, as restic shows it.
+    pub fn short_id(&self) -> &str {
+        &self.id[..8]
+    }
+}
+
+/// A backup that is about to be made.
+pub(super) struct NewBackup<'a> {
+    pub(super) label: Label,
+    /// The newest backup of its VM or volume.
+    pub(super) after: Option<&'a Backup>,
+    /// The backup from which unchanged files are taken.
+    pub(super) parent: Option<Arc<Files>>,
+}
+
+/// An open repository.
+pub(super) struct Repository {
+    backend: Arc<Backend>,
+    key: Credentials,
+    cipher: Cipher,
+    id: String,
+}
+
+fn closed(backend: &Arc<Backend>) -> Result<rustic_core::Repository<()>> {
+    let backends = RepositoryBackends::new(backend.clone(), None);
+    rustic_core::Repository::new(&RepositoryOptions::default().no_cache(true), &backends)
+        .map_err(|error| backend.explain(error))
+}
+
+impl Repository {
+    /// Opens a repository. If there is none, it is made if `may_create` says so, and otherwise the result is `None`.
+    pub(super) fn open(
+        secrets: &BackupRepository,
+        may_create: bool,
+        caller: &Caller,
+    ) -> Result<Option<Self>> {
+        let backend = Arc::new(Backend::open(secrets, caller)?);
+        let password = Credentials::Password(secrets.password.clone());
+        let opened = if backend.storage.size(("", CONFIG))?.is_some() {
+            closed(&backend)?.open(&password)
+        } else if !backend.storage.list(FileType::Key.dirname())?.is_empty() {
+            // A new configuration would make all that is there unreadable.
+            bail!(
+                "it has keys, but its file `{CONFIG}` is missing or can not be read: try again, or use another place"
+            );
+        } else if may_create {
+            // The blocks of a disk do not shift, so parts of a fixed size are found again.
+            let config = ConfigOptions::default().set_chunker(Chunker::FixedSize);
+            closed(&backend)?.init(&password, &KeyOptions::default(), &config)
+        } else {
+            return Ok(None);
+        };
+        match opened {
+            Err(error) if error.is_incorrect_password() => {
+                bail!("the password is wrong: give the right one with --password-file")
+            }
+            Err(error) => Err(backend.explain(error)),
+            Ok(opened) => Ok(Some(Repository {
+                backend,
+                cipher: Cipher::new(&opened.key()),
+                key: Credentials::Masterkey(opened.key()),
+                id: opened.config().id.to_hex().to_string(),
+            })),
+        }
+    }
+
+    /// The identity of the repository, in hexadecimal digits.
+    pub(super) fn id(&self) -> &str {
+        &self.id
+    }
+
+    fn opened(&self) -> Result<rustic_core::Repository<OpenStatus>> {
+        closed(&self.backend)?
+            .open(&self.key)
+            .map_err(|error| self.backend.explain(error))
+    }
+
+    /// Keeps others from removing data.
+    pub(super) fn lock(&self) -> Result<Lock> {
+        Lock::shared(&self.backend, &self.cipher)?.context(
+            "the repository can not be locked: if it is full, use `unibody backup forget` or `unibody backup prune`",
+        )
+    }
+
+    /// The same for a reader. It goes on without a lock if the repository is read-only or full, or has a lock that was left.
+    pub(super) fn lock_to_read(&self) -> Result<Option<Lock>> {
+        let lock = Lock::shared(&self.backend, &self.cipher);
+        self.backend.caller.check()?;
+        let lock = lock.inspect_err(|why| {
+            self.backend
+                .caller
+                .warn(format!("going on without a lock: {why:#}"))
+        });
+        Ok(lock.ok().and_then(Result::ok))
+    }
+
+    /// The backups, oldest first. Snapshots that other programs have made are left out.
+    pub(super) fn backups(&self) -> Result<Vec<Backup>> {
+        let mut backups = Vec::new();
+        for (id, _) in self.backend.list(FileType::Snapshot)? {
+            let name = id.to_hex();
+            let sealed = match self.backend.read(FileType::Snapshot, &id) {
+                Ok(sealed) => sealed,
+                // After a failed read an older backup must not pass for the newest, unless this one was just forgotten.
+                Err(error) => match self.backend.list(FileType::Snapshot)? {
+                    now if now.iter().any(|(there, _)| *there == id) => return Err(error),
+                    _ => continue,
+                },
+            };
+            match self.cipher.open_json::<SnapshotFile>(&sealed) {
+                Ok(Some(snapshot)) => backups.extend(Backup::of(&SnapshotFile {
+                    id: id.into(),
+                    ..snapshot
+                })),
+                Ok(None) => {
+                    self.backend.caller.warn(format!(
+                        "the file snapshots/{} is damaged, and its backup is left out",
+                        name.as_str()
+                    ));
+                    guard(&self.backend.damaged_snapshots).insert(id);
+                }
+                Err(why) => self.backend.caller.warn(format!(
+                    "the file snapshots/{} is left out: {why:#}",
+                    name.as_str()
+                )),
+            }
+        }
+        backups.sort_by_key(|backup| backup.order);
+        Ok(backups)
+    }
+
+    /// The files of the backups that [`Repository::backups`] has left out as damaged.
+    pub(super) fn damaged_files(&self) -> Vec<String> {
+        let damaged = guard(&self.backend.damaged_snapshots);
+        damaged
+            .iter()
+            .map(|id| format!("snapshots/{}", id.to_hex().as_str()))
+            .collect()
+    }
+
+    fn load_index(&self) -> Result<Index> {
+        // Another run may mend the index between its listing and its reading.
+        let load = || {
+            self.opened()?
+                .to_indexed()
+                .map_err(|error| self.backend.explain(error))
+        };
+        Ok(Index {
+            indexed: load().or_else(|_| self.index_files().and_then(|_| load()))?,
+            packs: self.backend.packs()?,
+            backend: Arc::clone(&self.backend),
+            suspects: Mutex::default(),
+        })
+    }
+
+    /// Reads the index as it is now. It has all data of the backups that were listed before. Nothing is written.
+    pub(super) fn index(&self) -> Result<Index> {
+        self.adopt(false)?;
+        self.load_index()
+    }
+
+    /// The same without damaged copies of data that is stored twice. With `salvages` it has all that is intact, and nothing may be
+    /// written afterwards.
+    pub(super) fn checked_index(&self, salvages: bool) -> Result<Index> {
+        let adopted = self.adopt(salvages)?;
+        if let Err(why) = self.disown_damaged_duplicates(&adopted) {
+            self.backend.caller.check()?;
+            let risk = match salvages {
+                true => "a damaged copy of some data may be read instead of a good one",
+                false => "data that is stored twice may have a damaged copy",
+            };
+            self.backend.caller.warn(format!("{risk}: {why:#}"));
+        }
+        // Mending writes the index, so the remains come after it.
+        self.add_to_index(&adopted.remains)?;
+        self.load_index()
+    }
+
+    /// The index for a new backup: it has no data that is known to be lost.
+    pub(super) fn mended_index(&self) -> Result<Index> {
+        self.mend(&BTreeSet::new())?;
+        self.load_index()
+    }
+
+    /// Takes the damaged data that reads have met out of the index.
+    pub(super) fn disown_damage(&self, index: &Index) -> Result<()> {
+        self.backend.confirm_lock()?;
+        self.mend(&guard(&index.suspects))
+    }
+
+    /// Makes a backup of files, which come in the order of their paths. It becomes visible only if it has all of them, a
+    /// new index has all their data, and `check` accepts it. A run that fails frees its space if it can.
+    pub(super) fn store(
+        &self,
+        (lock, index): (Lock, Index),
+        new: NewBackup<'_>,
+        files: impl Iterator<Item = Result<NewFile>> + Send + 'static,
+        check: impl FnOnce(&Index, &Files) -> Result<()>,
+    ) -> Result<Backup> {
+        let mut written = BTreeSet::new();
+        let stored = self.store_locked(index, new, files, check, &mut written);
+        drop(lock);
+        // What stays is used by the next run, or pruned.
+        stored.inspect_err(|_| drop(self.discard(&written)))
+    }
+
+    fn store_locked(
+        &self,
+        index: Index,
+        NewBackup { label, after, parent }: NewBackup<'_>,
+        files: impl Iterator<Item = Result<NewFile>> + Send + 'static,
+        check: impl FnOnce(&Index, &Files) -> Result<()>,
+        written: &mut BTreeSet<PackId>,
+    ) -> Result<Backup> {
+        let mut snapshot = SnapshotFile {
+            hostname: TAG.into(),
+            program_version: concat!("unibody ", env!("CARGO_PKG_VERSION")).into(),
+            ..SnapshotFile::default()
+        };
+        // The fraction keeps backups of one second in order.
+        let second = Timestamp::from_second(label.time.try_into()?)?;
+        let time = snapshot
+            .time
+            .timestamp()
+            .clamp(second, Timestamp::new(second.as_second(), 999_999_999)?);
+        snapshot.time = time.to_zoned(snapshot.time.time_zone().clone());
+        let tags = [TAG, if label.vm { "vm" } else { "volume" }].into_iter();
+        for tag in tags.chain(label.scheduled.then_some(SCHEDULED)) {
+            snapshot.tags.add(tag.to_owned());
+        }
+        if let Some(last) = after.filter(|last| last.order >= time.as_nanosecond()) {
+            snapshot
+                .tags
+                .add(format!("{ORDER}{}", last.order.saturating_add(1)));
+        }
+        let mut options = BackupOptions::default();
+        options.parent_opts.force = parent.is_none();
+        options
+            .parent_opts
+            .parents
+            .extend(parent.iter().map(|parent| parent.id.clone()));
+        let root = PathBuf::from(format!("/{}", label.name));
+        let source = source::Source::new(&self.backend, &root, time, parent, files);
+        let stored = index.indexed.archive(&options, &source, snapshot, &[root]);
+        drop((source, index));
+        let run = std::mem::take(&mut *self.backend.run());
+        *written = run.packs;
+        self.backend.caller.check()?;
+        if let Some(failure) = run.failure {
+            bail!(failure);
+        }
+        let backup = Backup::of(&stored.map_err(|error| self.backend.explain(error))?)
+            .context("the backup has lost its tags")?;
+        let index = self.load_index()?;
+        if let Err(why) = index.files(&backup).and_then(|files| check(&index, &files)) {
+            self.disown_damage(&index)?;
+            return Err(
+                why.context("the new backup has met damage in the repository, and was dropped: run it again")
+            );
+        }
+        let (id, content) = run.snapshot.context("the backup was not finished")?;
+        self.backend.write(FileType::Snapshot, &id, &content)?;
+        // Whoever takes the lock away later sees the backup, and keeps its data.
+        if let Err(lost) = self.backend.confirm_lock() {
+            self.forget(&[&backup])?;
+            return Err(lost);
+        }
+        Ok(backup)
+    }
+
+    /// Removes backups. Their data stays until [`Repository::prune`], so this disturbs nobody and needs no lock.
+    pub(super) fn forget(&self, backups: &[&Backup]) -> Result<()> {
+        let remove = |backup: &&Backup| {
+            self.backend
+                .storage
+                .remove((FileType::Snapshot.dirname(), &backup.id))
+        };
+        backups.iter().try_for_each(remove)
+    }
+}

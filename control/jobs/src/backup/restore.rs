@@ -1,0 +1,354 @@
+//! Restores a backup to new volumes.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, bail, ensure};
+use serde::{Deserialize, Serialize};
+use unibody_client::api::NewVolume;
+use unibody_client::text::size;
+use unibody_client::{Client, Serving, Target};
+use unibody_state::is_name;
+use unibody_vmm_adapter::spec::VmSpec;
+
+use super::access::Access;
+use super::choose::Choice;
+use super::manifest::{DEFINITION, Disk, MANIFEST, Manifest, PIECE};
+use super::repository::{Backup, Files, Index};
+use crate::caller::Caller;
+use crate::{clones, image};
+
+/// How far the clocks of two machines may differ without a warning.
+const CLOCK_SLACK_SECONDS: u64 = 600;
+const SALVAGE: &str = "--salvage restores what is intact";
+
+/// Restores a backup as a new VM or volume, or as nothing. Nothing is overwritten, and a VM is not started.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RestoreBackup {
+    /// The repository.
+    #[serde(default)]
+    pub repository: Access,
+    /// `NAME` or `NAME@WHEN`.
+    pub backup: String,
+    /// The name is that of a volume, even if there are backups of a VM with this name.
+    #[serde(default)]
+    pub volume: bool,
+    /// The name of the new VM or volume. Without it, the one it had.
+    pub name: Option<String>,
+    /// Restore only this volume of a VM.
+    pub only: Option<String>,
+    /// The number of copies. Without it, as many as it had.
+    pub mirror: Option<u32>,
+    /// On a node by itself: the socket of the volume.
+    pub socket: Option<PathBuf>,
+    /// Restore what is intact of a damaged backup.
+    #[serde(default)]
+    pub salvage: bool,
+}
+
+/// What was restored.
+#[derive(Debug, Serialize)]
+pub struct Restored {
+    /// The backup.
+    pub backup: Backup,
+    /// The new VM, if it is one.
+    pub vm: Option<String>,
+    /// The new volumes.
+    pub volumes: Vec<String>,
+    /// What a salvage has not saved. It reads as zeros.
+    pub lost: Vec<Lost>,
+    /// The manifest was lost, so each volume ends with its last data. A warning says so.
+    #[serde(skip)]
+    pub is_guessed: bool,
+}
+
+/// A range of a volume that is lost.
+#[derive(Debug, Serialize)]
+pub struct Lost {
+    /// The volume.
+    pub volume: String,
+    /// Where it begins.
+    pub offset: u64,
+    /// Its length.
+    pub bytes: u64,
+}
+
+impl RestoreBackup {
+    /// Runs the job.
+    pub fn run(&self, target: &Target, caller: &Caller) -> Result<Restored> {
+        let choice = Choice::parse(&self.backup, self.volume)?;
+        if let Some(name) = self.name.as_ref().filter(|name| !is_name(name)) {
+            bail!("{name:?} is not a valid name: use letters, digits, `.`, `_` and `-`");
+        }
+        ensure!(
+            target.is_alone() || self.socket.is_none(),
+            "a cluster chooses the socket: leave out --socket"
+        );
+        target.check_serving(&Serving::at(self.socket.clone()), true)?;
+        let repository = self.repository.open(target, caller)?;
+        caller.needs_cleanup();
+        let _lock = repository.lock_to_read()?;
+        let backups = repository.backups()?;
+        let backup = choice.among(&backups)?.pop().context("a choice names a backup")?;
+        if backup.label.time > crate::now().as_secs() + CLOCK_SLACK_SECONDS {
+            caller.warn(format!(
+                "this backup is dated {}, which is in the future, so a clock is or was wrong. Another backup may be newer: see `unibody backup list`",
+                crate::local_time(backup.label.time)
+            ));
+        }
+        let index = match self.salvage {
+            true => repository.checked_index(true)?,
+            false => repository.index()?,
+        };
+        restore(target, &index, backup, self, caller)
+    }
+}
+
+/// The definition of the restored VM, and the new name of each disk.
+fn plan_vm<'a>(
+    client: &Client,
+    text: &str,
+    disks: &'a [Disk],
+    name: &str,
+    caller: &Caller,
+) -> Result<(VmSpec, Vec<(&'a Disk, String)>)> {
+    let mut original =
+        VmSpec::parse_unplaced(text).context("the definition in the backup can not be used")?;
+    original
+        .volumes
+        .iter_mut()
+        .for_each(|volume| volume.socket.clear());
+    let spec = match original.name == name {
+        true => original.clone(),
+        false => clones::renamed(&original, name)?,
+    };
+    ensure!(
+        !client.status()?.vms.iter().any(|vm| vm.name == name),
+        "there is a VM {name} already, and a restore overwrites nothing: choose another name with --as"
+    );
+    let networks = client.networks()?;
+    for network in spec.networks.iter().filter_map(|nic| nic.network.as_ref()) {
+        ensure!(
+            networks.iter().any(|known| known.name == *network),
+            "the VM needs the network {network}: make it with `unibody network create`"
+        );
+    }
+    if spec.publish.len() < original.publish.len() || spec.networks.len() < original.networks.len() {
+        caller.warn(format!(
+            "{name} does not get the published ports and taps of {}: add them with `unibody vm edit`",
+            original.name
+        ));
+    }
+    let pair = |(old, new): (&String, &String)| {
+        let disk = disks.iter().find(|disk| disk.name == *old);
+        Ok((
+            disk.with_context(|| format!("the backup lacks volume {old}"))?,
+            new.clone(),
+        ))
+    };
+    let disks = original.volume_names().zip(spec.volume_names()).map(pair);
+    let disks = disks.collect::<Result<_>>()?;
+    Ok((spec, disks))
+}
+
+/// Writes a disk to a new volume, flushes that, and compares it with the backup's hashes. Returns the ranges that are lost,
+/// which only a salvage has.
+fn fill(
+    target: &Target,
+    (index, files): (&Index, &Files),
+    (disk, name): (&Disk, &str),
+    salvages: bool,
+    caller: &Caller,
+) -> Result<Vec<Range<u64>>> {
+    let mut volume = image::connect(&target.local_socket(name)?)?;
+    let count = disk.pieces.len() as u64;
+    let (mut lost, mut damaged) = (Vec::<Range<u64>>::new(), BTreeSet::new());
+    let salvage = |piece| index.salvage(files, &disk.path(piece), disk.len(piece));
+    for (&piece, done) in disk.pieces.iter().zip(1..) {
+        caller.check()?;
+        let (bytes, gaps) = match salvages {
+            true => salvage(piece)?,
+            false => (
+                index
+                    .read(files, &disk.path(piece))
+                    .map_err(|error| with_advice(error, caller))?,
+                Vec::new(),
+            ),
+        };
+        ensure!(
+            bytes.len() == disk.len(piece),
+            "{} has a wrong size",
+            disk.path(piece)
+        );
+        for gap in gaps {
+            let gap = piece * PIECE + gap.start as u64..piece * PIECE + gap.end as u64;
+            match lost.last_mut() {
+                Some(last) if last.end == gap.start => last.end = gap.end,
+                _ => lost.push(gap),
+            }
+            damaged.insert(piece);
+        }
+        image::write_range(&mut volume, piece * PIECE, &bytes)?;
+        caller.progress(name, done, 2 * count);
+    }
+    volume.flush(0);
+    volume.finish(1)?;
+    for (&piece, done) in disk.pieces.iter().zip(count + 1..) {
+        caller.check()?;
+        let bytes = image::read_range(&mut volume, piece * PIECE, disk.len(piece))?;
+        let is_equal = match damaged.contains(&piece) {
+            true => salvage(piece)?.0 == bytes,
+            false => index.has_content(files, &disk.path(piece), bytes)?,
+        };
+        ensure!(
+            is_equal,
+            "volume {name} does not return what was written at {}: see `unibody status`",
+            size(piece * PIECE)
+        );
+        caller.progress(name, done, 2 * count);
+    }
+    caller.end_stage();
+    Ok(lost)
+}
+
+fn with_advice(error: anyhow::Error, caller: &Caller) -> anyhow::Error {
+    match caller.check() {
+        Ok(()) => anyhow::anyhow!("{error:#}. {SALVAGE}"),
+        Err(interrupted) => interrupted,
+    }
+}
+
+/// The manifest of a backup, and whether it had to be guessed.
+fn manifest(index: &Index, files: &Files, salvages: bool, caller: &Caller) -> Result<(Manifest, bool)> {
+    match index.read(files, MANIFEST) {
+        Ok(_) => Ok((Manifest::read(index, files)?, false)),
+        Err(error) if !salvages => Err(with_advice(error, caller)),
+        Err(_) => {
+            index.check_reachable()?;
+            Ok((Manifest::guess(files)?, true))
+        }
+    }
+}
+
+fn restore(
+    target: &Target,
+    index: &Index,
+    backup: &Backup,
+    args: &RestoreBackup,
+    caller: &Caller,
+) -> Result<Restored> {
+    let damaged = || format!("the backup {} can not be restored", backup.short_id());
+    let files = index.files(backup).with_context(damaged)?;
+    let (mut manifest, is_guessed) = manifest(index, &files, args.salvage, caller).with_context(damaged)?;
+    let names: Vec<_> = manifest.disks.iter().map(|disk| disk.name.clone()).collect();
+    if let Some(only) = &args.only {
+        ensure!(
+            names.contains(only),
+            "the backup has no volume {only}: it has {}",
+            names.join(", ")
+        );
+        manifest.disks.retain(|disk| disk.name == *only);
+        manifest.definition = None;
+    }
+    if !args.salvage {
+        manifest
+            .check(index, &files)
+            .map_err(|error| with_advice(error, caller))
+            .with_context(damaged)?;
+    }
+    let name = args
+        .name
+        .as_ref()
+        .or(args.only.as_ref())
+        .unwrap_or(&backup.label.name);
+    let (vm, disks) = match (manifest.definition, target) {
+        (None, _) => (None, vec![(&manifest.disks[0], name.clone())]),
+        (Some(_), Target::Cluster(client)) => {
+            let text = index
+                .read(&files, DEFINITION)
+                .with_context(|| format!("restore the volumes one by one with --only: {}", names.join(", ")));
+            let text = String::from_utf8(text?)?;
+            let (spec, disks) = plan_vm(client, &text, &manifest.disks, name, caller)?;
+            (Some((client, spec)), disks)
+        }
+        (Some(_), Target::Alone(_)) => bail!(
+            "a VM is restored to a cluster. Here, restore its volumes one by one with --only: {}",
+            names.join(", ")
+        ),
+    };
+    for there in target.volumes()? {
+        ensure!(
+            !disks.iter().any(|(_, name)| *name == there.name),
+            "there is a volume {} already, and a restore overwrites nothing: choose another name with --as",
+            there.name
+        );
+    }
+    let (mut created, mut numbers) = (Vec::new(), std::collections::BTreeMap::new());
+    // A restore takes long, and somebody may put another volume in the place of an empty one.
+    let number = |name: &str| anyhow::Ok(target.volume(name)?.map(|there| there.number));
+    let mut lost = Vec::new();
+    let mut make = || {
+        for (disk, name) in &disks {
+            let new = NewVolume::new(name, disk.size, args.mirror.unwrap_or(disk.mirror));
+            let refused = || {
+                format!(
+                    "volume {name} ({}, --mirror {}) can not be created",
+                    size(new.size),
+                    new.mirror
+                )
+            };
+            target
+                .create_volume(&new, &Serving::at(args.socket.clone()))
+                .with_context(refused)?;
+            created.push(name);
+            numbers.insert(name, number(name)?);
+        }
+        for (disk, name) in &disks {
+            ensure!(
+                number(name)? == numbers[name],
+                "volume {name} was deleted meanwhile"
+            );
+            let gaps = fill(target, (index, &files), (disk, name), args.salvage, caller)?;
+            lost.extend(gaps.into_iter().map(|gap| Lost {
+                volume: name.clone(),
+                offset: gap.start,
+                bytes: gap.end - gap.start,
+            }));
+        }
+        caller.check()?;
+        if let Some((client, spec)) = &vm {
+            let defined = client.define_new_vm(name, spec.to_toml()?);
+            defined.context("the VM can not be defined: remove the cause, or use --as or --only")?;
+            caller.warn_if(client.space_warning());
+        }
+        anyhow::Ok(())
+    };
+    if let Err(mut error) = make() {
+        for name in created {
+            if numbers
+                .get(name)
+                .is_some_and(|ours| number(name).is_ok_and(|now| now != *ours))
+            {
+                continue;
+            }
+            if let Err(stays) = target.delete_when_unused(name, false) {
+                error = error.context(format!(
+                    "{name} may be incomplete, and could not be deleted: {stays:#}"
+                ));
+            }
+        }
+        return Err(error);
+    }
+    if is_guessed {
+        caller.warn("the manifest is lost, so each volume ends with its last data: give it its size with `unibody volume resize`".into());
+    }
+    Ok(Restored {
+        backup: backup.clone(),
+        vm: vm.map(|_| name.clone()),
+        volumes: created.into_iter().cloned().collect(),
+        lost,
+        is_guessed,
+    })
+}

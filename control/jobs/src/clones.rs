@@ -1,0 +1,312 @@
+//! Makes clones of volumes and VMs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context, Result, bail};
+use serde::{Deserialize, Serialize};
+use unibody_client::Target;
+use unibody_client::snapshots::Kind;
+use unibody_state::is_name;
+use unibody_vmm_adapter::spec::{NAME_BYTES_MAX, VmSpec};
+
+use crate::caller::Caller;
+use crate::host::spec_of;
+
+/// Most names that one command makes.
+const NAMES_MAX: u64 = 10_000;
+/// Clones of one request. A VM's volumes are left over only if the program is killed within one such batch.
+const BATCH: usize = 50;
+/// How long the snapshot that VMs are cloned from stays if the program is killed, seconds.
+const SNAPSHOT_SECONDS: u32 = 6 * 3600;
+
+/// Clones to make of a volume or a VM.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Clones {
+    /// What to clone.
+    pub name: String,
+    /// The names of the clones. `w{1..100}` stands for w1 to w100.
+    pub clones: Vec<String>,
+    /// Clone this snapshot, not the present state.
+    pub snapshot: Option<String>,
+}
+
+impl Clones {
+    /// Clones a volume or an image. Returns the names of the clones. Those that are made stay if it is cancelled.
+    pub fn of_volume(&self, target: &Target, caller: &Caller) -> Result<Vec<String>> {
+        volume(target, self, caller)
+    }
+
+    /// The same for a VM. The clones are not started.
+    pub fn of_vm(&self, target: &Target, caller: &Caller) -> Result<Vec<String>> {
+        vm(target, self, caller)
+    }
+}
+
+/// Expands one range of numbers in each name, as a shell does.
+fn expand(patterns: &[String]) -> Result<Vec<String>> {
+    let mut names = Vec::new();
+    for pattern in patterns {
+        let range = pattern.split_once('{').and_then(|(before, rest)| {
+            let (range, after) = rest.split_once('}')?;
+            let (first, last) = range.split_once("..")?;
+            let width = if first.starts_with('0') { first.len() } else { 0 };
+            Some((
+                before,
+                first.parse::<u64>().ok()?,
+                last.parse::<u64>().ok()?,
+                width,
+                after,
+            ))
+        });
+        match range {
+            Some((_, first, last, ..)) if last < first || last - first >= NAMES_MAX => {
+                bail!("{pattern} must count upwards, and stand for at most {NAMES_MAX} names")
+            }
+            Some((before, first, last, width, after)) => {
+                names.extend((first..=last).map(|n| format!("{before}{n:0width$}{after}")))
+            }
+            None => names.push(pattern.clone()),
+        }
+        if names.len() as u64 > NAMES_MAX {
+            bail!("one command makes at most {NAMES_MAX} clones");
+        }
+    }
+    let mut seen = BTreeSet::new();
+    for name in &names {
+        if !is_name(name) {
+            bail!(
+                "{name:?} is not a valid name: use letters, digits, `.`, `_` and `-`, and a range such as 'w{{1..10}}' for several"
+            );
+        }
+        if !seen.insert(name) {
+            bail!("{name} is named twice");
+        }
+    }
+    Ok(names)
+}
+
+fn unique() -> String {
+    format!("{:x}", crate::now().as_nanos())
+}
+
+/// Runs `work` with the named snapshot, or with one that is taken for it and deleted afterwards.
+fn with_snapshot(
+    target: &Target,
+    kind: Kind,
+    args: &Clones,
+    work: impl FnOnce(&str) -> Result<()>,
+) -> Result<()> {
+    if let Some(snapshot) = &args.snapshot {
+        return work(snapshot);
+    }
+    let name = format!("clone-{}", unique());
+    target.take_snapshot(kind, &args.name, &name, Some(SNAPSHOT_SECONDS))?;
+    let done = work(&name);
+    // If this fails, the snapshot expires.
+    target.delete_snapshot(kind, &args.name, &name).ok();
+    done
+}
+
+fn volume(target: &Target, args: &Clones, caller: &Caller) -> Result<Vec<String>> {
+    let (names, volumes) = (expand(&args.clones)?, target.volumes()?);
+    let wanted: BTreeSet<_> = names.iter().collect();
+    if let Some(taken) = volumes.iter().find(|volume| wanted.contains(&volume.name)) {
+        bail!("there is a volume {} already", taken.name);
+    }
+    let make = |snapshot: Option<&str>| {
+        for (n, batch) in names.chunks(BATCH).enumerate() {
+            caller.check()?;
+            let some = || {
+                format!(
+                    "not all clones were made: those before {} are complete, see `unibody volume list`",
+                    batch[0]
+                )
+            };
+            match target.clone_volume(&args.name, batch.to_vec(), snapshot, None) {
+                Err(error) if n > 0 => return Err(error.context(some())),
+                outcome => outcome?,
+            }
+            caller.progress("clone", (n * BATCH + batch.len()) as u64, names.len() as u64);
+        }
+        Ok(())
+    };
+    match volumes
+        .iter()
+        .any(|volume| volume.name == args.name && volume.is_image())
+    {
+        true => make(args.snapshot.as_deref())?,
+        false => with_snapshot(target, Kind::Volume, args, |snapshot| make(Some(snapshot)))?,
+    }
+    caller.end_stage();
+    Ok(names)
+}
+
+/// The name of a clone's volume: that of the original, with the clone's name in place of the original VM's or in front.
+fn volume_name(vm: &str, volume: &str, clone: &str) -> String {
+    match volume
+        .strip_prefix(vm)
+        .filter(|rest| !rest.starts_with(|c: char| c.is_ascii_alphanumeric()))
+    {
+        Some(rest) => format!("{clone}{rest}"),
+        None => format!("{clone}.{volume}"),
+    }
+}
+
+/// The definition of a clone or a restored copy. It has its own volumes, MACs and identity, and no published ports.
+pub(crate) fn renamed(original: &VmSpec, name: &str) -> Result<VmSpec> {
+    let mut spec = VmSpec {
+        name: name.to_owned(),
+        serial_log: None,
+        publish: Vec::new(),
+        ..original.clone()
+    };
+    spec.become_other(|volume| volume_name(&original.name, volume, name));
+    if let Some(volume) = spec.volume_names().find(|volume| volume.len() > NAME_BYTES_MAX) {
+        bail!(
+            "the volume {volume} would have a name of more than {NAME_BYTES_MAX} bytes: choose a shorter name than {name}"
+        );
+    }
+    // A tap belongs to one VM.
+    let mut spec = spec.changed(|spec| spec.networks.retain(|nic| nic.network.is_some()));
+    spec.networks.iter_mut().for_each(|nic| nic.mac = None);
+    if let Some(cloud_init) = &mut spec.cloud_init {
+        (cloud_init.instance, cloud_init.hostname) = (unique(), None);
+    }
+    Ok(spec)
+}
+
+fn vm(target: &Target, args: &Clones, caller: &Caller) -> Result<Vec<String>> {
+    let client = target.cluster()?;
+    let (original, status) = (&spec_of(&client.vm(&args.name)?.definition)?, client.status()?);
+    let specs = expand(&args.clones)?
+        .iter()
+        .map(|name| renamed(original, name))
+        .collect::<Result<Vec<_>>>()?;
+    let mut volumes: BTreeSet<_> = status.volumes.iter().map(|volume| &volume.volume.name).collect();
+    let vms: BTreeSet<_> = status.vms.iter().map(|vm| &vm.name).collect();
+    for spec in &specs {
+        if vms.contains(&spec.name) {
+            bail!("there is a VM {} already", spec.name);
+        }
+        if let Some(name) = spec.volume_names().find(|name| !volumes.insert(name)) {
+            bail!(
+                "there is a volume {name} already: choose another name than {}",
+                spec.name
+            );
+        }
+    }
+    if !original.publish.is_empty() || original.networks.iter().any(|nic| nic.network.is_none()) {
+        caller.warn(format!(
+            "clones do not get the published ports and taps of {}: add them with `unibody vm edit`",
+            original.name
+        ));
+    }
+    caller.needs_cleanup();
+    with_snapshot(target, Kind::Vm, args, |snapshot| {
+        let list = target.snapshots(Kind::Vm, &args.name)?;
+        let found = list.snapshots.iter().find(|found| found.name == snapshot);
+        let found = found.with_context(|| {
+            format!(
+                "there is no snapshot {snapshot} of {}: see `unibody snapshot list`",
+                args.name
+            )
+        })?;
+        if let Some(volume) = list.volumes.iter().find(|volume| !found.volumes.contains(volume)) {
+            bail!(
+                "the snapshot {snapshot} was taken before {} had the volume {volume}: clone its volumes one by one",
+                args.name
+            );
+        }
+        if found.mixed {
+            bail!(
+                "the snapshot {snapshot} is not of one instant of {}: clone its volumes one by one",
+                args.name
+            );
+        }
+        // Read-only volumes are in no snapshot of a VM.
+        let snapshots: BTreeMap<_, _> = found.volumes.iter().map(|volume| (volume, snapshot)).collect();
+        for (n, batch) in specs.chunks(BATCH).enumerate() {
+            caller.check()?;
+            make_vms(target, original, batch, &snapshots)?;
+            caller.progress("clone", (n * BATCH + batch.len()) as u64, specs.len() as u64);
+        }
+        Ok(())
+    })?;
+    caller.end_stage();
+    caller.is_clean()?;
+    caller.warn_if(client.space_warning());
+    Ok(specs.into_iter().map(|spec| spec.name).collect())
+}
+
+/// Clones the volumes of some VMs and defines them. After an error, the volumes of the VMs that are not defined are deleted.
+fn make_vms(
+    target: &Target,
+    original: &VmSpec,
+    specs: &[VmSpec],
+    snapshots: &BTreeMap<&String, &str>,
+) -> Result<()> {
+    let mut defined = 0;
+    let mut make = || {
+        for (n, volume) in original.volume_names().enumerate() {
+            let names = specs
+                .iter()
+                .filter_map(|spec| spec.volume_names().nth(n).cloned())
+                .collect();
+            target.clone_volume(volume, names, snapshots.get(volume).copied(), None)?;
+        }
+        for spec in specs {
+            target.cluster()?.define_new_vm(&spec.name, spec.to_toml()?)?;
+            defined += 1;
+        }
+        anyhow::Ok(())
+    };
+    let Err(error) = make() else { return Ok(()) };
+    let (left, originals): (BTreeSet<_>, BTreeSet<_>) = (
+        specs[defined..].iter().flat_map(VmSpec::volume_names).collect(),
+        original.volume_names().collect(),
+    );
+    for volume in target.volumes().unwrap_or_default() {
+        let base = volume.past.as_ref().and_then(|past| past.base.as_ref());
+        if left.contains(&volume.name) && base.is_some_and(|base| originals.contains(base)) {
+            target.delete_when_unused(&volume.name, false).ok();
+        }
+    }
+    Err(error.context(format!(
+        "VM {} was not made, and neither were those after it",
+        specs[defined].name
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ranges_are_expanded_and_anything_else_is_a_name() {
+        let expand = |line: &str| {
+            expand(&line.split(' ').map(String::from).collect::<Vec<_>>()).map(|names| names.join(" "))
+        };
+        assert_eq!(
+            expand("a w{9..11}.x v{08..10}").unwrap(),
+            "a w9.x w10.x w11.x v08 v09 v10"
+        );
+        for wrong in [
+            "w{2..1}",
+            "w{1..99999999999}",
+            "w{a..b}",
+            "w{1..2",
+            "w{1..2} w2",
+            "w{1..2}{1..2}",
+            "a{1..9000} b{1..9000}",
+        ] {
+            assert!(expand(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn the_volumes_of_a_clone_are_named_after_it() {
+        let names = ["web1", "web1.uefi", "web12", "data"].map(|volume| volume_name("web1", volume, "w"));
+        assert_eq!(names, ["w", "w.uefi", "w.web12", "w.data"]);
+    }
+}

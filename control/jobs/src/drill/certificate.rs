@@ -1,0 +1,683 @@
+//! What a drill has measured, and the verdict. Text, JSON and HTML all come from this one structure.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use unibody_client::api::ClusterStatus;
+use unibody_client::status::HashStatus;
+use unibody_client::text::size;
+
+use super::Kind;
+use super::bound::Bound;
+use super::plan::Plan;
+use crate::load::{Ledger, Tally};
+
+/// The exit status if the drill did not get to its end, or something could not be judged.
+pub const INTERRUPTED: u8 = 3;
+/// The p99 while copying has to stay below this many times the one before.
+const LATENCY_MAX: f64 = 1.5;
+/// An idle rebuild has to reach this part of the bound.
+const SPEED_MIN: f64 = 0.9;
+/// Shorter rebuilds are mostly their start and their end, seconds.
+const COPYING_MIN: f64 = 5.0;
+/// Fewer requests prove little, and have no p99.
+const REQUESTS_MIN: u64 = 1_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Verdict {
+    Holds,
+    Fails,
+    /// It should be judged, but there is too little to judge by.
+    NotJudged,
+    /// It has no limit in this drill.
+    Reported,
+}
+
+impl Verdict {
+    pub(super) fn word(self) -> &'static str {
+        match self {
+            Verdict::Holds => "holds",
+            Verdict::Fails => "FAILS",
+            Verdict::NotJudged => "not judged",
+            Verdict::Reported => "reported",
+        }
+    }
+
+    /// `holds`: `None` if that is not known.
+    fn of(holds: Option<bool>) -> Self {
+        holds.map_or(Verdict::NotJudged, |holds| {
+            if holds { Verdict::Holds } else { Verdict::Fails }
+        })
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Row {
+    pub(super) name: &'static str,
+    pub(super) verdict: Verdict,
+    pub(super) text: String,
+}
+
+/// A step, at seconds since the drill began.
+#[derive(Serialize)]
+pub(super) struct Mark {
+    pub(super) at: f64,
+    pub(super) what: String,
+}
+
+/// The requests of some time. Latencies count from when a request was due.
+#[derive(Clone, Copy, Default, Serialize)]
+pub(super) struct Requests {
+    pub(super) iops: f64,
+    pub(super) p50_us: f64,
+    pub(super) p99_us: f64,
+    pub(super) p999_us: f64,
+}
+
+impl Requests {
+    fn new(tally: &Tally, time: Duration) -> Self {
+        let [p50_us, p99_us, p999_us] =
+            [50.0, 99.0, 99.9].map(|percent| tally.latency.percentile(percent) as f64 / 1e3);
+        Requests {
+            iops: tally.latency.count() as f64 / time.as_secs_f64(),
+            p50_us,
+            p99_us,
+            p999_us,
+        }
+    }
+}
+
+#[derive(Clone, Default, Serialize)]
+pub(super) struct Phase {
+    pub(super) name: &'static str,
+    pub(super) seconds: f64,
+    count: u64,
+    writes: u64,
+    #[serde(flatten)]
+    pub(super) requests: Requests,
+}
+
+impl Phase {
+    pub(super) fn new(name: &'static str, tally: &Tally, time: Duration) -> Self {
+        let (count, writes) = (tally.latency.count(), tally.writes);
+        Phase {
+            name,
+            seconds: time.as_secs_f64(),
+            count,
+            writes,
+            requests: Requests::new(tally, time),
+        }
+    }
+
+    /// Its row in a table, under [`Phase::HEADINGS`].
+    pub(super) fn cells(&self) -> [String; 6] {
+        let Requests {
+            iops,
+            p50_us,
+            p99_us,
+            p999_us,
+        } = self.requests;
+        let [iops, p50, p99, p999] = [iops, p50_us, p99_us, p999_us].map(|value| format!("{value:.0}"));
+        [
+            self.name.into(),
+            format!("{:.1}", self.seconds),
+            iops,
+            p50,
+            p99,
+            p999,
+        ]
+    }
+
+    pub(super) const HEADINGS: [&str; 6] = ["load", "seconds", "IOPS", "p50 µs", "p99 µs", "p99.9 µs"];
+}
+
+/// A point of the curves.
+#[derive(Clone, Copy, Serialize)]
+pub(super) struct Point {
+    pub(super) at: f64,
+    #[serde(flatten)]
+    pub(super) requests: Requests,
+    pub(super) bytes_with_one_copy: u64,
+    pub(super) bytes_to_copy: u64,
+}
+
+impl Point {
+    pub(super) fn new(
+        at: f64,
+        tally: &Tally,
+        time: Duration,
+        bytes_with_one_copy: u64,
+        bytes_to_copy: u64,
+    ) -> Self {
+        Point {
+            at,
+            requests: Requests::new(tally, time),
+            bytes_with_one_copy,
+            bytes_to_copy,
+        }
+    }
+}
+
+/// The hashes of a volume's replicas, `before` or `after` the failure.
+#[derive(Serialize)]
+pub(super) struct Hashed {
+    pub(super) volume: String,
+    pub(super) when: &'static str,
+    #[serde(flatten)]
+    pub(super) result: HashStatus,
+}
+
+/// The way of the drill's own volume from the failure to full redundancy.
+#[derive(Serialize)]
+pub(super) struct Rebuild {
+    pub(super) noticed_s: f64,
+    pub(super) decided_s: f64,
+    pub(super) copied_s: f64,
+    pub(super) bytes: u64,
+    pub(super) bound: Option<Bound>,
+}
+
+/// One swap of the VMM.
+#[derive(Serialize)]
+pub(super) struct Outage {
+    pub(super) from: String,
+    pub(super) to: String,
+    pub(super) stopped_s: f64,
+    pub(super) started_s: f64,
+    pub(super) has_found_its_data: bool,
+}
+
+#[derive(Default, Serialize)]
+pub(super) struct LoadFacts {
+    pub(super) description: String,
+    pub(super) rate: u64,
+}
+
+/// The measurements and the verdict of a drill.
+#[derive(Default, Serialize)]
+pub struct Certificate {
+    pub(super) title: String,
+    kind: Option<Kind>,
+    drill: String,
+    pub(super) date: String,
+    pub(super) version: &'static str,
+    pub(super) disks: Vec<String>,
+    pub(super) load: LoadFacts,
+    /// Whether everything holds.
+    holds: bool,
+    pub(super) rows: Vec<Row>,
+    /// Why the drill has ended early.
+    pub(super) interrupted: Option<String>,
+    /// A step has stalled, or the guest has found wrong data.
+    #[serde(skip)]
+    pub(super) broken: Option<String>,
+    /// The victim is back, and all volumes of the drill have all their copies.
+    #[serde(skip)]
+    pub(super) is_restored: bool,
+    /// Failed requests of the guests of the other volumes.
+    pub(super) guest_errors: u64,
+    pub(super) phases: Vec<Phase>,
+    pub(super) hashes: Vec<Hashed>,
+    pub(super) rebuild: Option<Rebuild>,
+    pub(super) outages: Vec<Outage>,
+    longest_pause_s: f64,
+    pub(super) exposure_byte_seconds: f64,
+    pub(super) steps: Vec<Mark>,
+    pub(super) curve: Vec<Point>,
+}
+
+impl Certificate {
+    pub(super) fn new(name: &str, plan: &Plan, cluster: &ClusterStatus) -> Self {
+        let (victim, work) = (&plan.victim, &plan.work);
+        let what = match plan.kind {
+            Kind::Disk | Kind::Node => format!("{victim} fails"),
+            Kind::Power => format!("{victim} loses power"),
+            Kind::Network => format!("{victim} stops answering"),
+            Kind::Vmm => "a VM of its own is swapped between VMMs".into(),
+        };
+        let volumes = [&[name.to_owned()], &plan.new.volumes[..]].concat().join(", ");
+        let scope = match (plan.is_demo, plan.kind) {
+            (true, _) => "on three nodes of one machine".into(),
+            (false, Kind::Vmm) => format!("on node {}", plan.here),
+            (false, _) => format!("only for {volumes}"),
+        };
+        let order = if work.is_random { "random" } else { "sequential" };
+        let reads = if work.pattern == crate::load::work::Pattern::Mixed {
+            work.read_percent
+        } else {
+            0
+        };
+        let disks = cluster.disks.iter().map(|disk| {
+            let status = &disk.disk;
+            format!(
+                "node {}: {} ({}, {}, {})",
+                disk.node,
+                status.name,
+                status.kind,
+                size(status.capacity),
+                status.uuid
+            )
+        });
+        Certificate {
+            title: format!("Drill: {what}, {scope}"),
+            kind: Some(plan.kind),
+            drill: name.into(),
+            date: chrono::Local::now().to_rfc3339_opts(chrono::SecondsFormat::Secs, false),
+            version: env!("CARGO_PKG_VERSION"),
+            disks: disks.collect(),
+            load: LoadFacts {
+                description: format!(
+                    "{order}, {reads} % reads, {} at depth {}, on {} with {} copies",
+                    size(work.bs),
+                    work.depth,
+                    size(plan.new.size),
+                    plan.new.mirror
+                ),
+                rate: 0,
+            },
+            ..Certificate::default()
+        }
+    }
+
+    fn phase(&self, name: &str) -> Option<&Phase> {
+        self.phases.iter().find(|phase| phase.name == name)
+    }
+
+    fn writes(&self, ledger: &Ledger) -> (Option<bool>, String) {
+        if let Some(wrong) = &ledger.first_wrong {
+            return (
+                Some(false),
+                format!("{} blocks were wrong: {wrong}", ledger.wrong),
+            );
+        }
+        let errors = ledger.errors + self.guest_errors;
+        if errors > 0 {
+            return (Some(false), format!("{errors} requests failed or got no answer"));
+        }
+        let has_enough = |name| self.phase(name).is_some_and(|phase| phase.writes >= REQUESTS_MIN);
+        let is_proven =
+            self.interrupted.is_none() && ledger.checked > 0 && has_enough("before") && has_enough("after");
+        let writes: u64 = self.phases.iter().map(|phase| phase.writes).sum();
+        let text = format!(
+            "none of {writes} was found lost; {} blocks checked, no I/O error",
+            ledger.checked
+        );
+        match is_proven || self.interrupted.is_some() {
+            true => (is_proven.then_some(true), text),
+            false => (
+                None,
+                format!("{text}; that is too few: use more --seconds, or a higher rate"),
+            ),
+        }
+    }
+
+    fn replicas(&self) -> (Option<bool>, String) {
+        if let Some(Hashed { volume, when, result }) =
+            self.hashes.iter().find(|one| one.result.regions_differing > 0)
+        {
+            let (count, first) = (
+                result.regions_differing,
+                result.first_differing.as_deref().unwrap_or_default(),
+            );
+            return (
+                Some(false),
+                format!(
+                    "{count} regions of {volume} differed {when} the failure, first {first}; the cluster repairs them"
+                ),
+            );
+        }
+        let after: Vec<_> = self.hashes.iter().filter(|one| one.when == "after").collect();
+        let Some(own) = after
+            .iter()
+            .find(|one| one.volume == self.drill && one.result.bytes > 0)
+        else {
+            return (None, "they were not hashed after the failure".into());
+        };
+        let bytes = size(after.iter().map(|one| one.result.bytes).sum());
+        (
+            Some(true),
+            format!(
+                "equal before and after; {bytes} hashed with BLAKE3; {} is {:.16}",
+                self.drill, own.result.hash
+            ),
+        )
+    }
+
+    fn redundancy(&self) -> (Option<bool>, String) {
+        match (&self.broken, &self.rebuild) {
+            (Some(broken), _) => (Some(false), broken.clone()),
+            (
+                None,
+                Some(Rebuild {
+                    noticed_s,
+                    decided_s,
+                    copied_s,
+                    ..
+                }),
+            ) => {
+                let all = noticed_s + decided_s + copied_s;
+                let text = format!(
+                    "whole after {all:.1} s: noticed in {noticed_s:.1}, begun in {decided_s:.1}, copied in {copied_s:.1}"
+                );
+                (self.is_restored.then_some(true), text)
+            }
+            (None, None) => (None, "the drill did not get that far".into()),
+        }
+    }
+
+    fn speed(&self) -> (Option<bool>, String) {
+        let Some(Rebuild {
+            bytes,
+            copied_s,
+            bound,
+            ..
+        }) = &self.rebuild
+        else {
+            return (None, "nothing was copied".into());
+        };
+        let text = format!(
+            "{} at {}/s",
+            size(*bytes),
+            size((*bytes as f64 / copied_s) as u64)
+        );
+        let Some(Bound { seconds, by }) = bound else {
+            return (None, format!("{text}; there is no bound"));
+        };
+        let text = format!(
+            "{text}, {:.2} of the bound: {seconds:.1} s for {by}",
+            seconds / copied_s
+        );
+        match *copied_s >= COPYING_MIN {
+            true => (Some(seconds / copied_s >= SPEED_MIN), text),
+            false => (None, format!("{text}; too short: use a larger --size")),
+        }
+    }
+
+    fn latency(&self) -> (Option<bool>, String) {
+        let p99 = |name| {
+            self.phase(name)
+                .filter(|phase| phase.count >= REQUESTS_MIN)
+                .map(|phase| phase.requests.p99_us)
+        };
+        match p99("before").zip(p99("copying")) {
+            Some((before, during)) => (
+                Some(during < LATENCY_MAX * before),
+                format!("p99 while copying is {:.2} times that before", during / before),
+            ),
+            None => (None, "too few requests were made while copying".into()),
+        }
+    }
+
+    /// Fills in the rows.
+    pub(super) fn judge(&mut self, plan: &Plan, ledger: &Ledger) {
+        let pause = ledger.longest_pause.as_secs_f64();
+        let mut found = vec![
+            ("acknowledged writes", true, self.writes(ledger)),
+            ("replicas", true, self.replicas()),
+        ];
+        if plan.kind == Kind::Vmm {
+            found.extend(self.outages.iter().map(|Outage { from, to, stopped_s, started_s, has_found_its_data }| {
+                let data = if *has_found_its_data { "found" } else { "did not find" };
+                let text = format!(
+                    "{from} to {to}: {:.1} s lost, {stopped_s:.1} to stop and {started_s:.1} to start; the guest {data} its data",
+                    stopped_s + started_s
+                );
+                ("swap", true, (Some(*has_found_its_data), text))
+            }));
+            found.extend(
+                self.broken
+                    .clone()
+                    .map(|broken| ("swap", true, (Some(false), broken))),
+            );
+        } else {
+            let limit = if plan.kind == Kind::Disk { 10.0 } else { 15.0 };
+            let is_short = pause < limit;
+            let exposure = format!(
+                "{:.1} GiB-seconds with one copy",
+                self.exposure_byte_seconds / f64::from(1 << 30)
+            );
+            found.extend([
+                ("redundancy", true, self.redundancy()),
+                ("speed", plan.judges_times && plan.is_idle, self.speed()),
+                ("latency", plan.judges_times && !plan.is_idle, self.latency()),
+                (
+                    "longest pause",
+                    plan.judges_times,
+                    (
+                        (!is_short || self.is_restored).then_some(is_short),
+                        format!("{pause:.2} s, of {limit} allowed"),
+                    ),
+                ),
+                ("exposure", false, (None, exposure)),
+            ]);
+        }
+        let verdict = |is_judged: bool, holds| {
+            if is_judged {
+                Verdict::of(holds)
+            } else {
+                Verdict::Reported
+            }
+        };
+        let rows = found.into_iter().map(|(name, is_judged, (holds, text))| Row {
+            name,
+            verdict: verdict(is_judged, holds),
+            text,
+        });
+        (self.rows, self.longest_pause_s) = (rows.collect(), pause);
+        self.holds = self.status() == 0;
+    }
+
+    /// The exit status.
+    pub fn status(&self) -> u8 {
+        let has = |verdict| self.rows.iter().any(|row| row.verdict == verdict);
+        match (
+            has(Verdict::Fails),
+            has(Verdict::NotJudged) || self.interrupted.is_some(),
+        ) {
+            (true, _) => 1,
+            (false, true) => INTERRUPTED,
+            (false, false) => 0,
+        }
+    }
+
+    /// The verdict in one sentence.
+    pub(super) fn summary(&self) -> String {
+        let names = |verdict| {
+            let rows = self.rows.iter().filter(|row| row.verdict == verdict);
+            rows.map(|row| row.name).collect::<Vec<_>>().join(", ")
+        };
+        match (self.status(), &self.interrupted) {
+            (0, _) => "Everything holds.".into(),
+            (1, _) => format!("This does not hold: {}.", names(Verdict::Fails)),
+            (_, Some(why)) => format!("The drill was interrupted: {why}."),
+            (_, None) => format!("This could not be judged: {}.", names(Verdict::NotJudged)),
+        }
+    }
+
+    /// The certificate as text.
+    pub fn text(&self) -> String {
+        let mut lines = vec![
+            self.title.clone(),
+            format!("{} requests a second, {}", self.load.rate, self.load.description),
+            String::new(),
+        ];
+        lines.extend(
+            self.rows
+                .iter()
+                .map(|row| format!("{:20} {:11} {}", row.name, row.verdict.word(), row.text)),
+        );
+        lines.push(String::new());
+        for [name, cells @ ..] in [Phase::HEADINGS.map(String::from)]
+            .into_iter()
+            .chain(self.phases.iter().map(Phase::cells))
+        {
+            lines.push(format!(
+                "{name:10}{}",
+                cells.map(|cell| format!("{cell:>11}")).concat()
+            ));
+        }
+        lines.extend([String::new(), self.summary()]);
+        lines.join("\n")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use unibody_client::drills::NewDrill;
+
+    use super::*;
+
+    /// The measurements of a drill in which everything just holds.
+    fn good() -> (Certificate, Plan, Ledger) {
+        let phase = |name, p99_us| Phase {
+            name,
+            count: 2_000,
+            writes: 1_000,
+            requests: Requests {
+                p99_us,
+                ..Requests::default()
+            },
+            seconds: 1.0,
+        };
+        let hashed = |when| Hashed {
+            volume: String::new(),
+            when,
+            result: HashStatus {
+                bytes: 1,
+                ..HashStatus::default()
+            },
+        };
+        let bound = Some(Bound {
+            seconds: 9.0,
+            by: "a disk".into(),
+        });
+        let certificate = Certificate {
+            phases: vec![
+                phase("before", 100.0),
+                phase("copying", 149.0),
+                phase("after", 100.0),
+            ],
+            hashes: vec![hashed("before"), hashed("after")],
+            rebuild: Some(Rebuild {
+                noticed_s: 1.0,
+                decided_s: 1.0,
+                copied_s: 10.0,
+                bytes: 1 << 30,
+                bound,
+            }),
+            is_restored: true,
+            ..Certificate::default()
+        };
+        let plan = Plan {
+            kind: Kind::Disk,
+            is_demo: false,
+            new: NewDrill {
+                size: 4096,
+                mirror: 2,
+                disks: Vec::new(),
+                volumes: Vec::new(),
+                accept_one_copy: false,
+            },
+            work: Default::default(),
+            here: String::new(),
+            victim: String::new(),
+            victim_node: String::new(),
+            phase: Duration::ZERO,
+            back: None,
+            is_idle: false,
+            judges_times: true,
+        };
+        let mut ledger = Ledger::new(4096);
+        (ledger.checked, ledger.longest_pause) = (1, Duration::from_millis(9_999));
+        (certificate, plan, ledger)
+    }
+
+    #[test]
+    fn each_fault_fails_its_row_and_what_proves_too_little_is_not_certified() {
+        type Change = fn(&mut Certificate, &mut Plan, &mut Ledger);
+        let cases: [(Change, u8, &str); 15] = [
+            (|_, _, _| {}, 0, "Everything holds"),
+            (|_, plan, _| plan.is_idle = true, 0, "Everything holds"),
+            (
+                |_, _, ledger| ledger.first_wrong = Some("a block".into()),
+                1,
+                ": acknowledged writes.",
+            ),
+            (|found, _, _| found.guest_errors = 1, 1, ": acknowledged writes."),
+            (|_, _, ledger| ledger.errors = 1, 1, ": acknowledged writes."),
+            (
+                |found, _, _| found.hashes[0].result.regions_differing = 1,
+                1,
+                ": replicas.",
+            ),
+            (
+                |found, _, _| found.broken = Some("copying".into()),
+                1,
+                ": redundancy.",
+            ),
+            (
+                |found, plan, _| (found.rebuild.as_mut().unwrap().copied_s, plan.is_idle) = (10.1, true),
+                1,
+                ": speed.",
+            ),
+            (
+                |found, _, _| found.phases[1].requests.p99_us = 150.0,
+                1,
+                ": latency.",
+            ),
+            (
+                |found, plan, _| (found.phases[1].requests.p99_us, plan.judges_times) = (150.0, false),
+                0,
+                "Everything holds",
+            ),
+            (
+                |_, _, ledger| ledger.longest_pause = Duration::from_secs(10),
+                1,
+                ": longest pause.",
+            ),
+            (
+                |found, _, _| found.phases[2].writes = 999,
+                3,
+                ": acknowledged writes.",
+            ),
+            (|_, _, ledger| ledger.checked = 0, 3, ": acknowledged writes."),
+            (|found, _, _| found.hashes[1].result.bytes = 0, 3, ": replicas."),
+            (
+                |found, _, _| found.interrupted = Some("a signal".into()),
+                3,
+                "interrupted: a signal",
+            ),
+        ];
+        for (change, status, words) in cases {
+            let (mut certificate, mut plan, mut ledger) = good();
+            change(&mut certificate, &mut plan, &mut ledger);
+            certificate.judge(&plan, &ledger);
+            assert!(
+                certificate.status() == status && certificate.summary().contains(words),
+                "{}",
+                certificate.text()
+            );
+            assert_eq!(certificate.holds, status == 0);
+        }
+    }
+
+    #[test]
+    fn names_stay_text_in_the_page() {
+        let (mut certificate, plan, ledger) = good();
+        let name = "<script>\"&";
+        (certificate.title, certificate.disks, certificate.interrupted) =
+            (name.into(), vec![name.into()], Some(name.into()));
+        certificate.steps.push(Mark {
+            at: 1.0,
+            what: name.into(),
+        });
+        certificate.curve = vec![Point::new(2.0, &Tally::default(), Duration::from_secs(1), 0, 0)];
+        certificate.judge(&plan, &ledger);
+        let page = crate::drill::page::render(&certificate);
+        assert!(
+            page.contains("&lt;script&gt;&quot;&amp;") && !page.contains("<script") && !page.contains("NaN"),
+            "{page}"
+        );
+    }
+}

@@ -1,0 +1,282 @@
+//! The drills in which disks fail: fill, hash, load, fail, heal, put back, hash, read, load, read.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use unibody_client::api::{ClusterStatus, DiskSummary};
+use unibody_client::drills::Step;
+use unibody_client::local_request::{Fault, LocalRequest};
+use unibody_dataplane::ids::CHUNK;
+use unibody_state::Cut;
+
+use super::bound::{Placement, Rates, bound};
+use super::certificate::Rebuild;
+use super::session::Session;
+use super::{Kind, Machines};
+use crate::load::Load;
+use crate::load::work::Pattern;
+
+/// Each link is measured for this long.
+const PROBE: Duration = Duration::from_secs(1);
+/// A load that is less far behind its rate has got over the pause of the failure.
+const CAUGHT_UP: Duration = Duration::from_millis(10);
+
+/// Seconds for which each disk was busy between two moments. Disks that were never busy, as those in memory, are left out.
+fn busy(before: &ClusterStatus, after: &ClusterStatus) -> BTreeMap<String, f64> {
+    let busy_us = |status: &ClusterStatus, uuid: &str| {
+        let disk = status.disks.iter().find(|disk| disk.disk.uuid == uuid)?;
+        disk.disk.counters.get("device_busy_us")
+    };
+    let seconds = |disk: &DiskSummary| {
+        let uuid = &disk.disk.uuid;
+        let us = busy_us(after, uuid)?.checked_sub(busy_us(before, uuid)?)?;
+        (us > 0).then(|| (uuid.clone(), us as f64 / 1e6))
+    };
+    after.disks.iter().filter_map(seconds).collect()
+}
+
+/// The rate of each disk that has moved its replicas of the volume between two moments, by the time for which it was busy.
+fn disk_rates(placement: &Placement, before: &ClusterStatus, after: &ClusterStatus) -> BTreeMap<String, f64> {
+    let rate = |(uuid, seconds): (String, f64)| {
+        let bytes = placement.iter().flatten().filter(|other| **other == uuid).count() as u64 * CHUNK;
+        (bytes > 0).then(|| (uuid, bytes as f64 / seconds))
+    };
+    busy(before, after).into_iter().filter_map(rate).collect()
+}
+
+/// The rate from each other node to this one. This node gets the best of them.
+fn link_rates(session: &Session, status: &ClusterStatus) -> Result<BTreeMap<String, f64>> {
+    let mut rates = BTreeMap::new();
+    for node in status.nodes.iter().filter(|node| node.name != status.node) {
+        let client = session
+            .client
+            .at(node.addresses.first().context("a node has no address")?);
+        let (began, mut bytes) = (Instant::now(), 0);
+        while began.elapsed() < PROBE {
+            bytes += client.drill_probe(&session.name)?;
+        }
+        rates.insert(node.name.clone(), bytes as f64 / began.elapsed().as_secs_f64());
+    }
+    let best = rates.values().copied().reduce(f64::max);
+    rates.extend(best.map(|best| (status.node.clone(), best)));
+    Ok(rates)
+}
+
+/// Fills the volume and hashes its replicas, and measures disks and links on the way.
+fn prepare(session: &mut Session) -> Result<(Placement, Rates)> {
+    let placement: Placement = session.client.drill_placement(&session.name)?;
+    let has_victim = placement
+        .iter()
+        .flatten()
+        .any(|disk| session.plan.new.disks.contains(disk));
+    ensure!(
+        has_victim,
+        "its volume has no replica on {}: use a larger --size",
+        session.plan.victim
+    );
+    let empty = session.client.status()?;
+    session.sweep(Pattern::Write)?;
+    let filled = session.client.status()?;
+    session.mark(format!(
+        "volume {} is filled: {}",
+        session.name,
+        unibody_client::text::size(session.plan.new.size)
+    ));
+    session.hash("before", 1)?;
+    let hashed = session.client.status()?;
+    let rates = Rates {
+        write: disk_rates(&placement, &empty, &filled),
+        read: disk_rates(&placement, &filled, &hashed),
+        link: link_rates(session, &hashed)?,
+        node_of: hashed
+            .disks
+            .iter()
+            .map(|disk| (disk.disk.uuid.clone(), disk.node.clone()))
+            .collect(),
+        name_of: hashed
+            .disks
+            .iter()
+            .map(|disk| {
+                (
+                    disk.disk.uuid.clone(),
+                    format!("{} of node {}", disk.disk.name, disk.node),
+                )
+            })
+            .collect(),
+        busy: BTreeMap::new(),
+    };
+    Ok((placement, rates))
+}
+
+/// Makes the victim of a demo fail for real, or brings it back.
+fn for_real(session: &Session, demo: &mut dyn Machines, is_failing: bool) -> Result<()> {
+    let plan = &session.plan;
+    let node = &*plan.victim_node;
+    let disk = plan.new.disks[0].clone();
+    let ask = |request: LocalRequest| session.client.command(Some(node), &request);
+    match (plan.kind, is_failing) {
+        (Kind::Disk, true) => ask(LocalRequest::DiskFail { disk, force: false }).map(drop),
+        (Kind::Disk, false) => ask(LocalRequest::DiskReturn { disk }).map(drop),
+        (Kind::Network, _) => demo.set_frozen(node, is_failing),
+        (Kind::Power, true) => {
+            ask(LocalRequest::DiskFault {
+                disk,
+                fault: Fault::PowerLoss,
+            })?;
+            // The disk loses its cache at its next I/O, and then fails.
+            let end = Instant::now() + Duration::from_secs(10);
+            let is_online =
+                |status: ClusterStatus| status.disks.iter().all(|disk| disk.disk.state == "online");
+            while is_online(session.client.status()?) && Instant::now() < end {}
+            demo.set_running(node, false)
+        }
+        _ => demo.set_running(node, !is_failing),
+    }
+}
+
+pub(super) fn run(session: &mut Session, mut demo: Option<&mut dyn Machines>) -> Result<()> {
+    let (placed, mut rates) = prepare(session)?;
+    let (kind, disks, back) = (
+        session.plan.kind,
+        session.plan.new.disks.clone(),
+        session.plan.back,
+    );
+    if kind == Kind::Power {
+        let cached = LocalRequest::DiskFault {
+            disk: disks[0].clone(),
+            fault: Fault::Cached,
+        };
+        session.client.command(Some(&session.plan.victim_node), &cached)?;
+    }
+    session.start_load()?;
+    session.mark(format!("the load runs at {} requests a second", session.rate));
+    session.enter(Some("before"));
+    session.pass(session.plan.phase)?;
+
+    let cut = match kind {
+        _ if demo.is_some() => Cut::None,
+        Kind::Network => Cut::Silence,
+        _ => Cut::Failure,
+    };
+    let step = |cut, rebuild| Step {
+        disks: disks.clone(),
+        cut,
+        rebuild,
+        hash_pass: None,
+    };
+    let copied = |session: &Session| {
+        session
+            .own()
+            .and_then(|volume| volume.counters.get("bytes_synced"))
+    };
+    let copied_before = copied(session).unwrap_or(0);
+    session.enter(Some("failing"));
+    let began = session.now();
+    session.set(step(cut, false))?;
+    if let Some(demo) = &mut demo {
+        for_real(session, &mut **demo, true)?;
+    }
+    session.mark(format!("{} fails", session.plan.victim));
+    session.wait("noticing the failure", |session| {
+        Ok(session.own().is_some_and(|volume| volume.stale > 0))
+    })?;
+    let noticed = session.mark("the failure is noticed");
+    // The load goes on only when the lost replicas are dropped. Its pause is not an effect of copying.
+    let (answered, patience) = (
+        session.load.as_ref().map_or(0, Load::so_far),
+        Instant::now() + Duration::from_secs(30),
+    );
+    let mut own_is_short = false;
+    session.wait("going on without the victim", |session| {
+        own_is_short |= session
+            .status
+            .volumes
+            .iter()
+            .any(|volume| volume.name == session.name && !volume.is_full);
+        let has_caught_up = session
+            .load
+            .as_ref()
+            .is_some_and(|load| load.so_far() > answered && load.lag() < CAUGHT_UP);
+        Ok(own_is_short && has_caught_up || Instant::now() > patience)
+    })?;
+    let lag = session.load.as_ref().map_or(Duration::ZERO, Load::lag);
+    if Instant::now() > patience && lag >= CAUGHT_UP {
+        // Otherwise this backlog would count as the latency of copying. A rest makes the load forget it.
+        session.mark(format!(
+            "the drill has waited in vain for the load to catch up, and skips {:.1} s of its requests",
+            lag.as_secs_f64()
+        ));
+        session.set_rate(0);
+        session.pass(Duration::from_millis(200))?;
+        session.set_rate(session.rate);
+    }
+    let mut restore = |session: &mut Session| {
+        session.set(step(Cut::None, false))?;
+        demo.iter_mut()
+            .try_for_each(|demo| for_real(session, &mut **demo, false))?;
+        session.mark(format!("{} is put back", session.plan.victim));
+        anyhow::Ok(())
+    };
+    if let Some(away) = back {
+        session.pass(away.saturating_sub(Duration::from_secs_f64(session.now() - began)))?;
+    } else if session.plan.is_idle {
+        session.set_rate(0);
+        // Pacing counts guests as active for a second.
+        session.pass(Duration::from_millis(1_100))?;
+    }
+    // Only the speed of an idle rebuild is judged. A status takes seconds while a node does not answer.
+    let asked = session.now();
+    let resting = session
+        .plan
+        .is_idle
+        .then(|| session.client.status())
+        .transpose()?;
+    let asking_s = session.now() - asked;
+    match back {
+        Some(_) => restore(session)?,
+        None => session.set(step(cut, true))?,
+    }
+    let is_whole = |session: &Session| {
+        session
+            .status
+            .volumes
+            .iter()
+            .any(|volume| volume.name == session.name && Session::is_whole(volume))
+    };
+    let is_copying = |session: &Session| session.own().is_some_and(|volume| volume.rebuilding > 0);
+    session.wait("beginning to copy", |session| {
+        Ok(is_copying(session) || is_whole(session))
+    })?;
+    session.enter(Some("copying"));
+    let copying = session.mark("copying begins");
+    session.wait("the return of redundancy", |session| Ok(is_whole(session)))?;
+    let whole = session.mark("redundancy is whole");
+    session.enter(None);
+    if let Some(resting) = resting {
+        rates.busy = busy(&resting, &session.client.status()?);
+    }
+    session.set_rate(session.rate);
+    let moved: Placement = session.client.drill_placement(&session.name)?;
+    session.certificate.rebuild = Some(Rebuild {
+        noticed_s: noticed - began,
+        decided_s: copying - noticed - asking_s,
+        copied_s: whole - copying,
+        bytes: copied(session).unwrap_or(0).saturating_sub(copied_before),
+        bound: bound(&placed, &moved, &rates),
+    });
+
+    if back.is_none() {
+        restore(session)?;
+    }
+    session.wait("the return of the victim", |session| {
+        if !session.status.volumes.iter().all(Session::is_whole) {
+            return Ok(false);
+        }
+        let status = session.client.status()?;
+        let is_back = |disk: &DiskSummary| disk.disk.state == "online" || !disks.contains(&disk.disk.uuid);
+        Ok(status.nodes.iter().all(|node| node.alive) && status.disks.iter().all(is_back))
+    })?;
+    session.mark("all is as before");
+    session.conclude()
+}

@@ -1,0 +1,126 @@
+//! Rehearses a failure under a verified load, puts everything back, and certifies the outcome
+//! (`docs/using/drills.md`).
+//!
+//! * `plan`: chooses what fails, and refuses a drill that cannot be done; `session`: the drill's record in the cluster, and the
+//!   measurements over time
+//! * `failure`: the drills of a disk, a node, the network and the power; `swap`: that of the VMM
+//! * `bound`: the least time that a rebuild can take; `certificate`: the verdict; `page`: the same as HTML
+
+mod bound;
+mod certificate;
+mod failure;
+mod page;
+mod plan;
+mod session;
+mod swap;
+
+use anyhow::{Result, ensure};
+pub use certificate::{Certificate, INTERRUPTED};
+pub use page::render as html;
+pub use plan::check_work;
+use serde::{Deserialize, Serialize};
+use session::Session;
+use unibody_client::Client;
+
+use crate::caller::Caller;
+use crate::load::work::Work;
+
+/// What fails.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Kind {
+    /// A disk fails.
+    Disk,
+    /// All disks of a node fail.
+    Node,
+    /// A node loses power, with what its disk has not flushed. Only with [`Machines`].
+    Power,
+    /// A node stops answering.
+    Network,
+    /// A VM is swapped from QEMU to Cloud Hypervisor and back.
+    Vmm,
+}
+
+/// Rehearses a failure in a cluster.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Drill {
+    /// What fails.
+    pub kind: Kind,
+    /// The disk or node that fails. Without it, the fullest one that is not on this node.
+    pub victim: Option<String>,
+    /// The volumes of users that take part.
+    #[serde(default)]
+    pub volumes: Vec<String>,
+    /// They may be left with one copy.
+    #[serde(default)]
+    pub accept_one_copy: bool,
+    /// The load. Without it, random reads and writes of 4 KiB.
+    pub work: Option<Work>,
+    /// The size of the drill's volume, bytes.
+    pub size: Option<u64>,
+    /// The number of its copies.
+    pub mirror: u32,
+    /// Seconds of load before the failure, and after it.
+    pub seconds: Option<u64>,
+    /// The victim returns after so many seconds, instead of being rebuilt elsewhere.
+    pub back: Option<u64>,
+    /// The load rests during the rebuild, whose speed is judged.
+    #[serde(default)]
+    pub idle: bool,
+    /// Whether times count for the verdict. Without it they do, except with [`Machines`].
+    pub judges_times: Option<bool>,
+    /// For [`Kind::Vmm`]: the VMM to swap to.
+    pub via: String,
+}
+
+/// Nodes that exist only for a drill, so that it can make them fail for real.
+pub trait Machines {
+    /// Kills a node, or starts it again.
+    fn set_running(&mut self, node: &str, runs: bool) -> Result<()>;
+    /// Stops the process of a node, or lets it go on.
+    fn set_frozen(&mut self, node: &str, is_frozen: bool) -> Result<()>;
+}
+
+impl Drill {
+    /// Refuses values that do not fit together. `is_demo`: there are [`Machines`].
+    pub fn check(&self, is_demo: bool) -> Result<()> {
+        ensure!(
+            self.kind != Kind::Power || is_demo,
+            "a power failure can not be rehearsed for one volume alone: add --demo, or use `unibody drill node`"
+        );
+        let has_failure =
+            self.victim.is_some() || self.back.is_some() || self.idle || !self.volumes.is_empty();
+        ensure!(
+            self.kind != Kind::Vmm || !has_failure,
+            "no disk fails in this drill: leave out --victim, --back, --idle and --volume"
+        );
+        ensure!(
+            (2..=3).contains(&self.mirror) && self.seconds.max(self.back) <= Some(3600),
+            "a drill has 2 or 3 copies, and times of up to 3600 seconds"
+        );
+        self.work
+            .iter()
+            .try_for_each(|work| check_work(work, "the request"))
+    }
+
+    /// An error means that the drill was refused, and nothing has failed. One that is cancelled has a certificate that says so.
+    pub fn run(
+        &self,
+        client: &Client,
+        machines: Option<&mut dyn Machines>,
+        caller: &Caller,
+    ) -> Result<Certificate> {
+        self.check(machines.is_some())?;
+        let plan = plan::plan(self, machines.is_some(), &client.status()?)?;
+        if self.kind == Kind::Vmm {
+            swap::check(client, &plan.here, &self.via)?;
+        }
+        let mut session = Session::begin(client.clone(), plan, caller.clone())?;
+        let result = match self.kind {
+            Kind::Vmm => swap::run(&mut session, &self.via),
+            _ => failure::run(&mut session, machines),
+        };
+        Ok(session.end(result))
+    }
+}

@@ -1,0 +1,481 @@
+//! Runs the VMs of a cluster's node, by the VMMs of this machine.
+//!
+//! A definition has what `unibody vm start` reads from a file, except for the sockets of volumes: they differ from node
+//! to node. `vmm` chooses the VMM; without it the first installed one is used.
+
+mod boot;
+mod definition;
+mod services;
+mod variables;
+pub mod worker;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use definition::Definition;
+pub(crate) use definition::check;
+pub use definition::{definition, spec_of};
+use services::Services;
+use unibody_client::text::chain;
+use unibody_client::vm_host::{VmAct, VmChange, VmConsole, VmHost, VmNeeds, VmNic, not_served};
+use unibody_vmm_adapter::spec::Machine;
+use unibody_vmm_adapter::{
+    Phase, RuntimeRoot, Timeout, VmSpec, Vmm, VmmError, VmmKind, VolumeSpec, choose, find,
+};
+pub(crate) use variables::VOLUME_BYTES as VARIABLES_BYTES;
+
+/// How long the stop of a VM waits until its UEFI variables are saved, and the pause between two checks.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
+const SAVE_PAUSE: Duration = Duration::from_millis(20);
+
+/// Runs VMs in a runtime directory.
+pub struct Host {
+    root: RuntimeRoot,
+    services: Services,
+    /// The VMs that were paused when they were last seen.
+    paused: Mutex<BTreeSet<String>>,
+    /// The VMs that had a directory at the last listing.
+    kept: Mutex<Vec<String>>,
+    /// What is wrong with the VMs that ran at the last listing.
+    troubles: Mutex<BTreeMap<String, String>>,
+    /// Events that are not recorded yet, by VM.
+    events: Mutex<BTreeMap<String, String>>,
+    /// Each start holds this for reading; see [`Host::block_starts`].
+    starts: RwLock<()>,
+    on_start: fn(&str, u32),
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Host {
+    /// A host whose VMs have their files in `root`.
+    pub fn new(root: RuntimeRoot) -> Self {
+        Host {
+            services: Services::new(root.clone()),
+            root,
+            paused: Mutex::default(),
+            kept: Mutex::default(),
+            troubles: Mutex::default(),
+            events: Mutex::default(),
+            starts: RwLock::default(),
+            on_start: |_, _| {},
+        }
+    }
+
+    /// Has `on_start` called with the name and the process id of each VM that is started.
+    pub fn on_start(mut self, on_start: fn(&str, u32)) -> Self {
+        self.on_start = on_start;
+        self
+    }
+
+    /// Waits for the starts in progress, and makes later ones block for good, as the machine shuts down. An error would count
+    /// as a fault of the VM, and move it to another node.
+    pub fn block_starts(&self) {
+        std::mem::forget(self.starts.write());
+    }
+
+    /// The file with the notices of a VM's last start, one in each line.
+    fn notices_file(&self, name: &str) -> PathBuf {
+        self.root.path().join(name).join("notices")
+    }
+
+    fn set_paused(&self, name: &str, is_paused: bool) {
+        match is_paused {
+            true => lock(&self.paused).insert(name.to_owned()),
+            false => lock(&self.paused).remove(name),
+        };
+    }
+
+    /// The VMM of a VM, if its process runs.
+    fn find(&self, name: &str) -> Result<Option<Box<dyn Vmm>>, String> {
+        find(&self.root, name).map_err(|error| chain(&error))
+    }
+
+    /// The present specification of a running VM.
+    fn spec(&self, name: &str) -> Result<VmSpec, String> {
+        self.root.spec(name).map_err(|error| chain(&error))
+    }
+
+    /// Kills a highly available VM that has lost a disk, so that it is started again. Of any other VM that has, it
+    /// returns the trouble.
+    fn check_disks(&self, vmm: &dyn Vmm, name: &str, is_paused: bool) -> Option<String> {
+        let pid = self.pid(name);
+        let lost = lost_disks(vmm, name)?;
+        // The search takes time, in which the VM may have been restarted.
+        if self.services.is_starting(name) || self.pid(name) != pid {
+            return None;
+        }
+        let is_killed = !is_paused && self.spec(name).is_ok_and(|spec| spec.ha) && vmm.kill(name).is_ok();
+        let text = match is_killed {
+            true => format!("{lost}; it is restarted"),
+            false => format!("{lost}: restart it with `unibody vm reboot {name} --timeout 0`"),
+        };
+        if lock(&self.troubles).get(name) != Some(&text) {
+            tracing::error!(vm = name, "{text}");
+            lock(&self.events).insert(name.to_owned(), text.clone());
+        }
+        (!is_killed).then_some(text)
+    }
+
+    fn try_stop(&self, name: &str, patience: Duration, off: &AtomicBool) -> Result<(), VmmError> {
+        match find(&self.root, name)? {
+            Some(vmm) if patience.is_zero() => vmm.kill(name).map(drop),
+            Some(vmm) => vmm.stop(name, Timeout::cancellable(patience, off)).map(drop),
+            None => Ok(()),
+        }
+    }
+}
+
+/// The VMMs that can be used on this machine, and why the others can not.
+pub fn vmms(root: &RuntimeRoot) -> serde_json::Value {
+    let say = |kind: VmmKind| match kind.adapter(root.clone()).probe() {
+        Ok(probe) => serde_json::json!(probe),
+        Err(error) => serde_json::json!({ "vmm": kind, "error": chain(&error) }),
+    };
+    VmmKind::ALL.into_iter().map(say).collect()
+}
+
+/// Says which disks a running VM has lost, if any.
+pub fn lost_disks(vmm: &dyn Vmm, name: &str) -> Option<String> {
+    let (kind, lost) = (vmm.kind(), vmm.lost_volumes(name).join(", "));
+    (!lost.is_empty())
+        .then(|| format!("VM {name} has lost its disk {lost}, to which {kind} does not connect again"))
+}
+
+/// The state of a VM's process.
+pub fn process(vmm: &dyn Vmm, name: &str) -> Result<serde_json::Value, VmmError> {
+    Ok(serde_json::json!({ "vmm": vmm.kind(), "status": vmm.status(name)? }))
+}
+
+/// Whether a disk of a VM is read-only, if the VM has it.
+fn is_read_only(spec: &VmSpec, volume: &str) -> Option<bool> {
+    Some(spec.volumes.iter().find(|disk| disk.name == volume)?.readonly)
+}
+
+/// The number of virtqueues for another volume of a VM: the requested one, otherwise the largest of its other volumes.
+pub fn queues(asked: Option<u16>, spec: &VmSpec) -> u16 {
+    let most = spec.volumes.iter().map(|volume| volume.queues).max();
+    asked.or(most).unwrap_or(1)
+}
+
+impl VmHost for Host {
+    fn check(&self, text: &str) -> Result<(VmNeeds, String), String> {
+        check(text)
+    }
+
+    fn identify(
+        &self,
+        definition: String,
+        before: Option<&str>,
+        random: u128,
+        is_taken: &dyn Fn(&str) -> bool,
+    ) -> Result<String, String> {
+        let mut definition = Definition::parse(&definition)?;
+        // A file that was copied from another VM has its UUID.
+        definition.spec.machine.uuid.take_if(|uuid| is_taken(uuid));
+        match before {
+            // A definition that can not be read must not stand in the way of its replacement.
+            Some(before) => {
+                if let Ok(before) = Definition::parse(before) {
+                    definition.spec.follow(&before.spec);
+                }
+            }
+            None if definition.spec.machine.uuid.is_none() => {
+                definition.spec.machine.uuid = Some(Machine::uuid_of(random))
+            }
+            None => {}
+        }
+        Ok(definition.to_json()?.1)
+    }
+
+    fn amend(&self, definition: &str, change: &VmChange) -> Result<(VmNeeds, String), String> {
+        let mut definition = Definition::parse(definition)?;
+        let before = definition.spec.clone();
+        let like_others = queues(None, &definition.spec);
+        let volumes = &mut definition.spec.volumes;
+        match change {
+            VmChange::Vmm(name) => definition.vmm = Some(name.parse()?),
+            VmChange::AddVolume(volume) => volumes.push(VolumeSpec {
+                name: volume.volume.clone(),
+                socket: PathBuf::new(),
+                queues: volume.queues.unwrap_or(like_others),
+                readonly: volume.readonly,
+            }),
+            VmChange::RemoveVolume(name) if definition.spec.boot.variables.as_ref() == Some(name) => {
+                return Err(format!(
+                    "volume {name} keeps the VM's UEFI variables: to give them up, remove `variables` with `unibody vm edit`"
+                ));
+            }
+            VmChange::RemoveVolume(name) => {
+                volumes.retain(|volume| volume.name != *name);
+                definition.spec.cdroms.retain(|cdrom| cdrom != name);
+            }
+        }
+        definition.spec.follow(&before);
+        definition.spec.unplace();
+        definition.spec.check().map_err(|error| chain(&error))?;
+        definition.to_json()
+    }
+
+    fn start(&self, definition: &str, volumes: &[(String, PathBuf)], nics: &[VmNic]) -> Result<(), String> {
+        let Definition { vmm, mut spec } = Definition::parse(definition)?;
+        let _permit = self.starts.read().unwrap_or_else(PoisonError::into_inner);
+        let socket = |volume: &String| {
+            let found = volumes.iter().find(|(name, _)| name == volume);
+            let (_, socket) = found.with_context(|| not_served(volume))?;
+            anyhow::Ok(std::path::absolute(socket)?)
+        };
+        for volume in &mut spec.volumes {
+            volume.socket = socket(&volume.name).map_err(|error| chain(&*error))?;
+        }
+        for (network, nic) in spec.networks.iter_mut().zip(nics) {
+            network.tap.clone_from(&nic.tap);
+            network.mac = nic.mac.clone().or(network.mac.take());
+            network.mtu = nic.mtu.or(network.mtu);
+        }
+        spec.check().map_err(|error| chain(&error))?;
+        // The guest of an earlier run has ended, but its VMM may still be there.
+        self.try_stop(&spec.name, Duration::ZERO, &AtomicBool::new(false))
+            .map_err(|error| chain(&error))?;
+        let (adapter, notice) = match vmm {
+            Some(kind) => (kind.adapter(self.root.clone()), None),
+            None => choose(&self.root, &spec, worker::needs_bios)
+                .ok_or("neither Cloud Hypervisor nor QEMU can be used on this node: see `unibody vm vmms`")?,
+        };
+        let start = || {
+            let started = adapter.start(&spec)?;
+            self.set_paused(&spec.name, false);
+            (self.on_start)(&spec.name, started.process.pid);
+            let notices: Vec<_> = notice.into_iter().chain(started.notices).collect();
+            // The VM runs, and the log has the notices too.
+            std::fs::write(self.notices_file(&spec.name), notices.join("\n")).ok();
+            for notice in notices {
+                tracing::warn!(vm = spec.name, "VM {}: {notice}", spec.name);
+            }
+            Ok(())
+        };
+        self.services
+            .start(&spec, socket, start)
+            .map_err(|error| chain(&*error))
+    }
+
+    fn stop(&self, name: &str, patience: Duration, off: &AtomicBool) -> Result<(), String> {
+        self.try_stop(name, patience, off)
+            .map_err(|error| chain(&error))?;
+        let end = Instant::now() + SAVE_TIMEOUT;
+        while !self.services.end(name) && Instant::now() < end {
+            std::thread::sleep(SAVE_PAUSE);
+        }
+        Ok(())
+    }
+
+    fn defines_read_only(&self, definition: &str, volume: &str) -> bool {
+        // Most definitions do not have the key, and need not be parsed.
+        definition.contains("\"readonly\"")
+            && Definition::parse(definition)
+                .is_ok_and(|definition| is_read_only(&definition.spec, volume) == Some(true))
+    }
+
+    fn runs_read_only(&self, name: &str, volume: &str) -> Option<bool> {
+        self.pid(name)?;
+        is_read_only(&self.spec(name).ok()?, volume)
+    }
+
+    fn act(
+        &self,
+        name: &str,
+        act: &VmAct,
+        socket: Option<&Path>,
+        off: &AtomicBool,
+    ) -> Result<serde_json::Value, String> {
+        let Some(vmm) = self.find(name)? else {
+            return match act {
+                VmAct::LastKilled => Ok(self.root.last_killed(name).into()),
+                VmAct::Status
+                | VmAct::CheckVmm { .. }
+                | VmAct::Kill
+                | VmAct::Stop { .. }
+                | VmAct::AddVolume(_)
+                | VmAct::RemoveVolume { .. } => Ok(serde_json::Value::Null),
+                VmAct::Pause | VmAct::Resume => {
+                    Err(format!("VM {name} does not run: see `unibody vm status {name}`"))
+                }
+            };
+        };
+        let patience = Timeout::cancellable(act.guest_timeout(), off);
+        let done = match act {
+            VmAct::Status => {
+                // Until the start has ended it may still fail, and the notices are those of the last one.
+                let is_starting = self.services.is_starting(name);
+                let mut process = process(&*vmm, name).map_err(|error| chain(&error))?;
+                if is_starting {
+                    process["status"]["phase"] = serde_json::json!(Phase::Starting);
+                }
+                let volumes = self.spec(name)?.volumes.into_iter().map(|volume| volume.name);
+                process["volumes"] = volumes.collect();
+                let notices = std::fs::read_to_string(self.notices_file(name)).unwrap_or_default();
+                process["notices"] = notices.lines().collect();
+                return Ok(process);
+            }
+            VmAct::LastKilled => return Ok(self.root.last_killed(name).into()),
+            VmAct::CheckVmm { vmm } => {
+                let checked = vmm
+                    .parse::<VmmKind>()?
+                    .adapter(self.root.clone())
+                    .check(&self.spec(name)?);
+                return Ok(checked.err().map(|error| chain(&error)).into());
+            }
+            VmAct::Kill => vmm.kill(name).map(drop),
+            VmAct::Stop { .. } => vmm.stop(name, patience).map(drop),
+            VmAct::Pause => vmm.pause(name).map(|()| self.set_paused(name, true)),
+            VmAct::Resume => vmm.resume(name).map(|()| self.set_paused(name, false)),
+            VmAct::AddVolume(volume) => {
+                let spec = self.spec(name)?;
+                if spec.volumes.iter().any(|has| has.name == volume.volume) {
+                    // The VM was started with it.
+                    return Ok(serde_json::Value::Null);
+                }
+                let socket = socket.ok_or_else(|| not_served(&volume.volume))?;
+                let volume = VolumeSpec {
+                    name: volume.volume.clone(),
+                    socket: std::path::absolute(socket).map_err(|error| error.to_string())?,
+                    queues: queues(volume.queues, &spec),
+                    readonly: volume.readonly,
+                };
+                vmm.add_volume(name, &volume)
+            }
+            VmAct::RemoveVolume { volume, .. } => {
+                match self.spec(name)?.volume_names().any(|has| has == volume) {
+                    true => vmm.remove_volume(name, volume, patience),
+                    // The VM was started without it.
+                    false => Ok(()),
+                }
+            }
+        };
+        done.map(|()| serde_json::Value::Null)
+            .map_err(|error| chain(&error))
+    }
+
+    fn console(&self, name: &str) -> Option<VmConsole> {
+        let named = self.root.spec(name).ok()?.serial_log;
+        Some(VmConsole {
+            is_log_ours: named.is_none(),
+            log: named.unwrap_or_else(|| self.root.serial_log(name)),
+        })
+    }
+
+    fn connect_console(&self, name: &str) -> Option<UnixStream> {
+        unibody_vmm_adapter::console(&self.root, name).ok()
+    }
+
+    fn lacks(&self, definition: &str) -> Vec<String> {
+        let Definition { vmm, spec } = match Definition::parse(definition) {
+            Ok(definition) => definition,
+            Err(why) => return vec![why],
+        };
+        let mut errors = Vec::new();
+        for kind in VmmKind::ALL
+            .into_iter()
+            .filter(|kind| vmm.is_none_or(|vmm| vmm == *kind))
+        {
+            match kind.adapter(self.root.clone()).check(&spec) {
+                Ok(()) => return Vec::new(),
+                Err(error) => errors.push(error),
+            }
+        }
+        // One VMM is enough, so a missing one matters only if all are missing.
+        let is_installed = |error: &VmmError| !matches!(error, VmmError::NoBinary { .. });
+        if errors.iter().any(is_installed) {
+            errors.retain(is_installed);
+        }
+        let mut lacks: Vec<_> = errors.iter().map(|error| chain(error)).collect();
+        lacks.dedup();
+        lacks
+    }
+
+    fn vnc(&self, name: &str) -> Result<PathBuf, String> {
+        match self.find(name)?.map(|vmm| vmm.kind()) {
+            None => Err(format!("VM {name} does not run: see `unibody vm status {name}`")),
+            Some(VmmKind::CloudHypervisor) => Err(format!(
+                "VM {name} runs under Cloud Hypervisor, which has no display: use `unibody vm swap {name} --to qemu`"
+            )),
+            Some(VmmKind::Qemu) if self.spec(name)?.display => Ok(self.root.vnc_socket(name)),
+            Some(VmmKind::Qemu) => Err(format!(
+                "VM {name} has no display: set `display = true` in its definition, and start it again"
+            )),
+        }
+    }
+
+    fn pid(&self, name: &str) -> Option<u32> {
+        Some(self.root.running(name).ok()??.process.pid)
+    }
+
+    fn paused(&self) -> Vec<String> {
+        lock(&self.paused).iter().cloned().collect()
+    }
+
+    fn troubles(&self) -> BTreeMap<String, String> {
+        lock(&self.troubles).clone()
+    }
+
+    fn take_events(&self) -> Vec<(String, String)> {
+        std::mem::take(&mut *lock(&self.events)).into_iter().collect()
+    }
+
+    fn kept(&self) -> Vec<String> {
+        lock(&self.kept).clone()
+    }
+
+    fn forget(&self, name: &str) -> Result<(), String> {
+        // The guest has ended, but its VMM may still be there.
+        self.stop(name, Duration::ZERO, &AtomicBool::new(false))?;
+        self.root.remove(name).map_err(|error| chain(&error))
+    }
+
+    fn vmms(&self) -> serde_json::Value {
+        vmms(&self.root)
+    }
+
+    fn running(&self) -> Result<Vec<String>, String> {
+        let (mut running, mut troubles) = (Vec::new(), BTreeMap::new());
+        let names = self.root.names().map_err(|error| chain(&error))?;
+        lock(&self.kept).clone_from(&names);
+        for name in names {
+            let vmm = match self.find(&name) {
+                Ok(Some(vmm)) => vmm,
+                Ok(None) if self.services.end(&name) => continue,
+                // It may run, or its UEFI variables are being saved, so it must not be started anywhere. This does not
+                // affect the other VMs.
+                Ok(None) | Err(_) => {
+                    running.push(name);
+                    continue;
+                }
+            };
+            self.services.resume(&name);
+            // A VM whose VMM does not answer may still run.
+            let phase = vmm.status(&name).map(|status| status.phase);
+            let is_paused = matches!(phase, Ok(Phase::Paused));
+            self.set_paused(&name, is_paused);
+            if !matches!(phase, Ok(Phase::Ended(_))) {
+                troubles.extend(
+                    self.check_disks(&*vmm, &name, is_paused)
+                        .map(|text| (name.clone(), text)),
+                );
+                running.push(name);
+            }
+        }
+        lock(&self.paused).retain(|name| running.contains(name));
+        *lock(&self.troubles) = troubles;
+        Ok(running)
+    }
+}
+
+#[cfg(test)]
+mod tests;

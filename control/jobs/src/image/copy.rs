@@ -1,0 +1,226 @@
+//! Copies raw images to and from volumes. Zeros are skipped, so they take no space in a volume or file.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{Read, Write};
+use std::os::unix::fs::FileExt;
+
+use anyhow::{Result, bail};
+use rustix::fs::SeekFrom;
+use rustix::io::Errno;
+
+use super::fill;
+use crate::allocation::Allocation;
+use crate::caller::Caller;
+use crate::volume_io::{Client, zeros};
+
+/// The length of one transfer in bytes, and the number of transfers in flight.
+const PIECE: usize = 1 << 20;
+const PIECES: usize = 16;
+/// The granularity of zero detection. It equals an extent, the unit of allocation of a volume.
+const UNIT: usize = 64 << 10;
+/// Request lengths are multiples of the sector size.
+const SECTOR: usize = 512;
+
+/// Most bytes of [`read_range`] and [`write_range`].
+pub(crate) const RANGE_MAX: usize = PIECES * PIECE;
+
+/// Connects to a volume's socket for an import or export.
+pub(crate) fn connect(socket: &std::path::Path) -> Result<Client> {
+    // At worst every other unit of a piece is data.
+    Client::connect(socket, PIECES * PIECE / UNIT / 2, PIECES * PIECE)
+}
+
+/// A reader of a raw image that may be able to skip holes.
+pub(super) trait Source: Read {
+    /// Skips a hole at `at`, if the source can detect it. Returns the new offset, or `None` if only zeros remain.
+    fn data_from(&mut self, at: u64) -> Result<Option<u64>>;
+}
+
+impl Source for super::input::Stream {
+    fn data_from(&mut self, at: u64) -> Result<Option<u64>> {
+        Ok(Some(at))
+    }
+}
+
+impl Source for File {
+    fn data_from(&mut self, at: u64) -> Result<Option<u64>> {
+        match rustix::fs::seek(&*self, SeekFrom::Data(at)) {
+            Ok(data) => {
+                let begin = data - data % UNIT as u64;
+                Ok(Some(rustix::fs::seek(&*self, SeekFrom::Start(begin.max(at)))?))
+            }
+            Err(Errno::NXIO) => Ok(None),
+            // Some file systems do not report holes.
+            Err(_) => Ok(Some(rustix::fs::seek(&*self, SeekFrom::Start(at))?)),
+        }
+    }
+}
+
+/// Writes a raw image to a new volume, which is all zeros. Returns the number of bytes written.
+pub(super) fn import(
+    caller: &Caller,
+    volume: &mut Client,
+    from: &mut impl Source,
+    mut progress: impl FnMut(u64),
+) -> Result<u64> {
+    let size = volume.capacity();
+    let (mut at, mut written) = (0, 0);
+    let mut left = [0; PIECES];
+    for slot in (0..PIECES).cycle() {
+        caller.check()?;
+        while left[slot] > 0 {
+            complete(volume, &mut left)?;
+        }
+        let Some(data) = from.data_from(at)? else { break };
+        at = data;
+        let memory = volume.memory(slot * PIECE, PIECE);
+        let got = fill(from, memory)?;
+        if got == 0 {
+            break;
+        }
+        let whole = got.next_multiple_of(SECTOR);
+        memory[got..whole].fill(0);
+        if at + whole as u64 > size {
+            bail!("the image is larger than its volume: say more with --size, or leave it out");
+        }
+        written += write_slot(volume, at, slot, whole, &mut left);
+        at += got as u64;
+        progress(at);
+    }
+    complete_all(volume, &mut left)?;
+    volume.flush(0);
+    volume.finish(1)?;
+    Ok(written)
+}
+
+/// Queues writes for the first `whole` bytes of a slot, except for zeros. Returns their length.
+fn write_slot(volume: &mut Client, at: u64, slot: usize, whole: usize, left: &mut [usize; PIECES]) -> u64 {
+    let memory = volume.memory(slot * PIECE, whole);
+    let is_data: Vec<_> = memory.chunks(UNIT).map(|unit| !zeros(unit)).collect();
+    let (mut offset, mut written) = (0, 0);
+    for run in is_data.chunk_by(|one, next| one == next) {
+        let len = (run.len() * UNIT).min(whole - offset);
+        if run[0] {
+            volume.write(at + offset as u64, slot * PIECE + offset, len, slot);
+            left[slot] += 1;
+            written += len as u64;
+        }
+        offset += len;
+    }
+    written
+}
+
+/// Writes whole sectors to a range of a volume that is all zeros.
+pub(crate) fn write_range(volume: &mut Client, at: u64, data: &[u8]) -> Result<()> {
+    let mut left = [0; PIECES];
+    for (slot, piece) in data.chunks(PIECE).enumerate() {
+        volume.memory(slot * PIECE, piece.len()).copy_from_slice(piece);
+        write_slot(volume, at + (slot * PIECE) as u64, slot, piece.len(), &mut left);
+    }
+    complete_all(volume, &mut left)
+}
+
+/// Reads whole sectors of a volume. After an error, requests may still be in flight: do not use the client again.
+pub(crate) fn read_range(volume: &mut Client, at: u64, len: usize) -> Result<&[u8]> {
+    let mut left = [0; PIECES];
+    for (slot, offset) in (0..len).step_by(PIECE).enumerate() {
+        volume.read(at + offset as u64, offset, PIECE.min(len - offset), slot);
+        left[slot] += 1;
+    }
+    complete_all(volume, &mut left)?;
+    Ok(volume.memory(0, len))
+}
+
+fn complete_all(volume: &mut Client, left: &mut [usize; PIECES]) -> Result<()> {
+    while left.iter().any(|&left| left > 0) {
+        complete(volume, left)?;
+    }
+    Ok(())
+}
+
+fn complete(volume: &mut Client, left: &mut [usize; PIECES]) -> Result<()> {
+    let mut failed = false;
+    volume.wait(|slot, result| {
+        left[slot] -= 1;
+        failed |= result < 0;
+    })?;
+    if failed {
+        bail!(
+            "{} answered with an I/O error: see `unibody status`",
+            volume.path().display()
+        );
+    }
+    Ok(())
+}
+
+/// Reads the parts of a volume that may have data, and passes them to `take` in order.
+fn export(
+    caller: &Caller,
+    volume: &mut Client,
+    allocation: &Allocation,
+    mut take: impl FnMut(u64, &[u8]) -> Result<()>,
+) -> Result<()> {
+    let size = volume.capacity();
+    let len = |at: u64| (size - at).min(PIECE as u64) as usize;
+    let (mut left, mut asked) = ([0; PIECES], VecDeque::new());
+    let (mut next, mut free) = (0, 0);
+    loop {
+        caller.check()?;
+        while next < size && asked.len() < PIECES {
+            if let (false, hole) = allocation.run(next, size) {
+                next += hole;
+                continue;
+            }
+            volume.read(next, free * PIECE, len(next), free);
+            left[free] += 1;
+            asked.push_back((next, free));
+            (next, free) = (next + len(next) as u64, (free + 1) % PIECES);
+        }
+        let Some((at, slot)) = asked.pop_front() else {
+            return Ok(());
+        };
+        while left[slot] > 0 {
+            complete(volume, &mut left)?;
+        }
+        take(at, volume.memory(slot * PIECE, len(at)))?;
+    }
+}
+
+/// Exports a volume to a raw file that has holes where the volume has zeros.
+pub(super) fn to_file(
+    caller: &Caller,
+    volume: &mut Client,
+    allocation: &Allocation,
+    file: &File,
+    mut progress: impl FnMut(u64),
+) -> Result<()> {
+    export(caller, volume, allocation, |at, piece| {
+        for (number, unit) in piece.chunks(UNIT).enumerate().filter(|(_, unit)| !zeros(unit)) {
+            file.write_all_at(unit, at + (number * UNIT) as u64)?;
+        }
+        progress(at + piece.len() as u64);
+        Ok(())
+    })?;
+    Ok(file.set_len(volume.capacity())?)
+}
+
+/// Exports a volume to a pipe, including its zeros.
+pub(super) fn to_pipe(
+    caller: &Caller,
+    volume: &mut Client,
+    allocation: &Allocation,
+    pipe: &mut impl Write,
+) -> Result<()> {
+    let (zeros, mut done) = (vec![0; PIECE], 0);
+    let mut write = |at: u64, piece: &[u8]| {
+        for from in (done..at).step_by(PIECE) {
+            pipe.write_all(&zeros[..(at - from).min(PIECE as u64) as usize])?;
+        }
+        done = at + piece.len() as u64;
+        Ok(pipe.write_all(piece)?)
+    };
+    export(caller, volume, allocation, &mut write)?;
+    write(volume.capacity(), &[])?;
+    Ok(pipe.flush()?)
+}

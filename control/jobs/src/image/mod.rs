@@ -1,0 +1,242 @@
+//! Imports disk images to volumes, and exports volumes as images.
+//!
+//! `qemu-img` converts the formats, and accesses the volume through a small NBD server, `nbd`. Raw images are copied
+//! directly.
+
+mod copy;
+mod export;
+mod format;
+mod input;
+mod ova;
+mod vmdk;
+mod whole;
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
+use std::time::Instant;
+
+use anyhow::{Context, Result, bail};
+pub(crate) use copy::{RANGE_MAX, connect, read_range, write_range};
+pub(crate) use export::serve_read_only;
+pub use export::{ExportVolume, Exported, ServeNbd};
+pub use format::Format;
+use input::{Image, Stored};
+use serde_json::Value;
+use unibody_client::text;
+use unibody_dataplane::ids::BLOCK;
+
+use crate::allocation::Allocation;
+use crate::caller::{Caller, Event};
+use crate::nbd::{self, Offer};
+use crate::volume_io::Client;
+
+/// The options with which `qemu-img` opens the volume: an NBD connection on its standard input.
+const VOLUME: &str = "driver=raw,file.driver=nbd,file.server.type=fd,file.server.str=0";
+
+/// A validated image that is ready to be imported.
+pub(crate) struct Import {
+    image: Image,
+    /// What the operator has called it.
+    from: String,
+    /// Size of the disk in the image.
+    own: u64,
+    /// Size of the volume.
+    pub(crate) size: u64,
+}
+
+impl Import {
+    /// Opens and validates the image before its volume is created. `size` requests a larger volume than the image
+    /// needs.
+    pub(crate) fn open(
+        from: &str,
+        format: Option<Format>,
+        size: Option<u64>,
+        caller: &Caller,
+    ) -> Result<Self> {
+        caller.needs_cleanup();
+        let image = input::open(from, format, size, caller)?;
+        let own = match &image {
+            Image::Stream(_) => size.unwrap_or_default(),
+            Image::File(file) if file.format == Format::Raw => file.place.size,
+            Image::File(file) => checked_size(file, from, caller)?,
+        };
+        if own == 0 {
+            bail!("{from} is empty");
+        }
+        if let Some(size) = size.filter(|size| *size < own) {
+            bail!(
+                "the disk in {from} has {}: it does not fit into {}",
+                text::size(own),
+                text::size(size)
+            );
+        }
+        let size = size.unwrap_or(own.next_multiple_of(BLOCK as u64));
+        let from = from.to_owned();
+        Ok(Import {
+            image,
+            from,
+            own,
+            size,
+        })
+    }
+
+    /// Writes the image to a new volume, which is served on `socket`.
+    pub(crate) fn write(self, socket: &Path, caller: &Caller) -> Result<()> {
+        let (begun, size, mut own) = (Instant::now(), self.size, self.own);
+        let mut volume = match &self.image {
+            Image::File(file) if file.format != Format::Raw => nbd::connect(socket)?,
+            _ => copy::connect(socket)?,
+        };
+        match self.image {
+            Image::Stream(mut stream) => {
+                own = 0;
+                copy::import(caller, &mut volume, &mut stream, |at| {
+                    own = at;
+                    caller.progress("import", at, size);
+                })?;
+                stream.end()?;
+                if own == 0 {
+                    bail!("{} is empty", self.from);
+                }
+            }
+            Image::File(file) if file.format == Format::Raw => {
+                copy::import(caller, &mut volume, &mut File::open(&file.path)?, |at| {
+                    caller.progress("import", at, size)
+                })?;
+            }
+            Image::File(file) => {
+                let source = format::source(&file.path, file.format, &file.place)?;
+                let args = ["--target-image-opts", "-n", "--target-is-zero", &source, VOLUME];
+                volume = convert(volume, None, &args, caller)?;
+            }
+        }
+        caller.end_stage();
+        caller.check()?;
+        let head = copy::read_range(&mut volume, 0, size.min(whole::HEAD as u64) as usize)?;
+        if let Some(why) = whole::warning(head, own) {
+            caller.warn(format!(
+                "{} seems to be cut off, and is imported all the same: {why}",
+                self.from
+            ));
+        }
+        let seconds = begun.elapsed().as_secs_f64();
+        caller.report(Event::Imported { bytes: own, seconds });
+        Ok(())
+    }
+}
+
+/// The size of the disk in an image that is not raw. Refuses one that is damaged.
+fn checked_size(file: &Stored, from: &str, caller: &Caller) -> Result<u64> {
+    let source = format::source(&file.path, file.format, &file.place)?;
+    let info = inspect(&["info", "--output=json", &source])?;
+    if !info.status.success() {
+        let said = String::from_utf8_lossy(&info.stderr).replace(&format!("Could not open '{source}': "), "");
+        bail!(
+            "{from} can not be read, and may be damaged or incomplete: {}",
+            said.trim()
+        );
+    }
+    let has_its_data = whole::has_its_data(&source, &file.spans, caller)?;
+    // The check of qcow2 finds all but a last cluster that is cut short, which the format allows.
+    if inspect(&["check", &source])?.status.code() == Some(DAMAGED)
+        || !has_its_data && file.format != Format::Qcow2
+    {
+        bail!("{from} is damaged or incomplete: fetch it again");
+    }
+    if !has_its_data {
+        caller.warn(format!(
+            "{from} seems to be cut off, and is imported all the same: it ends within its data"
+        ));
+    }
+    let info: Value = serde_json::from_slice(&info.stdout)?;
+    let size = info["virtual-size"].as_u64();
+    size.context("qemu-img did not say how large the disk is")
+}
+
+const NO_QEMU_IMG: &str = "this format needs qemu-img: on Debian, `apt install qemu-utils`";
+
+/// The exit code of `qemu-img check` for a damaged image. Some formats cannot be checked.
+const DAMAGED: i32 = 2;
+
+fn inspect(args: &[&str]) -> Result<Output> {
+    qemu_img().args(args).output().context(NO_QEMU_IMG)
+}
+
+fn qemu_img() -> Command {
+    let mut command = Command::new("qemu-img");
+    command.stdin(Stdio::null());
+    command
+}
+
+/// Runs `qemu-img convert` with a volume as its source, which has this allocation, or else as its target.
+fn convert(mut volume: Client, source: Option<Allocation>, args: &[&str], caller: &Caller) -> Result<Client> {
+    let (ours, theirs) = UnixStream::pair()?;
+    let stage = if source.is_some() { "export" } else { "import" };
+    let offer = Offer {
+        name: String::new(),
+        size: volume.capacity(),
+        writable: source.is_none(),
+        probes: false,
+        allocation: source.unwrap_or_default(),
+    };
+    let mut command = qemu_img();
+    command.args(["convert", "-p", "-W"]).args(args);
+    command.stdin(std::os::fd::OwnedFd::from(theirs));
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().context(NO_QEMU_IMG)?;
+    // Close our copy of the child's socket, so that the connection ends when the child exits.
+    drop(command);
+    let mut said = child.stdout.take().context("its output is piped")?;
+    std::thread::scope(|scope| {
+        let server = scope.spawn(move || {
+            nbd::serve(&ours, &mut volume, &offer, caller)?;
+            if offer.writable {
+                // `qemu-img convert` does not flush.
+                volume.flush(0);
+                volume.finish(1)?;
+            }
+            anyhow::Ok(volume)
+        });
+        let mut text = [0; 64];
+        while let Ok(got @ 1..) = said.read(&mut text) {
+            if let Some(percent) = percent(&text[..got]) {
+                caller.progress(stage, percent, 10_000);
+            }
+        }
+        let done = child.wait_with_output()?;
+        let served = server
+            .join()
+            .map_err(|_| anyhow::anyhow!("the server of NBD ended"))?;
+        caller.check()?;
+        if !done.status.success() {
+            served?;
+            bail!("{}", String::from_utf8_lossy(&done.stderr).trim());
+        }
+        served
+    })
+}
+
+/// Parses progress output such as `    (12.34/100%)` into hundredths of a percent.
+fn percent(said: &[u8]) -> Option<u64> {
+    let said = std::str::from_utf8(said).ok()?;
+    let (_, number) = said.rsplit_once('(')?;
+    let (number, _) = number.split_once('/')?;
+    Some((number.parse::<f64>().ok()? * 100.0) as u64)
+}
+
+/// Reads until `to` is full or the input ends. Returns the number of bytes read.
+fn fill(from: &mut impl Read, to: &mut [u8]) -> io::Result<usize> {
+    let mut got = 0;
+    while got < to.len() {
+        match from.read(&mut to[got..]) {
+            Ok(0) => break,
+            Ok(more) => got += more,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(got)
+}

@@ -1,0 +1,520 @@
+//! Finds a disk in an OVA, or in another tar archive such as those of Google's cloud, and checks it against the manifest.
+//!
+//! The description (OVF) says which files are disks, and in which order. Without one their names do. A disk may be packed
+//! with gzip, and cut into chunks whose names end in nine digits.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+use std::io::{Read, Seek, SeekFrom};
+
+use anyhow::{Context, Result, bail, ensure};
+use sha2::Digest;
+
+use super::fill;
+use super::format::{Format, Place};
+use crate::caller::Caller;
+
+/// Most files in an archive. Chunks have 2 GiB.
+const FILES_MAX: usize = 10_000;
+/// Most bytes of all headers, descriptions and manifests together.
+const TEXT_BYTES_MAX: u64 = 64 << 20;
+/// A file of unknown kind that is no larger than this is no disk.
+const DISK_BYTES_MIN: u64 = 1 << 20;
+const CHUNK_DIGITS: usize = 9;
+
+/// A regular file of an archive.
+#[derive(Clone)]
+struct Member {
+    /// Its position among the entries.
+    number: usize,
+    path: String,
+    place: Place,
+    /// The archive leaves out its holes.
+    is_sparse: bool,
+}
+
+/// A disk of an archive.
+pub(super) struct Disk {
+    /// Without the endings for gzip and chunks.
+    pub(super) name: String,
+    pub(super) format: Format,
+    chunks: Vec<Member>,
+}
+
+/// A disk that the description names.
+struct Listed {
+    name: String,
+    format: Option<Format>,
+    /// The bytes of all its chunks.
+    size: Option<u64>,
+}
+
+#[derive(Default)]
+struct Contents {
+    members: Vec<Member>,
+    description: String,
+    manifest: String,
+}
+
+/// A file of which only so many bytes are read.
+struct Limited<'a>(io::Take<&'a File>);
+
+impl Read for Limited<'_> {
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        match self.0.limit() {
+            0 => Err(io::Error::other("its headers and descriptions are too long")),
+            _ => self.0.read(to),
+        }
+    }
+}
+
+impl Seek for Limited<'_> {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        self.0.get_mut().seek(to)
+    }
+}
+
+fn last_part(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or(path)
+}
+
+/// The name of a file without the number of its chunk, and that number.
+fn split_chunk(path: &str) -> (&str, Option<usize>) {
+    let is_number =
+        |digits: &str| digits.len() == CHUNK_DIGITS && digits.bytes().all(|digit| digit.is_ascii_digit());
+    match path.rsplit_once('.') {
+        Some((whole, digits)) if is_number(digits) => (whole, digits.parse().ok()),
+        _ => (path, None),
+    }
+}
+
+fn unpacked(path: &str) -> &str {
+    path.strip_suffix(".gz").unwrap_or(path)
+}
+
+fn contents(mut file: &File) -> Result<Contents> {
+    let len = file.seek(SeekFrom::End(0))?;
+    file.rewind()?;
+    let (mut archive, mut found) = (
+        tar::Archive::new(Limited(file.take(TEXT_BYTES_MAX))),
+        Contents::default(),
+    );
+    for (number, entry) in archive.entries_with_seek()?.enumerate() {
+        ensure!(number < FILES_MAX, "it has more than {FILES_MAX} files");
+        // The library's message would show the bytes of the header.
+        let mut entry = entry.ok().context("a header of tar is wrong or cut off")?;
+        let (kind, path) = (
+            entry.header().entry_type(),
+            String::from_utf8_lossy(&entry.path_bytes()).into_owned(),
+        );
+        let is_sparse = kind.is_gnu_sparse();
+        // macOS adds a file `._NAME` to each.
+        if !(kind.is_file() || kind.is_contiguous() || is_sparse) || last_part(&path).starts_with("._") {
+            continue;
+        }
+        let shown = path.escape_debug();
+        ensure!(
+            !path.contains("GNUSparseFile."),
+            "{shown} is stored in a sparse form of pax, which only `tar -xf` unpacks"
+        );
+        let size = if is_sparse {
+            entry.header().entry_size()?
+        } else {
+            entry.size()
+        };
+        let offset = entry.raw_file_position();
+        ensure!(offset.saturating_add(size) <= len, "it ends within {shown}");
+        let text = match path.to_ascii_lowercase().rsplit_once('.') {
+            Some((_, "ovf")) => Some(&mut found.description),
+            Some((_, "mf")) => Some(&mut found.manifest),
+            _ => None,
+        };
+        if let Some(text) = text {
+            let mut bytes = Vec::new();
+            entry.by_ref().take(TEXT_BYTES_MAX).read_to_end(&mut bytes)?;
+            let decoded = unibody_client::text::decode(bytes.clone());
+            *text = decoded.unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
+        }
+        let place = Place { offset, size };
+        found.members.push(Member {
+            number,
+            path,
+            place,
+            is_sparse,
+        });
+    }
+    Ok(found)
+}
+
+/// The disks that a description names. One that can not be read names none.
+fn listed(description: &str) -> Vec<Listed> {
+    let Ok(document) = roxmltree::Document::parse(description) else {
+        return Vec::new();
+    };
+    let value = |node: roxmltree::Node<'_, '_>, name: &str| {
+        let mut all = node.attributes();
+        all.find(|found| found.name() == name)
+            .map(|found| found.value().to_owned())
+    };
+    let elements = |name: &'static str| {
+        document
+            .descendants()
+            .filter(move |node| node.tag_name().name() == name)
+    };
+    let files = elements("File").filter_map(|file| Some((value(file, "id")?, file)));
+    let files: BTreeMap<_, _> = files.collect();
+    let disk = |disk| {
+        let file = *files.get(&value(disk, "fileRef")?)?;
+        let address = value(disk, "format").unwrap_or_default().to_ascii_lowercase();
+        // A format is named by the address of its specification.
+        let known = [
+            ("vmdk", Format::Vmdk),
+            ("qcow", Format::Qcow2),
+            ("wiki/byte", Format::Raw),
+        ];
+        Some(Listed {
+            name: unpacked(last_part(&value(file, "href")?)).replace("%20", " "),
+            format: known
+                .iter()
+                .find(|(word, _)| address.contains(word))
+                .map(|(_, format)| *format),
+            size: value(file, "size").and_then(|size| size.parse().ok()),
+        })
+    };
+    let disks = elements("Disk").take(FILES_MAX).filter_map(disk);
+    disks.filter(|disk| !is_iso(&disk.name)).collect()
+}
+
+fn is_iso(name: &str) -> bool {
+    name.to_ascii_lowercase().ends_with(".iso")
+}
+
+/// The format of a file that is a disk by its name.
+fn named_format(name: &str) -> Option<Format> {
+    Format::of_input(name).filter(|format| *format != Format::Ova && !is_iso(name))
+}
+
+/// Checks that no disk is left out, as far as manifest and sizes tell.
+fn check_complete(contents: &Contents, disks: &[(Option<usize>, Disk)]) -> Result<()> {
+    let whole = |path| unpacked(last_part(split_chunk(path).0));
+    let names: BTreeSet<&str> = contents
+        .members
+        .iter()
+        .map(|member| whole(&member.path))
+        .collect();
+    for (name, _) in contents.manifest.lines().filter_map(manifest_line) {
+        let is_missing = named_format(whole(name)).is_some() && !names.contains(whole(name));
+        ensure!(!is_missing, "{} is missing", name.escape_debug());
+    }
+    // Firmware is named like a raw disk, and may lie beside a disk that is not.
+    let largest = contents.members.iter().filter(|member| !is_iso(&member.path));
+    if let Some(largest) = largest.max_by_key(|member| member.place.size)
+        && !disks.is_empty()
+        && largest.place.size > DISK_BYTES_MIN
+        && (disks.iter())
+            .all(|(at, disk)| at.is_none() && disk.format == Format::Raw && disk.name != whole(&largest.path))
+    {
+        bail!(
+            "its largest file, {}, is not named like a disk",
+            largest.path.escape_debug()
+        );
+    }
+    Ok(())
+}
+
+/// All disks of an archive, in the order of its description.
+fn disks(contents: &Contents, caller: &Caller) -> Result<Vec<Disk>> {
+    let mut files: BTreeMap<&str, Vec<Member>> = BTreeMap::new();
+    for member in &contents.members {
+        files
+            .entry(split_chunk(&member.path).0)
+            .or_default()
+            .push(member.clone());
+    }
+    let (listed, mut disks) = (listed(&contents.description), Vec::new());
+    for (path, mut chunks) in files {
+        let name = unpacked(last_part(path)).to_owned();
+        let at = listed.iter().position(|disk| disk.name == name);
+        let Some(format) = named_format(&name).or(at.and_then(|at| listed[at].format)) else {
+            continue;
+        };
+        chunks.sort_by_key(|chunk| split_chunk(&chunk.path).1);
+        if chunks.iter().any(|chunk| chunk.path != path) {
+            let numbers = chunks.iter().map(|chunk| split_chunk(&chunk.path).1);
+            let bytes: u64 = chunks.iter().map(|chunk| chunk.place.size).sum();
+            ensure!(
+                numbers.eq((0..chunks.len()).map(Some))
+                    && at.and_then(|at| listed[at].size).is_none_or(|size| size == bytes),
+                "a chunk of {} is missing",
+                name.escape_debug()
+            );
+        } else {
+            // As for `tar -x`, the last file of a name counts.
+            chunks.drain(..chunks.len() - 1);
+            // Some programs write the size of the disk there, or that of the file before it was packed.
+            let (size, said) = (chunks[0].place.size, at.and_then(|at| listed[at].size));
+            if let Some(said) =
+                said.filter(|said| size < *said && !chunks[0].is_sparse && path.ends_with(&name))
+            {
+                let name = name.escape_debug();
+                caller.warn(format!(
+                    "{name} has {size} bytes, and its description says {said}: it may be cut off"
+                ));
+            }
+        }
+        disks.push((at, Disk { name, format, chunks }));
+    }
+    // Other files that look like disks are floppies, firmware and the like.
+    if disks.iter().any(|(at, _)| at.is_some()) {
+        disks.retain(|(at, _)| at.is_some());
+    } else if disks.iter().any(|(_, disk)| disk.format == Format::Vmdk) {
+        disks.retain(|(_, disk)| disk.name.to_ascii_lowercase().ends_with(".vmdk"));
+    }
+    ensure!(
+        disks.len() >= listed.len(),
+        "its description names {} disks, and it has {}",
+        listed.len(),
+        disks.len()
+    );
+    check_complete(contents, &disks)?;
+    disks.sort_by_key(|(at, disk)| (*at, disk.chunks[0].number));
+    Ok(disks.into_iter().map(|(_, disk)| disk).collect())
+}
+
+/// Passes the bytes of files to `take`.
+fn feed(
+    caller: &Caller,
+    mut file: &File,
+    members: &[Member],
+    mut take: impl FnMut(&[u8]) -> Result<()>,
+) -> Result<()> {
+    let mut piece = vec![0; 1 << 20];
+    for member in members {
+        file.rewind()?;
+        let mut archive = tar::Archive::new(file);
+        let mut entry = archive
+            .entries_with_seek()?
+            .nth(member.number)
+            .context("the archive has changed")??;
+        let mut fed = 0;
+        while let got @ 1.. = fill(&mut entry, &mut piece)? {
+            caller.check()?;
+            take(&piece[..got])?;
+            fed += got as u64;
+        }
+        let shown = member.path.escape_debug();
+        ensure!(
+            fed == entry.size(),
+            "the archive ends within {shown}: fetch it again"
+        );
+    }
+    Ok(())
+}
+
+fn checksum<D: Digest>(file: &File, members: &[Member], caller: &Caller) -> Result<String> {
+    let mut digest = D::new();
+    feed(caller, file, members, |bytes| {
+        digest.update(bytes);
+        Ok(())
+    })?;
+    Ok(digest
+        .finalize()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect())
+}
+
+/// The file and the checksum in a line such as `SHA256(disk.vmdk)= 3fa9…`.
+fn manifest_line(line: &str) -> Option<(&str, &str)> {
+    let (left, sum) = line.rsplit_once('=')?;
+    let name = left.split_once('(')?.1.trim_end().strip_suffix(')')?;
+    Some((last_part(name), sum.trim()))
+}
+
+impl Disk {
+    /// Where it lies in the archive, if that has it in one piece.
+    pub(super) fn place(&self) -> Option<Place> {
+        match &self.chunks[..] {
+            [only] if !only.is_sparse => Some(only.place.clone()),
+            _ => None,
+        }
+    }
+
+    /// Whether its name ends in `.gz`.
+    pub(super) fn is_named_packed(&self) -> bool {
+        split_chunk(&self.chunks[0].path).0.ends_with(".gz")
+    }
+
+    /// Passes its bytes to `take`.
+    pub(super) fn extract(
+        &self,
+        caller: &Caller,
+        file: &File,
+        take: impl FnMut(&[u8]) -> Result<()>,
+    ) -> Result<()> {
+        feed(caller, file, &self.chunks, take)
+    }
+
+    /// Compares it with each checksum that the manifest has for it or a chunk of it.
+    fn check(&self, file: &File, manifest: &str, caller: &Caller) -> Result<()> {
+        let whole = last_part(split_chunk(&self.chunks[0].path).0);
+        let lines: BTreeMap<_, _> = manifest.lines().filter_map(manifest_line).collect();
+        for (name, sum) in lines.into_iter().filter(|(name, _)| split_chunk(name).0 == whole) {
+            let (mut chunks, shown) = (self.chunks.clone(), name.escape_debug());
+            chunks.retain(|chunk| name == whole || last_part(&chunk.path) == name);
+            ensure!(!chunks.is_empty(), "{shown} is missing");
+            let found = match sum.len() {
+                40 => checksum::<sha1::Sha1>(file, &chunks, caller)?,
+                64 => checksum::<sha2::Sha256>(file, &chunks, caller)?,
+                128 => checksum::<sha2::Sha512>(file, &chunks, caller)?,
+                _ => bail!("its manifest has an unknown kind of checksum for {shown}"),
+            };
+            ensure!(
+                found.eq_ignore_ascii_case(sum),
+                "{shown} does not match the checksum in its manifest"
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Finds the only disk of an archive, or the one with this number or name.
+pub(super) fn disk(file: &File, name: &str, choice: Option<&str>, caller: &Caller) -> Result<Disk> {
+    let damaged = |why: anyhow::Error| match caller.check() {
+        Ok(()) => anyhow::anyhow!(
+            "{name} is damaged, incomplete or not an OVA: {why:#}. Fetch it again, or unpack it with `tar -xf` and import its disk"
+        ),
+        Err(interrupted) => interrupted,
+    };
+    let contents = contents(file).map_err(damaged)?;
+    let mut disks = disks(&contents, caller).map_err(damaged)?;
+    ensure!(!disks.is_empty(), "{name} has no disk image: see `tar -tf`");
+    let numbered = || disks.iter().zip(1..);
+    let at = match choice {
+        None => Some(0).filter(|_| disks.len() == 1),
+        Some(choice) => numbered()
+            .position(|(disk, number): (_, u32)| disk.name == choice || number.to_string() == choice),
+    };
+    let Some(at) = at else {
+        let all: Vec<_> = numbered()
+            .map(|(disk, number)| format!("'{name}#{number}' ({})", disk.name.escape_debug()))
+            .collect();
+        let what = if choice.is_some() {
+            "no such disk"
+        } else {
+            "several disks"
+        };
+        bail!("{name} has {what}: make a volume from each of {}", all.join(", "));
+    };
+    let disk = disks.swap_remove(at);
+    disk.check(file, &contents.manifest, caller).map_err(damaged)?;
+    Ok(disk)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt;
+
+    use super::*;
+
+    fn archive(files: &[(&str, &str)]) -> File {
+        let mut builder = tar::Builder::new(tempfile::tempfile().unwrap());
+        for (name, content) in files {
+            let mut header = tar::Header::new_ustar();
+            header.set_size(content.len() as u64);
+            builder
+                .append_data(&mut header, name, content.as_bytes())
+                .unwrap();
+        }
+        builder.into_inner().unwrap()
+    }
+
+    /// The content of the disk that is found, or the error.
+    fn found(file: &File, choice: Option<&str>) -> String {
+        let mut bytes = Vec::new();
+        let take = |more: &[u8]| {
+            bytes.extend_from_slice(more);
+            Ok(())
+        };
+        let caller = &Caller::default();
+        match disk(file, "a.ova", choice, caller).and_then(|disk| disk.extract(caller, file, take)) {
+            Ok(()) => String::from_utf8_lossy(&bytes).into_owned(),
+            Err(error) => error.to_string(),
+        }
+    }
+
+    const OVF: &str = r#"<Envelope xmlns="x" xmlns:ovf="x"><References>
+        <File ovf:id="f" ovf:href="the%20data.vmdk" ovf:size="4"/><File ovf:id="g" ovf:href="group/0a1b"/></References>
+        <DiskSection><Disk ovf:fileRef="g" ovf:format="http://x/qcow-image-format.html"/><Disk ovf:fileRef="f"/><Disk/></DiskSection></Envelope>"#;
+    const FILES: [(&str, &str); 5] = [
+        ("a.ovf", OVF),
+        ("floppy.img", "floppy"),
+        ("images/group/0a1b", "system"),
+        ("the data.vmdk.000000000", "da"),
+        ("the data.vmdk.000000001", "ta"),
+    ];
+
+    #[test]
+    fn the_description_says_which_files_are_disks() {
+        let file = archive(&FILES);
+        assert!(found(&file, None).ends_with("'a.ova#1' (0a1b), 'a.ova#2' (the data.vmdk)"));
+        assert_eq!(
+            ["1", "2", "0a1b"].map(|choice| found(&file, Some(choice))),
+            ["system", "data", "system"]
+        );
+        assert!(found(&file, Some("3")).contains("no such disk"));
+        assert!(found(&archive(&FILES[..4]), Some("2")).contains("a chunk of the data.vmdk is missing"));
+        assert!(found(&archive(&FILES[..3]), None).contains("names 2 disks"));
+        let without = [
+            ("._a.vmdk", "mac"),
+            ("a.VMDK", "disk"),
+            ("floppy.img", ""),
+            ("tools.iso", ""),
+        ];
+        assert_eq!(found(&archive(&without), None), "disk");
+        assert!(found(&archive(&without[3..]), None).contains("no disk"));
+    }
+
+    #[test]
+    fn no_disk_is_left_out_in_silence_and_a_cd_is_none() {
+        let of = |files: &[(&str, &str)]| found(&archive(files), None);
+        let root = "r".repeat(2 << 20);
+        assert!(of(&[("rootfs.ext4", &root), ("u-boot.bin", "boot")]).contains("rootfs.ext4"));
+        assert!(of(&[("a.mf", "SHA1(b.vmdk)= 00"), ("a.vmdk", "a")]).contains("b.vmdk is missing"));
+        let ovf = r#"<E><File id="a" href="a.vmdk"/><File id="c" href="c.iso"/><Disk fileRef="a"/><Disk fileRef="c"/></E>"#;
+        assert_eq!(of(&[("a.ovf", ovf), ("a.vmdk", "a"), ("c.iso", &root)]), "a");
+    }
+
+    #[test]
+    fn each_form_of_a_manifest_is_checked() {
+        let sha1 = "a9993e364706816aba3e25717850c26c9cd0d89d";
+        let sha256 = "BA7816BF8F01CFEA414140DE5DAE2223B00361A396177A9CB410FF61F20015AD";
+        for line in [
+            format!("\u{feff}SHA1 (a (1).vmdk) = {sha1}\r\n"),
+            format!("SHA2-256(a (1).vmdk)= {sha256}"),
+        ] {
+            let with = |disk| found(&archive(&[("a (1).vmdk", disk), ("a.mf", &line)]), None);
+            assert_eq!(with("abc"), "abc");
+            assert!(with("abd").contains("does not match"), "{line}");
+        }
+    }
+
+    #[test]
+    fn an_archive_that_is_cut_off_or_garbled_never_gives_a_part_of_a_disk() {
+        let file = archive(&FILES);
+        let len = file.metadata().unwrap().len();
+        for at in (0..len).step_by(7) {
+            let mut byte = [0];
+            file.read_exact_at(&mut byte, at).unwrap();
+            file.write_all_at(&[byte[0] ^ 0xb1], at).unwrap();
+            assert!(found(&file, Some("the data.vmdk")).len() >= 4);
+            file.write_all_at(&byte, at).unwrap();
+        }
+        for at in (0..len).rev() {
+            file.set_len(at).unwrap();
+            let found = found(&file, Some("2"));
+            assert!(found == "data" || found.starts_with("a.ova "), "{at}: {found}");
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! What takes more than one request to a node: imports, exports, clones, backups, new VMs and drills.
+//!
+//! A [`Job`] is a request that can be written as JSON. It runs with a [`Target`](unibody_client::Target) and a [`Caller`], which
+//! gets its [`Event`]s and can cancel it. No job prints or handles signals. A job that reads or writes volumes must run on the
+//! machine of its node.
+//!
+//! * jobs: `volumes`, `clones`, `image`, `backup`, `vm`, `drill`
+//! * what they are made of: `volume_io` (a volume without a VM), `nbd`, `allocation`, `snapshot_reader`, `load`
+//! * `host`: runs the VMs of a node
+
+mod allocation;
+pub mod backup;
+mod caller;
+pub mod clones;
+pub mod drill;
+pub mod host;
+pub mod image;
+mod job;
+pub mod load;
+mod nbd;
+mod snapshot_reader;
+pub mod vm;
+pub mod volume_io;
+pub mod volumes;
+
+use std::time::{Duration, SystemTime};
+
+pub use caller::{Caller, Event};
+pub use job::Job;
+
+/// The time since 1970. Its nanoseconds make names unique.
+fn now() -> Duration {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
+/// Seconds since 1970 as a local time, to the minute.
+pub fn local_time(seconds: u64) -> String {
+    let time =
+        chrono::DateTime::from_timestamp(seconds.try_into().unwrap_or_default(), 0).unwrap_or_default();
+    time.with_timezone(&chrono::Local)
+        .format("%Y-%m-%d %H:%M")
+        .to_string()
+}

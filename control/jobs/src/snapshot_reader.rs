@@ -1,0 +1,65 @@
+//! A snapshot as a disk of its own: a temporary, read-only clone, served on this machine.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use unibody_client::{Serving, Target};
+
+use crate::caller::Caller;
+
+/// If this program is killed, its clone is deleted after so many seconds. One that is in use stays.
+const SECONDS: u32 = 600;
+
+/// The clone. It is deleted when this is dropped, which must follow the end of all connections to its socket.
+pub(crate) struct Reader<'a> {
+    target: &'a Target,
+    caller: &'a Caller,
+    name: String,
+    socket: PathBuf,
+    /// For the socket of a node by itself.
+    dir: Option<tempfile::TempDir>,
+}
+
+impl<'a> Reader<'a> {
+    /// Serves a snapshot of a volume.
+    pub(crate) fn open(target: &'a Target, volume: &str, snapshot: &str, caller: &'a Caller) -> Result<Self> {
+        let name = format!("{volume:.40}.read-{:x}", crate::now().as_nanos() as u64);
+        target.clone_volume(volume, vec![name.clone()], Some(snapshot), Some(SECONDS))?;
+        let mut reader = Reader {
+            target,
+            caller,
+            name,
+            socket: PathBuf::new(),
+            dir: None,
+        };
+        if target.is_alone() {
+            let dir = reader
+                .dir
+                .insert(tempfile::Builder::new().prefix("unibody-").tempdir()?);
+            target.attach(
+                &reader.name,
+                None,
+                &Serving::at(Some(dir.path().join("volume.sock"))),
+                false,
+            )?;
+        }
+        reader.socket = target.local_socket(&reader.name)?;
+        Ok(reader)
+    }
+
+    /// Its vhost-user socket.
+    pub(crate) fn socket(&self) -> &Path {
+        &self.socket
+    }
+}
+
+impl Drop for Reader<'_> {
+    fn drop(&mut self) {
+        if let Err(why) = self.target.delete_when_unused(&self.name, false) {
+            self.caller.warn(format!(
+                "the temporary volume {} is left over, and expires: {why:#}",
+                self.name
+            ));
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! Makes the volumes and the definition of a VM, from a disk image or for an installer.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, bail, ensure};
+use serde::{Deserialize, Serialize};
+use unibody_client::api::{ClusterStatus, NewVolume};
+use unibody_client::status::VolumeStatus;
+use unibody_client::text::size;
+use unibody_client::{Serving, Target};
+use unibody_state::{DEFINITION_MAX, FORMAT_WITH_NETWORKS};
+use unibody_vmm_adapter::spec::{Publish, SpecError, VmSpec};
+
+use crate::caller::Caller;
+use crate::host::{self, VARIABLES_BYTES};
+use crate::image::{Format, Import};
+use crate::volumes::fill;
+
+/// Room in a definition for the UUID that the cluster adds, bytes.
+const MACHINE_BYTES: usize = 64;
+
+/// Makes a VM of a cluster with its volumes, or nothing. The VM is not started.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CreateVm {
+    /// The VM. Its one disk has the VM's name.
+    pub spec: VmSpec,
+    /// The image of its disk: one of the cluster, which is cloned, or a file, a URL, or `-` for the standard input.
+    pub image: Option<String>,
+    /// The image's format. Without it, what its name says.
+    pub format: Option<Format>,
+    /// The image of each of its CD-ROMs.
+    #[serde(default)]
+    pub isos: Vec<String>,
+    /// The size of its disk in bytes. Without it, that of the image.
+    pub disk: Option<u64>,
+    /// The number of copies of its volumes.
+    pub mirror: u32,
+}
+
+impl CreateVm {
+    /// Runs the job.
+    pub fn run(&self, target: &Target, caller: &Caller) -> Result<()> {
+        let (client, name) = (target.cluster()?, &self.spec.name);
+        ensure!(
+            self.spec.volumes.iter().map(|volume| &volume.name).eq([name])
+                && self.spec.cdroms.len() == self.isos.len(),
+            "a new VM has one disk, with its own name, and an image for each CD-ROM"
+        );
+        let status = client.status()?;
+        check_format(&status)?;
+        let definition = self.spec.to_toml()?;
+        check(&definition)?;
+        check_cluster(&status, &self.spec)?;
+        let base = find_image(&status, self)?;
+        let volumes = open_volumes(self, base.is_some(), caller)?;
+        let mut created = Vec::new();
+        let make = || {
+            if let Some(base) = base {
+                target.clone_volume(&base.name, vec![name.clone()], None, None)?;
+                created.push(name.clone());
+                if let Some(size) = self.disk.filter(|&size| size > base.size) {
+                    target.resize_volume(name, size)?;
+                }
+            }
+            for (new, import) in volumes {
+                let refused = || {
+                    format!(
+                        "volume {} can not be created with --mirror {}",
+                        new.name, new.mirror
+                    )
+                };
+                target
+                    .create_volume(&new, &Serving::default())
+                    .with_context(refused)?;
+                if let Some(import) = import {
+                    fill(target, &new.name, import, caller)?;
+                }
+                created.push(new.name);
+            }
+            client.define_new_vm(name, definition)
+        };
+        if let Err(error) = make() {
+            for name in created {
+                if let Err(why) = target.delete_when_unused(&name, false) {
+                    caller.warn(format!("volume {name} is left over: {why:#}"));
+                }
+            }
+            return Err(error);
+        }
+        caller.warn_if(client.space_warning());
+        caller
+            .is_clean()
+            .with_context(|| format!("VM {name} is made, but not started"))
+    }
+}
+
+/// The image of the cluster that `--image` names. A file comes first.
+fn find_image<'a>(status: &'a ClusterStatus, args: &CreateVm) -> Result<Option<&'a VolumeStatus>> {
+    let name = args.image.as_deref().filter(|name| !Path::new(name).is_file());
+    let mut volumes = status.volumes.iter().map(|volume| &volume.volume);
+    let Some(image) = volumes.find(|volume| Some(&*volume.name) == name && volume.is_image()) else {
+        return Ok(None);
+    };
+    if args.disk.is_some_and(|size| size < image.size) {
+        bail!(
+            "the image {} has {}: give --disk at least that",
+            image.name,
+            size(image.size)
+        );
+    }
+    if image.mirror != args.mirror {
+        bail!(
+            "a clone has as many copies as its image: use --mirror {}",
+            image.mirror
+        );
+    }
+    Ok(Some(image))
+}
+
+/// The volumes to create, each with its opened image if it has one. With `is_clone` the disk is not among them.
+fn open_volumes(
+    args: &CreateVm,
+    is_clone: bool,
+    caller: &Caller,
+) -> Result<Vec<(NewVolume, Option<Import>)>> {
+    let (spec, new) = (&args.spec, |name: &String, size| {
+        NewVolume::new(name, size, args.mirror)
+    });
+    let filled = |name, import: Import| (new(name, import.size), Some(import));
+    let mut volumes = match &args.image {
+        Some(_) if is_clone => Vec::new(),
+        Some(image) => vec![filled(
+            &spec.name,
+            Import::open(image, args.format, args.disk, caller)?,
+        )],
+        None => vec![(new(&spec.name, args.disk.context("--disk is needed")?), None)],
+    };
+    for (name, image) in spec.cdroms.iter().zip(&args.isos) {
+        volumes.push(filled(
+            name,
+            Import::open(image, Some(Format::Raw), None, caller)?,
+        ));
+    }
+    if let Some(name) = &spec.boot.variables {
+        volumes.push((
+            NewVolume {
+                stripe_width: Some(1),
+                ..new(name, VARIABLES_BYTES as u64)
+            },
+            None,
+        ));
+    }
+    Ok(volumes)
+}
+
+/// Refuses a cluster with nodes that could not read the VM's definition.
+pub fn check_format(status: &ClusterStatus) -> Result<()> {
+    if status.format < FORMAT_WITH_NETWORKS {
+        bail!(
+            "`vm create` needs this version of the program on all nodes: upgrade them first, see `unibody status`"
+        );
+    }
+    Ok(())
+}
+
+/// Refuses a VM that conflicts with what the cluster has.
+fn check_cluster(status: &ClusterStatus, spec: &VmSpec) -> Result<()> {
+    if status.vms.iter().any(|vm| vm.name == spec.name) {
+        bail!("there is a VM {} already", spec.name);
+    }
+    let exists = |name: &&String| status.volumes.iter().any(|known| known.volume.name == **name);
+    if let Some(name) = spec.volume_names().find(exists) {
+        bail!(
+            "there is a volume {name} already: choose another name for the VM, or `unibody volume delete {name}`"
+        );
+    }
+    for name in spec.networks.iter().filter_map(|nic| nic.network.as_ref()) {
+        if !status.networks.iter().any(|network| network.name == *name) {
+            bail!("there is no network {name}: see `unibody network list`");
+        }
+    }
+    for Publish { node: port, .. } in &spec.publish {
+        let prefix = format!("{port}:");
+        let mut vms = status.vms.iter();
+        if let Some(vm) = vms.find(|vm| vm.publish.iter().any(|ports| ports.starts_with(&prefix))) {
+            bail!(
+                "port {port} is published for VM {} already: choose another",
+                vm.name
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Refuses what the cluster would refuse: it sees the definition only after the import, which may take hours.
+pub fn check(definition: &str) -> Result<()> {
+    if let Err(SpecError::Invalid { field, problem, .. }) = VmSpec::parse_unplaced(definition) {
+        // The user has given flags, and has never seen the definition with its keys and lines.
+        let flag = match &*field {
+            "cloud_init.ssh_keys" => "--ssh-key",
+            "networks.tap" | "networks" => "--tap",
+            "networks.network" => "--network",
+            "publish" => "--publish",
+            other => other,
+        };
+        bail!("{flag}: {problem}");
+    }
+    let (_, kept) = host::check(definition).map_err(anyhow::Error::msg)?;
+    if kept.len() + MACHINE_BYTES > DEFINITION_MAX {
+        bail!(
+            "the keys and the user data are too long: a VM's definition has {} KiB at most",
+            DEFINITION_MAX >> 10
+        );
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_nodes_have_to_be_upgraded() {
+        let status = |format| ClusterStatus {
+            format,
+            ..ClusterStatus::default()
+        };
+        assert!(check_format(&status(6)).is_err());
+        check_format(&status(FORMAT_WITH_NETWORKS)).unwrap();
+    }
+}

@@ -1,0 +1,6 @@
+//! Creates and deletes the VMs of a cluster, and reads what their guests get at the first boot.
+
+pub mod create;
+pub mod delete;
+pub mod keys;
+pub mod user_data;

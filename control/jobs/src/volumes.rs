@@ -1,0 +1,151 @@
+//! Creates volumes and images, empty or from a disk image.
+
+use anyhow::{Context, Result, bail, ensure};
+use serde::{Deserialize, Serialize};
+use unibody_client::api::NewVolume;
+use unibody_client::{Serving, Target};
+
+use crate::caller::Caller;
+use crate::image::{Format, Import};
+
+/// Creates a volume. One whose import fails is deleted.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CreateVolume {
+    /// Its name.
+    pub name: String,
+    /// Its size in bytes. Without it, that of the disk in the image.
+    pub size: Option<u64>,
+    /// The image: a file, a block device, a URL, or `-` for the standard input.
+    pub from: Option<String>,
+    /// The image's format. Without it, what its name says.
+    pub format: Option<Format>,
+    /// The number of copies.
+    pub mirror: u32,
+    /// See [`NewVolume`].
+    pub stripe_width: Option<u32>,
+    /// See [`NewVolume`].
+    pub stripe_unit: Option<u64>,
+    /// Whether writes are refused.
+    #[serde(default)]
+    pub read_only: bool,
+    /// For a node by itself.
+    #[serde(default)]
+    pub serving: Serving,
+    /// In a cluster: the node that will use it.
+    pub near: Option<String>,
+}
+
+/// A volume that was created.
+#[derive(Debug, Serialize)]
+pub struct CreatedVolume {
+    volume: String,
+    size: u64,
+    mirror: u32,
+}
+
+impl CreateVolume {
+    /// Runs the job.
+    pub fn run(&self, target: &Target, caller: &Caller) -> Result<CreatedVolume> {
+        let (name, mirror, from) = (&self.name, self.mirror, self.from.as_deref());
+        if from.is_some() && self.read_only {
+            bail!(
+                "an image can not be written to a volume that refuses writes: leave out --read-only here, and give it to `unibody vm add-volume` (on a node by itself: to `unibody volume attach`)"
+            );
+        }
+        target.check_serving(&self.serving, from.is_some())?;
+        ensure!(
+            self.near.is_none() || !target.is_alone(),
+            "--near names a node of a cluster, and this is a node by itself: leave it out"
+        );
+        // The download of an image may take long, so the name is checked before it.
+        ensure!(
+            from.is_none() || target.volume(name)?.is_none(),
+            "there is a volume {name} already"
+        );
+        let import = from
+            .map(|from| Import::open(from, self.format, self.size, caller))
+            .transpose()?;
+        let size = import.as_ref().map(|import| import.size).or(self.size);
+        let usual = NewVolume::new(name, size.context("--size is needed")?, mirror);
+        let new = NewVolume {
+            stripe_unit: self.stripe_unit.unwrap_or(usual.stripe_unit),
+            stripe_width: self.stripe_width,
+            read_only: self.read_only,
+            near: self.near.clone(),
+            ..usual
+        };
+        caller.warn_if(
+            target
+                .create_volume(&new, &self.serving)?
+                .or_else(|| target.space_warning()),
+        );
+        if let Some(import) = import {
+            fill(target, name, import, caller)?;
+        }
+        Ok(CreatedVolume {
+            volume: new.name,
+            size: new.size,
+            mirror,
+        })
+    }
+}
+
+/// Writes an image onto a new volume. If that fails, the volume is deleted.
+pub(crate) fn fill(target: &Target, name: &str, import: Import, caller: &Caller) -> Result<()> {
+    let written = target
+        .local_socket(name)
+        .and_then(|socket| import.write(&socket, caller));
+    written.map_err(|error| match target.delete_when_unused(name, false) {
+        Ok(()) => error,
+        Err(stays) => error.context(format!(
+            "{name} is incomplete, and could not be deleted: {stays:#}"
+        )),
+    })
+}
+
+/// Imports a disk image as an image, from which VMs and volumes are cloned.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CreateImage {
+    /// Its name.
+    pub name: String,
+    /// As in [`CreateVolume`].
+    pub from: String,
+    /// As in [`CreateVolume`].
+    pub format: Option<Format>,
+    /// The number of copies of the image and of its clones.
+    pub mirror: u32,
+}
+
+/// An image that was created.
+#[derive(Debug, Serialize)]
+pub struct CreatedImage {
+    image: String,
+    size: u64,
+}
+
+impl CreateImage {
+    /// Runs the job.
+    pub fn run(&self, target: &Target, caller: &Caller) -> Result<CreatedImage> {
+        // A node by itself serves the volume during the import.
+        let dir = tempfile::Builder::new().prefix("unibody-").tempdir()?;
+        let volume = CreateVolume {
+            name: self.name.clone(),
+            from: Some(self.from.clone()),
+            format: self.format,
+            mirror: self.mirror,
+            serving: Serving::at(target.is_alone().then(|| dir.path().join("volume.sock"))),
+            ..CreateVolume::default()
+        };
+        let CreatedVolume {
+            volume: name, size, ..
+        } = volume.run(target, caller)?;
+        if let Err(error) = target.make_image(&name) {
+            bail!(
+                "{name} is imported as a volume, and did not become an image: {error:#}. Delete it with `unibody volume delete {name} --snapshots`"
+            );
+        }
+        Ok(CreatedImage { image: name, size })
+    }
+}

@@ -1,0 +1,462 @@
+//! `unibody backup`: backups of VMs and volumes in restic repositories.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::{Args, Subcommand};
+use serde_json::json;
+use unibody_client::Target;
+use unibody_client::backups::BackupSettings;
+use unibody_client::text::{read_file, size};
+use unibody_jobs::backup::{
+    Access, Backup, ForgetBackup, ListBackups, Lost, MakeBackup, RestoreBackup, Restored, Stored,
+    VerifyBackups, prepare_schedule, prune, run_scheduled,
+};
+use unibody_jobs::{Caller, local_time};
+use unibody_state::{BackupSchedule, Schedule};
+
+use crate::flags::node::NodeArgs;
+use crate::output::{self, Out};
+
+/// Most lost ranges that are named in the text. The JSON has all.
+const RANGES_SHOWN: usize = 50;
+/// The niceness of a scheduled run. Guests come first.
+const NICENESS: i32 = 10;
+
+/// How long a scheduled run may take to end when its node asks for that.
+const STOP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(120);
+
+#[derive(Args)]
+pub(crate) struct BackupArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    #[command(flatten)]
+    repository: RepositoryArgs,
+    /// The name is that of a volume, even if there is a VM with this name.
+    #[arg(long, global = true)]
+    volume: bool,
+    #[command(subcommand)]
+    command: BackupCommand,
+}
+
+#[derive(Subcommand)]
+enum BackupCommand {
+    /// Back up a volume, or a VM with all its disks at one instant. The first run makes the repository.
+    Run {
+        /// The VM or volume.
+        name: String,
+        /// Read all data, not only what has changed.
+        #[arg(long)]
+        full: bool,
+    },
+    /// List the backups in a repository.
+    #[command(visible_alias = "ls")]
+    List {
+        /// Only those of this VM or volume.
+        name: Option<String>,
+    },
+    /// Check that backups are complete, read their data, and check its hashes.
+    Verify {
+        /// NAME or NAME@WHEN, as for restore [default: all backups].
+        backup: Option<String>,
+        /// Read only this part of the data, chosen at random.
+        #[arg(long, value_name = "PERCENT", value_parser = parse_percent, default_value = "100")]
+        sample: u8,
+    },
+    /// Restore a backup as a new VM or volume. Nothing is overwritten, and a VM is not started.
+    Restore(RestoreArgs),
+    /// Back up regularly, and keep so many backups of each kind. Without a number, show schedules and their last runs.
+    Schedule(ScheduleArgs),
+    /// Remove a backup from its repository, and free its space.
+    Forget {
+        /// NAME@WHEN, as for restore. It must name only one.
+        backup: String,
+    },
+    /// Free the space of data that no backup needs, such as that of a run that has failed.
+    Prune,
+    /// Have the node drop the password and the schedules of a repository. Its backups stay.
+    Disconnect,
+    /// One run of a schedule, which a node starts.
+    #[command(hide = true)]
+    Scheduled,
+}
+
+#[derive(Args)]
+struct ScheduleArgs {
+    /// The VM or volume.
+    name: Option<String>,
+    /// How many hourly backups to keep.
+    #[arg(long, value_name = "N", requires = "name")]
+    hourly: Option<u16>,
+    /// How many daily backups to keep.
+    #[arg(long, value_name = "N", requires = "name")]
+    daily: Option<u16>,
+    /// How many weekly backups to keep.
+    #[arg(long, value_name = "N", requires = "name")]
+    weekly: Option<u16>,
+    /// End the schedule. Its backups stay.
+    #[arg(long, requires = "name", conflicts_with_all = ["hourly", "daily", "weekly"])]
+    off: bool,
+}
+
+fn parse_percent(text: &str) -> Result<u8, &'static str> {
+    let percent = text.trim().trim_end_matches('%').trim().parse().ok();
+    percent
+        .filter(|percent| *percent <= 100)
+        .ok_or("use a whole number from 0 to 100")
+}
+
+#[derive(Args)]
+struct RepositoryArgs {
+    /// The repository: a directory, s3:HOST/BUCKET, sftp:USER@HOST:PATH or rclone:REMOTE:PATH [default: the only one that
+    /// the node knows].
+    #[arg(long, visible_alias = "from", global = true, value_name = "REPOSITORY")]
+    to: Option<String>,
+    /// A file with the repository's password [default: RESTIC_PASSWORD_FILE, RESTIC_PASSWORD, or the node's copy].
+    #[arg(long, global = true, value_name = "FILE")]
+    password_file: Option<PathBuf>,
+    /// For SFTP: a private key without a passphrase [default: the node's copy, the agent, or one in ~/.ssh].
+    #[arg(long, global = true, value_name = "FILE")]
+    ssh_key: Option<PathBuf>,
+    /// For SFTP: the keys of the server, as ssh-keyscan prints them [default: the node's copy, or ~/.ssh/known_hosts].
+    #[arg(long, global = true, value_name = "FILE")]
+    known_hosts: Option<PathBuf>,
+}
+
+#[derive(Args)]
+struct RestoreArgs {
+    /// NAME for its newest backup, NAME@2026-12-01 for the last of that day, NAME@2026-12-01T14:30, or NAME@ID.
+    backup: String,
+    /// The name of the new VM or volume [default: the one it had].
+    #[arg(long = "as", value_name = "NAME")]
+    name: Option<String>,
+    /// Restore only this volume of a VM.
+    #[arg(long, value_name = "VOLUME")]
+    only: Option<String>,
+    /// Number of copies of all data, 1 to 3 [default: as many as it had].
+    #[arg(long)]
+    mirror: Option<u32>,
+    /// On a node by itself: serve the volume at this vhost-user socket.
+    #[arg(long)]
+    socket: Option<PathBuf>,
+    /// Restore what is intact of a damaged backup. What is lost reads as zeros, and is named.
+    #[arg(long)]
+    salvage: bool,
+}
+
+fn variable(name: &str) -> Result<Option<String>> {
+    match std::env::var(name) {
+        Err(std::env::VarError::NotUnicode(_)) => bail!("{name} is not UTF-8"),
+        value => Ok(value.ok().filter(|value| !value.is_empty())),
+    }
+}
+
+impl RepositoryArgs {
+    /// The repository without its secrets.
+    fn place(&self) -> Access {
+        Access {
+            location: self.to.clone(),
+            ..Access::default()
+        }
+    }
+
+    /// The repository with the secrets that the flags and the environment give.
+    fn access(&self) -> Result<Access> {
+        let mut variables = BTreeMap::new();
+        for name in Access::s3_variables() {
+            variables.extend(variable(name)?.map(|value| (name.to_owned(), value)));
+        }
+        Ok(Access {
+            password: self.password()?,
+            variables,
+            ssh_key: self.ssh_key.as_deref().map(read_file).transpose()?,
+            known_hosts: self.known_hosts.as_deref().map(read_file).transpose()?,
+            ..self.place()
+        })
+    }
+
+    /// The password that was given. As in restic, the white space around that of a file is not a part of it.
+    fn password(&self) -> Result<Option<String>> {
+        let file = variable("RESTIC_PASSWORD_FILE")?.map(PathBuf::from);
+        let Some(file) = self.password_file.clone().or(file) else {
+            return variable("RESTIC_PASSWORD");
+        };
+        let password = read_file(&file)?.trim().to_owned();
+        ensure!(
+            !password.is_empty(),
+            "{} is empty: write the password into it",
+            file.display()
+        );
+        Ok(Some(password))
+    }
+}
+
+pub(crate) fn run(args: BackupArgs, out: Out) -> Result<()> {
+    let (volume, caller, access) = (args.volume, &out.caller(), || args.repository.access());
+    // What needs only the repository also works if the node cannot be found. No node answers at an empty path.
+    let any_target = || match args.node.target() {
+        Err(_) if args.repository.to.is_some() => Ok(Target::Alone(PathBuf::new())),
+        found => found,
+    };
+    match &args.command {
+        BackupCommand::Run { name, full } => {
+            let job = MakeBackup {
+                repository: access()?,
+                name: name.clone(),
+                volume,
+                full: *full,
+            };
+            let stored = job.run(&args.node.target()?, caller)?;
+            let Stored {
+                backup,
+                read,
+                location,
+            } = &stored;
+            let (id, read, added) = (backup.short_id(), size(*read), size(backup.added));
+            out.done(
+                &format!("{name}@{id}: {read} read, {added} added to {location}"),
+                &json!(stored),
+            )
+        }
+        BackupCommand::List { name } => {
+            let job = ListBackups {
+                repository: access()?,
+                name: name.clone(),
+                volume,
+            };
+            let backups = job.run(&any_target()?, caller)?;
+            out.done(list_text(&backups).trim_end(), &json!(backups))
+        }
+        BackupCommand::Verify { backup, sample } => {
+            let job = VerifyBackups {
+                repository: access()?,
+                backup: backup.clone(),
+                volume,
+                sample: *sample,
+            };
+            let verified = job.run(&any_target()?, caller)?;
+            out.done(
+                &format!(
+                    "backups verified: {}; {} read",
+                    verified.backups,
+                    size(verified.read)
+                ),
+                &json!(verified),
+            )
+        }
+        BackupCommand::Restore(restore) => {
+            let job = RestoreBackup {
+                repository: access()?,
+                backup: restore.backup.clone(),
+                volume,
+                name: restore.name.clone(),
+                only: restore.only.clone(),
+                mirror: restore.mirror,
+                socket: restore.socket.clone(),
+                salvage: restore.salvage,
+            };
+            report_restore(&job.run(&args.node.target()?, caller)?, out)
+        }
+        BackupCommand::Prune => {
+            prune(&access()?, &any_target()?, caller)?;
+            out.done("", &json!({ "pruned": true }))
+        }
+        BackupCommand::Forget { backup } => {
+            let job = ForgetBackup {
+                repository: access()?,
+                backup: backup.clone(),
+                volume,
+            };
+            out.done("", &json!({ "forgotten": [job.run(&any_target()?, caller)?] }))
+        }
+        BackupCommand::Schedule(new) => schedule(&args.node.target()?, &args, new, out),
+        BackupCommand::Disconnect => {
+            let location = args
+                .repository
+                .place()
+                .given()?
+                .context("name the repository with --from")?;
+            args.node.target()?.disconnect_repository(&location)?;
+            out.done("", &json!({ "disconnected": location }))
+        }
+        BackupCommand::Scheduled => scheduled(&args.node.target()?, caller),
+    }
+}
+
+fn report_restore(restored: &Restored, out: Out) -> Result<()> {
+    let Restored {
+        backup,
+        vm,
+        volumes,
+        lost,
+        is_guessed,
+    } = restored;
+    for Lost {
+        volume,
+        offset,
+        bytes,
+    } in lost.iter().take(RANGES_SHOWN)
+    {
+        let (len, at) = (size(*bytes), size(*offset));
+        eprintln!("unibody: LOST in {volume}: {bytes} bytes at byte {offset} ({len} at {at})");
+    }
+    if lost.len() > RANGES_SHOWN {
+        eprintln!(
+            "unibody: and {} more ranges, which --json lists",
+            lost.len() - RANGES_SHOWN
+        );
+    }
+    let (name, of, when) = (
+        vm.as_ref().unwrap_or_else(|| &volumes[0]),
+        &backup.label.name,
+        local_time(backup.label.time),
+    );
+    let mut text = match lost.iter().map(|lost| lost.bytes).sum() {
+        0 if !is_guessed => format!("{name} is restored from the backup of {of} at {when}, and verified"),
+        bytes => format!(
+            "{name} is salvaged from the backup of {of} at {when}. {} are lost and read as zeros: check its file systems",
+            size(bytes)
+        ),
+    };
+    if vm.is_some() {
+        text += &format!("; `unibody vm start {name}` starts it");
+    }
+    out.done(&text, &json!(restored))
+}
+
+fn list_text(backups: &[Backup]) -> String {
+    let row = |backup: &Backup| {
+        vec![
+            format!("{}@{}", backup.label.name, backup.short_id()),
+            if backup.label.vm { "VM" } else { "volume" }.into(),
+            local_time(backup.label.time),
+            size(backup.data),
+            size(backup.added),
+            if backup.label.scheduled {
+                "by schedule"
+            } else {
+                "until forgotten"
+            }
+            .into(),
+        ]
+    };
+    match backups {
+        [] => "no backups".into(),
+        _ => output::table(
+            &["BACKUP", "OF", "TAKEN", "DATA", "ADDED", "KEPT"],
+            &backups.iter().map(row).collect::<Vec<_>>(),
+        ),
+    }
+}
+
+/// `unibody backup schedule`.
+fn schedule(target: &Target, args: &BackupArgs, new: &ScheduleArgs, out: Out) -> Result<()> {
+    let given = args.repository.place().given()?;
+    let settings = || {
+        let mut settings = target.backup_settings()?;
+        settings.schedules.retain(|BackupSchedule { job, .. }| {
+            new.name.as_ref().is_none_or(|name| *name == job.name)
+                && given.as_ref().is_none_or(|given| *given == job.location)
+                && !(args.volume && job.vm)
+        });
+        anyhow::Ok(settings)
+    };
+    let old = settings()?.schedules;
+    match &new.name {
+        Some(name) if new.off => {
+            ensure!(
+                !old.is_empty(),
+                "{name} has no such schedule: see `unibody backup schedule`"
+            );
+            // The VM or volume may be gone.
+            let vm = old.iter().any(|old| old.job.vm);
+            for old in old.into_iter().filter(|old| old.job.vm == vm) {
+                target.schedule_backups(old.job, Schedule::default())?;
+            }
+        }
+        Some(name) if new.hourly.or(new.daily).or(new.weekly).is_some() => {
+            let job = prepare_schedule(
+                &args.repository.access()?,
+                name,
+                args.volume,
+                target,
+                &out.caller(),
+            )?;
+            let old = old
+                .iter()
+                .find(|old| old.job == job)
+                .map(|old| old.keep)
+                .unwrap_or_default();
+            let keep = Schedule {
+                hourly: new.hourly.unwrap_or(old.hourly),
+                daily: new.daily.unwrap_or(old.daily),
+                weekly: new.weekly.unwrap_or(old.weekly),
+            };
+            target.schedule_backups(job, keep)?;
+        }
+        Some(_) if old.is_empty() && given.is_some() && !out.json => {
+            bail!(
+                "there is no such schedule. To make one, say how many backups to keep, for example --daily 7"
+            )
+        }
+        _ => {}
+    }
+    let settings = settings()?;
+    out.done(schedules_text(&settings).trim_end(), &json!(settings))
+}
+
+fn schedules_text(settings: &BackupSettings) -> String {
+    let row = |BackupSchedule { job, keep, last }: &BackupSchedule| {
+        let last = last.as_ref().map_or("not yet".into(), |last| match &last.error {
+            Some(error) => format!("{} FAILED: {error}", local_time(last.time)),
+            None => local_time(last.time),
+        });
+        let of = if job.vm { "VM" } else { "volume" };
+        let mut row = vec![job.name.clone(), of.into(), job.location.clone()];
+        row.extend(keep.periods().map(|(_, count)| count.to_string()));
+        row.push(last);
+        row
+    };
+    let rows: Vec<_> = settings.schedules.iter().map(row).collect();
+    let text = match rows.is_empty() {
+        true => "no schedules".into(),
+        false => output::table(
+            &[
+                "NAME",
+                "OF",
+                "REPOSITORY",
+                "HOURLY",
+                "DAILY",
+                "WEEKLY",
+                "LAST RUN",
+            ],
+            &rows,
+        ),
+    };
+    match settings.repositories.is_empty() {
+        true => text,
+        false => format!(
+            "{}\nknown repositories: {}",
+            text.trim_end(),
+            settings.repositories.join(", ")
+        ),
+    }
+}
+
+/// A run that a node has started. See `unibody_control::backups`.
+fn scheduled(target: &Target, caller: &Caller) -> Result<()> {
+    let mut line = String::new();
+    std::io::stdin().read_line(&mut line)?;
+    let schedule: BackupSchedule = serde_json::from_str(&line).context("only a node starts this command")?;
+    rustix::process::nice(NICENESS).ok();
+    caller.needs_cleanup();
+    std::thread::spawn(|| {
+        std::io::copy(&mut std::io::stdin(), &mut std::io::sink()).ok();
+        signal_hook::low_level::raise(signal_hook::consts::SIGTERM).ok();
+        // A run that hangs on its repository cannot be cancelled, and would block all schedules.
+        std::thread::sleep(STOP_TIMEOUT);
+        signal_hook::low_level::raise(signal_hook::consts::SIGKILL).ok();
+    });
+    run_scheduled(&schedule.job, target, caller)
+}

@@ -1,0 +1,150 @@
+//! `unibody drill`: rehearses a failure, and prints its certificate.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context, Result, bail};
+use clap::builder::TypedValueParser;
+use clap::{Args, ValueEnum};
+use unibody_jobs::drill::{Drill, INTERRUPTED, Kind, Machines, check_work, html};
+use unibody_jobs::load::work::Work;
+
+use crate::bench::job_file;
+use crate::demo::nodes::Cluster;
+use crate::flags::node::NodeArgs;
+use crate::output::{Out, parse_size};
+use crate::{demo, flags, signals};
+
+fn kind() -> impl TypedValueParser<Value = Kind> {
+    flags::one_of(&[
+        ("disk", "A disk fails"),
+        ("node", "All disks of a node fail"),
+        (
+            "power",
+            "A node loses power, with what its disk has not flushed. Only with --demo",
+        ),
+        ("network", "A node stops answering"),
+        ("vmm", "A VM is swapped from QEMU to Cloud Hypervisor and back"),
+    ])
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Timing {
+    /// The drill fails if latency, pause or speed miss their limits.
+    Judge,
+    /// They are only reported, as suits a machine that has other work.
+    Report,
+}
+
+#[derive(Args)]
+#[command(
+    after_help = "Exit status: 0 all holds, 1 something does not, 2 refused, 3 interrupted or not judged."
+)]
+pub(crate) struct DrillArgs {
+    /// What fails. On a running cluster it fails only for the drill's own volume and those of --volume.
+    #[arg(value_parser = kind())]
+    kind: Kind,
+    /// Start three nodes on this machine for the drill, and make one of them fail for real.
+    #[arg(long, conflicts_with_all = ["volumes", "api", "node_dir", "control"])]
+    demo: bool,
+    /// With --demo: the directory for disks and state [default: a new one, which is removed at the end].
+    #[arg(long, requires = "demo")]
+    dir: Option<PathBuf>,
+    /// The disk or node that fails [default: the fullest one that is not on this node].
+    #[arg(long, value_name = "NAME")]
+    victim: Option<String>,
+    /// A volume that takes part too, with its own guest as its load. It gets its disks back at the end.
+    #[arg(long = "volume", value_name = "VOLUME")]
+    volumes: Vec<String>,
+    /// Go on even if those volumes are left with one copy during the drill.
+    #[arg(long)]
+    accept_one_copy: bool,
+    /// A fio job file with one job. It sets the pattern, size, depth and rate of the requests [default: random reads and writes
+    /// of 4 KiB, at half of the full rate].
+    #[arg(long, value_name = "FILE")]
+    load: Option<PathBuf>,
+    /// The size of the drill's volume [default: a tenth of the free space, up to 16G; 1G with --demo].
+    #[arg(long, value_parser = parse_size)]
+    size: Option<u64>,
+    /// The number of its copies.
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(2..=3))]
+    mirror: u32,
+    /// Seconds of load before the failure, and after it [default: 30; 5 with --demo].
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    seconds: Option<u64>,
+    /// The victim returns after so many seconds and gets what it missed, instead of being rebuilt elsewhere.
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(0..=3600))]
+    back: Option<u64>,
+    /// Rest the load during the rebuild, and hold its speed against the bound of disks and links.
+    #[arg(long, conflicts_with_all = ["back", "volumes"])]
+    idle: bool,
+    /// Whether times count for the verdict [default: judge; report with --demo].
+    #[arg(long, value_enum)]
+    timing: Option<Timing>,
+    /// With `vmm`: the VMM to swap to. With `qemu` the VM is restarted instead.
+    #[arg(long, default_value = "cloud-hypervisor", value_parser = ["cloud-hypervisor", "qemu"])]
+    via: String,
+    /// Also write the certificate as one HTML page, with curves.
+    #[arg(long, value_name = "FILE")]
+    html: Option<PathBuf>,
+    #[command(flatten)]
+    node: NodeArgs,
+}
+
+/// The load in a job file.
+fn work(path: &Path) -> Result<Work> {
+    let (file, path) = (job_file::read(path)?, path.display().to_string());
+    let [job] = &file.jobs[..] else {
+        bail!("{path} has {} jobs: a drill takes one", file.jobs.len())
+    };
+    let Some(mut work) = job.plain_work() else {
+        bail!(
+            "the job in {path} says more than a drill can do: keep to rw, rwmixread, bs, iodepth, rate_iops and fsync"
+        )
+    };
+    work.depth *= usize::from(job.copies);
+    work.rate = work.rate.map(|rate| rate * u64::from(job.copies));
+    check_work(&work, &path).map(|()| work)
+}
+
+pub(crate) fn run(args: DrillArgs, out: Out) -> Result<ExitCode> {
+    let drill = Drill {
+        kind: args.kind,
+        victim: args.victim,
+        volumes: args.volumes,
+        accept_one_copy: args.accept_one_copy,
+        work: args.load.as_deref().map(work).transpose()?,
+        size: args.size,
+        mirror: args.mirror,
+        seconds: args.seconds,
+        back: args.back,
+        idle: args.idle,
+        judges_times: args.timing.map(|timing| timing == Timing::Judge),
+        via: args.via,
+    };
+    drill.check(args.demo)?;
+    if let Some(path) = &args.html {
+        let opened = std::fs::File::options().create(true).append(true).open(path);
+        opened.with_context(|| format!("{} can not be written", path.display()))?;
+    }
+    let place = args
+        .demo
+        .then(|| demo::begin(args.dir.as_deref(), INTERRUPTED.into()))
+        .transpose()?;
+    let found = |(dir, _): &(PathBuf, _)| Cluster::found(dir, &demo::all_cores(), &["--faults"]);
+    let mut demo = place.as_ref().map(found).transpose()?;
+    let client = match &demo {
+        Some(demo) => demo.client.clone(),
+        None => args.node.cluster()?,
+    };
+    let machines = demo.as_mut().map(|demo| demo as &mut dyn Machines);
+    let certificate = drill.run(&client, machines, &out.caller_with(signals::catch_for_drill))?;
+    out.done(&certificate.text(), &serde_json::to_value(&certificate)?)?;
+    if let Some(path) = &args.html
+        && let Err(error) = std::fs::write(path, html(&certificate))
+    {
+        eprintln!("unibody: {} can not be written: {error}", path.display());
+        return Ok(ExitCode::from(certificate.status().max(1)));
+    }
+    Ok(ExitCode::from(certificate.status()))
+}

@@ -1,0 +1,94 @@
+//! `unibody image`: disk images that are imported once, and cloned for each VM or volume.
+
+use anyhow::{Result, bail};
+use clap::{Args, Subcommand};
+use serde_json::json;
+use unibody_client::status::VolumeStatus;
+use unibody_client::text::size;
+use unibody_jobs::image::Format;
+use unibody_jobs::volumes::CreateImage;
+
+use crate::flags;
+use crate::flags::node::NodeArgs;
+use crate::output::{self, Out};
+
+#[derive(Args)]
+pub(crate) struct ImageArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    #[command(subcommand)]
+    command: ImageCommand,
+}
+
+#[derive(Subcommand)]
+enum ImageCommand {
+    /// Import a disk image. `vm create --image NAME` and `volume clone NAME` then copy nothing.
+    Create {
+        /// Its name.
+        name: String,
+        /// A file, a block device, an http or https URL, or - for the standard input; gz, xz, zst and bz2 are unpacked.
+        /// FILE.ova#2 is the second disk of an OVA.
+        #[arg(long, value_name = "IMAGE")]
+        from: String,
+        /// The format of that [default: what its name says].
+        #[arg(long, value_parser = flags::format())]
+        format: Option<Format>,
+        /// Number of copies of the image and of its clones, 1 to 3.
+        #[arg(long, default_value_t = 2)]
+        mirror: u32,
+    },
+    /// List the images.
+    #[command(visible_alias = "ls")]
+    List,
+    /// Delete an image. Its clones stay as they are, and its space is freed with the last of them.
+    Delete {
+        /// Its name.
+        name: String,
+    },
+}
+
+pub(crate) fn run(args: ImageArgs, out: Out) -> Result<()> {
+    let target = args.node.target()?;
+    let images = || anyhow::Ok(target.volumes()?.into_iter().filter(VolumeStatus::is_image));
+    match args.command {
+        ImageCommand::Create {
+            name,
+            from,
+            format,
+            mirror,
+        } => {
+            let job = CreateImage {
+                name,
+                from,
+                format,
+                mirror,
+            };
+            out.done("", &json!(job.run(&target, &out.caller())?))
+        }
+        ImageCommand::List => {
+            let images: Vec<_> = images()?.collect();
+            let row = |image: &VolumeStatus| {
+                let clones = image.past.as_ref().map_or(0, |past| past.clones);
+                vec![
+                    image.name.clone(),
+                    size(image.size),
+                    image.mirror.to_string(),
+                    clones.to_string(),
+                    image.state.clone(),
+                ]
+            };
+            let rows: Vec<_> = images.iter().map(row).collect();
+            out.done(
+                output::table(&["IMAGE", "SIZE", "COPIES", "CLONES", "STATE"], &rows).trim_end(),
+                &json!(images),
+            )
+        }
+        ImageCommand::Delete { name } => {
+            if !images()?.any(|image| image.name == name) {
+                bail!("there is no image {name}: see `unibody image list`");
+            }
+            target.delete_volume(&name, true)?;
+            out.done("", &json!({ "image": name, "deleted": true }))
+        }
+    }
+}
