@@ -1,8 +1,7 @@
 //! `unibody bench`: a polled vhost-user-blk load generator.
 //!
-//! * `work` and `details`: the description of a load, from the flags or from a `job_file` with its `options` and `values`
+//! * `details`: what a load has beyond a `Work`, from the flags or from a `job_file` with its `options` and `values`
 //! * `measure` runs loads: `turns` begins and ends them, a `lane` makes their requests at `addresses`; `report` prints
-//! * `client`: the connection to a volume; `stamp`: blocks that can be verified
 
 mod addresses;
 mod details;

@@ -181,8 +181,8 @@ impl Repository {
     }
 
     /// Reads each copy of the parts that are stored twice, as after two runs at the same time. Mends the packs of those that
-    /// are damaged, so that no reader and no prune takes a bad copy for a good one.
-    pub(super) fn disown_damaged_duplicates(&self, Adopted { files, sizes, .. }: &Adopted) -> Result<()> {
+    /// are damaged, so that no reader and no prune takes a bad copy for a good one. Returns whether there were any.
+    pub(super) fn disown_damaged_duplicates(&self, Adopted { files, sizes, .. }: &Adopted) -> Result<bool> {
         let packs = || files.iter().flat_map(|(_, file)| &file.packs);
         let mut homes = BTreeMap::new();
         for pack in packs() {
@@ -201,10 +201,10 @@ impl Repository {
             }
         }
         if suspects.is_empty() {
-            return Ok(());
+            return Ok(false);
         }
         self.backend.confirm_lock()?;
-        self.mend(&suspects)
+        self.mend(&suspects).map(|()| true)
     }
 
     /// Mends the index, and writes it. `suspects` are packs from which a read has failed.

@@ -264,8 +264,9 @@ impl Repository {
     /// The same without damaged copies of data that is stored twice. With `salvages` it has all that is intact, and nothing may be
     /// written afterwards.
     pub(super) fn checked_index(&self, salvages: bool) -> Result<Index> {
-        let adopted = self.adopt(salvages)?;
-        if let Err(why) = self.disown_damaged_duplicates(&adopted) {
+        let mut adopted = self.adopt(salvages)?;
+        let mended = self.disown_damaged_duplicates(&adopted);
+        if let Err(why) = &mended {
             self.backend.caller.check()?;
             let risk = match salvages {
                 true => "a damaged copy of some data may be read instead of a good one",
@@ -273,7 +274,10 @@ impl Repository {
             };
             self.backend.caller.warn(format!("{risk}: {why:#}"));
         }
-        // Mending writes the index, so the remains come after it.
+        // Mending may have dropped a pack that was only out of reach.
+        if mended.unwrap_or(true) {
+            adopted = self.adopt(salvages)?;
+        }
         self.add_to_index(&adopted.remains)?;
         self.load_index()
     }
