@@ -24,8 +24,6 @@ const RETRY_SECONDS: u64 = 1800;
 const LONG_SECONDS: u64 = 24 * 3600;
 /// Most schedules that `status` names.
 const WARNINGS_MAX: usize = 10;
-/// The time that the snapshot of a run gets to be opened.
-pub(crate) const BACKUP_GRACE_SECONDS: u64 = 60;
 
 static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
 

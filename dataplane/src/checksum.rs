@@ -1,6 +1,6 @@
 //! Checksums of blocks (CRC-32C, iSCSI polynomial) and the copies that are made together with them.
 //!
-//! A block is copied and summed in one pass (`checksum_fold.rs`). On processors where that is slower, it is copied by a plain
+//! A block is copied and summed in one pass (`checksum/fold.rs`). On processors where that is slower, it is copied by a plain
 //! vector loop, and the private side is summed right after, while it is in the first-level cache. `memcpy` of the C library
 //! is avoided on purpose: it falls to a twentieth of its speed when source and target differ by a few bytes modulo 4096.
 //!
@@ -9,7 +9,6 @@
 //! bytes.
 
 #[cfg(target_arch = "x86_64")]
-#[path = "checksum_fold.rs"]
 mod fold;
 
 use crate::ids::BLOCK;
@@ -383,5 +382,4 @@ pub unsafe fn sums(of: Payload, crcs: &mut [u32]) {
 }
 
 #[cfg(test)]
-#[path = "checksum_tests.rs"]
 mod tests;

@@ -319,5 +319,4 @@ impl Pacer {
 }
 
 #[cfg(test)]
-#[path = "pace_tests.rs"]
 mod tests;

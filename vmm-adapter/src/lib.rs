@@ -15,7 +15,6 @@ mod backend;
 mod binary;
 mod cloud_hypervisor;
 mod error;
-mod first_boot;
 pub mod guest;
 mod lifecycle;
 mod lines;
@@ -35,17 +34,15 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 pub use accel::Accel;
 pub use backend::{BackendError, VIRTIO_BLK_F_RO, offered_features};
 pub use cloud_hypervisor::CloudHypervisor;
 pub use error::VmmError;
-pub use first_boot::{CloudInit, USER, USER_DATA_MAX};
 pub use process::Process;
 pub use qemu::Qemu;
 pub use runtime::{RUNTIME_ENV, RuntimeRoot, VmState, boot as boot_id};
-pub use spec::{VmSpec, VolumeSpec, fuzz_spec};
+use serde::{Deserialize, Serialize};
+pub use spec::{CloudInit, USER, USER_DATA_MAX, VmSpec, VolumeSpec, fuzz_spec};
 pub use timeout::Timeout;
 pub use user_data::check_user_data;
 

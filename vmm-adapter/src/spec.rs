@@ -9,6 +9,7 @@
 //!
 //! A key that is added must not be written while it has its default value: nodes of earlier versions refuse unknown keys.
 
+mod first_boot;
 mod machine;
 mod memory;
 mod network;
@@ -16,16 +17,15 @@ mod network;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
-
-use crate::VmmKind;
-use crate::first_boot::CloudInit;
-use crate::lines::{line_of, stray_array};
-
+pub use first_boot::{CloudInit, USER, USER_DATA_MAX};
 pub(crate) use machine::Layout;
 pub use machine::{Machine, Slot};
 pub use memory::Memory;
 pub use network::{NETWORKS_MAX, NetworkSpec, PUBLISH_MAX, Publish};
+use serde::{Deserialize, Serialize};
+
+use crate::VmmKind;
+use crate::lines::{line_of, stray_array};
 
 /// Most virtual CPUs of a VM.
 pub const VCPUS_MAX: u32 = 254;
@@ -604,5 +604,4 @@ pub fn fuzz_spec(data: &[u8]) {
 }
 
 #[cfg(test)]
-#[path = "spec_tests.rs"]
 mod tests;

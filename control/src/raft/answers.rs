@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use openraft::LogIdOptionExt;
 use unibody_dataplane::wire::handshake::Peer;
 use unibody_state::{Command, NodeId};
 
@@ -11,6 +12,7 @@ use super::core::Core;
 use super::frame::{End, Link};
 use super::machine::{Machine, Request};
 use super::net::{self, Call, Reply};
+use super::processes::{Known, Process};
 use super::proposals::{CATCHING_UP, SHUNNED, Written};
 use crate::envelope::check_format;
 
@@ -18,6 +20,19 @@ use crate::envelope::check_format;
 const INBOUND_MAX: usize = 1024;
 
 impl Core {
+    /// What this node knows about another one that asks.
+    fn known_of(&self, node: NodeId) -> Known {
+        let view = self.view();
+        let metrics = self.raft.metrics().borrow().clone();
+        let replication = metrics.replication.as_ref();
+        let had = replication.and_then(|all| all.get(&node).copied().flatten());
+        Known {
+            applied: view.applied,
+            process: Process(view.state.nodes.get(&node).map_or(0, |node| node.incarnation)),
+            had: had.index().unwrap_or(0),
+        }
+    }
+
     pub(super) async fn serve(self: Arc<Self>, stream: tokio::net::TcpStream, peer: Peer) {
         if self.inbound.fetch_add(1, Ordering::Relaxed) < INBOUND_MAX {
             let link = Link::new(stream, peer.key, End::Listener);

@@ -26,16 +26,16 @@ use unibody_state::NodeId;
 
 use super::client::Network;
 use super::error::ClusterError;
-use super::join::JoinProgress;
+use super::event_queue::Recorder;
+use super::join_progress::JoinProgress;
 use super::lease::Leases;
 use super::links::Links;
 use super::net::{Me, Peers};
 use super::options::{Options, Timing};
-use super::recorder::Recorder;
-use super::restored::{self, Process};
+use super::processes::Process;
 use super::store::{FILE, Identity, LogStore, MachineStore, Store, Trouble};
 use super::view::Status;
-use super::{Contact, Raft};
+use super::{Contact, Raft, restored};
 use crate::state_store::{Changes, View};
 
 /// Limit on proposals that this node handles at once as the leader.

@@ -21,28 +21,6 @@ const FORMAT_WITH_DESCRIBE_NODE: u32 = 7;
 /// Pause between two attempts to change the name and domain.
 const DESCRIBE_PAUSE: Duration = Duration::from_secs(30);
 
-/// The result of the attempts to join so far.
-#[derive(Debug, Default)]
-pub(super) struct JoinProgress {
-    /// The last error.
-    why: String,
-    /// All errors that were logged, so that each is logged once.
-    logged: BTreeSet<String>,
-    /// A node may have admitted this one.
-    may_be_admitted: bool,
-}
-
-impl JoinProgress {
-    /// Why this node is not a member yet.
-    pub(super) fn last_error(&self) -> ClusterError {
-        match (self.may_be_admitted, self.why.is_empty()) {
-            (false, false) => ClusterError::Unreached(self.why.clone()),
-            (_, false) => ClusterError::NotYet(self.why.clone()),
-            (_, true) => ClusterError::NotYet("no node has admitted it so far".into()),
-        }
-    }
-}
-
 impl Core {
     /// The command that adds this node to the control state.
     pub(super) fn add_this_node(&self) -> Command {

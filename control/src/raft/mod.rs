@@ -5,14 +5,13 @@
 //! * `core`: the state and the background tasks behind it: `find_peers`, `join`, `upkeep` and shorter ones;
 //!   `proposals`: requests of this node to the leader; `answers`: its answers to requests of other nodes
 //! * `machine`: the replicated state machine: the control state and the latest answers
-//!   in it
 //! * `store`: log, vote and snapshots on disk, in a `file`; `restored`: detects a store that was restored from an older
-//!   copy
+//!   copy, by its `processes`
 //! * `net`, `frame`: messages between nodes, over connections that `unibody_dataplane::wire::handshake` has
 //!   authenticated; `client`: Raft's use of them; `names`: addresses
 //! * `links`: which links are bad, and which nodes are sick; `probe`: measures the links, and acts on that
 //! * `membership`: which nodes should vote; `lease`: until when a node may rely on its state
-//! * `recorder`: proposes this node's events in batches
+//! * `recorder`: proposes this node's events in batches, from `event_queue`
 //!
 //! Invariants:
 //! * Nothing is acknowledged before it is durable: log entries, votes and snapshots are flushed before Raft is told
@@ -28,32 +27,29 @@
 mod answers;
 mod client;
 mod cluster;
-#[cfg(test)]
-pub(crate) mod cluster_tests;
 mod core;
 mod error;
+mod event_queue;
 mod file;
 mod find_peers;
 mod frame;
 mod join;
+mod join_progress;
 mod lease;
 mod links;
-#[cfg(test)]
-mod links_tests;
 mod machine;
-#[cfg(test)]
-mod machine_tests;
 mod membership;
 mod names;
 mod net;
 mod options;
 mod probe;
+mod processes;
 pub(crate) mod proposals;
 mod recorder;
 mod restored;
 mod store;
 #[cfg(test)]
-mod store_tests;
+pub(crate) mod tests;
 mod upkeep;
 mod view;
 

@@ -28,7 +28,7 @@ use super::frame::{End, Link};
 use super::links::Report;
 use super::machine::{Receipt, Request};
 use super::names::Names;
-use super::restored::Known;
+use super::processes::Known;
 use super::{Contact, Types};
 use crate::address::Address;
 

@@ -1,53 +1,17 @@
 //! Records this node's events in the control state. Callers only append to a bounded queue. One task proposes the
 //! queue as one entry of the log, at most once a second, and keeps it while there is no majority.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use tokio::sync::Notify;
-use unibody_state::{Command, EVENTS_KEPT, Event, EventKind, FORMAT_WITH_NETWORKS};
+use unibody_state::{Command, Event, EventKind, FORMAT_WITH_NETWORKS};
 
 use super::core::Core;
 use super::error::ProposeError;
+use super::event_queue::Queue;
 
 /// Pause after each proposal.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Most events that wait to be proposed. Requests may fill only half of the queue.
-const QUEUED_MAX: usize = EVENTS_KEPT / 2;
-
-#[derive(Default)]
-struct Queue {
-    events: Vec<Event>,
-    /// The number of events for which there was no room.
-    dropped: u64,
-}
-
-impl Queue {
-    fn push(&mut self, event: Event) {
-        let limit = if event.is(EventKind::Request) {
-            QUEUED_MAX / 2
-        } else {
-            QUEUED_MAX
-        };
-        match self.events.len() < limit {
-            true => self.events.push(event),
-            false => self.dropped += 1,
-        }
-    }
-}
-
-/// The events that wait to be proposed.
-#[derive(Default)]
-pub(super) struct Recorder {
-    queue: Mutex<Queue>,
-    added: Notify,
-}
-
-impl Recorder {
-    fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 impl Core {
     fn event(&self, kind: EventKind, subject: &str, text: String) -> Event {
@@ -102,24 +66,5 @@ impl Core {
                 }
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_queue_is_bounded_and_requests_leave_room_for_failures() {
-        let mut queue = Queue::default();
-        for kind in [EventKind::Request, EventKind::NodeLost] {
-            (0..QUEUED_MAX).for_each(|_| queue.push(unibody_state::fixtures::event(kind, "")));
-        }
-        let failures = queue.events.iter().filter(|event| event.is(EventKind::NodeLost));
-        assert_eq!(failures.count(), QUEUED_MAX / 2);
-        assert_eq!(
-            (queue.events.len(), queue.dropped),
-            (QUEUED_MAX, QUEUED_MAX as u64)
-        );
     }
 }

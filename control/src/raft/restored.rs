@@ -13,44 +13,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use openraft::LogIdOptionExt;
-use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
-use unibody_state::{NodeId, hex_u128};
+use unibody_state::NodeId;
 
 use super::Raft;
-use super::core::Core;
 use super::net::{Call, Peers, Reply};
+use super::processes::{Known, Process};
 use super::store::Store;
 use crate::state_store::View;
 
 /// Limit on nodes that are asked.
 const ASKED_MAX: usize = 32;
-/// The number of processes of this node that the store remembers.
-const PROCESSES_MAX: usize = 64;
-
-/// One run of this node's process, identified by its incarnation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Process(#[serde(with = "hex_u128")] pub(super) u128);
-
-/// What the answering node knows about the asking one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Known {
-    /// Index up to which the answering node has applied the log.
-    pub(super) applied: u64,
-    /// The last process of the asking node, according to the state at that index. Zero if the node is not a member.
-    pub(super) process: Process,
-    /// If the answering node leads, the log index up to which the asking node has reported entries; else zero.
-    pub(super) had: u64,
-}
-
-/// Adds this process to the processes that the store knows, and drops the oldest. `known` is `None` if a released
-/// version wrote the store, which records none.
-pub(super) fn add_process(known: Option<Vec<Process>>, now: Process) -> Vec<Process> {
-    let mut all = known.unwrap_or_default();
-    all.push(now);
-    all.split_off(all.len().saturating_sub(PROCESSES_MAX))
-}
 
 /// Whether an answer proves that the store once had more than now. `last` is the index of its last log entry, and
 /// `is_mine` tells whether it knows a process.
@@ -110,21 +83,6 @@ pub(super) async fn is_older(
     false
 }
 
-impl Core {
-    /// What this node knows about another one that asks.
-    pub(super) fn known_of(&self, node: NodeId) -> Known {
-        let view = self.view();
-        let metrics = self.raft.metrics().borrow().clone();
-        let replication = metrics.replication.as_ref();
-        let had = replication.and_then(|all| all.get(&node).copied().flatten());
-        Known {
-            applied: view.applied,
-            process: Process(view.state.nodes.get(&node).map_or(0, |node| node.incarnation)),
-            had: had.index().unwrap_or(0),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -148,18 +106,5 @@ mod tests {
             "the answer is not newer than the store"
         );
         assert!(!is_older(known(20, 0, 0)), "the node was removed");
-    }
-
-    #[test]
-    fn the_last_processes_are_remembered() {
-        let mut known = None;
-        for process in 1..=100 {
-            known = Some(add_process(known, Process(process)));
-        }
-        let known = known.unwrap();
-        assert_eq!(
-            (known.len(), known[PROCESSES_MAX - 1]),
-            (PROCESSES_MAX, Process(100))
-        );
     }
 }

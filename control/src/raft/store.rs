@@ -38,7 +38,7 @@ use unibody_state::{FORMAT, FORMAT_OLDEST, NodeId, hex_u128};
 
 use super::file::{Medium, StoreFile};
 use super::machine::Machine;
-use super::restored::{self, Process};
+use super::processes::{Process, add_process};
 use super::{Contact, Types};
 use crate::envelope::{self, Unreadable};
 
@@ -517,7 +517,7 @@ impl Store {
     /// store.
     pub(super) async fn record_process(&self, now: Process) -> Answer<Option<Vec<Process>>> {
         let known: Option<Vec<Process>> = self.get(PROCESSES)?;
-        let all = restored::add_process(known.clone(), now);
+        let all = add_process(known.clone(), now);
         let write = move |store: &Store| store.put(PROCESSES, &all, Durability::Immediate);
         let written = self.retry(write, |e| StorageIOError::write(e)).await;
         written.map_err(|error| Trouble::Closed(error.to_string()))?;

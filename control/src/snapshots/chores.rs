@@ -13,8 +13,9 @@ use unibody_state::{BACKUP_PREFIX, BEFORE_RESTORE, Disk, Keep, Named, Period, St
 use super::Site;
 use super::requests::{delete, resolve, take};
 use super::space::{CRITICAL, FULL, fullest};
-use crate::backups::BACKUP_GRACE_SECONDS;
 
+/// The time that the snapshot of a backup's run gets to be opened.
+const BACKUP_GRACE_SECONDS: u64 = 60;
 /// How often the chores are done.
 pub(crate) const CHORES_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a scheduled snapshot that has failed waits for its next attempt, seconds.

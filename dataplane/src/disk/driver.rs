@@ -5,7 +5,6 @@ use std::fmt::Debug;
 use std::path::Path;
 use std::sync::OnceLock;
 
-use super::file::OpenError;
 use super::{BlockIo, Disk, DiskInfo};
 
 static DRIVER: OnceLock<Box<dyn Driver>> = OnceLock::new();
@@ -53,16 +52,14 @@ pub fn device_name(path: &Path) -> Option<&str> {
 }
 
 /// Opens the driver's device. `None` if the path is not one.
-pub(super) fn open(path: &Path) -> Option<Result<Box<dyn Device>, OpenError>> {
+pub(super) fn open(path: &Path) -> Option<Result<Box<dyn Device>, Refusal>> {
     let name = device_name(path)?;
     let missing =
         || Refusal::Other("this program was built without SPDK: build it with `--features spdk`".into());
-    let opened = DRIVER
-        .get()
-        .ok_or_else(missing)
-        .and_then(|driver| driver.open(name));
-    Some(opened.map_err(|refusal| match refusal {
-        Refusal::InUse => OpenError::InUse(path.into()),
-        refusal => OpenError::Driver(path.into(), refusal),
-    }))
+    Some(
+        DRIVER
+            .get()
+            .ok_or_else(missing)
+            .and_then(|driver| driver.open(name)),
+    )
 }

@@ -39,7 +39,12 @@ impl OpenDisk {
             }
         };
         match backend {
-            Backend::Path(path) if let Some(opened) = driver::open(path) => opened.map(OpenDisk::Driven),
+            Backend::Path(path) if let Some(opened) = driver::open(path) => {
+                opened.map(OpenDisk::Driven).map_err(|refusal| match refusal {
+                    driver::Refusal::InUse => OpenError::InUse(path.clone()),
+                    refusal => OpenError::Driver(path.clone(), refusal),
+                })
+            }
             Backend::Path(path) => FileBlocks::new(DiskFile::open(path)?)
                 .map(OpenDisk::File)
                 .map_err(system(

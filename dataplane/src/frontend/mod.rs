@@ -12,7 +12,6 @@
 //! Deliberately absent: packed rings, live-migration logging, postcopy, in-band notifications, virtio-blk zones, and
 //! any I/O: the reactor executes each [`Request`].
 
-mod connection;
 mod device;
 mod fuzz;
 mod guest;
@@ -22,12 +21,10 @@ mod queue;
 mod request;
 mod ring;
 mod server;
-mod session;
 mod sigbus;
 mod slots;
 #[cfg(test)]
 pub(crate) mod tests;
-mod threads;
 mod traffic;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

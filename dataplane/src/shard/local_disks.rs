@@ -5,15 +5,14 @@ use std::io;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use super::Shard;
+use super::address::Address;
 use crate::disk::{Disk, Io, Token};
 use crate::ids::{BootId, DISKS_MAX, DiskIndex, Generation};
 use crate::messages::{DiskService, DiskUp, Event};
 use crate::replica::ChunkRef;
 use crate::status::DeviceWork;
 use crate::store::{self, Position, Store};
-
-use super::Shard;
-use super::address::Address;
 
 /// How long a stopping reactor waits for its disks.
 const LAST_IO: Duration = Duration::from_millis(500);
@@ -243,7 +242,7 @@ impl Shard {
             let Some(served) = self.local_disks.store_mut(disk) else {
                 continue;
             };
-            let done = &mut self.work.done;
+            let done = &mut self.work.arrived.done;
             if served.disk.in_flight() > 0 {
                 worked |= served.disk.poll(&mut self.ring, done);
             }

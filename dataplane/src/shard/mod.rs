@@ -37,23 +37,13 @@ mod volumes;
 mod work;
 
 use std::io;
-use std::sync::Arc;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
-
-use crate::ids::DiskIndex;
-use crate::messages::{Event, Message};
-use crate::pace::Pressure;
-use crate::reactor::contention::CoreContention;
-use crate::reactor::mailbox::{Receiver, Sender, Waker};
-use crate::reactor::{self, Idle, IdlePolicy, Prospect, Ring};
-use crate::status::ReactorStats;
-
-pub(crate) use disk_activity::DiskActivity;
 
 use address::Address;
 use clock::Clock;
 use directory::Directory;
+pub(crate) use disk_activity::DiskActivity;
 use lease::Lease;
 use links::Links;
 use local_disks::LocalDisks;
@@ -64,6 +54,14 @@ use queues::Queues;
 use schedule::Schedule;
 use volumes::Volumes;
 use work::Work;
+
+use crate::ids::DiskIndex;
+use crate::messages::{Event, Message};
+use crate::pace::Pressure;
+use crate::reactor::contention::CoreContention;
+use crate::reactor::mailbox::{Receiver, Sender, Waker};
+use crate::reactor::{self, Idle, IdlePolicy, Prospect, Ring};
+use crate::status::ReactorStats;
 
 /// Size of the ring's submission queue: most requests per turn.
 const RING_ENTRIES: u32 = 1024;
@@ -238,7 +236,7 @@ impl Shard {
         worked |= self.poll_queues();
         worked |= self.poll_disks();
         worked |= !self.work.cutting.is_empty() && self.prepare_for_cuts();
-        worked |= self.links.has_news() || !self.work.replies.is_empty();
+        worked |= self.links.has_news() || !self.work.arrived.replies.is_empty();
         if worked {
             self.carry();
         }
@@ -283,7 +281,9 @@ impl Shard {
                     header,
                     request,
                 } => self.serve(tag, (disk, boot), &header, &request),
-                Message::Reply { tag, reply } => self.work.replies.push((Address::unpack(tag), reply)),
+                Message::Reply { tag, reply } => {
+                    self.work.arrived.replies.push((Address::unpack(tag), reply))
+                }
             }
         }
         worked
@@ -298,7 +298,7 @@ impl Shard {
                 reactor::Kind::Disk => {
                     let disk = DiskIndex(event.tag.owner as u16);
                     if let Some(served) = self.local_disks.store_mut(disk) {
-                        let done = &mut self.work.done;
+                        let done = &mut self.work.arrived.done;
                         served
                             .disk
                             .complete(&mut self.ring, event.tag.index, event.result, done);
@@ -330,7 +330,7 @@ impl Shard {
                 let out = &mut self.work.store_effects;
                 served.store.tick(self.clock.now(), out);
                 served.drop_some(out);
-                served.disk.tick(&mut self.ring, &mut self.work.done);
+                served.disk.tick(&mut self.ring, &mut self.work.arrived.done);
                 self.work.done_by(disk);
                 self.apply_store(disk);
                 self.touch(disk);
@@ -378,7 +378,7 @@ impl Shard {
             && !self.queues.any_dirty()
             && self.mailboxes.is_flushed()
             && self.links.may_sleep()
-            && self.work.replies.is_empty()
+            && self.work.arrived.replies.is_empty()
             && !self
                 .local_disks
                 .stores()

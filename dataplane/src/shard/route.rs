@@ -5,18 +5,17 @@
 
 use std::mem::{replace, take};
 
+use super::Shard;
+use super::address::{Address, To};
+use super::directory::Route;
+use super::local_disks::LocalDisk;
+use super::work::Finish;
 use crate::disk::Busy;
 use crate::ids::{BLOCKS_PER_EXTENT, BootId, DiskIndex, EXTENTS_PER_REGION, VolumeIndex};
 use crate::messages::{DiskUp, Event, Message};
 use crate::mirror::{self, Mirror};
 use crate::replica::{ExtentDigest, Header, Reply, Request, Sealed, Status};
 use crate::store::{self, Store, Tag};
-
-use super::Shard;
-use super::address::{Address, To};
-use super::directory::Route;
-use super::local_disks::LocalDisk;
-use super::work::Finish;
 
 impl Shard {
     /// Processes queued requests, completions and replies until none is left.
@@ -36,11 +35,11 @@ impl Shard {
                     self.apply_store(disk);
                 }
             }
-            while !self.work.done.is_empty() {
+            while !self.work.arrived.done.is_empty() {
                 moved = true;
                 self.carry_completions();
             }
-            if !self.work.replies.is_empty() || self.direct.has_answers() {
+            if !self.work.arrived.replies.is_empty() || self.direct.has_answers() {
                 moved = true;
                 self.carry_answers();
             }
@@ -58,12 +57,12 @@ impl Shard {
     fn carry_completions(&mut self) {
         let work = &mut self.work;
         assert_eq!(
-            work.done.len(),
-            work.done_disks.len(),
+            work.arrived.done.len(),
+            work.arrived.done_disks.len(),
             "each completion has its disk"
         );
-        let mut done = replace(&mut work.done, take(&mut work.spare.done));
-        let mut disks = replace(&mut work.done_disks, take(&mut work.spare.done_disks));
+        let mut done = replace(&mut work.arrived.done, take(&mut work.spare.done));
+        let mut disks = replace(&mut work.arrived.done_disks, take(&mut work.spare.done_disks));
         for (completion, &disk) in done.iter().zip(&disks) {
             let direct = Store::direct_number(completion.token);
             if let Some(served) = self.local_disks.store_mut(disk) {
@@ -86,7 +85,7 @@ impl Shard {
     /// Checks the lease, and passes on the direct reads and replies that had arrived by then. Later ones wait for the next check.
     fn carry_answers(&mut self) {
         self.check_lease();
-        let mut replies = replace(&mut self.work.replies, take(&mut self.work.spare.replies));
+        let mut replies = replace(&mut self.work.arrived.replies, take(&mut self.work.spare.replies));
         if self.direct.has_answers() {
             self.answer_direct_reads();
         }
@@ -340,7 +339,11 @@ impl Shard {
                     // SAFETY: the store's own pages and the operations' memory are kept until the I/O has completed:
                     // the store answers a request only then, and the request's sender keeps the memory until the
                     // answer.
-                    match unsafe { served.disk.submit(&mut self.ring, token, io, &mut self.work.done) } {
+                    match unsafe {
+                        served
+                            .disk
+                            .submit(&mut self.ring, token, io, &mut self.work.arrived.done)
+                    } {
                         Ok(()) => self.work.done_by(disk),
                         Err(Busy) => served.waiting.push_back((token, io)),
                     }
@@ -370,7 +373,7 @@ impl Shard {
     pub(super) fn reply(&mut self, tag: u64, reply: Reply) {
         let address = Address::unpack(tag);
         if address.shard == self.number {
-            self.work.replies.push((address, reply));
+            self.work.arrived.replies.push((address, reply));
         } else {
             self.mailboxes.post(address.shard, Message::Reply { tag, reply });
         }

@@ -2,16 +2,13 @@
 
 use std::collections::VecDeque;
 
+use super::OPS_MAX;
+use super::address::Address;
 use crate::disk::Completion;
 use crate::ids::{DISKS_MAX, DiskIndex, VolumeIndex};
 use crate::memory::Payload;
-use crate::mirror;
-use crate::reactor;
 use crate::replica::Reply;
-use crate::store;
-
-use super::OPS_MAX;
-use super::address::Address;
+use crate::{mirror, reactor, store};
 
 /// The mirror's report that a window is done, or that its memory is released.
 #[derive(Clone, Copy)]
@@ -23,24 +20,32 @@ pub(super) enum Finish {
     Released,
 }
 
-/// See [`Work::spare`].
-pub(super) struct Spare {
+/// What disks and stores have delivered.
+pub(super) struct Arrivals {
+    /// Disks append their completions here. The caller then names the disk with [`Work::done_by`].
     pub(super) done: Vec<Completion>,
+    /// The disk of each completion.
     pub(super) done_disks: Vec<DiskIndex>,
     pub(super) replies: Vec<(Address, Reply)>,
+}
+
+impl Arrivals {
+    fn new() -> Self {
+        Arrivals {
+            done: Vec::with_capacity(OPS_MAX),
+            done_disks: Vec::with_capacity(OPS_MAX),
+            replies: Vec::with_capacity(OPS_MAX),
+        }
+    }
 }
 
 /// Effects, completions and replies that the current turn still has to process.
 pub(super) struct Work {
     pub(super) mirror_effects: Vec<mirror::Effect>,
     pub(super) store_effects: Vec<store::Effect>,
-    /// Disks append their completions here. The caller then names the disk with [`Work::done_by`].
-    pub(super) done: Vec<Completion>,
-    /// The disk of each completion.
-    pub(super) done_disks: Vec<DiskIndex>,
-    pub(super) replies: Vec<(Address, Reply)>,
-    /// Empty vectors that take the place of these three while their entries are processed, so that none is copied.
-    pub(super) spare: Spare,
+    pub(super) arrived: Arrivals,
+    /// Empty vectors that take the place of those while their entries are processed, so that none is copied.
+    pub(super) spare: Arrivals,
     /// Disks whose stores have an open batch.
     pub(super) touched: Vec<DiskIndex>,
     pub(super) finished: VecDeque<(VolumeIndex, mirror::OpId, Finish)>,
@@ -56,14 +61,8 @@ impl Work {
         Work {
             mirror_effects: Vec::with_capacity(1024),
             store_effects: Vec::with_capacity(1024),
-            done: Vec::with_capacity(OPS_MAX),
-            done_disks: Vec::with_capacity(OPS_MAX),
-            replies: Vec::with_capacity(OPS_MAX),
-            spare: Spare {
-                done: Vec::with_capacity(OPS_MAX),
-                done_disks: Vec::with_capacity(OPS_MAX),
-                replies: Vec::with_capacity(OPS_MAX),
-            },
+            arrived: Arrivals::new(),
+            spare: Arrivals::new(),
             touched: Vec::with_capacity(DISKS_MAX),
             finished: VecDeque::with_capacity(OPS_MAX),
             merges: Vec::new(),
@@ -75,13 +74,16 @@ impl Work {
     /// Attributes the new entries of `done` to `disk`.
     #[inline]
     pub(super) fn done_by(&mut self, disk: DiskIndex) {
-        while self.done_disks.len() < self.done.len() {
-            self.done_disks.push(disk);
+        while self.arrived.done_disks.len() < self.arrived.done.len() {
+            self.arrived.done_disks.push(disk);
         }
     }
 
     /// Whether [`Shard::carry`](super::Shard::carry) has nothing left to do.
     pub(super) fn is_done(&self) -> bool {
-        self.finished.is_empty() && self.touched.is_empty() && self.done.is_empty() && self.replies.is_empty()
+        self.finished.is_empty()
+            && self.touched.is_empty()
+            && self.arrived.done.is_empty()
+            && self.arrived.replies.is_empty()
     }
 }

@@ -9,6 +9,27 @@ use crate::replica::{Header, Request, Status};
 /// Initial capacity of the backlog, in requests. It grows if needed.
 pub(super) const BACKLOG_ROOM: usize = 65_536;
 
+/// The blocks that a request works on.
+struct Claim {
+    /// The index of its chunk in the table.
+    place: u32,
+    extent: u16,
+    /// Zero if the request does not address a single extent.
+    mask: u16,
+    /// Whether no other request may work on these blocks at the same time.
+    exclusive: bool,
+}
+
+impl Claim {
+    /// For a request without a chunk.
+    const NOTHING: Claim = Claim {
+        place: ops::NIL,
+        extent: 0,
+        mask: 0,
+        exclusive: false,
+    };
+}
+
 impl Store {
     /// Takes a request. It is answered by an [`Effect::Reply`], at once or later. Follow a round of calls by
     /// [`Store::flush_batch`]: until then a batch may stay open.
@@ -40,7 +61,12 @@ impl Store {
         request: &Request,
         out: &mut Vec<Effect>,
     ) -> bool {
-        let (place, extent, mask, exclusive) = match self.judge(header, request) {
+        let Claim {
+            place,
+            extent,
+            mask,
+            exclusive,
+        } = match self.judge(header, request) {
             Ok(found) => found,
             Err(status) => {
                 self.counters.refused += 1;
@@ -62,10 +88,9 @@ impl Store {
         true
     }
 
-    /// Validates a request. Returns its chunk's table index, its extent, its block mask (zero if the request does not
-    /// address a single extent), and whether it needs exclusive access to these blocks.
+    /// Validates a request, and returns what it works on.
     #[inline]
-    fn judge(&mut self, header: &Header, request: &Request) -> Result<(u32, u16, u16, bool), Status> {
+    fn judge(&mut self, header: &Header, request: &Request) -> Result<Claim, Status> {
         let volume = self.tables.volume(header.volume);
         let sealed = volume.map(|v| self.tables.volumes[v as usize].entry.sealed);
         if let Request::Seal = request {
@@ -73,7 +98,7 @@ impl Store {
             return if too_old {
                 Err(Status::StaleGeneration)
             } else {
-                Ok((ops::NIL, 0, 0, false))
+                Ok(Claim::NOTHING)
             };
         }
         match volume {
@@ -128,12 +153,12 @@ impl Store {
             Request::CreateChunk(chunk) | Request::CreateInDoubt(chunk) | Request::DropChunk(chunk) => {
                 let ours = chunk.key.volume == header.volume;
                 return if ours {
-                    Ok((ops::NIL, 0, 0, false))
+                    Ok(Claim::NOTHING)
                 } else {
                     Err(Status::Invalid)
                 };
             }
-            Request::Flush | Request::Confirm => return Ok((ops::NIL, 0, 0, false)),
+            Request::Flush | Request::Confirm => return Ok(Claim::NOTHING),
             Request::Seal => unreachable!("handled above"),
         };
         if chunk.key.volume != header.volume || extent >= 1024 {
@@ -143,7 +168,12 @@ impl Store {
         if self.tables.chunks[place as usize].entry.chunk != chunk {
             return Err(Status::NoChunk);
         }
-        Ok((place, extent, mask, exclusive))
+        Ok(Claim {
+            place,
+            extent,
+            mask,
+            exclusive,
+        })
     }
 }
 

@@ -59,13 +59,12 @@ impl Entry<'_> {
     /// The encoded size, in bytes.
     #[inline]
     pub fn size(&self) -> usize {
-        ENTRY_HEADER
-            + match self {
-                Entry::Record { .. } => RECORD,
-                Entry::Chunk { .. } => CHUNK_ENTRY,
-                Entry::Volume { .. } => VOLUME_ENTRY,
-                Entry::Window { .. } => 0,
-            }
+        match self {
+            Entry::Record { .. } => ENTRY_HEADER + RECORD,
+            Entry::Chunk { .. } => CHUNK_CHANGE,
+            Entry::Volume { .. } => ENTRY_HEADER + VOLUME_ENTRY,
+            Entry::Window { .. } => ENTRY_HEADER,
+        }
     }
 
     /// Encodes the entry at the start of `b`.

@@ -57,28 +57,6 @@ mod stats;
 mod tables;
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod tests_check;
-#[cfg(test)]
-mod tests_crash;
-#[cfg(test)]
-mod tests_disk;
-#[cfg(test)]
-mod tests_epochs;
-#[cfg(test)]
-mod tests_golden;
-#[cfg(test)]
-mod tests_limits;
-#[cfg(test)]
-mod tests_loss_mark;
-#[cfg(test)]
-mod tests_older;
-#[cfg(test)]
-mod tests_rot;
-#[cfg(test)]
-mod tests_standing;
-#[cfg(test)]
-mod tests_thin;
 mod thin;
 mod usage;
 mod window;
@@ -86,36 +64,35 @@ mod write;
 
 use std::collections::VecDeque;
 
+use background::Background;
+use cache::Cache;
+pub use check::{CheckReport, Finding, Verdict, check};
+use checkpoint::Checkpoint;
+use codec::{ChunkState, Seed};
+pub use direct::{Located, Location};
+pub(crate) use entries::RECORDS_PER_JOURNAL_BLOCK;
+use first_writes::FirstWrites;
+use flush::Flusher;
+pub use format::{FormatError, FormatOptions};
+use journal::Journal;
+use layout::Layout;
+use loss_mark::Marker;
+pub use open::{OpenError, OpenOptions, OpenReport};
+use ops::Ops;
+pub use position::Position;
+use raise::Raise;
+use standing::Standings;
+use stats::Counters;
+pub use stats::StoreStats;
+use tables::Tables;
+use thin::Thin;
+pub use usage::{EpochUsage, Portion};
+use window::Windows;
+
 use crate::disk::{Completion, Io, Token};
 use crate::ids::{BLOCK, BootId, DiskUuid, PowerId};
 use crate::memory::{Arena, prefetch};
 use crate::replica::{Header, Reply, Request, Status};
-
-pub use check::{CheckReport, Finding, Verdict, check};
-pub use direct::{Located, Location};
-pub(crate) use entries::RECORDS_PER_JOURNAL_BLOCK;
-pub use format::{FormatError, FormatOptions};
-pub use open::{OpenError, OpenOptions, OpenReport};
-pub use position::Position;
-pub use stats::StoreStats;
-pub use usage::{EpochUsage, Portion};
-
-use background::Background;
-use cache::Cache;
-use checkpoint::Checkpoint;
-use codec::{ChunkState, Seed};
-use first_writes::FirstWrites;
-use flush::Flusher;
-use journal::Journal;
-use layout::Layout;
-use loss_mark::Marker;
-use ops::Ops;
-use raise::Raise;
-use standing::Standings;
-use stats::Counters;
-use tables::Tables;
-use thin::Thin;
-use window::Windows;
 
 /// Identifies a request to its submitter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -1,6 +1,18 @@
 //! Tests of basic store behaviour.
 
-use super::tests_disk::*;
+mod check;
+mod crash;
+mod disk;
+mod epochs;
+mod golden;
+mod limits;
+mod loss_mark;
+mod older;
+mod rot;
+mod standing;
+mod thin;
+
+use self::disk::*;
 use super::*;
 use crate::disk::IoError;
 use crate::ids::*;

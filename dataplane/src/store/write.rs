@@ -69,9 +69,10 @@ impl Store {
         image.zero &= !mask;
         image.lost &= !mask;
         let blocks = usize::from(span.first)..usize::from(span.first + span.count);
-        if let Some(Request::Write { crcs, .. }) = &self.ops[i].request {
-            copy_crcs(&mut image.crcs[blocks.clone()], &crcs[blocks]);
-        }
+        let Some(Request::Write { crcs, .. }) = &self.ops[i].request else {
+            unreachable!()
+        };
+        copy_crcs(&mut image.crcs[blocks.clone()], &crcs[blocks]);
         self.counters.writes += 1;
         let need = self.change_record(i, frame, slot, Record::Extent(record));
         self.fill_batch(self.ops[i].place);

@@ -22,11 +22,11 @@ mod outcome;
 
 use std::fmt;
 
-pub use crate::ids::NodeId;
 pub use blocking::run;
+use outcome::reason;
 pub use outcome::{Counts, CountsNow, HandshakeError, Refusal};
 
-use outcome::reason;
+pub use crate::ids::NodeId;
 
 /// Lowest supported protocol version.
 pub const VERSION_MIN: u16 = 1;
@@ -452,5 +452,4 @@ fn incarnation_at(message: &[u8]) -> Incarnation {
 }
 
 #[cfg(test)]
-#[path = "handshake_tests.rs"]
 mod tests;

@@ -560,9 +560,4 @@ fn image_at(from: &[u8]) -> ExtentImage {
 }
 
 #[cfg(test)]
-#[path = "message_tests.rs"]
 mod tests;
-
-#[cfg(test)]
-#[path = "message_epoch_tests.rs"]
-mod epoch_tests;

@@ -9,7 +9,7 @@ use unibody_client::local_request::LocalRequest;
 use super::fake_vms::{FakeVms, Running};
 use crate::cluster::{AgentError, Member, NodeConfig, NodeSetup};
 use crate::fixtures::node_setup;
-use crate::raft::cluster_tests::{Cuts, cluster};
+use crate::raft::tests::cluster::{Cuts, cluster};
 use crate::raft::{ClusterError, Start, StoreError};
 
 /// According to the newest state the VM may belong on this node, and another node may have opened the disk.

@@ -4,15 +4,14 @@
 //! and the checksums match, and if the lease holds after that. Otherwise the window is submitted to the mirror, which has all
 //! handling of errors. A read that takes too long leaves its buffers behind and is submitted, too.
 
+use super::cover;
 use crate::disk::{Completion, Io};
 use crate::ids::{BLOCK, DiskIndex};
 use crate::memory::Payload;
 use crate::mirror::{DirectFlight, Mirror, OpKind, VolumeDisk};
-use crate::store::{Located, Location, Store};
-
-use super::cover;
 use crate::shard::directory::Route;
 use crate::shard::{OPS_MAX, Shard};
+use crate::store::{Located, Location, Store};
 
 /// A read that is in flight for so many ticks is submitted to the mirror, which detects a disk that hangs. A pause of the
 /// process counts as one tick.
@@ -118,15 +117,20 @@ impl Shard {
             crcs: true,
         };
         // SAFETY: the operation keeps the memory until the completion arrives, or detaches it until then (`submit_late_reads`).
-        unsafe { served.disk.submit(&mut self.ring, token, io, &mut self.work.done) }.ok()?;
+        unsafe {
+            served
+                .disk
+                .submit(&mut self.ring, token, io, &mut self.work.arrived.done)
+        }
+        .ok()?;
         let block = op.at / BLOCK as u64;
-        if let [completion] = &self.work.done[self.work.done_disks.len()..]
+        if let [completion] = &self.work.arrived.done[self.work.arrived.done_disks.len()..]
             && (completion.token, completion.result) == (token, Ok(()))
         {
             // Nothing can have changed since the blocks were located.
             served.work.ios += 1;
             let is_good = served.store.count_direct(&located, completion);
-            self.work.done.pop();
+            self.work.arrived.done.pop();
             self.mirror_of(id).answered_directly(disk.0, None);
             self.judge(id, is_good);
             return Some(());

@@ -83,7 +83,7 @@ fn complete(served: &mut Served, all: &[Held], change: impl Fn(&mut Completion))
         for mut completion in held.lock().unwrap().take().unwrap() {
             change(&mut completion);
             let work = &mut served.scene.shard.work;
-            work.done.push(completion);
+            work.arrived.done.push(completion);
             work.done_by(DiskIndex(2 * n));
         }
     }

@@ -1,0 +1,307 @@
+//! The seed disk from which cloud-init reads a guest's login, host name and network settings (data source "NoCloud").
+//!
+//! Each start writes the disk to the VM's runtime directory, so it needs no volume. cloud-init repeats its first-boot setup only
+//! when [`CloudInit::instance`] has changed, so a VM that moves keeps its ssh host keys.
+
+use std::io::{Cursor, Write};
+
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::{NetworkSpec, SpecError, check_name, invalid};
+use crate::user_data::is_mime;
+
+/// Maximum size of the user data, in bytes.
+pub const USER_DATA_MAX: usize = 32 << 10;
+/// Maximum number of ssh keys.
+const KEYS_MAX: usize = 64;
+/// Default name of the guest's login user.
+pub const USER: &str = "vm";
+/// Size of the seed disk in bytes, with room for the file system's metadata.
+const DISK: usize = 1 << 20;
+
+/// The settings for cloud-init.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CloudInit {
+    /// The instance id. When it changes, cloud-init repeats its first-boot setup.
+    pub instance: String,
+    /// The guest's host name. The default is the VM's name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hostname: Option<String>,
+    /// Name of the user who may log in and become root. The default is [`USER`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
+    /// Public keys for ssh, as in `authorized_keys`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ssh_keys: Vec<String>,
+    /// The user's password, hashed as in `/etc/shadow`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password: Option<String>,
+    /// Additional user data, such as a script or a `#cloud-config` document.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user_data: Option<String>,
+}
+
+impl CloudInit {
+    pub(crate) fn check(&self) -> Result<(), SpecError> {
+        check_name("cloud_init.instance", &self.instance)?;
+        for (field, name) in [
+            ("cloud_init.hostname", &self.hostname),
+            ("cloud_init.user", &self.user),
+        ] {
+            name.as_ref().map_or(Ok(()), |name| check_name(field, name))?;
+        }
+        if self.ssh_keys.len() > KEYS_MAX {
+            let problem = format!("{} are too many; at most {KEYS_MAX}", self.ssh_keys.len());
+            return Err(invalid("cloud_init.ssh_keys", problem));
+        }
+        // A private key begins with dashes and has several lines.
+        let is_key = |key: &String| key.contains(' ') && !key.contains('\n') && !key.starts_with('-');
+        if !self.ssh_keys.iter().all(is_key) {
+            let problem = "each is one line, as in a file whose name ends in .pub";
+            return Err(invalid("cloud_init.ssh_keys", problem));
+        }
+        if self.password.as_ref().is_some_and(|hash| !hash.starts_with('$')) {
+            let problem = "is no hash; `openssl passwd -6` makes one";
+            return Err(invalid("cloud_init.password", problem));
+        }
+        match &self.user_data {
+            Some(text) if text.len() > USER_DATA_MAX => {
+                let problem = format!("has {} bytes; at most {USER_DATA_MAX}", text.len());
+                Err(invalid("cloud_init.user_data", problem))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Builds the image of the seed disk.
+    ///
+    /// # Errors
+    /// The files do not fit on the disk.
+    pub(crate) fn disk(&self, vm: &str, nics: &[NetworkSpec]) -> std::io::Result<Vec<u8>> {
+        let mut disk = Cursor::new(vec![0; DISK]);
+        let options = fatfs::FormatVolumeOptions::new().volume_label(*b"CIDATA     ");
+        fatfs::format_volume(&mut disk, options)?;
+        let files = fatfs::FileSystem::new(&mut disk, fatfs::FsOptions::new())?;
+        let texts = [
+            ("meta-data", self.meta_data(vm)),
+            ("user-data", self.user_data_file()),
+        ];
+        let network = network_config(nics).map(|text| ("network-config", text));
+        for (name, text) in texts.into_iter().chain(network) {
+            files.root_dir().create_file(name)?.write_all(text.as_bytes())?;
+        }
+        files.unmount()?;
+        Ok(disk.into_inner())
+    }
+
+    fn meta_data(&self, vm: &str) -> String {
+        let name = self.hostname.as_deref().unwrap_or(vm);
+        // JSON is valid YAML, and its quoting keeps user input from being read as YAML syntax.
+        // The keys are here as well as in the user data, where a `#cloud-config` of the user would replace them.
+        json!({ "instance-id": self.instance, "local-hostname": name, "public-keys": self.ssh_keys })
+            .to_string()
+    }
+
+    fn user_data_file(&self) -> String {
+        let mut config = json!({
+            "user": { "name": self.user.as_deref().unwrap_or(USER) },
+            "ssh_authorized_keys": self.ssh_keys,
+        });
+        if let Some(hash) = &self.password {
+            // `password` would take a hash of a kind that cloud-init does not know for the password itself.
+            config["user"]["hashed_passwd"] = json!(hash);
+            config["user"]["lock_passwd"] = json!(false);
+            config["chpasswd"] = json!({ "expire": false });
+        }
+        let ours = format!("#cloud-config\n{config}\n");
+        let Some(theirs) = &self.user_data else {
+            return ours;
+        };
+        let end = boundary(&ours, theirs);
+        let part = |kind: &str, text: &str| {
+            let text = quoted(text);
+            format!("--{end}\nContent-Type: {kind}\nContent-Transfer-Encoding: quoted-printable\n\n{text}\n")
+        };
+        let theirs = match is_mime(theirs) {
+            // With its own headers it is a part, and cloud-init walks through the parts in it.
+            true => format!("--{end}\n{}\n", theirs.trim_start()),
+            // cloud-init detects the type of a text/plain part from its first line.
+            false => part("text/plain", theirs),
+        };
+        format!(
+            "MIME-Version: 1.0\nContent-Type: multipart/mixed; boundary=\"{end}\"\n\n{}{theirs}--{end}--\n",
+            part("text/cloud-config", &ours),
+        )
+    }
+}
+
+/// The guest's network configuration: DHCP on every interface. A VM that has only the operator's tap devices gets none, so
+/// the image's own applies.
+fn network_config(nics: &[NetworkSpec]) -> Option<String> {
+    nics.iter().find(|nic| nic.network.is_some())?;
+    let mut ethernets = json!({});
+    for (index, nic) in nics.iter().enumerate() {
+        let Some(mac) = &nic.mac else { continue };
+        let name = format!("eth{index}");
+        let mut config = json!({
+            "match": { "macaddress": mac.to_ascii_lowercase() },
+            "set-name": name,
+            "dhcp4": true,
+            // Copies of one image have one machine id, and would get one address.
+            "dhcp-identifier": "mac",
+        });
+        if nic.is_nat() {
+            // Else systemd-networkd ignores the domain that DHCP gives. cloud-init 22 refuses a domain without a server.
+            config["dhcp4-overrides"]["use-domains"] = json!(true);
+        }
+        if nics.len() > 1 {
+            // The first interface has the default route, and the boot waits for no other.
+            config["dhcp4-overrides"]["route-metric"] = json!(100 * (index + 1));
+            config["optional"] = json!(index > 0);
+        }
+        ethernets[name] = config;
+    }
+    Some(json!({ "version": 2, "ethernets": ethernets }).to_string())
+}
+
+/// Encodes a text as quoted-printable. cloud-init's MIME parser corrupts non-ASCII characters that are not encoded.
+fn quoted(text: &str) -> String {
+    let mut quoted = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        match byte {
+            b'\n' | b'!'..=b'<' | b'>'..=b'~' => quoted.push(char::from(byte)),
+            _ => quoted += &format!("={byte:02X}"),
+        }
+    }
+    quoted
+}
+
+/// A MIME boundary that occurs in neither text.
+fn boundary(ours: &str, theirs: &str) -> String {
+    let names = (0..).map(|number| format!("part-{number}"));
+    let is_free = |name: &String| !ours.contains(name.as_str()) && !theirs.contains(name.as_str());
+    names.into_iter().find(is_free).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+
+    use super::*;
+
+    fn read(disk: &[u8], name: &str) -> String {
+        let files = fatfs::FileSystem::new(Cursor::new(disk.to_vec()), fatfs::FsOptions::new()).unwrap();
+        assert_eq!(files.volume_label_as_bytes().trim_ascii_end(), b"CIDATA");
+        let mut text = String::new();
+        files
+            .root_dir()
+            .open_file(name)
+            .unwrap()
+            .read_to_string(&mut text)
+            .unwrap();
+        text
+    }
+
+    fn cloud_init() -> CloudInit {
+        CloudInit {
+            instance: "i-1".into(),
+            hostname: None,
+            user: None,
+            ssh_keys: vec!["ssh-ed25519 AAAA me@here: \"x\"".into()],
+            password: Some("$6$a$b".into()),
+            user_data: None,
+        }
+    }
+
+    #[test]
+    fn the_seed_disk_has_meta_data_and_user_data() {
+        let disk = cloud_init().disk("web1", &[]).unwrap();
+        let meta: serde_json::Value = serde_json::from_str(&read(&disk, "meta-data")).unwrap();
+        assert_eq!(
+            meta,
+            json!({ "instance-id": "i-1", "local-hostname": "web1", "public-keys": cloud_init().ssh_keys })
+        );
+        let text = read(&disk, "user-data");
+        let config = text.strip_prefix("#cloud-config\n").unwrap();
+        let config: serde_json::Value = serde_json::from_str(config).unwrap();
+        assert_eq!(config["user"]["name"], "vm");
+        assert_eq!(config["ssh_authorized_keys"][0], cloud_init().ssh_keys[0]);
+        assert_eq!(config["user"]["hashed_passwd"], "$6$a$b");
+        assert_eq!(config["user"]["lock_passwd"], false);
+        assert!(config.get("password").is_none());
+    }
+
+    #[test]
+    fn interfaces_are_configured_by_their_hardware_address() {
+        let nic = |network: Option<&str>, mac: &str| NetworkSpec {
+            network: network.map(str::to_owned),
+            mac: Some(mac.into()),
+            mtu: Some(1450),
+            ..NetworkSpec::default()
+        };
+        let nics = [
+            nic(Some("default"), "52:00:00:00:00:0A"),
+            nic(None, "52:00:00:00:00:02"),
+        ];
+        let text = read(&cloud_init().disk("web1", &nics).unwrap(), "network-config");
+        let config: serde_json::Value = serde_json::from_str(&text).unwrap();
+        let (first, second) = (&config["ethernets"]["eth0"], &config["ethernets"]["eth1"]);
+        assert_eq!(first["match"]["macaddress"], "52:00:00:00:00:0a");
+        assert_eq!(first["dhcp-identifier"], "mac");
+        let overrides = json!({ "use-domains": true, "route-metric": 100 });
+        assert_eq!(first["dhcp4-overrides"], overrides);
+        assert_eq!(second["dhcp4-overrides"], json!({ "route-metric": 200 }));
+        assert_eq!(network_config(&nics[1..]), None);
+    }
+
+    #[test]
+    fn additional_user_data_is_a_separate_mime_part() {
+        let theirs = "#!/bin/sh\necho part-0 é=1 > /x\n";
+        let more = CloudInit {
+            user_data: Some(theirs.into()),
+            ..cloud_init()
+        };
+        let text = read(&more.disk("web1", &[]).unwrap(), "user-data");
+        let encoded = "#!/bin/sh\necho=20part-0=20=C3=A9=3D1=20>=20/x\n";
+        assert!(
+            text.contains(&format!("quoted-printable\n\n{encoded}\n--part-1--")),
+            "{text}"
+        );
+        assert!(text.contains("quoted-printable\n\n#cloud-config\n"), "{text}");
+    }
+
+    #[test]
+    fn multipart_user_data_keeps_its_headers() {
+        let theirs =
+            "Content-Type: multipart/mixed;\n boundary=B\nMIME-Version: 1.0\n\n--B\n\n#!/bin/sh\n--B--\n";
+        let more = CloudInit {
+            user_data: Some(theirs.into()),
+            ..cloud_init()
+        };
+        let text = more.user_data_file();
+        assert!(
+            text.ends_with(&format!("\n--part-0\n{theirs}\n--part-0--\n")),
+            "{text}"
+        );
+        assert!(!is_mime("#!/bin/sh\nContent-Type: text/html\n"));
+    }
+
+    #[test]
+    fn a_private_key_and_a_plain_password_are_refused() {
+        cloud_init().check().unwrap();
+        let private = "-----BEGIN OPENSSH PRIVATE KEY-----\nx\n";
+        let key = CloudInit {
+            ssh_keys: vec![private.into()],
+            ..cloud_init()
+        };
+        assert!(key.check().unwrap_err().to_string().contains(".pub"));
+        let password = CloudInit {
+            password: Some("secret".into()),
+            ..cloud_init()
+        };
+        let error = password.check().unwrap_err().to_string();
+        assert!(error.contains("openssl") && !error.contains("secret"), "{error}");
+    }
+}
