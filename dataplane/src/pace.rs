@@ -43,7 +43,8 @@ const ENOUGH_REQUESTS: u64 = 200;
 /// Beside guests, copying rests for the first seconds of each minute, so that baselines follow changes of the load. The
 /// minute is that of the wall clock, which is about the same on all nodes.
 const REST_S: u64 = 3;
-/// After a rest, other nodes get this long to hear that copying resumes. Otherwise their baselines would learn from it.
+/// After a rest, copying waits this long, so that other nodes hear of it first. They measure their guests' usual latency
+/// while nothing is copied, and must not count requests that the copying slows down.
 const ANNOUNCE_MS: u64 = 500;
 
 /// How hard a kind of work may press on guests.

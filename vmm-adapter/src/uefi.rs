@@ -9,7 +9,7 @@ use crate::{VmmError, VmmKind};
 
 /// Where descriptions are. One of the first directory replaces another of the same name.
 const DIRS: [&str; 2] = ["/etc/qemu/firmware", "/usr/share/qemu/firmware"];
-/// What only other machines than ours have, or what keeps strange systems from booting.
+/// Features that rule a firmware out. Our machines have no SMM, SEV or TDX, and enrolled keys refuse unsigned systems.
 const UNWANTED: [&str; 4] = ["requires-smm", "enrolled-keys", "amd-sev-es", "intel-tdx"];
 
 /// A firmware in two parts.

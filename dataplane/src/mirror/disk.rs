@@ -6,11 +6,10 @@
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 
-use crate::ids::{BootId, DiskUuid, PowerId, Version};
-use crate::replica::Held;
-
 use super::chunk::Slot;
 use super::set::ChunkSet;
+use crate::ids::{BootId, DiskUuid, PowerId, Version};
+use crate::replica::Held;
 
 /// A flush is late after this many times [`Limits::silent_ms`](super::Limits::silent_ms), since flushing a
 /// large cache takes long while reads go on. The same holds for requests that may have to wait for flushes.
@@ -33,6 +32,7 @@ pub(super) struct Disk {
     pub(super) out: u32,
     /// Number of direct reads in flight.
     pub(super) direct: u32,
+    /// The time from which the timeout of outstanding requests runs.
     pub(super) progress: u64,
     /// The latest send time of any answered request.
     pub(super) answered: u64,
@@ -43,6 +43,7 @@ pub(super) struct Disk {
     /// The last value given to [`Mirror::at_work`](super::Mirror::at_work), and when it last changed.
     pub(super) activity: u64,
     pub(super) works: u64,
+    /// The driver was told to give the disk up.
     pub(super) abandoned: bool,
     /// Number of replicas here that flushes have to cover: in sync, or being rebuilt.
     pub(super) counted: u32,
@@ -56,6 +57,7 @@ pub(super) struct Disk {
     pub(super) unflushed: ChunkSet,
     /// The part of the seal reply that concerns unprepared chunks.
     pub(super) found: Found,
+    /// The `seq` of the last write that the disk has answered, and the one up to which it has flushed.
     pub(super) last_write: u64,
     pub(super) flushed_to: u64,
     pub(super) flushing: bool,

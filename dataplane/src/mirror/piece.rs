@@ -5,13 +5,12 @@
 
 use std::ops::{Deref, DerefMut};
 
-use crate::ids::{BlockMask, EXTENTS_PER_REGION, Version};
-use crate::memory::Payload;
-use crate::replica::Crcs;
-
 use super::edge_memory::NO_PAIR;
 use super::slab::NIL;
 use super::types::{OpError, OpKind};
+use crate::ids::{BlockMask, EXTENTS_PER_REGION, Version};
+use crate::memory::Payload;
+use crate::replica::Crcs;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum PieceKind {
@@ -47,9 +46,11 @@ pub(super) enum Stage {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Piece {
+    /// The operation that it is a part of.
     pub(super) op: u32,
     pub(super) chunk: u32,
     pub(super) extent: u16,
+    /// Its first block in the extent, and the number of its blocks.
     pub(super) first: u8,
     pub(super) count: u8,
     pub(super) kind: PieceKind,
@@ -58,7 +59,9 @@ pub(super) struct Piece {
     pub(super) need: u8,
     /// Slots with an outstanding request.
     pub(super) sent: u8,
+    /// Slots that have acknowledged it.
     pub(super) acked: u8,
+    /// Slots that had no space for it.
     pub(super) no_space: u8,
     /// Number of outstanding requests, including those to replicas that were replaced.
     pub(super) out: u8,

@@ -21,15 +21,14 @@
 //! A block that no in-sync replica can read is recorded lost after a while, and a replica that does not keep
 //! its data is given up (`repair`).
 
-use crate::history::HEAD;
-use crate::ids::{Version, block_mask};
-use crate::planted::{self, Bug};
-use crate::replica::{Reply, Request, Status};
-
 use super::chunk::slots;
 use super::requests::{Pending, Purpose, Step};
 use super::task::{Stage, Task, Work};
 use super::{Effect, Mirror};
+use crate::history::HEAD;
+use crate::ids::{Version, block_mask};
+use crate::planted::{self, Bug};
+use crate::replica::{Reply, Request, Status};
 
 impl Mirror {
     #[cold]
@@ -59,8 +58,8 @@ impl Mirror {
         }
     }
 
-    /// Frees the memory of idle tasks, except of those that the allowance will soon let work again. A node has many
-    /// volumes, and few of them copy at any time.
+    /// Frees the memory of idle tasks: a node has many volumes, and few of them copy at any time. While regions wait to be
+    /// copied, as many tasks keep their memory as may run at once.
     fn free_task_memory(&mut self) {
         let kept = self.backlog().map_or(0, |_| self.sync_queue.allowance.tasks);
         for task in self.tasks.iter_mut().skip(kept.into()) {

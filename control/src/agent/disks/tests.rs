@@ -5,6 +5,9 @@ use unibody_dataplane::replica::ChunkRef;
 use unibody_state::fixtures::state_with;
 
 use super::*;
+use crate::agent::{Agent, Cause, IO_TIMEOUT, Setup, Turn};
+use crate::state_store::StateStore;
+use crate::state_store::file::FileStore;
 
 #[test]
 fn the_number_of_a_disk_that_never_was_in_service_is_reused() {
@@ -99,4 +102,75 @@ fn a_late_proposal_of_its_former_node_does_not_take_a_disk_out_of_service() {
         RecordMatch::Twin,
         "the other node has opened the disk"
     );
+}
+
+/// An agent without disks, over a state in memory.
+fn agent() -> (Agent, Arc<FileStore>) {
+    let store = Arc::new(FileStore::open(None).unwrap());
+    let (plane, events) = unibody_dataplane::plane::Plane::start(&[0]).unwrap();
+    let setup = Setup {
+        me: NodeId::LOCAL,
+        store: Arc::clone(&store) as _,
+        plane: (Arc::new(plane), events),
+        dir: None,
+        host: None,
+        cache_bytes: 1 << 20,
+        faults: false,
+        tick: Duration::from_millis(20),
+    };
+    (Agent::new(setup).unwrap(), store)
+}
+
+fn take(agent: &mut Agent, spec: &str) -> Result<(), NodeError> {
+    let index = agent.disks.add(spec.parse().unwrap()).unwrap();
+    let opened = agent.disks.opener(&agent.context, index)().unwrap();
+    agent.disks.take(&agent.context, index, opened)
+}
+
+fn turn_until(agent: &mut Agent, reconciles: bool, is_done: impl Fn(&Agent) -> bool) {
+    let end = Instant::now() + IO_TIMEOUT;
+    while !is_done(agent) {
+        assert!(Instant::now() < end, "the agent does not get there");
+        if matches!(agent.turn(Duration::MAX), Turn::Reconcile(_)) && reconciles {
+            agent.reconcile(agent.context.store.view(), Cause::Input);
+        }
+    }
+}
+
+#[test]
+fn a_copy_is_refused_while_the_disk_itself_waits_for_its_record() {
+    let dir = tempfile::tempdir().unwrap();
+    let [disk, copy] = ["disk", "copy"].map(|name| dir.path().join(name));
+    disks::format_disk(&disk, Some(64 << 20), Some(1 << 20), false).unwrap();
+    std::fs::copy(&disk, &copy).unwrap();
+    let (mut agent, _) = agent();
+    take(&mut agent, disk.to_str().unwrap()).unwrap();
+    assert!(agent.disks.in_service().is_empty(), "nothing is flushed yet");
+    let refused = take(&mut agent, copy.to_str().unwrap()).unwrap_err();
+    assert!(refused.to_string().contains("copies of one disk"), "{refused}");
+}
+
+/// Otherwise a write could reach a disk before the record that another replica has missed it.
+#[test]
+fn the_disks_hear_of_a_change_before_the_owner_that_proposed_it() {
+    let (mut agent, store) = agent();
+    agent.is_current = true;
+    take(&mut agent, "mem:64M").unwrap();
+    turn_until(&mut agent, true, |agent| {
+        agent.disks.has_caught_up() && !agent.disks.in_service().is_empty()
+    });
+    store
+        .execute(&Command::small_volume(agent.disks.in_service()[0].uuid))
+        .unwrap();
+    turn_until(&mut agent, true, |agent| agent.volumes.is_attached("v"));
+    let boot = |state: &State| state.volumes["v"].chunks[0][0].boot;
+    assert_eq!(
+        boot(&agent.disks.last_state),
+        0,
+        "the owner has yet to propose the boot"
+    );
+    turn_until(&mut agent, false, |agent| {
+        agent.status().volumes[0].state == "healthy"
+    });
+    assert_ne!(boot(&agent.disks.last_state), 0);
 }
