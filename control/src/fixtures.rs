@@ -6,7 +6,9 @@ use crate::cluster::NodeSetup;
 
 /// An address of this machine at which no process listens.
 pub(crate) fn free_address() -> String {
-    let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    // Each test has a loopback address of its own, so that no other takes the port.
+    let own = std::net::Ipv4Addr::from_bits(0x7f40_0000 + std::process::id());
+    let free = std::net::TcpListener::bind((own, 0)).unwrap();
     free.local_addr().unwrap().to_string()
 }
 

@@ -59,13 +59,17 @@ fn networks_are_created_edited_and_deleted() {
     ] {
         assert_refused(create(new), status, text);
     }
-    let port = crate::fixtures::free_address().replace("127.0.0.1:", "");
+    let port = crate::fixtures::free_address()
+        .split_once(':')
+        .unwrap()
+        .1
+        .to_owned();
     assert_eq!(define(&node, &format!("m 1 net=lab publish={port}:22")).0, 204);
     let before = node.get("/v1/vms/m");
     assert_eq!(before["nics"][0]["address"], "192.168.77.2");
     assert_eq!(before["publish"], json!([format!("{port}:22")]));
     let mac = before["nics"][0]["mac"].as_str().unwrap();
-    let own = node.address.replace("127.0.0.1:", "");
+    let own = node.address.split_once(':').unwrap().1.to_owned();
     for (words, status, text) in [
         (
             format!("net=lab publish={port}:80"),
