@@ -5,6 +5,7 @@
 
 mod devices;
 mod driver;
+mod process;
 mod servers;
 mod slices;
 mod spdk;

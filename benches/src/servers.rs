@@ -1,13 +1,14 @@
 //! Starts and stops the servers that are compared. Each is pinned to core 0.
 
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use unibody_harness::Owned;
 
 use crate::Args;
+use crate::process::{NO_SETPRIV, Server, ending_with_us};
 use crate::spdk::{self, Bdev};
 
 /// Where a disk file is.
@@ -57,68 +58,12 @@ impl Contender {
 /// Size of a disk file: enough for 512 MiB of data, and for the disk's journal and tables.
 const FILE_SIZE: &str = "1536M";
 
-/// A running server. When this is dropped, the server is killed and its files are removed.
-pub(crate) struct Server {
-    process: Owned,
-    socket: PathBuf,
-    files: Vec<PathBuf>,
-}
-
-impl Server {
-    /// Waits until a server that was started has made its socket.
-    pub(crate) fn at(child: Child, socket: PathBuf, files: Vec<PathBuf>) -> Result<Self> {
-        let process = Owned::new(child);
-        let mut server = Server {
-            process,
-            socket,
-            files,
-        };
-        server
-            .process
-            .wait_for_socket(&server.socket)
-            .context("is the path of its program right?")?;
-        Ok(server)
-    }
-
-    pub(crate) fn socket(&self) -> &Path {
-        &self.socket
-    }
-
-    pub(crate) fn pid(&self) -> u32 {
-        self.process.pid()
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.process.kill();
-        // Its files may be gone.
-        std::fs::remove_file(&self.socket).ok();
-        for path in &self.files {
-            if path.is_dir() {
-                std::fs::remove_dir_all(path).ok()
-            } else {
-                std::fs::remove_file(path).ok()
-            };
-        }
-    }
-}
-
 fn file(args: &Args, place: Place, name: &str) -> PathBuf {
     let name = format!("unibody-bench-{}-{name}", std::process::id());
     match place {
         Place::Tmpfs => Path::new("/dev/shm").join(name),
         Place::Disk => args.dir.join(name),
     }
-}
-
-pub(crate) const NO_SETPRIV: &str = "setpriv does not start: install util-linux";
-
-/// A command whose process is killed when this thread ends. A server that is stopped between its slices obeys no other signal.
-pub(crate) fn ending_with_us(program: impl AsRef<std::ffi::OsStr>) -> Command {
-    let mut command = Command::new("setpriv");
-    command.args(["--pdeathsig", "KILL"]).arg(program);
-    command
 }
 
 /// Keeps core 0 busy until the result is dropped.

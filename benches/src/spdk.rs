@@ -7,7 +7,7 @@ use std::process::Stdio;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
-use crate::servers::{NO_SETPRIV, Server, ending_with_us};
+use crate::process::{NO_SETPRIV, Server, ending_with_us};
 
 /// What SPDK serves.
 #[derive(Clone, Copy, PartialEq, Eq)]

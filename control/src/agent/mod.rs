@@ -243,7 +243,7 @@ impl Agent {
     pub(crate) fn reconcile(&mut self, view: Arc<View>, cause: Cause) -> bool {
         let (context, state) = (&self.context, &*view.state);
         self.disks.follow(context, &view);
-        self.disks.reconcile(context, state, self.is_current);
+        self.disks.reconcile(context, state);
         if self
             .disks
             .catch_up(context, state, self.is_current, &self.notices)

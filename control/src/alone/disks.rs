@@ -87,18 +87,6 @@ impl Alone {
         }
     }
 
-    /// Waits until a disk that the agent has taken is in service.
-    pub(super) fn wait_in_service(&mut self, index: DiskIndex) -> Result<(), NodeError> {
-        if self.agent.disks.get(index).phase == Phase::Opening {
-            self.settle();
-        }
-        match &self.agent.disks.get(index).phase {
-            Phase::Opening => Err(self.unwritten()),
-            Phase::Failed(why) => Err(NodeError::Wrong(why.clone())),
-            Phase::Online | Phase::Leaving => Ok(()),
-        }
-    }
-
     fn opened(
         &mut self,
         index: DiskIndex,
@@ -122,8 +110,7 @@ impl Alone {
             tracing::error!("{error}");
             disks.get_mut(index).failed(error.to_string(), Instant::now());
         }
-        let taken = fits.and_then(|()| disks.opened(context, index, opened));
-        let in_service = taken.and_then(|()| self.wait_in_service(index));
+        let in_service = fits.and_then(|()| disks.opened(context, index, opened));
         // If the disk was refused, do not retry it.
         let disk = self.agent.disks.get_mut(index);
         disk.by_hand |= replaced.is_some() && matches!(in_service, Err(NodeError::Wrong(_)));

@@ -100,8 +100,10 @@ pub struct Alone {
     unserved: BTreeMap<String, (VolumeSpec, String)>,
     /// The volumes whose last I/O did not end in time. Nothing waits for them again.
     hanging: BTreeSet<VolumeIndex>,
-    /// The number of replicas for which their disks had no space, when that was last looked at.
-    without_space: u64,
+    /// The names of those among them that were deleted.
+    deleted: Vec<String>,
+    /// The number of replicas for which their disks had no space, and when they were last offered other disks.
+    without_space: (u64, Instant),
     socket: Option<socket::ControlSocket>,
 }
 
@@ -135,7 +137,8 @@ impl Alone {
             unread: 0,
             unserved: BTreeMap::new(),
             hanging: BTreeSet::new(),
-            without_space: 0,
+            deleted: Vec::new(),
+            without_space: (0, Instant::now()),
             socket: None,
         };
         node.open_disks()?;
@@ -173,11 +176,11 @@ impl Alone {
                 next_retry = Instant::now() + TICK;
             }
         }
-        self.agent.shut_down(|| false)?;
+        let closed = self.agent.shut_down(|| false);
         if let Err(error) = self.store.write_all() {
             tracing::warn!("{}; no change is lost", chain(&error));
         }
-        Ok(())
+        closed
     }
 
     /// Lets the agent handle one input. Mail waits for [`Alone::run`], so that commands do not overlap.
@@ -211,12 +214,13 @@ impl Alone {
             let Agent { disks, volumes, .. } = &self.agent;
             let is_undecided =
                 (disks.is_undecided() || volumes.is_undecided()) && self.store.trouble().is_none();
-            if is_undecided || !self.agent.is_between_batches() {
+            let is_late = Instant::now() >= end;
+            if is_undecided && !is_late || !self.agent.is_between_batches() {
                 continue;
             }
             let ending = volumes.ending();
             let has_ended = ending.is_subset(&self.hanging);
-            if has_ended || Instant::now() >= end {
+            if has_ended || is_late {
                 self.hanging = ending;
                 return has_ended;
             }

@@ -132,7 +132,10 @@ impl Alone {
             self.unserved.remove(name);
             forgotten = self.agent.disks.places.save_volume(name, None);
         }
-        self.wait_for_end(&ended.join(", "))?;
+        match ended.is_empty() {
+            true => _ = self.settle(),
+            false => self.wait_for_end(&ended.join(", "))?,
+        }
         Ok(Ok(forgotten?))
     }
 

@@ -59,8 +59,6 @@ impl Alone {
         }
         failed.retain(|(index, _)| !moved.contains(index));
         failed.extend(self.open_now(&moved));
-        // A disk that may have lost writes is recorded as such before the start can fail.
-        self.store.flush();
         let disks = &self.agent.disks;
         let may_have_died = (1..self.state().disks.len()).contains(&disks.in_service().len());
         for (index, error) in failed {
@@ -74,6 +72,8 @@ impl Alone {
                 _ => false,
             };
             if named.contains(&index) && !is_excused {
+                // A disk that may have lost writes is recorded as such before the start can fail.
+                self.store.flush();
                 return Err(error);
             }
             tracing::warn!("the node starts without a disk: {}", chain(&error));
@@ -129,10 +129,7 @@ impl Alone {
                 tracing::warn!("the node starts without a disk: {why}");
                 (disk.uuid, disk.by_hand) = (uuid, true);
                 disk.failed(why, Instant::now());
-            } else if let Err(error) = disks
-                .take(context, index, opened)
-                .and_then(|()| self.wait_in_service(index))
-            {
+            } else if let Err(error) = disks.take(context, index, opened) {
                 failed.push((index, error));
             }
         }

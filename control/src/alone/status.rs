@@ -30,6 +30,15 @@ impl Alone {
             let unserved = || Some(self.unserved.get(&volume.name)?.1.clone());
             volume.reason = unattached.or_else(unserved).or(volume.reason.take());
         }
+        let hanging = self
+            .deleted
+            .iter()
+            .filter(|_| !self.agent.volumes.ending().is_empty());
+        status.volumes.extend(hanging.map(|name| VolumeStatus {
+            name: format!("(deleted) {name}"),
+            state: "offline".into(),
+            ..VolumeStatus::default()
+        }));
         status
             .notices
             .extend(crate::backups::warnings(&state.backups, crate::snapshots::now()));

@@ -17,7 +17,7 @@ use crate::agent::disks::partners;
 use crate::disks::Phase;
 use crate::state_store::StateStore;
 
-/// How often the node checks whether an older copy can be rebuilt. The check reads nothing from the disk.
+/// How often the node checks whether an older copy can be rebuilt, or a replica can leave a full disk.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The reason that the status shows to an operator. `alone` has the chunks for which the older copy has the only
@@ -49,7 +49,10 @@ impl Alone {
             .values()
             .map(|load| load.refused)
             .sum();
-        if std::mem::replace(&mut self.without_space, without_space) != without_space {
+        let (now, (before, tried)) = (Instant::now(), self.without_space);
+        // Another disk may have been added since, or may have space by now.
+        if without_space != before || now >= tried + CHECK_INTERVAL {
+            self.without_space = (without_space, now);
             for disk in state.disks_without_space() {
                 self.move_from(disk, true);
             }
@@ -63,7 +66,6 @@ impl Alone {
                 self.decide(&[Command::ForgetDisk { disk: disk.0 }]);
             }
         }
-        let now = Instant::now();
         let due = self
             .agent
             .disks

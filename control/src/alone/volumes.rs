@@ -302,6 +302,7 @@ impl Alone {
         self.store.execute(command)?;
         self.unserved.remove(name);
         self.wait_for_end(name)
+            .inspect_err(|_| self.deleted.push(name.to_owned()))
     }
 
     /// Lets the agent follow a change that ends the owner of a volume.

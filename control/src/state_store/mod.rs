@@ -34,4 +34,9 @@ pub(crate) trait StateStore: Send + Sync {
     fn trouble(&self) -> Option<String> {
         None
     }
+
+    /// The store, if it is a file. That can also change the state at once.
+    fn as_file(&self) -> Option<&file::FileStore> {
+        None
+    }
 }

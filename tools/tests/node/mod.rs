@@ -10,6 +10,7 @@ mod images;
 mod jobs;
 mod library;
 mod lost;
+mod no_room;
 mod older;
 mod places;
 mod promises;

@@ -18,6 +18,7 @@ pub(crate) const FULL_ONLY: &[&str] = &[
 const TREE: &[&str] = &["unibody-tests::docs"];
 const COMMANDS: &[&str] = &[
     "unibody-client",
+    "unibody-jobs",
     "unibody-tools::bin/unibody",
     "unibody-tools::program node::",
 ];
@@ -41,6 +42,7 @@ const SEEDS: &[&str] = &[
 const AFFECTED: &[(&str, &[&[&str]])] = &[
     ("benches/results/", &[]),
     ("benches/", &[&["unibody-benches"]]),
+    ("control/jobs/", &[COMMANDS]),
     ("control/state/", &[&["unibody-state"], SEEDS, DRILLS]),
     ("control/", &[CONTROL, COMMANDS, DRILLS]),
     (
@@ -60,7 +62,7 @@ const AFFECTED: &[(&str, &[&[&str]])] = &[
     ("docs/", &[]),
     ("tests/fuzz/", &[&["unibody-tools::program corpora::"]]),
     ("tests/src/", &[SEEDS]),
-    ("tests/tests/docs.rs", &[]),
+    ("tests/tests/docs/", &[]),
     ("tests/tests/sim/", &[&["unibody-tests::sim"]]),
     (
         "tools/src/",

@@ -279,13 +279,13 @@ impl Disks {
         let state = &*view.state;
         self.get_mut(index).absent = opened.as_ref().is_err_and(DiskError::is_absent);
         let error = match opened {
-            Ok(opened) => match self.check_opened(state, index, &opened) {
-                Ok(()) => {
-                    self.record_place(context, state, index, opened);
-                    return Ok(());
+            Ok(opened) => {
+                let checked = self.check_opened(state, index, &opened);
+                match checked.and_then(|()| self.record_place(context, state, index, opened)) {
+                    Ok(()) => return Ok(()),
+                    Err(error) => error,
                 }
-                Err(error) => error,
-            },
+            }
             Err(error) => {
                 // This is recorded at once, because the next attempt, perhaps by another process, could succeed.
                 let is_known = |uuid: &DiskUuid| state.disks.contains_key(&Disk(*uuid));
@@ -328,33 +328,57 @@ impl Disks {
             .find(|disk| disk.uuid == Some(uuid) && disk.index != index)
     }
 
-    /// Proposes the node, failure domain and size of an opened disk, unless the state has them.
-    fn record_place(&mut self, context: &Context, state: &State, index: DiskIndex, opened: Opened) {
-        let (disk, bytes) = (opened.uuid, opened.bytes);
-        let entry = self.entry(index);
-        (entry.disk.uuid, entry.disk.kind, entry.disk.position) = (Some(disk), opened.kind, opened.position);
-        entry.opened = Some(opened);
-        let mut known = state
-            .disks
-            .get(&Disk(disk))
-            .filter(|record| record.node == context.me);
-        if self.is_alone() && state.is_emptied(disk) {
+    /// Records the node, failure domain and size of an opened disk, unless the state has them. A node by itself does so at
+    /// once or not at all: a command that has failed must not take effect later.
+    fn record_place(
+        &mut self,
+        context: &Context,
+        state: &State,
+        index: DiskIndex,
+        opened: Opened,
+    ) -> Result<(), NodeError> {
+        let (disk, node, bytes) = (opened.uuid, context.me, opened.bytes);
+        let file = context.store.as_file().filter(|_| self.is_alone());
+        let mut known = state.disks.get(&Disk(disk)).filter(|record| record.node == node);
+        if let Some(file) = file.filter(|_| state.is_emptied(disk)) {
             // A disk that was replaced returns as a new one.
-            context.propose(Command::ForgetDisk { disk }, |_| Input::Changed);
+            file.execute(&Command::ForgetDisk { disk })?;
             known = None;
         }
         let domain = self.domain(state, index, disk, known);
-        if known.is_some_and(|record| (&record.domain, record.bytes) == (&domain, bytes)) {
-            return self.record_decided(context, index, Record::Place, &Ok(Applied::Done));
-        }
-        let node = context.me;
+        let is_recorded = known.is_some_and(|record| (&record.domain, record.bytes) == (&domain, bytes));
         let add = Command::AddDisk {
             disk,
             node,
             domain,
             bytes,
         };
-        self.record(context, index, Record::Place, add);
+        if let Some(file) = file.filter(|_| !is_recorded) {
+            file.execute(&add)?;
+        }
+        let entry = self.entry(index);
+        (entry.disk.uuid, entry.disk.kind, entry.disk.position) = (Some(disk), opened.kind, opened.position);
+        if file.is_some() {
+            let position = opened.position;
+            if known.is_none_or(|record| record.position < position) {
+                // Nothing waits for this. Until it is written, an older copy of the disk may go undetected.
+                context.propose(
+                    Command::DiskUp {
+                        disk,
+                        boot: 0,
+                        position,
+                    },
+                    |_| Input::Changed,
+                );
+            }
+            return self.put_into_service(context, index, opened);
+        }
+        let up = entry.opened.insert(opened).up(index);
+        match is_recorded {
+            true => self.record_boot(context, up),
+            false => self.record(context, index, Record::Place, add),
+        }
+        Ok(())
     }
 
     /// The failure domain of a disk whose record is `known`. If the disk names none, a cluster takes that of the node,
@@ -376,33 +400,19 @@ impl Disks {
         });
     }
 
-    /// The boot that the state should have for a disk.
-    fn boot_to_record(&self, boot: BootId) -> BootId {
-        if self.is_alone() { BootId(0) } else { boot }
-    }
-
-    /// The position that the state should have for a disk: none while its format has no positions.
-    fn position_to_record(&self, index: DiskIndex) -> Position {
-        match self.last_state.format >= FORMAT_WITH_POSITIONS {
-            true => self.get(index).position,
-            false => Position::default(),
-        }
-    }
-
-    fn record_boot(&mut self, context: &Context, index: DiskIndex, up: DiskUp) {
+    /// Proposes the boot of a disk, and its position unless the state's format has none.
+    fn record_boot(&mut self, context: &Context, up: DiskUp) {
+        let has_positions = self.last_state.format >= FORMAT_WITH_POSITIONS;
         let command = Command::DiskUp {
             disk: up.uuid,
-            boot: self.boot_to_record(up.boot).0,
-            position: self.position_to_record(index),
+            boot: up.boot.0,
+            position: if has_positions {
+                self.get(up.index).position
+            } else {
+                Position::default()
+            },
         };
-        self.record(context, index, Record::Boot, command);
-    }
-
-    /// Takes a disk out of service that could not be recorded or driven, and logs the reason. It is retried later.
-    fn out_of_service(&mut self, index: DiskIndex, why: &str) {
-        let disk = self.get_mut(index);
-        log_unused(disk, why);
-        disk.failed(why.to_owned(), Instant::now());
+        self.record(context, up.index, Record::Boot, command);
     }
 
     /// Handles the outcome of a proposal about a disk. After the last one, an opened disk is put into service.
@@ -432,24 +442,32 @@ impl Disks {
         let Some(opened) = entry.opened.take() else {
             return;
         };
-        match outcome {
+        let result = match outcome {
             // The store is dropped without being closed, as after a crash.
-            Err(refused) => self.out_of_service(index, &refused.to_string()),
-            Ok(_) if record == Record::Place && !context.is_alone() => {
+            Err(refused) => Err(refused.clone().into()),
+            Ok(_) if record == Record::Place => {
                 let up = entry.opened.insert(opened).up(index);
-                self.record_boot(context, index, up);
+                return self.record_boot(context, up);
             }
             Ok(_) => self.put_into_service(context, index, opened),
+        };
+        if let Err(error) = result {
+            log_unused(self.get(index), &chain(&error));
+            self.get_mut(index).failed(chain(&error), Instant::now());
         }
     }
 
-    fn put_into_service(&mut self, context: &Context, index: DiskIndex, mut opened: Opened) {
+    fn put_into_service(
+        &mut self,
+        context: &Context,
+        index: DiskIndex,
+        mut opened: Opened,
+    ) -> Result<(), NodeError> {
         self.entry(index).was_in_service = true;
         let not_told = self.tell_missed(&mut opened);
         let up = opened.up(index);
-        if let Err(error) = context.plane.add_disk(up, opened.service) {
-            return self.out_of_service(index, &error.to_string());
-        }
+        let added = context.plane.add_disk(up, opened.service);
+        added.map_err(|error| NodeError::Wrong(error.to_string()))?;
         for notice in &opened.notices {
             tracing::warn!("{notice}");
         }
@@ -461,6 +479,7 @@ impl Disks {
         disk.older = None;
         (disk.found, disk.contents) = (opened.chunks, not_told);
         self.positions.record_returned(Disk(up.uuid));
+        Ok(())
     }
 
     /// Handles the event that a disk may have lost completed writes. It is not used again before a new power cycle is
@@ -507,8 +526,8 @@ impl Disks {
         self.last_state = Arc::clone(state);
     }
 
-    /// Corrects the state's records of the disks, and opens those that return after a draining.
-    pub(super) fn reconcile(&mut self, context: &Context, state: &State, is_current: bool) {
+    /// Corrects the records that late proposals have overwritten in a cluster, and opens disks that return after a draining.
+    pub(super) fn reconcile(&mut self, context: &Context, state: &State) {
         for index in (0..self.entries.len() as u16).map(DiskIndex) {
             let entry = self.entry(index);
             let has_left = entry.gone && matches!(entry.disk.phase, Phase::Failed(_));
@@ -517,7 +536,7 @@ impl Disks {
                 self.open(context, index);
             } else if entry.disk.distrust && !entry.gone {
                 self.distrusted(context, index);
-            } else if let (Some(up), false, true) = (entry.disk.up, entry.recording, is_current)
+            } else if let (Some(up), false, false) = (entry.disk.up, entry.recording, context.is_alone())
                 && let Some(record) = state.disks.get(&Disk(up.uuid))
             {
                 self.correct_record(context, state, up, record);
@@ -527,15 +546,13 @@ impl Disks {
 
     fn correct_record(&mut self, context: &Context, state: &State, up: DiskUp, record: &DiskRecord) {
         let index = up.index;
-        let record_match = record_match(record, context.me, self.boot_to_record(up.boot));
-        let lacks_position = self.is_alone() && record.position < self.position_to_record(index);
+        let record_match = record_match(record, context.me, up.boot);
         let entry = self.entry(index);
         let other_node = (record_match == RecordMatch::OtherNode).then(Instant::now);
         entry.other_node_since = other_node.map(|now| entry.other_node_since.unwrap_or(now));
         match record_match {
-            // Until the position is recorded, an older copy of the disk may go undetected.
-            RecordMatch::Right if !lacks_position => {}
-            RecordMatch::Right | RecordMatch::OldBoot => self.record_boot(context, index, up),
+            RecordMatch::Right => {}
+            RecordMatch::OldBoot => self.record_boot(context, up),
             // The disk is already being taken out of service.
             _ if entry.disk.phase != Phase::Online => {}
             RecordMatch::OtherNode => {

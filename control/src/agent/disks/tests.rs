@@ -105,11 +105,11 @@ fn a_late_proposal_of_its_former_node_does_not_take_a_disk_out_of_service() {
 }
 
 /// An agent without disks, over a state in memory.
-fn agent() -> (Agent, Arc<FileStore>) {
+fn agent(me: NodeId) -> (Agent, Arc<FileStore>) {
     let store = Arc::new(FileStore::open(None).unwrap());
     let (plane, events) = unibody_dataplane::plane::Plane::start(&[0]).unwrap();
     let setup = Setup {
-        me: NodeId::LOCAL,
+        me,
         store: Arc::clone(&store) as _,
         plane: (Arc::new(plane), events),
         dir: None,
@@ -143,7 +143,7 @@ fn a_copy_is_refused_while_the_disk_itself_waits_for_its_record() {
     let [disk, copy] = ["disk", "copy"].map(|name| dir.path().join(name));
     disks::format_disk(&disk, Some(64 << 20), Some(1 << 20), false).unwrap();
     std::fs::copy(&disk, &copy).unwrap();
-    let (mut agent, _) = agent();
+    let (mut agent, _) = agent(NodeId(1));
     take(&mut agent, disk.to_str().unwrap()).unwrap();
     assert!(agent.disks.in_service().is_empty(), "nothing is flushed yet");
     let refused = take(&mut agent, copy.to_str().unwrap()).unwrap_err();
@@ -153,12 +153,10 @@ fn a_copy_is_refused_while_the_disk_itself_waits_for_its_record() {
 /// Otherwise a write could reach a disk before the record that another replica has missed it.
 #[test]
 fn the_disks_hear_of_a_change_before_the_owner_that_proposed_it() {
-    let (mut agent, store) = agent();
+    let (mut agent, store) = agent(NodeId::LOCAL);
     agent.is_current = true;
     take(&mut agent, "mem:64M").unwrap();
-    turn_until(&mut agent, true, |agent| {
-        agent.disks.has_caught_up() && !agent.disks.in_service().is_empty()
-    });
+    turn_until(&mut agent, true, |agent| agent.disks.has_caught_up());
     store
         .execute(&Command::small_volume(agent.disks.in_service()[0].uuid))
         .unwrap();

@@ -168,6 +168,7 @@ impl Volumes {
                 .iter()
                 .filter_map(|attachment| attachment.export.as_ref());
             exports.for_each(Export::look);
+            self.lingering.retain(|_, gone| is_in_use(gone));
         }
         let drained = state
             .nodes
@@ -259,7 +260,7 @@ impl Volumes {
             self.is_full = false;
             names.extend(self.attachments.iter().map(|attachment| attachment.name.clone()));
             let ours = state.volumes.iter();
-            let ours = ours.filter(|(_, record)| is_ours(record, me));
+            let ours = ours.filter(|(_, record)| is_given_to(record, me));
             names.extend(ours.map(|(name, _)| name.clone()));
         }
         names
@@ -268,13 +269,13 @@ impl Volumes {
     /// Whether the node can attach another volume. This is checked before each attempt, because an attempt uses up a
     /// generation even if it fails.
     pub(crate) fn has_room(&self) -> bool {
-        self.attachments.len() + self.undecided.len() < VOLUMES_MAX
+        self.attachments.len() + self.undecided.len() + self.lingering.len() < VOLUMES_MAX
     }
 
     /// Proposes to attach a volume whose owner is this node according to the state.
     fn attach(&mut self, context: &Context, state: &State, disks: &Disks, name: String) {
         let record = state.volumes.get(&name);
-        let Some(record) = record.filter(|record| is_ours(record, context.me)) else {
+        let Some(record) = record.filter(|record| is_given_to(record, context.me)) else {
             self.refused.remove(&name);
             return;
         };
@@ -601,7 +602,7 @@ impl Volumes {
 }
 
 /// Whether the state gives a volume to this node. No leader does that for a node by itself.
-fn is_ours(record: &Volume, me: NodeId) -> bool {
+fn is_given_to(record: &Volume, me: NodeId) -> bool {
     record.owner.unwrap_or(NodeId::LOCAL) == me
 }
 

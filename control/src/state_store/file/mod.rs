@@ -120,4 +120,8 @@ impl StateStore for FileStore {
     fn trouble(&self) -> Option<String> {
         self.lock().trouble.clone()
     }
+
+    fn as_file(&self) -> Option<&FileStore> {
+        Some(self)
+    }
 }

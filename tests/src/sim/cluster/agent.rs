@@ -11,41 +11,11 @@ use unibody_dataplane::store::Position;
 use unibody_state::{Applied, Command, Disk, Replica, ReplicaState, Volume};
 
 use super::consensus::Purpose;
-use super::renew::Renewal;
-use super::world::{Answer, Cluster, Event};
+use super::owner::{Ending, Owner, Renewal};
+use super::Answer;
+use super::Cluster;
+use super::Event;
 use crate::sim::common::run::{Checked, note};
-
-/// The owner of the volume as its node sees it. Another node may have become the owner already.
-pub(super) struct Owner {
-    pub(super) seat: usize,
-    pub(super) generation: u32,
-    pub(super) mirror: Mirror,
-    /// Size of the volume, as far as the owner knows.
-    pub(super) size: u64,
-    /// The numbers and configurations of the bases that the mirror knows.
-    bases: Vec<(u32, u32)>,
-    /// Disks that the mirror considers up.
-    up: BTreeSet<usize>,
-    pub(super) attached: bool,
-    /// When it began to detach.
-    pub(super) detaching: Option<u64>,
-    /// Why it has to end, if it has to.
-    ending: Option<Ending>,
-    pub(super) proposing: bool,
-    /// The state of its request for the next generation.
-    pub(super) renewal: Renewal,
-    /// Whether its guest was running before it.
-    old_guest: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Ending {
-    Fenced,
-    Failed,
-    Detached,
-    /// Writes are lost that its guest may have seen.
-    Lost,
-}
 
 impl Cluster {
     /// Reconciles a node with the committed state.

@@ -18,8 +18,11 @@ use unibody_dataplane::planted::{self, Bug};
 use unibody_state::planner::{ObservedState, balance, evacuate};
 use unibody_state::{Applied, Command, Disk, Replica, ReplicaState, State};
 
-use super::agent::Owner;
-use super::world::{Answer, Cluster, Drive, Event};
+use super::owner::Owner;
+use super::Answer;
+use super::Cluster;
+use super::Drive;
+use super::Event;
 use crate::sim::common::run::{Checked, note};
 
 /// Length of a lease, the margin that the leader adds, and the time between renewals, microseconds.

@@ -9,7 +9,8 @@ use unibody_dataplane::store::{OpenError, OpenOptions, Store};
 use unibody_state::{Command, Disk, ReplicaState};
 
 use super::network::Ailment;
-use super::world::{Cluster, Event};
+use super::Cluster;
+use super::Event;
 use crate::sim::common::run::{Checked, note};
 
 impl Cluster {

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::world::{Cluster, Event};
+use super::Cluster;
+use super::Event;
 use crate::sim::common::run::Checked;
 
 /// What a fault does to the messages of a link.

@@ -3,7 +3,8 @@
 use unibody_dataplane::store::{Position, Store};
 use unibody_state::{Disk, DiskRecord, OlderDisk, ReplicaState};
 
-use super::world::{Cluster, NAME};
+use super::Cluster;
+use super::world::NAME;
 use crate::sim::common::run::{Checked, note};
 
 /// An image is taken once in this many calls.

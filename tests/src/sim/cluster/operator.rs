@@ -3,7 +3,8 @@
 use unibody_dataplane::ids::CHUNK;
 use unibody_state::{Command, Disk, FORMAT, planner};
 
-use super::world::{Cluster, NAME};
+use super::Cluster;
+use super::world::NAME;
 use crate::sim::common::run::{Checked, note};
 
 impl Cluster {

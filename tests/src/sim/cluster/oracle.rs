@@ -7,7 +7,10 @@ use unibody_dataplane::mirror::{OpKind, Phase};
 use unibody_dataplane::replica::{Header, Reply, Request, Status};
 use unibody_state::{Replica, ReplicaState, Volume};
 
-use super::world::{Cluster, Event, Job, NAME};
+use super::Cluster;
+use super::Event;
+use super::Job;
+use super::world::NAME;
 use crate::sim::common::equal::{check_offline, compare_bytes, compare_records, has_no_divergence};
 use crate::sim::common::events::Timeline;
 use crate::sim::common::load::reads_of;

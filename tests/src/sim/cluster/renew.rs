@@ -7,19 +7,10 @@
 use unibody_dataplane::config::{Outcome, VolumeConfig};
 use unibody_state::{Command, Volume};
 
-use super::agent::Owner;
+use super::owner::{Owner, Renewal};
 use super::consensus::Purpose;
-use super::world::Cluster;
+use super::Cluster;
 use crate::sim::common::run::{Checked, note};
-
-/// Whether an owner is waiting for its next generation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Renewal {
-    No,
-    Asked,
-    /// The next generation was requested, and a proposal of the old one was refused since then.
-    Refused,
-}
 
 impl Cluster {
     /// Requests the next generation for an owner.

@@ -12,11 +12,11 @@ use unibody_state::{Command, Keep, Part, Point, Purpose, SnapshotCommand};
 
 use super::consensus;
 use super::profile::Profile;
-use super::world::Cluster;
+use super::Cluster;
 use crate::checker::Checker;
 use crate::sim::common::buffer::Buffer;
 use crate::sim::common::content::{SECTORS, writer_of};
-use crate::sim::common::disk::SECTOR;
+use crate::sim::common::SECTOR;
 use crate::sim::common::profile::{Damage, Profile as Base};
 use crate::sim::common::run::{Checked, note};
 use crate::sim::common::trace::brief;

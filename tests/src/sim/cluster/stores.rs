@@ -6,7 +6,9 @@ use unibody_dataplane::mirror::RequestId;
 use unibody_dataplane::replica::{Header, Reply, Request, Status};
 use unibody_dataplane::store::{self, Store, Tag};
 
-use super::world::{Cluster, Event, Job};
+use super::Cluster;
+use super::Event;
+use super::Job;
 use crate::sim::common::disk::Area;
 use crate::sim::common::run::{Checked, note};
 

@@ -9,7 +9,7 @@ use unibody_dataplane::config::VolumeConfig;
 use unibody_dataplane::ids::{CHUNK, DiskUuid, Version};
 use unibody_state::{Command, Disk, Named, SnapshotCommand, Volume, planner};
 
-use super::world::Cluster;
+use super::Cluster;
 use crate::checker::Checker;
 use crate::sim::common::op::Op;
 use crate::sim::common::run::{Checked, note};

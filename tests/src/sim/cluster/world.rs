@@ -1,29 +1,21 @@
-//! The state of a simulated cluster: nodes, disks, and the queue of events in virtual time.
+//! Starts a simulated cluster, and handles its events in virtual time.
 //!
 //! An event carries the number of the boot, process or connection that it belongs to, and is dropped if that has ended.
 //! Events of a paused process wait until it resumes.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 
 use unibody_dataplane::ids::{BootId, DiskUuid, PowerId};
-use unibody_dataplane::memory::Payload;
-use unibody_dataplane::mirror::{Mirror, RequestId};
-use unibody_dataplane::replica::{Header, Reply, Request};
-use unibody_dataplane::store::{Position, Store};
-use unibody_state::{Applied, Command, FORMAT, NodeId, OlderDisk, Refused, State};
+use unibody_dataplane::store::{Position};
+use unibody_state::{Command, FORMAT, NodeId, State};
 
-use super::agent::Owner;
 use super::consensus::Consensus;
 use super::link::Link;
-use super::network::{Ailment, Pairs};
 use super::profile::Profile;
-use super::tenants::{Seat, Tenant};
-use crate::sim::common::buffer::Buffer;
-use crate::sim::common::disk::{Image, VirtualDisk};
+use super::{Event, Job, Drive, Site, Cluster};
+use crate::sim::common::disk::{VirtualDisk};
 use crate::sim::common::events::{Events, Timeline};
 use crate::sim::common::load::Load;
-use crate::sim::common::op::Op;
 use crate::sim::common::profile::Damage;
 use crate::sim::common::random::Random;
 use crate::sim::common::run::{Checked, Stats};
@@ -33,234 +25,6 @@ use crate::sim::common::trace::mix;
 pub(super) const NAME: &str = "v";
 /// Time between two runs of the agent of a node.
 const TICK: u64 = 100_000;
-
-/// The outcome of a proposal.
-pub(super) type Answer = Result<Applied, Refused>;
-
-/// An event in virtual time.
-#[derive(Debug)]
-pub(super) enum Event {
-    /// A request of an owner reaches a disk of its own node.
-    Local {
-        drive: usize,
-        turn: u64,
-        owner: u64,
-        id: RequestId,
-        header: Header,
-        request: Request,
-    },
-    /// The answer of a disk of its own node reaches an owner.
-    LocalAnswer {
-        drive: usize,
-        turn: u64,
-        owner: u64,
-        id: RequestId,
-        reply: Reply,
-    },
-    /// A round of a store ends.
-    Batch { drive: usize, turn: u64 },
-    /// A device I/O ends.
-    Done { drive: usize, turn: u64, serial: u64 },
-    /// The process closes a disk whose store has stopped after an error.
-    Distrust { drive: usize, turn: u64 },
-    /// A message on a connection.
-    Wire {
-        from: usize,
-        to: usize,
-        session: u64,
-        message: super::link::Message,
-    },
-    /// The owner's side tries to connect.
-    Connect { from: usize, to: usize, session: u64 },
-    /// The owner's side notices that the connection has ended.
-    Ended { from: usize, to: usize, session: u64 },
-    /// An owner gives up a disk that has not answered for too long.
-    Abandon { owner: u64, drive: usize, turn: u64 },
-    /// A proposal reaches the leader. Its sender may have ended long ago.
-    Proposed {
-        token: u64,
-        from: usize,
-        command: Arc<Command>,
-    },
-    /// The leader's log has reached a quorum.
-    Committed { term: u64 },
-    /// The outcome of a proposal reaches its node.
-    Outcome { token: u64, answer: Answer },
-    /// A proposal has had no outcome for too long, and is repeated.
-    RepeatProposal { token: u64 },
-    /// A node learns of committed commands.
-    Apply { node: usize, life: u64, upto: usize },
-    /// A node asks the leader for a lease.
-    Renew { node: usize, life: u64, sent: u64 },
-    /// A node gets a lease. It becomes valid when the node has applied the log up to `upto`.
-    Granted {
-        node: usize,
-        life: u64,
-        sent: u64,
-        upto: usize,
-    },
-    /// A new leader is elected, if there is none.
-    Elect,
-    /// The agent of a node reconciles.
-    Tick { node: usize },
-    /// The driver has merged the edge blocks of an unaligned write.
-    Merged {
-        owner: u64,
-        op: u32,
-        head: Option<Payload>,
-        tail: Option<Payload>,
-    },
-    /// A guest's slot submits its next operation.
-    Submit { seat: usize, slot: u32, life: u64 },
-    /// A disk is opened.
-    Open { drive: usize, turn: u64 },
-    /// A node's process starts.
-    Start { node: usize, life: u64 },
-    /// A paused process resumes.
-    Resume { node: usize, pause: u64 },
-    /// A partition ends.
-    Mend { cut: u64 },
-    /// A node can reach the consensus again.
-    Rejoin { node: usize },
-    /// The faults of the next ten milliseconds are drawn.
-    Fault,
-}
-
-/// Where the answer of a disk goes.
-#[derive(Debug)]
-pub(super) enum Job {
-    Local {
-        owner: u64,
-        id: RequestId,
-    },
-    Remote {
-        from: usize,
-        to: usize,
-        session: u64,
-        place: u32,
-        order: u64,
-        request: Request,
-        memory: Option<Buffer>,
-    },
-    Oracle,
-}
-
-/// A disk and its store.
-pub(super) struct Drive {
-    pub(super) disk: VirtualDisk,
-    pub(super) uuid: DiskUuid,
-    pub(super) node: usize,
-    pub(super) power: PowerId,
-    /// The power cycle, or the later time in it, since which the disk has lost no completed write. A flush error that loses
-    /// writes begins a new one.
-    pub(super) span: PowerId,
-    pub(super) boot: BootId,
-    pub(super) store: Option<Store>,
-    /// Counts how often the disk was opened or closed.
-    pub(super) turn: u64,
-    /// It was destroyed.
-    pub(super) gone: bool,
-    /// Its store has stopped after an error, or was closed.
-    pub(super) failed: bool,
-    pub(super) batched: bool,
-    /// An I/O that is slow or fails takes until this time, unless the disk is given up before.
-    pub(super) slow_until: u64,
-    /// It completes no I/O until this time.
-    pub(super) stuck_until: u64,
-    pub(super) jobs: BTreeMap<u64, Job>,
-    pub(super) last_in: u64,
-    pub(super) last_out: u64,
-    /// The latest position that the disk has surely reached, and its position at the last opening.
-    pub(super) position: Position,
-    pub(super) opened: Position,
-    /// An image of the disk, and its position at that time.
-    pub(super) image: Option<(Image, Position)>,
-    /// It was replaced by that image, and is not in sync yet.
-    pub(super) replaced: bool,
-    /// The report of the older copy, if the disk was not opened because it is one.
-    pub(super) older: Option<OlderDisk>,
-}
-
-/// A node.
-pub(super) struct Site {
-    pub(super) id: NodeId,
-    /// Whether its process runs.
-    pub(super) up: bool,
-    /// Counts starts and deaths of its process.
-    pub(super) life: u64,
-    /// The number of its current pause, or zero if it is not paused.
-    pub(super) paused: u64,
-    pub(super) backlog: VecDeque<Event>,
-    /// When it was destroyed.
-    pub(super) gone: Option<u64>,
-    /// Its clock's error in millionths, and its offset.
-    drift: i64,
-    offset: u64,
-    pub(super) power: PowerId,
-    /// The control state on this node, and the number of commands that it has applied.
-    pub(super) state: State,
-    pub(super) applied: usize,
-    /// Whether it is cut off from the consensus.
-    pub(super) isolated: bool,
-    /// The end of its lease, by its own clock.
-    pub(super) lease_until: u64,
-    pub(super) renew_at: u64,
-    pub(super) grant: Option<(u64, usize)>,
-}
-
-impl Site {
-    /// The time on the node's own clock, which drifts.
-    pub(super) fn clock(&self, now: u64) -> u64 {
-        self.offset + now.wrapping_add_signed(now as i64 * self.drift / 1_000_000)
-    }
-
-    pub(super) fn running(&self) -> bool {
-        self.up && self.paused == 0
-    }
-}
-
-/// A simulated cluster.
-pub(super) struct Cluster {
-    pub(super) random: Random,
-    pub(super) profile: Profile,
-    /// Virtual time, microseconds.
-    pub(super) now: u64,
-    /// The time that the checker uses. It increases with every event that the checker has to order.
-    pub(super) clock: u64,
-    events: Events<Event>,
-    /// The hash of all events so far.
-    pub(super) hash: u64,
-    pub(super) trace: bool,
-    pub(super) sites: Vec<Site>,
-    pub(super) drives: Vec<Drive>,
-    /// Links, by the owner's node and the replica's node.
-    pub(super) links: BTreeMap<(usize, usize), Link>,
-    pub(super) raft: Consensus,
-    pub(super) owners: BTreeMap<u64, Owner>,
-    /// Current partitions, by number: the pairs (from, to) of nodes between which no message passes.
-    pub(super) cuts: BTreeMap<u64, (Ailment, Pairs)>,
-    /// The last number that [`Cluster::fresh`] has returned.
-    pub(super) number: u64,
-    pub(super) load: Load,
-    pub(super) buried: Vec<Op>,
-    pub(super) old_mirrors: Vec<Mirror>,
-    pub(super) tenants: Vec<Tenant>,
-    /// For each volume, one for each node.
-    pub(super) seats: Vec<Seat>,
-    /// Whether faults happen.
-    pub(super) faulty: bool,
-    /// A node was destroyed, and its disks have not been declared lost yet. Until then no other fault may happen.
-    pub(super) loss_pending: bool,
-    /// The disk whose data gets damaged.
-    pub(super) victim: Option<usize>,
-    /// For each chunk on the victim, a mask of the regions that had no bad blocks when they were last read.
-    pub(super) sound: BTreeMap<u32, u64>,
-    /// The chunks and regions that are being read there, by the number of the request.
-    pub(super) looking: BTreeMap<u64, (u32, u8)>,
-    /// The answer to a request of the oracle.
-    pub(super) oracle_reply: Option<Reply>,
-    pub(super) stats: Stats,
-}
 
 impl Timeline for Cluster {
     fn now(&self) -> u64 {

@@ -6,7 +6,7 @@
 use unibody_dataplane::checksum::crc32c;
 use unibody_dataplane::ids::BLOCK;
 
-use super::disk::SECTOR;
+use super::SECTOR;
 use super::random::Random;
 
 /// Sectors of a block.

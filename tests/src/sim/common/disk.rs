@@ -24,10 +24,10 @@ use unibody_dataplane::store::layout::Layout;
 use unibody_dataplane::store::{FormatOptions, Store};
 
 use super::blocks::{Blocks, Content};
+use super::SECTOR;
 use super::random::Random;
 
-/// Bytes that a device writes atomically.
-pub const SECTOR: usize = 512;
+
 
 static ZEROS: [u8; BLOCK] = [0; BLOCK];
 

@@ -17,3 +17,6 @@ pub mod profile;
 pub mod random;
 pub mod run;
 pub(crate) mod trace;
+
+/// Bytes that a device writes atomically.
+pub const SECTOR: usize = 512;

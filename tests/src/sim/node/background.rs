@@ -3,7 +3,7 @@
 
 use unibody_dataplane::mirror::{Allowance, Correction, Divergence, Mirror, VolumeDisk};
 
-use super::world::World;
+use super::World;
 use crate::sim::common::content::SECTORS;
 use crate::sim::common::events::Timeline;
 use crate::sim::common::profile::Damage;

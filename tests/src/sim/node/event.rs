@@ -6,7 +6,6 @@ use unibody_dataplane::memory::Payload;
 use unibody_dataplane::mirror::RequestId;
 use unibody_dataplane::replica::{Header, Reply, Request};
 
-use super::snapshots::Cut;
 
 /// An event in virtual time.
 #[derive(Debug)]
@@ -131,4 +130,13 @@ impl Event {
         };
         ((owner >> 32) as usize).checked_sub(1)
     }
+}
+
+/// A cut on its way to the control state.
+#[derive(Debug)]
+pub(super) struct Cut {
+    pub(super) volume: Named,
+    pub(super) version: Version,
+    pub(super) purpose: Purpose,
+    pub(super) checker: Checker,
 }

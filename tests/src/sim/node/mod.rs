@@ -16,10 +16,115 @@ mod views;
 mod work;
 mod world;
 
-use world::World;
 
 pub use super::common::profile::Profile;
-use super::common::run::{Run, guarded};
+use crate::sim::common::run::{Run, guarded};
+use std::collections::{BTreeMap, BTreeSet};
+use unibody_dataplane::ids::{DiskUuid, PowerId};
+use unibody_dataplane::mirror::{Mirror, RequestId};
+use unibody_dataplane::replica::{Reply, Span};
+use unibody_dataplane::store::{Position, Store};
+use unibody_state::{State};
+use self::event::Event;
+use self::script::Crash;
+use self::snapshots::{self, Snapshots};
+use self::work::Guest;
+use crate::checker::Checker;
+use crate::sim::common::disk::{Image, VirtualDisk};
+use crate::sim::common::events::{Events};
+use crate::sim::common::load::Load;
+use crate::sim::common::random::Random;
+use crate::sim::common::run::{Stats};
+
+/// A disk and its store.
+struct Node {
+    disk: VirtualDisk,
+    uuid: DiskUuid,
+    power: PowerId,
+    store: Option<Store>,
+    /// Counts how often the disk was opened or closed.
+    boot: u64,
+    /// Counts the connections between the mirror and the disk.
+    line: u64,
+    /// Whether the mirror considers it up.
+    up: bool,
+    /// Whether it is disconnected. Its answers are dropped until the store has answered all requests.
+    cut: bool,
+    /// Whether it has stopped answering I/O.
+    stuck: bool,
+    /// Whether it was replaced by an empty disk.
+    gone: bool,
+    /// Number of its records that were damaged.
+    rotten: u64,
+    /// Whether so many of its slots were quarantined for that, that the rest cannot hold the guest's data.
+    worn_out: bool,
+    tags: BTreeMap<u64, (u64, RequestId)>,
+    reads: BTreeMap<u64, Span>,
+    last_in: u64,
+    last_out: u64,
+    batched: bool,
+    failed: bool,
+    /// The latest position that was recorded for the disk.
+    position: Position,
+    /// An image of the disk, and its position at that time.
+    image: Option<(Image, Position)>,
+    /// It was replaced by that image, and is not in sync yet.
+    replaced: bool,
+    /// The position of the older copy, if the disk was not opened because it is one.
+    older: Option<Position>,
+}
+
+/// A simulated node.
+struct World {
+    random: Random,
+    profile: Profile,
+    /// Virtual time, microseconds.
+    now: u64,
+    /// The time that the checker uses. It increases with every event that the checker has to order.
+    clock: u64,
+    events: Events<Event>,
+    /// The hash of all events so far.
+    hash: u64,
+    trace: bool,
+    control: State,
+    nodes: Vec<Node>,
+    /// The volume of the guest, and its owner. See also [`World::as_base`].
+    name: String,
+    mirror: Option<Mirror>,
+    snapshots: Snapshots,
+    owner: u64,
+    tag: u64,
+    load: Load,
+    guest: Guest,
+    checker: Checker,
+    /// Whether faults happen.
+    faulty: bool,
+    /// Whether some disk may have lost completed writes.
+    power_was_lost: bool,
+    /// When the positions of the disks are recorded next, if the profile delays that.
+    record_at: u64,
+    attached: bool,
+    failed: bool,
+    /// The step of a clean restart: 1 detaching, 2 closing, 0 no restart.
+    restarting: u8,
+    /// The mirror needs no tick before this time, unless there is other work for it.
+    rests: Option<u64>,
+    /// The answer to a request of the oracle.
+    oracle_reply: Option<Reply>,
+    /// The only disk with integrity faults, if the profile confines them to one.
+    victim: usize,
+    /// The oracle has made the replicas diverge.
+    expects_divergence: bool,
+    /// Number of weak blocks that it has so far.
+    weak: u64,
+    /// Bad blocks that the owner's reads have found after all faults had ended: disk, chunk, extent, block.
+    met: BTreeSet<(usize, u32, u16, u8)>,
+    /// Number of I/Os that have changed or flushed a disk, and at which of them the run crashes.
+    points: u64,
+    crash: Option<Crash>,
+    /// Statistics.
+    stats: Stats,
+}
 
 /// Runs a profile. If `trace` is true, prints the profile and every event.
 pub fn run(profile: Profile, trace: bool) -> Run {

@@ -12,8 +12,9 @@ use unibody_dataplane::replica::{Reply, Request, Status};
 use unibody_dataplane::store;
 use unibody_state::{Command, Keep, Named, Part, Point, Purpose, SnapshotCommand, planner};
 
-use super::views::ViewRead;
-use super::world::{Event, World};
+use crate::sim::common::buffer::Buffer;
+use super::event::{Cut, Event};
+use super::World;
 use crate::checker::Checker;
 use crate::sim::common::profile::{Damage, Profile};
 use crate::sim::common::random::Random;
@@ -58,15 +59,6 @@ pub(super) fn is_replacement_refused(request: &Request, effects: &[store::Effect
         )
 }
 
-/// A cut on its way to the control state.
-#[derive(Debug)]
-pub(super) struct Cut {
-    volume: Named,
-    version: Version,
-    purpose: Purpose,
-    checker: Checker,
-}
-
 /// What a retained version must show.
 pub(super) struct View {
     pub(super) checker: Checker,
@@ -102,6 +94,23 @@ pub(super) struct Snapshots {
     /// The reads of views, by their number, and their answers that are not handled yet.
     pub(super) reads: Vec<ViewRead>,
     pub(super) answers: Vec<(u32, Reply)>,
+}
+
+/// A read of one extent of a view.
+pub(super) struct ViewRead {
+    /// The view: the number of its volume, and its version.
+    pub(super) view: (u32, Version),
+    /// The first block, in the volume.
+    pub(super) block: u64,
+    /// Which base is read, counted from one, and the blocks that were absent above it.
+    pub(super) level: usize,
+    pub(super) wanted: BlockMask,
+    /// Picks the replica.
+    pub(super) choice: usize,
+    pub(super) begun: u64,
+    /// It is kept until the end of the run, since a disk that was killed may still write to it.
+    pub(super) memory: Buffer,
+    pub(super) is_over: bool,
 }
 
 impl Snapshots {

@@ -7,34 +7,17 @@ use unibody_dataplane::mirror::RequestId;
 use unibody_dataplane::replica::{self, ChunkRef, Header, Reply, Request, Span};
 use unibody_dataplane::store::{EpochUsage, Portion, Tag};
 
-use super::snapshots::{VIEWER, View};
-use super::world::World;
+use super::snapshots::{VIEWER, View, ViewRead};
+use super::World;
 use crate::sim::common::buffer::Buffer;
 use crate::sim::common::content::{SECTORS, writer_of};
-use crate::sim::common::disk::SECTOR;
+use crate::sim::common::SECTOR;
 use crate::sim::common::events::Timeline;
 use crate::sim::common::profile::Damage;
 use crate::sim::common::run::{Checked, note};
 
 /// Virtual time for a read of a view, or for a sweep, once the faults have ended.
 const WAIT_US: u64 = 120_000_000;
-
-/// A read of one extent of a view.
-pub(super) struct ViewRead {
-    /// The view: the number of its volume, and its version.
-    view: (u32, Version),
-    /// The first block, in the volume.
-    block: u64,
-    /// Which base is read, counted from one, and the blocks that were absent above it.
-    level: usize,
-    wanted: BlockMask,
-    /// Picks the replica.
-    choice: usize,
-    begun: u64,
-    /// It is kept until the end of the run, since a disk that was killed may still write to it.
-    memory: Buffer,
-    is_over: bool,
-}
 
 impl World {
     /// The volume at a level of a view, and the version that is read from it.

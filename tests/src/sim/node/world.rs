@@ -1,4 +1,4 @@
-//! The state of a simulated node: events in virtual time, messages between mirror and stores, and the control state.
+//! Runs a simulated node: events in virtual time, messages between mirror and stores, and the control state.
 //!
 //! An event carries the number of the process or connection that it belongs to, and is dropped if that has ended. Messages
 //! between the mirror and one disk stay in order, in each direction. All others may overtake each other.
@@ -8,17 +8,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use unibody_dataplane::config::{Outcome, VolumeConfig};
 use unibody_dataplane::disk::{Completion, Io};
 use unibody_dataplane::ids::{BootId, DiskUuid, PowerId};
-use unibody_dataplane::mirror::{self, Mirror, RequestId};
-use unibody_dataplane::replica::{Reply, Request, Span};
+use unibody_dataplane::mirror::{self, Mirror};
+use unibody_dataplane::replica::{Reply, Request};
 use unibody_dataplane::store::{self, Position, Store, Tag};
 use unibody_state::{Applied, Command, FORMAT, NodeId, State, planner};
 
-pub(super) use super::event::Event;
-use super::script::Crash;
+use super::event::Event;
 use super::snapshots::{self, Snapshots, VIEWER};
 use super::work::Guest;
 use crate::checker::Checker;
-use crate::sim::common::disk::{Image, Mishap, VirtualDisk};
+use super::{Node, World};
+use crate::sim::common::disk::{Mishap, VirtualDisk};
 use crate::sim::common::events::{Events, Timeline};
 use crate::sim::common::load::Load;
 use crate::sim::common::profile::{Damage, Profile};
@@ -28,96 +28,6 @@ use crate::sim::common::trace::{brief, brief_io, brief_request, digest, mix};
 
 /// The volume's name.
 pub(super) const NAME: &str = "v";
-
-/// A disk and its store.
-pub(super) struct Node {
-    pub(super) disk: VirtualDisk,
-    pub(super) uuid: DiskUuid,
-    pub(super) power: PowerId,
-    pub(super) store: Option<Store>,
-    /// Counts how often the disk was opened or closed.
-    pub(super) boot: u64,
-    /// Counts the connections between the mirror and the disk.
-    pub(super) line: u64,
-    /// Whether the mirror considers it up.
-    pub(super) up: bool,
-    /// Whether it is disconnected. Its answers are dropped until the store has answered all requests.
-    pub(super) cut: bool,
-    /// Whether it has stopped answering I/O.
-    pub(super) stuck: bool,
-    /// Whether it was replaced by an empty disk.
-    pub(super) gone: bool,
-    /// Number of its records that were damaged.
-    pub(super) rotten: u64,
-    /// Whether so many of its slots were quarantined for that, that the rest cannot hold the guest's data.
-    pub(super) worn_out: bool,
-    pub(super) tags: BTreeMap<u64, (u64, RequestId)>,
-    pub(super) reads: BTreeMap<u64, Span>,
-    pub(super) last_in: u64,
-    pub(super) last_out: u64,
-    pub(super) batched: bool,
-    pub(super) failed: bool,
-    /// The latest position that was recorded for the disk.
-    pub(super) position: Position,
-    /// An image of the disk, and its position at that time.
-    pub(super) image: Option<(Image, Position)>,
-    /// It was replaced by that image, and is not in sync yet.
-    pub(super) replaced: bool,
-    /// The position of the older copy, if the disk was not opened because it is one.
-    pub(super) older: Option<Position>,
-}
-
-/// A simulated node.
-pub(super) struct World {
-    pub(super) random: Random,
-    pub(super) profile: Profile,
-    /// Virtual time, microseconds.
-    pub(super) now: u64,
-    /// The time that the checker uses. It increases with every event that the checker has to order.
-    pub(super) clock: u64,
-    events: Events<Event>,
-    /// The hash of all events so far.
-    pub(super) hash: u64,
-    pub(super) trace: bool,
-    pub(super) control: State,
-    pub(super) nodes: Vec<Node>,
-    /// The volume of the guest, and its owner. See also [`World::as_base`].
-    pub(super) name: String,
-    pub(super) mirror: Option<Mirror>,
-    pub(super) snapshots: Snapshots,
-    pub(super) owner: u64,
-    pub(super) tag: u64,
-    pub(super) load: Load,
-    pub(super) guest: Guest,
-    pub(super) checker: Checker,
-    /// Whether faults happen.
-    pub(super) faulty: bool,
-    /// Whether some disk may have lost completed writes.
-    pub(super) power_was_lost: bool,
-    /// When the positions of the disks are recorded next, if the profile delays that.
-    pub(super) record_at: u64,
-    pub(super) attached: bool,
-    pub(super) failed: bool,
-    /// The step of a clean restart: 1 detaching, 2 closing, 0 no restart.
-    pub(super) restarting: u8,
-    /// The mirror needs no tick before this time, unless there is other work for it.
-    pub(super) rests: Option<u64>,
-    /// The answer to a request of the oracle.
-    pub(super) oracle_reply: Option<Reply>,
-    /// The only disk with integrity faults, if the profile confines them to one.
-    pub(super) victim: usize,
-    /// The oracle has made the replicas diverge.
-    pub(super) expects_divergence: bool,
-    /// Number of weak blocks that it has so far.
-    pub(super) weak: u64,
-    /// Bad blocks that the owner's reads have found after all faults had ended: disk, chunk, extent, block.
-    pub(super) met: BTreeSet<(usize, u32, u16, u8)>,
-    /// Number of I/Os that have changed or flushed a disk, and at which of them the run crashes.
-    pub(super) points: u64,
-    pub(super) crash: Option<Crash>,
-    /// Statistics.
-    pub(super) stats: Stats,
-}
 
 impl Timeline for World {
     fn now(&self) -> u64 {

@@ -6,13 +6,15 @@
 //! * Each filter of a test command in a document matches a test.
 //! * Every decision record is in the index, and every dependency in `docs/dependencies.md`.
 //! * The code that the simulators run uses no clock, lock, thread, file or random number itself.
-//! * The files of the mirror do not import each other in a circle.
+//! * No modules import each other in a circle (`circles`).
 //! * No file names a directory of the machine on which it was written.
 //!
 //! Each lint is a function that takes text and returns what is wrong. Its test also runs it on wrong text. The lints do not
 //! parse Rust (they find a definition by its keyword), and do not use git, so that they also work without its history.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod circles;
+
+use std::collections::{BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -383,65 +385,6 @@ fn simulated_code_is_deterministic() {
         impure("let now = Instant::now();\n// Instant\nuse x::AtomicU64;\nlet threads = 1;"),
         [1, 3]
     );
-}
-
-/// The files in `names` from which a file of the same module imports. `mod` stands for the module itself.
-fn imports<'a>(text: &'a str, names: &BTreeSet<&str>) -> BTreeSet<&'a str> {
-    let before = std::iter::once("").chain(text.lines());
-    let lines = before
-        .zip(text.lines())
-        .filter(|(before, _)| *before != "#[cfg(doc)]");
-    let used = |(_, line): (&str, &'a str)| {
-        let path = line.strip_prefix("pub ").unwrap_or(line).strip_prefix("use ")?;
-        let own = path.strip_prefix("super::");
-        let first = own.unwrap_or(path).split([':', ' ', ';', '{']).next()?;
-        match names.contains(first) {
-            true => Some(first),
-            false => own.map(|_| "mod"),
-        }
-    };
-    lines.filter_map(used).collect()
-}
-
-/// The files that import each other in a circle, or that import such files.
-fn circular(texts: &BTreeMap<String, String>) -> BTreeMap<&str, BTreeSet<&str>> {
-    let names = texts.keys().map(String::as_str).collect();
-    let files = texts.iter();
-    let mut remaining: BTreeMap<_, _> = files
-        .map(|(name, text)| (name.as_str(), imports(text, &names)))
-        .collect();
-    loop {
-        let before = remaining.len();
-        let names: Vec<_> = remaining.keys().copied().collect();
-        for name in names {
-            if remaining[name].iter().all(|used| !remaining.contains_key(used)) {
-                remaining.remove(name);
-            }
-        }
-        if remaining.len() == before {
-            return remaining;
-        }
-    }
-}
-
-#[test]
-fn no_files_of_the_mirror_import_each_other() {
-    let own = |path: String| {
-        let name = path.strip_prefix("dataplane/src/mirror/")?.strip_suffix(".rs")?;
-        (name != "tests" && !name.contains('/')).then(|| (name.to_owned(), read(&path)))
-    };
-    let texts: BTreeMap<_, _> = files().into_iter().filter_map(own).collect();
-    assert!(texts.len() > 40, "found only {} files", texts.len());
-    assert_eq!(circular(&texts), BTreeMap::new());
-
-    let text = |name: &str, text: &str| (name.to_owned(), text.to_owned());
-    let circle = [
-        text("mod", "use a::A;"),
-        text("a", "use super::b::{B, C};"),
-        text("b", "use super::Mirror;"),
-        text("c", "use crate::ids;"),
-    ];
-    assert_eq!(circular(&circle.into()).len(), 3);
 }
 
 /// Checks the index of decision records. Returns the errors.
