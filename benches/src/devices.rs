@@ -6,7 +6,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use blkio::{Blkio, MemoryRegion};
 
-use crate::servers::{self, Server};
+use crate::process::Server;
+use crate::servers;
 use crate::{Args, Measure, load, median_and_range};
 
 const BUSY: usize = 8;

@@ -18,7 +18,6 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail};
 use clap::Parser;
 use serde_json::{Value, json};
-
 use servers::{Contender, Place};
 use spdk::Bdev;
 

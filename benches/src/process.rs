@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
+
 use anyhow::{Context, Result};
 use unibody_harness::Owned;
 

@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{CpuSet, sched_setaffinity};
 
 use crate::driver::{Driver, Load};
-use crate::servers::Server;
+use crate::process::Server;
 use crate::{Args, Row};
 
 /// The measured part of a slice, and the part before it that refills the caches.

@@ -13,9 +13,14 @@ type Module<'a> = Vec<&'a str>;
 /// The module that a file defines, unless it is a test or outside of `src`.
 fn module(path: &str) -> Option<Module<'_>> {
     let (root, rest) = path.strip_suffix(".rs")?.split_once("/src/")?;
-    let names = rest.split('/').filter(|name| !matches!(*name, "mod" | "lib" | "main"));
+    let names = rest
+        .split('/')
+        .filter(|name| !matches!(*name, "mod" | "lib" | "main"));
     let module: Module = std::iter::once(root).chain(names).collect();
-    (!module[1..].iter().any(|name| matches!(*name, "tests" | "fixtures"))).then_some(module)
+    (!module[1..]
+        .iter()
+        .any(|name| matches!(*name, "tests" | "fixtures")))
+    .then_some(module)
 }
 
 /// Reads one path, or a tree of them as in `a::{b, c::d}`. Adds each to `found`, after `prefix`. Returns the rest.
@@ -56,7 +61,11 @@ fn named<'a>(module: &Module<'a>, text: &'a str) -> Vec<Module<'a>> {
     }
     let resolve = |path: Module<'a>| {
         let ups = path.iter().take_while(|name| **name == "super").count();
-        let (kept, skipped) = if ups == 0 { (1, 1) } else { (module.len() - ups, ups) };
+        let (kept, skipped) = if ups == 0 {
+            (1, 1)
+        } else {
+            (module.len() - ups, ups)
+        };
         [&module[..kept], &path[skipped..]].concat()
     };
     paths.into_iter().map(resolve).collect()
@@ -96,10 +105,19 @@ fn no_modules_import_each_other() {
 
     let wrong = [
         ("x/src/lib.rs", "use a::A;"),
-        ("x/src/a.rs", "use super::{\n    Root,\n    b::{self, B as C},\n};"),
+        (
+            "x/src/a.rs",
+            "use super::{\n    Root,\n    b::{self, B as C},\n};",
+        ),
         ("x/src/b/mod.rs", "// crate::d\nmod c;"),
-        ("x/src/b/c.rs", "fn f() { crate::a::g() }\nuse super::super::d::D;"),
-        ("x/src/d.rs", "use crate::Root;\n#[cfg(test)]\nmod tests {\n use crate::a;\n}"),
+        (
+            "x/src/b/c.rs",
+            "fn f() { crate::a::g() }\nuse super::super::d::D;",
+        ),
+        (
+            "x/src/d.rs",
+            "use crate::Root;\n#[cfg(test)]\nmod tests {\n use crate::a;\n}",
+        ),
     ];
     let wrong = wrong.map(|(path, text)| (path.to_owned(), text.to_owned()));
     assert_eq!(circular(&wrong), ["x/a".to_owned(), "x/b".to_owned()].into());
@@ -109,7 +127,10 @@ fn no_modules_import_each_other() {
 fn unit_tests_have_no_other_names_than_tests() {
     let is_misnamed = |path: &String| {
         let names = path.strip_suffix(".rs").and_then(|path| path.split_once("/src/"));
-        names.is_some_and(|(_, rest)| rest.split('/').any(|name| name.starts_with("tests_") || name.ends_with("_tests")))
+        names.is_some_and(|(_, rest)| {
+            rest.split('/')
+                .any(|name| name.starts_with("tests_") || name.ends_with("_tests"))
+        })
     };
     assert_eq!(files().into_iter().find(is_misnamed), None);
     assert!(is_misnamed(&"x/src/a_tests/b.rs".into()) && is_misnamed(&"x/src/tests_a.rs".into()));

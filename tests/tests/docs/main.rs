@@ -14,7 +14,7 @@
 
 mod circles;
 
-use std::collections::{BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 

@@ -12,9 +12,7 @@ use unibody_state::{Applied, Command, Disk, Replica, ReplicaState, Volume};
 
 use super::consensus::Purpose;
 use super::owner::{Ending, Owner, Renewal};
-use super::Answer;
-use super::Cluster;
-use super::Event;
+use super::{Answer, Cluster, Event};
 use crate::sim::common::run::{Checked, note};
 
 impl Cluster {

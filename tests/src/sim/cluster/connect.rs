@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use unibody_dataplane::planted::{self, Bug};
 
 use super::link::{Link, Message};
-use super::Cluster;
-use super::Event;
+use super::{Cluster, Event};
 use crate::sim::common::run::{Checked, note};
 
 /// After this time without a connection the disks of a peer are down, microseconds.

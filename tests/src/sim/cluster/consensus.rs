@@ -19,10 +19,7 @@ use unibody_state::planner::{ObservedState, balance, evacuate};
 use unibody_state::{Applied, Command, Disk, Replica, ReplicaState, State};
 
 use super::owner::Owner;
-use super::Answer;
-use super::Cluster;
-use super::Drive;
-use super::Event;
+use super::{Answer, Cluster, Drive, Event};
 use crate::sim::common::run::{Checked, note};
 
 /// Length of a lease, the margin that the leader adds, and the time between renewals, microseconds.

@@ -9,8 +9,7 @@ use unibody_dataplane::store::{OpenError, OpenOptions, Store};
 use unibody_state::{Command, Disk, ReplicaState};
 
 use super::network::Ailment;
-use super::Cluster;
-use super::Event;
+use super::{Cluster, Event};
 use crate::sim::common::run::{Checked, note};
 
 impl Cluster {

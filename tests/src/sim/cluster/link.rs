@@ -17,9 +17,7 @@ use unibody_dataplane::planted::{self, Bug};
 use unibody_dataplane::replica::{Header, Reply, Request, Status};
 
 use super::network::Ailment;
-use super::Cluster;
-use super::Event;
-use super::Job;
+use super::{Cluster, Event, Job};
 use crate::sim::common::buffer::Buffer;
 use crate::sim::common::disk::{gather, scatter};
 use crate::sim::common::run::{Checked, note};

@@ -34,29 +34,29 @@ mod tenants;
 mod work;
 mod world;
 
-pub use profile::Profile;
-
-use crate::sim::common::run::{Run, guarded};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+
+pub use profile::Profile;
 use unibody_dataplane::ids::{BootId, DiskUuid, PowerId};
 use unibody_dataplane::memory::Payload;
 use unibody_dataplane::mirror::{Mirror, RequestId};
 use unibody_dataplane::replica::{Header, Reply, Request};
 use unibody_dataplane::store::{Position, Store};
 use unibody_state::{Applied, Command, FORMAT, NodeId, OlderDisk, Refused, State};
-use self::owner::Owner;
+
 use self::consensus::Consensus;
 use self::link::Link;
 use self::network::{Ailment, Pairs};
+use self::owner::Owner;
 use self::tenants::{Seat, Tenant};
 use crate::sim::common::buffer::Buffer;
 use crate::sim::common::disk::{Image, VirtualDisk};
-use crate::sim::common::events::{Events};
+use crate::sim::common::events::Events;
 use crate::sim::common::load::Load;
 use crate::sim::common::op::Op;
 use crate::sim::common::random::Random;
-use crate::sim::common::run::{Stats};
+use crate::sim::common::run::{Run, Stats, guarded};
 
 /// The outcome of a proposal.
 type Answer = Result<Applied, Refused>;

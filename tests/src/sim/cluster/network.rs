@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::Cluster;
-use super::Event;
+use super::{Cluster, Event};
 use crate::sim::common::run::Checked;
 
 /// What a fault does to the messages of a link.

@@ -7,10 +7,8 @@ use unibody_dataplane::mirror::{OpKind, Phase};
 use unibody_dataplane::replica::{Header, Reply, Request, Status};
 use unibody_state::{Replica, ReplicaState, Volume};
 
-use super::Cluster;
-use super::Event;
-use super::Job;
 use super::world::NAME;
+use super::{Cluster, Event, Job};
 use crate::sim::common::equal::{check_offline, compare_bytes, compare_records, has_no_divergence};
 use crate::sim::common::events::Timeline;
 use crate::sim::common::load::reads_of;

@@ -1,7 +1,8 @@
 //! An owner of a volume, as the agent of its node knows it.
 
 use std::collections::BTreeSet;
-use unibody_dataplane::mirror::{Mirror};
+
+use unibody_dataplane::mirror::Mirror;
 
 /// The owner of the volume as its node sees it. Another node may have become the owner already.
 pub(super) struct Owner {

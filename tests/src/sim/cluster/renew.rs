@@ -7,9 +7,9 @@
 use unibody_dataplane::config::{Outcome, VolumeConfig};
 use unibody_state::{Command, Volume};
 
-use super::owner::{Owner, Renewal};
-use super::consensus::Purpose;
 use super::Cluster;
+use super::consensus::Purpose;
+use super::owner::{Owner, Renewal};
 use crate::sim::common::run::{Checked, note};
 
 impl Cluster {

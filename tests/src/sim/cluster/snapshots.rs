@@ -10,13 +10,12 @@ use unibody_dataplane::ids::{BlockMask, ChunkKey, Generation, Version};
 use unibody_dataplane::replica::{ChunkRef, Reply, Request, Span, View};
 use unibody_state::{Command, Keep, Part, Point, Purpose, SnapshotCommand};
 
-use super::consensus;
 use super::profile::Profile;
-use super::Cluster;
+use super::{Cluster, consensus};
 use crate::checker::Checker;
+use crate::sim::common::SECTOR;
 use crate::sim::common::buffer::Buffer;
 use crate::sim::common::content::{SECTORS, writer_of};
-use crate::sim::common::SECTOR;
 use crate::sim::common::profile::{Damage, Profile as Base};
 use crate::sim::common::run::{Checked, note};
 use crate::sim::common::trace::brief;

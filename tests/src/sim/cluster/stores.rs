@@ -6,9 +6,7 @@ use unibody_dataplane::mirror::RequestId;
 use unibody_dataplane::replica::{Header, Reply, Request, Status};
 use unibody_dataplane::store::{self, Store, Tag};
 
-use super::Cluster;
-use super::Event;
-use super::Job;
+use super::{Cluster, Event, Job};
 use crate::sim::common::disk::Area;
 use crate::sim::common::run::{Checked, note};
 

@@ -8,11 +8,10 @@ use unibody_dataplane::ids::CHUNK;
 use unibody_dataplane::memory::Payload;
 use unibody_dataplane::mirror::{OpError, OpId, OpKind};
 
-use super::Cluster;
-use super::Event;
+use super::{Cluster, Event};
+use crate::sim::common::SECTOR;
 use crate::sim::common::content::SECTORS;
 use crate::sim::common::direct::read_directly;
-use crate::sim::common::SECTOR;
 use crate::sim::common::op::Op;
 use crate::sim::common::run::{Checked, note};
 

@@ -6,14 +6,14 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use unibody_dataplane::ids::{BootId, DiskUuid, PowerId};
-use unibody_dataplane::store::{Position};
+use unibody_dataplane::store::Position;
 use unibody_state::{Command, FORMAT, NodeId, State};
 
 use super::consensus::Consensus;
 use super::link::Link;
 use super::profile::Profile;
-use super::{Event, Job, Drive, Site, Cluster};
-use crate::sim::common::disk::{VirtualDisk};
+use super::{Cluster, Drive, Event, Job, Site};
+use crate::sim::common::disk::VirtualDisk;
 use crate::sim::common::events::{Events, Timeline};
 use crate::sim::common::load::Load;
 use crate::sim::common::profile::Damage;

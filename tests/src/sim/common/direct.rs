@@ -9,7 +9,8 @@ use unibody_dataplane::mirror::{Mirror, VolumeDisk};
 use unibody_dataplane::store::Store;
 
 use super::content::{SECTORS, writer_of};
-use super::disk::{SECTOR, VirtualDisk};
+use super::SECTOR;
+use super::disk::VirtualDisk;
 use crate::checker::Checker;
 
 /// Reads a block from each replica that `local` finds, one after the other, and checks it. Returns how many of these reads a

@@ -23,11 +23,9 @@ use unibody_dataplane::memory::Payload;
 use unibody_dataplane::store::layout::Layout;
 use unibody_dataplane::store::{FormatOptions, Store};
 
-use super::blocks::{Blocks, Content};
 use super::SECTOR;
+use super::blocks::{Blocks, Content};
 use super::random::Random;
-
-
 
 static ZEROS: [u8; BLOCK] = [0; BLOCK];
 

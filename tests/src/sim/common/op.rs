@@ -10,7 +10,8 @@ use unibody_dataplane::mirror::{Effect, Mirror, OpError, OpId, OpKind};
 
 use super::buffer::Buffer;
 use super::content::{SECTORS, stamp, writer_of};
-use super::disk::{SECTOR, gather};
+use super::SECTOR;
+use super::disk::gather;
 use super::profile::Profile;
 use super::run::Checked;
 use crate::checker::Checker;

@@ -1,11 +1,13 @@
 //! The events of a simulated node.
 
 use unibody_dataplane::config::{Outcome, Proposal};
-use unibody_dataplane::ids::DiskUuid;
+use unibody_dataplane::ids::{DiskUuid, Version};
 use unibody_dataplane::memory::Payload;
 use unibody_dataplane::mirror::RequestId;
 use unibody_dataplane::replica::{Header, Reply, Request};
+use unibody_state::{Named, Purpose};
 
+use crate::checker::Checker;
 
 /// An event in virtual time.
 #[derive(Debug)]

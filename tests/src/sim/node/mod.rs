@@ -16,25 +16,25 @@ mod views;
 mod work;
 mod world;
 
-
-pub use super::common::profile::Profile;
-use crate::sim::common::run::{Run, guarded};
 use std::collections::{BTreeMap, BTreeSet};
+
 use unibody_dataplane::ids::{DiskUuid, PowerId};
 use unibody_dataplane::mirror::{Mirror, RequestId};
 use unibody_dataplane::replica::{Reply, Span};
 use unibody_dataplane::store::{Position, Store};
-use unibody_state::{State};
+use unibody_state::State;
+
 use self::event::Event;
 use self::script::Crash;
 use self::snapshots::{self, Snapshots};
 use self::work::Guest;
+pub use super::common::profile::Profile;
 use crate::checker::Checker;
 use crate::sim::common::disk::{Image, VirtualDisk};
-use crate::sim::common::events::{Events};
+use crate::sim::common::events::Events;
 use crate::sim::common::load::Load;
 use crate::sim::common::random::Random;
-use crate::sim::common::run::{Stats};
+use crate::sim::common::run::{Run, Stats, guarded};
 
 /// A disk and its store.
 struct Node {

@@ -7,8 +7,7 @@ use unibody_dataplane::store::{Position, Store};
 use unibody_state::{Command, Disk, OlderDisk, ReplicaState};
 
 use super::world::NAME;
-use super::Node;
-use super::World;
+use super::{Node, World};
 use crate::sim::common::run::{Checked, note};
 
 /// An image is taken once in this many calls, or ten times as many if the copies should have any age.

@@ -8,8 +8,8 @@ use unibody_dataplane::mirror::{OpKind, Phase};
 use unibody_dataplane::replica::{ChunkRef, Header, Reply, Request};
 use unibody_dataplane::store::Tag;
 
-use super::event::Event;
 use super::World;
+use super::event::Event;
 use crate::sim::common::equal::{check_offline, compare_bytes, compare_records};
 use crate::sim::common::events::Timeline;
 use crate::sim::common::load::reads_of;

@@ -10,8 +10,8 @@ use unibody_dataplane::store::{OpenError, OpenOptions, Store};
 use unibody_state::planner::Placer;
 use unibody_state::{Applied, Command, Disk, NodeId};
 
-use super::event::Event;
 use super::World;
+use super::event::Event;
 use crate::sim::common::profile::Damage;
 use crate::sim::common::run::{Checked, note};
 

@@ -7,8 +7,8 @@
 
 use unibody_dataplane::mirror::OpKind;
 
-use super::event::Event;
 use super::World;
+use super::event::Event;
 use crate::sim::common::events::Timeline;
 use crate::sim::common::profile::{Damage, Profile};
 use crate::sim::common::run::{Checked, Run, Stats, guarded};

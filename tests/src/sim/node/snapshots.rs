@@ -6,16 +6,16 @@
 use std::collections::BTreeMap;
 
 use unibody_dataplane::config::VolumeConfig;
-use unibody_dataplane::ids::Version;
+use unibody_dataplane::ids::{BlockMask, Version};
 use unibody_dataplane::mirror::{self, Mirror};
 use unibody_dataplane::replica::{Reply, Request, Status};
 use unibody_dataplane::store;
 use unibody_state::{Command, Keep, Named, Part, Point, Purpose, SnapshotCommand, planner};
 
-use crate::sim::common::buffer::Buffer;
-use super::event::{Cut, Event};
 use super::World;
+use super::event::{Cut, Event};
 use crate::checker::Checker;
+use crate::sim::common::buffer::Buffer;
 use crate::sim::common::profile::{Damage, Profile};
 use crate::sim::common::random::Random;
 use crate::sim::common::run::{Checked, note};

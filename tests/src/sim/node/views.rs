@@ -7,11 +7,11 @@ use unibody_dataplane::mirror::RequestId;
 use unibody_dataplane::replica::{self, ChunkRef, Header, Reply, Request, Span};
 use unibody_dataplane::store::{EpochUsage, Portion, Tag};
 
-use super::snapshots::{VIEWER, View, ViewRead};
 use super::World;
+use super::snapshots::{VIEWER, View, ViewRead};
+use crate::sim::common::SECTOR;
 use crate::sim::common::buffer::Buffer;
 use crate::sim::common::content::{SECTORS, writer_of};
-use crate::sim::common::SECTOR;
 use crate::sim::common::events::Timeline;
 use crate::sim::common::profile::Damage;
 use crate::sim::common::run::{Checked, note};

@@ -7,11 +7,11 @@ use unibody_dataplane::config::SlotState;
 use unibody_dataplane::memory::Payload;
 use unibody_dataplane::mirror::{OpError, OpId, OpKind};
 
-use super::event::Event;
 use super::World;
+use super::event::Event;
+use crate::sim::common::SECTOR;
 use crate::sim::common::content::SECTORS;
 use crate::sim::common::direct::read_directly;
-use crate::sim::common::SECTOR;
 use crate::sim::common::op::Op;
 use crate::sim::common::profile::Damage;
 use crate::sim::common::run::{Checked, note};
