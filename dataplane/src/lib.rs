@@ -1,7 +1,7 @@
 //! The I/O path of Unibody: from a guest's descriptor to a disk's block and back.
 //!
-//! It knows nothing of Raft, virtual machines or HTTP. `docs/life-of-a-write.md` and `docs/life-of-a-read.md` walk
-//! through it file by file.
+//! It knows nothing of Raft, virtual machines or HTTP. `docs/developing/life-of-a-write.md` and
+//! `docs/developing/life-of-a-read.md` walk through it file by file.
 
 pub mod boot_time;
 pub mod buffers;

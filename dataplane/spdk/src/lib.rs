@@ -1,5 +1,5 @@
 //! Disks that SPDK drives in user space: an NVMe controller by SPDK's polled driver, or any bdev. The reactor submits and
-//! polls on its own thread, with no system call. `docs/spdk.md` says how to build and use it.
+//! polls on its own thread, with no system call. `docs/using/spdk.md` says how to build and use it.
 //!
 //! * `name`: what follows `spdk:`. `machine`: what a PCI device needs of the machine.
 //! * `queue`: the interface of a device. `real` implements it with SPDK (`shim.c`), `double` on a file, for tests.
