@@ -1,7 +1,6 @@
 //! How a node becomes a member and stays one. It asks the nodes in turn until the leader has admitted it, tells the
 //! cluster about its process and its configuration, and checks from time to time whether it was removed.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -8,11 +8,11 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 
+use super::device::session::shared_memory;
 use super::guest::{Mapping, Region};
 use super::inflight::Log;
 use super::queue::{Completion, Queue, Setup};
 use super::ring::Ring;
-use super::session::shared_memory;
 use super::{DeviceConfig, MemoryTable, Shared};
 
 /// The guest-physical start address of the memory.

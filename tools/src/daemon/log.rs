@@ -261,7 +261,7 @@ mod tests {
         let report = || {
             let disk = String::from("d0");
             tracing::error!(disk, "disk {disk} is gone");
-            tracing::debug!(target: "unibody_control::node", "a detail");
+            tracing::debug!(target: "unibody_control::agent", "a detail");
             tracing::debug!(target: "unibody_control::raft::core", term = 7, "another");
             tracing::warn!(target: "openraft::engine", "not ours");
         };

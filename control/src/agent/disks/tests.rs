@@ -6,7 +6,6 @@ use unibody_state::fixtures::state_with;
 
 use super::*;
 use crate::agent::{Agent, Cause, IO_TIMEOUT, Setup, Turn};
-use crate::state_store::StateStore;
 use crate::state_store::file::FileStore;
 
 #[test]

@@ -4,7 +4,7 @@
 //! repeated after the queue has been returned.
 
 mod connection;
-mod session;
+pub(super) mod session;
 mod threads;
 
 use std::io;

@@ -382,7 +382,7 @@ fn truncation_is_detected_at_completion_without_a_poll() {
 #[test]
 fn faults_in_truncated_memory_do_not_exhaust_mappings() {
     const BYTES: u64 = 8 << 30;
-    let file = crate::frontend::session::shared_memory(BYTES, false).unwrap();
+    let file = crate::frontend::device::session::shared_memory(BYTES, false).unwrap();
     let mapping = crate::frontend::guest::Mapping::new(&file, 0, BYTES, 0).unwrap();
     let maps = || {
         std::fs::read_to_string("/proc/self/maps")
@@ -406,7 +406,7 @@ fn faults_in_truncated_memory_do_not_exhaust_mappings() {
 fn greedy_front_ends_leave_room_for_others() {
     use crate::frontend::guest::{Mapping, Region};
     const BYTES: u64 = 1 << 40;
-    let file = crate::frontend::session::shared_memory(BYTES, false).unwrap();
+    let file = crate::frontend::device::session::shared_memory(BYTES, false).unwrap();
     let greedy = || {
         let mut table = crate::frontend::MemoryTable::default();
         while let Ok(mapping) = Mapping::new(&file, 0, BYTES, table.mapped_bytes()) {
@@ -427,7 +427,7 @@ fn greedy_front_ends_leave_room_for_others() {
 fn other_bus_errors_still_end_the_process() {
     if std::env::var_os("UNIBODY_TEST_SIGBUS").is_some() {
         let _guest = Guest::new(16, false).unwrap();
-        let file = crate::frontend::session::shared_memory(4096, false).unwrap();
+        let file = crate::frontend::device::session::shared_memory(4096, false).unwrap();
         // SAFETY: a new mapping; reading it after the truncation is meant to raise SIGBUS.
         unsafe {
             use std::os::fd::AsRawFd;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use super::*;
 use crate::frontend::Resumed;
+use crate::frontend::device::session::shared_memory;
 use crate::frontend::guest::Mapping;
 use crate::frontend::inflight::{CRASH_AFTER, Log, Region, region_bytes};
-use crate::frontend::session::shared_memory;
 
 const SIZE: u16 = 16;
 

@@ -92,7 +92,7 @@ enum Event {
         from: usize,
         to: usize,
         session: u64,
-        message: super::link::Message,
+        message: link::Message,
     },
     /// The owner's side tries to connect.
     Connect { from: usize, to: usize, session: u64 },

@@ -8,8 +8,8 @@ use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::mirror::{Mirror, VolumeDisk};
 use unibody_dataplane::store::Store;
 
-use super::content::{SECTORS, writer_of};
 use super::SECTOR;
+use super::content::{SECTORS, writer_of};
 use super::disk::VirtualDisk;
 use crate::checker::Checker;
 

@@ -8,9 +8,9 @@ use unibody_dataplane::ids::BLOCK;
 use unibody_dataplane::memory::Payload;
 use unibody_dataplane::mirror::{Effect, Mirror, OpError, OpId, OpKind};
 
+use super::SECTOR;
 use super::buffer::Buffer;
 use super::content::{SECTORS, stamp, writer_of};
-use super::SECTOR;
 use super::disk::gather;
 use super::profile::Profile;
 use super::run::Checked;

@@ -26,7 +26,7 @@ use unibody_state::State;
 
 use self::event::Event;
 use self::script::Crash;
-use self::snapshots::{self, Snapshots};
+use self::snapshots::Snapshots;
 use self::work::Guest;
 pub use super::common::profile::Profile;
 use crate::checker::Checker;
