@@ -379,7 +379,7 @@ impl Section {
 }
 
 impl Job {
-    /// The load of a job that says no more than a [`Work`](unibody_jobs::load::work::Work) can, for a caller that makes the requests
+    /// The load of a job that says no more than a [`Work`] can, for a caller that makes the requests
     /// itself. It has the depth that is written, and one rate for reads and writes together.
     pub(crate) fn plain_work(&self) -> Option<unibody_jobs::load::work::Work> {
         let (mut work, details) = (self.work.clone(), &self.details);
