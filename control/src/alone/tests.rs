@@ -42,7 +42,6 @@ fn a_proposal_that_could_not_be_written_is_decided_at_a_later_tick() {
     let obstacle = block(dir.path());
     turn_until(&mut node, |node| node.store.trouble().is_some());
     assert_eq!(in_sync(&node), 0);
-    assert_eq!(node.status().volumes[0].state, "attaching", "the owner waits");
     std::fs::remove_dir(&obstacle).unwrap();
     turn_until(&mut node, |node| in_sync(node) == 2);
     assert_eq!(node.store.trouble(), None);

@@ -166,8 +166,10 @@ fn the_disks_hear_of_a_change_before_the_owner_that_proposed_it() {
         0,
         "the owner has yet to propose the boot"
     );
+    // From here on the agent only handles inputs, among them the outcome that it passes to the owner.
     turn_until(&mut agent, false, |agent| {
-        agent.status().volumes[0].state == "healthy"
+        boot(&agent.context.store.view().state) != 0
     });
+    while !matches!(agent.turn(Duration::ZERO), Turn::Nothing) || !agent.is_between_batches() {}
     assert_ne!(boot(&agent.disks.last_state), 0);
 }
