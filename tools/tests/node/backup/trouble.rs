@@ -393,6 +393,8 @@ fn a_full_repository_can_be_emptied() {
 
     scene.write_much(64, 0);
     scene.write_much(4, 25);
+    // The backups share no data: a pack that is partly in use keeps its space if there is no room to copy that part.
+    scene.write(4 * super::PIECE, 26);
     scene.back_up();
     // Not a block is left.
     std::fs::write(scene.place.path("nas/other"), vec![1; 50 << 20]).unwrap_err();
