@@ -1,6 +1,9 @@
-//! Helpers that tests of several modules share: addresses and settings of nodes.
+//! Helpers that tests of several modules share: addresses and settings of nodes, replicas, and waits.
 
 use std::time::Duration;
+
+use unibody_dataplane::ids::{ChunkKey, LayerId, VolumeId};
+use unibody_dataplane::replica::ChunkRef;
 
 use crate::cluster::NodeSetup;
 
@@ -26,4 +29,14 @@ pub(crate) fn node_setup(name: &str, listen: &str, disks: &[&str]) -> NodeSetup 
         faults: false,
         out_after: Duration::from_secs(600),
     }
+}
+
+/// The first replica of a volume.
+pub(crate) fn replica(volume: u32) -> ChunkRef {
+    let key = ChunkKey {
+        volume: VolumeId(volume),
+        layer: LayerId(1),
+        chunk: 0,
+    };
+    ChunkRef { key, incarnation: 1 }
 }

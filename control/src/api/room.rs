@@ -109,8 +109,7 @@ pub(super) fn space(state: &Control) -> Space {
 
 #[cfg(test)]
 mod tests {
-    use unibody_state::Command;
-    use unibody_state::fixtures::{add_node, create_volume};
+    use unibody_state::fixtures::{add_disk_of, create_volume, numbered_node};
 
     use super::*;
 
@@ -119,17 +118,8 @@ mod tests {
         let mut state = Control::default();
         assert_eq!(space(&state).usable, 0);
         for (node, gigabytes) in [(1, 10), (2, 20), (3, 30), (4, 30)] {
-            let name = format!("n{node}");
-            state
-                .apply(&add_node(NodeId(node), &name, &format!("{name}:1")))
-                .unwrap();
-            let add = Command::AddDisk {
-                disk: DiskUuid(node.into()),
-                node: NodeId(node),
-                domain: String::new(),
-                bytes: gigabytes * 1_000_000_000,
-            };
-            state.apply(&add).unwrap();
+            let add = add_disk_of(DiskUuid(node.into()), NodeId(node), "", gigabytes * 1_000_000_000);
+            state.apply_all([numbered_node(node, 0), add]);
             let usable = [0, 9, 9, 27][node as usize - 1] * 1_000_000_000;
             assert_eq!(
                 (space(&state).usable, space(&state).spare),
@@ -148,13 +138,7 @@ mod tests {
     fn a_disk_can_have_four_times_the_chunks_that_would_fill_it() {
         let mut state = Control::default();
         let disk = DiskUuid(1);
-        let add = Command::AddDisk {
-            disk,
-            node: NodeId::LOCAL,
-            domain: "a".into(),
-            bytes: 20 * CHUNK,
-        };
-        state.apply(&add).unwrap();
+        state.apply_all([add_disk_of(disk, NodeId::LOCAL, "a", 20 * CHUNK)]);
         state.apply(&create_volume("v", vec![vec![disk]; 30])).unwrap();
         assert_eq!(check_capacity(&state, &vec![vec![disk]; 50]), None);
         let why = check_capacity(&state, &vec![vec![disk]; 51]).unwrap();

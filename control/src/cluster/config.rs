@@ -409,21 +409,13 @@ impl NodeConfig {
 
 #[cfg(test)]
 mod tests {
+    use unibody_state::fixtures::add_node;
+
     use super::*;
+    use crate::fixtures::node_setup;
 
     fn setup() -> NodeSetup {
-        NodeSetup {
-            name: "n1".into(),
-            listen: "127.0.0.1:7400".into(),
-            address: "127.0.0.1:7400".into(),
-            domain: None,
-            memory: 1 << 30,
-            cores: vec![0],
-            cache_bytes: 1 << 20,
-            disks: vec!["/d0".into()],
-            faults: false,
-            out_after: Duration::from_secs(600),
-        }
+        node_setup("n1", "127.0.0.1:7400", &["/d0"])
     }
 
     #[test]
@@ -465,16 +457,8 @@ mod tests {
             (changed, config.seeds.join(" "))
         };
         let mut add = |node: u64, port: u16| {
-            let add = unibody_state::Command::AddNode {
-                node: NodeId(node),
-                store: u128::from(node),
-                name: format!("n{node}"),
-                addresses: vec![format!("10.0.0.{node}:{port}")],
-                domain: format!("d{node}"),
-                memory: 0,
-                incarnation: 1,
-            };
-            state.apply(&add).unwrap();
+            let address = format!("10.0.0.{node}:{port}");
+            state.apply_all([add_node(NodeId(node), &format!("n{node}"), &address)]);
             state.clone()
         };
         assert_eq!(update(&add(1, 7400)), (false, String::new()));

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use unibody_dataplane::plane::Plane;
+use unibody_state::fixtures::{attach, create_volume};
 use unibody_state::planner::{NodeHealth, ObservedState, evacuate};
 use unibody_state::{Changed, Command, NodeId, ROWS_VISITED, State, planner};
 
@@ -14,16 +15,7 @@ use crate::agent::volumes::{TICKS_PER_ROUND, Volumes};
 const ME: NodeId = NodeId(1);
 
 fn create(state: &State, name: &str) -> Command {
-    Command::CreateVolume {
-        name: name.into(),
-        size: 1 << 26,
-        mirror: 2,
-        stripe_unit: 256 << 10,
-        stripe_width: 1,
-        read_only: false,
-        instance: 1,
-        chunks: planner::plan_chunks(state, 1, 2).unwrap(),
-    }
+    create_volume(name, planner::plan_chunks(state, 1, 2).unwrap())
 }
 
 /// A cluster of three nodes, with so many volumes that are attached to them in turn.
@@ -31,13 +23,8 @@ fn cluster_with(volumes: usize) -> State {
     let mut state = cluster(3);
     for number in 0..volumes {
         let name = format!("v{number}");
-        state.apply(&create(&state, &name)).unwrap();
-        let attach = Command::Attach {
-            name,
-            node: NodeId(number as u64 % 3 + 1),
-            generation: 0,
-        };
-        state.apply(&attach).unwrap();
+        let owner = NodeId(number as u64 % 3 + 1);
+        state.apply_all([create(&state, &name), attach(&name, owner, 0)]);
     }
     state
 }
@@ -61,10 +48,7 @@ fn the_cost_of_a_new_volume_does_not_depend_on_the_number_of_volumes() {
             online: state.disks.keys().copied().collect(),
             ..ObservedState::default()
         };
-        let (creation, ()) = count_reads(|| {
-            let create = create(&state, "new");
-            state.apply(&create).unwrap();
-        });
+        let (creation, ()) = count_reads(|| state.apply_all([create(&state, "new")]));
         let (failover, actions) = count_reads(|| failover::tests::plan(&state, &observed.nodes));
         assert_eq!(actions.len(), 1, "the new volume gets an owner");
         let (planning, actions) = count_reads(|| {

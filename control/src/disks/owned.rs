@@ -47,28 +47,18 @@ pub(crate) fn last_copies(state: &State, alone: BTreeMap<String, u64>) -> Option
 
 #[cfg(test)]
 mod tests {
-    use unibody_dataplane::ids::{ChunkKey, LayerId, VolumeId};
     use unibody_state::Command;
-    use unibody_state::fixtures::state_with;
+    use unibody_state::fixtures::{create_volume, state_with};
 
     use super::*;
+    use crate::fixtures::replica;
 
     #[test]
     fn an_operator_is_told_to_wait_only_for_volumes_with_several_copies() {
         let disks = [1, 2].map(DiskUuid);
         let mut state = state_with(disks);
         for (name, disks) in [("one", &disks[..1]), ("two", &disks[..])] {
-            let create = Command::CreateVolume {
-                name: name.into(),
-                size: 1 << 26,
-                mirror: disks.len() as u32,
-                stripe_unit: 1 << 18,
-                stripe_width: 1,
-                read_only: false,
-                instance: 1,
-                chunks: vec![disks.to_vec()],
-            };
-            state.apply(&create).unwrap();
+            state.apply_all([create_volume(name, vec![disks.to_vec()])]);
         }
         let said = |volumes: &[&str]| {
             let alone = volumes.iter().map(|volume| ((*volume).to_owned(), 1));
@@ -89,14 +79,6 @@ mod tests {
     #[test]
     fn a_disk_with_volumes_that_the_state_never_created_is_foreign() {
         let disk = DiskUuid(7);
-        let replica = |volume| ChunkRef {
-            key: ChunkKey {
-                volume: VolumeId(volume),
-                layer: LayerId(1),
-                chunk: 0,
-            },
-            incarnation: 1,
-        };
         let state = State::default();
         let first = 1;
         assert!(

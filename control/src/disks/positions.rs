@@ -303,7 +303,7 @@ fn write(file: &Path, bytes: &[u8]) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use unibody_dataplane::ids::{Generation, VolumeId};
-    use unibody_state::fixtures::{position as at, state_with};
+    use unibody_state::fixtures::{attach, disk_out, disk_up, position as at, state_with};
     use unibody_state::{Command, FORMAT, NodeId};
 
     use super::*;
@@ -329,11 +329,7 @@ mod tests {
         let disk = DiskUuid(7);
         let mut state = state_with([disk]);
         state.apply(&Command::UseFormat { format: FORMAT }).unwrap();
-        let up = |position| Command::DiskUp {
-            disk,
-            boot: 1,
-            position,
-        };
+        let up = |position| disk_up(disk, 1, position);
         state.apply(&up(at(5))).unwrap();
         let known = |dir: &Path, state: &State| Positions::open(dir).saved.known(state)[&disk].recorded;
         assert_eq!(known(dir.path(), &state), at(5));
@@ -390,12 +386,7 @@ mod tests {
         positions.record_absent(&state, &[]);
         assert!(!is_refused(&positions, &state, generation + 1, false));
         assert!(is_refused(&positions, &state, generation + 1, true));
-        let attach = Command::Attach {
-            name: "v".into(),
-            node: NodeId::LOCAL,
-            generation,
-        };
-        for command in [attach, Command::DiskOut { disk, lost: false }] {
+        for command in [attach("v", NodeId::LOCAL, generation), disk_out(disk)] {
             state.apply(&command).unwrap();
             positions.record_absent(&state, &[]);
             assert!(

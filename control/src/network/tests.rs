@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use unibody_state::fixtures::add_node;
-use unibody_state::{Command, FORMAT, Mac, NodeId, State, VmSpec};
+use unibody_state::fixtures::{add_node, create_vm};
+use unibody_state::{Command, FORMAT, Mac, NodeId, State};
 
 use super::fence::Fenced;
 use super::firewall::Firewalls;
@@ -176,38 +176,16 @@ fn ufw_is_a_lack_until_it_allows_the_bridges() {
     }
 }
 
-fn place(state: &mut State, node: NodeId) {
-    let (name, node, epoch) = ("m".into(), Some(node), state.vms["m"].epoch);
-    state.apply(&Command::PlaceVm { name, node, epoch }).unwrap();
-}
-
 /// Three nodes of an older version, and a VM on this one with the operator's tap.
 fn older_cluster(tap: &str) -> (State, Records) {
     let mut state = State::default();
     for node in 1..=3 {
-        state
-            .apply(&add_node(
-                NodeId(node),
-                &format!("n{node}"),
-                &format!("10.0.0.{node}:1"),
-            ))
-            .unwrap();
+        let address = format!("10.0.0.{node}:1");
+        state.apply_all([add_node(NodeId(node), &format!("n{node}"), &address)]);
     }
     let definition = json!({ "spec": { "networks": [{ "tap": tap }] } }).to_string();
-    let vm = VmSpec {
-        definition,
-        memory: 0,
-        volumes: Vec::new(),
-        run: true,
-    };
-    state
-        .apply(&Command::CreateVm {
-            name: "m".into(),
-            vm,
-            epoch: 0,
-        })
-        .unwrap();
-    place(&mut state, ME);
+    state.apply_all([create_vm("m", &definition, 0, &[])]);
+    state.place("m", Some(ME));
     let record = Record::new(&owner(), "m", &state.vms["m"]);
     (state, [("m".into(), record)].into())
 }
@@ -232,7 +210,7 @@ fn a_tap_is_renewed_only_for_its_placement_and_never_without_a_timeout() {
     );
     assert_eq!(rules(&state, 1), cut);
     for node in [NodeId(2), ME] {
-        place(&mut state, node);
+        state.place("m", Some(node));
         assert_eq!(rules(&state, 1500), cut, "the VM has a new placement");
     }
 }

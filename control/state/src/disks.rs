@@ -265,19 +265,16 @@ pub fn parts(alone: &BTreeMap<String, u64>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Command;
-    use crate::fixtures::{create_volume, state_with};
+    use crate::fixtures::{create_volume, disk_out, state_with};
 
     #[test]
     fn chunks_that_only_one_disk_has_are_counted() {
         let disks = [1, 2].map(DiskUuid);
         let mut state = state_with(disks);
-        for create in [
+        state.apply_all([
             create_volume("v", vec![disks.to_vec(); 2]),
             create_volume("w", vec![vec![disks[0]]; 3]),
-        ] {
-            state.apply(&create).unwrap();
-        }
+        ]);
         let [one, two] = disks.map(Disk);
         let alone = |state: &State, disk, readable: &[Disk]| {
             state
@@ -296,12 +293,7 @@ mod tests {
         // With both disks out of service, each has replicas that cannot be read elsewhere.
         assert_eq!(alone(&state, one, &[]), counts(&[("v", 2), ("w", 3)]));
         assert_eq!(alone(&state, two, &[]), counts(&[("v", 2)]));
-        state
-            .apply(&Command::DiskOut {
-                disk: two.0,
-                lost: false,
-            })
-            .unwrap();
+        state.apply_all([disk_out(two.0)]);
         assert_eq!(
             alone(&state, two, &[]),
             counts(&[]),

@@ -293,9 +293,7 @@ mod tests {
             assert!(refusal(&mut state, &begin("e", true)).contains("d is not over"));
             if is_replaced {
                 state.apply(&Command::DeleteVolume { name: "d".into() }).unwrap();
-                state
-                    .apply(&create_volume("d", vec![DISKS[..2].to_vec()]))
-                    .unwrap();
+                state.apply_all([create_volume("d", vec![DISKS[..2].to_vec()])]);
             }
             state.apply(&clean_up).unwrap();
             assert_eq!(state.volumes.contains_key("d"), is_replaced);

@@ -3,7 +3,7 @@
 #![allow(missing_docs, clippy::new_without_default)]
 
 use unibody_dataplane::config::{Change, Proposal};
-use unibody_dataplane::ids::{CHUNK, DiskUuid, Generation, Version};
+use unibody_dataplane::ids::{BootId, CHUNK, DiskUuid, Generation, PowerId, Version};
 use unibody_dataplane::store::Position;
 
 use crate::*;
@@ -20,11 +20,37 @@ pub fn state_with(disks: impl IntoIterator<Item = DiskUuid>) -> State {
 
 /// A command that adds a disk of 1 GiB.
 pub fn add_disk(disk: DiskUuid, node: NodeId, domain: &str) -> Command {
+    add_disk_of(disk, node, domain, 1 << 30)
+}
+
+pub fn add_disk_of(disk: DiskUuid, node: NodeId, domain: &str, bytes: u64) -> Command {
     Command::AddDisk {
         disk,
         node,
         domain: domain.into(),
-        bytes: 1 << 30,
+        bytes,
+    }
+}
+
+pub fn disk_up(disk: DiskUuid, boot: u128, position: Position) -> Command {
+    Command::DiskUp { disk, boot, position }
+}
+
+/// A command that takes a disk out, and gives up no data.
+pub fn disk_out(disk: DiskUuid) -> Command {
+    Command::DiskOut { disk, lost: false }
+}
+
+/// A command that adds a node with so much memory for VMs. Node 1 has the name `n1` and the failure domain `d1`.
+pub fn numbered_node(number: u64, memory: u64) -> Command {
+    Command::AddNode {
+        node: NodeId(number),
+        store: number.into(),
+        name: format!("n{number}"),
+        addresses: vec![format!("127.0.0.1:{number}")],
+        domain: format!("d{number}"),
+        memory,
+        incarnation: 1,
     }
 }
 
@@ -43,15 +69,107 @@ pub fn add_node(node: NodeId, name: &str, address: &str) -> Command {
 
 /// A command that creates a volume of whole chunks on these disks.
 pub fn create_volume(name: &str, chunks: Vec<Vec<DiskUuid>>) -> Command {
+    create_striped(name, 1, chunks)
+}
+
+pub fn create_striped(name: &str, stripe_width: u32, chunks: Vec<Vec<DiskUuid>>) -> Command {
     Command::CreateVolume {
         name: name.into(),
         size: chunks.len() as u64 * CHUNK,
         mirror: chunks[0].len() as u32,
         stripe_unit: 1 << 18,
-        stripe_width: 1,
+        stripe_width,
         read_only: false,
         instance: 1,
         chunks,
+    }
+}
+
+pub fn attach(name: &str, node: NodeId, generation: u32) -> Command {
+    Command::Attach {
+        name: name.into(),
+        node,
+        generation,
+    }
+}
+
+/// A command that creates a VM that is to run.
+pub fn create_vm(name: &str, definition: &str, memory: u64, volumes: &[&str]) -> Command {
+    Command::CreateVm {
+        name: name.into(),
+        vm: VmSpec {
+            definition: definition.into(),
+            memory,
+            volumes: volumes.iter().map(|&volume| volume.into()).collect(),
+            run: true,
+        },
+        epoch: 0,
+    }
+}
+
+pub fn place_vm(name: &str, node: Option<NodeId>, epoch: u32) -> Command {
+    Command::PlaceVm {
+        name: name.into(),
+        node,
+        epoch,
+    }
+}
+
+pub fn run_vm(name: &str, run: bool, seconds: Option<u32>) -> Command {
+    Command::RunVm {
+        name: name.into(),
+        run,
+        seconds,
+    }
+}
+
+/// Changes that must not be refused.
+impl State {
+    #[track_caller]
+    pub fn apply_all(&mut self, commands: impl IntoIterator<Item = Command>) {
+        for command in commands {
+            self.apply(&command).unwrap();
+        }
+    }
+
+    /// Places a VM on a node, or on none.
+    pub fn place(&mut self, name: &str, node: Option<NodeId>) {
+        self.apply_all([place_vm(name, node, self.vms[name].epoch)]);
+    }
+
+    /// Makes a change as the owner of a volume does, and checks all invariants.
+    pub fn owner_proposes(&mut self, name: &str, change: Change) {
+        let volume = &self.volumes[name];
+        let proposal = Proposal {
+            generation: Generation(volume.generation),
+            config: volume.config,
+            change,
+        };
+        let name = name.into();
+        self.apply_all([Command::Propose { name, proposal }]);
+        self.check().unwrap();
+    }
+
+    /// Does what the owner does when the replicas of these chunks on a disk have missed a write.
+    pub fn miss_write(&mut self, name: &str, disk: DiskUuid, chunks: Vec<u32>, no_space: bool) {
+        let change = Change::MarkStale {
+            disk,
+            chunks,
+            no_space,
+        };
+        self.owner_proposes(name, change);
+    }
+
+    /// Brings the replicas of these chunks on a disk in sync, as the owner does.
+    pub fn rebuild(&mut self, name: &str, disk: DiskUuid, chunks: Vec<u32>) {
+        let end = Change::MarkInSync {
+            disk,
+            chunks: chunks.clone(),
+            boot: BootId(0),
+            power: PowerId(0),
+        };
+        self.owner_proposes(name, Change::StartRebuild { disk, chunks });
+        self.owner_proposes(name, end);
     }
 }
 
@@ -165,13 +283,8 @@ impl Fixture {
     }
 
     pub fn attach(&mut self, name: &str) {
-        let (name, node, generation) = (name.into(), NodeId::LOCAL, self.state.volumes[name].generation);
-        self.run(&Command::Attach {
-            name,
-            node,
-            generation,
-        })
-        .unwrap();
+        let generation = self.state.volumes[name].generation;
+        self.run(&attach(name, NodeId::LOCAL, generation)).unwrap();
     }
 
     pub fn cut(&mut self, name: &str, purpose: Purpose) -> SnapshotCommand {
@@ -248,18 +361,7 @@ impl Fixture {
     }
 
     pub fn swept(&mut self, name: &str, number: u32) {
-        let volume = &self.state.volumes[name];
-        let (generation, config) = (Generation(volume.generation), volume.config);
-        let proposal = Proposal {
-            generation,
-            config,
-            change: Change::Swept { number },
-        };
-        self.run(&Command::Propose {
-            name: name.into(),
-            proposal,
-        })
-        .unwrap();
+        self.state.owner_proposes(name, Change::Swept { number });
     }
 
     pub fn sweep(&mut self, name: &str) {
@@ -292,13 +394,11 @@ pub fn begin(name: &str, accepts_one_copy: bool) -> Command {
 pub fn drilled(accepts_one_copy: bool) -> State {
     let mut state = state_with(DISKS);
     let users = create_volume("v", vec![DISKS[..2].to_vec()]);
-    for command in [
+    state.apply_all([
         Command::UseFormat { format: FORMAT },
         users,
         begin("d", accepts_one_copy),
-    ] {
-        state.apply(&command).unwrap();
-    }
+    ]);
     state
 }
 

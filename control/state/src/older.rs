@@ -246,18 +246,14 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{create_volume, position as at, state_with};
+    use crate::fixtures::{create_volume, disk_up, position as at, state_with};
     use crate::{Command, FORMAT};
 
     const A: DiskUuid = DiskUuid(1);
     const B: DiskUuid = DiskUuid(2);
 
     fn up(disk: DiskUuid, boot: u128, checkpoint: u64) -> Command {
-        Command::DiskUp {
-            disk,
-            boot,
-            position: at(checkpoint),
-        }
+        disk_up(disk, boot, at(checkpoint))
     }
 
     /// A volume with a replica on each of two disks, which are at checkpoint 5.
@@ -265,9 +261,7 @@ mod tests {
         let mut state = state_with([A, B]);
         let create = create_volume("v", vec![vec![A, B]]);
         let format = Command::UseFormat { format: FORMAT };
-        for command in [format, up(A, 5, 5), up(B, 6, 5), create] {
-            state.apply(&command).unwrap();
-        }
+        state.apply_all([format, up(A, 5, 5), up(B, 6, 5), create]);
         // Record boots, as after the owner has created both replicas.
         state.volumes.change_each(
             |_| true,

@@ -311,8 +311,8 @@ mod tests {
     use unibody_dataplane::ids::DiskUuid;
 
     use super::*;
-    use crate::fixtures::{add_disk, create_volume, state_with};
-    use crate::{Command, NodeId};
+    use crate::NodeId;
+    use crate::fixtures::{add_disk, create_volume, disk_out, state_with};
 
     /// A state with a volume of one chunk on disks 1 and 2, and a third disk. The chunk was last in sync in boot 5.
     fn backup() -> State {
@@ -438,11 +438,7 @@ mod tests {
         let mut without = state.clone();
         without.raise("v", 9, &there).unwrap();
         assert_eq!(without.volume("v").unwrap().chunks.len(), 1, "a disk is missing");
-        let out = Command::DiskOut {
-            disk: gone,
-            lost: false,
-        };
-        state.apply(&out).unwrap();
+        state.apply_all([disk_out(gone)]);
         state.raise("v", 9, &there).unwrap();
         state.check().unwrap();
         let volume = state.volume("v").unwrap();

@@ -191,7 +191,7 @@ mod tests {
 
     use super::*;
     use crate::Command;
-    use crate::fixtures::{Fixture, add_disk, create_volume, named};
+    use crate::fixtures::{Fixture, add_disk, attach, create_volume, named};
 
     const DISK: Disk = Disk(DiskUuid(1));
 
@@ -219,15 +219,8 @@ mod tests {
             state.apply(&add_disk(disk, NodeId::LOCAL, domain)).unwrap();
         }
         for (name, copies, is_used) in [("new", 2, false), ("single", 1, true), ("v", 2, true)] {
-            state
-                .apply(&create_volume(name, vec![disks[..copies].to_vec()]))
-                .unwrap();
-            let attach = Command::Attach {
-                name: name.into(),
-                node: NodeId::LOCAL,
-                generation: 0,
-            };
-            assert!(!is_used || state.apply(&attach).is_ok());
+            state.apply_all([create_volume(name, vec![disks[..copies].to_vec()])]);
+            assert!(!is_used || state.apply(&attach(name, NodeId::LOCAL, 0)).is_ok());
         }
         state.apply(&Command::UseFormat { format: 12 }).unwrap();
         assert!(apply(&mut state, VerifyCommand::Begin).is_err());

@@ -377,6 +377,7 @@ fn check_spec(spec: &VmSpec) -> Result<(), Refused> {
 mod tests {
     use super::*;
     use crate::Command;
+    use crate::fixtures::{create_vm, run_vm};
 
     fn describe(of: Option<&str>, definition: &str) -> Command {
         Command::DescribeVm {
@@ -390,15 +391,7 @@ mod tests {
 
     fn vm() -> State {
         let mut state = State::default();
-        let vm = VmSpec {
-            definition: "{}".into(),
-            memory: 1,
-            volumes: Vec::new(),
-            run: true,
-        };
-        let name = "m".into();
-        let epoch = 0;
-        state.apply(&Command::CreateVm { name, vm, epoch }).unwrap();
+        state.apply_all([create_vm("m", "{}", 1, &[])]);
         state
     }
 
@@ -418,8 +411,7 @@ mod tests {
     fn the_shutdown_time_is_kept_until_the_vm_should_run_again() {
         let mut state = vm();
         let mut run = |run, seconds| {
-            let name = "m".into();
-            state.apply(&Command::RunVm { name, run, seconds }).unwrap();
+            state.apply_all([run_vm("m", run, seconds)]);
             state.vms["m"].seconds
         };
         assert_eq!(run(false, Some(5)), Some(5));

@@ -1,11 +1,10 @@
 //! Tests of the controller of disks.
 
-use unibody_dataplane::ids::{ChunkKey, LayerId, VolumeId};
-use unibody_dataplane::replica::ChunkRef;
-use unibody_state::fixtures::state_with;
+use unibody_state::fixtures::{add_disk, disk_up, numbered_node, state_with};
 
 use super::*;
 use crate::agent::{Agent, Cause, IO_TIMEOUT, Setup, Turn};
+use crate::fixtures::replica;
 use crate::state_store::file::FileStore;
 
 #[test]
@@ -30,14 +29,6 @@ fn the_number_of_a_disk_that_never_was_in_service_is_reused() {
 /// A disk is taken out of service when the cluster forgets it, even if some of its replicas are not deleted yet.
 #[test]
 fn a_forgotten_disk_can_return_with_replicas_that_were_not_deleted_yet() {
-    let replica = |volume| ChunkRef {
-        key: ChunkKey {
-            volume: VolumeId(volume),
-            layer: LayerId(1),
-            chunk: 0,
-        },
-        incarnation: 1,
-    };
     let (disk, spare) = (DiskUuid(7), DiskUuid(8));
     let mut state = state_with([disk, spare]);
     let create = Command::small_volume(spare);
@@ -64,33 +55,13 @@ fn a_forgotten_disk_can_return_with_replicas_that_were_not_deleted_yet() {
 fn a_late_proposal_of_its_former_node_does_not_take_a_disk_out_of_service() {
     let mut state = State::default();
     let (disk, before, here) = (DiskUuid(1), NodeId(1), NodeId(2));
-    for node in [before, here] {
-        let add = Command::AddNode {
-            node,
-            store: u128::from(node.0),
-            name: format!("n{}", node.0),
-            addresses: vec!["[::1]:1".into()],
-            domain: format!("d{}", node.0),
-            memory: 0,
-            incarnation: 1,
-        };
-        state.apply(&add).unwrap();
-    }
-    let add = |node| Command::AddDisk {
-        disk,
-        node,
-        domain: String::new(),
-        bytes: 1 << 30,
-    };
+    state.apply_all([before, here].map(|node| numbered_node(node.0, 0)));
+    let add = |node| add_disk(disk, node, "");
     let mut match_after = |command: Command| {
         state.apply(&command).unwrap();
         record_match(&state.disks[&Disk(disk)], here, BootId(7))
     };
-    let up = |boot| Command::DiskUp {
-        disk,
-        boot,
-        position: Position::default(),
-    };
+    let up = |boot| disk_up(disk, boot, Position::default());
     assert_eq!(match_after(add(here)), RecordMatch::OldBoot);
     assert_eq!(match_after(up(7)), RecordMatch::Right);
     assert_eq!(match_after(add(before)), RecordMatch::OtherNode);

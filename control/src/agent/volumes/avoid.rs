@@ -77,7 +77,7 @@ impl Volumes {
 
 #[cfg(test)]
 mod tests {
-    use unibody_state::fixtures::{add_disk, add_node, create_volume};
+    use unibody_state::fixtures::{add_disk, create_volume, numbered_node};
 
     use super::*;
 
@@ -85,11 +85,8 @@ mod tests {
     fn a_volume_keeps_the_node_with_its_last_copy() {
         let mut state = State::default();
         for number in 1..=3 {
-            let node = NodeId(number);
-            let add = add_node(node, &format!("n{number}"), &format!("n{number}:1"));
-            state.apply(&add).unwrap();
-            let disk = add_disk(DiskUuid(number.into()), node, &format!("n{number}"));
-            state.apply(&disk).unwrap();
+            let disk = add_disk(DiskUuid(number.into()), NodeId(number), &format!("n{number}"));
+            state.apply_all([numbered_node(number, 0), disk]);
         }
         let [a, b, c] = [1, 2, 3].map(DiskUuid);
         state.apply(&create_volume("two", vec![vec![b, c]])).unwrap();

@@ -11,6 +11,7 @@ use proptest::prelude::*;
 use unibody_dataplane::config::{Change, Outcome, Proposal};
 use unibody_dataplane::ids::{BootId, CHUNK, DiskUuid, Generation, PowerId, VolumeId};
 use unibody_dataplane::store::Position;
+use unibody_state::fixtures::{add_disk_of, attach, disk_out, disk_up, place_vm, run_vm};
 use unibody_state::{
     AbsentDisk, Applied, Command, DefinitionDigest, Disk, Found, OlderDisk, Replica, ReplicaState, State,
     VOLUME_BYTES_MAX, VmSpec,
@@ -35,6 +36,29 @@ fn add_node(node: u64) -> Command {
     }
 }
 
+fn disk(disk: DiskUuid, node: u64) -> Command {
+    add_disk_of(disk, NodeId(node), "", 1 << 40)
+}
+
+/// A command that creates a volume with two copies.
+fn create(name: &str, chunks: Vec<Vec<DiskUuid>>) -> Command {
+    Command::CreateVolume {
+        name: name.into(),
+        size: chunks.len() as u64 * (64 << 20),
+        mirror: 2,
+        stripe_unit: 1 << 18,
+        stripe_width: 1,
+        read_only: false,
+        instance: 9,
+        chunks,
+    }
+}
+
+fn drain(node: u64, on: bool) -> Command {
+    let node = NodeId(node);
+    Command::Drain { node, on }
+}
+
 fn propose(config: u32, change: Change) -> Command {
     let proposal = Proposal {
         generation: Generation(1),
@@ -51,12 +75,6 @@ fn propose(config: u32, change: Change) -> Command {
 fn all_commands() -> Vec<Command> {
     let (a, b, c, d) = (DiskUuid(0xa), DiskUuid(0xb), DiskUuid(0xc), DiskUuid(0xd));
     let name = || "v".to_owned();
-    let disk = |disk, node| Command::AddDisk {
-        disk,
-        node: NodeId(node),
-        domain: String::new(),
-        bytes: 1 << 40,
-    };
     let chunks = vec![0];
     let generation = 1;
     let vm = VmSpec {
@@ -72,11 +90,7 @@ fn all_commands() -> Vec<Command> {
         memory: 1 << 29,
         volumes: vec![name()],
     };
-    let stop = |seconds| Command::RunVm {
-        name: "m".into(),
-        run: false,
-        seconds,
-    };
+    let stop = |seconds| run_vm("m", false, seconds);
     let renew = |instance| Command::Renew {
         name: name(),
         instance,
@@ -92,41 +106,21 @@ fn all_commands() -> Vec<Command> {
             memory: 1 << 33,
             incarnation: 8,
         },
-        Command::Drain {
-            node: NodeId(4),
-            on: true,
-        },
+        drain(4, true),
         Command::RemoveNode { node: NodeId(4) },
         disk(a, 1),
         disk(b, 2),
         disk(c, 3),
-        Command::DiskUp {
-            disk: b,
-            boot: 0xb00,
-            position: Position::default(),
-        },
+        disk_up(b, 0xb00, Position::default()),
         Command::NewPowerCycle { disk: a, salt: 5 },
-        Command::CreateVolume {
-            name: name(),
-            size: 64 << 20,
-            mirror: 2,
-            stripe_unit: 1 << 18,
-            stripe_width: 1,
-            read_only: false,
-            instance: 9,
-            chunks: vec![vec![a, b]],
-        },
+        create("v", vec![vec![a, b]]),
         Command::ResizeVolume {
             name: name(),
             size: 128 << 20,
             chunks: vec![vec![b, c]],
         },
         renew(10),
-        Command::Attach {
-            name: name(),
-            node: NodeId(1),
-            generation: 0,
-        },
+        attach("v", NodeId(1), 0),
         propose(
             3,
             Change::MarkStale {
@@ -151,7 +145,7 @@ fn all_commands() -> Vec<Command> {
                 power: PowerId(0xee),
             },
         ),
-        Command::DiskOut { disk: b, lost: false },
+        disk_out(b),
         Command::Move {
             name: name(),
             generation: 1,
@@ -203,11 +197,7 @@ fn all_commands() -> Vec<Command> {
             epoch: 0,
         },
         Command::UpdateVm { name: "m".into(), vm },
-        Command::PlaceVm {
-            name: "m".into(),
-            node: Some(NodeId(2)),
-            epoch: 0,
-        },
+        place_vm("m", Some(NodeId(2)), 0),
         describe(None, r#"{"vcpus":1}"#),
         stop(None),
         describe(Some(r#"{"vcpus":1}"#), r#"{"vcpus":3}"#),
@@ -237,10 +227,7 @@ fn all_commands() -> Vec<Command> {
             Command::DeleteVolume { name: name() },
             Command::DeleteVolume { name: "w".into() },
         ]),
-        Command::Drain {
-            node: NodeId(2),
-            on: true,
-        },
+        drain(2, true),
         Command::DrainDisk { disk: d },
     ]
 }
@@ -331,17 +318,7 @@ fn commands_of_format_7() -> Vec<Command> {
         checkpoint,
         journal: 100 * checkpoint,
     };
-    let disk = |disk, node| Command::AddDisk {
-        disk,
-        node: NodeId(node),
-        domain: String::new(),
-        bytes: 1 << 40,
-    };
-    let up = |disk, boot| Command::DiskUp {
-        disk,
-        boot,
-        position: at(5),
-    };
+    let up = |disk, boot| disk_up(disk, boot, at(5));
     let older = |boot, found| OlderDisk {
         disk: a,
         boot,
@@ -361,16 +338,7 @@ fn commands_of_format_7() -> Vec<Command> {
         disk(b, 2),
         up(a, 0xa00),
         up(b, 0xb00),
-        Command::CreateVolume {
-            name: "v".into(),
-            size: 64 << 20,
-            mirror: 2,
-            stripe_unit: 1 << 18,
-            stripe_width: 1,
-            read_only: false,
-            instance: 9,
-            chunks: vec![vec![a, b]],
-        },
+        create("v", vec![vec![a, b]]),
         Command::Raise {
             name: "v".into(),
             generation: 4,
@@ -405,22 +373,6 @@ fn format_7_is_unchanged() {
 /// What format 8 added: placements that are stored as tables.
 fn commands_of_format_8() -> Vec<Command> {
     let [a, b, c] = [DiskUuid(0xa), DiskUuid(0xb), DiskUuid(0xc)];
-    let disk = |disk, node| Command::AddDisk {
-        disk,
-        node: NodeId(node),
-        domain: String::new(),
-        bytes: 1 << 40,
-    };
-    let create = |name: &str, chunks: Vec<Vec<DiskUuid>>| Command::CreateVolume {
-        name: name.into(),
-        size: chunks.len() as u64 * (64 << 20),
-        mirror: 2,
-        stripe_unit: 1 << 18,
-        stripe_width: 1,
-        read_only: false,
-        instance: 9,
-        chunks,
-    };
     let nodes = (1..=3).map(add_node);
     let rest = [
         disk(a, 1),
@@ -483,7 +435,7 @@ fn newer_damaged_and_foreign_documents_are_refused_with_the_reason() {
 fn a_request_too_old_to_recognise_is_not_applied() {
     let mut machine = Machine::default();
     machine.apply(&request(1, 0, add_node(1)), TERM);
-    let drain = |on| Command::Drain { node: NodeId(1), on };
+    let drain = |on| drain(1, on);
     assert_eq!(machine.apply(&request(2, 1, drain(true)), TERM), Receipt::Done);
     assert_eq!(machine.apply(&request(3, 2, drain(false)), TERM), Receipt::Done);
     assert_eq!(machine.apply(&request(2, 1, drain(true)), TERM), Receipt::Done);
@@ -504,13 +456,8 @@ fn a_request_too_old_to_recognise_is_not_applied() {
         "the machine cannot tell that this request is new"
     );
     assert_eq!(machine, before);
-    let long = request(
-        50,
-        machine.count(),
-        Command::DeleteVolume {
-            name: "x".repeat(1 << 20),
-        },
-    );
+    let name = "x".repeat(1 << 20);
+    let long = request(50, machine.count(), Command::DeleteVolume { name });
     assert!(matches!(machine.apply(&long, TERM), Receipt::Refused(_)));
     assert!(
         machine.encode().len() < 1 << 20,
@@ -544,14 +491,7 @@ fn an_owner_gets_the_outcome_for_a_volume_given_by_number_too() {
 fn a_request_for_one_term_is_not_applied_in_another() {
     let mut machine = Machine::default();
     machine.apply(&request(1, 0, add_node(1)), TERM);
-    let mut late = request(
-        2,
-        1,
-        Command::Drain {
-            node: NodeId(1),
-            on: true,
-        },
-    );
+    let mut late = request(2, 1, drain(1, true));
     late.term = Some(TERM);
     assert_eq!(machine.apply(&late, TERM + 1), Receipt::Expired);
     assert!(!machine.state.nodes[&NodeId(1)].drain);

@@ -383,12 +383,7 @@ mod tests {
     }
 
     fn add_disk(n: u128) -> Command {
-        Command::AddDisk {
-            disk: DiskUuid(n),
-            node: NodeId::LOCAL,
-            domain: format!("d{n}"),
-            bytes: 1 << 30,
-        }
+        unibody_state::fixtures::add_disk(DiskUuid(n), NodeId::LOCAL, &format!("d{n}"))
     }
 
     #[test]

@@ -87,13 +87,9 @@ mod tests {
         let mut state = State::default();
         state.apply(&Command::UseFormat { format: FORMAT }).unwrap();
         for (disk, domain) in (1..).zip(["a", "a", "b", "c"]) {
-            state
-                .apply(&add_disk(DiskUuid(disk), NodeId::LOCAL, domain))
-                .unwrap();
+            state.apply_all([add_disk(DiskUuid(disk), NodeId::LOCAL, domain)]);
         }
-        state
-            .apply(&create_volume("v", vec![vec![DiskUuid(1)]; 12]))
-            .unwrap();
+        state.apply_all([create_volume("v", vec![vec![DiskUuid(1)]; 12])]);
         let fills = state.disks.keys().map(|&disk| (disk, 10)).collect();
         (state, fills)
     }

@@ -372,20 +372,16 @@ impl<'a> Placer<'a> {
 mod tests {
     use proptest::prelude::*;
 
+    use super::balance::tests::cluster_of;
     use super::*;
-    use crate::fixtures::create_volume;
-    use crate::{Command, NodeId};
+    use crate::NodeId;
+    use crate::fixtures::{add_disk_of, create_volume};
 
     fn state_of(disks: &[(u64, u32)]) -> State {
         let mut state = State::default();
-        for (number, &(gigabytes, domain)) in disks.iter().enumerate() {
-            let command = Command::AddDisk {
-                disk: DiskUuid(number as u128 + 1),
-                node: NodeId::LOCAL,
-                domain: format!("d{domain}"),
-                bytes: gigabytes << 30,
-            };
-            state.apply(&command).unwrap();
+        for (disk, &(gigabytes, domain)) in (1..).map(DiskUuid).zip(disks) {
+            let domain = format!("d{domain}");
+            state.apply_all([add_disk_of(disk, NodeId::LOCAL, &domain, gigabytes << 30)]);
         }
         state
     }
@@ -454,15 +450,6 @@ mod tests {
                 "disk {disk} shares chunks with {partners:?} only"
             );
         }
-    }
-
-    /// A cluster in which each node is a failure domain. `nodes` has the sizes of each node's disks, in GiB.
-    fn cluster_of(nodes: &[Vec<u64>]) -> State {
-        let mut state = State::default();
-        for (number, sizes) in (1u64..).zip(nodes) {
-            super::balance::tests::add_node(&mut state, number, sizes);
-        }
-        state
     }
 
     proptest! {

@@ -1,8 +1,8 @@
 //! Tests when replicas move to balance the disks, and when they do not.
 
 use unibody_client::status::{DiskStatus, NodeStatus};
-use unibody_dataplane::config::{Change, Proposal};
-use unibody_dataplane::ids::{BootId, DiskUuid, Generation, PowerId};
+use unibody_dataplane::ids::DiskUuid;
+use unibody_state::fixtures::{add_disk_of, attach, create_striped, numbered_node};
 use unibody_state::{NodeId, planner};
 
 use super::super::reports::DiskReport;
@@ -11,47 +11,13 @@ use super::*;
 /// Four nodes with one disk each, and a volume with two copies that was created before the last node was added.
 fn cluster() -> State {
     let mut state = State::default();
-    let run = |state: &mut State, command| state.apply(&command).unwrap();
     for n in 1..=4 {
         if n == 4 {
-            let create = Command::CreateVolume {
-                name: "v".into(),
-                size: 60 << 26,
-                mirror: 2,
-                stripe_unit: 256 << 10,
-                stripe_width: 3,
-                read_only: false,
-                instance: 1,
-                chunks: planner::plan_chunks(&state, 60, 2).unwrap(),
-            };
-            run(&mut state, create);
-            let (name, node, generation) = ("v".into(), NodeId(1), 0);
-            run(
-                &mut state,
-                Command::Attach {
-                    name,
-                    node,
-                    generation,
-                },
-            );
+            let chunks = planner::plan_chunks(&state, 60, 2).unwrap();
+            state.apply_all([create_striped("v", 3, chunks), attach("v", NodeId(1), 0)]);
         }
-        let add = Command::AddNode {
-            node: NodeId(n),
-            store: u128::from(n),
-            name: format!("n{n}"),
-            addresses: vec!["[::1]:1".into()],
-            domain: format!("d{n}"),
-            memory: 0,
-            incarnation: 1,
-        };
-        run(&mut state, add);
-        let add = Command::AddDisk {
-            disk: DiskUuid(u128::from(n)),
-            node: NodeId(n),
-            domain: String::new(),
-            bytes: 64 << 30,
-        };
-        run(&mut state, add);
+        let disk = add_disk_of(DiskUuid(n.into()), NodeId(n), "", 64 << 30);
+        state.apply_all([numbered_node(n, 0), disk]);
     }
     state
 }
@@ -106,27 +72,8 @@ fn without(node: u64, health: NodeHealth) -> ObservedState {
 }
 
 fn run(state: &mut State, commands: &[Command]) {
-    for command in commands {
-        state.apply(command).unwrap();
-    }
+    state.apply_all(commands.to_vec());
     state.check().unwrap();
-}
-
-fn propose(state: &mut State, change: Change) {
-    let volume = &state.volumes["v"];
-    let (generation, config) = (Generation(volume.generation), volume.config);
-    let proposal = Proposal {
-        generation,
-        config,
-        change,
-    };
-    run(
-        state,
-        &[Command::Propose {
-            name: "v".into(),
-            proposal,
-        }],
-    );
 }
 
 /// Brings all replicas in sync.
@@ -142,23 +89,7 @@ fn heal(state: &mut State) {
             .filter(|(_, slots)| stale(slots))
             .map(|(n, _)| n)
             .collect();
-        let (disk, boot, power) = (DiskUuid(n), BootId(0), PowerId(0));
-        propose(
-            state,
-            Change::StartRebuild {
-                disk,
-                chunks: chunks.clone(),
-            },
-        );
-        propose(
-            state,
-            Change::MarkInSync {
-                disk,
-                chunks,
-                boot,
-                power,
-            },
-        );
+        state.rebuild("v", DiskUuid(n), chunks);
     }
 }
 
@@ -224,15 +155,7 @@ fn no_move_begins_while_the_cluster_is_not_healthy() {
     let leave = Command::DiskLeave { disk: DiskUuid(2) };
     assert!(!starts_moves(&with(leave), &fine));
     let mut degraded = state.clone();
-    let chunks = (0..60).collect();
-    propose(
-        &mut degraded,
-        Change::MarkStale {
-            disk: DiskUuid(2),
-            chunks,
-            no_space: false,
-        },
-    );
+    degraded.miss_write("v", DiskUuid(2), (0..60).collect(), false);
     assert!(!starts_moves(&degraded, &fine));
 }
 

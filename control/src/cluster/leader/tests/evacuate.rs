@@ -5,14 +5,14 @@ mod dead;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use unibody_dataplane::config::{Change, Proposal};
-use unibody_dataplane::ids::{BootId, DiskUuid, Generation, PowerId};
+use unibody_dataplane::ids::DiskUuid;
+use unibody_state::fixtures::{add_disk_of, create_volume};
 use unibody_state::planner::evacuate::*;
 use unibody_state::planner::{self, NodeHealth, ObservedState, balance};
 use unibody_state::{Command, Disk, NodeId, Replica, ReplicaState, State};
 
 use super::super::balancing;
-use super::super::failover::tests::{cluster, health, until_done, volume, volume_of};
+use super::super::failover::tests::{cluster, commands, until_done, volume, volume_of};
 use super::super::failover::{self, Action};
 
 /// What the leader observes if the health of the nodes decides about their disks.
@@ -46,22 +46,10 @@ fn settle(state: &mut State, health: &BTreeMap<NodeId, NodeHealth>) {
 
 #[test]
 fn the_data_of_a_lost_node_moves_to_the_others() {
-    let mut state = cluster(4);
-    volume(&mut state, "v", Some(2));
-    let lost = health(&[
-        (1, NodeHealth::Out),
-        (2, NodeHealth::Up),
-        (3, NodeHealth::Up),
-        (4, NodeHealth::Up),
-    ]);
+    let mut state = with_volume(4, Some(2));
+    let lost = alive_but(4, &[1], NodeHealth::Out);
     settle(&mut state, &lost);
-    let on_lost = state.volumes["v"]
-        .chunks
-        .iter()
-        .flatten()
-        .filter(|slot| matches!(slot.disk.0.0, 10 | 11))
-        .count();
-    assert_eq!(on_lost, 0);
+    assert!(chunks_on(&state, &[10, 11]).is_empty());
     assert!(
         state.usable(DiskUuid(10)).is_some(),
         "it is in use again when the node is back"
@@ -85,28 +73,7 @@ fn heal_but(state: &mut State, away: &[u128]) {
             stale.map(|(chunk, slot)| (chunk, slot.disk.0)).collect()
         };
         for (chunk, disk) in stale {
-            let chunks = vec![chunk];
-            for change in [
-                Change::StartRebuild {
-                    disk,
-                    chunks: chunks.clone(),
-                },
-                Change::MarkInSync {
-                    disk,
-                    chunks,
-                    boot: BootId(0),
-                    power: PowerId(0),
-                },
-            ] {
-                let volume = &state.volumes[&name];
-                let proposal = Proposal {
-                    generation: Generation(volume.generation),
-                    config: volume.config,
-                    change,
-                };
-                let name = name.clone();
-                state.apply(&Command::Propose { name, proposal }).unwrap();
-            }
+            state.rebuild(&name, disk, vec![chunk]);
         }
     }
 }
@@ -120,19 +87,16 @@ fn mark_stale(state: &mut State, disks: &[u128], no_space: bool) {
             |slot: &Replica| slot.disk.0.0 == disk && (!no_space || slot.state == ReplicaState::Stale);
         let chunks = (0u32..).zip(&volume.chunks);
         let meant = chunks.filter(|(_, slots)| slots.iter().any(is_meant));
-        let change = Change::MarkStale {
-            disk: DiskUuid(disk),
-            chunks: meant.map(|(chunk, _)| chunk).collect(),
-            no_space,
-        };
-        let proposal = Proposal {
-            generation: Generation(volume.generation),
-            config: volume.config,
-            change,
-        };
-        let name = "v".into();
-        state.apply(&Command::Propose { name, proposal }).unwrap();
+        let chunks = meant.map(|(chunk, _)| chunk).collect();
+        state.miss_write("v", DiskUuid(disk), chunks, no_space);
     }
+}
+
+/// Has a disk emptied. Returns it.
+fn leave(state: &mut State, disk: u128) -> DiskUuid {
+    let disk = DiskUuid(disk);
+    state.apply_all([Command::DiskLeave { disk }]);
+    disk
 }
 
 fn drain(state: &mut State, node: u64) {
@@ -161,8 +125,7 @@ fn move_all(state: &mut State, health: &BTreeMap<NodeId, NodeHealth>) {
         if actions.is_empty() {
             return;
         }
-        for action in actions {
-            let (Action::Take(_, command) | Action::Do(command)) = action;
+        for command in commands(actions) {
             state.apply(&command).unwrap();
             state.check().unwrap();
             check_redundancy(state, &command);
@@ -176,14 +139,31 @@ fn alive(nodes: u64) -> BTreeMap<NodeId, NodeHealth> {
     (1..=nodes).map(|node| (NodeId(node), NodeHealth::Up)).collect()
 }
 
+fn alive_but(nodes: u64, others: &[u64], health: NodeHealth) -> BTreeMap<NodeId, NodeHealth> {
+    let mut all = alive(nodes);
+    all.extend(others.iter().map(|&node| (NodeId(node), health)));
+    all
+}
+
+/// Applies the next actions in a cluster of four nodes that all answer.
+fn step(state: &mut State) {
+    state.apply_all(commands(next_actions(state, &alive(4))));
+}
+
+/// A cluster with a volume `v` that has two copies.
+fn with_volume(nodes: u64, owner: Option<u64>) -> State {
+    let mut state = cluster(nodes);
+    volume(&mut state, "v", owner);
+    state
+}
+
 #[test]
 fn no_redundancy_is_lost_while_disks_are_emptied() {
     for leaving in [&[10u128][..], &[10, 11], &[10, 20], &[10, 21, 31]] {
         let mut state = cluster(4);
         (1..=3).for_each(|copies| volume_of(&mut state, &format!("v{copies}"), copies, Some(2)));
         for &disk in leaving {
-            let disk = DiskUuid(disk);
-            state.apply(&Command::DiskLeave { disk }).unwrap();
+            leave(&mut state, disk);
         }
         move_all(&mut state, &alive(4));
         for &disk in leaving {
@@ -202,15 +182,11 @@ fn no_redundancy_is_lost_while_disks_are_emptied() {
 fn a_stale_replica_stays_on_an_evacuated_disk_until_its_successor_is_in_sync() {
     let disk = DiskUuid(10);
     for has_successor in [false, true] {
-        let mut state = cluster(4);
-        volume(&mut state, "v", Some(2));
+        let mut state = with_volume(4, Some(2));
         state.apply(&Command::DiskLeave { disk }).unwrap();
         let before = chunks_on(&state, &[10]).len();
         let next = |state: &mut State| {
-            for action in next_actions(state, &alive(4)) {
-                let (Action::Take(_, command) | Action::Do(command)) = action;
-                state.apply(&command).unwrap();
-            }
+            step(state);
             assert_eq!(chunks_on(state, &[10]).len(), before);
         };
         if has_successor {
@@ -228,18 +204,7 @@ fn a_stale_replica_stays_on_an_evacuated_disk_until_its_successor_is_in_sync() {
 /// The disk to which a replica moves is removed as well, before the new replica has any data.
 #[test]
 fn a_stale_replica_is_not_stuck_between_two_evacuated_disks() {
-    let mut state = cluster(4);
-    volume(&mut state, "v", Some(2));
-    let step = |state: &mut State| {
-        for action in next_actions(state, &alive(4)) {
-            let (Action::Take(_, command) | Action::Do(command)) = action;
-            state.apply(&command).unwrap();
-        }
-    };
-    let leave = |state: &mut State, disk| {
-        let disk = DiskUuid(disk);
-        state.apply(&Command::DiskLeave { disk }).unwrap();
-    };
+    let mut state = with_volume(4, Some(2));
     leave(&mut state, 10);
     step(&mut state);
     mark_stale(&mut state, &[10], false);
@@ -264,18 +229,13 @@ fn a_stale_replica_is_not_stuck_between_two_evacuated_disks() {
 
 #[test]
 fn disks_are_used_again_after_the_draining_of_their_node_has_ended() {
-    let mut state = cluster(4);
-    volume(&mut state, "v", Some(2));
+    let mut state = with_volume(4, Some(2));
     drain(&mut state, 1);
     let [begun, removed] = [10, 11].map(DiskUuid);
     state.apply(&Command::DiskLeave { disk: removed }).unwrap();
     // Old commands of the leader may be committed late, or twice.
-    for disk in [begun, removed, begun] {
-        state.apply(&Command::DrainDisk { disk }).unwrap();
-    }
-    for command in plan(&state, &observed(&state, &alive(4))) {
-        state.apply(&command).unwrap();
-    }
+    state.apply_all([begun, removed, begun].map(|disk| Command::DrainDisk { disk }));
+    state.apply_all(plan(&state, &observed(&state, &alive(4))));
     let (node, on) = (NodeId(1), false);
     state.apply(&Command::Drain { node, on }).unwrap();
     state.apply(&Command::DrainDisk { disk: begun }).unwrap();
@@ -286,12 +246,8 @@ fn disks_are_used_again_after_the_draining_of_their_node_has_ended() {
     );
     for _ in 0..9 {
         heal(&mut state);
-        for command in plan(&state, &observed(&state, &alive(4))) {
-            state.apply(&command).unwrap();
-        }
-        for command in balancing::plan(&state, &observed(&state, &alive(4))) {
-            state.apply(&command).unwrap();
-        }
+        state.apply_all(plan(&state, &observed(&state, &alive(4))));
+        state.apply_all(balancing::plan(&state, &observed(&state, &alive(4))));
     }
     assert!(state.volumes["v"].chunks.iter().all(|slots| slots.len() == 2));
     assert!(state.disks.contains_key(&Disk(begun)) && !state.disks.contains_key(&Disk(removed)));
@@ -299,14 +255,10 @@ fn disks_are_used_again_after_the_draining_of_their_node_has_ended() {
 
 #[test]
 fn a_replica_that_found_no_room_does_not_count_as_moving() {
-    let mut state = cluster(3);
-    volume(&mut state, "v", Some(2));
-    let disk = DiskUuid(10);
-    state.apply(&Command::DiskLeave { disk }).unwrap();
+    let mut state = with_volume(3, Some(2));
+    let disk = leave(&mut state, 10);
     let mut seen = observed(&state, &alive(3));
-    for command in plan(&state, &seen) {
-        state.apply(&command).unwrap();
-    }
+    state.apply_all(plan(&state, &seen));
     let can_evacuate =
         |state: &State, seen: &ObservedState| can_evacuate(state, Disk(disk), &seen.online, &seen.usage);
     assert!(can_evacuate(&state, &seen));
@@ -351,8 +303,7 @@ fn a_disk_gets_no_more_replicas_than_it_has_room_for() {
 fn with_three_copies_on_three_nodes_a_replica_moves_within_its_node() {
     let mut state = cluster(3);
     volume_of(&mut state, "v", 3, Some(2));
-    let disk = DiskUuid(10);
-    state.apply(&Command::DiskLeave { disk }).unwrap();
+    let disk = leave(&mut state, 10);
     move_all(&mut state, &alive(3));
     let mut slots = state.volumes["v"].chunks.iter().flatten();
     assert!(slots.all(|slot| slot.disk != Disk(disk)));
@@ -399,16 +350,11 @@ fn replicas_without_another_place_stay_and_the_others_move() {
 
 #[test]
 fn old_replicas_are_kept_while_the_new_ones_can_not_be_reached() {
-    let mut state = cluster(4);
-    volume(&mut state, "v", Some(1));
-    let (disk, mut health) = (DiskUuid(10), alive(4));
-    state.apply(&Command::DiskLeave { disk }).unwrap();
-    for action in next_actions(&state, &health) {
-        let (Action::Take(_, command) | Action::Do(command)) = action;
-        state.apply(&command).unwrap();
-    }
+    let mut state = with_volume(4, Some(1));
+    let disk = leave(&mut state, 10);
+    step(&mut state);
     heal(&mut state);
-    health.extend([2, 3, 4].map(|node| (NodeId(node), NodeHealth::Suspect)));
+    let health = alive_but(4, &[2, 3, 4], NodeHealth::Suspect);
     assert_eq!(next_actions(&state, &health), []);
     move_all(&mut state, &alive(4));
     assert!(!state.disks.contains_key(&Disk(disk)));
@@ -416,11 +362,9 @@ fn old_replicas_are_kept_while_the_new_ones_can_not_be_reached() {
 
 #[test]
 fn chunks_whose_replicas_are_all_lost_are_left_unchanged() {
-    let mut state = cluster(4);
-    volume(&mut state, "v", None);
+    let mut state = with_volume(4, None);
     let before = state.volumes["v"].chunks.clone();
-    let mut health = alive(4);
-    health.extend([1, 2].map(|node| (NodeId(node), NodeHealth::Out)));
+    let health = alive_but(4, &[1, 2], NodeHealth::Out);
     settle(&mut state, &health);
     let lost = |slot: &unibody_state::Replica| {
         let record = &state.disks[&slot.disk];
@@ -455,8 +399,7 @@ fn a_lost_node_that_volumes_need_is_used_again_when_it_returns() {
         let mut state = cluster(nodes);
         volume_of(&mut state, "some", 2, Some(1));
         volume_of(&mut state, "all", all, Some(1));
-        let mut health = alive(nodes);
-        health.insert(NodeId(nodes), NodeHealth::Out);
+        let health = alive_but(nodes, &[nodes], NodeHealth::Out);
         settle(&mut state, &health);
         let stays = on_node(&state, "all", nodes);
         assert_eq!(stays.len(), 12);
@@ -472,8 +415,7 @@ fn a_lost_node_that_volumes_need_is_used_again_when_it_returns() {
 /// A chunk had an additional replica because it was moving, and then two of its three replicas were lost.
 #[test]
 fn a_chunk_that_was_moving_gets_its_second_copy_again() {
-    let mut state = cluster(4);
-    volume(&mut state, "v", Some(1));
+    let mut state = with_volume(4, Some(1));
     let nodes = |state: &State, chunk: usize| -> BTreeSet<u64> {
         let slots = state.volumes["v"].chunks[chunk].iter();
         slots.map(|slot| state.disks[&slot.disk].node.0).collect()
@@ -491,8 +433,7 @@ fn a_chunk_that_was_moving_gets_its_second_copy_again() {
         to: vec![(chunk as u32, DiskUuid(30))],
     };
     state.apply(&add).unwrap();
-    let mut health = alive(4);
-    health.extend([2, 3].map(|node| (NodeId(node), NodeHealth::Out)));
+    let health = alive_but(4, &[2, 3], NodeHealth::Out);
     settle(&mut state, &health);
     heal(&mut state);
     settle(&mut state, &health);
@@ -509,11 +450,9 @@ fn chunks_on(state: &State, disks: &[u128]) -> Vec<Vec<Replica>> {
 /// The site has lost power. One node does not return, and the disks of another can not be opened.
 #[test]
 fn a_replica_on_a_lost_node_is_kept_while_no_other_is_in_service() {
-    let mut state = cluster(3);
-    volume(&mut state, "v", None);
+    let mut state = with_volume(3, None);
     let before = state.volumes["v"].chunks.clone();
-    let mut health = alive(3);
-    health.insert(NodeId(1), NodeHealth::Out);
+    let health = alive_but(3, &[1], NodeHealth::Out);
     until_done(&mut state, |state| failover::tests::plan(state, &health));
     let closed = [20, 21].map(|disk| Disk(DiskUuid(disk)));
     let plan_without = |state: &State, closed: &[Disk]| {
@@ -536,8 +475,7 @@ fn a_replica_on_a_lost_node_is_kept_while_no_other_is_in_service() {
 
 #[test]
 fn a_lost_disk_of_a_healthy_node_is_emptied_and_forgotten() {
-    let mut state = cluster(3);
-    volume(&mut state, "v", Some(1));
+    let mut state = with_volume(3, Some(1));
     let disk = Disk(DiskUuid(10));
     until_done(&mut state, |state| {
         let mut observed = observed(state, &alive(3));
@@ -550,16 +488,9 @@ fn a_lost_disk_of_a_healthy_node_is_emptied_and_forgotten() {
 
 #[test]
 fn no_replicas_move_to_disks_that_are_offline_or_full() {
-    let mut state = cluster(4);
-    volume(&mut state, "v", Some(1));
-    let disk = DiskUuid(10);
-    state.apply(&Command::DiskLeave { disk }).unwrap();
-    let health = health(&[
-        (1, NodeHealth::Up),
-        (2, NodeHealth::Up),
-        (3, NodeHealth::Suspect),
-        (4, NodeHealth::Up),
-    ]);
+    let mut state = with_volume(4, Some(1));
+    leave(&mut state, 10);
+    let health = alive_but(4, &[3], NodeHealth::Suspect);
     let mut observed = observed(&state, &health);
     observed.usage.update(Disk(DiskUuid(20)), 100, 3);
     let commands = plan(&state, &observed);
@@ -576,8 +507,7 @@ fn no_replicas_move_to_disks_that_are_offline_or_full() {
 
 #[test]
 fn a_replica_does_not_move_back_and_forth_between_full_disks() {
-    let mut state = cluster(2);
-    volume(&mut state, "v", Some(1));
+    let mut state = with_volume(2, Some(1));
     let mut observed = observed(&state, &alive(2));
     let full = [10, 11].map(|disk| Disk(DiskUuid(disk)));
     mark_stale(&mut state, &[10], false);
@@ -592,20 +522,10 @@ fn a_replica_does_not_move_back_and_forth_between_full_disks() {
 fn the_replicas_of_an_evacuated_disk_are_spread_over_the_others() {
     let mut state = cluster(5);
     for n in 0..200 {
-        let create = Command::CreateVolume {
-            name: format!("v{n}"),
-            size: 1 << 20,
-            mirror: 2,
-            stripe_unit: 256 << 10,
-            stripe_width: 1,
-            read_only: false,
-            instance: 1,
-            chunks: planner::plan_chunks(&state, 1, 2).unwrap(),
-        };
-        state.apply(&create).unwrap();
+        let chunks = planner::plan_chunks(&state, 1, 2).unwrap();
+        state.apply_all([create_volume(&format!("v{n}"), chunks)]);
     }
-    let disk = DiskUuid(10);
-    state.apply(&Command::DiskLeave { disk }).unwrap();
+    leave(&mut state, 10);
     let observed = observed(&state, &alive(5));
     let mut received = BTreeMap::new();
     for command in plan(&state, &observed) {
@@ -625,8 +545,7 @@ fn the_replicas_of_an_evacuated_disk_are_spread_over_the_others() {
 
 #[test]
 fn a_slow_disk_is_emptied_only_in_a_healthy_cluster_and_stays_in_the_state() {
-    let mut state = cluster(4);
-    volume(&mut state, "v", Some(2));
+    let mut state = with_volume(4, Some(2));
     let slow = Disk(DiskUuid(10));
     // All disks are equally full.
     let filled = |state: &State, percent: u64| {
@@ -668,13 +587,7 @@ fn a_slow_disk_is_emptied_only_in_a_healthy_cluster_and_stays_in_the_state() {
     }
     assert!(state.disks.contains_key(&slow) && !state.has_replicas(slow.0));
     // The slow disk does not prevent the rebalancing of the others, and gets no replicas.
-    let add = Command::AddDisk {
-        disk: DiskUuid(12),
-        node: NodeId(1),
-        domain: String::new(),
-        bytes: 64 << 30,
-    };
-    state.apply(&add).unwrap();
+    state.apply_all([add_disk_of(DiskUuid(12), NodeId(1), "", 64 << 30)]);
     let moves = balancing::plan(&state, &seen(&state));
     assert!(!moves.is_empty());
     for command in moves {

@@ -21,11 +21,6 @@ fn run_rounds(state: &mut State, dead: &[u128]) {
     }
 }
 
-fn leave(state: &mut State, disk: u128) {
-    let disk = DiskUuid(disk);
-    state.apply(&Command::DiskLeave { disk }).unwrap();
-}
-
 /// Whether anything on a disk that is being emptied can move.
 fn can_be_emptied(state: &State, disk: u128, dead: &[u128]) -> bool {
     let observed = without(state, dead);
@@ -36,12 +31,9 @@ fn can_be_emptied(state: &State, disk: u128, dead: &[u128]) -> bool {
 /// and has to be kept.
 #[test]
 fn a_new_replica_is_not_given_up_in_favour_of_one_on_a_dead_disk() {
-    let mut state = cluster(2);
-    volume(&mut state, "v", Some(2));
+    let mut state = with_volume(2, Some(2));
     leave(&mut state, 10);
-    for command in plan(&state, &without(&state, &[])) {
-        state.apply(&command).unwrap();
-    }
+    state.apply_all(plan(&state, &without(&state, &[])));
     mark_stale(&mut state, &[10], false);
     leave(&mut state, 11);
     run_rounds(&mut state, &[10]);
@@ -56,12 +48,9 @@ fn a_new_replica_is_not_given_up_in_favour_of_one_on_a_dead_disk() {
 
 #[test]
 fn a_replica_that_waits_for_a_dead_disk_does_not_count_as_moving() {
-    let mut state = cluster(2);
-    volume(&mut state, "v", Some(1));
+    let mut state = with_volume(2, Some(1));
     leave(&mut state, 10);
-    for command in plan(&state, &without(&state, &[])) {
-        state.apply(&command).unwrap();
-    }
+    state.apply_all(plan(&state, &without(&state, &[])));
     let dead = [20, 21];
     assert!(can_be_emptied(&state, 10, &[]) && can_be_emptied(&state, 10, &dead));
     mark_stale(&mut state, &dead, false);
@@ -92,8 +81,7 @@ fn a_dead_disk_with_the_only_copy_does_not_block_the_other_disks_of_a_drained_no
 #[test]
 fn the_disks_of_a_drained_node_stay_in_the_state_until_they_are_used_again() {
     for dead in [&[][..], &[10, 11]] {
-        let mut state = cluster(4);
-        volume(&mut state, "v", Some(2));
+        let mut state = with_volume(4, Some(2));
         drain(&mut state, 1);
         run_rounds(&mut state, dead);
         assert!(chunks_on(&state, &[10, 11]).is_empty());
@@ -117,10 +105,8 @@ fn the_disks_of_a_drained_node_stay_in_the_state_until_they_are_used_again() {
 /// The leader remembers how full the disks were before. The status that users read does not.
 #[test]
 fn only_the_last_report_decides_whether_a_disk_has_room() {
-    let mut state = cluster(3);
-    volume(&mut state, "v", Some(2));
-    let disk = DiskUuid(10);
-    state.apply(&Command::DiskLeave { disk }).unwrap();
+    let mut state = with_volume(3, Some(2));
+    let disk = leave(&mut state, 10);
     let mut seen = observed(&state, &alive(3));
     for (used, has_room) in [(97, false), (93, true), (96, false), (89, true)] {
         let mut asked = observed(&state, &alive(3));

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use unibody_dataplane::ids::DiskUuid;
-use unibody_state::{VmSpec, planner};
+use unibody_state::fixtures::{add_disk_of, attach, create_striped, create_vm, numbered_node, run_vm};
+use unibody_state::planner;
 
 use super::*;
 
@@ -18,30 +19,8 @@ pub(in crate::cluster) fn plan(state: &State, health: &BTreeMap<NodeId, NodeHeal
 pub(in crate::cluster) fn cluster(nodes: u64) -> State {
     let mut state = State::default();
     for n in 1..=nodes {
-        let run = |state: &mut State, command| state.apply(&command).unwrap();
-        run(
-            &mut state,
-            Command::AddNode {
-                node: NodeId(n),
-                store: u128::from(n),
-                name: format!("n{n}"),
-                addresses: vec![format!("127.0.0.1:{n}")],
-                domain: format!("d{n}"),
-                memory: 4 * GIB,
-                incarnation: 1,
-            },
-        );
-        for d in 0..2 {
-            run(
-                &mut state,
-                Command::AddDisk {
-                    disk: DiskUuid(u128::from(n * 10 + d)),
-                    node: NodeId(n),
-                    domain: String::new(),
-                    bytes: 64 * GIB,
-                },
-            );
-        }
+        let disk = |d| add_disk_of(DiskUuid(u128::from(n * 10 + d)), NodeId(n), "", 64 * GIB);
+        state.apply_all([numbered_node(n, 4 * GIB), disk(0), disk(1)]);
     }
     state
 }
@@ -51,49 +30,15 @@ pub(in crate::cluster) fn volume(state: &mut State, name: &str, owner: Option<u6
 }
 
 pub(in crate::cluster) fn volume_of(state: &mut State, name: &str, mirror: u32, owner: Option<u64>) {
-    let count = 12;
-    let chunks = planner::plan_chunks(state, count, mirror).unwrap();
-    let create = Command::CreateVolume {
-        name: name.into(),
-        size: u64::from(count) << 26,
-        mirror,
-        stripe_unit: 256 << 10,
-        stripe_width: 4,
-        read_only: false,
-        instance: 1,
-        chunks,
-    };
-    state.apply(&create).unwrap();
-    if let Some(owner) = owner {
-        let attach = Command::Attach {
-            name: name.into(),
-            node: NodeId(owner),
-            generation: 0,
-        };
-        state.apply(&attach).unwrap();
-    }
+    let chunks = planner::plan_chunks(state, 12, mirror).unwrap();
+    state.apply_all([create_striped(name, 4, chunks)]);
+    state.apply_all(owner.map(|owner| attach(name, NodeId(owner), 0)));
 }
 
 fn vm(state: &mut State, name: &str, volumes: &[&str], node: Option<u64>) {
-    let vm = VmSpec {
-        definition: "{}".into(),
-        memory: 3 * GIB,
-        volumes: volumes.iter().map(|name| (*name).to_owned()).collect(),
-        run: true,
-    };
-    let create = Command::CreateVm {
-        name: name.into(),
-        vm,
-        epoch: 0,
-    };
-    state.apply(&create).unwrap();
+    state.apply_all([create_vm(name, "{}", 3 * GIB, volumes)]);
     if let Some(node) = node {
-        let place = Command::PlaceVm {
-            name: name.into(),
-            node: Some(NodeId(node)),
-            epoch: 0,
-        };
-        state.apply(&place).unwrap();
+        state.place(name, Some(NodeId(node)));
     }
 }
 
@@ -104,6 +49,12 @@ pub(in crate::cluster) fn health(nodes: &[(u64, NodeHealth)]) -> BTreeMap<NodeId
         .collect()
 }
 
+pub(in crate::cluster) fn commands(actions: Vec<Action>) -> impl Iterator<Item = Command> {
+    actions
+        .into_iter()
+        .map(|(Action::Take(_, command) | Action::Do(command))| command)
+}
+
 /// Applies the planned actions until there are none.
 pub(in crate::cluster) fn until_done(state: &mut State, plan: impl Fn(&State) -> Vec<Action>) {
     for _ in 0..50 {
@@ -111,10 +62,7 @@ pub(in crate::cluster) fn until_done(state: &mut State, plan: impl Fn(&State) ->
         if actions.is_empty() {
             return;
         }
-        for action in actions {
-            let (Action::Take(_, command) | Action::Do(command)) = action;
-            state.apply(&command).unwrap();
-        }
+        state.apply_all(commands(actions));
         state.check().unwrap();
     }
     panic!("there are still actions after 50 rounds");
@@ -184,12 +132,7 @@ fn a_vm_of_a_dead_node_that_fits_nowhere_else_gets_no_node() {
     let mut large = state.clone();
 
     vm(&mut state, "stopping", &["v"], Some(1));
-    let stop = Command::RunVm {
-        name: "stopping".into(),
-        run: false,
-        seconds: None,
-    };
-    state.apply(&stop).unwrap();
+    state.apply_all([run_vm("stopping", false, None)]);
     let node_1_down = health(&[(1, NodeHealth::Down), (2, NodeHealth::Up), (3, NodeHealth::Up)]);
     settle(&mut state, &node_1_down);
     assert_eq!(
@@ -203,18 +146,8 @@ fn a_vm_of_a_dead_node_that_fits_nowhere_else_gets_no_node() {
     assert_eq!(large.vms["large"].node, None);
     assert!(matches!(large.volumes["w"].owner, Some(NodeId(2 | 3))));
     // The VM is placed as soon as there is room, and its volume can follow it.
-    let stop = Command::RunVm {
-        name: "b".into(),
-        run: false,
-        seconds: None,
-    };
-    large.apply(&stop).unwrap();
-    let ended = Command::PlaceVm {
-        name: "b".into(),
-        node: None,
-        epoch: large.vms["b"].epoch,
-    };
-    large.apply(&ended).unwrap();
+    large.apply_all([run_vm("b", false, None)]);
+    large.place("b", None);
     settle(&mut large, &node_1_down);
     assert_eq!(large.vms["large"].node, Some(NodeId(2)));
 }
@@ -259,12 +192,7 @@ fn a_vm_leaves_a_drained_node_only_if_memory_is_reserved_for_it() {
         "the memory is reserved for the VM that leaves"
     );
     // The VM has ended on the drained node.
-    let ended = Command::PlaceVm {
-        name: "a".into(),
-        node: None,
-        epoch: state.vms["a"].epoch,
-    };
-    state.apply(&ended).unwrap();
+    state.place("a", None);
     settle(&mut state, &alive);
     let places = ["a", "b", "c"].map(|name| (state.vms[name].node, state.vms[name].leaves));
     assert_eq!(places, [3, 1, 2].map(|node| (Some(NodeId(node)), false)));

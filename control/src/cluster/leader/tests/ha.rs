@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use unibody_client::status::Lacks;
-use unibody_state::fixtures::{add_node, define_vm, event, nic};
+use unibody_state::fixtures::{add_node, define_vm, event, nic, place_vm, run_vm};
 use unibody_state::planner::NodeHealth;
 use unibody_state::{Command, EventKind, FORMAT, NodeId, ROWS_VISITED, State, VmOptions};
 
@@ -27,23 +27,19 @@ fn cluster_with_vms(nodes: u64) -> State {
             ha,
             ..VmOptions::default()
         };
-        let place = Command::PlaceVm {
-            name: name.into(),
-            node: Some(FIRST),
-            epoch: 0,
-        };
-        for command in [define_vm(name, &[name], options, 0), place, run(name, true)] {
-            state.apply(&command).unwrap();
-        }
+        state.apply_all([
+            define_vm(name, &[name], options, 0),
+            place_vm(name, Some(FIRST), 0),
+            run_vm(name, true, None),
+        ]);
     }
     state
 }
 
-fn run(name: &str, run: bool) -> Command {
-    Command::RunVm {
+fn abandon(name: &str) -> Command {
+    Command::AbandonVm {
         name: name.into(),
-        run,
-        seconds: None,
+        epoch: 1,
     }
 }
 
@@ -100,12 +96,7 @@ fn only_a_vm_with_nics_waits_for_the_timeout_and_one_without_ha_for_the_operator
     assert_eq!(left_after(&mut state, 19), ["fenced", "pinned"]);
     assert_eq!(left_after(&mut state, 20), ["pinned"]);
     assert_eq!(left_after(&mut state, 10_000), ["pinned"]);
-    state
-        .apply(&Command::AbandonVm {
-            name: "pinned".into(),
-            epoch: 1,
-        })
-        .unwrap();
+    state.apply_all([abandon("pinned")]);
     assert!(left_after(&mut state, 6).is_empty());
     assert_eq!(
         state.vms["pinned"].failover_wait(),
@@ -132,23 +123,13 @@ fn vms_that_stay_on_a_node_that_is_out_lose_their_volumes() {
         assert_eq!(state.node_using(name), None, "the owner keeps the volume");
     }
 
-    let (name, epoch) = (|| "pinned".to_owned(), 1);
+    let (name, epoch) = ("pinned".to_owned(), 1);
     let mut returned = state.clone();
-    returned
-        .apply(&Command::PlaceVm {
-            name: name(),
-            node: Some(FIRST),
-            epoch,
-        })
-        .unwrap();
-    assert!(
-        returned
-            .apply(&Command::StrandVm { name: name(), epoch })
-            .is_err()
-    );
+    returned.apply_all([place_vm(&name, Some(FIRST), epoch)]);
+    assert!(returned.apply(&Command::StrandVm { name, epoch }).is_err());
     assert_eq!(returned.node_using("pinned"), Some(FIRST));
 
-    state.apply(&Command::AbandonVm { name: name(), epoch }).unwrap();
+    state.apply_all([abandon("pinned")]);
     settle_with(&mut state, 6, |_| Some(Lacks::default()));
     assert_eq!(state.node_using("pinned"), Some(NodeId(2)));
 }
@@ -174,13 +155,10 @@ fn the_volumes_of_a_lost_node_add_no_events_no_questions_and_no_idle_work() {
 #[test]
 fn no_command_shortens_the_wait_for_a_silent_node() {
     for command in [
-        run("fenced", false),
+        run_vm("fenced", false, None),
         Command::SetVmTimeout { seconds: 6 },
         define_vm("fenced", &["fenced"], VmOptions::default(), 0),
-        Command::AbandonVm {
-            name: "fenced".into(),
-            epoch: 1,
-        },
+        abandon("fenced"),
         Command::Release {
             name: "fenced".into(),
             node: FIRST,
@@ -244,24 +222,14 @@ fn in_maintenance_vms_leave_if_they_fit_elsewhere_and_data_stays() {
         fit::question(&state, |_| true).vms.is_empty(),
         "an idle cluster asks nothing"
     );
-    state
-        .apply(&Command::Maintenance {
-            node: FIRST,
-            on: true,
-        })
-        .unwrap();
+    let (node, on) = (FIRST, true);
+    state.apply_all([Command::Maintenance { node, on }]);
     settle_with(&mut state, 0, |_| None);
     assert!(state.vms.counts().leaving.is_empty());
     for name in ["fenced", "isolated", "pinned"] {
         settle_with(&mut state, 0, |_| Some(Lacks::default()));
         assert_eq!(state.vms.counts().leaving, [name.to_owned()].into());
-        state
-            .apply(&Command::PlaceVm {
-                name: name.into(),
-                node: None,
-                epoch: 1,
-            })
-            .unwrap();
+        state.apply_all([place_vm(name, None, 1)]);
     }
     settle_with(&mut state, 0, |_| Some(Lacks::default()));
     assert!(

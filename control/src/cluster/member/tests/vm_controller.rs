@@ -1,6 +1,8 @@
 //! Tests of the decisions of the VM controller.
 
+use unibody_client::vm_host::{VmChange, VmNeeds, VmNic};
 use unibody_state::VmSpec;
+use unibody_state::fixtures::{numbered_node, run_vm};
 
 use super::*;
 
@@ -10,18 +12,7 @@ const B: NodeId = NodeId(2);
 /// Two nodes, and a VM that runs on the first.
 fn state() -> State {
     let mut state = State::default();
-    for node in [A, B] {
-        let add = Command::AddNode {
-            node,
-            store: u128::from(node.0),
-            name: format!("n{}", node.0),
-            addresses: vec![format!("127.0.0.1:{}", node.0)],
-            domain: format!("d{}", node.0),
-            memory: 1 << 30,
-            incarnation: 1,
-        };
-        state.apply(&add).unwrap();
-    }
+    state.apply_all([A, B].map(|node| numbered_node(node.0, 1 << 30)));
     let vm = VmSpec {
         definition: "{}".into(),
         memory: 1 << 29,
@@ -31,13 +22,8 @@ fn state() -> State {
     let name = "m".to_owned();
     let epoch = 7;
     state.apply(&Command::CreateVm { name, vm, epoch }).unwrap();
-    place(&mut state, Some(A));
+    state.place("m", Some(A));
     state
-}
-
-fn place(state: &mut State, node: Option<NodeId>) {
-    let (name, epoch) = ("m".to_owned(), state.vms["m"].epoch);
-    state.apply(&Command::PlaceVm { name, node, epoch }).unwrap();
 }
 
 #[test]
@@ -55,13 +41,13 @@ fn a_vm_keeps_running_only_under_the_placement_for_which_it_was_started() {
         Some(Duration::ZERO),
         "the VM was deleted"
     );
-    place(&mut state, Some(B));
+    state.place("m", Some(B));
     assert_eq!(
         time_to_end(&state, A, "m", first),
         Some(Duration::ZERO),
         "the VM was moved"
     );
-    place(&mut state, Some(A));
+    state.place("m", Some(A));
     assert_eq!(
         time_to_end(&state, A, "m", first),
         Some(Duration::ZERO),
@@ -74,12 +60,12 @@ fn a_vm_keeps_running_only_under_the_placement_for_which_it_was_started() {
 fn a_deleted_vm_does_not_keep_running_as_a_new_one_with_its_name() {
     let mut state = state();
     let first = Some(state.vms["m"].epoch);
-    place(&mut state, None);
+    state.place("m", None);
     let (name, vm) = ("m".to_owned(), state.vms["m"].spec.clone());
     state.apply(&Command::DeleteVm { name: name.clone() }).unwrap();
     let epoch = 1 << 20;
     state.apply(&Command::CreateVm { name, vm, epoch }).unwrap();
-    place(&mut state, Some(A));
+    state.place("m", Some(A));
     assert_eq!(time_to_end(&state, A, "m", first), Some(Duration::ZERO));
     assert_eq!(time_to_end(&state, A, "m", Some(state.vms["m"].epoch)), None);
 }
@@ -107,16 +93,14 @@ fn a_vm_that_should_stop_or_leave_gets_time_to_shut_down() {
     );
     leaving.apply(&leave(epoch)).unwrap();
     assert_eq!(time_to_end(&leaving, A, "m", placement), Some(SHUTDOWN_TIMEOUT));
-    place(&mut leaving, Some(B));
+    leaving.place("m", Some(B));
     assert_eq!(
         time_to_end(&leaving, B, "m", Some(leaving.vms["m"].epoch)),
         None,
         "the VM has moved"
     );
     let mut stop = |seconds| {
-        let name = "m".to_owned();
-        let run = false;
-        state.apply(&Command::RunVm { name, run, seconds }).unwrap();
+        state.apply_all([run_vm("m", false, seconds)]);
         time_to_end(&state, A, "m", placement)
     };
     assert_eq!(stop(None), Some(SHUTDOWN_TIMEOUT));
@@ -155,16 +139,11 @@ fn a_placement_is_remembered_from_one_process_to_the_next() {
 struct Nothing;
 
 impl VmHost for Nothing {
-    fn check(&self, _: &str) -> Result<(unibody_client::vm_host::VmNeeds, String), String> {
+    fn check(&self, _: &str) -> Result<(VmNeeds, String), String> {
         Err("there is none".into())
     }
 
-    fn start(
-        &self,
-        _: &str,
-        _: &[(String, PathBuf)],
-        _: &[unibody_client::vm_host::VmNic],
-    ) -> Result<(), String> {
+    fn start(&self, _: &str, _: &[(String, PathBuf)], _: &[VmNic]) -> Result<(), String> {
         Ok(())
     }
 
@@ -172,11 +151,7 @@ impl VmHost for Nothing {
         Ok(())
     }
 
-    fn amend(
-        &self,
-        _: &str,
-        _: &unibody_client::vm_host::VmChange,
-    ) -> Result<(unibody_client::vm_host::VmNeeds, String), String> {
+    fn amend(&self, _: &str, _: &VmChange) -> Result<(VmNeeds, String), String> {
         Err("there is none".into())
     }
 

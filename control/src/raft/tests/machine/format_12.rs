@@ -2,7 +2,7 @@
 
 use unibody_dataplane::config::{Change, Proposal};
 use unibody_dataplane::ids::{DiskUuid, Generation, Version};
-use unibody_state::fixtures::{add_disk, create_volume};
+use unibody_state::fixtures::{add_disk, attach, create_volume};
 use unibody_state::{
     BackupCommand, BackupJob, BackupRepository, BackupRun, Command, Keep, Named, NodeId, Part, Period, Point,
     Purpose, Schedule, SnapshotCommand,
@@ -36,14 +36,8 @@ fn cut(volume: Named, counter: u64, purpose: Purpose) -> SnapshotCommand {
 }
 
 fn take(volume: Named, counter: u64, name: &str, keep: Keep) -> SnapshotCommand {
-    cut(
-        volume,
-        counter,
-        Purpose::Take {
-            name: name.into(),
-            keep,
-        },
-    )
+    let name = name.into();
+    cut(volume, counter, Purpose::Take { name, keep })
 }
 
 fn clone(name: &str, base: Named, until: Option<u64>) -> SnapshotCommand {
@@ -67,11 +61,7 @@ fn commands() -> Vec<Command> {
     ];
     for name in ["v", "i", "k"] {
         commands.push(create_volume(name, vec![vec![DISK]]));
-        commands.push(Command::Attach {
-            name: name.into(),
-            node: NodeId(1),
-            generation: 0,
-        });
+        commands.push(attach(name, NodeId(1), 0));
     }
     let snapshots = [
         take(v(), 1, "a", Keep::Forever),

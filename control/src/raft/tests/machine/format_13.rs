@@ -1,7 +1,7 @@
 //! The golden files of format 13. Never change them: a new format gets files of its own.
 
 use unibody_dataplane::ids::DiskUuid;
-use unibody_state::fixtures::{add_disk, create_volume};
+use unibody_state::fixtures::{add_disk, attach, create_volume};
 use unibody_state::{Command, Disk, Finding, Named, NodeId, VerifyCommand};
 
 use super::{add_node, check_golden_files};
@@ -13,11 +13,7 @@ fn commands() -> Vec<Command> {
     commands.extend(disks.map(|disk| add_disk(disk, node, &disk.to_string())));
     commands.extend([
         create_volume("v", vec![disks[..2].to_vec()]),
-        Command::Attach {
-            name: "v".into(),
-            node,
-            generation: 0,
-        },
+        attach("v", node, 0),
         Command::UseFormat { format: 13 },
         Command::SetMirror {
             name: "v".into(),

@@ -1,8 +1,8 @@
 //! The golden files of format 9. Never change them: a new format gets files of its own.
 
-use unibody_state::fixtures::{define_vm, event, nat, nic};
+use unibody_state::fixtures::{create_vm, define_vm, event, nat, nic, place_vm};
 use unibody_state::{
-    Command, DefineVm, DefinitionDigest, EventKind, NetworkKind, NodeId, Publish, Replaces, VmOptions, VmSpec,
+    Command, DefineVm, DefinitionDigest, EventKind, NetworkKind, NodeId, Publish, Replaces, VmOptions,
 };
 
 use super::{add_node, check_golden_files};
@@ -10,11 +10,7 @@ use super::{add_node, check_golden_files};
 /// The commands that format 9 added. They leave every new key in the state, and every new refusal in the answers.
 fn commands() -> Vec<Command> {
     let [first, second, third] = [1, 2, 3].map(NodeId);
-    let place = |name: &str| Command::PlaceVm {
-        name: name.into(),
-        node: Some(first),
-        epoch: 0,
-    };
+    let place = |name: &str| place_vm(name, Some(first), 0);
     let options = |networks: &[&str], ha| VmOptions {
         nics: networks.iter().map(|name| nic(name)).collect(),
         publish: vec![Publish {
@@ -34,18 +30,9 @@ fn commands() -> Vec<Command> {
             random: 0xabcdef,
         })
     };
-    let old = VmSpec {
-        definition: r#"{"spec":{"networks":[{"tap":"t0"},{"tap":"t1","mac":"52:54:00:00:00:01"}]}}"#.into(),
-        memory: 1,
-        volumes: Vec::new(),
-        run: true,
-    };
+    let old = r#"{"spec":{"networks":[{"tap":"t0"},{"tap":"t1","mac":"52:54:00:00:00:01"}]}}"#;
     let rest = [
-        Command::CreateVm {
-            name: "old".into(),
-            vm: old,
-            epoch: 0,
-        },
+        create_vm("old", old, 1, &[]),
         place("old"),
         Command::UseFormat { format: 9 },
         Command::ConfirmTimeouts {

@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use unibody_dataplane::config::{Change, Proposal};
-use unibody_dataplane::ids::{BootId, DiskUuid, Generation, PowerId};
+use unibody_dataplane::ids::DiskUuid;
 
 use super::*;
 use crate::{Command, NodeId, fixtures, planner};
 
 /// Adds a node that is a failure domain. `sizes` has the sizes of its disks, in GiB.
-pub(in crate::planner) fn add_node(state: &mut State, number: u64, sizes: &[u64]) {
+fn add_node(state: &mut State, number: u64, sizes: &[u64]) {
     let add = fixtures::add_node(NodeId(number), &format!("n{number}"), "[::1]:1");
     state.apply(&add).unwrap();
     for gigabytes in sizes {
@@ -18,15 +17,18 @@ pub(in crate::planner) fn add_node(state: &mut State, number: u64, sizes: &[u64]
     }
 }
 
+/// A cluster in which each node is a failure domain. `nodes` has the sizes of each node's disks, in GiB.
+pub(in crate::planner) fn cluster_of(nodes: &[Vec<u64>]) -> State {
+    let mut state = State::default();
+    for (number, sizes) in (1..).zip(nodes) {
+        add_node(&mut state, number, sizes);
+    }
+    state
+}
+
 fn add_disk(state: &mut State, node: u64, gigabytes: u64) -> Disk {
     let disk = DiskUuid(state.disks.len() as u128 + 1);
-    let add = Command::AddDisk {
-        disk,
-        node: NodeId(node),
-        domain: String::new(),
-        bytes: gigabytes << 30,
-    };
-    state.apply(&add).unwrap();
+    state.apply_all([fixtures::add_disk_of(disk, NodeId(node), "", gigabytes << 30)]);
     Disk(disk)
 }
 
@@ -37,25 +39,8 @@ fn add_volume(state: &mut State, name: &str, count: u32, mirror: u32, owner: u64
 fn add_volume_of(state: &mut State, name: &str, count: u32, mirror: u32, owner: u64, stripe_width: u32) {
     let node = NodeId(owner);
     let chunks = planner::plan_chunks_near(state, count, mirror, Some(node), &BTreeSet::new()).unwrap();
-    let create = Command::CreateVolume {
-        name: name.into(),
-        size: u64::from(count) << 26,
-        mirror,
-        stripe_unit: 256 << 10,
-        stripe_width,
-        read_only: false,
-        instance: 1,
-        chunks,
-    };
-    state.apply(&create).unwrap();
-    let (name, generation) = (name.into(), 0);
-    state
-        .apply(&Command::Attach {
-            name,
-            node,
-            generation,
-        })
-        .unwrap();
+    let create = fixtures::create_striped(name, stripe_width, chunks);
+    state.apply_all([create, fixtures::attach(name, node, 0)]);
 }
 
 fn start_move(state: &mut State, shift: &Shift) {
@@ -72,29 +57,7 @@ fn start_move(state: &mut State, shift: &Shift) {
 
 /// Rebuilds the new replica of a shift, as an owner does.
 fn rebuild(state: &mut State, shift: &Shift) {
-    let (disk, chunks) = (shift.to.0, vec![shift.chunk]);
-    let (boot, power) = (BootId(0), PowerId(0));
-    let start = Change::StartRebuild {
-        disk,
-        chunks: chunks.clone(),
-    };
-    let end = Change::MarkInSync {
-        disk,
-        chunks,
-        boot,
-        power,
-    };
-    for change in [start, end] {
-        let volume = &state.volumes[&shift.volume];
-        let (generation, config) = (Generation(volume.generation), volume.config);
-        let proposal = Proposal {
-            generation,
-            config,
-            change,
-        };
-        let name = shift.volume.clone();
-        state.apply(&Command::Propose { name, proposal }).unwrap();
-    }
+    state.rebuild(&shift.volume, shift.to.0, vec![shift.chunk]);
 }
 
 fn remove(state: &mut State, (name, chunk, disk): (String, u32, Disk)) {
@@ -189,10 +152,7 @@ proptest! {
         nodes in 4u64..7, size in 1u64..4, of_new in 1u64..4, target in 0u64..8, copies in 1u32..=3,
         volumes in prop::collection::vec(20u32..60, 2..5), at_once in 1usize..9,
     ) {
-        let mut state = State::default();
-        for number in 1..=nodes {
-            add_node(&mut state, number, &[size, size]);
-        }
+        let mut state = cluster_of(&vec![vec![size, size]; nodes as usize]);
         for (number, count) in (0u64..).zip(&volumes) {
             add_volume(&mut state, &format!("v{number}"), *count, copies, number % nodes + 1);
         }
@@ -230,10 +190,7 @@ proptest! {
         volumes in prop::collection::vec((10u32..60, any::<bool>()), 1..6),
         new in prop::collection::vec((1u64..4, 1u64..5), 0..3), crowded in prop::option::of(0usize..4), at_once in 1usize..9,
     ) {
-        let mut state = State::default();
-        for (number, sizes) in (1u64..).zip(&nodes) {
-            add_node(&mut state, number, sizes);
-        }
+        let mut state = cluster_of(&nodes);
         for (number, (count, _)) in (0u64..).zip(&volumes) {
             add_volume(&mut state, &format!("v{number}"), *count, copies, number % 3 + 1);
         }
@@ -255,10 +212,7 @@ proptest! {
 
 #[test]
 fn replicas_move_from_crowded_disks_to_those_with_space() {
-    let mut state = State::default();
-    for number in 1..=4 {
-        add_node(&mut state, number, &[4]);
-    }
+    let mut state = cluster_of(&vec![vec![4]; 4]);
     add_volume(&mut state, "v", 40, 2, 1);
     let disk = |number| Disk(DiskUuid(number));
     let mut fills = DiskUsage::default();
@@ -307,10 +261,7 @@ fn a_disk_near_a_limit_does_not_change_back_and_forth() {
 
 #[test]
 fn replicas_near_the_owner_stay_and_stripes_stay_spread() {
-    let mut state = State::default();
-    for number in 1..=3 {
-        add_node(&mut state, number, &[4]);
-    }
+    let mut state = cluster_of(&vec![vec![4]; 3]);
     for owner in 1..=3 {
         add_volume_of(&mut state, &format!("v{owner}"), 40, 2, owner, 4);
     }
@@ -333,27 +284,13 @@ fn replicas_near_the_owner_stay_and_stripes_stay_spread() {
 
 #[test]
 fn a_move_ends_even_if_its_source_fails() {
-    let mut state = State::default();
-    for number in 1..=4 {
-        add_node(&mut state, number, &[4]);
-    }
+    let mut state = cluster_of(&vec![vec![4]; 4]);
     add_volume(&mut state, "v", 60, 2, 1);
     add_disk(&mut state, 4, 4);
     let none = DiskUsage::default();
     let shift = plan(&state, &none, 1).remove(0);
     start_move(&mut state, &shift);
-    let volume = &state.volumes["v"];
-    let proposal = Proposal {
-        generation: Generation(volume.generation),
-        config: volume.config,
-        change: Change::MarkStale {
-            disk: shift.from.0,
-            chunks: vec![shift.chunk],
-            no_space: false,
-        },
-    };
-    let name = "v".into();
-    state.apply(&Command::Propose { name, proposal }).unwrap();
+    state.miss_write("v", shift.from.0, vec![shift.chunk], false);
     assert_eq!(finished(&state, &none, in_sync), []);
     rebuild(&mut state, &shift);
     assert_eq!(
@@ -369,16 +306,10 @@ fn a_move_ends_even_if_its_source_fails() {
 
 #[test]
 fn a_disk_gets_only_as_many_replicas_as_fit() {
-    let mut state = State::default();
-    (1..=3).for_each(|node| add_node(&mut state, node, &[4]));
+    let mut state = cluster_of(&vec![vec![4]; 3]);
     let chunks = planner::plan_chunks(&state, 30, 2).unwrap();
     state.apply(&fixtures::create_volume("v", chunks)).unwrap();
-    let attach = Command::Attach {
-        name: "v".into(),
-        node: NodeId(1),
-        generation: 0,
-    };
-    state.apply(&attach).unwrap();
+    state.apply_all([fixtures::attach("v", NodeId(1), 0)]);
     let mut fills = DiskUsage::default();
     let disks: Vec<Disk> = state.disks.keys().copied().collect();
     for (disk, free) in disks.iter().zip([2, 2, 16]) {

@@ -3,31 +3,25 @@
 use super::*;
 use crate::fixtures::{add_disk, create_volume, state_with};
 
+/// Applies the command of a step, and checks all invariants.
+fn run(state: &mut State, step: Step) -> Result<Applied, Refused> {
+    let outcome = state.apply(&command(state, &step).unwrap());
+    state.check().unwrap();
+    outcome
+}
+
+/// The reason for which a step is refused.
+fn refused(state: &mut State, step: Step) -> String {
+    run(state, step).unwrap_err().to_string()
+}
+
 #[test]
 fn the_last_replica_stays_in_sync() {
     let mut state = state_with((0..2).map(disk));
-    let create = Step::Create(0, 2);
-    let create = command(&state, &create).unwrap();
-    state.apply(&create).unwrap();
-    let attach = command(&state, &Step::Attach(0, 0, false)).unwrap();
-    state.apply(&attach).unwrap();
+    run(&mut state, Step::Create(0, 2)).unwrap();
+    run(&mut state, Step::Attach(0, 0, false)).unwrap();
     for (n, remaining) in [(0, 1), (1, 1)] {
-        let volume = &state.volumes["v0"];
-        let proposal = Proposal {
-            generation: Generation(volume.generation),
-            config: volume.config,
-            change: Change::MarkStale {
-                disk: disk(n),
-                chunks: vec![0, 1],
-                no_space: false,
-            },
-        };
-        state
-            .apply(&Command::Propose {
-                name: "v0".into(),
-                proposal,
-            })
-            .unwrap();
+        state.miss_write("v0", disk(n), vec![0, 1], false);
         for slots in &state.volumes["v0"].chunks {
             let in_sync: Vec<_> = slots
                 .iter()
@@ -43,29 +37,7 @@ fn the_last_replica_stays_in_sync() {
 fn heal(state: &mut State) {
     let slots = state.volumes["v0"].chunks[0].to_vec();
     for slot in slots.iter().filter(|slot| slot.state == ReplicaState::Stale) {
-        let (disk, chunks) = (slot.disk.0, vec![0]);
-        let (boot, power) = (BootId(0), PowerId(0));
-        for change in [
-            Change::StartRebuild {
-                disk,
-                chunks: chunks.clone(),
-            },
-            Change::MarkInSync {
-                disk,
-                chunks,
-                boot,
-                power,
-            },
-        ] {
-            let volume = &state.volumes["v0"];
-            let proposal = Proposal {
-                generation: Generation(volume.generation),
-                config: volume.config,
-                change,
-            };
-            let name = "v0".into();
-            state.apply(&Command::Propose { name, proposal }).unwrap();
-        }
+        state.rebuild("v0", slot.disk.0, vec![0]);
     }
 }
 
@@ -79,8 +51,7 @@ fn with_copies(mirror: u8) -> State {
     }
     let create = create_volume("v0", vec![(0..mirror).map(disk).collect()]);
     state.apply(&create).unwrap();
-    let attach = command(&state, &Step::Attach(0, 0, false)).unwrap();
-    state.apply(&attach).unwrap();
+    run(&mut state, Step::Attach(0, 0, false)).unwrap();
     state
 }
 
@@ -91,11 +62,7 @@ fn a_replica_is_removed_only_after_its_successor_is_in_sync() {
         // The successor is in the failure domain of the old replica. With three copies on three nodes there is no other
         // domain.
         let add = Step::Add(0, 0, Some(4));
-        let remove = Step::Remove(0, 0, vec![0]);
-        let refused = |state: &mut State, step: &Step| {
-            let command = command(state, step).unwrap();
-            state.apply(&command).unwrap_err().to_string()
-        };
+        let remove = || Step::Remove(0, 0, vec![0]);
         if is_leaving {
             state.apply(&Command::DiskLeave { disk: disk(0) }).unwrap();
         }
@@ -104,46 +71,36 @@ fn a_replica_is_removed_only_after_its_successor_is_in_sync() {
                 .iter()
                 .all(|slot| slot.state == ReplicaState::InSync)
         );
-        assert!(refused(&mut state, &remove).contains("no replica more"));
+        assert!(refused(&mut state, remove()).contains("no replica more"));
         if mirror > 1 {
-            assert!(refused(&mut state, &Step::Add(0, 0, Some(5))).contains("failure domain"));
+            assert!(refused(&mut state, Step::Add(0, 0, Some(5))).contains("failure domain"));
         }
-        let added = command(&state, &add).unwrap();
-        state.apply(&added).unwrap();
-        assert!(refused(&mut state, &Step::Add(0, 0, Some(3))).contains("one replica more already"));
-        assert!(refused(&mut state, &remove).contains("too few others"));
+        run(&mut state, add).unwrap();
+        assert!(refused(&mut state, Step::Add(0, 0, Some(3))).contains("one replica more already"));
+        assert!(refused(&mut state, remove()).contains("too few others"));
         heal(&mut state);
-        let removed = command(&state, &remove).unwrap();
-        state.apply(&removed).unwrap();
-        state.check().unwrap();
+        run(&mut state, remove()).unwrap();
         let disks: BTreeSet<_> = state.volumes["v0"].chunks[0]
             .iter()
             .map(|slot| slot.disk)
             .collect();
         let wanted = (1..mirror).chain([4]).map(|n| Disk(disk(n)));
         assert_eq!(disks, wanted.collect());
-        assert!(refused(&mut state, &remove).contains("no replica on that disk"));
+        assert!(refused(&mut state, remove()).contains("no replica on that disk"));
     }
 }
 
 #[test]
 fn copies_in_one_domain_count_once_when_a_replica_is_removed() {
     let mut state = with_copies(3);
-    let run = |state: &mut State, step: Step| {
-        let command = command(state, &step).unwrap();
-        state.apply(&command)
-    };
     run(&mut state, Step::DiskLeave(0)).unwrap();
     run(&mut state, Step::Add(0, 0, Some(4))).unwrap();
     heal(&mut state);
     // The first and the fifth disk are in one domain. So without the second disk there would be three copies in two
     // domains.
     run(&mut state, Step::DiskLeave(1)).unwrap();
-    let refused = run(&mut state, Step::Remove(0, 1, vec![0])).unwrap_err();
-    assert!(
-        refused.to_string().contains("too few failure domains"),
-        "{refused}"
-    );
+    let why = refused(&mut state, Step::Remove(0, 1, vec![0]));
+    assert!(why.contains("too few failure domains"), "{why}");
     run(&mut state, Step::Remove(0, 0, vec![0])).unwrap();
     run(&mut state, Step::Add(0, 1, Some(5))).unwrap();
 }
@@ -151,10 +108,6 @@ fn copies_in_one_domain_count_once_when_a_replica_is_removed() {
 #[test]
 fn a_stale_replica_moves_if_removing_it_would_leave_too_few_domains() {
     let mut state = with_copies(3);
-    let run = |state: &mut State, step: Step| {
-        let command = command(state, &step).unwrap();
-        state.apply(&command)
-    };
     run(&mut state, Step::DiskLeave(0)).unwrap();
     run(&mut state, Step::Add(0, 0, Some(4))).unwrap();
     heal(&mut state);
@@ -170,18 +123,10 @@ fn a_stale_replica_moves_if_removing_it_would_leave_too_few_domains() {
 #[test]
 fn a_replica_can_be_marked_stale_only_if_another_is_in_sync() {
     let mut state = with_copies(2);
-    let give_up = |state: &mut State, n| {
-        let command = command(state, &Step::MarkStale(0, n, vec![0])).unwrap();
-        state.apply(&command)
-    };
-    give_up(&mut state, 0).unwrap();
-    give_up(&mut state, 0).unwrap();
-    assert!(
-        give_up(&mut state, 1)
-            .unwrap_err()
-            .to_string()
-            .contains("no other replica")
-    );
+    let give_up = |n| Step::MarkStale(0, n, vec![0]);
+    run(&mut state, give_up(0)).unwrap();
+    run(&mut state, give_up(0)).unwrap();
+    assert!(refused(&mut state, give_up(1)).contains("no other replica"));
 }
 
 /// Two of three copies come to be in one domain, one of them on a disk that is being removed.
@@ -190,18 +135,8 @@ fn a_successor_must_leave_enough_failure_domains() {
     let mut state = with_copies(3);
     state.apply(&Command::DiskLeave { disk: disk(1) }).unwrap();
     state.apply(&add_disk(disk(2), NodeId::LOCAL, "d1")).unwrap();
-    let add = |state: &State, from, to| command(state, &Step::Add(0, from, to)).unwrap();
-    let same = add(&state, 0, Some(4));
-    assert!(
-        state
-            .apply(&same)
-            .unwrap_err()
-            .to_string()
-            .contains("one failure domain")
-    );
-    let planned = add(&state, 1, None);
-    state.apply(&planned).unwrap();
-    state.check().unwrap();
+    assert!(refused(&mut state, Step::Add(0, 0, Some(4))).contains("one failure domain"));
+    run(&mut state, Step::Add(0, 1, None)).unwrap();
     assert_eq!(
         state.volumes["v0"].chunks[0][3].disk,
         Disk(disk(3)),
@@ -216,8 +151,7 @@ fn a_late_command_does_not_change_a_new_volume_with_the_same_name() {
     let late = late.map(|step| state.bind(command(&state, &step).unwrap()));
     let (delete, create) = (Step::Delete(0), Step::Create(0, 2));
     for step in [delete, create, Step::Attach(0, 0, false)] {
-        let command = command(&state, &step).unwrap();
-        state.apply(&command).unwrap();
+        run(&mut state, step).unwrap();
     }
     let before = state.clone();
     for command in late {
@@ -238,9 +172,7 @@ fn a_late_command_does_not_change_a_new_volume_with_the_same_name() {
 fn the_last_copy_is_given_up_only_if_the_operator_requests_it() {
     let mut state = with_copies(2);
     let run = |state: &mut State, step: Step| {
-        let command = command(state, &step).unwrap();
-        state.apply(&command).unwrap();
-        state.check().unwrap();
+        run(state, step).unwrap();
         let slots = &state.volumes["v0"].chunks[0];
         let in_sync = slots.iter().filter(|slot| slot.state == ReplicaState::InSync);
         in_sync.map(|slot| (slot.disk, slot.lost)).collect::<Vec<_>>()
@@ -269,18 +201,13 @@ fn the_last_copy_is_given_up_only_if_the_operator_requests_it() {
 fn a_chunk_that_starts_again_can_be_created_on_another_disk() {
     for mirror in 1..=3 {
         let mut state = with_copies(mirror);
-        let run = |state: &mut State, step: Step| {
-            let command = command(state, &step).unwrap();
-            state.apply(&command).unwrap();
-            state.check().unwrap();
-        };
-        run(&mut state, Step::DiskLeave(0));
-        run(&mut state, Step::Add(0, 0, Some(4)));
+        run(&mut state, Step::DiskLeave(0)).unwrap();
+        run(&mut state, Step::Add(0, 0, Some(4))).unwrap();
         for n in [4].into_iter().chain(1..mirror) {
-            run(&mut state, Step::DiskOut(n, false));
+            run(&mut state, Step::DiskOut(n, false)).unwrap();
         }
-        run(&mut state, Step::DiskOut(0, true));
-        run(&mut state, Step::Move(0, 0, false));
+        run(&mut state, Step::DiskOut(0, true)).unwrap();
+        run(&mut state, Step::Move(0, 0, false)).unwrap();
         let slots = &state.volumes["v0"].chunks[0];
         assert_eq!(slots.len(), usize::from(mirror));
         let made = slots.iter().find(|slot| slot.lost).unwrap();

@@ -10,6 +10,7 @@ use unibody_dataplane::config::{Change, Outcome, Proposal};
 use unibody_dataplane::ids::{BootId, DiskUuid, Generation, PowerId, VolumeId};
 use unibody_dataplane::store::Position;
 
+use crate::fixtures::{add_disk, attach, disk_up, place_vm, run_vm};
 use crate::planner::{self, Placer};
 use crate::{
     AbsentDisk, Applied, Changed, Command, Disk, FORMAT, NodeId, OlderDisk, Refused, Replica, ReplicaState,
@@ -155,6 +156,16 @@ fn node(state: &State, n: u8) -> NodeId {
 
 fn command(state: &State, step: &Step) -> Option<Command> {
     let name = |v: &u8| format!("v{v}");
+    let generation = |v: &u8| Some(state.volumes.get(&name(v))?.generation);
+    let epoch = |n: &u8, old: &bool| {
+        Some(
+            state
+                .vms
+                .get(&format!("m{n}"))?
+                .epoch
+                .wrapping_sub(u32::from(*old)),
+        )
+    };
     Some(match step {
         // Add no nodes to the state of a node by itself.
         Step::AddNode(n, domain) if !state.nodes.is_empty() => add_node(*n, *domain),
@@ -172,20 +183,14 @@ fn command(state: &State, step: &Step) -> Option<Command> {
             node: node(state, *n),
             on: *on,
         },
-        Step::AddDisk(n, moved, own) => Command::AddDisk {
-            disk: disk(*n),
-            node: node(state, (n + moved) % 6),
-            domain: match *own || state.nodes.is_empty() {
+        Step::AddDisk(n, moved, own) => {
+            let domain = match *own || state.nodes.is_empty() {
                 true => format!("d{}", (n + moved) % 5),
                 false => String::new(),
-            },
-            bytes: 1 << 30,
-        },
-        Step::DiskUp(n, boot, position) => Command::DiskUp {
-            disk: disk(*n),
-            boot: u128::from(*boot),
-            position: at(*position),
-        },
+            };
+            add_disk(disk(*n), node(state, (n + moved) % 6), &domain)
+        }
+        Step::DiskUp(n, boot, position) => disk_up(disk(*n), u128::from(*boot), at(*position)),
         Step::DiskOlder(n, found) => Command::DiskOlder(older(state, *n, *found)?),
         Step::AcceptOlder(disks, absent) => {
             let absent = absent.iter().filter(|n| !disks.contains(n));
@@ -233,17 +238,12 @@ fn command(state: &State, step: &Step) -> Option<Command> {
             }
         }
         Step::Delete(v) => Command::DeleteVolume { name: name(v) },
-        Step::Attach(v, n, old) => Command::Attach {
-            name: name(v),
-            node: node(state, *n),
-            generation: state
-                .volumes
-                .get(&name(v))?
-                .generation
-                .wrapping_sub(u32::from(*old)),
-        },
+        Step::Attach(v, n, old) => {
+            let generation = generation(v)?.wrapping_sub(u32::from(*old));
+            attach(&name(v), node(state, *n), generation)
+        }
         Step::Detach(v, n, revoke) => {
-            let (name, generation) = (name(v), state.volumes.get(&name(v))?.generation);
+            let (name, generation) = (name(v), generation(v)?);
             let node = node(state, *n);
             match revoke {
                 true => Command::Revoke { name, generation },
@@ -256,7 +256,7 @@ fn command(state: &State, step: &Step) -> Option<Command> {
         }
         Step::Handover(v, n) => Command::Handover {
             name: name(v),
-            generation: state.volumes.get(&name(v))?.generation,
+            generation: generation(v)?,
             to: node(state, *n),
         },
         Step::Propose {
@@ -337,11 +337,7 @@ fn command(state: &State, step: &Step) -> Option<Command> {
                 chunks: chunks.clone(),
             }
         }
-        Step::Run(n, run) => Command::RunVm {
-            name: format!("m{n}"),
-            run: *run,
-            seconds: None,
-        },
+        Step::Run(n, run) => run_vm(&format!("m{n}"), *run, None),
         Step::Vm(n, memory, volumes) => {
             let name = format!("m{n}");
             let definition = format!("{{\"n\":{n}}}");
@@ -367,22 +363,13 @@ fn command(state: &State, step: &Step) -> Option<Command> {
                 },
             }
         }
-        Step::PlaceVm(n, target, old) => Command::PlaceVm {
-            name: format!("m{n}"),
-            node: (*target < 6).then(|| node(state, *target)),
-            epoch: state
-                .vms
-                .get(&format!("m{n}"))?
-                .epoch
-                .wrapping_sub(u32::from(*old)),
-        },
+        Step::PlaceVm(n, target, old) => {
+            let node = (*target < 6).then(|| node(state, *target));
+            place_vm(&format!("m{n}"), node, epoch(n, old)?)
+        }
         Step::LeaveVm(n, old) => Command::LeaveVm {
             name: format!("m{n}"),
-            epoch: state
-                .vms
-                .get(&format!("m{n}"))?
-                .epoch
-                .wrapping_sub(u32::from(*old)),
+            epoch: epoch(n, old)?,
         },
         Step::Of(step, old) => match (state.bind(command(state, step)?), old) {
             (Command::Of { volume, command }, true) => command.of(VolumeId(volume - 1)),

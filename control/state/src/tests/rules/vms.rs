@@ -5,10 +5,10 @@ use std::collections::VecDeque;
 use proptest::prelude::*;
 
 use super::{add_node, node};
-use crate::fixtures::{define_vm, event, nat, nic};
+use crate::fixtures::{create_vm, define_vm, event, nat, nic};
 use crate::{
     Command, EVENT_BYTES_MAX, EVENTS_KEPT, EventKind, FORMAT, Fence, Link, Mac, NetworkKind, NicSpec, NodeId,
-    Publish, State, VmOptions, VmSpec,
+    Publish, State, VmOptions,
 };
 
 const NETWORKS: [&str; 3] = ["default", "a", "b"];
@@ -154,45 +154,30 @@ pub(super) fn check_change(before: &State, after: &State, command: &Command) {
 
 fn cluster(nodes: u8) -> State {
     let mut state = State::default();
-    for command in (0..nodes)
-        .map(|n| add_node(n, n))
-        .chain([Command::UseFormat { format: FORMAT }])
-    {
-        state.apply(&command).unwrap();
-    }
+    state.apply_all((0..nodes).map(|n| add_node(n, n)));
+    state.apply_all([Command::UseFormat { format: FORMAT }]);
     state
 }
 
 fn define(name: &str, networks: &[&str], ha: bool) -> Command {
     let nics = networks.iter().map(|name| nic(name)).collect();
-    define_vm(
-        name,
-        &[],
-        VmOptions {
-            nics,
-            ha,
-            ..VmOptions::default()
-        },
-        0,
-    )
-}
-
-fn place(state: &mut State, name: &str, node: Option<u64>) {
-    let (name, node, epoch) = (name.to_owned(), node.map(NodeId), state.vms[name].epoch);
-    state.apply(&Command::PlaceVm { name, node, epoch }).unwrap();
+    let options = VmOptions {
+        nics,
+        ha,
+        ..VmOptions::default()
+    };
+    define_vm(name, &[], options, 0)
 }
 
 fn can_take(state: &State, waited: u32) -> bool {
     let (name, epoch, to) = ("m".into(), state.vms["m"].epoch, None);
-    state
-        .clone()
-        .apply(&Command::TakeVm {
-            name,
-            epoch,
-            waited,
-            to,
-        })
-        .is_ok()
+    let take = Command::TakeVm {
+        name,
+        epoch,
+        waited,
+        to,
+    };
+    state.clone().apply(&take).is_ok()
 }
 
 proptest! {
@@ -201,7 +186,7 @@ proptest! {
     fn a_vm_is_never_taken_while_its_tap_can_still_send(steps in prop::collection::vec((0u8..9, any::<bool>(), 0..8usize), 1..80)) {
         let mut state = cluster(3);
         state.apply(&define("m", &["default"], true)).unwrap();
-        place(&mut state, "m", Some(1));
+        state.place("m", Some(NodeId(1)));
         // The first is the state whose timeout the kernel has. The node may go on to any later one.
         let mut unseen = VecDeque::from([state.clone()]);
         let mut sent = Vec::new();
@@ -245,11 +230,11 @@ fn a_nic_keeps_its_mac_and_address_and_a_freed_address_is_reused_last() {
     let first = state.vms["m"].nics[0].clone();
     state.apply(&define("m", &["default", "a"], false)).unwrap();
     assert_eq!(state.vms["m"].nics[1], first);
-    place(&mut state, "m", Some(1));
+    state.place("m", Some(NodeId(1)));
     state.apply(&define("m", &[], true)).unwrap();
     let delete = Command::DeleteNetwork { name: "a".into() };
     assert!(state.apply(&delete).is_err(), "the process still has the NIC");
-    place(&mut state, "m", None);
+    state.place("m", None);
     let given = ["b", "c", "d", "e", "f"].map(|vm| {
         state.apply(&define(vm, &["a"], true)).unwrap();
         address(&state, vm)
@@ -262,21 +247,10 @@ fn a_nic_keeps_its_mac_and_address_and_a_freed_address_is_reused_last() {
 #[test]
 fn a_running_vm_with_a_tap_is_fenced_after_an_upgrade_and_keeps_its_mac() {
     let mut state = State::default();
-    (0..3).for_each(|n| drop(state.apply(&add_node(n, n)).unwrap()));
-    let vm = VmSpec {
-        definition: r#"{"spec":{"networks":[{"tap":"t0","mac":null}]}}"#.into(),
-        memory: 1,
-        volumes: Vec::new(),
-        run: true,
-    };
-    state
-        .apply(&Command::CreateVm {
-            name: "m".into(),
-            vm,
-            epoch: 0,
-        })
-        .unwrap();
-    place(&mut state, "m", Some(1));
+    state.apply_all((0..3).map(|n| add_node(n, n)));
+    let definition = r#"{"spec":{"networks":[{"tap":"t0","mac":null}]}}"#;
+    state.apply_all([create_vm("m", definition, 1, &[])]);
+    state.place("m", Some(NodeId(1)));
     assert!(
         state.apply(&nat("a", SUBNETS[0])).is_err(),
         "older nodes could not read it"
@@ -289,17 +263,11 @@ fn a_running_vm_with_a_tap_is_fenced_after_an_upgrade_and_keeps_its_mac() {
         link: Link::Tap("t0".into()),
         mac: None,
     }];
-    state
-        .apply(&define_vm(
-            "m",
-            &[],
-            VmOptions {
-                nics,
-                ..VmOptions::default()
-            },
-            1,
-        ))
-        .unwrap();
+    let options = VmOptions {
+        nics,
+        ..VmOptions::default()
+    };
+    state.apply_all([define_vm("m", &[], options, 1)]);
     assert_eq!(state.vms["m"].nics[0].mac, None, "the guest would see a new NIC");
 }
 
