@@ -1,11 +1,14 @@
 //! Helpers that tests of several modules share: addresses and settings of nodes, replicas, and waits.
 
-use std::time::Duration;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use unibody_dataplane::ids::{ChunkKey, LayerId, VolumeId};
 use unibody_dataplane::replica::ChunkRef;
+use unibody_dataplane::wire::handshake::Token;
 
 use crate::cluster::NodeSetup;
+use crate::raft::{Options, Timing};
 
 /// An address of this machine at which no process listens.
 pub(crate) fn free_address() -> String {
@@ -39,4 +42,42 @@ pub(crate) fn replica(volume: u32) -> ChunkRef {
         chunk: 0,
     };
     ChunkRef { key, incarnation: 1 }
+}
+
+/// The settings of a new member of Raft that has no memory for VMs.
+pub(crate) fn raft_options(dir: PathBuf, name: &str, addresses: Vec<String>, token: Token) -> Options {
+    Options {
+        dir,
+        name: name.into(),
+        addresses,
+        domain: format!("rack-{name}"),
+        memory: 0,
+        token,
+        incarnation: crate::raft::random(),
+        timing: Timing::default(),
+        knows: unibody_state::FORMAT,
+        gate: None,
+        pace: None,
+    }
+}
+
+/// So long that only a hang reaches it.
+pub(crate) const LIMIT: Duration = Duration::from_secs(60);
+
+/// Waits until `look` finds something.
+#[track_caller]
+pub(crate) fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+    let end = Instant::now() + LIMIT;
+    loop {
+        if let Some(found) = look() {
+            return found;
+        }
+        assert!(Instant::now() < end, "this did not happen in time: {what}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+#[track_caller]
+pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+    wait_for(what, || holds().then_some(()));
 }

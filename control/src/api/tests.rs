@@ -12,14 +12,14 @@ mod restored;
 pub(super) mod tls;
 mod vms;
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use node::Node;
 use serde_json::{Value, json};
 use unibody_dataplane::store::Position;
-use unibody_state::fixtures::{add_disk, add_node};
+use unibody_state::fixtures::{add_disk, add_node, disk_up};
 use unibody_state::{Command, Refused, ReplicaState, State as Control};
 
 use super::failure::{explain, explain_timeout};
@@ -88,13 +88,8 @@ fn clients_that_stop_in_the_middle_of_a_request_do_not_keep_others_out() {
 #[test]
 fn a_volume_is_created_resized_and_deleted_and_its_changes_are_streamed() {
     let node = Node::start();
-    let stream = ureq::get(format!("http://{}/v1/watch", node.address))
-        .header("authorization", format!("Bearer {}", node.token))
-        .call()
-        .unwrap();
-    let mut lines = BufReader::new(stream.into_body().into_reader()).lines();
-    let mut next = move || -> Value { serde_json::from_str(&lines.next().unwrap().unwrap()).unwrap() };
-    let first = next();
+    let mut lines = node.watch();
+    let first = lines.next().unwrap();
     assert_eq!(
         first["nodes"]["n1"]["id"],
         node.get("/v1/status")["nodes"][0]["id"]
@@ -114,8 +109,8 @@ fn a_volume_is_created_resized_and_deleted_and_its_changes_are_streamed() {
     );
 
     let new = json!({ "name": "v", "size": 64 << 20, "near": "n1" });
-    node.done("POST", "/v1/volumes", &new);
-    let created = std::iter::repeat_with(&mut next).find(|line| line["volumes"]["v"].is_object());
+    node.post("/v1/volumes", new);
+    let created = lines.find(|line| line["volumes"]["v"].is_object());
     let created = &created.unwrap()["volumes"]["v"];
     assert_eq!((&created["size"], created.get("state")), (&json!(64 << 20), None));
     let (status, problem) = node.send("POST", "/v1/volumes", &new);
@@ -127,73 +122,42 @@ fn a_volume_is_created_resized_and_deleted_and_its_changes_are_streamed() {
     let (status, attached) = node.send("POST", "/v1/volumes/v/attach", &json!({ "node": "n1" }));
     assert_eq!((status, &attached["node"]), (200, &json!("n1")));
     assert!(std::path::Path::new(attached["socket"].as_str().unwrap()).exists());
-    node.done("POST", "/v1/volumes/v/resize", &json!({ "size": 128 << 20 }));
+    node.post("/v1/volumes/v/resize", json!({ "size": 128 << 20 }));
     node.wait("the volume has its new size", |status| {
         status["volumes"][0]["size"] == 128 << 20
     });
-    assert_eq!(
-        node.send("POST", "/v1/volumes/v/resize", &json!({ "size": 64 << 20 }))
-            .0,
-        400
-    );
+    let smaller = json!({ "size": 64 << 20 });
+    assert_eq!(node.send("POST", "/v1/volumes/v/resize", &smaller).0, 400);
 
-    assert_eq!(node.ask("DELETE", "/v1/volumes/v", &node.token, None).0, 204);
-    let deleted = std::iter::repeat_with(&mut next).find(|line| line["volumes"]["v"].is_null());
+    assert_eq!(node.status_of("DELETE", "/v1/volumes/v"), 204);
+    let deleted = lines.find(|line| line["volumes"]["v"].is_null());
     assert!(deleted.is_some_and(|line| line["volumes"].as_object().unwrap().contains_key("v")));
-    assert_eq!(node.ask("DELETE", "/v1/volumes/v", &node.token, None).0, 404);
+    assert_eq!(node.status_of("DELETE", "/v1/volumes/v"), 404);
 }
 
 #[test]
 fn invalid_requests_are_refused_and_change_nothing() {
     let node = Node::start();
     let before = node.get("/v1/status");
-    let refused = [
-        ("POST", "/v1/volumes", json!({ "name": "v" }), 422),
-        ("POST", "/v1/volumes", json!({ "name": "v", "size": "1G" }), 422),
-        (
-            "POST",
-            "/v1/volumes",
-            json!({ "name": "v", "size": 4096, "speed": 9 }),
-            422,
-        ),
-        ("POST", "/v1/volumes", json!({ "name": "v", "size": 0 }), 400),
-        (
-            "POST",
-            "/v1/volumes",
-            json!({ "name": "v", "size": u64::MAX }),
-            400,
-        ),
-        (
-            "POST",
-            "/v1/volumes",
-            json!({ "name": "v", "size": 1u64 << 50 }),
-            400,
-        ),
-        (
-            "POST",
-            "/v1/volumes",
-            json!({ "name": "v", "size": 4096, "mirror": 0 }),
-            400,
-        ),
-        (
-            "POST",
-            "/v1/volumes",
-            json!({ "name": "v", "size": 4096, "mirror": 3 }),
-            409,
-        ),
-        (
-            "POST",
-            "/v1/volumes",
-            json!({ "name": "v", "size": 4096, "stripe_unit": 5 }),
-            400,
-        ),
-        (
-            "POST",
-            "/v1/volumes",
-            json!({ "name": "v", "size": 4096, "near": "n9" }),
-            404,
-        ),
-        ("POST", "/v1/volumes", json!({ "name": "a/b", "size": 4096 }), 400),
+    let volumes = [
+        (json!({ "name": "v" }), 422),
+        (json!({ "name": "v", "size": "1G" }), 422),
+        (json!({ "name": "v", "size": 4096, "speed": 9 }), 422),
+        (json!({ "name": "v", "size": 0 }), 400),
+        (json!({ "name": "v", "size": u64::MAX }), 400),
+        (json!({ "name": "v", "size": 1u64 << 50 }), 400),
+        (json!({ "name": "v", "size": 4096, "mirror": 0 }), 400),
+        (json!({ "name": "v", "size": 4096, "mirror": 3 }), 409),
+        (json!({ "name": "v", "size": 4096, "stripe_unit": 5 }), 400),
+        (json!({ "name": "v", "size": 4096, "near": "n9" }), 404),
+        (json!({ "name": "a/b", "size": 4096 }), 400),
+    ];
+    let commands = [
+        (json!({ "command": "explode" }), 422),
+        (json!({ "command": "disk-fail", "disk": "x" }), 409),
+        (json!({ "command": "disk-add", "spec": "d.img" }), 409),
+    ];
+    let others = [
         ("POST", "/v1/volumes/v/attach", json!({}), 404),
         ("PUT", "/v1/vms/m", json!({ "definition": "m" }), 400),
         ("PUT", "/v1/vms/m", json!({ "definition": "other 1" }), 400),
@@ -202,27 +166,11 @@ fn invalid_requests_are_refused_and_change_nothing() {
         ("DELETE", "/v1/nodes/n9", json!({}), 404),
         ("DELETE", "/v1/nodes/n1", json!({}), 409),
         ("DELETE", "/v1/disks/0", json!({}), 404),
-        (
-            "POST",
-            "/v1/nodes/n1/command",
-            json!({ "command": "explode" }),
-            422,
-        ),
-        (
-            "POST",
-            "/v1/nodes/n1/command",
-            json!({ "command": "disk-fail", "disk": "x" }),
-            409,
-        ),
-        (
-            "POST",
-            "/v1/nodes/n1/command",
-            json!({ "command": "disk-add", "spec": "d.img" }),
-            409,
-        ),
         ("POST", "/v1/nothing", json!({}), 404),
     ];
-    for (method, path, body, wanted) in refused {
+    let volumes = volumes.map(|(body, wanted)| ("POST", "/v1/volumes", body, wanted));
+    let commands = commands.map(|(body, wanted)| ("POST", "/v1/nodes/n1/command", body, wanted));
+    for (method, path, body, wanted) in volumes.into_iter().chain(others).chain(commands) {
         let (status, problem) = node.send(method, path, &body);
         assert_eq!(status, wanted, "{method} {path} {body}: {problem}");
         assert!(
@@ -244,17 +192,15 @@ fn invalid_requests_are_refused_and_change_nothing() {
 fn a_new_disk_is_kept_only_if_it_can_be_used() {
     let node = Node::start();
     let add = json!({ "command": "disk-add", "spec": "/nonexistent/d.img" });
-    let (status, problem) = node.send("POST", "/v1/nodes/n1/command", &add);
+    let (status, problem) = node.command(add);
     assert_eq!(status, 409, "{problem}");
     assert_eq!(node.get("/v1/status")["disks"].as_array().unwrap().len(), 2);
     let add = json!({ "command": "disk-add", "spec": "mem:128M,domain=c" });
-    let (status, disk) = node.send("POST", "/v1/nodes/n1/command", &add);
+    let (status, disk) = node.command(add);
     assert_eq!((status, &disk["state"]), (200, &json!("online")), "{disk}");
     let path = format!("/v1/disks/{}", disk["uuid"].as_str().unwrap());
     node.done("DELETE", &path, &json!({}));
-    node.wait("the removed disk is gone", |status| {
-        status["disks"].as_array().unwrap().len() == 2
-    });
+    node.wait_for_disks("the removed disk is gone", |disks| disks.len() == 2);
 }
 
 #[test]
@@ -287,10 +233,9 @@ fn node_with_volumes() -> Node {
     let node = Node::start();
     for (name, mirror) in [("one", 1), ("two", 2)] {
         let new = json!({ "name": name, "size": 8 << 20, "mirror": mirror, "stripe_width": 1 });
-        node.done("POST", "/v1/volumes", &new);
+        node.post("/v1/volumes", new);
     }
-    let add = json!({ "command": "disk-add", "spec": "mem:256M,domain=c" });
-    assert_eq!(node.send("POST", "/v1/nodes/n1/command", &add).0, 200);
+    node.add_disk("mem:256M,domain=c");
     node.wait("the volumes are healthy", |status| healthy(status, 2));
     node
 }
@@ -331,18 +276,17 @@ fn a_disk_with_the_only_copies_is_given_up_only_on_request() {
     };
     let fail = |disk: &str, force: bool| {
         let request = json!({ "command": "disk-fail", "disk": name_of(disk), "force": force });
-        node.send("POST", "/v1/nodes/n1/command", &request).0
+        node.command(request).0
     };
     let [first, second] = [&disks[0], &disks[1]].map(|slot| slot.disk.to_string());
     // The owner may mark the first disk's replica as stale before the second disk fails. Then one in-sync replica is
     // left, otherwise two.
     let name = "two".to_owned();
-    node.done("POST", "/v1/volumes/two/attach", &json!({}));
+    node.post("/v1/volumes/two/attach", json!({}));
     assert_eq!(fail(&first, true), 200);
     assert_eq!(fail(&second, false), 409, "the disk has the last copy");
     assert_eq!(fail(&second, true), 200);
-    node.wait("the disks are out of service", |status| {
-        let all = status["disks"].as_array().unwrap();
+    node.wait_for_disks("the disks are out of service", |all| {
         all.iter().filter(|disk| disk["state"] == "failed").count() == 2
     });
     let state = node.cluster.view().state.clone();
@@ -365,16 +309,14 @@ fn a_disk_with_the_only_copies_is_given_up_only_on_request() {
     let (status, given_up) = node.send("POST", &format!("{path}/give-up"), &json!(null));
     assert_eq!(status, 200, "{given_up}");
     assert_eq!(given_up["unreadable"]["two"], 1);
-    node.wait("the disk is being emptied", |status| {
-        let all = status["disks"].as_array().unwrap();
+    node.wait_for_disks("the disk is being emptied", |all| {
         all.iter()
             .any(|disk| disk["uuid"] == **last && disk["leaving"] == true)
     });
     // Once both replicas are given up, the chunk gets new replicas without its content.
     let (status, given_up) = node.send("POST", &format!("/v1/disks/{other}/give-up"), &json!(null));
     assert_eq!(status, 200, "{given_up}");
-    let add = json!({ "command": "disk-add", "spec": "mem:256M,domain=d" });
-    assert_eq!(node.send("POST", "/v1/nodes/n1/command", &add).0, 200);
+    node.add_disk("mem:256M,domain=d");
     node.wait("the volume is served again", |status| {
         let mut volumes = status["volumes"].as_array().unwrap().iter();
         volumes
@@ -388,15 +330,14 @@ fn a_disk_with_the_only_copies_is_given_up_only_on_request() {
 fn a_node_answers_whether_the_volume_to_detach_is_attached_to_it() {
     let node = Node::start();
     let detach = json!({ "command": "let-go", "volume": "v", "to": null });
-    let answer = node.send("POST", "/v1/nodes/n1/command", &detach);
+    let answer = node.command(detach);
     assert_eq!(answer, (200, json!(false)));
 }
 
 #[test]
 fn a_request_is_not_forwarded_in_a_circle_if_an_address_is_wrong() {
     let node = Node::start();
-    let add = add_node(NodeId(77), "n2", &node.address);
-    node.cluster.propose(node.cluster.request(), &add).unwrap();
+    node.propose(add_node(NodeId(77), "n2", &node.address));
     let (status, problem) = node.send("POST", "/v1/nodes/n2/command", &json!({ "command": "status" }));
     let error = problem["error"].as_str().unwrap();
     assert!(
@@ -433,14 +374,11 @@ fn api(node: &Node) -> Api {
 #[test]
 fn a_volume_is_not_deleted_while_its_owner_does_not_answer() {
     let node = Node::start();
-    node.done("POST", "/v1/volumes", &json!({ "name": "v", "size": 8 << 20 }));
+    node.post("/v1/volumes", json!({ "name": "v", "size": 8 << 20 }));
     let mut state = (*node.cluster.view().state).clone();
     let dead_node = NodeId(77);
     state.apply(&add_node(dead_node, "n2", DEAD_ADDRESS)).unwrap();
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     let mut check_unused = |owner| {
         Arc::make_mut(state.volumes.get_mut("v").unwrap()).owner = owner;
         runtime.block_on(volumes::check_unused(&api(&node), &state, "v"))
@@ -458,10 +396,7 @@ fn the_stream_of_changes_has_lines_even_without_changes() {
 
     let node = Node::start();
     let api = api(&node);
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     let lines = watch::lines(api, Duration::from_millis(20))
         .take(20)
         .collect::<Vec<_>>();
@@ -474,32 +409,18 @@ fn the_stream_of_changes_has_lines_even_without_changes() {
 #[test]
 fn a_disk_that_another_node_has_opened_is_taken_out_of_service() {
     let node = Node::start();
-    let disk = node.cluster.view().state.disks.keys().next().unwrap().0;
+    let disk = node.first_disk().0;
     let other = NodeId(77);
-    let commands = [
-        add_node(other, "n2", DEAD_ADDRESS),
-        add_disk(disk, other, ""),
-        Command::DiskUp {
-            disk,
-            boot: 5,
-            position: Position::default(),
-        },
-    ];
-    for command in commands {
-        node.cluster.propose(node.cluster.request(), &command).unwrap();
-    }
-    let end = Instant::now() + Duration::from_secs(30);
-    loop {
-        let (status, answer) = node.send("POST", "/v1/nodes/n1/command", &json!({ "command": "status" }));
+    node.propose(add_node(other, "n2", DEAD_ADDRESS));
+    node.propose(add_disk(disk, other, ""));
+    node.propose(disk_up(disk, 5, Position::default()));
+    node.wait("the disk is out of service", |_| {
+        let (status, answer) = node.command(json!({ "command": "status" }));
         assert_eq!(status, 200, "{answer}");
         let disks = answer["disks"].as_array().unwrap();
         let found = disks.iter().find(|found| found["uuid"] == disk.to_string());
-        if found.unwrap()["state"] == "failed" {
-            break;
-        }
-        assert!(Instant::now() < end, "the disk stays in service: {answer}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+        found.unwrap()["state"] == "failed"
+    });
     let record = &node.cluster.view().state.disks[&unibody_state::Disk(disk)];
     assert_eq!(
         (record.node, record.boot),

@@ -256,11 +256,7 @@ mod tests {
             "only one thread waits for the hanging device"
         );
         drop(answer);
-        let end = Instant::now() + Duration::from_secs(60);
-        while reads.change(|reads| !reads.is_empty()) {
-            assert!(Instant::now() < end, "a read does not end");
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        crate::fixtures::wait_until("all reads end", || reads.change(|reads| reads.is_empty()));
         assert_eq!(
             reads.each(paths, read),
             [found_disk(&first), found_disk(&hanging), found_disk(&last)]

@@ -3,19 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use unibody_client::local_request::LocalRequest;
 
 use super::fake_vms::{FakeVms, Running};
 use crate::cluster::{AgentError, Member, NodeConfig, NodeSetup};
-use crate::fixtures::node_setup;
-use crate::raft::tests::cluster::{Cuts, cluster};
+use crate::fixtures::{node_setup, wait_for, wait_until};
+use crate::raft::tests::cluster::cluster;
 use crate::raft::{ClusterError, Start, StoreError};
 
 /// According to the newest state the VM may belong on this node, and another node may have opened the disk.
 #[test]
 fn disks_and_vms_are_left_alone_until_a_majority_confirms_the_state() {
-    let mut members = cluster(3, &Cuts::default());
+    let mut members = cluster(3);
     for member in &mut members {
         member.cluster.take().unwrap().stop();
     }
@@ -28,21 +28,16 @@ fn disks_and_vms_are_left_alone_until_a_majority_confirms_the_state() {
     let config = NodeConfig::make(elsewhere.path(), setup, None).unwrap();
     let vms = Arc::new(FakeVms::default());
     vms.lock().running.insert("stray".into(), Running::default());
-    let agent = loop {
+    let agent = wait_for("the stopped member closes its file", || {
         match Member::start(&dir, config.clone(), &Start::Resume(Vec::new()), vms.clone()) {
-            // The stopped member has not closed the file yet.
-            Err(AgentError::Cluster(ClusterError::Store(StoreError::InUse(_)))) => {
-                std::thread::sleep(Duration::from_millis(20));
-            }
-            started => break started.unwrap(),
+            Err(AgentError::Cluster(ClusterError::Store(StoreError::InUse(_)))) => None,
+            started => Some(started.unwrap()),
         }
-    };
+    });
     let (runtime, handle) = (agent.runtime(), agent.handle());
     let running = std::thread::spawn(move || agent.run());
     let status = || -> Value { runtime.block_on(handle.ask(LocalRequest::Status)).unwrap() };
-    while status()["vms"] != serde_json::json!(["stray"]) {
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait_until("the VM is listed", || status()["vms"] == json!(["stray"]));
     // No other node answers.
     let notices = status()["notices"].to_string();
     assert!(notices.contains("this node is not at"), "{notices}");

@@ -10,15 +10,14 @@ use crate::api::extract::Path;
 #[test]
 fn a_new_volume_is_not_placed_on_a_disk_that_is_out_of_service() {
     let node = Node::start();
-    let add = json!({ "command": "disk-add", "spec": "mem:256M,domain=c" });
-    assert_eq!(node.send("POST", "/v1/nodes/n1/command", &add).0, 200);
+    node.add_disk("mem:256M,domain=c");
     let fail = |name: &str| {
         let fail = json!({ "command": "disk-fail", "disk": name });
-        assert_eq!(node.send("POST", "/v1/nodes/n1/command", &fail).0, 200);
+        assert_eq!(node.command(fail).0, 200);
     };
     let create = |name: &str| {
         let new = json!({ "name": name, "size": 512 << 20, "mirror": 2 });
-        node.done("POST", "/v1/volumes", &new);
+        node.post("/v1/volumes", new);
         let view = node.cluster.view();
         let slots = view.state.volumes[name].chunks.iter().flatten();
         let domains = slots.map(|slot| view.state.domain_of(slot.disk).unwrap().to_owned());
@@ -41,13 +40,13 @@ fn a_volume_that_the_disks_can_never_hold_is_refused() {
         "{problem}"
     );
     let new = json!({ "name": "v", "size": 1u64 << 30 });
-    node.done("POST", "/v1/volumes", &new);
+    node.post("/v1/volumes", new);
     let space = node.get("/v1/status")["space"].clone();
     assert!(
         space["promised"].as_u64() > space["disks"].as_u64(),
         "volumes can be larger than the disks: {space}"
     );
-    node.done("POST", "/v1/volumes/v/resize", &json!({ "size": 2u64 << 30 }));
+    node.post("/v1/volumes/v/resize", json!({ "size": 2u64 << 30 }));
     let resized = node.send("POST", "/v1/volumes/v/resize", &json!({ "size": 1u64 << 40 }));
     assert_eq!(resized.0, 409, "{}", resized.1);
 }
@@ -56,18 +55,17 @@ fn a_volume_that_the_disks_can_never_hold_is_refused() {
 fn the_disks_of_a_drained_node_are_used_again_after_the_draining() {
     let node = Node::start();
     let disks = |count: usize, leaving: bool| {
-        node.wait(&format!("the node has {count} disks"), |status| {
-            let disks = status["disks"].as_array().unwrap();
+        node.wait_for_disks(&format!("the node has {count} disks"), |disks| {
             let matches = |disk: &Value| disk["state"] == "online" && disk["leaving"] == leaving;
             disks.len() == count && disks.iter().all(matches)
         });
     };
-    node.done("POST", "/v1/nodes/n1/drain", &json!({ "on": true }));
+    node.post("/v1/nodes/n1/drain", json!({ "on": true }));
     disks(2, true);
-    node.done("POST", "/v1/nodes/n1/drain", &json!({ "on": false }));
+    node.post("/v1/nodes/n1/drain", json!({ "on": false }));
     disks(2, false);
     // A disk that an operator removes is not used again.
-    let disk = *node.cluster.view().state.disks.keys().next().unwrap();
+    let disk = node.first_disk();
     node.done("DELETE", &format!("/v1/disks/{disk}"), &json!({}));
     disks(1, false);
 }
@@ -77,20 +75,18 @@ fn the_removal_of_a_disk_can_be_undone() {
     let node = Node::start();
     // The replica has no other failure domain to move to, so the disk can not be emptied.
     let new = json!({ "name": "v", "size": 1 << 20, "mirror": 2 });
-    node.done("POST", "/v1/volumes", &new);
-    let disk = *node.cluster.view().state.disks.keys().next().unwrap();
+    node.post("/v1/volumes", new);
+    let disk = node.first_disk();
     node.done("DELETE", &format!("/v1/disks/{disk}"), &json!({}));
     let wait_for_leaving = |leaving: bool| {
-        node.wait("the status shows the change", |status| {
-            let mut disks = status["disks"].as_array().unwrap().iter();
-            disks.any(|found| found["uuid"] == disk.to_string() && found["leaving"] == leaving)
-        });
+        let is_so = |found: &Value| found["uuid"] == disk.to_string() && found["leaving"] == leaving;
+        node.wait_for_disks("the status shows the change", |disks| disks.iter().any(is_so));
     };
     wait_for_leaving(true);
-    let return_disk = json!({ "command": "disk-return", "disk": disk.to_string() });
-    assert_eq!(node.send("POST", "/v1/nodes/n1/command", &return_disk).0, 200);
+    let return_disk = || json!({ "command": "disk-return", "disk": disk.to_string() });
+    assert_eq!(node.command(return_disk()).0, 200);
     wait_for_leaving(false);
-    let (status, problem) = node.send("POST", "/v1/nodes/n1/command", &return_disk);
+    let (status, problem) = node.command(return_disk());
     assert_eq!(status, 409, "{problem}");
 }
 
@@ -99,22 +95,19 @@ fn the_removal_of_a_disk_can_be_undone() {
 fn a_disk_that_is_removed_while_its_node_is_drained_is_not_used_again() {
     let node = Node::start();
     let new = json!({ "name": "v", "size": 1 << 20, "mirror": 2 });
-    node.done("POST", "/v1/volumes", &new);
-    node.done("POST", "/v1/nodes/n1/drain", &json!({ "on": true }));
-    let disk = *node.cluster.view().state.disks.keys().next().unwrap();
+    node.post("/v1/volumes", new);
+    node.post("/v1/nodes/n1/drain", json!({ "on": true }));
+    let disk = node.first_disk();
     node.done("DELETE", &format!("/v1/disks/{disk}"), &json!({}));
     // The node has to know of the removal before the volume is deleted.
-    node.wait("the disk is being emptied", |status| {
-        let disks = status["disks"].as_array().unwrap();
+    node.wait_for_disks("the disk is being emptied", |disks| {
         disks.iter().any(|disk| disk["leaving"] == true)
     });
     node.done("DELETE", "/v1/volumes/v", &json!({}));
-    node.wait("the disk is gone", |status| {
-        status["disks"].as_array().unwrap().len() == 1
-    });
-    node.done("POST", "/v1/nodes/n1/drain", &json!({ "on": false }));
-    node.wait("the other disk is in use again", |status| {
-        status["disks"][0]["leaving"] == false
+    node.wait_for_disks("the disk is gone", |disks| disks.len() == 1);
+    node.post("/v1/nodes/n1/drain", json!({ "on": false }));
+    node.wait_for_disks("the other disk is in use again", |disks| {
+        disks[0]["leaving"] == false
     });
     let disks = node.get("/v1/status")["disks"].clone();
     assert_eq!(disks.as_array().unwrap().len(), 1, "{disks}");
@@ -127,31 +120,25 @@ fn a_dead_disk_that_the_cluster_has_forgotten_can_be_removed_from_the_list() {
     let disk = node.get("/v1/status")["disks"][0].clone();
     let (name, uuid) = (disk["name"].as_str().unwrap(), disk["uuid"].as_str().unwrap());
     let fail = json!({ "command": "disk-fail", "disk": name });
-    assert_eq!(node.send("POST", "/v1/nodes/n1/command", &fail).0, 200);
-    node.wait("the disk is out of service", |status| {
-        status["disks"][0]["state"] == "failed"
+    assert_eq!(node.command(fail).0, 200);
+    node.wait_for_disks("the disk is out of service", |disks| {
+        disks[0]["state"] == "failed"
     });
     node.done("DELETE", &format!("/v1/disks/{name}"), &json!({}));
-    let end = Instant::now() + Duration::from_secs(30);
-    while node.cluster.view().state.disks.len() == 2 {
-        assert!(Instant::now() < end, "the cluster does not forget the disk");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    node.wait("the cluster forgets the disk", |_| {
+        node.cluster.view().state.disks.len() != 2
+    });
     assert_eq!(node.get("/v1/status")["disks"].as_array().unwrap().len(), 2);
     node.done("DELETE", &format!("/v1/disks/{uuid}"), &json!({}));
     assert_eq!(node.get("/v1/status")["disks"].as_array().unwrap().len(), 1);
-    assert_eq!(
-        node.ask("DELETE", &format!("/v1/disks/{uuid}"), &node.token, None)
-            .0,
-        404
-    );
+    assert_eq!(node.status_of("DELETE", &format!("/v1/disks/{uuid}")), 404);
 }
 
 /// The disk may be in service, and only the answer of its node may be late.
 #[test]
 fn a_disk_whose_node_does_not_answer_is_neither_removed_nor_given_up() {
     let node = Node::start();
-    let disk = *node.cluster.view().state.disks.keys().next().unwrap();
+    let disk = node.first_disk();
     let mut inner = Arc::into_inner(api(&node).0).unwrap();
     // This agent belongs to a node that has ended, so it does not answer.
     inner.agent = Node::start().handle.clone();
@@ -171,23 +158,16 @@ fn a_disk_whose_node_does_not_answer_is_neither_removed_nor_given_up() {
 fn a_disk_of_a_dead_node_can_be_removed() {
     let node = Node::start();
     let (dead_node, disk) = (NodeId(77), unibody_dataplane::ids::DiskUuid(77));
-    let commands = [
-        add_node(dead_node, "n2", DEAD_ADDRESS),
-        add_disk(disk, dead_node, ""),
-    ];
-    for command in commands {
-        node.cluster.propose(node.cluster.request(), &command).unwrap();
-    }
-    let end = Instant::now() + Duration::from_secs(30);
-    loop {
+    node.propose(add_node(dead_node, "n2", DEAD_ADDRESS));
+    node.propose(add_disk(disk, dead_node, ""));
+    node.wait("the node counts as dead", |_| {
         let (status, problem) = node.ask("DELETE", &format!("/v1/disks/{disk}"), &node.token, None);
-        if status == 204 {
-            break;
-        }
-        assert!(problem.contains("node n2 does not answer"), "{problem}");
-        assert!(Instant::now() < end, "the node does not count as dead");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+        assert!(
+            status == 204 || problem.contains("node n2 does not answer"),
+            "{problem}"
+        );
+        status == 204
+    });
 }
 
 /// If an old image of the disk is restored later, a replica that was being rebuilt at that time must not be used,
@@ -201,21 +181,19 @@ fn a_disk_records_which_of_its_replicas_are_in_sync() {
     let ask = |command: &str, disk: &str, force: bool| {
         let request = match command {
             "disk-fail" => json!({ "command": command, "disk": disk, "force": force }),
-            "disk-add" => json!({ "command": command, "spec": format!("{disk},domain=c") }),
             _ => json!({ "command": command, "disk": disk }),
         };
-        let (status, answer) = node.send("POST", "/v1/nodes/n1/command", &request);
+        let (status, answer) = node.command(request);
         assert_eq!(status, 200, "{command} {disk}: {answer}");
     };
     let name = path.to_str().unwrap();
-    ask("disk-add", name, false);
-    node.wait("the node has three disks", |status| {
-        let disks = status["disks"].as_array().unwrap();
+    node.add_disk(&format!("{name},domain=c"));
+    node.wait_for_disks("the node has three disks", |disks| {
         disks.len() == 3 && disks.iter().all(|disk| disk["state"] == "online")
     });
     let new = json!({ "name": "v", "size": 8 << 20, "mirror": 3, "stripe_width": 1 });
-    node.done("POST", "/v1/volumes", &new);
-    node.done("POST", "/v1/volumes/v/attach", &json!({}));
+    node.post("/v1/volumes", new);
+    node.post("/v1/volumes/v/attach", json!({}));
     node.wait("the volume is healthy", |status| healthy(status, 1));
     let wait_for_in_sync = |count: usize| {
         node.wait("the state has the expected number of replicas in sync", |_| {

@@ -1,8 +1,6 @@
 //! Compares the API with its OpenAPI document: generates random valid and invalid requests from the document, sends
 //! them, and checks the answers against the document. The same seed gives the same requests.
 
-use std::io::{BufRead, BufReader};
-
 use serde_json::{Map, Value, json};
 use unibody_state::is_name;
 
@@ -309,7 +307,7 @@ fn answers_match_the_document() {
         }
         succeeded += u32::from(status < 300);
         if (path.ends_with("/drain") || path.ends_with("/maintenance")) && status < 300 {
-            node.done("POST", &named, &json!({ "on": false }));
+            node.post(&named, json!({ "on": false }));
         }
     }
     assert!(
@@ -322,16 +320,12 @@ fn answers_match_the_document() {
 fn the_stream_of_changes_matches_the_document_also_for_deleted_volumes() {
     let node = Node::start();
     let schemas = Schemas(serde_json::from_str(&document()).unwrap());
-    let stream = ureq::get(format!("http://{}/v1/watch", node.address))
-        .header("authorization", format!("Bearer {}", node.token))
-        .call()
-        .unwrap();
+    let lines = node.watch();
     let new = json!({ "name": "v", "size": 8 << 20 });
-    node.done("POST", "/v1/volumes", &new);
+    node.post("/v1/volumes", new);
     node.done("DELETE", "/v1/volumes/v", &json!(null));
     let schema = json!({ "$ref": "#/components/schemas/Changes" });
-    for line in BufReader::new(stream.into_body().into_reader()).lines() {
-        let line: Value = serde_json::from_str(&line.unwrap()).unwrap();
+    for line in lines {
         schemas
             .check(&schema, &line)
             .unwrap_or_else(|why| panic!("{why}: {line}"));
@@ -373,10 +367,6 @@ fn documented_limits_are_enforced() {
     // nodes.
     let id = node.cluster.identity().node;
     for node_name in [id.0.to_string(), id.to_string()] {
-        node.done(
-            "POST",
-            &format!("/v1/nodes/{node_name}/drain"),
-            &json!({ "on": false }),
-        );
+        node.post(&format!("/v1/nodes/{node_name}/drain"), json!({ "on": false }));
     }
 }

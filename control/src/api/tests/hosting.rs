@@ -1,6 +1,8 @@
 //! Tests of the requests for networks, placement, failover and events. No VM with a NIC is started here, because that
 //! would create devices on this machine.
 
+use unibody_state::fixtures::place_vm;
+
 use super::*;
 
 fn define(node: &Node, definition: &str) -> (u16, Value) {
@@ -83,20 +85,13 @@ fn networks_are_created_edited_and_deleted() {
     ] {
         assert_refused(define(&node, &format!("other 1 {words}")), status, text);
     }
-    node.done(
-        "POST",
-        "/v1/networks/lab/edit",
-        &json!({ "subnet": "192.168.78.0/24" }),
-    );
+    node.post("/v1/networks/lab/edit", json!({ "subnet": "192.168.78.0/24" }));
     let status = node.get("/v1/status");
     assert_eq!(status["vms"][0]["nics"][0]["address"], "192.168.78.2");
     assert_eq!(status["vms"][0]["nics"][0]["mac"], mac);
     assert_eq!(status["networks"][1]["vms"], json!(["m"]));
-    assert_refused(
-        node.send("DELETE", "/v1/networks/lab", &json!(null)),
-        409,
-        "VM m uses",
-    );
+    let deleted = node.send("DELETE", "/v1/networks/lab", &json!(null));
+    assert_refused(deleted, 409, "VM m uses");
     assert_eq!(define(&node, "m 1").0, 204);
     node.done("DELETE", "/v1/networks/lab", &json!(null));
 }
@@ -117,9 +112,7 @@ fn the_mtu_of_a_network_is_lowered_to_what_all_nodes_carry() {
         ..Default::default()
     };
     let reported = [(NodeId(1), status)].into();
-    state
-        .apply(&networks::mtu_corrections(&state, &reported)[0])
-        .unwrap();
+    state.apply_all([networks::mtu_corrections(&state, &reported).remove(0)]);
     assert_eq!(networks::summaries(&state, &reported)[0].mtu, Some(1230));
     assert_eq!(networks::mtu_corrections(&state, &reported), []);
 }
@@ -138,12 +131,12 @@ fn a_definition_replaces_only_the_one_that_the_client_has_read() {
 fn a_waiting_vm_lists_what_the_node_lacks_and_starts_once_that_is_there() {
     let node = Node::start();
     node.vms.lock().lacks = vec!["no VMM".into()];
-    node.done("POST", "/v1/nodes/n1/maintenance", &json!({ "on": true }));
+    node.post("/v1/nodes/n1/maintenance", json!({ "on": true }));
     assert_eq!(define(&node, &format!("m {}", 2u64 << 30)).0, 204);
     let refused = node.send("POST", "/v1/vms/m/start", &json!({ "node": "n1" }));
     assert_refused(refused, 409, "2048 MiB are needed");
     assert_eq!(node.get("/v1/vms/m")["state"], "stopped");
-    node.done("POST", "/v1/vms/m/start", &json!({}));
+    node.post("/v1/vms/m/start", json!({}));
     node.wait("all reasons are listed", |_| {
         let error = node.get("/v1/vms/m")["error"].to_string();
         ["Node n1", "maintenance", "memory", "no VMM"]
@@ -151,8 +144,8 @@ fn a_waiting_vm_lists_what_the_node_lacks_and_starts_once_that_is_there() {
             .all(|reason| error.contains(reason))
     });
     let epoch = node.cluster.view().state.vms["m"].epoch;
-    node.done("POST", "/v1/nodes/n1/maintenance", &json!({ "on": false }));
-    node.done("POST", "/v1/nodes/n1/memory", &json!({ "memory": 3u64 << 30 }));
+    node.post("/v1/nodes/n1/maintenance", json!({ "on": false }));
+    node.post("/v1/nodes/n1/memory", json!({ "memory": 3u64 << 30 }));
     node.wait("one reason is left", |status| {
         status["vms"][0]["waits_for"] == json!({ "n1": ["no VMM"] })
     });
@@ -163,7 +156,7 @@ fn a_waiting_vm_lists_what_the_node_lacks_and_starts_once_that_is_there() {
         epoch.wrapping_add(1),
         "it was placed once"
     );
-    node.done("POST", "/v1/vms/m/pause", &json!({}));
+    node.post("/v1/vms/m/pause", json!({}));
     node.wait("the VM is paused", |status| status["vms"][0]["state"] == "paused");
 }
 
@@ -173,7 +166,7 @@ fn a_start_on_a_chosen_node_outlasts_a_slow_check() {
     assert_eq!(define(&node, "m 1").0, 204);
     std::thread::scope(|scope| {
         let blocked = node.vms.lock();
-        scope.spawn(|| node.done("POST", "/v1/vms/m/start", &json!({ "node": "n1" })));
+        scope.spawn(|| node.post("/v1/vms/m/start", json!({ "node": "n1" })));
         // A single request to a node times out before this.
         std::thread::sleep(Duration::from_secs(4));
         drop(blocked);
@@ -192,18 +185,13 @@ fn a_silent_node_loses_a_vm_after_the_timeout_and_one_without_ha_on_request() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = silent.local_addr().unwrap().to_string();
     std::thread::spawn(move || silent.incoming().for_each(drop));
-    let propose = |command| node.cluster.propose(node.cluster.request(), &command).unwrap();
-    propose(add_node(NodeId(2), "n2", &address));
-    propose(add_node(NodeId(3), "n3", &address));
+    node.propose(add_node(NodeId(2), "n2", &address));
+    node.propose(add_node(NodeId(3), "n3", &address));
     let vm = |name: &str| Arc::clone(&node.cluster.view().state.vms[name]);
     for (name, words) in [("fenced", "net=default"), ("pinned", "ha=false")] {
         assert_eq!(define(&node, &format!("{name} 0 {words}")).0, 204);
-        node.done("POST", &format!("/v1/vms/{name}/start"), &json!({}));
-        propose(Command::PlaceVm {
-            name: name.into(),
-            node: Some(NodeId(2)),
-            epoch: vm(name).epoch,
-        });
+        node.post(&format!("/v1/vms/{name}/start"), json!({}));
+        node.propose(place_vm(name, Some(NodeId(2)), vm(name).epoch));
     }
     node.wait("the VM is taken", |_| vm("fenced").node.is_none());
     assert!(started.elapsed() >= Duration::from_secs(11));
@@ -224,21 +212,18 @@ fn a_silent_node_loses_a_vm_after_the_timeout_and_one_without_ha_on_request() {
         error.contains("`ha = false`") && error.contains("unibody node fail-over n2"),
         "{error}"
     );
-    assert_refused(
-        node.send("POST", "/v1/vms/pinned/start", &json!({ "node": "n1" })),
-        409,
-        "fail-over",
-    );
-    assert_refused(
-        node.send("DELETE", "/v1/nodes/n2", &json!(null)),
-        409,
-        "fail-over",
-    );
-    assert_refused(
-        node.send("POST", "/v1/nodes/n1/fail-over", &json!({})),
-        409,
-        "answers",
-    );
+    for (method, path, body, text) in [
+        (
+            "POST",
+            "/v1/vms/pinned/start",
+            json!({ "node": "n1" }),
+            "fail-over",
+        ),
+        ("DELETE", "/v1/nodes/n2", json!(null), "fail-over"),
+        ("POST", "/v1/nodes/n1/fail-over", json!({}), "answers"),
+    ] {
+        assert_refused(node.send(method, path, &body), 409, text);
+    }
     let moved = node.send("POST", "/v1/nodes/n2/fail-over", &json!({}));
     assert_eq!(moved, (200, json!({ "vms": ["pinned"] })));
     node.wait("the VM is taken", |_| vm("pinned").node.is_none());
@@ -247,17 +232,13 @@ fn a_silent_node_loses_a_vm_after_the_timeout_and_one_without_ha_on_request() {
 #[test]
 fn changes_and_failed_disks_are_recorded_without_secrets() {
     let node = Node::start();
-    let command = |body| node.done("POST", "/v1/nodes/n1/command", &body);
+    let command = |body| node.post("/v1/nodes/n1/command", body);
     command(json!({ "command": "status" }));
     command(json!({ "command": "vm", "name": "secret", "act": { "do": "last-killed" } }));
     assert_eq!(define(&node, "m 1 secret").0, 404);
     assert_eq!(node.send("POST", "/v1/secret", &json!({})).0, 404);
     assert_eq!(node.ask("DELETE", "/v1/volumes/secret", "secret", None).0, 401);
-    node.done(
-        "POST",
-        "/v1/volumes?secret",
-        &json!({ "name": "v", "size": 4096 }),
-    );
+    node.post("/v1/volumes?secret", json!({ "name": "v", "size": 4096 }));
     let all = wait_for_event(
         &node,
         "create a volume (name v, size 4 KiB), asked from 127.0.0.1: done",
@@ -280,5 +261,5 @@ fn changes_and_failed_disks_are_recorded_without_secrets() {
         assert_eq!(next.join().unwrap()[0]["number"], last + 1);
     });
     wait_for_event(&node, "disk-failed");
-    assert_eq!(node.ask("GET", "/v1/events?wait=61", &node.token, None).0, 400);
+    assert_eq!(node.status_of("GET", "/v1/events?wait=61"), 400);
 }

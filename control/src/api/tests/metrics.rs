@@ -99,7 +99,7 @@ fn parse(text: &str) -> BTreeMap<String, Metric> {
 #[test]
 fn every_released_name_is_served_beside_the_standard_one() {
     let node = Node::start();
-    node.done("POST", "/v1/volumes", &json!({ "name": "v", "size": 8 << 20 }));
+    node.post("/v1/volumes", json!({ "name": "v", "size": 8 << 20 }));
     node.wait("the volume is served", |status| {
         status["volumes"][0]["socket"].is_string()
     });

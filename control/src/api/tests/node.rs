@@ -1,10 +1,12 @@
 //! A node for tests of the API over HTTP.
 
+use std::io::{BufRead, BufReader};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use serde_json::{Value, json};
+use unibody_state::{Command, Disk};
 
 use super::fake_vms::FakeVms;
 use crate::api::serve;
@@ -42,8 +44,7 @@ impl Node {
             vms,
             running: Some(std::thread::spawn(move || agent.run())),
         };
-        node.wait("the disks are in service", |status| {
-            let disks = status["disks"].as_array().unwrap();
+        node.wait_for_disks("the disks are in service", |disks| {
             disks.len() == 2 && disks.iter().all(|disk| disk["state"] == "online")
         });
         node
@@ -66,10 +67,8 @@ impl Node {
             None => agent.run(request.body(()).unwrap()),
         }
         .unwrap();
-        (
-            answer.status().as_u16(),
-            answer.body_mut().read_to_string().unwrap(),
-        )
+        let text = answer.body_mut().read_to_string().unwrap();
+        (answer.status().as_u16(), text)
     }
 
     /// Sends a GET request, which has to succeed, and returns the answer.
@@ -89,6 +88,48 @@ impl Node {
     pub(super) fn done(&self, method: &str, path: &str, body: &Value) {
         let answer = self.send(method, path, body);
         assert!((200..300).contains(&answer.0), "{method} {path}: {answer:?}");
+    }
+
+    /// Sends a request without a body, and returns the status of the answer.
+    pub(super) fn status_of(&self, method: &str, path: &str) -> u16 {
+        self.ask(method, path, &self.token, None).0
+    }
+
+    /// Sends a POST request, which has to succeed.
+    pub(super) fn post(&self, path: &str, body: Value) {
+        self.done("POST", path, &body);
+    }
+
+    /// Sends a request for this node alone.
+    pub(super) fn command(&self, request: Value) -> (u16, Value) {
+        self.send("POST", "/v1/nodes/n1/command", &request)
+    }
+
+    pub(super) fn add_disk(&self, spec: &str) {
+        let (status, answer) = self.command(json!({ "command": "disk-add", "spec": spec }));
+        assert_eq!(status, 200, "{answer}");
+    }
+
+    /// Commits a command without the API.
+    pub(super) fn propose(&self, command: Command) {
+        self.cluster.propose(self.cluster.request(), &command).unwrap();
+    }
+
+    pub(super) fn first_disk(&self) -> Disk {
+        *self.cluster.view().state.disks.keys().next().unwrap()
+    }
+
+    /// The lines of the stream of changes.
+    pub(super) fn watch(&self) -> impl Iterator<Item = Value> + use<> {
+        let request = ureq::get(format!("http://{}/v1/watch", self.address));
+        let stream = request.header("authorization", format!("Bearer {}", self.token));
+        let lines = BufReader::new(stream.call().unwrap().into_body().into_reader()).lines();
+        lines.map(|line| serde_json::from_str(&line.unwrap()).unwrap())
+    }
+
+    /// [`Node::wait`] for the disks in the status.
+    pub(super) fn wait_for_disks(&self, what: &str, is_so: impl Fn(&[Value]) -> bool) {
+        self.wait(what, |status| is_so(status["disks"].as_array().unwrap()));
     }
 
     /// Waits until the status of the cluster satisfies a condition, at most 30 s.

@@ -9,10 +9,10 @@ use unibody_state::{Network, NetworkKind, Publish, Subnet, Vm};
 use super::fake_vms::FakeVms;
 use super::*;
 use crate::api::relay::{Endpoint, Relay};
+use crate::fixtures::{LIMIT, wait_for, wait_until};
 use crate::state_store::View;
 
 const TOKEN: &str = "token";
-const TIMEOUT: Duration = Duration::from_secs(60);
 /// The limit of each node for connections of published ports. One port gets a quarter.
 const PUBLISHED: usize = 8;
 
@@ -22,17 +22,6 @@ struct Pair {
     views: watch::Sender<Arc<View>>,
     nodes: Vec<(SocketAddr, Arc<Relay>)>,
     guest: TcpListener,
-}
-
-fn wait<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let end = Instant::now() + TIMEOUT;
-    loop {
-        if let Some(found) = look() {
-            return found;
-        }
-        assert!(Instant::now() < end, "timed out: {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
 }
 
 impl Pair {
@@ -57,18 +46,15 @@ impl Pair {
             "node": NodeId(2), "epoch": 1, "leaves": false, "held": 0,
             "nics": [{ "link": { "network": "lo" }, "mac": null, "address": "127.0.0.2" }],
         });
+        let network = Network {
+            id: 1,
+            kind,
+            last: None,
+        };
+        let vm = serde_json::from_value(vm).unwrap();
         pair.change(|state| {
-            state.networks.insert(
-                "lo".into(),
-                Network {
-                    id: 1,
-                    kind,
-                    last: None,
-                },
-            );
-            state
-                .vms
-                .insert("web".into(), serde_json::from_value(vm).unwrap());
+            state.networks.insert("lo".into(), network);
+            state.vms.insert("web".into(), vm);
         });
         pair
     }
@@ -92,7 +78,7 @@ impl Pair {
             Arc::clone(&relay),
             publish::address(&address.to_string()),
         ));
-        wait("the relay starts", || relay.published_runtime.get().map(drop));
+        wait_for("the relay starts", || relay.published_runtime.get().map(drop));
         let port = move |axum::extract::Path((name, port)), request| {
             relay.serve(name, Endpoint::Port(port), request)
         };
@@ -139,21 +125,21 @@ impl Pair {
             &path,
         );
         let stream = stream.map_err(|error| error.to_string())?;
-        stream.socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+        stream.socket.set_read_timeout(Some(LIMIT)).unwrap();
         Ok(stream)
     }
 
     fn connect(&self, node: usize, port: u16) -> TcpStream {
-        let user = wait("the port opens", || {
+        let user = wait_for("the port opens", || {
             TcpStream::connect((self.nodes[node].0.ip(), port)).ok()
         });
-        user.set_read_timeout(Some(TIMEOUT)).unwrap();
+        user.set_read_timeout(Some(LIMIT)).unwrap();
         user
     }
 
     fn accept(&self) -> TcpStream {
-        let (guest, _) = wait("the guest gets a connection", || self.guest.accept().ok());
-        guest.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let (guest, _) = wait_for("the guest gets a connection", || self.guest.accept().ok());
+        guest.set_read_timeout(Some(LIMIT)).unwrap();
         guest
     }
 }
@@ -228,15 +214,13 @@ fn a_port_that_is_taken_is_reported_and_opened_later() {
     let take = || TcpListener::bind((address.ip(), 20_003)).ok();
     let other = take().unwrap();
     pair.publish([20_003]);
-    let notice = wait("the notice", || relay.notices.borrow().first().cloned());
+    let notice = wait_for("the notice", || relay.notices.borrow().first().cloned());
     assert!(notice.contains("port 20003 of VM web"), "{notice}");
     drop(other);
-    wait("the notice ends", || {
-        relay.notices.borrow().is_empty().then_some(())
-    });
+    wait_until("the notice ends", || relay.notices.borrow().is_empty());
     let (user, guest) = (pair.connect(0, 20_003), pair.accept());
     pair.publish([]);
-    wait("the port is closed", take);
+    wait_for("the port is closed", take);
     transfer(user, guest);
 }
 
@@ -257,8 +241,8 @@ fn full_published_ports_do_not_keep_operators_out() {
         user.shutdown(Shutdown::Both).unwrap();
     }
     for (_, relay) in &pair.nodes {
-        wait("all places are free", || {
-            (relay.published.available_permits() == PUBLISHED).then_some(())
+        wait_until("all places are free", || {
+            relay.published.available_permits() == PUBLISHED
         });
     }
     transfer(pair.connect(0, 20_014), pair.accept());

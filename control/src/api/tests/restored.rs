@@ -2,44 +2,25 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use unibody_client::status::NodeStatus;
 use unibody_dataplane::ids::DiskUuid;
-use unibody_state::fixtures::create_volume;
-use unibody_state::{Command, FORMAT, Refused};
+use unibody_state::Refused;
+use unibody_state::fixtures::{create_volume, disk_out};
 
 use super::fake_vms::FakeVms;
-use crate::cluster::{AgentError, Member, MemberHandle, NodeConfig};
-use crate::fixtures::{free_address, node_setup};
-use crate::raft::{Cluster, FILE, Options, ProposeError, Start, Timing};
-
-fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let end = Instant::now() + Duration::from_secs(60);
-    while !is_so() {
-        assert!(Instant::now() < end, "not within a minute: {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
+use crate::cluster::{Member, MemberHandle, NodeConfig};
+use crate::fixtures::{free_address, node_setup, raft_options, wait_until};
+use crate::raft::{Cluster, FILE, ProposeError, Start};
 
 /// Runs a node until `act` returns, then stops it. The node closes its disks, but its state store stays open until the
 /// process ends.
 fn run(dir: &Path, start: &Start, act: impl FnOnce(&Cluster, &MemberHandle)) {
     let mut config = NodeConfig::load(dir).unwrap();
-    let mut started = None;
-    // Another test may take the port first.
-    wait_until("the node has a port", || {
-        config.listen = free_address();
-        config.address = config.listen.clone();
-        started = Some(Member::start(
-            dir,
-            config.clone(),
-            start,
-            Arc::new(FakeVms::default()),
-        ));
-        !matches!(started, Some(Err(AgentError::Listen { .. })))
-    });
-    let agent = started.unwrap().unwrap();
+    config.listen = free_address();
+    config.address = config.listen.clone();
+    let agent = Member::start(dir, config, start, Arc::new(FakeVms::default())).unwrap();
     let (handle, cluster) = (agent.handle(), agent.cluster());
     let running = std::thread::spawn(move || agent.run());
     act(&cluster, &handle);
@@ -111,10 +92,7 @@ fn uuid(cluster: &Cluster, name: &str) -> DiskUuid {
 }
 
 fn remove(cluster: &Cluster, name: &str) {
-    let out = Command::DiskOut {
-        disk: uuid(cluster, name),
-        lost: false,
-    };
+    let out = disk_out(uuid(cluster, name));
     cluster.propose(cluster.request(), &out).unwrap();
 }
 
@@ -160,17 +138,16 @@ fn stopped_node_with_volume(dir: &Path) -> PathBuf {
 fn a_restored_node_continues_from_the_data_on_its_disks() {
     let dir = tempfile::tempdir().unwrap();
     let state = stopped_node_with_volume(dir.path());
-    let [backup, second, third, restored] =
-        ["backup", "second", "third", "restored"].map(|name| dir.path().join(name));
+    let backup = dir.path().join("backup");
     copy(&state, &backup);
-    let resume = Start::Resume(vec![]);
     let mut last = 0;
-    for (from, to) in [(&state, &second), (&second, &third)] {
-        copy(from, to);
-        run(to, &resume, |cluster, handle| last = healthy(cluster, handle));
-    }
-    copy(&backup, &restored);
-    run(&restored, &resume, |cluster, handle| {
+    let second = run_copy(&state, "second", |cluster, handle| {
+        last = healthy(cluster, handle)
+    });
+    run_copy(&second, "third", |cluster, handle| {
+        last = healthy(cluster, handle)
+    });
+    run_copy(&backup, "restored", |cluster, handle| {
         assert!(healthy(cluster, handle) > last);
     });
 }
@@ -191,19 +168,8 @@ fn while_a_restored_node_waits_for_a_disk_no_node_joins_and_no_volume_is_created
         let runtime = tokio::runtime::Runtime::new().unwrap();
         blocked(handle, "may have newer data");
         let first = cluster.identity().node;
-        let options = Options {
-            dir: joins,
-            name: "n2".into(),
-            addresses: vec![free_address()],
-            domain: "d2".into(),
-            memory: 0,
-            token: NodeConfig::load(&state).unwrap().wire_token(),
-            incarnation: crate::raft::random(),
-            timing: Timing::default(),
-            knows: FORMAT,
-            gate: None,
-            pace: None,
-        };
+        let token = NodeConfig::load(&state).unwrap().wire_token();
+        let options = raft_options(joins, "n2", vec![free_address()], token);
         let seeds = cluster.view().state.nodes[&first].addresses.clone();
         let second = Cluster::start(options, &Start::Join(seeds)).unwrap();
         wait_until("the new node is refused", || {

@@ -15,20 +15,26 @@ fn wait_for_state(node: &Node, wanted: &str) {
     node.wait(&what, |status| status["vms"][0]["state"] == wanted);
 }
 
+fn start(node: &Node) {
+    node.post("/v1/vms/m/start", json!({}));
+    wait_for_state(node, "running");
+}
+
+fn stop(node: &Node) {
+    node.post("/v1/vms/m/stop", json!({}));
+    wait_for_state(node, "stopped");
+}
+
 /// Waits until the fake host satisfies a condition.
 fn wait_for_host(node: &Node, what: &str, is_so: impl Fn(&fake_vms::Behaviour) -> bool) {
-    let end = Instant::now() + Duration::from_secs(30);
-    while !is_so(&node.vms.lock()) {
-        assert!(Instant::now() < end, "not within 30 s: {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    node.wait(what, |_| is_so(&node.vms.lock()));
 }
 
 /// Starts a node with these volumes and a stopped VM `m`, which has the first of them.
 fn node_with_volumes(names: &[&str]) -> Node {
     let node = Node::start();
     for name in names {
-        node.done("POST", "/v1/volumes", &json!({ "name": name, "size": 8 << 20 }));
+        node.post("/v1/volumes", json!({ "name": name, "size": 8 << 20 }));
     }
     define(&node, &format!("m 1000000 {}", names[0]));
     node
@@ -37,8 +43,7 @@ fn node_with_volumes(names: &[&str]) -> Node {
 /// Like [`node_with_volumes`], but the VM runs.
 fn node_with_running_vm(names: &[&str]) -> Node {
     let node = node_with_volumes(names);
-    node.done("POST", "/v1/vms/m/start", &json!({}));
-    wait_for_state(&node, "running");
+    start(&node);
     node
 }
 
@@ -68,7 +73,7 @@ fn starting_and_stopping_a_vm_does_not_change_its_definition() {
         for what in ["start", "stop"] {
             let node = &node;
             let path = format!("/v1/vms/m/{what}");
-            scope.spawn(move || (0..60).for_each(|_| node.done("POST", &path, &json!({}))));
+            scope.spawn(move || (0..60).for_each(|_| node.post(&path, json!({}))));
         }
         for memory in 2..60 {
             define(&node, &format!("m {memory}"));
@@ -109,16 +114,13 @@ fn long_names_are_refused_until_all_nodes_accept_them() {
 fn a_running_vm_keeps_its_memory_until_its_next_start() {
     let node = Node::start();
     define(&node, &format!("m {}", 1 << 29));
-    node.done("POST", "/v1/vms/m/start", &json!({}));
-    wait_for_state(&node, "running");
+    start(&node);
     define(&node, &format!("m {}", 1 << 20));
     let free = || node.get("/v1/status")["nodes"][0]["memory_free"].clone();
     assert_eq!(free(), json!(1 << 29));
     assert!(node.cluster.view().state.vms["m"].spec.run);
-    node.done("POST", "/v1/vms/m/stop", &json!({}));
-    wait_for_state(&node, "stopped");
-    node.done("POST", "/v1/vms/m/start", &json!({}));
-    wait_for_state(&node, "running");
+    stop(&node);
+    start(&node);
     assert_eq!(free(), json!((1 << 30) - (1 << 20)));
 }
 
@@ -126,18 +128,18 @@ fn a_running_vm_keeps_its_memory_until_its_next_start() {
 fn a_vm_runs_until_it_is_stopped() {
     let node = node_with_volumes(&["root"]);
     wait_for_state(&node, "stopped");
-    node.done("POST", "/v1/vms/m/start", &json!({ "node": "n1" }));
+    node.post("/v1/vms/m/start", json!({ "node": "n1" }));
     wait_for_state(&node, "running");
-    assert_eq!(node.ask("DELETE", "/v1/vms/m", &node.token, None).0, 409);
-    assert_eq!(node.ask("DELETE", "/v1/volumes/root", &node.token, None).0, 409);
-    assert_eq!(node.ask("POST", "/v1/vms/m/stop", &node.token, None).0, 204);
+    assert_eq!(node.status_of("DELETE", "/v1/vms/m"), 409);
+    assert_eq!(node.status_of("DELETE", "/v1/volumes/root"), 409);
+    assert_eq!(node.status_of("POST", "/v1/vms/m/stop"), 204);
     wait_for_state(&node, "stopped");
-    assert_eq!(node.ask("DELETE", "/v1/vms/m", &node.token, None).0, 204);
+    assert_eq!(node.status_of("DELETE", "/v1/vms/m"), 204);
     let huge = format!("big {} root", 2u64 << 30);
     node.done("PUT", "/v1/vms/big", &json!({ "definition": huge }));
     let started = node.send("POST", "/v1/vms/big/start", &json!({ "node": "n1" }));
     assert_eq!(started.0, 409);
-    node.done("POST", "/v1/vms/big/start", &json!({}));
+    node.post("/v1/vms/big/start", json!({}));
     wait_for_state(&node, "waiting");
 }
 
@@ -149,24 +151,21 @@ fn changes_to_a_running_vm_are_saved_in_its_definition() {
         409,
         "the VM does not run"
     );
-    node.done("POST", "/v1/vms/m/start", &json!({}));
-    wait_for_state(&node, "running");
+    start(&node);
     let paused = || node.vms.lock().running["m"].paused;
-    node.done("POST", "/v1/vms/m/pause", &json!({}));
+    node.post("/v1/vms/m/pause", json!({}));
     assert!(paused());
-    node.done("POST", "/v1/vms/m/resume", &json!({}));
+    node.post("/v1/vms/m/resume", json!({}));
     assert!(!paused());
 
     let data = json!({ "volume": "data" });
-    node.done("POST", "/v1/vms/m/volumes", &data);
+    node.post("/v1/vms/m/volumes", data.clone());
     let both = ["root", "data"].map(str::to_owned).to_vec();
     assert_eq!(volumes(&node), (json!(both), both.clone()));
     assert_eq!(node.get("/v1/status")["vms"][0]["volumes"], json!(both));
     let restart = || {
-        node.done("POST", "/v1/vms/m/stop", &json!({}));
-        wait_for_state(&node, "stopped");
-        node.done("POST", "/v1/vms/m/start", &json!({}));
-        wait_for_state(&node, "running");
+        stop(&node);
+        start(&node);
     };
     restart();
     assert_eq!(
@@ -174,17 +173,17 @@ fn changes_to_a_running_vm_are_saved_in_its_definition() {
         (json!(both), both),
         "the VM still has the volume after a restart"
     );
-    node.done("POST", "/v1/vms/m/volumes/remove", &data);
+    node.post("/v1/vms/m/volumes/remove", data.clone());
     let root = vec!["root".to_owned()];
     assert_eq!(volumes(&node), (json!(root), root.clone()));
     restart();
     assert_eq!(volumes(&node), (json!(root), root));
     assert_eq!(node.send("POST", "/v1/vms/m/volumes/remove", &data).0, 404);
 
-    node.done("POST", "/v1/vms/m/kill", &json!({}));
+    node.post("/v1/vms/m/kill", json!({}));
     wait_for_state(&node, "stopped");
     assert_eq!(node.get("/v1/vms/m")["process"], json!(null));
-    assert_eq!(node.ask("GET", "/v1/vms/x", &node.token, None).0, 404);
+    assert_eq!(node.status_of("GET", "/v1/vms/x"), 404);
 }
 
 #[test]
@@ -211,7 +210,7 @@ fn concurrent_volume_changes_are_all_kept() {
         std::thread::scope(|scope| {
             for name in &names[1..] {
                 let node = &node;
-                scope.spawn(move || node.done("POST", path, &json!({ "volume": name })));
+                scope.spawn(move || node.post(path, json!({ "volume": name })));
             }
         });
         let (defined, running) = volumes(&node);
@@ -227,8 +226,7 @@ fn concurrent_volume_changes_are_all_kept() {
         request_for_each("/v1/vms/m/volumes/remove"),
         (["root".to_owned()].into(), [].into())
     );
-    node.done("POST", "/v1/vms/m/start", &json!({}));
-    wait_for_state(&node, "running");
+    start(&node);
     assert_eq!(
         request_for_each("/v1/vms/m/volumes"),
         (every.clone(), every),
@@ -257,7 +255,7 @@ fn volumes_can_be_added_and_removed_while_a_vm_starts() {
     let node = node_with_volumes(&["root", "old", "new"]);
     define(&node, "m 1000000 root old");
     node.vms.lock().hold_starts = true;
-    node.done("POST", "/v1/vms/m/start", &json!({}));
+    node.post("/v1/vms/m/start", json!({}));
     wait_for_host(&node, "the start has begun", |vms| vms.starts == 1);
     std::thread::scope(|scope| {
         let new = json!({ "volume": "new" });
@@ -297,7 +295,7 @@ fn a_stop_or_kill_does_not_wait_for_an_earlier_request() {
             let body = json!({ "volume": "root", "seconds": 3600 });
             let removed = send_in_background(scope, &node, "/v1/vms/m/volumes/remove", body);
             wait_for_host(&node, "the guest is asked", |vms| vms.waiting == 1);
-            node.done("POST", &format!("/v1/vms/m/{what}"), &json!({ "seconds": 0 }));
+            node.post(&format!("/v1/vms/m/{what}"), json!({ "seconds": 0 }));
             wait_for_state(&node, "stopped");
             removed.join().unwrap();
         });
@@ -311,9 +309,9 @@ fn a_vm_that_is_killed_while_it_starts_does_not_keep_running() {
     let mut host = node.vms.lock();
     (host.hold_starts, host.stubborn) = (true, true);
     drop(host);
-    node.done("POST", "/v1/vms/m/start", &json!({}));
+    node.post("/v1/vms/m/start", json!({}));
     wait_for_host(&node, "the start has begun", |vms| vms.starts == 1);
-    node.done("POST", "/v1/vms/m/kill", &json!({}));
+    node.post("/v1/vms/m/kill", json!({}));
     node.vms.lock().hold_starts = false;
     wait_for_state(&node, "stopped");
     let host = node.vms.lock();
@@ -323,7 +321,7 @@ fn a_vm_that_is_killed_while_it_starts_does_not_keep_running() {
 #[test]
 fn a_stop_uses_the_requested_timeout_and_a_later_stop_can_shorten_it() {
     let node = node_with_running_vm(&["root"]);
-    let stop = |body| node.done("POST", "/v1/vms/m/stop", &body);
+    let stop = |body| node.post("/v1/vms/m/stop", body);
     node.vms.lock().stubborn = true;
     for seconds in [1234, 1000] {
         stop(json!({ "seconds": seconds }));
@@ -336,8 +334,7 @@ fn a_stop_uses_the_requested_timeout_and_a_later_stop_can_shorten_it() {
     let long = node.send("POST", "/v1/vms/m/stop", &json!({ "seconds": 3601 }));
     assert_eq!(long.0, 400, "{long:?}");
     node.vms.lock().stubborn = false;
-    node.done("POST", "/v1/vms/m/start", &json!({}));
-    wait_for_state(&node, "running");
+    start(&node);
     stop(json!(null));
     wait_for_state(&node, "stopped");
     assert_eq!(node.vms.lock().stop_timeout, Some(Duration::from_secs(60)));
@@ -349,7 +346,7 @@ fn a_vm_whose_guest_can_not_be_asked_to_shut_down_is_killed_after_the_timeout() 
     let node = node_with_running_vm(&["root"]);
     node.vms.lock().unreachable = true;
     let started = Instant::now();
-    node.done("POST", "/v1/vms/m/stop", &json!({ "seconds": 3 }));
+    node.post("/v1/vms/m/stop", json!({ "seconds": 3 }));
     wait_for_state(&node, "stopped");
     assert!(started.elapsed() >= Duration::from_secs(3));
 }
@@ -410,17 +407,9 @@ fn a_request_for_a_vm_on_a_node_that_hangs_fails_soon() {
         incarnation: 1,
     };
     state.apply(&add).unwrap();
-    let place = Command::PlaceVm {
-        name: "m".into(),
-        node: Some(other),
-        epoch: state.vms["m"].epoch,
-    };
-    state.apply(&place).unwrap();
+    state.place("m", Some(other));
     let api = api(&node);
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     let status = LocalRequest::Vm {
         name: "m".into(),
         act: VmAct::Status,
@@ -448,14 +437,13 @@ fn a_vm_that_does_not_start_is_placed_again_and_its_status_has_the_error() {
     define(&node, "m 1");
     let epoch = || node.cluster.view().state.vms["m"].epoch;
     let first = epoch();
-    node.done("POST", "/v1/vms/m/start", &json!({}));
+    node.post("/v1/vms/m/start", json!({}));
     node.wait("the status says why the VM does not run", |status| {
         let vm = &status["vms"][0];
         vm["state"] == "starting" && vm["error"] == "on node n1: there is no kernel"
     });
-    let add = add_node(NodeId(77), "n2", &crate::fixtures::free_address());
-    node.cluster.propose(node.cluster.request(), &add).unwrap();
-    node.done("POST", "/v1/nodes/n2/memory", &json!({ "memory": 1 << 30 }));
+    node.propose(add_node(NodeId(77), "n2", &crate::fixtures::free_address()));
+    node.post("/v1/nodes/n2/memory", json!({ "memory": 1 << 30 }));
     node.wait("the node gives the VM up", |_| epoch().wrapping_sub(first) > 1);
     node.vms.lock().starts_fail = false;
     node.wait("the VM runs", |status| {

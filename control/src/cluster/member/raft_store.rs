@@ -183,25 +183,15 @@ mod tests {
     use unibody_state::BATCH_MAX;
 
     use super::*;
-    use crate::raft::{Options, REMEMBERED, Start, Timing};
+    use crate::fixtures::raft_options;
+    use crate::raft::{REMEMBERED, Start};
 
     /// A node is cut off while a proposal is in flight, and returns after Raft has forgotten the request id.
     #[test]
     fn a_proposal_whose_id_is_forgotten_gets_a_new_id() {
         let dir = tempfile::tempdir().unwrap();
-        let options = Options {
-            dir: dir.path().to_path_buf(),
-            name: "n1".into(),
-            addresses: vec!["127.0.0.1:1".into()],
-            domain: "d".into(),
-            memory: 0,
-            token: Token::new(b"secret"),
-            incarnation: 1,
-            timing: Timing::default(),
-            knows: unibody_state::FORMAT,
-            gate: None,
-            pace: None,
-        };
+        let addresses = vec!["127.0.0.1:1".into()];
+        let options = raft_options(dir.path().into(), "n1", addresses, Token::new(b"secret"));
         let cluster = Arc::new(Cluster::start(options, &Start::Init).unwrap());
         cluster.wait_member(Duration::from_secs(60)).unwrap();
         let node = cluster.identity().node;
@@ -216,10 +206,7 @@ mod tests {
             cluster.propose(old, &command),
             Err(ProposeError::Forgotten)
         ));
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .unwrap();
+        let runtime = tokio::runtime::Runtime::new().unwrap();
         let outcome = propose_with_id(&cluster, old, command);
         let outcome =
             runtime.block_on(async { tokio::time::timeout(Duration::from_secs(60), outcome).await });

@@ -15,19 +15,19 @@ use std::collections::BTreeSet;
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tempfile::TempDir;
 use unibody_dataplane::boot_time::BootTime;
 use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::wire::handshake::Token;
+use unibody_state::fixtures::{self, attach};
 use unibody_state::{Applied, Command, FORMAT, NodeId, Refused, State};
 
+use crate::fixtures::{LIMIT, raft_options, wait_for, wait_until};
 use crate::raft::lease::LEASE;
 use crate::raft::store::{FILE, Part, StoreError};
-use crate::raft::{Cluster, ClusterError, Gate, Options, ProposeError, Start, Timing};
-
-const LIMIT: Duration = Duration::from_secs(60);
+use crate::raft::{Cluster, ClusterError, Gate, Options, ProposeError, Start, Status, Timing};
 
 const TIMING: Timing = Timing {
     heartbeat: Duration::from_millis(100),
@@ -38,14 +38,6 @@ const TIMING: Timing = Timing {
     keep_entries: 10,
 };
 
-fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !holds() {
-        assert!(start.elapsed() < LIMIT, "this did not happen in time: {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
 thread_local! {
     /// The delay of each message of this thread's calls, in each direction.
     static DELAY: Cell<Duration> = const { Cell::new(Duration::ZERO) };
@@ -53,7 +45,7 @@ thread_local! {
 
 /// The links that are cut, as (from, to).
 #[derive(Clone, Default)]
-pub(crate) struct Cuts(Arc<Mutex<BTreeSet<(NodeId, NodeId)>>>);
+struct Cuts(Arc<Mutex<BTreeSet<(NodeId, NodeId)>>>);
 
 impl Cuts {
     fn gate(&self) -> Gate {
@@ -73,88 +65,78 @@ impl Cuts {
     }
 }
 
+/// What is wrong with the disk of a member.
+#[derive(Default)]
+struct Faults {
+    /// Delay of each write of its log, milliseconds.
+    slow: AtomicU64,
+    /// Each write of its log fails.
+    full: AtomicBool,
+    /// Each write of a snapshot fails.
+    snapshots_fail: AtomicBool,
+}
+
 pub(crate) struct Member {
     dir: TempDir,
     pub(crate) options: Options,
     pub(crate) cluster: Option<Cluster>,
-    /// Delay of each write of its log, milliseconds.
-    slow: Arc<AtomicU64>,
-    /// Each write of its log fails.
-    full: Arc<AtomicBool>,
-    /// Each write of a snapshot fails.
-    snapshots_fail: Arc<AtomicBool>,
+    faults: Arc<Faults>,
 }
 
 impl Member {
-    fn new(name: &str, cuts: &Cuts, timing: Timing) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let slow = Arc::new(AtomicU64::new(0));
-        let full = Arc::new(AtomicBool::new(false));
-        let snapshots_fail = Arc::new(AtomicBool::new(false));
-        let (disk, is_full, fails) = (Arc::clone(&slow), Arc::clone(&full), Arc::clone(&snapshots_fail));
+    fn new(name: &str) -> Self {
+        let (dir, faults) = (tempfile::tempdir().unwrap(), Arc::new(Faults::default()));
+        let (disk, token) = (Arc::clone(&faults), Token::new(b"a secret of this cluster"));
         let options = Options {
-            dir: dir.path().join("state"),
-            name: name.into(),
-            addresses: Vec::new(),
-            domain: format!("rack-{name}"),
             memory: 1 << 30,
-            token: Token::new(b"a secret of this cluster"),
-            incarnation: 0,
-            timing,
-            gate: Some(cuts.gate()),
-            knows: FORMAT,
+            timing: TIMING,
             pace: Some(Arc::new(move |part| {
-                std::thread::sleep(Duration::from_millis(disk.load(Ordering::Relaxed)));
-                let fails = part == Part::Snapshot && fails.load(Ordering::Relaxed);
-                match fails || is_full.load(Ordering::Relaxed) {
+                std::thread::sleep(Duration::from_millis(disk.slow.load(Ordering::Relaxed)));
+                let fails = part == Part::Snapshot && disk.snapshots_fail.load(Ordering::Relaxed);
+                match fails || disk.full.load(Ordering::Relaxed) {
                     true => Err(std::io::ErrorKind::StorageFull.into()),
                     false => Ok(()),
                 }
             })),
+            ..raft_options(dir.path().join("state"), name, Vec::new(), token)
         };
         Member {
             dir,
             options,
             cluster: None,
-            slow,
-            full,
-            snapshots_fail,
+            faults,
         }
     }
 
     /// Runs the node as a new process would: with another incarnation, and at the same address as before, if it had
     /// one.
     fn start(&mut self, start: &Start) {
-        let begin = Instant::now();
-        let address = self
-            .options
-            .addresses
-            .first()
-            .map_or("127.0.0.1:0", String::as_str);
-        let listener = loop {
-            match TcpListener::bind(address) {
-                // The node that was dropped before may still be listening.
-                Err(_) if begin.elapsed() < LIMIT => std::thread::sleep(Duration::from_millis(20)),
-                bound => break bound.unwrap(),
-            }
-        };
+        let address = self.options.addresses.first();
+        let address = address.map_or("127.0.0.1:0", String::as_str);
+        // The node that was dropped before may still be listening, and may not have released its file yet.
+        let listener = wait_for("the address is free", || TcpListener::bind(address).ok());
         self.options.addresses = vec![listener.local_addr().unwrap().to_string()];
         self.options.incarnation = crate::raft::random();
-        let cluster = loop {
+        let cluster = wait_for("the file is free", || {
             match Cluster::start(self.options.clone(), start) {
-                // The node that was dropped before may not have released its file yet.
-                Err(ClusterError::Store(StoreError::InUse(_))) if begin.elapsed() < LIMIT => {
-                    std::thread::sleep(Duration::from_millis(20));
-                }
-                started => break started.unwrap(),
+                Err(ClusterError::Store(StoreError::InUse(_))) => None,
+                started => Some(started.unwrap()),
             }
-        };
+        });
         cluster.listen(listener).unwrap();
         self.cluster = Some(cluster);
     }
 
     fn up(&self) -> &Cluster {
         self.cluster.as_ref().expect("the node is running")
+    }
+
+    fn status(&self) -> Status {
+        self.up().status()
+    }
+
+    fn try_propose(&self, command: &Command) -> Result<Applied, ProposeError> {
+        self.up().propose(self.up().request(), command)
     }
 
     fn id(&self) -> NodeId {
@@ -167,15 +149,16 @@ impl Member {
 }
 
 /// Starts a cluster of `count` nodes. All are members when this returns.
-pub(crate) fn cluster(count: usize, cuts: &Cuts) -> Vec<Member> {
-    cluster_that_knows(FORMAT, count, cuts)
+pub(crate) fn cluster(count: usize) -> Vec<Member> {
+    cluster_with(FORMAT, count, &Cuts::default())
 }
 
-/// [`cluster`], with programs whose newest format is `format`.
-fn cluster_that_knows(format: u32, count: usize, cuts: &Cuts) -> Vec<Member> {
+/// [`cluster`], with programs whose newest format is `format`, and with links that can be cut.
+fn cluster_with(format: u32, count: usize, cuts: &Cuts) -> Vec<Member> {
     let mut members = Vec::new();
     for number in 0..count {
-        let mut member = Member::new(&format!("n{number}"), cuts, TIMING);
+        let mut member = Member::new(&format!("n{number}"));
+        member.options.gate = Some(cuts.gate());
         member.options.knows = format;
         let start = match members.last() {
             None => Start::Init,
@@ -189,7 +172,7 @@ fn cluster_that_knows(format: u32, count: usize, cuts: &Cuts) -> Vec<Member> {
     let wanted = [0, 1, 1, 3, 3, 5, 5][count];
     wait_until("all voters", || {
         members.iter().all(|member| {
-            let status = member.up().status();
+            let status = member.status();
             status.voters.len() == wanted
                 && status.learners.len() == count - wanted
                 && status.leader.is_some()
@@ -217,46 +200,46 @@ impl Drop for PrintOnFailure<'_> {
 
 fn leader(members: &[Member]) -> usize {
     let _print = PrintOnFailure(members);
-    let mut found = None;
-    wait_until("a leader that a majority follows", || {
-        let running = || {
-            members
-                .iter()
-                .enumerate()
-                .filter(|(_, member)| member.cluster.is_some())
-        };
-        found = running()
-            .find(|(_, member)| {
-                let led = running().filter(|(_, other)| {
-                    let status = other.up().status();
-                    status.leader == Some(member.id()) && status.term == member.up().status().term
-                });
-                member.up().is_leader() && led.count() * 2 > members.len()
-            })
-            .map(|(index, _)| index);
-        found.is_some()
-    });
-    found.unwrap()
+    wait_for("a leader that a majority follows", || {
+        let running = members.iter().filter(|member| member.cluster.is_some());
+        members.iter().position(|member| {
+            let led = running.clone().filter(|other| {
+                let status = other.status();
+                status.leader == Some(member.id()) && status.term == member.status().term
+            });
+            member.cluster.is_some() && member.up().is_leader() && led.count() * 2 > members.len()
+        })
+    })
 }
 
 fn add_disk(member: &Member, number: u128) -> Command {
-    Command::AddDisk {
-        disk: DiskUuid(number),
-        node: member.id(),
-        domain: String::new(),
-        bytes: 1 << 30,
-    }
+    fixtures::add_disk(DiskUuid(number), member.id(), "")
 }
 
 fn propose(member: &Member, command: &Command) -> Applied {
-    member.up().propose(member.up().request(), command).unwrap()
+    member.try_propose(command).unwrap()
+}
+
+/// Starts a node again, and waits until all running nodes know its new process.
+fn resume(members: &mut [Member], number: usize) {
+    members[number].start(&Start::Resume(vec![]));
+    let _print = PrintOnFailure(members);
+    let (id, incarnation) = (members[number].id(), members[number].options.incarnation);
+    let knows =
+        |member: &Member| member.state().nodes.get(&id).map(|node| node.incarnation) == Some(incarnation);
+    wait_until("the new process is known", || {
+        members
+            .iter()
+            .filter(|member| member.cluster.is_some())
+            .all(knows)
+    });
 }
 
 /// Waits until all running members have the same state, and checks its consistency.
 fn wait_equal(members: &[Member]) {
     let _print = PrintOnFailure(members);
     let running = || members.iter().filter(|member| member.cluster.is_some());
-    let index = running().map(|member| member.up().status().last).max().unwrap();
+    let index = running().map(|member| member.status().last).max().unwrap();
     wait_until("all have applied everything", || {
         running().all(|member| member.up().view().applied >= index)
     });
@@ -271,22 +254,23 @@ fn wait_equal(members: &[Member]) {
 }
 
 fn volume(name: &str, disks: &[u128]) -> Command {
-    Command::CreateVolume {
-        name: name.into(),
-        size: 1 << 20,
-        mirror: disks.len() as u32,
-        stripe_unit: 1 << 18,
-        stripe_width: 1,
-        read_only: false,
-        instance: 1,
-        chunks: vec![disks.iter().map(|&disk| DiskUuid(disk)).collect()],
+    fixtures::create_volume(name, vec![disks.iter().map(|&disk| DiskUuid(disk)).collect()])
+}
+
+/// Gives each member a disk, and creates a volume `v`. Returns the leader and a follower.
+fn with_volume(members: &[Member]) -> (&Member, &Member) {
+    for (number, member) in (1..).zip(members) {
+        propose(member, &add_disk(member, number));
     }
+    propose(&members[0], &volume("v", &[1, 2]));
+    wait_equal(members);
+    let leading = leader(members);
+    (&members[leading], &members[(leading + 1) % members.len()])
 }
 
 #[test]
 fn every_node_can_propose_and_a_lost_leader_is_replaced() {
-    let cuts = Cuts::default();
-    let mut members = cluster(3, &cuts);
+    let mut members = cluster(3);
     for (number, member) in (1..).zip(&members) {
         assert_eq!(propose(member, &add_disk(member, number)), Applied::Done);
         assert!(
@@ -294,9 +278,7 @@ fn every_node_can_propose_and_a_lost_leader_is_replaced() {
             "the proposing node sees the effect"
         );
     }
-    let refused = members[1]
-        .up()
-        .propose(members[1].up().request(), &volume("v", &[1, 9]));
+    let refused = members[1].try_propose(&volume("v", &[1, 9]));
     assert!(matches!(
         refused,
         Err(ProposeError::Refused(Refused::Placement { chunk: 0, .. }))
@@ -308,14 +290,8 @@ fn every_node_can_propose_and_a_lost_leader_is_replaced() {
     propose(&members[other], &volume("v", &[1, 2]));
     // Start the node at a new address, which the others do not know.
     members[lost].options.addresses.clear();
-    members[lost].start(&Start::Resume(vec![]));
+    resume(&mut members, lost);
     let _print = PrintOnFailure(&members);
-    wait_until("the new process is known", || {
-        let (id, incarnation) = (members[lost].id(), members[lost].options.incarnation);
-        members
-            .iter()
-            .all(|member| member.state().nodes[&id].incarnation == incarnation)
-    });
     wait_equal(&members);
     assert!(members[lost].state().volumes.contains_key("v"));
     let confirmed = members[other].up().confirmed().unwrap();
@@ -325,7 +301,7 @@ fn every_node_can_propose_and_a_lost_leader_is_replaced() {
 #[test]
 fn a_leader_that_is_cut_off_commits_nothing_until_it_is_back() {
     let cuts = Cuts::default();
-    let members = cluster(3, &cuts);
+    let members = cluster_with(FORMAT, 3, &cuts);
     let old = leader(&members);
     let others: Vec<usize> = (0..3).filter(|index| *index != old).collect();
     for &other in &others {
@@ -338,10 +314,8 @@ fn a_leader_that_is_cut_off_commits_nothing_until_it_is_back() {
         // The proposal waits until the network works again. Then the change is made once.
         let pending = scope.spawn(|| members[old].up().propose(request, &command));
         let connected = &members[others[0]];
-        let made = connected
-            .up()
-            .propose(connected.up().request(), &add_disk(connected, 51));
-        let all: Vec<_> = members.iter().map(|member| member.up().status()).collect();
+        let made = connected.try_propose(&add_disk(connected, 51));
+        let all: Vec<_> = members.iter().map(|member| member.status()).collect();
         assert_eq!(made, Ok(Applied::Done), "{all:#?}");
         assert!(members[old].state().usable(DiskUuid(50)).is_none());
         assert!(members[old].state().usable(DiskUuid(51)).is_none());
@@ -355,19 +329,9 @@ fn a_leader_that_is_cut_off_commits_nothing_until_it_is_back() {
 #[test]
 fn a_lost_reply_does_not_make_a_change_twice() {
     let cuts = Cuts::default();
-    let members = cluster(3, &cuts);
-    for (number, member) in (1..).zip(&members) {
-        propose(member, &add_disk(member, number));
-    }
-    propose(&members[0], &volume("v", &[1, 2]));
-    wait_equal(&members);
-    let leader_index = leader(&members);
-    let (leading, asking) = (&members[leader_index], &members[(leader_index + 1) % 3]);
-    let attach = Command::Attach {
-        name: "v".into(),
-        node: asking.id(),
-        generation: 0,
-    };
+    let members = cluster_with(FORMAT, 3, &cuts);
+    let (leading, asking) = with_volume(&members);
+    let attach = attach("v", asking.id(), 0);
     let request = asking.up().request();
     cuts.cut(leading.id(), asking.id());
     std::thread::scope(|scope| {
@@ -389,7 +353,7 @@ fn a_lost_reply_does_not_make_a_change_twice() {
     let repeated = leading.up().propose(request, &attach).unwrap();
     assert!(matches!(repeated, Applied::Volume(config) if config.generation.0 == 1));
     // A new request for the same change is refused: the state has changed.
-    let other = leading.up().propose(leading.up().request(), &attach);
+    let other = leading.try_propose(&attach);
     assert_eq!(
         other,
         Err(ProposeError::Refused(Refused::Overtaken { name: "v".into() }))
@@ -399,14 +363,13 @@ fn a_lost_reply_does_not_make_a_change_twice() {
 
 #[test]
 fn restarted_and_new_nodes_start_from_snapshots() {
-    let cuts = Cuts::default();
-    let mut members = cluster(3, &cuts);
+    let mut members = cluster(3);
     for number in 0..120 {
         let member = &members[number as usize % 3];
         propose(member, &add_disk(member, number % 40 + 1));
     }
     wait_until("snapshots", || {
-        members.iter().all(|member| member.up().status().snapshot >= 90)
+        members.iter().all(|member| member.status().snapshot >= 90)
     });
     wait_equal(&members);
     let before = members[0].state();
@@ -426,13 +389,13 @@ fn restarted_and_new_nodes_start_from_snapshots() {
     wait_until("every node has the whole state again", || {
         members.iter().all(|member| disks(member) == before.disks)
     });
-    let mut late = Member::new("late", &cuts, TIMING);
+    let mut late = Member::new("late");
     late.start(&Start::Join(members[2].options.addresses.clone()));
     late.up().wait_member(LIMIT).unwrap();
     members.push(late);
     wait_equal(&members);
     assert!(
-        members[3].up().status().snapshot >= 90,
+        members[3].status().snapshot >= 90,
         "the new node got a snapshot, because the first entries are gone"
     );
     assert_eq!(disks(&members[3]), before.disks);
@@ -441,31 +404,24 @@ fn restarted_and_new_nodes_start_from_snapshots() {
 /// The new process does not know what the previous one granted, took and committed in its term.
 #[test]
 fn a_restarted_leader_does_not_continue_in_its_old_term() {
-    let cuts = Cuts::default();
-    let mut members = cluster(1, &cuts);
-    let before = members[0].up().status().term;
+    let mut members = cluster(1);
+    let before = members[0].status().term;
     members[0].cluster = None;
     members[0].start(&Start::Resume(vec![]));
     assert_eq!(leader(&members), 0);
-    assert!(members[0].up().status().term > before);
+    assert!(members[0].status().term > before);
     propose(&members[0], &add_disk(&members[0], 1));
 }
 
 /// A proposal of an earlier process arrives after that of its successor.
 #[test]
 fn a_late_proposal_of_an_earlier_process_is_corrected() {
-    let cuts = Cuts::default();
-    let members = cluster(3, &cuts);
-    let Options {
-        addresses,
-        memory,
-        incarnation,
-        ..
-    } = members[1].options.clone();
+    let members = cluster(3);
+    let incarnation = members[1].options.incarnation;
     let late = Command::NodeUp {
         node: members[1].id(),
-        addresses,
-        memory,
+        addresses: members[1].options.addresses.clone(),
+        memory: members[1].options.memory,
         incarnation: incarnation ^ 1,
     };
     propose(&members[2], &late);
@@ -480,18 +436,17 @@ fn a_late_proposal_of_an_earlier_process_is_corrected() {
 /// timeout.
 #[test]
 fn a_slow_log_disk_does_not_stop_the_cluster() {
-    let cuts = Cuts::default();
-    let members = cluster(3, &cuts);
+    let members = cluster(3);
     let leader_index = leader(&members);
     let mut number = 0;
     for slow in [(leader_index + 1) % 3, leader_index] {
-        members[slow].slow.store(1_500, Ordering::Relaxed);
+        members[slow].faults.slow.store(1_500, Ordering::Relaxed);
         for _ in 0..8 {
             number += 1;
             let other = &members[(leader_index + 2) % 3];
             propose(other, &add_disk(other, number));
         }
-        members[slow].slow.store(0, Ordering::Relaxed);
+        members[slow].faults.slow.store(0, Ordering::Relaxed);
         wait_equal(&members);
         assert_eq!(members[slow].state().disks.len() as u128, number);
     }
@@ -499,8 +454,7 @@ fn a_slow_log_disk_does_not_stop_the_cluster() {
 
 #[test]
 fn five_voters_tolerate_the_loss_of_two() {
-    let cuts = Cuts::default();
-    let mut members = cluster(5, &cuts);
+    let mut members = cluster(5);
     propose(&members[4], &add_disk(&members[4], 1));
     for _ in 0..2 {
         let lost = leader(&members);
@@ -518,21 +472,9 @@ fn five_voters_tolerate_the_loss_of_two() {
 
 #[test]
 fn volumes_are_taken_from_a_node_only_after_its_lease() {
-    let cuts = Cuts::default();
-    let members = cluster(3, &cuts);
-    for (number, member) in (1..).zip(&members) {
-        propose(member, &add_disk(member, number));
-    }
-    propose(&members[0], &volume("v", &[1, 2]));
-    wait_equal(&members);
-    let leader_index = leader(&members);
-    let (leading, owner) = (&members[leader_index], &members[(leader_index + 1) % 3]);
-    let attach = Command::Attach {
-        name: "v".into(),
-        node: owner.id(),
-        generation: 0,
-    };
-    propose(owner, &attach);
+    let members = cluster(3);
+    let (leading, owner) = with_volume(&members);
+    propose(owner, &attach("v", owner.id(), 0));
     // The leader's answer is late, but the lease counts from the request.
     let delay = Duration::from_millis(500);
     DELAY.set(delay);
@@ -576,7 +518,7 @@ fn volumes_are_taken_from_a_node_only_after_its_lease() {
 /// A name server that does not answer blocks many threads.
 #[test]
 fn blocked_threads_do_not_stop_the_log() {
-    let members = cluster(1, &Cuts::default());
+    let members = cluster(1);
     let hung = Arc::new(Mutex::new(()));
     let hold = hung.lock().unwrap();
     for _ in 0..16 {
@@ -592,8 +534,7 @@ fn blocked_threads_do_not_stop_the_log() {
 
 #[test]
 fn a_store_that_cannot_be_used_is_refused_and_left_unchanged() {
-    let cuts = Cuts::default();
-    let mut member = Member::new("n", &cuts, TIMING);
+    let mut member = Member::new("n");
     let dir = member.options.dir.clone();
     let start = |member: &Member, start: &Start| Cluster::start(member.options.clone(), start).err();
     let missing = start(&member, &Start::Resume(vec![]));
@@ -612,19 +553,13 @@ fn a_store_that_cannot_be_used_is_refused_and_left_unchanged() {
         !matches!(exists, Some(ClusterError::Store(StoreError::InUse(_))))
     });
     assert!(matches!(exists, Some(ClusterError::Store(StoreError::Exists(_)))));
-    std::fs::write(
-        dir.join("cluster.redb"),
-        b"something else, for which there was a reason",
-    )
-    .unwrap();
+    let other = b"something else, for which there was a reason";
+    std::fs::write(dir.join("cluster.redb"), other).unwrap();
     let foreign = start(&member, &Start::Resume(vec![]));
     assert!(
         matches!(foreign, Some(ClusterError::Store(StoreError::Database { .. }))),
         "{foreign:?}"
     );
-    assert_eq!(
-        std::fs::read(dir.join("cluster.redb")).unwrap(),
-        b"something else, for which there was a reason"
-    );
+    assert_eq!(std::fs::read(dir.join("cluster.redb")).unwrap(), other);
     assert!(member.dir.path().exists());
 }

@@ -6,30 +6,21 @@ use super::*;
 /// No node has the address that is in the control state. Each was told the address of at most one other.
 #[test]
 fn nodes_that_all_have_new_addresses_find_each_other() {
-    let cuts = Cuts::default();
-    let mut members = cluster(3, &cuts);
+    let mut members = cluster(3);
     propose(&members[0], &add_disk(&members[0], 1));
     wait_equal(&members);
     members.iter_mut().for_each(|member| member.cluster = None);
     // Occupy the old addresses, so that no node gets one of them again.
-    let taken: Vec<_> = members
-        .iter()
-        .map(|member| {
-            let mut listener = None;
-            wait_until("the old address is free", || {
-                listener = TcpListener::bind(&member.options.addresses[0]).ok();
-                listener.is_some()
-            });
-            listener
+    let take = |member| {
+        wait_for("the old address is free", || {
+            TcpListener::bind(address(member)).ok()
         })
-        .collect();
+    };
+    let taken: Vec<_> = members.iter().map(take).collect();
     let mut last = Vec::new();
     for member in &mut members {
         member.options.addresses.clear();
-        member.start(&Start::Resume(std::mem::replace(
-            &mut last,
-            member.options.addresses.clone(),
-        )));
+        member.start(&Start::Resume(last));
         last = member.options.addresses.clone();
     }
     leader(&members);
@@ -48,8 +39,7 @@ fn nodes_that_all_have_new_addresses_find_each_other() {
 /// An operator edits the configuration of a node.
 #[test]
 fn an_edited_name_and_domain_are_adopted_or_reported() {
-    let cuts = Cuts::default();
-    let mut members = cluster(2, &cuts);
+    let mut members = cluster(2);
     wait_until("the newest format", || {
         renew_leases(&members);
         members.iter().all(|member| member.state().format == FORMAT)

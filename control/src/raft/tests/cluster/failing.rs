@@ -5,12 +5,11 @@ use super::*;
 /// The system's disk is full for a while.
 #[test]
 fn a_node_recovers_by_itself_when_its_store_works_again() {
-    let cuts = Cuts::default();
-    let members = cluster(3, &cuts);
+    let members = cluster(3);
     let mut number = 0;
     for _ in 0..2 {
         let failing = leader(&members);
-        members[failing].full.store(true, Ordering::Relaxed);
+        members[failing].faults.full.store(true, Ordering::Relaxed);
         // The others continue without the failing node.
         let other = &members[(failing + 1) % 3];
         for _ in 0..3 {
@@ -18,14 +17,14 @@ fn a_node_recovers_by_itself_when_its_store_works_again() {
             propose(other, &add_disk(other, number));
         }
         wait_until("the failing node reports the error", || {
-            members[failing].up().status().stopped.is_some()
+            members[failing].status().stopped.is_some()
         });
         assert!(!members[failing].up().is_leader());
-        members[failing].full.store(false, Ordering::Relaxed);
+        members[failing].faults.full.store(false, Ordering::Relaxed);
         wait_equal(&members);
         assert_eq!(members[failing].state().disks.len() as u128, number);
         wait_until("the error is cleared", || {
-            members[failing].up().status().stopped.is_none()
+            members[failing].status().stopped.is_none()
         });
     }
 }
@@ -33,22 +32,20 @@ fn a_node_recovers_by_itself_when_its_store_works_again() {
 /// While no majority can write, nothing is committed. Pending changes are committed once the disks have space again.
 #[test]
 fn changes_wait_while_a_majority_of_disks_is_full() {
-    let cuts = Cuts::default();
-    let members = cluster(3, &cuts);
-    members
-        .iter()
-        .for_each(|member| member.full.store(true, Ordering::Relaxed));
+    let members = cluster(3);
+    let fill = |is_full| {
+        for member in &members {
+            member.faults.full.store(is_full, Ordering::Relaxed);
+        }
+    };
+    fill(true);
     std::thread::scope(|scope| {
         let pending = scope.spawn(|| propose(&members[0], &add_disk(&members[0], 1)));
         wait_until("a node reports the error", || {
-            members
-                .iter()
-                .any(|member| member.up().status().stopped.is_some())
+            members.iter().any(|member| member.status().stopped.is_some())
         });
         assert!(members.iter().all(|member| member.state().disks.is_empty()));
-        members
-            .iter()
-            .for_each(|member| member.full.store(false, Ordering::Relaxed));
+        fill(false);
         pending.join().unwrap();
     });
     wait_equal(&members);
@@ -58,8 +55,7 @@ fn changes_wait_while_a_majority_of_disks_is_full() {
 /// The leader's log can still be written. Raft alone would let it continue to lead, and nothing would be committed.
 #[test]
 fn a_leader_that_cannot_write_a_snapshot_is_replaced() {
-    let cuts = Cuts::default();
-    let members = cluster(3, &cuts);
+    let members = cluster(3);
     let _print = PrintOnFailure(&members);
     let leader_index = leader(&members);
     let (failing, other) = (&members[leader_index], &members[(leader_index + 1) % 3]);
@@ -68,32 +64,31 @@ fn a_leader_that_cannot_write_a_snapshot_is_replaced() {
         number += 1;
         propose(other, &add_disk(other, number % 40 + 1));
     };
-    failing.snapshots_fail.store(true, Ordering::Relaxed);
+    failing.faults.snapshots_fail.store(true, Ordering::Relaxed);
     wait_until("a snapshot fails", || {
         add();
-        failing.up().status().stopped.is_some()
+        failing.status().stopped.is_some()
     });
     std::thread::scope(|scope| {
         // If the failing node asked the others to confirm that it leads, they would keep waiting for it.
         let confirmed = scope.spawn(|| failing.up().confirmed());
         (0..3).for_each(|_| add());
         assert!(!failing.up().is_leader());
-        failing.snapshots_fail.store(false, Ordering::Relaxed);
+        failing.faults.snapshots_fail.store(false, Ordering::Relaxed);
         confirmed.join().unwrap().unwrap();
     });
     wait_equal(&members);
-    wait_until("the error is cleared", || failing.up().status().stopped.is_none());
+    wait_until("the error is cleared", || failing.status().stopped.is_none());
 }
 
 /// The only voter cannot be replaced: the second node is a learner.
 #[test]
 fn a_single_voter_continues_without_snapshots() {
-    let cuts = Cuts::default();
-    let members = cluster(2, &cuts);
+    let members = cluster(2);
     let _print = PrintOnFailure(&members);
     let fail = |fails: bool| {
         let all = members.iter();
-        all.for_each(|member| member.snapshots_fail.store(fails, Ordering::Relaxed));
+        all.for_each(|member| member.faults.snapshots_fail.store(fails, Ordering::Relaxed));
     };
     fail(true);
     let is_unsaved = |member: &Member| {
@@ -110,12 +105,12 @@ fn a_single_voter_continues_without_snapshots() {
         members.iter().all(is_unsaved)
     });
     for member in &members {
-        assert_eq!(member.up().status().stopped, None);
+        assert_eq!(member.status().stopped, None);
         wait_until("a lease is granted", || member.up().renew_lease().is_ok());
     }
     fail(false);
     wait_until("the snapshots are written", || {
-        let has_snapshot = |member: &Member| !is_unsaved(member) && member.up().status().snapshot > 0;
+        let has_snapshot = |member: &Member| !is_unsaved(member) && member.status().snapshot > 0;
         members.iter().all(has_snapshot)
     });
 }

@@ -7,16 +7,15 @@ use super::*;
 
 #[test]
 fn a_node_without_the_token_gets_nothing() {
-    let cuts = Cuts::default();
-    let members = cluster(1, &cuts);
+    let members = cluster(1);
     let address = members[0].options.addresses[0].clone();
-    let mut outsider = Member::new("stranger", &cuts, TIMING);
+    let mut outsider = Member::new("stranger");
     outsider.options.token = Token::new(b"a guess");
     outsider.start(&Start::Join(vec![address.clone()]));
     wait_until("the node with the wrong token was refused", || {
-        members[0].up().status().handshakes.wrong_token > 0
-            || outsider.up().status().handshakes.wrong_token > 0
-            || members[0].up().status().handshakes.broken > 0
+        members[0].status().handshakes.wrong_token > 0
+            || outsider.status().handshakes.wrong_token > 0
+            || members[0].status().handshakes.broken > 0
     });
     // A plain call without a handshake.
     let mut raw = TcpStream::connect(&address).unwrap();
@@ -29,7 +28,7 @@ fn a_node_without_the_token_gets_nothing() {
     let _ = raw.read_to_end(&mut answer);
     assert!(answer.len() <= 16, "{answer:?}");
     wait_until("the malformed handshake was counted", || {
-        members[0].up().status().handshakes.malformed > 0
+        members[0].status().handshakes.malformed > 0
     });
     assert!(matches!(
         outsider.up().wait_member(LIMIT),
@@ -43,9 +42,8 @@ fn a_node_without_the_token_gets_nothing() {
 /// continue with a corrected address, and need not join again.
 #[test]
 fn an_admitted_node_that_was_not_reached_can_correct_its_address() {
-    let cuts = Cuts::default();
-    let members = cluster(1, &cuts);
-    let mut late = Member::new("late", &cuts, TIMING);
+    let members = cluster(1);
+    let mut late = Member::new("late");
     late.options.addresses = vec!["127.0.0.1:1".into()];
     let start = Start::Join(members[0].options.addresses.clone());
     let unreached = Cluster::start(late.options.clone(), &start).unwrap();

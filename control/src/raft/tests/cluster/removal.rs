@@ -4,9 +4,8 @@ use super::*;
 
 #[test]
 fn a_learner_replaces_a_dead_voter_and_an_empty_store_makes_a_new_node() {
-    let cuts = Cuts::default();
-    let mut members = cluster(4, &cuts);
-    let status = members[0].up().status();
+    let mut members = cluster(4);
+    let status = members[0].status();
     let learner = *status.learners.first().unwrap();
     let leader_index = leader(&members);
     let lost = (0..4)
@@ -18,11 +17,11 @@ fn a_learner_replaces_a_dead_voter_and_an_empty_store_makes_a_new_node() {
         .find(|&index| index != lost && index != leader_index)
         .unwrap();
     wait_until("the learner votes", || {
-        let voters = members[witness].up().status().voters;
+        let voters = members[witness].status().voters;
         voters.contains(&learner) && !voters.contains(&lost_id) && voters.len() == 3
     });
     // The same machine with an empty disk is a new node, and the old one still has the name.
-    let mut empty = Member::new(&members[lost].options.name, &cuts, TIMING);
+    let mut empty = Member::new(&members[lost].options.name);
     empty.start(&Start::Join(members[witness].options.addresses.clone()));
     let refused = empty.up().wait_member(LIMIT);
     assert!(
@@ -32,12 +31,12 @@ fn a_learner_replaces_a_dead_voter_and_an_empty_store_makes_a_new_node() {
     drop(empty);
     propose(&members[witness], &Command::RemoveNode { node: lost_id });
     // Resuming with an empty directory makes a new node too.
-    let mut empty = Member::new(&members[lost].options.name, &cuts, TIMING);
+    let mut empty = Member::new(&members[lost].options.name);
     empty.start(&Start::Resume(members[witness].options.addresses.clone()));
     empty.up().wait_member(LIMIT).unwrap();
     assert_ne!(empty.id(), lost_id);
     wait_until("the old one has left", || {
-        let status = empty.up().status();
+        let status = empty.status();
         !status.learners.contains(&lost_id) && status.voters.len() + status.learners.len() == 4
     });
     // The removed node comes back with its old store, and stays out.
@@ -49,7 +48,7 @@ fn a_learner_replaces_a_dead_voter_and_an_empty_store_makes_a_new_node() {
     propose(&members[witness], &add_disk(&members[witness], 1));
     assert!(!members[witness].state().nodes.contains_key(&lost_id));
     let removed = members.remove(lost);
-    assert_ne!(removed.up().status().leader, Some(lost_id));
+    assert_ne!(removed.status().leader, Some(lost_id));
     wait_equal(&members);
 }
 
@@ -57,8 +56,7 @@ fn a_learner_replaces_a_dead_voter_and_an_empty_store_makes_a_new_node() {
 /// the leader alone is enough.
 #[test]
 fn a_voter_that_is_removed_votes_until_the_others_can_do_without_it() {
-    let cuts = Cuts::default();
-    let mut members = cluster(3, &cuts);
+    let mut members = cluster(3);
     let leader_index = leader(&members);
     let (dead, removed) = ((leader_index + 1) % 3, (leader_index + 2) % 3);
     members[dead].cluster = None;
@@ -78,7 +76,7 @@ fn a_voter_that_is_removed_votes_until_the_others_can_do_without_it() {
 #[test]
 fn a_node_that_was_cut_off_learns_that_it_was_removed() {
     let cuts = Cuts::default();
-    let members = cluster(3, &cuts);
+    let members = cluster_with(FORMAT, 3, &cuts);
     let leader_index = leader(&members);
     let cut_off = &members[(leader_index + 1) % 3];
     let node = cut_off.id();
@@ -99,8 +97,7 @@ fn a_node_that_was_cut_off_learns_that_it_was_removed() {
 
 #[test]
 fn a_removed_founder_does_not_come_back_by_itself() {
-    let cuts = Cuts::default();
-    let mut members = cluster(3, &cuts);
+    let mut members = cluster(3);
     let founder = members[0].id();
     propose(&members[1], &Command::RemoveNode { node: founder });
     wait_until("the founder learns that it was removed", || {
@@ -112,13 +109,6 @@ fn a_removed_founder_does_not_come_back_by_itself() {
     wait_until("the founder is refused", || {
         matches!(members[0].up().wait_member(LIMIT), Err(ClusterError::Removed))
     });
-    assert!(
-        !members[1]
-            .up()
-            .confirmed()
-            .unwrap()
-            .state
-            .nodes
-            .contains_key(&founder)
-    );
+    let confirmed = members[1].up().confirmed().unwrap();
+    assert!(!confirmed.state.nodes.contains_key(&founder));
 }

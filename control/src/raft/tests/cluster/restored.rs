@@ -8,22 +8,6 @@ fn stop(member: &mut Member) -> Vec<u8> {
     std::fs::read(member.options.dir.join(FILE)).unwrap()
 }
 
-/// Starts a node, and waits until all running nodes know its new process.
-fn resume(members: &mut [Member], number: usize) {
-    members[number].start(&Start::Resume(vec![]));
-    let (id, incarnation) = (members[number].id(), members[number].options.incarnation);
-    wait_until("the new process is known", || {
-        let mut running = members.iter().filter(|member| member.cluster.is_some());
-        running.all(|member| {
-            member
-                .state()
-                .nodes
-                .get(&id)
-                .is_some_and(|node| node.incarnation == incarnation)
-        })
-    });
-}
-
 /// Checks that a node with this store does not start. Returns the store as the attempt has left it.
 fn assert_refused(member: &Member, store: &[u8]) -> Vec<u8> {
     let mut options = member.options.clone();
@@ -39,8 +23,7 @@ fn assert_refused(member: &Member, store: &[u8]) -> Vec<u8> {
 
 #[test]
 fn a_member_with_an_older_store_does_not_take_part() {
-    let cuts = Cuts::default();
-    let mut members = cluster(3, &cuts);
+    let mut members = cluster(3);
     let leader_index = leader(&members);
     let restored = (leader_index + 1) % 3;
     let backup = stop(&mut members[restored]);

@@ -8,12 +8,7 @@ use super::*;
 pub(super) fn restart(members: &mut [Member], number: usize, format: u32) {
     members[number].cluster = None;
     members[number].options.knows = format;
-    members[number].start(&Start::Resume(vec![]));
-    let (id, incarnation) = (members[number].id(), members[number].options.incarnation);
-    wait_until("the new process is known", || {
-        let known = |member: &Member| member.state().nodes[&id].incarnation == incarnation;
-        members.iter().all(known)
-    });
+    resume(members, number);
 }
 
 /// Renews the leases, as nodes do all the time. That tells the leader which formats their programs support. A lease
@@ -26,8 +21,7 @@ pub(super) fn renew_leases(members: &[Member]) {
 
 #[test]
 fn the_format_is_raised_once_every_node_supports_it() {
-    let cuts = Cuts::default();
-    let mut members = cluster_that_knows(FORMAT_OLDEST, 3, &cuts);
+    let mut members = cluster_with(FORMAT_OLDEST, 3, &Cuts::default());
     for number in 0..3 {
         for disk in 0..10 {
             renew_leases(&members);
@@ -54,10 +48,9 @@ fn the_format_is_raised_once_every_node_supports_it() {
 
 #[test]
 fn a_program_that_lacks_the_clusters_format_is_not_admitted() {
-    let cuts = Cuts::default();
-    let members = cluster(1, &cuts);
+    let members = cluster(1);
     wait_until("the newest format", || members[0].state().format == FORMAT);
-    let mut late = Member::new("late", &cuts, TIMING);
+    let mut late = Member::new("late");
     late.options.knows = FORMAT_OLDEST;
     late.start(&Start::Join(members[0].options.addresses.clone()));
     wait_until("the node is told why", || {
