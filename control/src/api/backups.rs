@@ -8,20 +8,14 @@ use unibody_client::backups::{BackupRequest, BackupSettings, NewBackupSchedule};
 use unibody_state::BackupRepository;
 
 use super::extract::{JsonBody, Path};
-use super::failure::{Failure, conflict, explain, unavailable};
-use super::site::ClusterSite;
+use super::failure::Failure;
+use super::site::{ClusterSite, blocking};
 use super::{Api, Done};
 use crate::backups::{Runs, perform};
-use crate::snapshots::{CHORES_INTERVAL, Failed, now};
+use crate::snapshots::{CHORES_INTERVAL, now};
 
-async fn answer(api: Api, request: BackupRequest) -> Result<Value, Failure> {
-    let site = ClusterSite::new(api.clone());
-    match tokio::task::spawn_blocking(move || perform(&site, request)).await {
-        Ok(Ok(answer)) => Ok(answer),
-        Ok(Err(Failed::Refused(refused))) => Err(explain(&api.0.cluster.view().state, refused)),
-        Ok(Err(Failed::Other(why))) => Err(conflict(why)),
-        Err(error) => Err(unavailable(error.to_string())),
-    }
+async fn answer(api: Api, request: BackupRequest) -> Result<Json<Value>, Failure> {
+    blocking(api, move |site| perform(site, request)).await.map(Json)
 }
 
 async fn done(api: Api, request: BackupRequest) -> Done {
@@ -31,7 +25,7 @@ async fn done(api: Api, request: BackupRequest) -> Done {
 /// The repositories of backups, without their secrets, and the schedules with their last runs.
 #[utoipa::path(get, path = "/v1/backups", responses((status = 200, body = BackupSettings), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn backup_settings(State(api): State<Api>) -> Result<Json<Value>, Failure> {
-    answer(api, BackupRequest::Settings).await.map(Json)
+    answer(api, BackupRequest::Settings).await
 }
 
 /// Keeps a repository with its secrets, or replaces these. The node does not try them.
@@ -49,7 +43,7 @@ pub(super) async fn repository_secrets(
     State(api): State<Api>,
     Path(location): Path<String>,
 ) -> Result<Json<Value>, Failure> {
-    answer(api, BackupRequest::Secrets(location)).await.map(Json)
+    answer(api, BackupRequest::Secrets(location)).await
 }
 
 /// Drops the secrets and schedules of a repository. Its backups stay.

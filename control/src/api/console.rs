@@ -250,15 +250,7 @@ mod tests {
         assert_eq!(port.log.metadata().unwrap().len(), 0, "a long log is emptied");
         guest.write_all(b"login: ").await.unwrap();
         let console = Arc::clone(&consoles.lock()["web1"]);
-        let has_prompt = || {
-            console
-                .output()
-                .history
-                .iter()
-                .copied()
-                .collect::<Vec<_>>()
-                .ends_with(b"login: ")
-        };
+        let has_prompt = || console.output().history.make_contiguous().ends_with(b"login: ");
         while !has_prompt() {
             tokio::task::yield_now().await;
         }

@@ -75,6 +75,11 @@ impl utoipa::Modify for Tags {
     }
 }
 
+fn schemas(document: &mut utoipa::openapi::OpenApi) -> &mut BTreeMap<String, RefOr<Schema>> {
+    let components = document.components.as_mut();
+    &mut components.expect("the document has schemas").schemas
+}
+
 fn operations(document: &mut utoipa::openapi::OpenApi) -> impl Iterator<Item = &mut Operation> {
     let paths = document.paths.paths.values_mut();
     paths
@@ -101,11 +106,7 @@ struct Limits;
 impl utoipa::Modify for Limits {
     fn modify(&self, document: &mut utoipa::openapi::OpenApi) {
         let mut set = |schema_name: &str, name: &str, limit: &dyn Fn(&mut Object)| {
-            let schemas = &mut document
-                .components
-                .as_mut()
-                .expect("the document has schemas")
-                .schemas;
+            let schemas = schemas(document);
             let Some(RefOr::T(Schema::Object(schema))) = schemas.get_mut(schema_name) else {
                 panic!("schema {schema_name} is missing or not an object")
             };
@@ -160,11 +161,7 @@ struct Nulls;
 
 impl utoipa::Modify for Nulls {
     fn modify(&self, document: &mut utoipa::openapi::OpenApi) {
-        let schemas = &mut document
-            .components
-            .as_mut()
-            .expect("the document has schemas")
-            .schemas;
+        let schemas = schemas(document);
         let Some(RefOr::T(Schema::Object(changes))) = schemas.get_mut("Changes") else {
             panic!("schema Changes is missing or not an object")
         };
@@ -189,11 +186,7 @@ struct Variants;
 
 impl utoipa::Modify for Variants {
     fn modify(&self, document: &mut utoipa::openapi::OpenApi) {
-        let schemas = &mut document
-            .components
-            .as_mut()
-            .expect("the document has schemas")
-            .schemas;
+        let schemas = schemas(document);
         for name in ["LocalRequest", "VmAct"] {
             let Some(RefOr::T(Schema::OneOf(variants))) = schemas.get(name) else {
                 panic!("schema {name} is missing or has no variants")

@@ -63,7 +63,8 @@ use std::time::Duration;
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::http::StatusCode;
-use axum::routing::{delete, get, post};
+use axum::middleware::from_fn_with_state;
+use axum::routing::{delete, get, post, put};
 pub use document::document;
 use failure::Failure;
 pub use stream::Stream;
@@ -155,25 +156,18 @@ pub fn serve(agent: &mut Member, host: Arc<dyn VmHost>) {
         cluster,
         host,
     }));
-    agent
-        .runtime()
-        .spawn(collect_disk_reports(api.clone(), agent.reports()));
-    agent
-        .runtime()
-        .spawn(placement::survey_for_leader(api.clone(), agent.reports()));
-    agent.runtime().spawn(pressure::run(api.clone()));
-    agent.runtime().spawn(site::do_chores(api.clone()));
-    agent.runtime().spawn(backups::run_schedules(
-        api.clone(),
-        agent.config().address.clone(),
-    ));
-    agent.runtime().spawn(replicas::keep(api.clone(), agent.keeper()));
-    agent.runtime().spawn(console::keep(api.clone()));
+    let runtime = agent.runtime();
+    runtime.spawn(collect_disk_reports(api.clone(), agent.reports()));
+    runtime.spawn(placement::survey_for_leader(api.clone(), agent.reports()));
+    runtime.spawn(pressure::run(api.clone()));
+    runtime.spawn(site::do_chores(api.clone()));
+    let own_address = agent.config().address.clone();
+    runtime.spawn(backups::run_schedules(api.clone(), own_address));
+    runtime.spawn(replicas::keep(api.clone(), agent.keeper()));
+    runtime.spawn(console::keep(api.clone()));
     let address = publish::address(&agent.config().listen);
-    agent
-        .runtime()
-        .spawn(publish::run(Arc::clone(&api.0.relay), address));
-    agent.runtime().spawn(server::run(users, router(api), tls.into()));
+    runtime.spawn(publish::run(Arc::clone(&api.0.relay), address));
+    runtime.spawn(server::run(users, router(api), tls.into()));
 }
 
 /// While this node leads, asks all nodes about their disks at regular intervals. The leader uses these reports to
@@ -274,31 +268,19 @@ fn router(api: Api) -> Router {
             "/v1/snapshots/{kind}/{name}/{snapshot}/restore",
             post(snapshots::restore_snapshot),
         )
-        .route(
-            "/v1/schedules/{kind}/{name}",
-            axum::routing::put(snapshots::set_schedule),
-        )
+        .route("/v1/schedules/{kind}/{name}", put(snapshots::set_schedule))
         .route("/v1/backups", get(backups::backup_settings))
-        .route(
-            "/v1/backups/repositories",
-            axum::routing::put(backups::connect_repository),
-        )
+        .route("/v1/backups/repositories", put(backups::connect_repository))
         .route(
             "/v1/backups/repositories/{name}",
             get(backups::repository_secrets).delete(backups::disconnect_repository),
         )
-        .route(
-            "/v1/backups/schedules",
-            axum::routing::put(backups::schedule_backups),
-        )
+        .route("/v1/backups/schedules", put(backups::schedule_backups))
         .route("/v1/events", get(events::events))
         .route("/v1/openapi.json", get(document::openapi))
         .route("/v1/usage", get(usage::usage))
         .route("/metrics", get(metrics::metrics))
-        .route_layer(axum::middleware::from_fn_with_state(
-            api.clone(),
-            events::record_request,
-        ))
+        .route_layer(from_fn_with_state(api.clone(), events::record_request))
         .fallback(async || {
             Failure(
                 StatusCode::NOT_FOUND,
@@ -312,6 +294,6 @@ fn router(api: Api) -> Router {
             )
         })
         .layer(DefaultBodyLimit::max(server::BODY_MAX))
-        .layer(axum::middleware::from_fn_with_state(api.clone(), server::admit))
+        .layer(from_fn_with_state(api.clone(), server::admit))
         .with_state(api)
 }

@@ -79,13 +79,8 @@ impl Api {
 fn fits_on(state: &State, survey: &Survey, name: &str, node: NodeId) -> Result<(), Vec<String>> {
     let is_up = survey.question.nodes.contains(&node);
     let free = state.memory_free(node);
-    fits(
-        state,
-        survey,
-        name,
-        &state.vms[name],
-        Candidate { node, is_up, free },
-    )
+    let candidate = Candidate { node, is_up, free };
+    fits(state, survey, name, &state.vms[name], candidate)
 }
 
 /// Why each other node can not take a VM that needs one, by the name of the node. Empty if any can.

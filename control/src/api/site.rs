@@ -110,13 +110,8 @@ impl Site for ClusterSite {
     }
 
     fn plan(&self, state: &Arc<State>, count: u32, copies: u32) -> Result<Vec<Vec<DiskUuid>>, Failed> {
-        Ok(room::plan_with(
-            &self.reported(state),
-            state,
-            count,
-            copies,
-            None,
-        )?)
+        let reported = self.reported(state);
+        Ok(room::plan_with(&reported, state, count, copies, None)?)
     }
 
     fn fills(&self, state: &Arc<State>) -> Vec<(Disk, u64)> {
@@ -130,14 +125,9 @@ impl Site for ClusterSite {
             .keys()
             .filter(|&&node| volume.has_replica(|replica| state.disks[&replica.disk].node == node));
         let ask = |&node| {
-            let answer = self.runtime.block_on(self.api.ask(
-                state,
-                node,
-                LocalRequest::Survey {
-                    survey: survey.clone(),
-                },
-            ));
-            serde_json::from_value(answer.ok()?).ok()
+            let survey = survey.clone();
+            let answer = self.api.ask(state, node, LocalRequest::Survey { survey });
+            serde_json::from_value(self.runtime.block_on(answer).ok()?).ok()
         };
         nodes.map(ask).collect()
     }

@@ -15,15 +15,14 @@ use super::site::blocking;
 use super::{Api, Done};
 use crate::snapshots::perform;
 
-async fn answer(api: Api, kind: Kind, name: String, action: Action) -> Result<Value, Failure> {
+async fn answer(api: Api, kind: Kind, name: String, action: Action) -> Result<Json<Value>, Failure> {
     let request = SnapshotRequest { kind, name, action };
-    blocking(api, move |site| perform(site, &request)).await
+    blocking(api, move |site| perform(site, &request)).await.map(Json)
 }
 
 async fn done(api: Api, kind: Kind, name: String, action: Action) -> Done {
-    answer(api, kind, name, action)
-        .await
-        .map(|_| StatusCode::NO_CONTENT)
+    let answer = answer(api, kind, name, action).await;
+    answer.map(|_| StatusCode::NO_CONTENT)
 }
 
 /// The snapshots of a VM or a volume, and the space that they take.
@@ -32,7 +31,7 @@ pub(super) async fn list_snapshots(
     State(api): State<Api>,
     Path((kind, name)): Path<(Kind, String)>,
 ) -> Result<Json<Value>, Failure> {
-    answer(api, kind, name, Action::List).await.map(Json)
+    answer(api, kind, name, Action::List).await
 }
 
 /// Takes a snapshot of a volume, or of all volumes of a VM at one instant.
@@ -61,14 +60,8 @@ pub(super) async fn restore_snapshot(
     Path((kind, name, snapshot)): Path<(Kind, String, String)>,
     OptionalBody(how): OptionalBody<Restore>,
 ) -> Result<Json<Value>, Failure> {
-    answer(
-        api,
-        kind,
-        name,
-        Action::Restore(snapshot, how.unwrap_or_default()),
-    )
-    .await
-    .map(Json)
+    let how = how.unwrap_or_default();
+    answer(api, kind, name, Action::Restore(snapshot, how)).await
 }
 
 /// Sets how many hourly, daily and weekly snapshots are kept.
@@ -110,7 +103,5 @@ pub(super) async fn find_changes(
     Path((name, since, snapshot)): Path<(String, String, String)>,
 ) -> Result<Json<Value>, Failure> {
     let since = Some(since).filter(|since| since != "-");
-    answer(api, Kind::Volume, name, Action::Changes(snapshot, since))
-        .await
-        .map(Json)
+    answer(api, Kind::Volume, name, Action::Changes(snapshot, since)).await
 }

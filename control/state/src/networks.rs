@@ -76,11 +76,6 @@ impl Network {
         }
     }
 
-    /// The interface of a bridged network on a node.
-    pub fn interface_on(&self, node: NodeId) -> Option<&str> {
-        self.uplink(node).map(|(interface, _)| interface)
-    }
-
     /// The interface and the VLAN of a bridged network on a node.
     pub fn uplink(&self, node: NodeId) -> Option<(&str, Option<u16>)> {
         match &self.kind {
