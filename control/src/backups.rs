@@ -214,23 +214,26 @@ fn error_of(output: &Output) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use unibody_state::Schedule;
 
     use super::*;
 
     /// 2026-12-28, a Monday, at midnight.
     const MONDAY: u64 = 1_798_416_000;
 
+    /// So many schedules that keep one weekly backup, and have this last run.
+    fn backups(count: usize, daily: u16, last: Value) -> Backups {
+        let schedule = json!({
+            "job": { "name": "v", "vm": false, "location": "/nas" },
+            "keep": { "daily": daily, "weekly": 1 },
+            "last": last,
+        });
+        serde_json::from_value(json!({ "schedules": vec![schedule; count] })).unwrap()
+    }
+
     #[test]
     fn a_schedule_that_fails_or_misses_a_period_is_named() {
         let warned = |count: usize, error: Option<&str>, now| {
-            let schedule = json!({
-                "job": { "name": "v", "vm": false, "location": "/nas" },
-                "keep": { "daily": 1, "weekly": 1 },
-                "last": { "time": MONDAY, "error": error },
-            });
-            let backups = json!({ "schedules": vec![schedule; count] });
-            warnings(&serde_json::from_value(backups).unwrap(), now)
+            warnings(&backups(count, 1, json!({ "time": MONDAY, "error": error })), now)
         };
         assert!(warned(1, None, MONDAY + 2 * 86_400 - 1).is_empty());
         assert!(warned(1, None, MONDAY + 2 * 86_400)[0].contains("overdue: its last run began 48 hours ago"));
@@ -241,32 +244,10 @@ mod tests {
 
     #[test]
     fn a_schedule_runs_once_in_its_shortest_period_and_again_after_a_failure() {
-        let is_due = |daily, last: Option<(u64, bool)>, now| {
-            let schedules = vec![BackupSchedule {
-                job: BackupJob {
-                    name: "v".into(),
-                    vm: false,
-                    location: "/nas".into(),
-                },
-                keep: Schedule {
-                    hourly: 0,
-                    daily,
-                    weekly: 1,
-                },
-                last: last.map(|(time, has_failed)| BackupRun {
-                    time,
-                    error: has_failed.then(String::new),
-                }),
-            }];
-            let repositories = Vec::new();
-            due(
-                &Backups {
-                    repositories,
-                    schedules,
-                },
-                now,
-            )
-            .is_some()
+        let is_due = |daily: u16, last: Option<(u64, bool)>, now| {
+            let last =
+                last.map(|(time, has_failed)| json!({ "time": time, "error": has_failed.then_some("") }));
+            due(&backups(1, daily, last.unwrap_or_default()), now).is_some()
         };
         assert!(is_due(0, None, MONDAY));
         assert!(is_due(0, Some((MONDAY - 1, false)), MONDAY));

@@ -109,7 +109,7 @@ fn a_volume_is_created_resized_and_deleted_and_its_changes_are_streamed() {
     );
 
     let new = json!({ "name": "v", "size": 64 << 20, "near": "n1" });
-    node.post("/v1/volumes", new);
+    node.post("/v1/volumes", new.clone());
     let created = lines.find(|line| line["volumes"]["v"].is_object());
     let created = &created.unwrap()["volumes"]["v"];
     assert_eq!((&created["size"], created.get("state")), (&json!(64 << 20), None));

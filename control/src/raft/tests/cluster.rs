@@ -225,13 +225,10 @@ fn resume(members: &mut [Member], number: usize) {
     members[number].start(&Start::Resume(vec![]));
     let _print = PrintOnFailure(members);
     let (id, incarnation) = (members[number].id(), members[number].options.incarnation);
-    let knows =
-        |member: &Member| member.state().nodes.get(&id).map(|node| node.incarnation) == Some(incarnation);
+    let known = |member: &Member| member.state().nodes.get(&id).map(|node| node.incarnation);
     wait_until("the new process is known", || {
-        members
-            .iter()
-            .filter(|member| member.cluster.is_some())
-            .all(knows)
+        let mut running = members.iter().filter(|member| member.cluster.is_some());
+        running.all(|member| known(member) == Some(incarnation))
     });
 }
 

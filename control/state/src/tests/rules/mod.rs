@@ -158,13 +158,8 @@ fn command(state: &State, step: &Step) -> Option<Command> {
     let name = |v: &u8| format!("v{v}");
     let generation = |v: &u8| Some(state.volumes.get(&name(v))?.generation);
     let epoch = |n: &u8, old: &bool| {
-        Some(
-            state
-                .vms
-                .get(&format!("m{n}"))?
-                .epoch
-                .wrapping_sub(u32::from(*old)),
-        )
+        let vm = state.vms.get(&format!("m{n}"))?;
+        Some(vm.epoch.wrapping_sub(u32::from(*old)))
     };
     Some(match step {
         // Add no nodes to the state of a node by itself.
