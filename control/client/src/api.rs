@@ -406,6 +406,17 @@ pub struct VmDefinition {
     pub only_new: bool,
 }
 
+impl VmDefinition {
+    /// A definition that replaces the one that the client has read, or without that any.
+    pub fn replacing(read: Option<serde_json::Value>, definition: String) -> Self {
+        VmDefinition {
+            definition,
+            replaces: read,
+            only_new: false,
+        }
+    }
+}
+
 /// The data that can not be read after a disk was given up.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct GivenUp {

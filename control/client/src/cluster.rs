@@ -133,11 +133,11 @@ impl Client {
         self.answer(self.request(ureq::Agent::post, path).send_json(body))
     }
 
-    pub(crate) fn put(&self, path: &str, body: &impl Serialize) -> Result<()> {
+    pub(crate) fn put<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T> {
         self.answer(self.request(ureq::Agent::put, path).send_json(body))
     }
 
-    pub(crate) fn delete(&self, path: &str) -> Result<()> {
+    pub(crate) fn delete<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         self.answer(self.request(ureq::Agent::delete, path).call())
     }
 
@@ -307,10 +307,8 @@ impl Client {
 
     /// Stops the virtual CPUs of a VM, or lets them run again.
     pub fn pause_vm(&self, name: &str, is_paused: bool) -> Result<()> {
-        self.post(
-            &path("vms", name, if is_paused { "/pause" } else { "/resume" }),
-            &(),
-        )
+        let verb = if is_paused { "/pause" } else { "/resume" };
+        self.post(&path("vms", name, verb), &())
     }
 
     /// Adds a volume to a VM. Its node may need a minute to attach it.
@@ -320,10 +318,9 @@ impl Client {
 
     /// Removes a volume from a VM, whose guest has `seconds` to release it.
     pub fn remove_volume(&self, vm: &str, volume: String, seconds: u64) -> Result<()> {
-        self.for_guest(seconds).post(
-            &path("vms", vm, "/volumes/remove"),
-            &VolumeOff { volume, seconds },
-        )
+        let path = path("vms", vm, "/volumes/remove");
+        self.for_guest(seconds)
+            .post(&path, &VolumeOff { volume, seconds })
     }
 
     /// Begins a drill, and creates its volume.

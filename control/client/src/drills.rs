@@ -47,7 +47,7 @@ pub struct Renewal {
 }
 
 /// The state of a drill.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct DrillStatus {
     /// Why it has ended, if it has.
     pub ended: Option<String>,

@@ -20,7 +20,7 @@ pub const LINE_MAX: u64 = 64 << 20;
 const BUFFER: usize = 256 << 10;
 
 /// A volume to be created or served.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeSpec {
     /// Its name: letters, digits, `-`, `_` and `.`.

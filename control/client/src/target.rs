@@ -60,14 +60,11 @@ impl Serving {
     fn spec(&self, name: &str, read_only: bool) -> Result<VolumeSpec> {
         Ok(VolumeSpec {
             name: name.to_owned(),
-            size: None,
-            mirror: None,
-            stripe_width: None,
-            stripe_unit: None,
             // The node may run in another directory.
             socket: self.socket.as_deref().map(whole_path).transpose()?,
             queues: self.queues,
             read_only,
+            ..VolumeSpec::default()
         })
     }
 }
@@ -78,9 +75,8 @@ fn call<T: DeserializeOwned>(control: &Path, request: &Request) -> Result<T> {
 
 /// Sends a request, and returns the warning in its answer.
 fn call_for_warning(control: &Path, request: &Request) -> Result<Option<String>> {
-    Ok(socket::call(control, request)?["warning"]
-        .as_str()
-        .map(str::to_owned))
+    let answer = socket::call(control, request)?;
+    Ok(answer["warning"].as_str().map(str::to_owned))
 }
 
 /// The name of a disk for its node, which may run in another directory: the absolute path of the file, if there is one.
@@ -121,10 +117,8 @@ impl Target {
             Target::Cluster(client) => {
                 let status = client.status()?;
                 let disks = status.disks.into_iter().map(|disk| disk.disk).collect();
-                (
-                    disks,
-                    status.volumes.into_iter().map(|volume| volume.volume).collect(),
-                )
+                let volumes = status.volumes.into_iter().map(|volume| volume.volume).collect();
+                (disks, volumes)
             }
         })
     }
@@ -173,17 +167,10 @@ impl Target {
 
     /// Enlarges a volume. Returns a warning like [`Target::create_volume`].
     pub fn resize_volume(&self, name: &str, size: u64) -> Result<Option<String>> {
+        let (path, name) = (path("volumes", name, "/resize"), name.into());
         match self {
-            Target::Alone(control) => call_for_warning(
-                control,
-                &Request::VolumeResize {
-                    name: name.into(),
-                    size,
-                },
-            ),
-            Target::Cluster(client) => client
-                .post(&path("volumes", name, "/resize"), &Resize { size })
-                .map(|()| None),
+            Target::Alone(control) => call_for_warning(control, &Request::VolumeResize { name, size }),
+            Target::Cluster(client) => client.post(&path, &Resize { size }).map(|()| None),
         }
     }
 
@@ -263,29 +250,18 @@ impl Target {
 
     /// Changes the number of copies. Returns the volumes that have changed.
     pub fn set_copies(&self, name: &str, copies: Copies) -> Result<Vec<String>> {
+        let (path, name) = (path("volumes", name, "/mirror"), name.into());
         match self {
-            Target::Alone(control) => call(
-                control,
-                &Request::VolumeMirror {
-                    name: name.into(),
-                    copies,
-                },
-            ),
-            Target::Cluster(client) => client.post(&path("volumes", name, "/mirror"), &copies),
+            Target::Alone(control) => call(control, &Request::VolumeMirror { name, copies }),
+            Target::Cluster(client) => client.post(&path, &copies),
         }
     }
 
     /// Carries out an action, if there is one, and says where the verification of a volume stands.
     pub fn verify(&self, name: &str, action: Option<VerifyAction>) -> Result<VerifySummary> {
-        let path = path("volumes", name, "/verify");
+        let (path, name) = (path("volumes", name, "/verify"), name.into());
         match (self, action) {
-            (Target::Alone(control), action) => call(
-                control,
-                &Request::VolumeVerify {
-                    name: name.into(),
-                    action,
-                },
-            ),
+            (Target::Alone(control), action) => call(control, &Request::VolumeVerify { name, action }),
             (Target::Cluster(client), None) => client.get(&path),
             (Target::Cluster(client), Some(action)) => client.post(&path, &VerifyRequest { action }),
         }
@@ -302,11 +278,8 @@ impl Target {
 
     /// Adds a disk, written as for `--disk`. Returns its status.
     pub fn add_disk(&self, on: Option<&str>, spec: String) -> Result<Value> {
-        self.on_node(
-            on,
-            &Request::DiskAdd { spec: spec.clone() },
-            &LocalRequest::DiskAdd { spec },
-        )
+        let alone = Request::DiskAdd { spec: spec.clone() };
+        self.on_node(on, &alone, &LocalRequest::DiskAdd { spec })
     }
 
     /// Takes a disk out of service; with `force` even if it has the only copy of some data.
@@ -315,15 +288,9 @@ impl Target {
             disk: named(disk),
             force,
         };
-        self.on_node(
-            on,
-            &alone,
-            &LocalRequest::DiskFail {
-                disk: disk.into(),
-                force,
-            },
-        )
-        .map(drop)
+        let disk = disk.into();
+        let in_cluster = LocalRequest::DiskFail { disk, force };
+        self.on_node(on, &alone, &in_cluster).map(drop)
     }
 
     /// Puts a disk back into service; with `older` even if it is an older copy of itself.
@@ -345,15 +312,9 @@ impl Target {
             disk: named(disk),
             fault: fault.clone(),
         };
-        self.on_node(
-            on,
-            &alone,
-            &LocalRequest::DiskFault {
-                disk: disk.into(),
-                fault,
-            },
-        )
-        .map(drop)
+        let disk = disk.into();
+        let in_cluster = LocalRequest::DiskFault { disk, fault };
+        self.on_node(on, &alone, &in_cluster).map(drop)
     }
 
     /// Replaces a failed disk of a node by itself.
@@ -363,40 +324,25 @@ impl Target {
                 "a disk of a cluster is not replaced in one step: `unibody disk add` another one, then `unibody disk remove` this one"
             );
         };
-        call::<Value>(
-            control,
-            &Request::DiskReplace {
-                disk: named(disk),
-                spec,
-                lost,
-            },
-        )
-        .map(drop)
+        let disk = named(disk);
+        call::<Value>(control, &Request::DiskReplace { disk, spec, lost }).map(drop)
     }
 
     fn ask<T: DeserializeOwned>(&self, kind: Kind, name: &str, action: Action) -> Result<T> {
         let client = match self {
             Target::Cluster(client) => client,
             Target::Alone(control) => {
-                return call(
-                    control,
-                    &Request::Snapshots(SnapshotRequest {
-                        kind,
-                        name: name.into(),
-                        action,
-                    }),
-                );
+                let name = name.into();
+                let request = SnapshotRequest { kind, name, action };
+                return call(control, &Request::Snapshots(request));
             }
         };
         let subject = format!("{}/{}", json!(kind).as_str().unwrap_or_default(), segment(name));
         let (snapshots, volume) = (format!("/v1/snapshots/{subject}"), path("volumes", name, ""));
-        let done = |()| Value::Null;
         let answer: Value = match action {
             Action::List => client.get(&snapshots),
             Action::Take(new) => client.post(&snapshots, &new),
-            Action::Delete(snapshot) => client
-                .delete(&format!("{snapshots}/{}", segment(&snapshot)))
-                .map(done),
+            Action::Delete(snapshot) => client.delete(&format!("{snapshots}/{}", segment(&snapshot))),
             Action::Restore(snapshot, how) => {
                 client.post(&format!("{snapshots}/{}/restore", segment(&snapshot)), &how)
             }
@@ -404,14 +350,12 @@ impl Target {
                 let since = segment(since.as_deref().unwrap_or("-"));
                 client.get(&format!("{volume}/changes/{since}/{}", segment(&snapshot)))
             }
-            Action::Schedule(schedule) => client
-                .put(&format!("/v1/schedules/{subject}"), &schedule)
-                .map(done),
+            Action::Schedule(schedule) => client.put(&format!("/v1/schedules/{subject}"), &schedule),
             Action::Clone(new) => client
                 .with_more_time(CLONING)
                 .post(&format!("{volume}/clone"), &new),
             Action::MakeImage => client.post(&format!("{volume}/image"), &()),
-            Action::DeleteVolume => client.delete(&format!("{volume}/with-snapshots")).map(done),
+            Action::DeleteVolume => client.delete(&format!("{volume}/with-snapshots")),
         }?;
         Ok(serde_json::from_value(answer)?)
     }
@@ -421,16 +365,13 @@ impl Target {
             Target::Cluster(client) => client,
             Target::Alone(control) => return call(control, &Request::Backups { request }),
         };
-        let (repository, done) = (
-            |location| path("backups/repositories", location, ""),
-            |()| Value::Null,
-        );
+        let repository = |location| path("backups/repositories", location, "");
         let answer: Value = match &request {
             BackupRequest::Settings => client.get("/v1/backups"),
             BackupRequest::Secrets(location) => client.get(&repository(location)),
-            BackupRequest::Connect(new) => client.put("/v1/backups/repositories", new).map(done),
-            BackupRequest::Disconnect(location) => client.delete(&repository(location)).map(done),
-            BackupRequest::Schedule(new) => client.put("/v1/backups/schedules", new).map(done),
+            BackupRequest::Connect(new) => client.put("/v1/backups/repositories", new),
+            BackupRequest::Disconnect(location) => client.delete(&repository(location)),
+            BackupRequest::Schedule(new) => client.put("/v1/backups/schedules", new),
         }?;
         Ok(serde_json::from_value(answer)?)
     }
@@ -442,14 +383,8 @@ impl Target {
 
     /// Takes a snapshot. It expires after `seconds`, if they are given.
     pub fn take_snapshot(&self, kind: Kind, of: &str, name: &str, seconds: Option<u32>) -> Result<()> {
-        self.ask(
-            kind,
-            of,
-            Action::Take(NewSnapshot {
-                name: name.into(),
-                seconds,
-            }),
-        )
+        let name = name.into();
+        self.ask(kind, of, Action::Take(NewSnapshot { name, seconds }))
     }
 
     /// Deletes a snapshot.
@@ -480,16 +415,12 @@ impl Target {
         snapshot: Option<&str>,
         seconds: Option<u32>,
     ) -> Result<()> {
-        let snapshot = snapshot.map(str::to_owned);
-        self.ask(
-            Kind::Volume,
-            volume,
-            Action::Clone(NewClones {
-                names,
-                snapshot,
-                seconds,
-            }),
-        )
+        let new = NewClones {
+            names,
+            snapshot: snapshot.map(str::to_owned),
+            seconds,
+        };
+        self.ask(Kind::Volume, volume, Action::Clone(new))
     }
 
     /// Makes a volume an image.

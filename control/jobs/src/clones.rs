@@ -51,13 +51,8 @@ fn expand(patterns: &[String]) -> Result<Vec<String>> {
             let (range, after) = rest.split_once('}')?;
             let (first, last) = range.split_once("..")?;
             let width = if first.starts_with('0') { first.len() } else { 0 };
-            Some((
-                before,
-                first.parse::<u64>().ok()?,
-                last.parse::<u64>().ok()?,
-                width,
-                after,
-            ))
+            let (first, last): (u64, u64) = (first.parse().ok()?, last.parse().ok()?);
+            Some((before, first, last, width, after))
         });
         match range {
             Some((_, first, last, ..)) if last < first || last - first >= NAMES_MAX => {

@@ -33,15 +33,10 @@ impl<'a> Reader<'a> {
             dir: None,
         };
         if target.is_alone() {
-            let dir = reader
-                .dir
-                .insert(tempfile::Builder::new().prefix("unibody-").tempdir()?);
-            target.attach(
-                &reader.name,
-                None,
-                &Serving::at(Some(dir.path().join("volume.sock"))),
-                false,
-            )?;
+            let dir = tempfile::Builder::new().prefix("unibody-").tempdir()?;
+            let serving = Serving::at(Some(dir.path().join("volume.sock")));
+            reader.dir = Some(dir);
+            target.attach(&reader.name, None, &serving, false)?;
         }
         reader.socket = target.local_socket(&reader.name)?;
         Ok(reader)

@@ -24,11 +24,7 @@ fn a_proposal_that_could_not_be_written_is_decided_at_a_later_tick() {
         name: "v".into(),
         size: Some(1 << 20),
         mirror: Some(2),
-        stripe_width: None,
-        stripe_unit: None,
-        socket: None,
-        queues: None,
-        read_only: false,
+        ..VolumeSpec::default()
     };
     let mut node = Alone::start(options(dir.path(), &["mem:64M"; 2], vec![volume])).unwrap();
     let in_sync = |node: &Alone| {

@@ -137,14 +137,12 @@ mod tests {
         // 2026-12-28, a Monday, at midnight.
         let times = [-200, -30, -2, -1, 0, 5, 100].map(|hours: i64| (1_798_416_000 + hours * 3600) as u64);
         let kept = |hourly, daily, weekly| {
-            let kept = kept(
-                &times,
-                Schedule {
-                    hourly,
-                    daily,
-                    weekly,
-                },
-            );
+            let schedule = Schedule {
+                hourly,
+                daily,
+                weekly,
+            };
+            let kept = kept(&times, schedule);
             String::from_iter(kept.into_iter().map(|is_kept| if is_kept { 'x' } else { '.' }))
         };
         assert_eq!(kept(3, 0, 0), "....xxx");

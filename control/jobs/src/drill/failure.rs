@@ -85,25 +85,16 @@ fn prepare(session: &mut Session) -> Result<(Placement, Rates)> {
     ));
     session.hash("before", 1)?;
     let hashed = session.client.status()?;
+    let by_disk = |text: fn(&DiskSummary) -> String| {
+        let disks = hashed.disks.iter();
+        disks.map(|disk| (disk.disk.uuid.clone(), text(disk))).collect()
+    };
     let rates = Rates {
         write: disk_rates(&placement, &empty, &filled),
         read: disk_rates(&placement, &filled, &hashed),
         link: link_rates(session, &hashed)?,
-        node_of: hashed
-            .disks
-            .iter()
-            .map(|disk| (disk.disk.uuid.clone(), disk.node.clone()))
-            .collect(),
-        name_of: hashed
-            .disks
-            .iter()
-            .map(|disk| {
-                (
-                    disk.disk.uuid.clone(),
-                    format!("{} of node {}", disk.disk.name, disk.node),
-                )
-            })
-            .collect(),
+        node_of: by_disk(|disk| disk.node.clone()),
+        name_of: by_disk(|disk| format!("{} of node {}", disk.disk.name, disk.node)),
         busy: BTreeMap::new(),
     };
     Ok((placement, rates))
@@ -137,11 +128,8 @@ fn for_real(session: &Session, demo: &mut dyn Machines, is_failing: bool) -> Res
 
 pub(super) fn run(session: &mut Session, mut demo: Option<&mut dyn Machines>) -> Result<()> {
     let (placed, mut rates) = prepare(session)?;
-    let (kind, disks, back) = (
-        session.plan.kind,
-        session.plan.new.disks.clone(),
-        session.plan.back,
-    );
+    let (kind, back) = (session.plan.kind, session.plan.back);
+    let disks = session.plan.new.disks.clone();
     if kind == Kind::Power {
         let cached = LocalRequest::DiskFault {
             disk: disks[0].clone(),
@@ -183,17 +171,11 @@ pub(super) fn run(session: &mut Session, mut demo: Option<&mut dyn Machines>) ->
     })?;
     let noticed = session.mark("the failure is noticed");
     // The load goes on only when the lost replicas are dropped. Its pause is not an effect of copying.
-    let (answered, patience) = (
-        session.load.as_ref().map_or(0, Load::so_far),
-        Instant::now() + Duration::from_secs(30),
-    );
+    let answered = session.load.as_ref().map_or(0, Load::so_far);
+    let patience = Instant::now() + Duration::from_secs(30);
     let mut own_is_short = false;
     session.wait("going on without the victim", |session| {
-        own_is_short |= session
-            .status
-            .volumes
-            .iter()
-            .any(|volume| volume.name == session.name && !volume.is_full);
+        own_is_short |= session.own_volume().is_some_and(|volume| !volume.is_full);
         let has_caught_up = session
             .load
             .as_ref()
@@ -237,13 +219,7 @@ pub(super) fn run(session: &mut Session, mut demo: Option<&mut dyn Machines>) ->
         Some(_) => restore(session)?,
         None => session.set(step(cut, true))?,
     }
-    let is_whole = |session: &Session| {
-        session
-            .status
-            .volumes
-            .iter()
-            .any(|volume| volume.name == session.name && Session::is_whole(volume))
-    };
+    let is_whole = |session: &Session| session.own_volume().is_some_and(Session::is_whole);
     let is_copying = |session: &Session| session.own().is_some_and(|volume| volume.rebuilding > 0);
     session.wait("beginning to copy", |session| {
         Ok(is_copying(session) || is_whole(session))

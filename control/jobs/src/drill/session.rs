@@ -75,11 +75,7 @@ impl Session {
         let mut session = Session {
             certificate: Certificate::new(&name, &plan, &cluster),
             ledger: Some(Ledger::new(plan.new.size)),
-            status: DrillStatus {
-                ended: None,
-                is_cleaned_up: false,
-                volumes: Vec::new(),
-            },
+            status: DrillStatus::default(),
             socket: PathBuf::new(),
             load: None,
             rate: 0,
@@ -138,12 +134,11 @@ impl Session {
 
     /// The drill's own volume at the last poll, if its owner has answered.
     pub(super) fn own(&self) -> Option<&VolumeStatus> {
-        self.status
-            .volumes
-            .iter()
-            .find(|volume| volume.name == self.name)?
-            .status
-            .as_ref()
+        self.own_volume()?.status.as_ref()
+    }
+
+    pub(super) fn own_volume(&self) -> Option<&DrillVolume> {
+        self.status.volumes.iter().find(|volume| volume.name == self.name)
     }
 
     /// Whether the owner and the control state both have all copies of a volume.
@@ -182,17 +177,13 @@ impl Session {
         };
         let one_copy =
             |volume: &VolumeStatus| (volume.chunks_with_one_copy.unwrap_or(0) * CHUNK).min(volume.size);
-        let (one_copy, to_copy) = (
-            volumes().map(one_copy).sum::<u64>(),
-            volumes().map(|volume| volume.regions_to_heal << 20).sum(),
-        );
+        let one_copy: u64 = volumes().map(one_copy).sum();
+        let to_copy = volumes().map(|volume| volume.regions_to_heal << 20).sum();
         self.certificate.exposure_byte_seconds += one_copy as f64 * passed.as_secs_f64();
         self.take_tally();
         if self.point.0.elapsed() >= self.point.2 {
-            let (since, tally) = (
-                std::mem::replace(&mut self.point.0, Instant::now()),
-                std::mem::take(&mut self.point.1),
-            );
+            let since = std::mem::replace(&mut self.point.0, Instant::now());
+            let tally = std::mem::take(&mut self.point.1);
             let point = Point::new(self.now(), &tally, since.elapsed(), one_copy, to_copy);
             let curve = &mut self.certificate.curve;
             curve.push(point);
@@ -347,10 +338,8 @@ impl Session {
             Ok(session.status.volumes.iter().all(|volume| done(volume).is_some()))
         })?;
         let hashed: Vec<_> = self.status.volumes.iter().filter_map(done).collect();
-        let (bytes, are_equal) = (
-            hashed.iter().map(|one| one.result.bytes).sum(),
-            hashed.iter().all(|one| one.result.regions_differing == 0),
-        );
+        let bytes = hashed.iter().map(|one| one.result.bytes).sum();
+        let are_equal = hashed.iter().all(|one| one.result.regions_differing == 0);
         self.certificate.hashes.extend(hashed);
         ensure!(are_equal, "the replicas differ");
         self.mark(format!(

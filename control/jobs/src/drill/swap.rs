@@ -47,11 +47,8 @@ fn guest_says(session: &mut Session, serial: &Path) -> Result<String> {
 }
 
 pub(super) fn run(session: &mut Session, via: &str) -> Result<()> {
-    let (socket, name, size) = (
-        session.socket.clone(),
-        session.name.clone(),
-        session.plan.new.size,
-    );
+    let (socket, name) = (session.socket.clone(), session.name.clone());
+    let size = session.plan.new.size;
     // The node may have a temporary directory of its own, so the files go where it serves the volume.
     let dir = tempfile::Builder::new()
         .prefix(&name)

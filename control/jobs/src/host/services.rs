@@ -142,16 +142,13 @@ impl Services {
                 .push(CdromServer::start(name.to_owned(), &path, volume)?);
         }
         if let Some((volume, run)) = plan.variables {
-            let (file, step) = (self.root.uefi_variables(name), Step::Save);
-            let (job, name) = (
-                Job {
-                    volume,
-                    file,
-                    run,
-                    step,
-                },
-                name.to_owned(),
-            );
+            let job = Job {
+                volume,
+                file: self.root.uefi_variables(name),
+                run,
+                step: Step::Save,
+            };
+            let name = name.to_owned();
             let (sender, receiver) = mpsc::channel();
             threads.saver = Some(
                 Builder::new()

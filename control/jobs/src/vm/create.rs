@@ -124,32 +124,24 @@ fn open_volumes(
     is_clone: bool,
     caller: &Caller,
 ) -> Result<Vec<(NewVolume, Option<Import>)>> {
-    let (spec, new) = (&args.spec, |name: &String, size| {
-        NewVolume::new(name, size, args.mirror)
-    });
-    let filled = |name, import: Import| (new(name, import.size), Some(import));
+    let spec = &args.spec;
+    let new = |name: &String, size| NewVolume::new(name, size, args.mirror);
+    let filled = |name, image, format, size| {
+        let import = Import::open(image, format, size, caller)?;
+        anyhow::Ok((new(name, import.size), Some(import)))
+    };
     let mut volumes = match &args.image {
         Some(_) if is_clone => Vec::new(),
-        Some(image) => vec![filled(
-            &spec.name,
-            Import::open(image, args.format, args.disk, caller)?,
-        )],
+        Some(image) => vec![filled(&spec.name, image, args.format, args.disk)?],
         None => vec![(new(&spec.name, args.disk.context("--disk is needed")?), None)],
     };
     for (name, image) in spec.cdroms.iter().zip(&args.isos) {
-        volumes.push(filled(
-            name,
-            Import::open(image, Some(Format::Raw), None, caller)?,
-        ));
+        volumes.push(filled(name, image, Some(Format::Raw), None)?);
     }
     if let Some(name) = &spec.boot.variables {
-        volumes.push((
-            NewVolume {
-                stripe_width: Some(1),
-                ..new(name, VARIABLES_BYTES as u64)
-            },
-            None,
-        ));
+        let mut variables = new(name, VARIABLES_BYTES as u64);
+        variables.stripe_width = Some(1);
+        volumes.push((variables, None));
     }
     Ok(volumes)
 }
