@@ -5,9 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use unibody_client::socket;
-use unibody_client::socket::{Request, call};
-use unibody_client::status::NodeStatus;
+use unibody_client::Target;
+use unibody_client::status::VolumeStatus;
 use unibody_jobs::load::Load;
 use unibody_vmm_adapter::{RuntimeRoot, VmSpec, Vmm, VmmKind, guest};
 
@@ -20,7 +19,7 @@ const DISK_BYTES: u64 = 1 << 30;
 /// The demo's node.
 struct Node {
     process: Process,
-    dir: PathBuf,
+    target: Target,
 }
 
 impl Node {
@@ -42,31 +41,15 @@ impl Node {
         process.ready()?;
         Ok(Node {
             process,
-            dir: dir.to_path_buf(),
+            target: Target::Alone(dir.join("state/control.sock")),
         })
     }
 
-    fn ask(&self, request: &Request) -> Result<serde_json::Value> {
-        Ok(call(&self.control(), request)?)
-    }
-
-    fn control(&self) -> PathBuf {
-        self.dir.join("state/control.sock")
-    }
-
-    fn status(&self) -> Result<NodeStatus> {
-        Ok(socket::status(&self.control())?)
-    }
-
-    /// Waits until all replicas are in sync. Returns how long that took.
-    fn heal(&self) -> Result<Duration> {
+    /// Waits until all replicas are in sync. Returns how many seconds that took.
+    fn heal(&self) -> Result<f64> {
         let (took, ()) = wait("redundancy is back", || {
-            Ok(self
-                .status()?
-                .volumes
-                .iter()
-                .all(unibody_client::status::VolumeStatus::is_healed)
-                .then_some(()))
+            let volumes = self.target.volumes()?;
+            Ok(volumes.iter().all(VolumeStatus::is_healed).then_some(()))
         })?;
         Ok(took)
     }
@@ -159,15 +142,10 @@ pub(super) fn play(dir: &Path, core: usize, story: &Story) -> Result<()> {
     ));
 
     let name = disk_path(dir, 1).display().to_string();
-    node.ask(&Request::DiskFail {
-        disk: name.clone(),
-        force: false,
-    })?;
+    node.target.fail_disk(None, &name, false)?;
     wait("the volume does without the disk", || {
-        let volumes = node.status()?.volumes;
-        let volume = volumes.iter().find(|volume| volume.name == "demo");
-        let state = &volume.context("the volume is gone")?.state;
-        Ok((state == "degraded").then_some(()))
+        let volume = node.target.volume("demo")?.context("the volume is gone")?;
+        Ok((volume.state == "degraded").then_some(()))
     })?;
     std::thread::sleep(Duration::from_secs(1));
     say(format!(
@@ -175,32 +153,21 @@ pub(super) fn play(dir: &Path, core: usize, story: &Story) -> Result<()> {
         load.so_far()
     ));
 
-    node.ask(&Request::DiskReturn {
-        disk: name,
-        older: false,
-    })?;
+    node.target.return_disk(None, &name, false)?;
     let took = node.heal()?;
     say(format!(
-        "disk 1 has returned, and got the data that it missed in {:.2} s, under load",
-        took.as_secs_f64()
+        "disk 1 has returned, and got the data that it missed in {took:.2} s, under load"
     ));
 
     let name = disk_path(dir, 2).display().to_string();
-    node.ask(&Request::DiskFail {
-        disk: name.clone(),
-        force: false,
-    })?;
+    node.target.fail_disk(None, &name, false)?;
     let spare = dir.join("spare.img");
     unibody_control::disks::format_disk(&spare, Some(DISK_BYTES), None, true)?;
-    node.ask(&Request::DiskReplace {
-        disk: name,
-        spec: spare.display().to_string(),
-        lost: false,
-    })?;
+    node.target
+        .replace_disk(&name, spare.display().to_string(), false)?;
     let took = node.heal()?;
     say(format!(
-        "disk 2 has failed for good; an empty disk replaced it, and got all of its data in {:.2} s",
-        took.as_secs_f64()
+        "disk 2 has failed for good; an empty disk replaced it, and got all of its data in {took:.2} s"
     ));
     std::fs::rename(&spare, disk_path(dir, 2))?;
 

@@ -32,8 +32,8 @@ impl Cluster {
         Ok(self.client.attach(name, new.near)?.socket)
     }
 
-    /// Waits until all nodes answer and all replicas are in sync. Returns how long that took.
-    fn heal(&self) -> Result<Duration> {
+    /// Waits until all nodes answer and all replicas are in sync. Returns how many seconds that took.
+    fn heal(&self) -> Result<f64> {
         let (took, ()) = wait("redundancy is back", || {
             let status = self.client.status()?;
             let nodes = status.nodes.iter().all(|node| node.alive);
@@ -77,13 +77,8 @@ impl Cluster {
             text(self.serial()),
             text(self.dir.join("guest")),
         );
-        self.client.define_vm(
-            VM,
-            &VmDefinition {
-                definition,
-                ..VmDefinition::default()
-            },
-        )?;
+        self.client
+            .define_vm(VM, &VmDefinition::replacing(None, definition))?;
         self.client.start_vm(VM, Some(name(node)))?;
         wait("the VM runs", || self.vm_runs())?;
         guest_says(&self.serial()).map(Ok)
@@ -154,15 +149,13 @@ pub(super) fn play(dir: &Path, cores: &[usize], story: &Story) -> Result<()> {
         false => "",
     };
     story.say(format_args!(
-        "`data` is degraded, and serves the client again after {:.1} s: {} requests{runs}",
-        took.as_secs_f64(),
+        "`data` is degraded, and serves the client again after {took:.1} s: {} requests{runs}",
         load.so_far()
     ));
     cluster.restart(2)?;
     let took = cluster.heal()?;
     story.say(format_args!(
-        "n3 has returned, and got the data that it missed in {:.1} s, under load",
-        took.as_secs_f64()
+        "n3 has returned, and got the data that it missed in {took:.1} s, under load"
     ));
 
     // The next result has to be that of the restarted guest.
@@ -184,15 +177,13 @@ pub(super) fn play(dir: &Path, cores: &[usize], story: &Story) -> Result<()> {
             "the guest has not found its data: it {said}"
         );
         story.say(format_args!(
-            "the VM runs on {node} after {:.1} s, of which 7 s make sure that it runs nowhere else: its guest {said}",
-            took.as_secs_f64()
+            "the VM runs on {node} after {took:.1} s, of which 7 s make sure that it runs nowhere else: its guest {said}"
         ));
     }
     cluster.restart(1)?;
     let took = cluster.heal()?;
     story.say(format_args!(
-        "n2 has returned, and got the data that it missed in {:.1} s, under load",
-        took.as_secs_f64()
+        "n2 has returned, and got the data that it missed in {took:.1} s, under load"
     ));
     if vm {
         let left_behind = RuntimeRoot::new(runtime(&home(dir, 1)));

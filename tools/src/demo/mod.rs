@@ -95,12 +95,12 @@ impl Story {
     }
 }
 
-/// Repeats a check until it returns something. Returns that, and how long it took.
-fn wait<T>(what: &str, mut look: impl FnMut() -> Result<Option<T>>) -> Result<(Duration, T)> {
+/// Repeats a check until it returns something. Returns that, and how many seconds it took.
+fn wait<T>(what: &str, mut look: impl FnMut() -> Result<Option<T>>) -> Result<(f64, T)> {
     let start = Instant::now();
     loop {
         if let Some(found) = look()? {
-            return Ok((start.elapsed(), found));
+            return Ok((start.elapsed().as_secs_f64(), found));
         }
         ensure!(
             start.elapsed() < TIMEOUT,
