@@ -10,8 +10,8 @@ use unibody_client::Target;
 use unibody_client::backups::BackupSettings;
 use unibody_client::text::{read_file, size};
 use unibody_jobs::backup::{
-    Access, Backup, ForgetBackup, ListBackups, Lost, MakeBackup, RestoreBackup, Restored, Stored,
-    VerifyBackups, prepare_schedule, prune, run_scheduled,
+    Access, Backup, ForgetBackup, ListBackups, MakeBackup, RestoreBackup, Restored, VerifyBackups,
+    prepare_schedule, prune, run_scheduled,
 };
 use unibody_jobs::{Caller, local_time};
 use unibody_state::{BackupSchedule, Schedule};
@@ -208,16 +208,10 @@ pub(crate) fn run(args: BackupArgs, out: Out) -> Result<()> {
                 full: *full,
             };
             let stored = job.run(&args.node.target()?, caller)?;
-            let Stored {
-                backup,
-                read,
-                location,
-            } = &stored;
-            let (id, read, added) = (backup.short_id(), size(*read), size(backup.added));
-            out.done(
-                &format!("{name}@{id}: {read} read, {added} added to {location}"),
-                &json!(stored),
-            )
+            let (id, read) = (stored.backup.short_id(), size(stored.read));
+            let (added, location) = (size(stored.backup.added), &stored.location);
+            let text = format!("{name}@{id}: {read} read, {added} added to {location}");
+            out.done(&text, &json!(stored))
         }
         BackupCommand::List { name } => {
             let job = ListBackups {
@@ -236,14 +230,9 @@ pub(crate) fn run(args: BackupArgs, out: Out) -> Result<()> {
                 sample: *sample,
             };
             let verified = job.run(&any_target()?, caller)?;
-            out.done(
-                &format!(
-                    "backups verified: {}; {} read",
-                    verified.backups,
-                    size(verified.read)
-                ),
-                &json!(verified),
-            )
+            let (count, read) = (verified.backups, size(verified.read));
+            let text = format!("backups verified: {count}; {read} read");
+            out.done(&text, &json!(verified))
         }
         BackupCommand::Restore(restore) => {
             let job = RestoreBackup {
@@ -285,20 +274,10 @@ pub(crate) fn run(args: BackupArgs, out: Out) -> Result<()> {
 }
 
 fn report_restore(restored: &Restored, out: Out) -> Result<()> {
-    let Restored {
-        backup,
-        vm,
-        volumes,
-        lost,
-        is_guessed,
-    } = restored;
-    for Lost {
-        volume,
-        offset,
-        bytes,
-    } in lost.iter().take(RANGES_SHOWN)
-    {
-        let (len, at) = (size(*bytes), size(*offset));
+    let Restored { backup, vm, lost, .. } = restored;
+    for range in lost.iter().take(RANGES_SHOWN) {
+        let (volume, offset, bytes) = (&range.volume, range.offset, range.bytes);
+        let (len, at) = (size(bytes), size(offset));
         eprintln!("unibody: LOST in {volume}: {bytes} bytes at byte {offset} ({len} at {at})");
     }
     if lost.len() > RANGES_SHOWN {
@@ -308,12 +287,14 @@ fn report_restore(restored: &Restored, out: Out) -> Result<()> {
         );
     }
     let (name, of, when) = (
-        vm.as_ref().unwrap_or_else(|| &volumes[0]),
+        vm.as_ref().unwrap_or_else(|| &restored.volumes[0]),
         &backup.label.name,
         local_time(backup.label.time),
     );
     let mut text = match lost.iter().map(|lost| lost.bytes).sum() {
-        0 if !is_guessed => format!("{name} is restored from the backup of {of} at {when}, and verified"),
+        0 if !restored.is_guessed => {
+            format!("{name} is restored from the backup of {of} at {when}, and verified")
+        }
         bytes => format!(
             "{name} is salvaged from the backup of {of} at {when}. {} are lost and read as zeros: check its file systems",
             size(bytes)
@@ -376,13 +357,8 @@ fn schedule(target: &Target, args: &BackupArgs, new: &ScheduleArgs, out: Out) ->
             }
         }
         Some(name) if new.hourly.or(new.daily).or(new.weekly).is_some() => {
-            let job = prepare_schedule(
-                &args.repository.access()?,
-                name,
-                args.volume,
-                target,
-                &out.caller(),
-            )?;
+            let access = args.repository.access()?;
+            let job = prepare_schedule(&access, name, args.volume, target, &out.caller())?;
             let old = old
                 .iter()
                 .find(|old| old.job == job)

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use serde_json::json;
 use unibody_client::local_request::Fault;
 use unibody_dataplane::store::Verdict;
@@ -60,11 +60,8 @@ pub(crate) enum DiskCommand {
         /// Take it out even if it has the only copy of some data that can be read now.
         #[arg(long)]
         force: bool,
-        /// In a cluster: the node of the disk [default: found by the disk's name].
-        #[arg(long, value_name = "NODE")]
-        on: Option<String>,
         #[command(flatten)]
-        node: NodeArgs,
+        at: DiskNode,
     },
     /// Put a failed disk back into service. It gets the data that it missed. In a cluster, this also keeps a disk that
     /// is being removed.
@@ -75,11 +72,8 @@ pub(crate) enum DiskCommand {
         /// accepts all other older copies too. All later writes are lost.
         #[arg(long)]
         older: bool,
-        /// In a cluster: the node of the disk [default: found by the disk's name].
-        #[arg(long, value_name = "NODE")]
-        on: Option<String>,
         #[command(flatten)]
-        node: NodeArgs,
+        at: DiskNode,
     },
     /// Replace a failed disk by another one, which gets all of its data from the other copies. Not for clusters: use
     /// `add`, then `remove`.
@@ -116,12 +110,18 @@ pub(crate) enum DiskCommand {
         /// (that cache is lost, and the disk fails).
         #[arg(value_parser = parse_fault)]
         fault: Fault,
-        /// In a cluster: the node of the disk [default: found by the disk's name].
-        #[arg(long, value_name = "NODE")]
-        on: Option<String>,
         #[command(flatten)]
-        node: NodeArgs,
+        at: DiskNode,
     },
+}
+
+#[derive(Args)]
+pub(crate) struct DiskNode {
+    /// In a cluster: the node of the disk [default: found by the disk's name].
+    #[arg(long, value_name = "NODE")]
+    on: Option<String>,
+    #[command(flatten)]
+    node: NodeArgs,
 }
 
 fn parse_fault(text: &str) -> Result<Fault, String> {
@@ -178,22 +178,12 @@ pub(crate) fn run(command: DiskCommand, out: Out) -> Result<ExitCode> {
             let added = node.target()?.add_disk(on.as_deref(), spec)?;
             out.done("", &added)?;
         }
-        DiskCommand::Fail {
-            disk,
-            force,
-            on,
-            node,
-        } => {
-            node.target()?.fail_disk(on.as_deref(), &disk, force)?;
+        DiskCommand::Fail { disk, force, at } => {
+            at.node.target()?.fail_disk(at.on.as_deref(), &disk, force)?;
             out.done("", &json!({ "disk": disk, "failed": true }))?;
         }
-        DiskCommand::Return {
-            disk,
-            older,
-            on,
-            node,
-        } => {
-            node.target()?.return_disk(on.as_deref(), &disk, older)?;
+        DiskCommand::Return { disk, older, at } => {
+            at.node.target()?.return_disk(at.on.as_deref(), &disk, older)?;
             out.done("", &json!({ "disk": disk, "returned": true }))?;
         }
         DiskCommand::Replace {
@@ -206,22 +196,14 @@ pub(crate) fn run(command: DiskCommand, out: Out) -> Result<ExitCode> {
             node.target()?.replace_disk(&disk, spec.clone(), lost)?;
             out.done("", &json!({ "disk": disk, "replaced_by": spec }))?;
         }
-        DiskCommand::Remove {
-            disk,
-            lost: false,
-            node,
-        } => {
+        DiskCommand::Remove { disk, lost, node } if !lost => {
             node.cluster()?.remove_disk(&disk)?;
             let text = format!(
                 "{disk} is being emptied, then it is removed. Until then `unibody disk return {disk} --on NODE` keeps it"
             );
             out.done(&text, &json!({ "disk": disk, "leaving": true }))?;
         }
-        DiskCommand::Remove {
-            disk,
-            lost: true,
-            node,
-        } => {
+        DiskCommand::Remove { disk, node, .. } => {
             let given_up = node.cluster()?.give_up_disk(&disk)?;
             let line = |(volume, chunks): (&String, &u64)| {
                 format!("volume {volume}: {chunks} chunks have no copy that can be read now")
@@ -230,14 +212,9 @@ pub(crate) fn run(command: DiskCommand, out: Out) -> Result<ExitCode> {
             let told = json!({ "disk": disk, "leaving": true, "unreadable": given_up.unreadable });
             out.done(&lines.join("\n"), &told)?;
         }
-        DiskCommand::Fault {
-            disk,
-            fault,
-            on,
-            node,
-        } => {
+        DiskCommand::Fault { disk, fault, at } => {
             let what = json!({ "disk": disk, "fault": fault });
-            node.target()?.set_fault(on.as_deref(), &disk, fault)?;
+            at.node.target()?.set_fault(at.on.as_deref(), &disk, fault)?;
             out.done("", &what)?;
         }
     }

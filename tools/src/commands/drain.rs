@@ -120,17 +120,8 @@ fn gives_up(since: &mut Option<Instant>, now: Instant, is_stuck: bool) -> bool {
     since.is_some_and(|since| now.duration_since(since) >= STUCK_FOR)
 }
 
-/// Waits until a node that is being drained is empty.
-pub(crate) fn wait_empty(client: &Client, name: &str, out: Out) -> Result<()> {
-    wait(client, name, false, out)
-}
-
-/// Waits until a node in maintenance has no VMs.
-pub(crate) fn wait_for_maintenance(client: &Client, name: &str, out: Out) -> Result<()> {
-    wait(client, name, true, out)
-}
-
-fn wait(client: &Client, name: &str, only_vms: bool, out: Out) -> Result<()> {
+/// Waits until a node that is being drained is empty, or with `only_vms` until one in maintenance has no VMs.
+pub(crate) fn wait_empty(client: &Client, name: &str, only_vms: bool, out: Out) -> Result<()> {
     let (what, command) = match only_vms {
         true => ("maintenance", "maintenance"),
         false => ("draining", "drain"),

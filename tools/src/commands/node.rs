@@ -382,7 +382,7 @@ pub(crate) fn run(command: NodeCommand, out: Out) -> Result<()> {
             let client = node.cluster()?;
             client.drain_node(&name, !off)?;
             if wait {
-                wait_empty(&client, &name, out)?;
+                wait_empty(&client, &name, false, out)?;
             }
             out.done("", &json!({ "node": name, "draining": !off, "empty": wait }))
         }

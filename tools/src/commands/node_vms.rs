@@ -6,9 +6,9 @@ use serde_json::json;
 use unibody_client::api::{ClusterStatus, FailOver};
 use unibody_client::text::size;
 
-use super::drain::{find_node, wait_for_maintenance};
+use super::drain::{find_node, wait_empty};
 use crate::flags::node::NodeArgs;
-use crate::output::{Out, parse_size};
+use crate::output::{Out, parse_size, warn};
 
 /// The fixed part of the memory that is kept for the system and the node, bytes.
 const RESERVE_BYTES: u64 = 2 << 30;
@@ -71,11 +71,9 @@ pub(crate) fn run(command: HostingCommand, out: Out) -> Result<()> {
                 true => Vec::new(),
                 false => reboot_warnings(&client.status()?, &name)?,
             };
-            warnings
-                .iter()
-                .for_each(|warning| eprintln!("unibody: {warning}"));
+            warn(&warnings);
             if wait {
-                wait_for_maintenance(&client, &name, out)?;
+                wait_empty(&client, &name, true, out)?;
             }
             let end = format!("`unibody node maintenance {name} --off` ends the maintenance");
             let text = match (off, wait) {

@@ -49,14 +49,9 @@ pub(crate) struct VerifyArgs {
 }
 
 pub(crate) fn set(args: SetArgs, out: Out) -> Result<()> {
-    let SetArgs {
-        name,
-        mirror,
-        vm,
-        node,
-    } = args;
+    let (mirror, vm) = (args.mirror, args.vm);
     let copies = Copies { mirror, vm };
-    let changed = node.target()?.set_copies(&name, copies)?;
+    let changed = args.node.target()?.set_copies(&args.name, copies)?;
     let noun = if mirror == 1 { "copy" } else { "copies" };
     let text = match changed.is_empty() {
         true => "nothing has to change".into(),
@@ -119,10 +114,8 @@ pub(crate) fn verify(args: VerifyArgs, out: Out) -> Result<ExitCode> {
         None => target.volumes()?.into_iter().map(|volume| volume.name).collect(),
     };
     if args.acknowledge {
-        out.done(
-            "",
-            &json!(target.verify(&names[0], Some(VerifyAction::Acknowledge))?),
-        )?;
+        let summary = target.verify(&names[0], Some(VerifyAction::Acknowledge))?;
+        out.done("", &json!(summary))?;
         return Ok(ExitCode::SUCCESS);
     }
     if let Some(disk) = args.take {
@@ -142,17 +135,12 @@ pub(crate) fn verify(args: VerifyArgs, out: Out) -> Result<ExitCode> {
     }
     for (name, summary) in summaries.iter_mut().filter(|_| !args.no_wait) {
         *summary = wait(&target, name, out)?;
-        if !out.json && summary.findings.is_empty() {
-            match summary.mirror {
-                1 => println!("volume {name} has one copy: there is nothing to compare"),
-                _ => println!("volume {name}: no copies differ"),
-            }
+        match (&summary.findings[..], summary.mirror) {
+            _ if out.json => {}
+            ([], 1) => println!("volume {name} has one copy: there is nothing to compare"),
+            ([], _) => println!("volume {name}: no copies differ"),
+            (findings, _) => println!("{}", findings.join("\n")),
         }
-        summary
-            .findings
-            .iter()
-            .filter(|_| !out.json)
-            .for_each(|text| println!("{text}"));
     }
     out.done("", &json!(summaries))?;
     let has_passed = args.no_wait || summaries.values().all(|summary| summary.blocks_differing == 0);

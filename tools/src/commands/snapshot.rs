@@ -96,10 +96,8 @@ pub(crate) fn parse_seconds(text: &str) -> Result<u32, String> {
 }
 
 pub(crate) fn run(args: SnapshotArgs, out: Out) -> Result<()> {
-    let (target, kind) = (
-        args.node.target()?,
-        if args.volume { Kind::Volume } else { Kind::Any },
-    );
+    let target = args.node.target()?;
+    let kind = if args.volume { Kind::Volume } else { Kind::Any };
     let list = |name: &str| target.snapshots(kind, name);
     match args.command {
         SnapshotCommand::Take {
@@ -218,16 +216,10 @@ fn list_all(target: &Target, by_volume: bool, out: Out) -> Result<()> {
     out.done(text.trim_end(), &json!(lists))
 }
 
-fn schedule_text(
-    Schedule {
-        hourly,
-        daily,
-        weekly,
-    }: Schedule,
-) -> String {
-    match (hourly, daily, weekly) {
+fn schedule_text(schedule: Schedule) -> String {
+    match (schedule.hourly, schedule.daily, schedule.weekly) {
         (0, 0, 0) => "no schedule".into(),
-        _ => format!("schedule: {hourly} hourly, {daily} daily, {weekly} weekly"),
+        (hourly, daily, weekly) => format!("schedule: {hourly} hourly, {daily} daily, {weekly} weekly"),
     }
 }
 
@@ -251,17 +243,10 @@ fn list_text(name: &str, list: &SnapshotList) -> String {
         ]
     };
     let rows: Vec<_> = list.snapshots.iter().map(row).collect();
+    let headings = ["SNAPSHOT", "TAKEN", "SIZE", "ADDED", "FREES", "CLONES", "KEPT"];
     let mut text = match rows.is_empty() {
         true => format!("{name} has no snapshots\n"),
-        false => {
-            output::table(
-                &["SNAPSHOT", "TAKEN", "SIZE", "ADDED", "FREES", "CLONES", "KEPT"],
-                &rows,
-            )
-            .trim_end()
-            .to_owned()
-                + "\n"
-        }
+        false => format!("{}\n", output::table(&headings, &rows).trim_end()),
     };
     for snapshot in &list.snapshots {
         if snapshot.volumes.len() < list.volumes.len() {

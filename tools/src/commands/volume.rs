@@ -196,17 +196,11 @@ pub(crate) struct CloneArgs {
 }
 
 impl From<CloneArgs> for Clones {
-    fn from(
-        CloneArgs {
-            name,
-            clones,
-            snapshot,
-        }: CloneArgs,
-    ) -> Self {
+    fn from(args: CloneArgs) -> Self {
         Clones {
-            name,
-            clones,
-            snapshot,
+            name: args.name,
+            clones: args.clones,
+            snapshot: args.snapshot,
         }
     }
 }
@@ -235,11 +229,8 @@ pub(crate) fn run(command: VolumeCommand, out: Out) -> Result<ExitCode> {
         VolumeCommand::Resize { name, size, node } => {
             let target = node.target()?;
             let size = size.of(&target, &name)?;
-            output::warn(
-                target
-                    .resize_volume(&name, size)?
-                    .or_else(|| target.space_warning()),
-            );
+            let warning = target.resize_volume(&name, size)?;
+            output::warn(warning.or_else(|| target.space_warning()));
             out.done("", &json!({ "volume": name, "size": size }))?;
         }
         VolumeCommand::Clone { clones, node } => {

@@ -48,13 +48,10 @@ pub(crate) struct ServeArgs {
 
 /// The file behind `--config`.
 #[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(default, deny_unknown_fields)]
 struct ServeFile {
-    #[serde(default)]
     cores: Vec<usize>,
-    #[serde(default)]
     disks: Vec<String>,
-    #[serde(default)]
     volumes: Vec<String>,
     state: Option<PathBuf>,
     control: Option<PathBuf>,
@@ -88,17 +85,11 @@ pub(crate) fn run(args: ServeArgs, out: Out) -> Result<()> {
 
 /// A thousand devices need ten thousand descriptors: takes what the system allows.
 pub(crate) fn raise_file_limit() {
-    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    let limit = getrlimit(Resource::Nofile);
+    use rustix::process::{Resource, getrlimit, setrlimit};
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
     // Where it is refused, few devices still work, and one too many says why it does not.
-    setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: limit.maximum,
-            ..limit
-        },
-    )
-    .ok();
+    setrlimit(Resource::Nofile, limit).ok();
 }
 
 fn options(args: ServeArgs) -> Result<Options> {
@@ -160,7 +151,7 @@ fn options(args: ServeArgs) -> Result<Options> {
 }
 
 fn read_file(path: &Path) -> Result<ServeFile> {
-    let text = text::read(path).with_context(|| format!("{} can not be read", path.display()))?;
+    let text = text::read_file(path)?;
     toml::from_str(&text).with_context(|| format!("{} is not a serve file", path.display()))
 }
 
@@ -170,13 +161,7 @@ fn parse_volume(text: &str) -> Result<VolumeSpec> {
     let name = parts.next().unwrap_or_default().to_owned();
     let mut spec = VolumeSpec {
         name,
-        size: None,
-        mirror: None,
-        stripe_width: None,
-        stripe_unit: None,
-        socket: None,
-        queues: None,
-        read_only: false,
+        ..VolumeSpec::default()
     };
     let mut given = Vec::new();
     for part in parts {
@@ -234,22 +219,9 @@ mod tests {
         )
         .unwrap();
         let file = ["--config", file.to_str().unwrap()];
-        let flags = [
-            "--cores",
-            "2,5",
-            "--disk",
-            "a.img,domain=x",
-            "--disk",
-            "mem:1G",
-            "--volume",
-            "v,size=1G,queues=4",
-            "--state",
-            "s",
-            "--control",
-            "c.sock",
-            "--cache",
-            "16M",
-        ];
+        let flags = "--cores 2,5 --disk a.img,domain=x --disk mem:1G --volume v,size=1G,queues=4 --state s \
+                     --control c.sock --cache 16M";
+        let flags: Vec<_> = flags.split(' ').collect();
         assert_eq!(given(&file), given(&flags));
         // Without the cores, and what comes after the state.
         assert_ne!(given(&file), given(&flags[2..10]));

@@ -28,10 +28,10 @@ pub(crate) fn tell(text: impl std::fmt::Display) {
 }
 
 /// Prints warnings.
-pub(crate) fn warn(warnings: impl IntoIterator<Item = String>) {
-    warnings
-        .into_iter()
-        .for_each(|warning| eprintln!("unibody: {warning}"));
+pub(crate) fn warn(warnings: impl IntoIterator<Item = impl std::fmt::Display>) {
+    for warning in warnings {
+        eprintln!("unibody: {warning}");
+    }
 }
 
 /// Reads a size: `4096`, `64K`, `10G`.

@@ -24,16 +24,17 @@ impl Text {
     }
 
     /// Adds a table with aligned columns.
-    fn table(&mut self, headings: &[&str], rows: &[Vec<String>]) {
+    fn table(&mut self, headings: &[&str], rows: impl IntoIterator<Item = impl AsRef<[String]>>) {
+        let rows: Vec<_> = rows.into_iter().collect();
         let mut widths: Vec<usize> = headings.iter().map(|heading| heading.len()).collect();
-        for row in rows {
-            for (width, cell) in widths.iter_mut().zip(row) {
+        for row in &rows {
+            for (width, cell) in widths.iter_mut().zip(row.as_ref()) {
                 *width = cell.chars().count().max(*width);
             }
         }
         self.row(headings.iter().copied(), &widths);
         for row in rows {
-            self.row(row.iter().map(String::as_str), &widths);
+            self.row(row.as_ref().iter().map(String::as_str), &widths);
         }
     }
 
@@ -48,10 +49,6 @@ impl Text {
     /// Adds lines below a table, for what would make it too wide.
     fn notes(&mut self, notes: impl Iterator<Item = String>) {
         notes.for_each(|note| self.line(format_args!("  {note}")));
-    }
-
-    fn print(self) {
-        println!("{}", self.0.trim_end_matches('\n'));
     }
 }
 
@@ -69,7 +66,7 @@ fn print<T: serde::Serialize>(out: Out, part: &T, text: impl FnOnce(&mut Text)) 
     }
     let mut all = Text::default();
     text(&mut all);
-    all.print();
+    println!("{}", all.0.trim_end_matches('\n'));
     Ok(())
 }
 
@@ -230,9 +227,8 @@ fn nodes_table(text: &mut Text, nodes: &[NodeSummary]) {
             state.into(),
         ]
     };
-    let rows: Vec<_> = nodes.iter().map(row).collect();
     let headings = ["NODE", "ADDRESS", "DOMAIN", "ROLE", "MEMORY FREE", "STATE"];
-    text.table(&headings, &rows);
+    text.table(&headings, nodes.iter().map(row));
     text.notes(nodes.iter().flat_map(|node| {
         let notices = node.notices.iter();
         notices.map(|notice| format!("{}: {notice}", node.name))
@@ -262,11 +258,8 @@ fn networks_table(text: &mut Text, networks: &[NetworkSummary]) {
         row.push(network.vms.len().to_string());
         row
     };
-    let rows: Vec<_> = networks.iter().map(row).collect();
-    text.table(
-        &["NETWORK", "KIND", "SUBNET", "MTU", "INTERFACE", "VLAN", "VMS"],
-        &rows,
-    );
+    let headings = ["NETWORK", "KIND", "SUBNET", "MTU", "INTERFACE", "VLAN", "VMS"];
+    text.table(&headings, networks.iter().map(row));
     text.notes(networks.iter().flat_map(|network| {
         let lacks = network.lacks.iter();
         lacks.map(|(node, why)| format!("{} on node {node}: {why}", network.name))
@@ -289,11 +282,8 @@ fn vms_table(text: &mut Text, vms: &[VmSummary]) {
             vm.publish.join(" "),
         ]
     };
-    let rows: Vec<_> = vms.iter().map(row).collect();
-    text.table(
-        &["VM", "NODE", "MEMORY", "VOLUMES", "STATE", "NETWORK", "PORTS"],
-        &rows,
-    );
+    let headings = ["VM", "NODE", "MEMORY", "VOLUMES", "STATE", "NETWORK", "PORTS"];
+    text.table(&headings, vms.iter().map(row));
     let error = |vm: &VmSummary| Some(format!("{}: {}", vm.name, vm.error.as_ref()?));
     text.notes(vms.iter().filter_map(error));
     let cut_off = |vm: &VmSummary| Some(format!("{} is cut off: {}", vm.name, vm.cut_off.as_ref()?));
@@ -352,8 +342,10 @@ fn volumes_of_node(text: &mut Text, volumes: &[VolumeStatus]) {
         row.push(socket.map_or("-".into(), |path| path.display().to_string()));
         row
     };
-    let rows: Vec<_> = volumes.iter().map(row).collect();
-    text.table(&[&VOLUME_HEADINGS[..], &["SOCKET"]].concat(), &rows);
+    text.table(
+        &[&VOLUME_HEADINGS[..], &["SOCKET"]].concat(),
+        volumes.iter().map(row),
+    );
     text.notes(volumes.iter().filter_map(reason));
 }
 
@@ -364,10 +356,9 @@ fn volumes_of_cluster(text: &mut Text, volumes: &[VolumeSummary]) {
         row.insert(1, volume.owner.clone().unwrap_or_else(|| "-".into()));
         row
     };
-    let rows: Vec<_> = volumes.iter().map(row).collect();
     let mut headings = VOLUME_HEADINGS.to_vec();
     headings.insert(1, "NODE");
-    text.table(&headings, &rows);
+    text.table(&headings, volumes.iter().map(row));
     text.notes(volumes.iter().filter_map(|volume| reason(&volume.volume)));
 }
 
@@ -392,8 +383,7 @@ fn disk_row(d: &DiskStatus) -> Vec<String> {
 }
 
 fn disks_of_node(text: &mut Text, disks: &[DiskStatus]) {
-    let rows: Vec<_> = disks.iter().map(disk_row).collect();
-    text.table(&DISK_HEADINGS, &rows);
+    text.table(&DISK_HEADINGS, disks.iter().map(disk_row));
     let reason = |disk: &DiskStatus| Some(format!("{}: {}", disk.name, disk.reason.as_ref()?));
     text.notes(disks.iter().filter_map(reason));
     let health = |disk: &DiskStatus| Some(format!("{}: {}", disk.name, disk.health.as_ref()?.warning()?));
@@ -410,8 +400,8 @@ fn disks_of_cluster(text: &mut Text, disks: &[DiskSummary]) {
         row.push(disk.disk.uuid.clone());
         row
     };
-    let rows: Vec<_> = disks.iter().map(row).collect();
-    text.table(&[&["NODE"], &DISK_HEADINGS[..], &["IDENTITY"]].concat(), &rows);
+    let headings = [&["NODE"], &DISK_HEADINGS[..], &["IDENTITY"]].concat();
+    text.table(&headings, disks.iter().map(row));
     text.notes(disks.iter().flat_map(|disk| {
         let replicas = disk.replicas;
         let moves = match (disk.stuck, disk.leaving) {
@@ -465,7 +455,7 @@ mod tests {
     fn columns_are_aligned() {
         let mut text = Text::default();
         let row = |cells: [&str; 2]| cells.map(str::to_owned).to_vec();
-        text.table(&["NAME", "SIZE"], &[row(["größe", "1"]), row(["a", ""])]);
+        text.table(&["NAME", "SIZE"], [row(["größe", "1"]), row(["a", ""])]);
         assert_eq!(text.0, "NAME   SIZE\ngröße  1\na\n");
     }
 }

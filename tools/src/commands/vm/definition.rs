@@ -58,13 +58,7 @@ pub(super) fn define(client: &Client, file: &Path, vmm: Option<VmmKind>, force: 
             bail!("{loss}. Nothing was changed: add --force, or start from `unibody vm show {name} --toml`");
         }
     }
-    client.define_vm(
-        &name,
-        &VmDefinition {
-            definition,
-            ..VmDefinition::default()
-        },
-    )?;
+    client.define_vm(&name, &VmDefinition::replacing(None, definition))?;
     warn_of_local_variables(&new);
     warn_of_first_boot(&new);
     Ok(name)
@@ -96,12 +90,7 @@ pub(super) fn set(client: &Client, args: &SetArgs, out: Out) -> Result<()> {
     }
     let mut text = format!("{name}: cpus {}, memory {}", new.vcpus, size(new.memory.0));
     if new != old {
-        let definition = VmDefinition {
-            definition: new.to_toml()?,
-            replaces: Some(stored),
-            only_new: false,
-        };
-        client.define_vm(name, &definition)?;
+        client.define_vm(name, &VmDefinition::replacing(Some(stored), new.to_toml()?))?;
         text += &format!("; if it runs, `unibody vm reboot {name}` applies that");
     }
     out.done(
@@ -165,14 +154,7 @@ pub(super) fn edit(client: &Client, name: &str, out: Out) -> Result<()> {
             "a VM can not be renamed: keep `name = \"{name}\"`"
         );
         if new != old {
-            client.define_vm(
-                name,
-                &VmDefinition {
-                    definition,
-                    replaces: Some(stored.clone()),
-                    only_new: false,
-                },
-            )?;
+            client.define_vm(name, &VmDefinition::replacing(Some(stored.clone()), definition))?;
             warn_of_local_variables(&new);
             warn_of_first_boot(&new);
         }

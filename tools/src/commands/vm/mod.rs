@@ -24,7 +24,7 @@ use unibody_jobs::host;
 use unibody_jobs::vm::delete::{DeleteVm, Deleted};
 use unibody_state::is_name;
 use unibody_vmm_adapter::{
-    RuntimeRoot, Started, Stopped, VmSpec, VmStatus, Vmm, VmmKind, VolumeSpec, choose, find, swap,
+    RuntimeRoot, Stopped, VmSpec, VmStatus, Vmm, VmmKind, VolumeSpec, choose, find, swap,
 };
 
 use super::volume::CloneArgs;
@@ -230,12 +230,8 @@ impl GuestTimeout {
 /// Opens a stream to a VM. `endpoint` is `console`, `vnc` or `port/N`.
 fn stream(client: &Client, vm: &str, endpoint: &str) -> Result<Stream> {
     let (credentials, address, security) = client.connection();
-    Ok(Stream::open(
-        credentials,
-        address,
-        security,
-        &format!("/v1/vms/{}/{endpoint}", segment(vm)),
-    )?)
+    let path = format!("/v1/vms/{}/{endpoint}", segment(vm));
+    Ok(Stream::open(credentials, address, security, &path)?)
 }
 
 fn read_spec(path: &Path) -> Result<VmSpec> {
@@ -245,19 +241,15 @@ fn read_spec(path: &Path) -> Result<VmSpec> {
         .with_context(|| format!("{} is not a VM's specification", path.display()))
 }
 
-/// The VMs of this machine that do not belong to a cluster.
-struct Here(RuntimeRoot);
-
-impl Here {
-    fn vmm(&self, name: &str) -> Result<Box<dyn Vmm>> {
-        match find(&self.0, name)? {
-            Some(vmm) => Ok(vmm),
-            None => bail!(
-                "no VM {name} runs on this machine outside of a cluster (according to {}): see `unibody vm list`. For the VMs of a \
-                 cluster, name one of its nodes with --node-dir or --api",
-                self.0.path().display()
-            ),
-        }
+/// The VMM of a VM of this machine that does not belong to a cluster.
+fn vmm_of(root: &RuntimeRoot, name: &str) -> Result<Box<dyn Vmm>> {
+    match find(root, name)? {
+        Some(vmm) => Ok(vmm),
+        None => bail!(
+            "no VM {name} runs on this machine outside of a cluster (according to {}): see `unibody vm list`. For the VMs of a \
+             cluster, name one of its nodes with --node-dir or --api",
+            root.path().display()
+        ),
     }
 }
 
@@ -269,12 +261,11 @@ pub(crate) fn run(args: VmArgs, out: Out) -> Result<()> {
     }
     match node.target()? {
         Target::Cluster(client) => in_cluster(client, &node, command, out),
-        Target::Alone(_) => here(&Here(RuntimeRoot::from_env()), command, out),
+        Target::Alone(_) => here(&RuntimeRoot::from_env(), command, out),
     }
 }
 
-fn here(here: &Here, command: VmCommand, out: Out) -> Result<()> {
-    let root = &here.0;
+fn here(root: &RuntimeRoot, command: VmCommand, out: Out) -> Result<()> {
     match command {
         VmCommand::Start { on: Some(_), .. }
         | VmCommand::Vmms { on: Some(_) }
@@ -291,18 +282,12 @@ fn here(here: &Here, command: VmCommand, out: Out) -> Result<()> {
         VmCommand::Worker(task) => worker::run(task)?,
         VmCommand::Start { spec, vmm, .. } => start(root, read_spec(&spec)?, vmm, out)?,
         VmCommand::Show { name, toml } => {
-            let vmm = Some(here.vmm(&name)?.kind());
-            definition::show(
-                &VmSpec {
-                    vmm,
-                    ..root.spec(&name)?
-                },
-                toml,
-                out,
-            )?;
+            let vmm = Some(vmm_of(root, &name)?.kind());
+            let spec = root.spec(&name)?;
+            definition::show(&VmSpec { vmm, ..spec }, toml, out)?;
         }
         VmCommand::Stop { name, guest } => {
-            let stopped = here.vmm(&name)?.stop(&name, guest.timeout().into())?;
+            let stopped = vmm_of(root, &name)?.stop(&name, guest.timeout().into())?;
             let killed = stopped == Stopped::Killed;
             let text = match killed {
                 true => format!("{name}: {}", guest.outcome(killed)),
@@ -314,9 +299,9 @@ fn here(here: &Here, command: VmCommand, out: Out) -> Result<()> {
             )?;
         }
         VmCommand::Reboot { name, guest } => {
-            let vmm = here.vmm(&name)?;
+            let vmm = vmm_of(root, &name)?;
             let (stopped, started) = swap(&root.spec(&name)?, &*vmm, &*vmm, guest.timeout())?;
-            tell_notices(&started);
+            output::warn(&started.notices);
             let killed = stopped == Stopped::Killed;
             let text = format!("{name}: {}, then started again", guest.outcome(killed));
             out.done(
@@ -325,11 +310,11 @@ fn here(here: &Here, command: VmCommand, out: Out) -> Result<()> {
             )?;
         }
         VmCommand::Kill { name } => {
-            here.vmm(&name)?.kill(&name)?;
+            vmm_of(root, &name)?.kill(&name)?;
             out.done("", &json!({ "vm": name, "stopped": "killed" }))?;
         }
         VmCommand::Status { name } => {
-            let vmm = here.vmm(&name)?;
+            let vmm = vmm_of(root, &name)?;
             let mut process = host::process(&*vmm, &name)?;
             let mut text = process_text(&name, &process);
             if let Some(lost) = host::lost_disks(&*vmm, &name) {
@@ -342,11 +327,11 @@ fn here(here: &Here, command: VmCommand, out: Out) -> Result<()> {
         VmCommand::Vnc(args) => remote::vnc_here(root, &args, out)?,
         VmCommand::List => list(root, out)?,
         VmCommand::Pause { name } => {
-            here.vmm(&name)?.pause(&name)?;
+            vmm_of(root, &name)?.pause(&name)?;
             out.done("", &json!({ "vm": name, "paused": true }))?;
         }
         VmCommand::Resume { name } => {
-            here.vmm(&name)?.resume(&name)?;
+            vmm_of(root, &name)?.resume(&name)?;
             out.done("", &json!({ "vm": name, "paused": false }))?;
         }
         VmCommand::AddVolume { socket: None, .. } => bail!(
@@ -359,7 +344,7 @@ fn here(here: &Here, command: VmCommand, out: Out) -> Result<()> {
             queues,
             readonly,
         } => {
-            let vmm = here.vmm(&name)?;
+            let vmm = vmm_of(root, &name)?;
             let spec = VolumeSpec {
                 name: volume,
                 socket: std::path::absolute(&socket)?,
@@ -370,12 +355,11 @@ fn here(here: &Here, command: VmCommand, out: Out) -> Result<()> {
             out.done("", &json!({ "vm": name, "added": spec.name }))?;
         }
         VmCommand::RemoveVolume { name, volume, guest } => {
-            here.vmm(&name)?
-                .remove_volume(&name, &volume, guest.timeout().into())?;
+            vmm_of(root, &name)?.remove_volume(&name, &volume, guest.timeout().into())?;
             out.done("", &json!({ "vm": name, "removed": volume }))?;
         }
         VmCommand::Swap { name, to, guest } => {
-            let from = here.vmm(&name)?;
+            let from = vmm_of(root, &name)?;
             if from.kind() == to {
                 bail!("{name} runs under {to} already");
             }
@@ -383,12 +367,10 @@ fn here(here: &Here, command: VmCommand, out: Out) -> Result<()> {
             let spec = root.spec(&name)?;
             let to_vmm = to.adapter(root.clone());
             let (stopped, started) = swap(&spec, &*from, &*to_vmm, guest.timeout())?;
-            tell_notices(&started);
+            output::warn(&started.notices);
+            let outcome = guest.outcome(stopped == Stopped::Killed);
             out.done(
-                &format!(
-                    "{name}: {}, then started under {to}",
-                    guest.outcome(stopped == Stopped::Killed)
-                ),
+                &format!("{name}: {outcome}, then started under {to}"),
                 &json!({ "vm": name, "vmm": to, "stopped": stopped, "started": started }),
             )?;
         }
@@ -459,15 +441,14 @@ fn in_cluster(client: Client, node: &NodeArgs, command: VmCommand, out: Out) -> 
             name,
             volumes,
             snapshots,
-        } => delete(
-            &client,
-            &DeleteVm {
+        } => {
+            let job = DeleteVm {
                 name,
                 volumes,
                 snapshots,
-            },
-            out,
-        )?,
+            };
+            delete(&client, &job, out)?;
+        }
         VmCommand::Console { name } => console::in_cluster(&client, &name)?,
         VmCommand::Ssh(args) => remote::ssh(&client, node, &args)?,
         VmCommand::Vnc(args) => remote::vnc(&client, &args, out)?,
@@ -556,12 +537,6 @@ fn delete(client: &Client, job: &DeleteVm, out: Out) -> Result<()> {
     )
 }
 
-fn tell_notices(started: &Started) {
-    for notice in &started.notices {
-        eprintln!("unibody: {notice}");
-    }
-}
-
 fn start(root: &RuntimeRoot, mut spec: VmSpec, vmm: Option<VmmKind>, out: Out) -> Result<()> {
     // The kept specification does not name the VMM, since the VM can be swapped to another.
     let named = spec.vmm.take();
@@ -580,16 +555,10 @@ fn start(root: &RuntimeRoot, mut spec: VmSpec, vmm: Option<VmmKind>, out: Out) -
     definition::warn_of_first_boot(&spec);
     let mut started = adapter.start(&spec)?;
     started.notices.extend(notice);
-    tell_notices(&started);
-    out.done(
-        &format!(
-            "{}: started under {} ({:?})",
-            spec.name,
-            adapter.kind(),
-            started.accel
-        ),
-        &json!({ "vm": spec.name, "vmm": adapter.kind(), "started": started }),
-    )
+    output::warn(&started.notices);
+    let (name, kind) = (&spec.name, adapter.kind());
+    let text = format!("{name}: started under {kind} ({:?})", started.accel);
+    out.done(&text, &json!({ "vm": name, "vmm": kind, "started": started }))
 }
 
 fn list(root: &RuntimeRoot, out: Out) -> Result<()> {

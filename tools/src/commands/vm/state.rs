@@ -11,7 +11,7 @@ use unibody_client::vm_host::VmAct;
 use unibody_vmm_adapter::{Phase, VmmKind};
 
 use super::START;
-use crate::output::Out;
+use crate::output::{Out, warn};
 
 /// Pause between two checks of a VM's state.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -85,9 +85,7 @@ pub(super) fn report_start(client: &Client, name: &str, out: Out) -> Result<()> 
             .flat_map(|node| node.notices);
         notices.extend(of_node.filter(|notice| notice.starts_with("network ")));
     }
-    for notice in &notices {
-        eprintln!("unibody: {notice}");
-    }
+    warn(&notices);
     let address = vm.nics.iter().find_map(|nic| nic.address.as_ref());
     out.done(
         &format!("{name}: runs on {node}{}", connections(vm)),
