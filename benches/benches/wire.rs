@@ -13,9 +13,8 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::Instant;
 
-use cluster::{Client, Cluster, Node, memory_disk, wait_until};
+use cluster::{Client, Cluster, Node, memory_disk};
 use unibody_dataplane::ids::DiskUuid;
-use unibody_dataplane::mirror::Phase;
 
 const SIZE: u64 = 64 << 20;
 const BLOCK: usize = 4096;
@@ -135,16 +134,13 @@ fn measure(remote: bool, depth: usize, runs: usize, count: usize) -> (f64, f64) 
         nodes[node].plane.add_disk(up, service).unwrap();
     }
     nodes[0].plane.add_node(nodes[1].id).unwrap();
-    let dir = tempfile::tempdir().unwrap();
-    let mut device = nodes[0].serve_to(&cluster, Vec::new(), dir.path(), false);
-    wait_until("both replicas in sync", || {
-        let status = nodes[0].volume();
-        status.phase == Phase::Serving && status.in_sync == 2
-    });
-    volume_write(device.client(), 32, SIZE as usize / BLOCK);
+    let device = nodes[0].serve(&cluster, Vec::new());
+    let mut client = Client::connect(&device, false);
+    nodes[0].wait_for_sync(2);
+    volume_write(&mut client, 32, SIZE as usize / BLOCK);
     let (mut ours, mut minimum) = (Vec::new(), Vec::new());
     for _ in 0..runs {
-        ours.push(volume_write(device.client(), depth, count));
+        ours.push(volume_write(&mut client, depth, count));
         if remote {
             minimum.push(minimum_cost(depth, count));
         } else {

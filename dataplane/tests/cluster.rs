@@ -1,4 +1,4 @@
-//! Several data planes in one process, connected over loopback by relays that can break connections. For the tests of links.
+//! Several data planes in one process, connected over loopback by relays that can break connections. For the tests of planes.
 //!
 //! A simple model replaces the control state: all nodes share one configuration, and every allowed change is committed.
 
@@ -8,29 +8,32 @@ use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::mem::MaybeUninit;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::path::Path;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use blkio::{Blkio, Blkioq, Completion, MemoryRegion, ReqFlags};
 use unibody_dataplane::config::{Change, Outcome, Proposal, Slot, SlotState, VolumeConfig};
-use unibody_dataplane::disk::open::OpenDisk;
-use unibody_dataplane::disk::spec::Backend;
-use unibody_dataplane::frontend::{self, DeviceConfig, DeviceId, Export, Queue, Return};
+use unibody_dataplane::disk::faulty::{FaultHandle, FaultyDisk};
+use unibody_dataplane::disk::memory_disk::MemoryDisk;
+use unibody_dataplane::frontend;
+use unibody_dataplane::frontend::{DeviceConfig, DeviceId, Export, Queue, Return};
 use unibody_dataplane::geometry::Geometry;
 use unibody_dataplane::ids::{BootId, DiskUuid, Generation, LayerId, PowerId, VolumeId};
-use unibody_dataplane::mirror::MirrorStatus;
+use unibody_dataplane::mirror::{MirrorStatus, Phase};
 use unibody_dataplane::plane::{
     DiskIndex, DiskService, DiskUp, Event, LinkStatus, Plane, QueueKey, VolumeIndex,
 };
 use unibody_dataplane::store::{FormatOptions, OpenOptions, Store};
+use unibody_dataplane::wire::handshake;
 use unibody_dataplane::wire::handshake::{
-    self, Counts, Handshake, Incarnation, Local, NodeId, PARAMS, Purpose, Token,
+    Counts, Handshake, Incarnation, Local, NodeId, PARAMS, Purpose, Token,
 };
 
 /// Time for each thing that a test waits for.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+const POWER: PowerId = PowerId(8);
 
 /// Waits until `condition` is true. `name` describes it in the panic after a timeout.
 pub(crate) fn wait_until(name: &str, mut condition: impl FnMut() -> bool) {
@@ -73,7 +76,10 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// A volume with a replica of each chunk on each of the disks.
     pub(crate) fn new(size: u64, disks: &[DiskUuid]) -> Arc<Self> {
-        let geometry = Geometry::new(256 << 10, 1).unwrap();
+        Cluster::with_geometry(size, Geometry::new(256 << 10, 1).unwrap(), disks)
+    }
+
+    pub(crate) fn with_geometry(size: u64, geometry: Geometry, disks: &[DiskUuid]) -> Arc<Self> {
         let slot = |&disk: &DiskUuid| Slot {
             disk,
             state: SlotState::InSync,
@@ -151,7 +157,6 @@ pub(crate) struct Node {
     /// The address on which it listens.
     pub(crate) address: SocketAddr,
     pub(crate) handshakes: Arc<Counts>,
-    incarnation: Incarnation,
     stopped: Arc<AtomicBool>,
 }
 
@@ -222,7 +227,6 @@ impl Node {
             plane,
             address,
             handshakes,
-            incarnation,
             stopped,
         }
     }
@@ -245,17 +249,21 @@ impl Node {
             .expect("this node should own the volume")
     }
 
-    /// Makes this node the owner of the volume until the returned device is dropped. Its client polls.
-    pub(crate) fn serve(&self, cluster: &Cluster, disks: Vec<DiskUp>, dir: &Path) -> Device {
-        self.serve_to(cluster, disks, dir, true)
+    /// Waits until its volume is served with this number of replicas in sync.
+    pub(crate) fn wait_for_sync(&self, replicas: u32) {
+        wait_until("all replicas in sync", || {
+            let status = self.volume();
+            status.phase == Phase::Serving && status.in_sync == replicas
+        });
     }
 
-    /// Like [`Node::serve`]. If `polls` is false, the client sleeps until a request completes.
-    pub(crate) fn serve_to(&self, cluster: &Cluster, disks: Vec<DiskUp>, dir: &Path, polls: bool) -> Device {
+    /// Makes this node the owner of the volume until the returned device is dropped.
+    pub(crate) fn serve(&self, cluster: &Cluster, disks: Vec<DiskUp>) -> Device {
         let config = cluster.config.lock().unwrap().clone();
         let size = config.size;
         self.plane.add_volume(VolumeIndex(0), config, disks);
-        let path = dir.join("v.sock");
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("v.sock");
         let device = DeviceConfig {
             capacity_bytes: size,
             queues_max: 1,
@@ -265,11 +273,13 @@ impl Node {
             instance: 1,
         };
         let sessions = Arc::new(Sessions(Arc::clone(&self.plane)));
-        let export = Export::new(DeviceId(0), device, &path, sessions).unwrap();
+        let export = Export::new(DeviceId(0), device, &socket, sessions).unwrap();
         Device {
-            client: Some(Client::connect(&path, size, polls)),
+            socket,
+            size,
             export: Some(export),
             plane: Arc::clone(&self.plane),
+            _dir: dir,
         }
     }
 
@@ -315,20 +325,14 @@ fn dial(
 struct Sessions(Arc<Plane>);
 
 impl frontend::Plane for Sessions {
-    fn start_queue(&self, device: DeviceId, index: u16, queue: Queue) {
-        let key = QueueKey {
-            device: device.0,
-            index,
-        };
-        self.0.start_queue(key, VolumeIndex(0), Box::new(queue));
+    fn start_queue(&self, DeviceId(device): DeviceId, index: u16, queue: Queue) {
+        self.0
+            .start_queue(QueueKey { device, index }, VolumeIndex(0), Box::new(queue));
     }
 
-    fn stop_queue(&self, device: DeviceId, index: u16, back: Return) {
-        let key = QueueKey {
-            device: device.0,
-            index,
-        };
-        self.0.stop_queue(key, VolumeIndex(0), back);
+    fn stop_queue(&self, DeviceId(device): DeviceId, index: u16, back: Return) {
+        self.0
+            .stop_queue(QueueKey { device, index }, VolumeIndex(0), back);
     }
 
     fn report(&self, _: &str, message: &str) {
@@ -336,24 +340,20 @@ impl frontend::Plane for Sessions {
     }
 }
 
-/// The volume's device, and the guest that uses it.
+/// The volume's device. Its clients have to be dropped first.
 pub(crate) struct Device {
-    pub(crate) client: Option<Client>,
+    pub(crate) socket: PathBuf,
+    size: u64,
     export: Option<Export>,
     plane: Arc<Plane>,
-}
-
-impl Device {
-    pub(crate) fn client(&mut self) -> &mut Client {
-        self.client.as_mut().unwrap()
-    }
+    _dir: tempfile::TempDir,
 }
 
 impl Drop for Device {
     fn drop(&mut self) {
-        drop(self.client.take());
         drop(self.export.take());
-        self.plane.remove_volume(VolumeIndex(0)).gone.recv().ok();
+        let gone = self.plane.remove_volume(VolumeIndex(0)).gone.recv();
+        assert!(gone.is_ok() || std::thread::panicking());
     }
 }
 
@@ -375,9 +375,10 @@ pub(crate) const DEPTH: usize = 32;
 pub(crate) const LONGEST: usize = 256 << 10;
 
 impl Client {
-    fn connect(path: &Path, size: u64, polls: bool) -> Self {
+    /// If `polls` is false, the client sleeps until a request completes.
+    pub(crate) fn connect(device: &Device, polls: bool) -> Self {
         let mut blkio = Blkio::new("virtio-blk-vhost-user").unwrap();
-        blkio.set_str("path", path.to_str().unwrap()).unwrap();
+        blkio.set_str("path", device.socket.to_str().unwrap()).unwrap();
         blkio.connect().unwrap();
         blkio.set_i32("num-queues", i32::from(!polls)).unwrap();
         blkio.set_i32("num-poll-queues", i32::from(polls)).unwrap();
@@ -393,7 +394,7 @@ impl Client {
             wait: usize::from(!polls),
             memory,
             _blkio: blkio,
-            stamps: vec![0; (size / 4096) as usize],
+            stamps: vec![0; (device.size / 4096) as usize],
             next: 0,
         }
     }
@@ -460,9 +461,6 @@ impl Client {
                     .flatten()
                     .any(|(_, at, stamps)| first < at + stamps.len() && *at < first + blocks);
                 if overlaps {
-                    if in_flight.iter().all(Option::is_none) {
-                        unreachable!();
-                    }
                     break;
                 }
                 let tag = tags.pop().unwrap();
@@ -506,6 +504,12 @@ impl Client {
         }
     }
 
+    /// Runs `count` requests of `blocks` blocks each, spread over the volume.
+    pub(crate) fn load(&mut self, write: bool, count: usize, blocks: usize) {
+        let slots = self.stamps.len() / blocks;
+        self.run(count, |n| (write, n * 7919 % slots * blocks, blocks), |_| ());
+    }
+
     /// Flushes the volume.
     pub(crate) fn flush(&mut self) {
         self.queue.flush(0, ReqFlags::empty());
@@ -542,50 +546,47 @@ pub(crate) fn mix(seed: usize, blocks: usize) -> impl Fn(usize) -> (bool, usize,
     }
 }
 
-/// A new formatted disk in memory.
-pub(crate) fn memory_disk(index: u16, uuid: u128, boot: u128) -> (DiskUp, DiskService) {
-    let mut disk = OpenDisk::open(&Backend::Memory(256 << 20)).unwrap();
-    format(&mut disk, uuid);
-    open(disk, index, uuid, boot, true, |disk| disk)
-}
-
-pub(crate) fn format(disk: &mut OpenDisk, uuid: u128) {
+/// A new formatted disk in memory, and its open store.
+pub(crate) fn new_store(uuid: DiskUuid, boot: BootId, bytes: u64, cache_bytes: usize) -> (Store, MemoryDisk) {
+    let mut disk = MemoryDisk::new(bytes).unwrap();
     let options = FormatOptions {
-        uuid: DiskUuid(uuid),
+        uuid,
         journal_bytes: None,
         force: false,
         already_zero: true,
     };
-    Store::format(disk.blocks().unwrap(), &options).unwrap();
-}
-
-/// Opens a formatted disk. `wrap` can replace the device, for example by one with faults.
-pub(crate) fn open(
-    mut disk: OpenDisk,
-    index: u16,
-    uuid: u128,
-    boot: u128,
-    inline: bool,
-    wrap: impl FnOnce(Box<dyn unibody_dataplane::disk::Disk>) -> Box<dyn unibody_dataplane::disk::Disk>,
-) -> (DiskUp, DiskService) {
-    let (boot, power) = (BootId(boot), PowerId(8));
+    Store::format(&mut disk, &options).unwrap();
     let options = OpenOptions {
         boot,
-        power,
-        cache_bytes: 16 << 20,
+        power: POWER,
+        cache_bytes,
         ..OpenOptions::default()
     };
-    let (store, _) = Store::open(disk.blocks().unwrap(), &options).unwrap();
+    (Store::open(&mut disk, &options).unwrap().0, disk)
+}
+
+/// A new disk for a plane. Each I/O ends at once.
+pub(crate) fn memory_disk(index: u16, uuid: u128, boot: u128) -> (DiskUp, DiskService) {
     let up = DiskUp {
         index: DiskIndex(index),
         uuid: DiskUuid(uuid),
-        boot,
-        power,
-        inline,
+        boot: BootId(boot),
+        power: POWER,
+        inline: true,
         null: false,
     };
-    let device = wrap(disk.into_disk(false).unwrap());
-    (up, DiskService::Store(Box::new(store), device))
+    let (store, disk) = new_store(up.uuid, up.boot, 256 << 20, 16 << 20);
+    (up, DiskService::Store(Box::new(store), Box::new(disk)))
+}
+
+/// The same with faults.
+pub(crate) fn faulty_disk(index: u16, uuid: u128) -> (DiskUp, DiskService, FaultHandle) {
+    let (up, DiskService::Store(store, disk)) = memory_disk(index, uuid, 7) else {
+        unreachable!()
+    };
+    let (disk, faults) = FaultyDisk::new(disk);
+    let service = DiskService::Store(store, Box::new(disk));
+    (DiskUp { inline: false, ..up }, service, faults)
 }
 
 /// Forwards connections to a node, and can break them.

@@ -10,12 +10,13 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::plane_world::World;
-use crate::support::Dice;
 use unibody_dataplane::geometry::Geometry;
 use vhost::vhost_user::{Frontend, VhostUserFrontend};
 use vhost::{VhostBackend, VhostUserMemoryRegionInfo, VringConfigData};
 use vmm_sys_util::eventfd::EventFd;
+
+use crate::plane_world;
+use crate::support::Dice;
 
 const SECTOR: usize = 512;
 const BLOCK: usize = 4096;
@@ -246,12 +247,12 @@ impl Request {
 
 fn run(late: Option<Duration>, write_through: bool, seed: u64, rounds: usize) {
     // The stripe unit is shorter than a window, and the stripes alternate between two chunks.
-    let world = World::start(Geometry::new(64 << 10, 2).unwrap(), late);
-    let mut driver = Driver::connect(&world.socket, write_through);
+    let (node, device) = plane_world::start(Geometry::new(64 << 10, 2).unwrap(), late);
+    let mut driver = Driver::connect(&device.socket, write_through);
     let mut dice = Dice(seed);
     let mut model = vec![0; SPAN * SECTOR];
     let flushes = || -> u64 {
-        let status = world.plane.status();
+        let status = node.plane.status();
         let disks = status.iter().flat_map(|shard| &shard.disks);
         disks.map(|(_, stats, _)| stats.flushes).sum()
     };
@@ -301,8 +302,6 @@ fn run(late: Option<Duration>, write_through: bool, seed: u64, rounds: usize) {
             "seed {seed}: at the end, the volume differs from the model after byte {from}"
         );
     }
-    drop(driver);
-    world.end();
 }
 
 #[test]

@@ -5,14 +5,13 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use crate::cluster::{Cluster, Node, Relay, local, memory_disk, mix, wait_until};
-use unibody_dataplane::disk::open::OpenDisk;
-use unibody_dataplane::disk::spec::Backend;
 use unibody_dataplane::ids::DiskUuid;
-use unibody_dataplane::mirror::Phase;
 use unibody_dataplane::plane::{DiskIndex, reactor_params};
-use unibody_dataplane::wire::handshake::{
-    self, Handshake, HandshakeError, Incarnation, NodeId, Purpose, Refusal,
+use unibody_dataplane::wire::handshake;
+use unibody_dataplane::wire::handshake::{Handshake, HandshakeError, Incarnation, NodeId, Purpose, Refusal};
+
+use crate::cluster::{
+    Client, Cluster, Device, Node, Relay, faulty_disk, local, memory_disk, mix, wait_until,
 };
 
 const SIZE: u64 = 64 << 20;
@@ -47,32 +46,35 @@ fn reroute(relay: &Relay, cluster: &Cluster, from: &Node, to: NodeId) {
     from.plane.add_node(to).unwrap();
 }
 
-fn wait_for_sync(node: &Node, replicas: u32) {
-    wait_until("all replicas in sync", || {
-        let status = node.volume();
-        status.phase == Phase::Serving && status.in_sync == replicas
-    });
+/// Makes `node` the owner of the volume, and waits until so many replicas are in sync.
+fn serve(node: &Node, cluster: &Cluster, replicas: u32) -> (Device, Client) {
+    let device = node.serve(cluster, Vec::new());
+    let client = Client::connect(&device, true);
+    node.wait_for_sync(replicas);
+    (device, client)
+}
+
+/// Takes the disk of a node away.
+fn lose_disk(node: &Node) {
+    node.plane.fail_disk(DiskIndex(node.id.0 as u16));
+    node.plane.disk_down(DiskIndex(node.id.0 as u16));
 }
 
 #[test]
 fn each_of_three_replicas_has_all_data() {
     let cluster = Cluster::new(SIZE, &uuids(3));
     let nodes = nodes(&cluster, 3, 2);
-    let dir = tempfile::tempdir().unwrap();
-    let mut device = nodes[0].serve(&cluster, Vec::new(), dir.path());
-    wait_for_sync(&nodes[0], 3);
-    device.client().run(3_000, mix(1, BLOCKS), |_| ());
-    device.client().flush();
-    device.client().verify();
+    let (_device, mut client) = serve(&nodes[0], &cluster, 3);
+    client.run(3_000, mix(1, BLOCKS), |_| ());
+    client.flush();
+    client.verify();
     assert_eq!(cluster.marked_stale(), 0);
     // Read without the local replica, then with only the third one.
-    nodes[0].plane.fail_disk(DiskIndex(1));
-    nodes[0].plane.disk_down(DiskIndex(1));
-    device.client().verify();
-    device.client().run(500, mix(2, BLOCKS), |_| ());
-    nodes[1].plane.fail_disk(DiskIndex(2));
-    nodes[1].plane.disk_down(DiskIndex(2));
-    device.client().verify();
+    lose_disk(&nodes[0]);
+    client.verify();
+    client.run(500, mix(2, BLOCKS), |_| ());
+    lose_disk(&nodes[1]);
+    client.verify();
     assert_eq!(nodes[0].volume().in_sync, 1);
     for node in &nodes {
         for link in node.links() {
@@ -91,16 +93,14 @@ fn connections_that_break_during_writes_lose_no_data() {
     let nodes = nodes(&cluster, 2, 1);
     let relay = Relay::start(nodes[1].address);
     reroute(&relay, &cluster, &nodes[0], NodeId(2));
-    let dir = tempfile::tempdir().unwrap();
-    let mut device = nodes[0].serve(&cluster, Vec::new(), dir.path());
-    wait_for_sync(&nodes[0], 2);
+    let (_device, mut client) = serve(&nodes[0], &cluster, 2);
     for round in 0..30 {
         relay.cut_after(10_000 + round * 77_777);
-        device.client().run(400, mix(round as usize, BLOCKS), |_| ());
+        client.run(400, mix(round as usize, BLOCKS), |_| ());
     }
     relay.cut_after(-1);
-    device.client().flush();
-    device.client().verify();
+    client.flush();
+    client.verify();
     assert!(relay.cuts() > 10);
     assert_eq!(
         cluster.marked_stale(),
@@ -113,9 +113,8 @@ fn connections_that_break_during_writes_lose_no_data() {
     assert_eq!(asks.counts.bad_frames, 0);
     assert_eq!(asks.pending, 0);
     // Read only from the other replica.
-    nodes[0].plane.fail_disk(DiskIndex(1));
-    nodes[0].plane.disk_down(DiskIndex(1));
-    device.client().verify();
+    lose_disk(&nodes[0]);
+    client.verify();
 }
 
 #[test]
@@ -124,31 +123,26 @@ fn the_replica_of_an_unreachable_peer_becomes_stale_and_is_resynced() {
     let nodes = nodes(&cluster, 2, 1);
     let relay = Relay::start(nodes[1].address);
     reroute(&relay, &cluster, &nodes[0], NodeId(2));
-    let dir = tempfile::tempdir().unwrap();
-    let mut device = nodes[0].serve(&cluster, Vec::new(), dir.path());
-    wait_for_sync(&nodes[0], 2);
-    device.client().run(500, mix(1, BLOCKS), |_| ());
+    let (_device, mut client) = serve(&nodes[0], &cluster, 2);
+    client.run(500, mix(1, BLOCKS), |_| ());
     relay.close(true);
     // Writes wait until the replica is marked stale, and then continue.
-    device.client().run(500, mix(2, BLOCKS), |_| ());
+    client.run(500, mix(2, BLOCKS), |_| ());
     assert!(cluster.marked_stale() > 0);
     relay.close(false);
-    wait_for_sync(&nodes[0], 2);
-    device.client().flush();
-    nodes[0].plane.fail_disk(DiskIndex(1));
-    nodes[0].plane.disk_down(DiskIndex(1));
-    device.client().verify();
+    nodes[0].wait_for_sync(2);
+    client.flush();
+    lose_disk(&nodes[0]);
+    client.verify();
 }
 
 #[test]
 fn the_replica_of_a_peer_that_restarts_without_its_data_is_rebuilt() {
     let cluster = Cluster::new(SIZE, &uuids(2));
     let mut nodes = nodes(&cluster, 2, 1);
-    let dir = tempfile::tempdir().unwrap();
-    let mut device = nodes[0].serve(&cluster, Vec::new(), dir.path());
-    wait_for_sync(&nodes[0], 2);
+    let (_device, mut client) = serve(&nodes[0], &cluster, 2);
     let mut second = nodes.pop();
-    device.client().run(1_500, mix(1, BLOCKS), |ended| {
+    client.run(1_500, mix(1, BLOCKS), |ended| {
         if ended > 500
             && let Some(node) = second.take()
         {
@@ -160,13 +154,12 @@ fn the_replica_of_a_peer_that_restarts_without_its_data_is_rebuilt() {
             nodes.push(node);
         }
     });
-    wait_for_sync(&nodes[0], 2);
+    nodes[0].wait_for_sync(2);
     assert!(cluster.marked_stale() > 0);
-    device.client().run(300, mix(2, BLOCKS), |_| ());
-    device.client().flush();
-    nodes[0].plane.fail_disk(DiskIndex(1));
-    nodes[0].plane.disk_down(DiskIndex(1));
-    device.client().verify();
+    client.run(300, mix(2, BLOCKS), |_| ());
+    client.flush();
+    lose_disk(&nodes[0]);
+    client.verify();
 }
 
 /// Connects to node `to` as node 9, with this secret.
@@ -183,9 +176,7 @@ fn an_invalid_message_ends_only_its_own_connection() {
     use unibody_dataplane::wire::frame::{HEAD, Head, Kind, Sequence};
     let cluster = Cluster::new(SIZE, &uuids(2));
     let nodes = nodes(&cluster, 2, 1);
-    let dir = tempfile::tempdir().unwrap();
-    let mut device = nodes[0].serve(&cluster, Vec::new(), dir.path());
-    wait_for_sync(&nodes[0], 2);
+    let (_device, mut client) = serve(&nodes[0], &cluster, 2);
     let frame = |peer: &handshake::Peer, kind: Kind, change: &dyn Fn(&mut Head)| {
         let mut head = Head::new(kind);
         change(&mut head);
@@ -255,8 +246,8 @@ fn an_invalid_message_ends_only_its_own_connection() {
     assert_eq!((answer.kind, answer.tag, answer.flags), (Kind::Refused, 5, 4));
     assert_eq!(answer.credits, 1);
     // The owner's link is not affected.
-    device.client().run(500, mix(1, BLOCKS), |_| ());
-    device.client().verify();
+    client.run(500, mix(1, BLOCKS), |_| ());
+    client.verify();
     assert_eq!(cluster.marked_stale(), 0);
     let links = nodes[0].links();
     assert_eq!(links.iter().map(|link| link.counts.sessions).sum::<u64>(), 1);
@@ -314,40 +305,29 @@ fn idle_links_let_reactors_sleep() {
 /// A disk of another node stops answering under load.
 #[test]
 fn a_remote_disk_that_does_not_answer_is_abandoned_and_used_again_later() {
-    use unibody_dataplane::disk::faulty::{Fault, FaultyDisk, Kinds, Rule};
+    use unibody_dataplane::disk::faulty::{Fault, Kinds, Rule};
     let cluster = Cluster::new(SIZE, &uuids(2));
     let nodes: Vec<Node> = (1..=2).map(|id| Node::start(id, &cluster, 1)).collect();
     let (up, service) = memory_disk(1, 1, 7);
     nodes[0].plane.add_disk(up, service).unwrap();
-    let mut disk = OpenDisk::open(&Backend::Memory(256 << 20)).unwrap();
-    crate::cluster::format(&mut disk, 2);
-    let mut handle = None;
-    let (up, service) = crate::cluster::open(disk, 2, 2, 7, false, |disk| {
-        let (faulty, switch) = FaultyDisk::new(disk);
-        handle = Some(switch);
-        Box::new(faulty)
-    });
+    let (up, service, handle) = faulty_disk(2, 2);
     nodes[1].plane.add_disk(up, service).unwrap();
     nodes[0].plane.add_node(NodeId(2)).unwrap();
-    let handle = handle.unwrap();
-    let dir = tempfile::tempdir().unwrap();
-    let mut device = nodes[0].serve(&cluster, Vec::new(), dir.path());
-    wait_for_sync(&nodes[0], 2);
-    device.client().run(300, mix(1, BLOCKS), |_| ());
+    let (_device, mut client) = serve(&nodes[0], &cluster, 2);
+    client.run(300, mix(1, BLOCKS), |_| ());
     handle.add(Rule::always(Kinds::ALL, Fault::Stuck));
-    device.client().run(500, mix(2, BLOCKS), |_| ());
+    client.run(500, mix(2, BLOCKS), |_| ());
     assert!(cluster.marked_stale() > 0);
     let asks = || nodes[0].links().into_iter().find(|link| link.asks).unwrap();
     assert!(asks().connected);
     assert!(asks().pending > 0, "the peer should still have the requests");
     // The disk answers again. Its old answers are too late, and its replica is resynced.
     handle.clear();
-    wait_for_sync(&nodes[0], 2);
+    nodes[0].wait_for_sync(2);
     assert!(asks().counts.late > 0, "{:?}", asks());
     assert_eq!(asks().counts.bad_frames, 0);
-    device.client().run(300, mix(3, BLOCKS), |_| ());
-    device.client().flush();
-    nodes[0].plane.fail_disk(DiskIndex(1));
-    nodes[0].plane.disk_down(DiskIndex(1));
-    device.client().verify();
+    client.run(300, mix(3, BLOCKS), |_| ());
+    client.flush();
+    lose_disk(&nodes[0]);
+    client.verify();
 }

@@ -8,13 +8,13 @@ use proptest::prelude::*;
 use unibody_dataplane::checksum::crc32c;
 use unibody_dataplane::disk::Disk;
 use unibody_dataplane::disk::memory_disk::MemoryDisk;
-use unibody_dataplane::ids::{
-    BLOCK, BootId, ChunkKey, DiskUuid, Generation, LayerId, PowerId, Version, VolumeId,
-};
+use unibody_dataplane::ids::{BLOCK, BootId, ChunkKey, DiskUuid, Generation, LayerId, Version, VolumeId};
 use unibody_dataplane::memory::Arena;
 use unibody_dataplane::reactor::Ring;
 use unibody_dataplane::replica::{ChunkRef, Crcs, ExtentImage, Header, Reply, Request, Span};
-use unibody_dataplane::store::{Effect, FormatOptions, OpenOptions, Store, Tag};
+use unibody_dataplane::store::{Effect, Store, Tag};
+
+use crate::cluster::new_store;
 
 const EXTENTS: u16 = 3;
 
@@ -40,21 +40,7 @@ struct Replica {
 
 impl Replica {
     fn new() -> Self {
-        let mut disk = MemoryDisk::new(64 << 20).unwrap();
-        let options = FormatOptions {
-            uuid: DiskUuid(1),
-            journal_bytes: None,
-            force: false,
-            already_zero: true,
-        };
-        Store::format(&mut disk, &options).unwrap();
-        let options = OpenOptions {
-            boot: BootId(1),
-            power: PowerId(1),
-            cache_bytes: 1 << 20,
-            ..OpenOptions::default()
-        };
-        let (store, _) = Store::open(&mut disk, &options).unwrap();
+        let (store, disk) = new_store(DiskUuid(1), BootId(1), 64 << 20, 1 << 20);
         let mut replica = Replica {
             store,
             disk,

@@ -1,18 +1,12 @@
 //! A volume under load, with one replica on the owner's node and one on another node. The reactors of both nodes must not
 //! allocate, and the owner's must copy each written byte only once.
 
-use crate::cluster::{Client, Cluster, Node, memory_disk, wait_until};
-use crate::counting::{TRIES, allocations_of};
 use unibody_dataplane::ids::DiskUuid;
-use unibody_dataplane::mirror::Phase;
+
+use crate::cluster::{Client, Cluster, Node, memory_disk};
+use crate::counting::{TRIES, allocations_of};
 
 const SIZE: u64 = 64 << 20;
-
-/// Runs `count` requests of `blocks` blocks each, spread over the volume.
-fn load(client: &mut Client, write: bool, count: usize, blocks: usize) {
-    let slots = SIZE as usize / 4096 / blocks;
-    client.run(count, |n| (write, n * 7919 % slots * blocks, blocks), |_| ());
-}
 
 #[test]
 fn requests_with_a_remote_replica_do_not_allocate() {
@@ -28,25 +22,21 @@ fn requests_with_a_remote_replica_do_not_allocate() {
         node.plane.add_disk(up, service).unwrap();
     }
     first.plane.add_node(second.id).unwrap();
-    let dir = tempfile::tempdir().unwrap();
-    let mut device = first.serve(&cluster, Vec::new(), dir.path());
-    wait_until("both replicas in sync", || {
-        let status = first.volume();
-        status.phase == Phase::Serving && status.in_sync == 2
-    });
-    let client = device.client();
+    let device = first.serve(&cluster, Vec::new());
+    let mut client = Client::connect(&device, true);
+    first.wait_for_sync(2);
     for blocks in [16, 1] {
-        load(client, true, (SIZE / 4096) as usize / blocks, blocks);
-        load(client, true, 20_000, blocks);
-        load(client, false, 10_000, blocks);
+        client.load(true, (SIZE / 4096) as usize / blocks, blocks);
+        client.load(true, 20_000, blocks);
+        client.load(false, 10_000, blocks);
     }
     let mut allocated = |write: bool, blocks: usize| {
         let stats = || first.plane.status().remove(0).reactor;
         let before_stats = stats();
         second.plane.status();
-        load(client, write, 1_000, blocks);
+        client.load(write, 1_000, blocks);
         let before = NAMES.map(allocations_of);
-        load(client, write, 10_000, blocks);
+        client.load(write, 10_000, blocks);
         let allocated = std::array::from_fn(|i| allocations_of(NAMES[i]) - before[i]);
         let after = stats();
         assert_eq!(after.requests - before_stats.requests, 11_000);
