@@ -12,9 +12,10 @@ use std::time::{Duration, Instant};
 
 use unibody_dataplane::geometry::Geometry;
 use vhost::vhost_user::{Frontend, VhostUserFrontend};
-use vhost::{VhostBackend, VhostUserMemoryRegionInfo, VringConfigData};
+use vhost::{VhostBackend, VhostUserMemoryRegionInfo};
 use vmm_sys_util::eventfd::EventFd;
 
+use crate::frontend_e2e::protocol::{AVAIL, GUEST, USED, USER, start_rings};
 use crate::plane_world;
 use crate::support::Dice;
 
@@ -31,10 +32,6 @@ const DESCRIPTORS: usize = 8;
 const ROOM: usize = 2 << 20;
 
 /// Guest memory: descriptors, avail ring, used ring, then headers and data of each slot.
-const GUEST: u64 = 0x4000_0000;
-const USER: u64 = 0x5000_0000;
-const AVAIL: u64 = 0x1000;
-const USED: u64 = 0x2000;
 const META: u64 = 0x3000;
 const DATA: u64 = 0x10000;
 const MEMORY: u64 = DATA + (SLOTS * ROOM) as u64;
@@ -75,22 +72,7 @@ impl Driver {
             mmap_handle: memory.as_raw_fd(),
         };
         frontend.set_mem_table(&[region]).unwrap();
-        frontend.set_vring_num(0, QUEUE).unwrap();
-        let rings = VringConfigData {
-            queue_max_size: QUEUE,
-            queue_size: QUEUE,
-            flags: 0,
-            desc_table_addr: USER,
-            used_ring_addr: USER + USED,
-            avail_ring_addr: USER + AVAIL,
-            log_addr: None,
-        };
-        frontend.set_vring_addr(0, &rings).unwrap();
-        frontend.set_vring_base(0, 0).unwrap();
-        let kick = EventFd::new(0).unwrap();
-        frontend.set_vring_call(0, &EventFd::new(0).unwrap()).unwrap();
-        frontend.set_vring_kick(0, &kick).unwrap();
-        frontend.set_vring_enable(0, true).unwrap();
+        let kick = start_rings(&mut frontend, QUEUE, 0);
         Driver {
             _frontend: frontend,
             memory,

@@ -66,7 +66,7 @@ impl Client {
 fn libblkio_reads_what_it_has_written() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("disk.sock");
-    let plane = TestPlane::new(8 << 20, false);
+    let plane = TestPlane::new(8 << 20);
     let export = Export::new(DeviceId(1), config(8 << 20), &path, plane.clone()).unwrap();
     let mut client = connect(&path, 4 << 20);
     let base = client.memory.addr as *mut u8;

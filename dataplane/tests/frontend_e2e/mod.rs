@@ -3,4 +3,4 @@
 
 mod blkio_client;
 mod plane;
-mod protocol;
+pub(crate) mod protocol;

@@ -17,8 +17,6 @@ enum Command {
 
 /// Controls the polling thread, and lets tests see its state.
 pub(crate) struct Control {
-    /// Complete reads and writes without copying data.
-    pub(crate) null: bool,
     /// Take requests from the queue, but complete none.
     pub(crate) hold: AtomicBool,
     /// Number of requests taken so far.
@@ -30,17 +28,16 @@ pub(crate) struct Control {
 /// The test's data plane. It passes queues to the polling thread.
 pub(crate) struct TestPlane {
     pub(crate) control: Arc<Control>,
-    commands: Mutex<Sender<Command>>,
-    thread: Mutex<Option<JoinHandle<()>>>,
+    commands: Sender<Command>,
+    thread: Option<JoinHandle<()>>,
 }
 
 impl TestPlane {
-    pub(crate) fn new(bytes: usize, null: bool) -> Arc<Self> {
+    pub(crate) fn new(bytes: usize) -> Arc<Self> {
         let control = Arc::new(Control {
-            null,
             hold: AtomicBool::new(false),
             taken: AtomicUsize::new(0),
-            data: Mutex::new(vec![0; if null { 0 } else { bytes }]),
+            data: Mutex::new(vec![0; bytes]),
             reports: Mutex::default(),
         });
         let (tx, rx) = channel();
@@ -50,20 +47,20 @@ impl TestPlane {
         };
         Arc::new(TestPlane {
             control,
-            commands: Mutex::new(tx),
-            thread: Mutex::new(Some(thread)),
+            commands: tx,
+            thread: Some(thread),
         })
     }
 
     fn send(&self, command: Command) {
-        let _ = self.commands.lock().unwrap().send(command);
+        let _ = self.commands.send(command);
     }
 }
 
 impl Drop for TestPlane {
     fn drop(&mut self) {
         self.send(Command::End);
-        if let Some(thread) = self.thread.lock().unwrap().take() {
+        if let Some(thread) = self.thread.take() {
             thread.join().unwrap();
         }
     }
@@ -130,11 +127,9 @@ fn poll_loop(control: &Control, commands: &Receiver<Command>) {
         }
         if any > 0 {
             control.taken.fetch_add(any, Ordering::Relaxed);
-        } else if !control.null {
-            // Tests may share few cores, so yield. The speed test must not.
-            std::thread::yield_now();
         } else {
-            std::hint::spin_loop();
+            // Tests may share few cores, so yield.
+            std::thread::yield_now();
         }
     }
 }
@@ -153,9 +148,7 @@ fn drain(control: &Control, mut running: Running) -> Queue {
 
 fn finish(control: &Control, running: &mut Running) {
     for request in running.held.drain(..) {
-        if !control.null {
-            execute(&mut control.data.lock().unwrap(), &mut running.queue, &request);
-        }
+        execute(&mut control.data.lock().unwrap(), &mut running.queue, &request);
         running.queue.complete(request.head, Completion::Ok);
     }
 }

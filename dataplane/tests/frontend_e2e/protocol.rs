@@ -6,11 +6,12 @@ use std::io::{Read, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use tempfile::TempDir;
 use unibody_dataplane::frontend::{DeviceId, Export, ServeError};
 use vhost::vhost_user::message::{
     VhostUserConfigFlags, VhostUserHeaderFlag, VhostUserInflight, VhostUserProtocolFeatures,
@@ -22,12 +23,13 @@ use vmm_sys_util::sock_ctrl_msg::ScmSocket;
 
 use super::blkio_client::config;
 use super::plane::TestPlane;
+use crate::cluster::wait_until;
 
-const GUEST: u64 = 0x4000_0000;
-const USER: u64 = 0x5000_0000;
+pub(crate) const GUEST: u64 = 0x4000_0000;
+pub(crate) const USER: u64 = 0x5000_0000;
 const MEMORY: u64 = 1 << 20;
-const AVAIL: u64 = 0x1000;
-const USED: u64 = 0x2000;
+pub(crate) const AVAIL: u64 = 0x1000;
+pub(crate) const USED: u64 = 0x2000;
 const SIZE: u16 = 16;
 const SET_FEATURES: u32 = 2;
 const SET_MEM_TABLE: u32 = 5;
@@ -90,15 +92,6 @@ impl Driver {
     }
 }
 
-/// Waits until `condition` is true. `name` describes it in the panic after a timeout.
-fn wait(name: &str, mut condition: impl FnMut() -> bool) {
-    let end = Instant::now() + Duration::from_secs(20);
-    while !condition() {
-        assert!(Instant::now() < end, "timeout while waiting: {name}");
-        std::thread::sleep(Duration::from_millis(1));
-    }
-}
-
 fn region(file: &File, guest: u64) -> VhostUserMemoryRegionInfo {
     VhostUserMemoryRegionInfo {
         guest_phys_addr: guest,
@@ -130,14 +123,15 @@ fn negotiate_on(stream: UnixStream) -> Frontend {
 
 fn start(frontend: &mut Frontend, driver: &Driver, base: u16) {
     frontend.set_mem_table(&[region(&driver.memory, GUEST)]).unwrap();
-    start_rings(frontend, base);
+    start_rings(frontend, SIZE, base);
 }
 
-fn start_rings(frontend: &mut Frontend, base: u16) {
-    frontend.set_vring_num(0, SIZE).unwrap();
+/// Starts the first queue, with `size` entries. Returns its kick.
+pub(crate) fn start_rings(frontend: &mut Frontend, size: u16, base: u16) -> EventFd {
+    frontend.set_vring_num(0, size).unwrap();
     let rings = VringConfigData {
-        queue_max_size: SIZE,
-        queue_size: SIZE,
+        queue_max_size: size,
+        queue_size: size,
         flags: 0,
         desc_table_addr: USER,
         used_ring_addr: USER + USED,
@@ -146,16 +140,39 @@ fn start_rings(frontend: &mut Frontend, base: u16) {
     };
     frontend.set_vring_addr(0, &rings).unwrap();
     frontend.set_vring_base(0, base).unwrap();
+    let kick = EventFd::new(0).unwrap();
     frontend.set_vring_call(0, &EventFd::new(0).unwrap()).unwrap();
-    frontend.set_vring_kick(0, &EventFd::new(0).unwrap()).unwrap();
+    frontend.set_vring_kick(0, &kick).unwrap();
     frontend.set_vring_enable(0, true).unwrap();
+    kick
+}
+
+/// A new VMM with a running queue.
+fn connect(path: &Path) -> (Frontend, Driver) {
+    let (mut frontend, driver) = (negotiate(path), Driver::new());
+    start(&mut frontend, &driver, 0);
+    (frontend, driver)
+}
+
+/// A device of 1 MiB: its directory, its socket, its plane and its export.
+fn served() -> (TempDir, PathBuf, Arc<TestPlane>, Export) {
+    let dir = tempfile::tempdir().unwrap();
+    let (path, plane) = (dir.path().join("disk.sock"), TestPlane::new(1 << 20));
+    let export = Export::new(DeviceId(1), config(1 << 20), &path, plane.clone()).unwrap();
+    (dir, path, plane, export)
+}
+
+fn wait_until_taken(plane: &TestPlane, requests: usize) {
+    wait_until("the requests are taken", || {
+        plane.control.taken.load(Ordering::Relaxed) == requests
+    });
 }
 
 #[test]
 fn a_socket_is_private_and_replaces_only_a_stale_socket() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("disk.sock");
-    let plane = TestPlane::new(1 << 20, false);
+    let plane = TestPlane::new(1 << 20);
     // A stale socket of a dead process is replaced.
     drop(UnixListener::bind(&path).unwrap());
     let export = Export::new(DeviceId(1), config(1 << 20), &path, plane.clone()).unwrap();
@@ -175,10 +192,8 @@ fn a_socket_is_private_and_replaces_only_a_stale_socket() {
 
 #[test]
 fn broken_connections_leave_the_device_usable() {
-    let dir = tempfile::tempdir().unwrap();
-    let (path, other) = (dir.path().join("a.sock"), dir.path().join("b.sock"));
-    let plane = TestPlane::new(1 << 20, false);
-    let export = Export::new(DeviceId(1), config(1 << 20), &path, plane.clone()).unwrap();
+    let (dir, path, plane, export) = served();
+    let other = dir.path().join("b.sock");
     let _other = Export::new(DeviceId(2), config(1 << 20), &other, plane.clone()).unwrap();
     let descriptors = || std::fs::read_dir("/proc/self/fd").unwrap().count();
     let before = descriptors();
@@ -199,26 +214,22 @@ fn broken_connections_leave_the_device_usable() {
     // A message that is never completed blocks only its own device.
     let mut stuck = UnixStream::connect(&path).unwrap();
     stuck.write_all(&[2, 0, 0]).unwrap();
-    let mut frontend = negotiate(&other);
-    let mut driver = Driver::new();
-    start(&mut frontend, &driver, 0);
+    let (frontend, mut driver) = connect(&other);
     driver.write_sector(0, 1, GUEST);
-    wait("the other device answers", || driver.used() == 1);
+    wait_until("the other device answers", || driver.used() == 1);
     assert_eq!(driver.status(0), 0);
     drop(stuck);
     drop(frontend);
     // The first device works again after that.
-    let mut frontend = negotiate(&path);
-    let mut driver = Driver::new();
-    start(&mut frontend, &driver, 0);
+    let (frontend, mut driver) = connect(&path);
     driver.write_sector(0, 1, GUEST);
-    wait("the device answers", || driver.used() == 1);
+    wait_until("the device answers", || driver.used() == 1);
     assert_eq!(frontend.get_vring_base(0).unwrap(), 1);
     drop((frontend, driver));
-    wait("all connections end", || !export.connected());
+    wait_until("all connections end", || !export.connected());
     assert_eq!(export.shared().counters.connections.load(Ordering::Relaxed), 102);
     // The limit is not exact, because other tests of this process open and close descriptors, too.
-    wait("descriptors are closed", || descriptors() < before + 60);
+    wait_until("descriptors are closed", || descriptors() < before + 60);
 }
 
 /// There are more blocked clients than threads that serve connections. Some have sent half a message, some do not read
@@ -228,7 +239,7 @@ fn blocked_clients_do_not_delay_others() {
     const MANY: usize = 16;
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str, n: usize| dir.path().join(format!("{name}{n}.sock"));
-    let plane = TestPlane::new(1 << 20, false);
+    let plane = TestPlane::new(1 << 20);
     let serve = |path: &Path, plane: &Arc<TestPlane>| {
         Export::new(DeviceId(1), config(1 << 20), path, plane.clone()).unwrap()
     };
@@ -249,26 +260,20 @@ fn blocked_clients_do_not_delay_others() {
     }
     let mut hung = Vec::new();
     for n in 0..MANY {
-        let plane = TestPlane::new(1 << 20, false);
+        let plane = TestPlane::new(1 << 20);
         exports.push(serve(&path("hung", n), &plane));
-        let mut frontend = negotiate(&path("hung", n));
-        let mut driver = Driver::new();
-        start(&mut frontend, &driver, 0);
+        let (frontend, mut driver) = connect(&path("hung", n));
         plane.control.hold.store(true, Ordering::Relaxed);
         driver.write_sector(0, 1, GUEST);
-        wait("the request is taken", || {
-            plane.control.taken.load(Ordering::Relaxed) == 1
-        });
+        wait_until_taken(&plane, 1);
         let stopping = std::thread::spawn(move || frontend.get_vring_base(0).unwrap());
         hung.push((plane, stopping));
     }
     std::thread::sleep(Duration::from_millis(50));
     exports.push(serve(&path("other", 0), &plane));
-    let mut frontend = negotiate(&path("other", 0));
-    let mut driver = Driver::new();
-    start(&mut frontend, &driver, 0);
+    let (frontend, mut driver) = connect(&path("other", 0));
     driver.write_sector(0, 1, GUEST);
-    wait("the other device answers", || driver.used() == 1);
+    wait_until("the other device answers", || driver.used() == 1);
     assert_eq!(frontend.get_vring_base(0).unwrap(), 1);
     for (plane, stopping) in hung {
         assert!(
@@ -282,13 +287,8 @@ fn blocked_clients_do_not_delay_others() {
 
 #[test]
 fn memory_is_removed_only_when_no_request_is_in_flight() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("disk.sock");
-    let plane = TestPlane::new(1 << 20, false);
-    let _export = Export::new(DeviceId(1), config(1 << 20), &path, plane.clone()).unwrap();
-    let mut frontend = negotiate(&path);
-    let mut driver = Driver::new();
-    start(&mut frontend, &driver, 0);
+    let (_dir, path, plane, _export) = served();
+    let (mut frontend, mut driver) = connect(&path);
     let extra = tempfile::tempfile_in("/dev/shm").unwrap();
     extra.set_len(MEMORY).unwrap();
     extra.write_all_at(&[0x5a; 512], 0).unwrap();
@@ -296,9 +296,7 @@ fn memory_is_removed_only_when_no_request_is_in_flight() {
     frontend.add_mem_region(&added).unwrap();
     plane.control.hold.store(true, Ordering::Relaxed);
     driver.write_sector(0, 3, GUEST + MEMORY);
-    wait("the request is taken", || {
-        plane.control.taken.load(Ordering::Relaxed) == 1
-    });
+    wait_until_taken(&plane, 1);
     let removing = std::thread::spawn(move || {
         frontend.remove_mem_region(&added).unwrap();
         frontend
@@ -311,14 +309,14 @@ fn memory_is_removed_only_when_no_request_is_in_flight() {
     assert_eq!(driver.used(), 0);
     plane.control.hold.store(false, Ordering::Relaxed);
     let mut frontend = removing.join().unwrap();
-    wait("the request is answered", || driver.used() == 1);
+    wait_until("the request is answered", || driver.used() == 1);
     assert_eq!(
         (driver.status(0), plane.control.data.lock().unwrap()[3 * 512]),
         (0, 0x5a)
     );
     // The address is not mapped any more, so a request with it fails.
     driver.write_sector(1, 4, GUEST + MEMORY);
-    wait("the second request is answered", || driver.used() == 2);
+    wait_until("the second request is answered", || driver.used() == 2);
     assert_eq!(driver.status(1), 1);
     assert!(
         frontend
@@ -330,10 +328,7 @@ fn memory_is_removed_only_when_no_request_is_in_flight() {
 /// When the connection is closed, the VMM lets the guest reuse the memory of its requests. So none may be in flight then.
 #[test]
 fn an_export_ends_its_queues_before_its_connection() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("disk.sock");
-    let plane = TestPlane::new(1 << 20, false);
-    let export = Export::new(DeviceId(1), config(1 << 20), &path, plane.clone()).unwrap();
+    let (_dir, path, plane, export) = served();
     let stream = UnixStream::connect(&path).unwrap();
     let mut line = stream.try_clone().unwrap();
     let mut frontend = negotiate_on(stream);
@@ -341,9 +336,7 @@ fn an_export_ends_its_queues_before_its_connection() {
     start(&mut frontend, &driver, 0);
     plane.control.hold.store(true, Ordering::Relaxed);
     driver.write_sector(0, 3, GUEST);
-    wait("the request is taken", || {
-        plane.control.taken.load(Ordering::Relaxed) == 1
-    });
+    wait_until_taken(&plane, 1);
     let closed = std::thread::spawn(move || {
         assert_eq!(line.read(&mut [0; 1]).unwrap_or(0), 0);
         driver.used()
@@ -357,10 +350,8 @@ fn an_export_ends_its_queues_before_its_connection() {
 
 #[test]
 fn the_next_process_resumes_requests_from_the_in_flight_log() {
-    let dir = tempfile::tempdir().unwrap();
-    let (path, next) = (dir.path().join("a.sock"), dir.path().join("b.sock"));
-    let plane = TestPlane::new(1 << 20, false);
-    let export = Export::new(DeviceId(1), config(1 << 20), &path, plane.clone()).unwrap();
+    let (dir, path, plane, export) = served();
+    let next = dir.path().join("b.sock");
     let mut frontend = negotiate(&path);
     let mut driver = Driver::new();
     let asked = VhostUserInflight::new(0, 0, 4, SIZE);
@@ -369,17 +360,15 @@ fn the_next_process_resumes_requests_from_the_in_flight_log() {
     start(&mut frontend, &driver, 0);
     driver.put(0x8000, &[0x77; 512]);
     driver.write_sector(0, 1, GUEST + 0x8000);
-    wait("the first is done", || driver.used() == 1);
+    wait_until("the first is done", || driver.used() == 1);
     // The first process takes two more requests and never answers them.
     plane.control.hold.store(true, Ordering::Relaxed);
     driver.write_sector(1, 2, GUEST + 0x8000);
     driver.write_sector(2, 3, GUEST + 0x8000);
-    wait("two are taken", || {
-        plane.control.taken.load(Ordering::Relaxed) == 3
-    });
+    wait_until_taken(&plane, 3);
     std::mem::forget((export, frontend));
     for instance in [7, 8] {
-        let again = TestPlane::new(1 << 20, false);
+        let again = TestPlane::new(1 << 20);
         let mut config = config(1 << 20);
         config.instance = instance;
         let export = Export::new(DeviceId(1), config, &next, again.clone()).unwrap();
@@ -387,14 +376,14 @@ fn the_next_process_resumes_requests_from_the_in_flight_log() {
         frontend.set_inflight_fd(&log, file.as_raw_fd()).unwrap();
         start(&mut frontend, &driver, driver.used());
         if instance == 7 {
-            wait("both are resumed", || driver.used() == 3);
+            wait_until("both are resumed", || driver.used() == 3);
             assert_eq!((driver.status(1), driver.status(2)), (0, 0));
             let data = again.control.data.lock().unwrap();
             assert_eq!((data[512], data[2 * 512], data[3 * 512]), (0, 0x77, 0x77));
         } else {
             // The volume has another instance, so its contents were lost. The guest must get errors, not the new contents.
             driver.write_sector(3, 5, GUEST + 0x8000);
-            wait("it is answered", || driver.used() == 4);
+            wait_until("it is answered", || driver.used() == 4);
             assert_eq!(
                 (driver.status(3), again.control.data.lock().unwrap()[5 * 512]),
                 (1, 0)
@@ -406,7 +395,7 @@ fn the_next_process_resumes_requests_from_the_in_flight_log() {
             frontend.set_features(frontend.get_features().unwrap()).unwrap();
             start(&mut frontend, &driver, 0);
             driver.write_sector(0, 5, GUEST + 0x8000);
-            wait("it works after a reset", || driver.used() == 1);
+            wait_until("it works after a reset", || driver.used() == 1);
             assert_eq!(driver.status(0), 0);
         }
         drop(frontend);
@@ -418,10 +407,7 @@ fn the_next_process_resumes_requests_from_the_in_flight_log() {
 
 #[test]
 fn configuration_cache_mode_and_resize() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("disk.sock");
-    let plane = TestPlane::new(1 << 20, false);
-    let export = Export::new(DeviceId(1), config(1 << 20), &path, plane.clone()).unwrap();
+    let (_dir, path, _, export) = served();
     let mut frontend = negotiate(&path);
     let flags = VhostUserConfigFlags::WRITABLE;
     let space = |frontend: &mut Frontend| frontend.get_config(0, 60, flags, &[0; 60]).unwrap().1;
@@ -462,7 +448,7 @@ fn configuration_cache_mode_and_resize() {
     start(&mut frontend, &driver, 0);
     assert!(noticed(&mut ours));
     // The guest has not read the new size, so it may have missed the notification while its driver was starting.
-    wait("the notification is repeated", || {
+    wait_until("the notification is repeated", || {
         export.look();
         noticed(&mut ours)
     });
@@ -478,15 +464,12 @@ fn configuration_cache_mode_and_resize() {
     assert_eq!(space(&mut frontend)[..8], 16384u64.to_le_bytes());
     // A driver that selects a feature that was not offered is disconnected.
     assert!(frontend.set_features(1 << 60).is_err());
-    wait("the connection is closed", || !export.connected());
+    wait_until("the connection is closed", || !export.connected());
 }
 
 #[test]
 fn a_broken_queue_is_reported_once() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("disk.sock");
-    let plane = TestPlane::new(1 << 20, false);
-    let export = Export::new(DeviceId(1), config(1 << 20), &path, plane.clone()).unwrap();
+    let (_dir, path, plane, export) = served();
     let mut frontend = negotiate(&path);
     let driver = Driver::new();
     let error = EventFd::new(libc::EFD_NONBLOCK).unwrap();
@@ -497,10 +480,10 @@ fn a_broken_queue_is_reported_once() {
     // A descriptor number beyond the end of the queue.
     driver.put(AVAIL + 4, &SIZE.to_le_bytes());
     driver.put(AVAIL + 2, &1u16.to_le_bytes());
-    wait("the queue is broken", || {
+    wait_until("the queue is broken", || {
         export.shared().counters.queues_broken.load(Ordering::Relaxed) == 1
     });
-    wait("the front end is notified", || {
+    wait_until("the front end is notified", || {
         error.read().is_ok_and(|times| times == 1)
     });
     export.look();
@@ -511,30 +494,23 @@ fn a_broken_queue_is_reported_once() {
 
 #[test]
 fn a_queue_continues_when_the_memory_of_its_rings_is_removed_and_added_again() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("disk.sock");
-    let plane = TestPlane::new(1 << 20, false);
-    let _export = Export::new(DeviceId(1), config(1 << 20), &path, plane.clone()).unwrap();
-    let mut frontend = negotiate(&path);
-    let mut driver = Driver::new();
-    start(&mut frontend, &driver, 0);
+    let (_dir, path, _, _export) = served();
+    let (mut frontend, mut driver) = connect(&path);
     driver.write_sector(0, 1, GUEST);
-    wait("the first is answered", || driver.used() == 1);
+    wait_until("the first is answered", || driver.used() == 1);
     frontend
         .remove_mem_region(&region(&driver.memory, GUEST))
         .unwrap();
     driver.write_sector(1, 2, GUEST);
     frontend.add_mem_region(&region(&driver.memory, GUEST)).unwrap();
     // QEMU sends no further message after this, so the queue must continue by itself.
-    wait("the second is answered", || driver.used() == 2);
+    wait_until("the second is answered", || driver.used() == 2);
 }
 
 #[test]
 fn the_in_flight_log_records_whether_the_guest_flushes() {
-    let dir = tempfile::tempdir().unwrap();
-    let (path, next) = (dir.path().join("a.sock"), dir.path().join("b.sock"));
-    let plane = TestPlane::new(1 << 20, false);
-    let export = Export::new(DeviceId(1), config(1 << 20), &path, plane.clone()).unwrap();
+    let (dir, path, plane, export) = served();
+    let next = dir.path().join("b.sock");
     let mut frontend = negotiate(&path);
     let mut driver = Driver::new();
     let asked = VhostUserInflight::new(0, 0, 4, SIZE);
@@ -545,7 +521,7 @@ fn the_in_flight_log_records_whether_the_guest_flushes() {
         .set_config(32, VhostUserConfigFlags::WRITABLE, &[0])
         .unwrap();
     driver.write_sector(0, 1, GUEST);
-    wait("it is answered", || driver.used() == 1);
+    wait_until("it is answered", || driver.used() == 1);
     assert!(export.shared().write_through());
     // The process dies. The front end repeats all messages to the next one, except those about the configuration.
     std::mem::forget(frontend);
@@ -574,10 +550,7 @@ fn the_in_flight_log_records_whether_the_guest_flushes() {
 /// After a reset of the guest there is no log with its choice, and its VMM still shows it the configuration that it read before.
 #[test]
 fn a_guest_is_expected_to_flush_only_if_it_has_read_that_there_is_a_cache() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("disk.sock");
-    let plane = TestPlane::new(1 << 20, false);
-    let export = Export::new(DeviceId(1), config(1 << 20), &path, plane.clone()).unwrap();
+    let (_dir, path, _, export) = served();
     let flags = VhostUserConfigFlags::WRITABLE;
     let through = || export.shared().write_through();
     // A VMM reconnects to a new process, and does not read the configuration before its guest continues.
@@ -591,7 +564,7 @@ fn a_guest_is_expected_to_flush_only_if_it_has_read_that_there_is_a_cache() {
         "the guest continues with the configuration that it knew"
     );
     drop(frontend);
-    wait("the connection ends", || !export.connected());
+    wait_until("the connection ends", || !export.connected());
     // A new VM reads the configuration first.
     let mut frontend = negotiate(&path);
     frontend.get_config(0, 60, flags, &[0; 60]).unwrap();
@@ -601,10 +574,7 @@ fn a_guest_is_expected_to_flush_only_if_it_has_read_that_there_is_a_cache() {
 
 #[test]
 fn unsuitable_memory_files_and_queue_sizes_are_refused() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("disk.sock");
-    let plane = TestPlane::new(1 << 20, false);
-    let export = Export::new(DeviceId(1), config(1 << 20), &path, plane.clone()).unwrap();
+    let (_dir, path, _, export) = served();
     let short = tempfile::tempfile_in("/dev/shm").unwrap();
     short.set_len(100).unwrap();
     // A regular file, but an access could block, depending on its file system.
@@ -622,7 +592,7 @@ fn unsuitable_memory_files_and_queue_sizes_are_refused() {
     for num in [0, 3, 512] {
         assert!(negotiate(&path).set_vring_num(1, num).is_err());
     }
-    wait("all refused connections end", || !export.connected());
+    wait_until("all refused connections end", || !export.connected());
     assert!(export.shared().counters.messages_refused.load(Ordering::Relaxed) >= 6);
 }
 
@@ -630,16 +600,13 @@ fn unsuitable_memory_files_and_queue_sizes_are_refused() {
 /// driver. On the next connection it continues with the features that it negotiated before.
 #[test]
 fn a_front_end_may_reconnect_without_negotiation() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("disk.sock");
-    let plane = TestPlane::new(1 << 20, false);
-    let export = Export::new(DeviceId(1), config(1 << 20), &path, plane).unwrap();
+    let (_dir, path, _, export) = served();
     let mut frontend = negotiate(&path);
     let features = frontend.get_features().unwrap() & !(1 << 29);
     let asked = VhostUserInflight::new(0, 0, 1, SIZE);
     let (log, file) = frontend.get_inflight_fd(&asked).unwrap();
     drop(frontend);
-    wait("the connection ends", || !export.connected());
+    wait_until("the connection ends", || !export.connected());
 
     let stream = UnixStream::connect(&path).unwrap();
     let send = |code: u32, flags: u32, payload: &[u8], file: Option<&File>| {
@@ -667,8 +634,8 @@ fn a_front_end_may_reconnect_without_negotiation() {
     let mut frontend = Frontend::from_stream(stream, 4);
     frontend.get_features().unwrap();
     frontend.set_features(features).unwrap();
-    start_rings(&mut frontend, 0);
+    start_rings(&mut frontend, SIZE, 0);
     driver.write_sector(0, 1, GUEST);
-    wait("the device answers", || driver.used() == 1);
+    wait_until("the device answers", || driver.used() == 1);
     assert_eq!(driver.status(0), 0);
 }
