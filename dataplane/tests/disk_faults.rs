@@ -2,13 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{Dice, Rig, crc32c};
 use unibody_dataplane::disk::faulty::{Fault, FaultHandle, FaultyDisk, Kinds, Rule};
 use unibody_dataplane::disk::file::DiskFile;
 use unibody_dataplane::disk::memory_disk::MemoryDisk;
 use unibody_dataplane::disk::uring::UringDisk;
 use unibody_dataplane::disk::{Disk, Io, IoError};
 use unibody_dataplane::memory::Arena;
+
+use crate::support::{Dice, Rig, crc32c, read_io};
 
 const DISK: u64 = 4 << 20;
 const B: usize = 4096;
@@ -30,15 +31,6 @@ fn rigs() -> Vec<(Rig, FaultHandle, Option<tempfile::TempDir>)> {
         .collect()
 }
 
-fn read_io(arena: &Arena, offset: u64, blocks: usize) -> Io {
-    Io::Read {
-        offset,
-        len: (blocks * B) as u32,
-        data: arena.payload(0),
-        crcs: true,
-    }
-}
-
 #[test]
 fn a_rule_selects_ios_by_kind_range_and_count() {
     for (mut rig, handle, _dir) in rigs() {
@@ -49,19 +41,13 @@ fn a_rule_selects_ios_by_kind_range_and_count() {
             times: 2,
             ..Rule::always(Kinds::READS, Fault::Fail(IoError::Media))
         });
-        let read = |rig: &mut Rig, at, blocks| rig.run(read_io(&arena, at, blocks)).result;
+        let read =
+            |rig: &mut Rig, at, blocks| rig.run(read_io(at, blocks * B, arena.payload(0), true)).result;
         assert_eq!(read(&mut rig, 0, 2), Ok(()), "outside the range");
         assert_eq!(read(&mut rig, 12288, 1), Ok(()), "outside");
         assert_eq!(read(&mut rig, 4096, 2), Ok(()), "spared");
         assert_eq!(read(&mut rig, 4096, 2), Err(IoError::Media));
-        assert_eq!(
-            rig.run(Io::Verify {
-                offset: 8192,
-                len: 4096
-            })
-            .result,
-            Err(IoError::Media)
-        );
+        assert_eq!(rig.verify(8192, 4096).result, Err(IoError::Media));
         assert_eq!(read(&mut rig, 4096, 2), Ok(()), "used up");
         assert_eq!(rig.write(8192, &[1; B]).result, Ok(()), "no read");
         assert_eq!(handle.faults(), 2);
@@ -88,7 +74,7 @@ fn rot_always_flips_the_same_bit_and_checksums_include_it() {
             ..Rule::always(Kinds::READS, Fault::Rot)
         });
         let arena = Arena::new(3).unwrap();
-        let completion = rig.run(read_io(&arena, 0, 3));
+        let completion = rig.run(read_io(0, 3 * B, arena.payload(0), true));
         let rotten = arena.bytes(0, 3).to_vec();
         let bits: u32 = rotten.iter().zip(&bytes).map(|(a, b)| (a ^ b).count_ones()).sum();
         assert_eq!(bits, 1);
@@ -96,10 +82,7 @@ fn rot_always_flips_the_same_bit_and_checksums_include_it() {
         let sums: Vec<u32> = rotten.chunks(B).map(crc32c).collect();
         assert_eq!(&completion.crcs[..3], sums);
         assert_eq!(rig.read(0, 3 * B), rotten);
-        let verify = rig.run(Io::Verify {
-            offset: 4096,
-            len: 4096,
-        });
+        let verify = rig.verify(4096, 4096);
         assert_ne!(verify.crcs[0], crc32c(&bytes[B..2 * B]));
         handle.clear();
         assert_eq!(rig.read(0, 3 * B), bytes, "the disk itself is undamaged");
@@ -127,14 +110,7 @@ fn torn_and_lost_writes_report_success() {
                 Fault::Lost,
             ));
             assert_eq!(rig.write(4096, &[3; B]).result, Ok(()));
-            assert_eq!(
-                rig.run(Io::WriteZeroes {
-                    offset: 8192,
-                    len: 8192
-                })
-                .result,
-                Ok(())
-            );
+            assert_eq!(rig.zero(8192, 8192).result, Ok(()));
             assert!(!rig.read(4096, 3 * B).contains(&3) && !rig.read(8192, B).contains(&0));
             assert_eq!(handle.faults(), 3);
         }
@@ -149,7 +125,7 @@ fn a_stuck_io_ends_when_rules_are_cleared_and_a_delayed_one_in_time() {
             times: 1,
             ..Rule::always(Kinds::READS, Fault::Stuck)
         });
-        rig.submit(1, read_io(&arena, 0, 1));
+        rig.submit(1, read_io(0, B, arena.payload(0), true));
         for _ in 0..100 {
             rig.turn();
         }
@@ -161,7 +137,7 @@ fn a_stuck_io_ends_when_rules_are_cleared_and_a_delayed_one_in_time() {
         let delay = Duration::from_millis(20);
         handle.add(Rule::always(Kinds::READS, Fault::Delay(delay)));
         let start = Instant::now();
-        rig.run(read_io(&arena, 0, 1));
+        rig.run(read_io(0, B, arena.payload(0), true));
         assert!(start.elapsed() >= delay, "it must not come early");
         handle.clear();
     }
@@ -173,19 +149,13 @@ fn dropping_the_cache_loses_only_unflushed_writes() {
         rig.write(0, &[1; 4 * B]);
         handle.cached(true);
         rig.write(0, &[2; B]);
-        rig.run(Io::WriteZeroes {
-            offset: 4096,
-            len: 4096,
-        });
+        rig.zero(4096, 4096);
         assert_eq!(rig.run(Io::Flush).result, Ok(()));
         rig.write(8192, &[3; B]);
-        rig.run(Io::WriteZeroes {
-            offset: 12288,
-            len: 4096,
-        });
+        rig.zero(12288, 4096);
         let arena = Arena::new(4).unwrap();
         let all = |rig: &mut Rig, arena: &Arena| {
-            let crcs = rig.run(read_io(arena, 0, 4)).crcs;
+            let crcs = rig.run(read_io(0, 4 * B, arena.payload(0), true)).crcs;
             let bytes = arena.bytes(0, 4).to_vec();
             let sums: Vec<u32> = bytes.chunks(B).map(crc32c).collect();
             assert_eq!(&crcs[..4], sums);
@@ -242,15 +212,7 @@ fn a_disk_with_a_cache_returns_the_last_write() {
                 } else {
                     arena.bytes_mut(page, 1).fill(0xee);
                     let data = arena.payload(page);
-                    rig.submit(
-                        i,
-                        Io::Read {
-                            offset: block * B as u64,
-                            len: B as u32,
-                            data,
-                            crcs: false,
-                        },
-                    );
+                    rig.submit(i, read_io(block * B as u64, B, data, false));
                 }
                 if i == 20 || i == 50 {
                     rig.submit(100, Io::Flush);

@@ -7,8 +7,6 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::support::model::{DISK, random_run};
-use crate::support::{Dice, Rig};
 use io_uring::{opcode, squeue, types};
 use unibody_dataplane::disk::file::{DiskFile, FileBlocks, OpenError};
 use unibody_dataplane::disk::memory_disk::MemoryDisk;
@@ -19,6 +17,9 @@ use unibody_dataplane::disk::{BlockIo, Busy, Completion, Disk, DiskKind, Io, IoE
 use unibody_dataplane::ids::{BLOCK, EXTENT};
 use unibody_dataplane::memory::Arena;
 use unibody_dataplane::reactor::{Ring, Tag};
+
+use crate::support::model::{DISK, random_run};
+use crate::support::{Dice, Rig, read_io};
 
 fn on_disk() -> tempfile::TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
@@ -76,10 +77,7 @@ fn a_file_on_tmpfs_matches_the_model() {
     assert!(!info.iopoll && !info.volatile_cache && info.kind == DiskKind::File);
     for seed in 0..2 {
         random_run(&mut rig, seed, 1000);
-        rig.run(Io::WriteZeroes {
-            offset: 0,
-            len: DISK as u32,
-        });
+        rig.zero(0, DISK as u32);
     }
 }
 
@@ -241,12 +239,7 @@ fn a_full_queue_refuses_ios_and_loses_none() {
     let dir = on_disk();
     let mut rig = Rig::new(uring(dir.path(), false));
     let arena = Arena::new(1).unwrap();
-    let read = Io::Read {
-        offset: 0,
-        len: BLOCK as u32,
-        data: arena.payload(0),
-        crcs: false,
-    };
+    let read = read_io(0, BLOCK, arena.payload(0), false);
     for token in 0..QUEUE_MAX {
         rig.submit(token as u64, read);
     }
@@ -270,12 +263,7 @@ fn reading_beyond_a_truncated_file_is_a_media_error() {
         .set_len(EXTENT as u64)
         .unwrap();
     let arena = Arena::new(16).unwrap();
-    let read = |offset| Io::Read {
-        offset,
-        len: EXTENT as u32,
-        data: arena.payload(0),
-        crcs: true,
-    };
+    let read = |offset| read_io(offset, EXTENT, arena.payload(0), true);
     assert_eq!(rig.run(read(0)).result, Ok(()));
     assert_eq!(rig.run(read(EXTENT as u64)).result, Err(IoError::Media));
     assert_eq!(
@@ -283,14 +271,7 @@ fn reading_beyond_a_truncated_file_is_a_media_error() {
         Err(IoError::Media),
         "a read that is only partly inside the file must fail, too"
     );
-    assert_eq!(
-        rig.run(Io::Verify {
-            offset: DISK / 2,
-            len: 4096
-        })
-        .result,
-        Err(IoError::Media)
-    );
+    assert_eq!(rig.verify(DISK / 2, 4096).result, Err(IoError::Media));
 }
 
 #[test]
@@ -370,14 +351,7 @@ fn zeroing_a_large_range_frees_its_space() {
     rig.run(Io::Flush);
     let before = used();
     assert!(before >= 1 << 20);
-    assert_eq!(
-        rig.run(Io::WriteZeroes {
-            offset: 0,
-            len: 1 << 20
-        })
-        .result,
-        Ok(())
-    );
+    assert_eq!(rig.zero(0, 1 << 20).result, Ok(()));
     rig.run(Io::Flush);
     if used() >= before {
         eprintln!("SKIPPED: this file system does not deallocate");
@@ -400,15 +374,7 @@ fn verifies_that_wait_for_a_buffer_do_not_delay_reads() {
     assert_eq!(queued, BOUNCES as u64);
     assert!(!rig.disk.must_poll(), "the ring reports when a verify ends");
     let data = arena.payload(0);
-    rig.submit(
-        64,
-        Io::Read {
-            offset: 0,
-            len: BLOCK as u32,
-            data,
-            crcs: false,
-        },
-    );
+    rig.submit(64, read_io(0, BLOCK, data, false));
     assert_eq!(rig.ring.stats().requests, queued + 1);
     rig.drain();
     assert_eq!(rig.done.len(), 65);

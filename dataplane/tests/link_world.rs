@@ -8,7 +8,7 @@ use unibody_dataplane::ids::{
     BLOCK, BootId, ChunkKey, DiskUuid, Generation, LayerId, PowerId, Version, VolumeId,
 };
 use unibody_dataplane::memory::{Arena, Payload};
-use unibody_dataplane::replica::{ChunkRef, Crcs, Header, Reply, Request, Span, Status};
+use unibody_dataplane::replica::{ChunkRef, Crcs, Header, Reply, Request, Span, Status, View};
 use unibody_dataplane::wire::client::{Client, Effect};
 use unibody_dataplane::wire::handshake::SessionKey;
 use unibody_dataplane::wire::server::{Job, Offer, Server};
@@ -41,6 +41,15 @@ pub(crate) fn span(first: u8, count: u8) -> Span {
         extent: 0,
         first,
         count,
+    }
+}
+
+pub(crate) fn read(span: Span, data: Payload) -> Request {
+    Request::Read {
+        span,
+        raw: false,
+        data,
+        view: View::All,
     }
 }
 
@@ -94,7 +103,7 @@ pub(crate) struct World {
 }
 
 impl World {
-    pub(crate) fn new() -> Self {
+    fn new() -> Self {
         let mut server = Server::new().unwrap();
         for disk in 0..DISKS {
             server.offer(disk, Some(offer(disk, 1)));
@@ -119,6 +128,21 @@ impl World {
             answers: 0,
             carried_out: 0,
         }
+    }
+
+    /// A world whose owner has learned of all disks.
+    pub(crate) fn connected() -> Self {
+        let mut world = World::new();
+        world.connect();
+        world.carry(1 << 20);
+        world
+    }
+
+    /// Gives the asker one buffer of these bytes.
+    pub(crate) fn asker_gets(&mut self, bytes: impl Into<VecDeque<u8>>) {
+        let (ptr, room) = self.client.room();
+        let now = put(&mut bytes.into(), ptr, room);
+        self.client.received(now, &mut self.effects).unwrap();
     }
 
     pub(crate) fn connect(&mut self) {
@@ -155,12 +179,7 @@ impl World {
         room.fill(if stamp == 0 { 0xee } else { stamp });
         let data = self.memory.payload(memory * 16);
         let request = if stamp == 0 {
-            Request::Read {
-                span,
-                raw: false,
-                data,
-                view: unibody_dataplane::replica::View::All,
-            }
+            read(span, data)
         } else {
             let mut crcs = Crcs::default();
             for b in first..first + count {
@@ -362,12 +381,7 @@ impl World {
     pub(crate) fn flood(&mut self) {
         for n in 0..500 {
             let data = self.memory.payload(0);
-            let request = Request::Read {
-                span: span(0, 1),
-                raw: false,
-                data,
-                view: unibody_dataplane::replica::View::All,
-            };
+            let request = read(span(0, 1), data);
             let disk = (n % 2) as u16;
             let far = (disk, self.stays[usize::from(disk)]);
             assert!(self.client.ask(1 << 50 | n, 0, far, HEADER, request));

@@ -1,8 +1,6 @@
 //! Checks that disks under a steady load allocate nothing, and make no system call except `io_uring_enter`, which many
 //! requests share.
 
-use crate::counting::own_allocations;
-use crate::support::{Dice, Rig};
 use unibody_dataplane::buffers::BufferPool;
 use unibody_dataplane::disk::faulty::FaultyDisk;
 use unibody_dataplane::disk::file::DiskFile;
@@ -11,6 +9,9 @@ use unibody_dataplane::disk::null::NullDisk;
 use unibody_dataplane::disk::uring::UringDisk;
 use unibody_dataplane::disk::{Disk, Io};
 use unibody_dataplane::memory::{Arena, Payload, Seg};
+
+use crate::counting::own_allocations;
+use crate::support::{Dice, Rig, read_io};
 
 const DISK: u64 = 8 << 20;
 const B: u64 = 4096;
@@ -63,26 +64,10 @@ impl Load {
         for i in 0..16u64 {
             let offset = self.dice.below(DISK / B - 2) * B;
             let data = Payload::new(&self.crooked[i as usize]);
-            rig.submit(
-                i,
-                Io::Read {
-                    offset,
-                    len: 8192,
-                    data,
-                    crcs: true,
-                },
-            );
+            rig.submit(i, read_io(offset, 8192, data, true));
             rig.submit(i, Io::Verify { offset, len: 8192 });
             let data = self.guest.payload(60);
-            rig.submit(
-                i,
-                Io::Read {
-                    offset,
-                    len: 4096,
-                    data,
-                    crcs: true,
-                },
-            );
+            rig.submit(i, read_io(offset, 4096, data, true));
             ios += 3;
         }
         rig.submit(0, Io::WriteZeroes { offset: 0, len: 4096 });

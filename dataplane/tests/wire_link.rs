@@ -4,13 +4,14 @@
 
 use std::collections::VecDeque;
 
-use crate::link_world::{BLOCKS, DISKS, HEADER, World, bytes, chunk, offer, poke, put, span};
 use proptest::prelude::*;
 use unibody_dataplane::checksum::crc32c;
 use unibody_dataplane::ids::{BLOCK, BootId, DiskUuid, PowerId};
 use unibody_dataplane::replica::{Crcs, Reply, Request};
 use unibody_dataplane::wire::client::Effect;
 use unibody_dataplane::wire::server::CREDITS;
+
+use crate::link_world::{BLOCKS, DISKS, HEADER, World, bytes, chunk, offer, poke, put, read, span};
 
 #[derive(Clone, Debug)]
 enum Move {
@@ -42,9 +43,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
     #[test]
     fn reads_return_the_last_write_over_any_number_of_connections(moves in moves()) {
-        let mut world = World::new();
-        world.connect();
-        world.carry(1 << 20);
+        let mut world = World::connected();
         let mut boots = [1; DISKS as usize];
         for step in moves {
             match step {
@@ -94,9 +93,7 @@ const FLOODED: usize = 2 * CREDITS / 3 + 1;
 /// Two disks do not answer five hundred requests. The third one must still work.
 #[test]
 fn blocked_disks_leave_credits_for_the_others() {
-    let mut world = World::new();
-    world.connect();
-    world.carry(1 << 20);
+    let mut world = World::connected();
     world.flood();
     assert_eq!(world.jobs.len(), FLOODED);
     for stamp in 1..9 {
@@ -113,9 +110,7 @@ fn blocked_disks_leave_credits_for_the_others() {
 /// that disk.
 #[test]
 fn requests_of_a_new_connection_wait_only_for_their_own_disk() {
-    let mut world = World::new();
-    world.connect();
-    world.carry(1 << 20);
+    let mut world = World::connected();
     world.want(0, 0, 1, 7);
     world.want(1, 0, 1, 8);
     world.carry(1 << 20);
@@ -142,9 +137,7 @@ fn requests_of_a_new_connection_wait_only_for_their_own_disk() {
 /// A damaged write is not carried out, and the data of a damaged answer is not used.
 #[test]
 fn a_damaged_write_ends_the_connection_and_a_damaged_read_has_a_bad_block() {
-    let mut world = World::new();
-    world.connect();
-    world.carry(1 << 20);
+    let mut world = World::connected();
     world.want(0, 0, 1, 7);
     let all = bytes(world.client.gather(&mut world.effects).unwrap());
     world.client.sent(all.len(), &mut world.effects);
@@ -161,12 +154,7 @@ fn a_damaged_write_ends_the_connection_and_a_damaged_read_has_a_bad_block() {
 
     // In an answer, only the damaged block is marked bad.
     let data = world.memory.payload(0);
-    let request = Request::Read {
-        span: span(0, 1),
-        raw: false,
-        data,
-        view: unibody_dataplane::replica::View::All,
-    };
+    let request = read(span(0, 1), data);
     world.client.ask(1 << 40, 0, (0, 1), HEADER, request);
     world.carry(1 << 20);
     let (_, job) = world.jobs.pop_front().unwrap();
@@ -187,9 +175,7 @@ fn a_damaged_write_ends_the_connection_and_a_damaged_read_has_a_bad_block() {
     let all = bytes(world.server.gather().unwrap());
     let mut damaged: VecDeque<u8> = all.into();
     *damaged.back_mut().unwrap() ^= 1;
-    let (ptr, room) = world.client.room();
-    let now = put(&mut damaged, ptr, room);
-    world.client.received(now, &mut world.effects).unwrap();
+    world.asker_gets(damaged);
     let [
         Effect::Answer {
             reply: Reply::Read { bad, .. },
@@ -207,9 +193,7 @@ fn a_damaged_write_ends_the_connection_and_a_damaged_read_has_a_bad_block() {
 /// when the send or the connection has ended.
 #[test]
 fn memory_is_not_released_while_it_is_being_sent() {
-    let mut world = World::new();
-    world.connect();
-    world.carry(1 << 20);
+    let mut world = World::connected();
     world.want(1, 0, 4, 9);
     let all = bytes(world.client.gather(&mut world.effects).unwrap());
     assert!(!world.client.sent(1_000, &mut world.effects));
@@ -235,9 +219,7 @@ fn memory_is_not_released_while_it_is_being_sent() {
 #[test]
 fn a_long_answer_to_a_seal_arrives_complete() {
     use unibody_dataplane::replica::{Held, Sealed};
-    let mut world = World::new();
-    world.connect();
-    world.carry(1 << 20);
+    let mut world = World::connected();
     assert!(world.client.ask(7, 0, (0, 1), HEADER, Request::Seal));
     world.carry(1 << 20);
     let (_, job) = world.jobs.pop_front().unwrap();
@@ -274,9 +256,7 @@ fn a_long_answer_to_a_seal_arrives_complete() {
 /// A disk is opened again while a request to it is in flight. The request was for the earlier boot, so the disk must not get it.
 #[test]
 fn a_disk_gets_no_requests_of_an_earlier_boot() {
-    let mut world = World::new();
-    world.connect();
-    world.carry(1 << 20);
+    let mut world = World::connected();
     world.want(0, 0, 1, 7);
     let mut all: VecDeque<u8> = bytes(world.client.gather(&mut world.effects).unwrap()).into();
     world.client.sent(all.len(), &mut world.effects);
@@ -288,10 +268,7 @@ fn a_disk_gets_no_requests_of_an_earlier_boot() {
     assert!(world.ready.is_empty());
     assert_eq!(world.server.counts().refused, 1);
     let all = bytes(world.server.gather().unwrap());
-    let mut all: VecDeque<u8> = all.into();
-    let (ptr, room) = world.client.room();
-    let now = put(&mut all, ptr, room);
-    world.client.received(now, &mut world.effects).unwrap();
+    world.asker_gets(all);
     // The announcement comes first. It takes the old boot down, with its request, so the answer after it is late.
     let [Effect::Down(uuid), Effect::Up(notice), ..] = &world.effects[..] else {
         panic!("{:?}", world.effects)
@@ -310,9 +287,7 @@ fn a_disk_gets_no_requests_of_an_earlier_boot() {
 /// come up.
 #[test]
 fn requests_to_a_disk_that_is_going_down_end_with_it() {
-    let mut world = World::new();
-    world.connect();
-    world.carry(1 << 20);
+    let mut world = World::connected();
     world.want(0, 0, 1, 7);
     let all = bytes(world.client.gather(&mut world.effects).unwrap());
     assert!(!world.client.sent(1_000, &mut world.effects));
@@ -320,10 +295,7 @@ fn requests_to_a_disk_that_is_going_down_end_with_it() {
         world.server.offer(0, news);
         let batch = bytes(world.server.gather().unwrap());
         assert!(world.server.sent(batch.len()));
-        let mut batch: VecDeque<u8> = batch.into();
-        let (ptr, room) = world.client.room();
-        let now = put(&mut batch, ptr, room);
-        world.client.received(now, &mut world.effects).unwrap();
+        world.asker_gets(batch);
         assert_eq!(world.effects, [], "the memory of its request is still being read");
     }
     world.want(0, 1, 1, 8);
@@ -355,9 +327,7 @@ fn requests_to_a_disk_that_is_going_down_end_with_it() {
 #[test]
 fn requests_are_refused_until_the_owner_knows_of_a_new_boot() {
     for another_process in [false, true] {
-        let mut world = World::new();
-        world.connect();
-        world.carry(1 << 20);
+        let mut world = World::connected();
         world.want(0, 0, 1, 7);
         world.settle();
         if another_process {
@@ -367,10 +337,8 @@ fn requests_are_refused_until_the_owner_knows_of_a_new_boot() {
         }
         world.server.offer(0, None);
         world.server.offer(0, Some(offer(0, 2)));
-        let mut batch: VecDeque<u8> = bytes(world.server.gather().unwrap()).into();
-        let (ptr, room) = world.client.room();
-        let now = put(&mut batch, ptr, room);
-        world.client.received(now, &mut world.effects).unwrap();
+        let batch = bytes(world.server.gather().unwrap());
+        world.asker_gets(batch);
         assert!(matches!(world.effects[0], Effect::Down(uuid) if uuid == DiskUuid(1)));
         let pending = world.client.pending();
         world.want(0, 0, 1, 0);
@@ -391,9 +359,7 @@ fn requests_are_refused_until_the_owner_knows_of_a_new_boot() {
 /// Here the request of the earlier boot has waited for one of an earlier connection.
 #[test]
 fn a_waiting_request_is_refused_if_the_disk_was_opened_again() {
-    let mut world = World::new();
-    world.connect();
-    world.carry(1 << 20);
+    let mut world = World::connected();
     world.want(0, 0, 1, 7);
     world.carry(1 << 20);
     assert_eq!(world.jobs.len(), 1);

@@ -15,6 +15,7 @@ use unibody_dataplane::replica::{ChunkRef, Crcs, ExtentImage, Header, Reply, Req
 use unibody_dataplane::store::{Effect, Store, Tag};
 
 use crate::cluster::new_store;
+use crate::link_world::read;
 
 const EXTENTS: u16 = 3;
 
@@ -110,17 +111,13 @@ impl Replica {
         let reads = (0..EXTENTS)
             .map(|extent| {
                 self.memory.bytes_mut(0, 16).fill(0);
-                let reply = self.ask(Request::Read {
-                    span: Span {
-                        chunk: chunk(0, 1),
-                        extent,
-                        first: 0,
-                        count: 16,
-                    },
-                    raw: false,
-                    data: self.memory.payload(0),
-                    view: unibody_dataplane::replica::View::All,
-                });
+                let span = Span {
+                    chunk: chunk(0, 1),
+                    extent,
+                    first: 0,
+                    count: 16,
+                };
+                let reply = self.ask(read(span, self.memory.payload(0)));
                 (reply, crc32c(self.memory.bytes(0, 16)))
             })
             .collect();

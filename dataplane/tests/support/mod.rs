@@ -6,7 +6,7 @@ pub mod model;
 use std::time::Duration;
 
 use unibody_dataplane::disk::{Completion, Disk, Io, Token};
-use unibody_dataplane::memory::Arena;
+use unibody_dataplane::memory::{Arena, Payload};
 use unibody_dataplane::reactor::{Event, Kind, Ring};
 
 pub struct Rig {
@@ -88,12 +88,7 @@ impl Rig {
 
     pub fn read(&mut self, offset: u64, len: usize) -> Vec<u8> {
         let arena = Arena::new(len / 4096).unwrap();
-        let io = Io::Read {
-            offset,
-            len: len as u32,
-            data: arena.payload(0),
-            crcs: false,
-        };
+        let io = read_io(offset, len, arena.payload(0), false);
         assert_eq!(self.run(io).result, Ok(()));
         arena.bytes(0, len / 4096).to_vec()
     }
@@ -107,6 +102,14 @@ impl Rig {
             data: arena.payload(0),
         })
     }
+
+    pub fn zero(&mut self, offset: u64, len: u32) -> Completion {
+        self.run(Io::WriteZeroes { offset, len })
+    }
+
+    pub fn verify(&mut self, offset: u64, len: u32) -> Completion {
+        self.run(Io::Verify { offset, len })
+    }
 }
 
 impl Drop for Rig {
@@ -114,6 +117,16 @@ impl Drop for Rig {
         if !std::thread::panicking() {
             self.disk.detach(&mut self.ring);
         }
+    }
+}
+
+pub fn read_io(offset: u64, len: usize, data: Payload, crcs: bool) -> Io {
+    let len = len as u32;
+    Io::Read {
+        offset,
+        len,
+        data,
+        crcs,
     }
 }
 
