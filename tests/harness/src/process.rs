@@ -98,7 +98,7 @@ impl Drop for Owned {
 pub fn run(command: &mut Command) -> Result<Output> {
     let output = command
         .output()
-        .with_context(|| format!("{command:?} cannot be started"))?;
+        .with_context(|| format!("{command:?} cannot be started (`cargo xtask test` installs the tools)"))?;
     if !output.status.success() {
         let text = [output.stdout, output.stderr].concat();
         bail!(

@@ -95,7 +95,7 @@ pub fn fails(arguments: &[&str]) -> String {
 }
 
 /// The output of a command that has to succeed.
-pub(crate) fn stdout(command: &mut Command) -> String {
+pub fn stdout(command: &mut Command) -> String {
     let output = run(command.stdin(Stdio::null())).unwrap_or_else(|error| panic!("{error:#}"));
     String::from_utf8(output.stdout).unwrap()
 }

@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
 use unibody_harness::net::Net;
-use unibody_harness::{Cluster, Plan};
+use unibody_harness::{Cluster, Plan, program};
 
 use crate::cluster::wait_until;
 
@@ -56,16 +56,16 @@ fn assert_holds(certificate: &Value) {
 }
 
 fn drill(cluster: &Cluster, arguments: &[&str]) -> Command {
-    let mut command = Command::new("ip");
-    command
-        .args(["netns", "exec", &cluster.space(1), PROGRAM, "drill"])
-        .args(arguments);
-    command
-        .args(SMALL)
-        .args(["--timing", "report", "--node-dir", &cluster.home(1)]);
-    command
-        .args(["--load", &load(cluster.home(1).as_ref())])
-        .stdin(Stdio::null());
+    let home = cluster.home(1);
+    let mut command = cluster.command(1, &[&["drill"], arguments, &SMALL].concat());
+    command.args([
+        "--timing",
+        "report",
+        "--node-dir",
+        &home,
+        "--load",
+        &load(home.as_ref()),
+    ]);
     command
 }
 
@@ -250,7 +250,7 @@ fn a_damaged_replica_fails_the_drill() {
 
 fn demo(arguments: &[&str]) -> (i32, Value) {
     let dir = tempfile::tempdir().unwrap();
-    let (mut command, page) = (Command::new(PROGRAM), dir.path().join("drill.html"));
+    let (mut command, page) = (program(), dir.path().join("drill.html"));
     command
         .arg("drill")
         .args(arguments)

@@ -1,10 +1,12 @@
 //! The life of the package on a Debian machine with systemd. Its VMs are the tiny guest, under emulation within emulation.
 
-use std::fs::{self, File};
+use std::fs;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use unibody_harness::guest::{LinuxGuest, pvh};
+use unibody_harness::stdout;
 use xtask::deb::Package;
 
 use crate::debian::{PROGRAM, TIMEOUT, debian, documented, retry};
@@ -75,13 +77,13 @@ fn archive(dir: &Path) -> PathBuf {
     for (name, text) in NETWORK {
         fs::write(files.join(name), text).unwrap();
     }
-    let packed = Command::new("tar")
-        .arg("-cf")
-        .arg(&archive)
-        .arg(".")
-        .current_dir(files)
-        .status();
-    assert!(packed.unwrap().success());
+    stdout(
+        Command::new("tar")
+            .arg("-cf")
+            .arg(&archive)
+            .arg(".")
+            .current_dir(files),
+    );
     archive
 }
 

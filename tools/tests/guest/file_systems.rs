@@ -7,6 +7,7 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 use unibody_client::socket::Request;
 use unibody_harness::guest::{GuestVolume, LinuxGuest, LinuxOptions};
+use unibody_harness::run;
 
 use super::node::Node;
 use super::{LONG, cache, wait_for_writes};
@@ -22,17 +23,6 @@ const FILE_SYSTEMS: [(&str, &str, &[&str]); 3] = [
     ),
 ];
 const VOLUME: &str = "size=320M,mirror=2,width=1";
-
-fn run(command: &mut Command) -> Result<()> {
-    let output = command.output()?;
-    let text = [output.stdout, output.stderr].concat();
-    ensure!(
-        output.status.success(),
-        "{command:?}: {}",
-        String::from_utf8_lossy(&text)
-    );
-    Ok(())
-}
 
 fn fail(node: &Node, disk: usize) -> Result<()> {
     let (disk, force) = (node.disk(disk), false);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, ensure};
 use unibody_client::socket::{Request, call};
 use unibody_client::status::NodeStatus;
-use unibody_harness::retry;
+use unibody_harness::{retry, run};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -31,13 +31,10 @@ impl Node {
     pub(crate) fn copy_without(lost: usize, dir: &Path, disks: usize, to: &Path) -> Result<()> {
         std::fs::create_dir(to)?;
         let kept = (0..disks).filter(|disk| *disk != lost);
-        let copied = Command::new("cp")
-            .args(["-r", "--sparse=always"])
-            .arg(dir.join("state"))
-            .args(kept.map(|disk| disk_path(dir, disk)))
-            .arg(to)
-            .status()?;
-        ensure!(copied.success(), "{} can not be copied", dir.display());
+        let kept = kept.map(|disk| disk_path(dir, disk));
+        let mut copy = Command::new("cp");
+        copy.args(["-r", "--sparse=always"]).arg(dir.join("state"));
+        run(copy.args(kept).arg(to))?;
         Ok(())
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use unibody_harness::guest::backend::StorageDaemon;
 use unibody_harness::guest::{GuestVolume, LinuxGuest, LinuxOptions, boot_files, pvh};
-use unibody_harness::{tool, wait_until};
+use unibody_harness::{run, tool, wait_until};
 use unibody_vmm_adapter::{
     CloudHypervisor, Phase, Qemu, RuntimeRoot, Stopped, VmSpec, Vmm, VmmError, VmmKind, VolumeSpec, swap,
 };
@@ -88,15 +88,7 @@ fn a_linux_guest_creates_a_file_system_and_its_data_is_on_the_disk() -> Result<(
     guest.poweroff()?;
     daemon.stop();
 
-    let check = Command::new(tool("e2fsck", "e2fsprogs")?)
-        .args(["-f", "-n"])
-        .arg(&image)
-        .output()?;
-    ensure!(
-        check.status.success(),
-        "e2fsck: {}",
-        String::from_utf8_lossy(&check.stdout)
-    );
+    run(Command::new(tool("e2fsck", "e2fsprogs")?).arg("-fn").arg(&image))?;
     let bytes = std::fs::read(&image)?;
     ensure!(
         bytes.windows(9).any(|window| window == b"the-token"),

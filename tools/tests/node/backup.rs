@@ -6,11 +6,12 @@ mod trouble;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
 use unibody_control::cluster::NodeConfig;
+use unibody_harness::stdout;
 
 use super::common::{Node, Place, fails, runs};
 use crate::client::Client;
@@ -44,16 +45,8 @@ fn json(node: &Node, arguments: &[&str]) -> Value {
     serde_json::from_str(&node.run(&[arguments, &["--json"]].concat())).unwrap()
 }
 
-fn tool(command: &mut Command) -> String {
-    let output = command.stdin(Stdio::null()).output();
-    let output = output
-        .unwrap_or_else(|error| panic!("{command:?}: {error}: run `cargo xtask test`, which installs it"));
-    assert!(output.status.success(), "{command:?}: {output:?}");
-    String::from_utf8(output.stdout).unwrap()
-}
-
 fn assert_equal(one: &str, other: &str) {
-    tool(Command::new("cmp").args([one, other]));
+    stdout(Command::new("cmp").args([one, other]));
 }
 
 fn wait<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
@@ -140,14 +133,20 @@ impl Scene {
     }
 
     fn restic(&self, arguments: &[&str]) -> String {
-        let flags = [
+        stdout(&mut self.restic_command(arguments))
+    }
+
+    fn restic_command(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new("restic");
+        command.args([
             "--no-cache",
             "-r",
-            &self.place.str("repository"),
+            &self.repository,
             "--password-file",
             &self.password,
-        ];
-        tool(Command::new("restic").args(flags).args(arguments))
+        ]);
+        command.args(arguments);
+        command
     }
 
     fn snapshots(&self) -> Vec<String> {
@@ -203,7 +202,7 @@ fn a_run_reads_only_what_has_changed_and_restic_alone_recovers_it() {
         .join("\n")
         .replace("web1", "v")
         .replace("SIZE", &SIZE.to_string());
-    tool(
+    stdout(
         Command::new("sh")
             .args(["-ec", &recipe])
             .current_dir(scene.place.path("files")),
@@ -415,7 +414,7 @@ fn a_vm_survives_the_loss_of_its_cluster() {
             "--oauth2-bearer",
             &config.api_token(),
         ]);
-        tool(curl.args([
+        stdout(curl.args([
             "--json",
             &body.to_string(),
             &format!("http://{}{path}", config.address),
@@ -482,7 +481,7 @@ fn one_file_is_got_out_of_a_snapshot_and_out_of_a_backup() {
     std::fs::write(path("root/hosts"), "as it was").unwrap();
     File::create(path("disk.raw")).unwrap().set_len(9 << 20).unwrap();
     let (root, image) = (path("root"), path("disk.raw"));
-    tool(Command::new("/sbin/mkfs.ext4").args(["-q", "-d", &root, "-E", "offset=1048576", &image, "8M"]));
+    stdout(Command::new("/sbin/mkfs.ext4").args(["-q", "-d", &root, "-E", "offset=1048576", &image, "8M"]));
     let bytes = std::fs::read(image).unwrap();
     let mut client = Client::connect(&scene.place.path("v.sock"), 1, 1 << 20).unwrap();
     for (at, piece) in (0..).step_by(1 << 20).zip(bytes.chunks(1 << 20)) {
@@ -500,7 +499,7 @@ fn one_file_is_got_out_of_a_snapshot_and_out_of_a_backup() {
         let (raw, file) = (path(&format!("{}.raw", source[0])), path(source[0]));
         scene.node.run(&[&["volume", "export"], source, &[&raw]].concat());
         let (request, device) = (format!("dump /hosts {file}"), format!("{raw}?offset=1048576"));
-        tool(Command::new("/sbin/debugfs").args(["-c", "-R", &request, &device]));
+        stdout(Command::new("/sbin/debugfs").args(["-c", "-R", &request, &device]));
         assert_eq!(std::fs::read_to_string(file).unwrap(), "as it was");
     }
 }

@@ -11,6 +11,8 @@ use std::os::unix::net::UnixStream;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use unibody_harness::stdout;
+
 use super::common::{Node, Place, program};
 
 const SIZE: u64 = 60 << 20;
@@ -39,11 +41,7 @@ fn raw(place: &Place) -> String {
 }
 
 fn tool(program: &str, args: &[&str]) -> String {
-    let output = Command::new(program).args(args).stdin(Stdio::null()).output();
-    let output = output
-        .unwrap_or_else(|error| panic!("{program}: {error}: run `cargo xtask test`, which installs it"));
-    assert!(output.status.success(), "{program} {args:?}: {output:?}");
-    String::from_utf8(output.stdout).unwrap()
+    stdout(Command::new(program).args(args))
 }
 
 /// Creates a volume from an image, and checks that it has the same content as `original`.

@@ -31,7 +31,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use common::{Node, Place, fails, output, runs};
-use unibody_jobs::load::stamp;
 
 /// Runs a demo. It fails by itself if anything is wrong, so the test only checks that it has got to the end.
 fn demo(flags: &[&str], vm_output: [&str; 2]) {
@@ -179,24 +178,15 @@ fn errors_say_what_to_do() {
         (place.str("absent.img"), "absent.img"),
         (foreign.clone(), "foreign.img"),
     ] {
-        let output = std::process::Command::new(env!("CARGO_BIN_EXE_unibody"))
-            .args(["disk", "check", &absent, "--json"])
-            .output()
-            .unwrap();
+        let output = output(&["disk", "check", &absent, "--json"]);
         assert_eq!(output.status.code(), Some(2), "{what}");
         let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
         assert_eq!(report["verdict"], "unusable", "{what}: {report}");
     }
-    let error = std::process::Command::new(env!("CARGO_BIN_EXE_unibody"))
-        .args(["status", "--json", "--control", &place.str("nobody.sock")])
-        .output()
-        .unwrap();
+    let error = output(&["status", "--json", "--control", &place.str("nobody.sock")]);
     let error: serde_json::Value = serde_json::from_slice(&error.stdout).unwrap();
     says(error["error"].to_string(), "unibody serve");
-    let usage = std::process::Command::new(env!("CARGO_BIN_EXE_unibody"))
-        .args(["status", "--json", "--colour"])
-        .output()
-        .unwrap();
+    let usage = output(&["status", "--json", "--colour"]);
     assert_eq!(usage.status.code(), Some(2));
     let usage: serde_json::Value = serde_json::from_slice(&usage.stdout).unwrap();
     says(usage["error"].to_string(), "unexpected argument '--colour'");

@@ -9,10 +9,10 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use serde_json::Value;
+use unibody_jobs::load::stamp;
 
 use super::archive::{pack, unpack};
 use super::common::{Node, Place, output, program, runs};
-use super::stamp;
 use crate::client::Client;
 
 const FIXTURE: &[u8] = include_bytes!("first-release.bin");

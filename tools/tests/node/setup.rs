@@ -1,10 +1,11 @@
 //! The wizard `unibody setup`, with its answers in a pipe. The tests in `tools/tests/debian` join nodes with it.
 
-use std::fs::{self, File};
+use std::fs;
+use std::fs::File;
 use std::io::Write;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-use unibody_harness::free_address;
+use unibody_harness::{free_address, stdout};
 
 use super::common::{Node, Place, fails, output, program, runs};
 
@@ -68,11 +69,7 @@ fn the_wizard_changes_nothing_without_consent_and_never_erases_a_file_system() {
             "{asked}"
         );
     }
-    let made = Command::new("/sbin/mkfs.ext4")
-        .args(["-q", &disk])
-        .stdin(Stdio::null())
-        .status();
-    assert!(made.unwrap().success());
+    stdout(Command::new("/sbin/mkfs.ext4").args(["-q", &disk]));
     let before = fs::read(&disk).unwrap();
     let (_, asked) = setup(&place, &format!("{answers}\nyes\n"));
     assert!(asked.contains("was not formatted"), "{asked}");

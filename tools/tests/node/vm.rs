@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use unibody_harness::wait_until;
-use unibody_vmm_adapter::{RuntimeRoot, VmSpec, Vmm, VmmKind, guest};
+use unibody_harness::{program, stdout, wait_until};
+use unibody_vmm_adapter::{RUNTIME_ENV, RuntimeRoot, VmSpec, Vmm, VmmKind, guest};
 
 use super::common::{Node, Place};
 
@@ -185,21 +185,7 @@ fn a_vm_keeps_running_after_vm_start_exits_and_the_node_is_killed() {
     let flags = ["--disk", &a, "--state", &state, "--volume", &volume];
     let node = Node::start(&flags);
     let root = place.str("run");
-    let vm = |arguments: &[&str]| {
-        let output = std::process::Command::new(env!("CARGO_BIN_EXE_unibody"))
-            .arg("vm")
-            .args(arguments)
-            .env(unibody_vmm_adapter::RUNTIME_ENV, &root)
-            .output()
-            .unwrap();
-        let text = String::from_utf8(output.stdout).unwrap();
-        assert!(
-            output.status.success(),
-            "{arguments:?}: {text}{}",
-            String::from_utf8_lossy(&output.stderr)
-        );
-        text
-    };
+    let vm = |arguments: &[&str]| stdout(program().arg("vm").args(arguments).env(RUNTIME_ENV, &root));
     let running = || vm(&["list"]).contains("Running");
     let json = |arguments: &[&str]| -> serde_json::Value {
         serde_json::from_str(&vm(&[arguments, &["--json"]].concat())).unwrap()

@@ -5,6 +5,7 @@ use std::process::Command;
 
 use serde_json::json;
 use unibody_harness::guest::boot_disk;
+use unibody_harness::stdout;
 use unibody_vmm_adapter::VmmKind;
 
 use crate::vms::common::{Cluster, can_run};
@@ -31,12 +32,7 @@ fn has(test: &str, needs: &[Need]) -> bool {
 /// Runs a command line in a directory.
 fn tool(dir: &Path, line: &str) {
     let mut words = line.split(' ');
-    let output = Command::new(words.next().unwrap())
-        .args(words)
-        .current_dir(dir)
-        .output()
-        .unwrap();
-    assert!(output.status.success(), "{line}: {output:?}");
+    stdout(Command::new(words.next().unwrap()).args(words).current_dir(dir));
 }
 
 /// The arguments that create a stopped, emulated VM without a network.
@@ -147,8 +143,7 @@ fn the_bios_boots_a_cdrom_unless_the_disk_has_a_system() {
     // An ejected CD-ROM is free at once.
     cluster.run(1, &["vm", "remove-volume", "a", "a.iso1"]);
     crate::vms::common::wait("the volume is deleted", || {
-        let deleted = cluster.command(1, &["volume", "delete", "a.iso1"]).output();
-        deleted.unwrap().status.success().then_some(())
+        cluster.try_run(1, &["volume", "delete", "a.iso1"]).ok()
     });
 
     cluster.run(1, &create("b", "64M", &["--iso", &iso, "--image", &disk]));

@@ -1,21 +1,12 @@
 //! Maintenance, failover by hand, settings and events, from the command line.
 
-use std::process::Child;
+use std::fs::File;
 
+use unibody_harness::Owned;
 use unibody_vmm_adapter::VmmKind;
 
 use crate::vms::common::{Cluster, can_run, vm, volume, wait};
 use crate::vms::number;
-
-/// A process that is killed at the end of the test.
-struct Background(Child);
-
-impl Drop for Background {
-    fn drop(&mut self) {
-        self.0.kill().ok();
-        self.0.wait().ok();
-    }
-}
 
 /// Starts the VM `web` on a node, and waits until its guest has written to its volume.
 fn start_without_ha(cluster: &Cluster, node: &str) {
@@ -81,12 +72,7 @@ fn vm_start_prints_what_each_node_lacks() {
     let (kernel, log) = (cluster.str("guest"), cluster.str("start"));
     std::fs::remove_file(&kernel).unwrap();
     let mut start = cluster.command(2, &["vm", "start", "web"]);
-    let _start = Background(
-        start
-            .stderr(std::fs::File::create(&log).unwrap())
-            .spawn()
-            .unwrap(),
-    );
+    let _start = Owned::new(start.stderr(File::create(&log).unwrap()).spawn().unwrap());
     wait("both nodes lack the kernel, and one lacks memory", || {
         std::fs::read_to_string(&log).unwrap().lines().position(|line| {
             line.contains("Node n1: ")
@@ -110,12 +96,7 @@ fn a_vm_without_ha_moves_only_for_maintenance_or_on_request() {
     });
     let log = cluster.str("events");
     let mut follow = cluster.command(1, &["events", "--follow"]);
-    let _follow = Background(
-        follow
-            .stdout(std::fs::File::create(&log).unwrap())
-            .spawn()
-            .unwrap(),
-    );
+    let _follow = Owned::new(follow.stdout(File::create(&log).unwrap()).spawn().unwrap());
     let printed = |text: &str| wait(text, || std::fs::read_to_string(&log).unwrap().find(text));
 
     assert_eq!(cluster.json(2, &["cluster", "show"])["vm_timeout"], 20);
@@ -125,11 +106,7 @@ fn a_vm_without_ha_moves_only_for_maintenance_or_on_request() {
 
     start_without_ha(&cluster, "n1");
 
-    let output = cluster
-        .command(2, &["node", "maintenance", "n1", "--wait"])
-        .output()
-        .unwrap();
-    assert!(output.status.success(), "{output:?}");
+    cluster.run(2, &["node", "maintenance", "n1", "--wait"]);
     assert_eq!(cluster.next_guest_says("web"), "verified");
     let status = cluster.wait(1, "the VM runs", |status| vm(status, "web")["state"] == "running");
     let second = number(&vm(&status, "web")["node"]);

@@ -1,26 +1,15 @@
 //! Reaching and watching VMs by way of another node than theirs.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
+use unibody_harness::{Owned, program, stdout};
 use unibody_vmm_adapter::VmmKind;
 
 use super::common::{Cluster, can_run, wait};
-
-const PROGRAM: &str = env!("CARGO_BIN_EXE_unibody");
-
-/// A process that is killed at the end.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        self.0.kill().ok();
-        self.0.wait().ok();
-    }
-}
 
 fn has(test: &str, program: &str) -> bool {
     let is_there = Command::new(program).arg("-V").output().is_ok();
@@ -28,13 +17,6 @@ fn has(test: &str, program: &str) -> bool {
         eprintln!("SKIPPED {test}: it needs {program}");
     }
     is_there
-}
-
-fn address(cluster: &Cluster, node: usize) -> String {
-    cluster.status(1)["nodes"][node - 1]["addresses"][0]
-        .as_str()
-        .unwrap()
-        .to_owned()
 }
 
 /// Defines the VM `web` with more keys, which go before and after the usual ones.
@@ -50,19 +32,17 @@ fn define(cluster: &Cluster, before: &str, after: &str) {
 fn metrics(cluster: &Cluster, node: usize) -> String {
     let certificate = cluster.str("cluster.pem");
     std::fs::write(&certificate, cluster.run(1, &["node", "certificate"])).unwrap();
-    let output = Command::new("curl")
-        .args(["--retry", "60", "--retry-delay", "1"])
-        .args(["--fail", "--noproxy", "*", "--cacert", &certificate])
-        .args(["--oauth2-bearer", &cluster.token(&["--api"])])
-        .arg(format!("https://{}/metrics", address(cluster, node)))
-        .output()
-        .unwrap();
-    assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stdout).unwrap()
+    stdout(
+        Command::new("curl")
+            .args(["--retry", "60", "--retry-delay", "1"])
+            .args(["--fail", "--noproxy", "*", "--cacert", &certificate])
+            .args(["--oauth2-bearer", &cluster.token(&["--api"])])
+            .arg(format!("https://{}/metrics", cluster.address(node))),
+    )
 }
 
 fn top(cluster: &Cluster) -> Value {
-    serde_json::from_str(&cluster.run(1, &["top", "--interval", "1", "--json"])).unwrap()
+    cluster.json(1, &["top", "--interval", "1"])
 }
 
 #[test]
@@ -75,22 +55,9 @@ fn the_screen_and_the_load_of_a_vm_are_seen_from_another_node() {
     define(&cluster, "display = true", "");
     assert!(cluster.fails(1, &["vm", "vnc", "web"]).contains("does not run"));
     cluster.run(1, &["vm", "start", "web", "--on", "n2"]);
-    let mut command = Command::new(PROGRAM);
-    command.args([
-        "vm",
-        "vnc",
-        "web",
-        "--port",
-        "0",
-        "--node-dir",
-        &cluster.str("n1"),
-    ]);
-    let mut vnc = Running(command.stdout(Stdio::piped()).spawn().unwrap());
-    let local = BufReader::new(vnc.0.stdout.take().unwrap())
-        .lines()
-        .next()
-        .unwrap()
-        .unwrap();
+    let vnc = ["vm", "vnc", "web", "--port", "0", "--node-dir", &cluster.home(1)];
+    let (_vnc, mut lines) = Owned::spawn(program().args(vnc));
+    let local = lines.next().unwrap();
     for mut viewer in [(); 2].map(|()| TcpStream::connect(&local).unwrap()) {
         viewer.set_read_timeout(Some(Duration::from_secs(90))).unwrap();
         let (mut version, mut security) = ([0; 12], [0; 2]);
@@ -142,7 +109,7 @@ fn the_requests_of_a_volume_are_counted_exactly() {
     assert!(seconds > 0.0);
 
     let volume = wait("top shows the reads", || {
-        let _load = Running(cluster.begin(1, &["bench", &socket, "--rw", "randread", "--bs", "4K"]));
+        let _load = Owned::new(cluster.begin(1, &["bench", &socket, "--rw", "randread", "--bs", "4K"]));
         // The list is empty if n2 answers late.
         let volume = top(&cluster)["volumes"].get(0).cloned();
         volume.filter(|volume| volume["read_iops"].as_f64() > Some(0.0))
@@ -170,7 +137,7 @@ fn ssh_gets_the_user_of_the_definition_and_connects_by_way_of_the_node() {
         "",
         "[cloud_init]\ninstance = 'i-1'\nhostname = 'web'\nuser = 'anna'\n",
     );
-    let (token, api) = (cluster.token(&["--api"]), address(&cluster, 2));
+    let (token, api) = (cluster.token(&["--api"]), cluster.address(2));
     let settings = cluster.run(1, &["vm", "ssh", "web", "--", "-F", "none", "-G"]);
     assert!(
         settings.contains("user anna\n") && settings.contains("hostkeyalias web.i-1.unibody\n"),
@@ -178,7 +145,7 @@ fn ssh_gets_the_user_of_the_definition_and_connects_by_way_of_the_node() {
     );
     assert!(!settings.contains(&token));
     for node in [["--api", &api], ["--node-dir", &cluster.str("n1")]] {
-        let mut ssh = Command::new(PROGRAM);
+        let mut ssh = program();
         ssh.args(["vm", "ssh", "web"])
             .args(node)
             .args(["--", "-F", "none", "true"]);
@@ -213,7 +180,7 @@ fn the_program_warns_of_a_node_without_tls_and_refuses_it_with_https() {
         ("", true, "unencrypted"),
         ("https://", false, "does not speak TLS"),
     ] {
-        let mut command = Command::new(PROGRAM);
+        let mut command = program();
         command.args(["node", "remove", "n9", "--api", &format!("{scheme}{address}")]);
         let output = command.env("UNIBODY_TOKEN", "token").output().unwrap();
         let errors = String::from_utf8_lossy(&output.stderr);

@@ -1,10 +1,11 @@
 //! A small VNC viewer (RFB 3.8, RFC 6143) that connects through `unibody vm vnc`.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Child, Stdio};
 use std::time::Duration;
+
+use unibody_harness::Owned;
 
 use crate::vms::common::Cluster;
 
@@ -19,31 +20,19 @@ pub(crate) const DOWN: u32 = 0xff54;
 pub(crate) type Screen = Vec<Vec<[u8; 3]>>;
 
 pub(crate) struct Viewer {
-    command: Child,
+    _command: Owned,
     stream: TcpStream,
     screen: Screen,
 }
 
-impl Drop for Viewer {
-    fn drop(&mut self) {
-        self.command.kill().ok();
-        self.command.wait().ok();
-    }
-}
-
 impl Viewer {
     pub(crate) fn open(cluster: &Cluster, node: usize, name: &str) -> Self {
-        let mut command = cluster.command(node, &["vm", "vnc", name, "--json"]);
-        let mut command = command.stdout(Stdio::piped()).spawn().unwrap();
-        let mut line = String::new();
-        BufReader::new(command.stdout.as_mut().unwrap())
-            .read_line(&mut line)
-            .unwrap();
-        let line: serde_json::Value = serde_json::from_str(&line).unwrap();
+        let (command, mut lines) = Owned::spawn(&mut cluster.command(node, &["vm", "vnc", name, "--json"]));
+        let line: serde_json::Value = serde_json::from_str(&lines.next().unwrap()).unwrap();
         let stream = TcpStream::connect(line["address"].as_str().unwrap()).unwrap();
         stream.set_read_timeout(Some(SCREEN_TIMEOUT)).unwrap();
         let mut viewer = Viewer {
-            command,
+            _command: command,
             stream,
             screen: Screen::new(),
         };

@@ -3,7 +3,9 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
-use super::{Scene, tool, wait};
+use unibody_harness::{Owned, stdout};
+
+use super::{Scene, wait};
 use crate::node::common::program;
 
 #[test]
@@ -11,7 +13,7 @@ fn a_repository_is_reached_by_sftp_only_on_the_known_server() {
     let mut scene = Scene::new();
     let [key, host, hosts] = ["key", "host", "hosts"].map(|name| scene.place.str(name));
     for file in [&key, &host] {
-        tool(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f", file]));
+        stdout(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f", file]));
     }
     let mut server = Command::new("rclone");
     server.args([
@@ -26,10 +28,9 @@ fn a_repository_is_reached_by_sftp_only_on_the_known_server() {
         "",
     ]);
     server.args(["--key", &host, "--authorized-keys", &format!("{key}.pub")]);
-    let mut server = Server(server.stderr(Stdio::piped()).spawn().unwrap());
-    let mut log = BufReader::new(server.0.stderr.take().unwrap())
-        .lines()
-        .map_while(Result::ok);
+    let mut server = server.stderr(Stdio::piped()).spawn().unwrap();
+    let (log, _server) = (server.stderr.take().unwrap(), Owned::new(server));
+    let mut log = BufReader::new(log).lines().map_while(Result::ok);
     let port = log
         .find_map(|line| Some(line.split_once("listening on 127.0.0.1:")?.1.to_owned()))
         .unwrap();
@@ -66,17 +67,8 @@ fn a_repository_is_reached_by_sftp_only_on_the_known_server() {
         written.len() > 5 && written.iter().all(|line| line.contains("-unibody-")),
         "{written:#?}"
     );
+    scene.repository = scene.place.str("repository");
     scene.restic(&["check", "--read-data"]);
-}
-
-/// It is killed when this is dropped.
-struct Server(std::process::Child);
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.0.kill().ok();
-        self.0.wait().ok();
-    }
 }
 
 #[test]
@@ -111,7 +103,7 @@ fn a_repository_is_reached_by_s3_in_the_region_of_its_server() {
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
-        .map(Server)
+        .map(Owned::new)
     else {
         return eprintln!(
             "SKIPPED a_repository_is_reached_by_s3_in_the_region_of_its_server: it needs minio on the PATH or in UNIBODY_MINIO"
@@ -153,15 +145,8 @@ fn a_repository_is_reached_by_s3_in_the_region_of_its_server() {
     assert!(stored.status.success(), "{stored:?}");
     // The node has the keys.
     forget_one_and_restore(&scene);
-    let mut restic = with_keys(Command::new("restic"), "open-sesame");
-    restic.args([
-        "--no-cache",
-        "-r",
-        &scene.repository,
-        "--password-file",
-        &scene.password,
-    ]);
-    tool(restic.args(["check", "--read-data"]));
+    let restic = scene.restic_command(&["check", "--read-data"]);
+    stdout(&mut with_keys(restic, "open-sesame"));
 }
 
 fn forget_one_and_restore(scene: &Scene) {

@@ -10,8 +10,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
+use unibody_harness::stdout;
 
-use super::{PIECE, Scene, json, tool, wait};
+use super::{PIECE, Scene, json, wait};
 use crate::node::common::{Node, Place, program, runs};
 
 const MIB: u64 = 1 << 20;
@@ -23,7 +24,7 @@ impl Scene {
     }
 
     fn files(&self, kind: &str) -> Vec<PathBuf> {
-        let found = tool(
+        let found = stdout(
             Command::new("find")
                 .arg(Path::new(&self.repository).join(kind))
                 .args(["-type", "f"]),
@@ -78,19 +79,6 @@ impl Scene {
             run.wait().unwrap();
             None
         })
-    }
-
-    fn restic_command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new("restic");
-        command.args([
-            "--no-cache",
-            "-r",
-            &self.repository,
-            "--password-file",
-            &self.password,
-        ]);
-        command.args(arguments);
-        command
     }
 }
 
@@ -272,13 +260,13 @@ fn of_data_that_is_stored_twice_the_good_copy_is_kept() {
     packs.retain(|pack| pack.metadata().unwrap().len() > MIB);
     assert_eq!(packs.len(), 2);
     let saved = scene.place.str("saved");
-    tool(Command::new("cp").args(["-a", &scene.repository, &saved]));
+    stdout(Command::new("cp").args(["-a", &scene.repository, &saved]));
     for pack in packs {
         rot(&pack);
         scene.node.run(&["backup", "prune"]);
         scene.node.run(&["backup", "verify"]);
         std::fs::remove_dir_all(&scene.repository).unwrap();
-        tool(Command::new("cp").args(["-a", &saved, &scene.repository]));
+        stdout(Command::new("cp").args(["-a", &saved, &scene.repository]));
     }
 }
 
@@ -404,7 +392,7 @@ fn a_full_repository_can_be_emptied() {
     scene.write_much(6, 27);
     scene.back_up();
     scene.restore(&scene.node, "v", "new", "model");
-    tool(&mut scene.restic_command(&["check", "--read-data"]));
+    stdout(&mut scene.restic_command(&["check", "--read-data"]));
 }
 
 #[test]

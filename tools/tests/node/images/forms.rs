@@ -4,6 +4,8 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::process::Command;
 
+use unibody_harness::stdout;
+
 use super::{node, tool};
 use crate::node::common::{Node, Place, program};
 use crate::node::places::Loop;
@@ -31,12 +33,8 @@ impl Scene {
     }
 
     fn sh(&self, script: &str) {
-        let output = Command::new("sh")
-            .args(["-ec", script])
-            .current_dir(self.place.path(""))
-            .output()
-            .unwrap();
-        assert!(output.status.success(), "{script}: {output:?}");
+        let dir = self.place.path("");
+        stdout(Command::new("sh").args(["-ec", script]).current_dir(dir));
     }
 
     /// What an import says, and the content of its volume unless it is refused.
