@@ -1,6 +1,7 @@
 //! A cluster of real processes: on loopback, or each on its own machine of a [`Net`].
 
-use std::fs::{self, File};
+use std::fs;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -204,6 +205,12 @@ impl Cluster {
     /// Runs a command with `--json`. It has to succeed.
     pub fn json(&self, node: usize, arguments: &[&str]) -> Value {
         serde_json::from_str(&self.run(node, &[arguments, &["--json"]].concat())).unwrap()
+    }
+
+    /// Attaches a volume to a node. Returns its socket.
+    pub fn attach(&self, node: usize, volume: &str) -> String {
+        let socket = self.run(node, &["volume", "attach", volume, "--on", &format!("n{node}")]);
+        socket.trim().to_owned()
     }
 
     /// Runs a command for this node in the background.

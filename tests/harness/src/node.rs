@@ -71,9 +71,14 @@ impl Node {
         fails(&[arguments, &self.address.each_ref().map(String::as_str)].concat())
     }
 
+    /// Runs a command with `--json`. It has to succeed.
+    pub fn json(&self, arguments: &[&str]) -> Value {
+        serde_json::from_str(&self.run(&[arguments, &["--json"]].concat())).unwrap()
+    }
+
     /// What `status --json` prints.
     pub fn status(&self) -> Value {
-        serde_json::from_str(&self.run(&["status", "--json"])).unwrap()
+        self.json(&["status"])
     }
 
     /// Waits until all replicas of its volume are in sync.

@@ -84,6 +84,16 @@ pub fn runs(arguments: &[&str]) -> String {
     stdout(program().args(arguments))
 }
 
+/// Runs `unibody bench` on a socket, with flags that are separated by spaces. It has to succeed. Returns its output.
+pub fn bench(socket: &str, flags: &str) -> String {
+    stdout(program().args(["bench", socket]).args(flags.split(' ')))
+}
+
+/// Fills or verifies the first `size` bytes of a volume. `mode` is `--fill` or `--verify-only`.
+pub fn stamps(socket: &str, mode: &str, seed: &str, size: &str) {
+    bench(socket, &format!("{mode} --seed {seed} --bs 64K --size {size}"));
+}
+
 /// Runs a command in the directory of a place. It has to succeed.
 pub fn runs_in(place: &Place, arguments: &[&str]) -> String {
     stdout(program().args(arguments).current_dir(place.0.path()))

@@ -5,11 +5,10 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
 use unibody_harness::net::Net;
-use unibody_harness::{Cluster, Plan, program};
+use unibody_harness::{Cluster, Plan, program, stamps};
 
 use crate::cluster::wait_until;
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_unibody");
 const SMALL: [&str; 4] = ["--size", "128M", "--seconds", "2"];
 
 /// A load that makes enough writes for a verdict on any machine that passes the other tests.
@@ -99,27 +98,10 @@ fn run_until(mut command: Command, step: &str) -> Child {
 fn begin(test: &str) -> Option<(Cluster, String)> {
     let cluster = Plan::on(Net::new(test, 3)?).start(3, 3);
     cluster.run(1, &["volume", "create", "v", "--size", "192M", "--mirror", "2"]);
-    let socket = cluster
-        .run(1, &["volume", "attach", "v", "--on", "n1"])
-        .trim()
-        .to_owned();
-    stamps(&socket, "--fill", "1");
+    let socket = cluster.attach(1, "v");
+    stamps(&socket, "--fill", "1", "8M");
     cluster.wait_until_healthy();
     Some((cluster, socket))
-}
-
-fn stamps(socket: &str, mode: &str, seed: &str) {
-    let mut bench = Command::new(PROGRAM);
-    assert!(
-        bench
-            .args([
-                "bench", socket, mode, "--bs", "64K", "--size", "8M", "--seed", seed
-            ])
-            .output()
-            .unwrap()
-            .status
-            .success()
-    );
 }
 
 /// Waits until only `v` is left, with all its copies.
@@ -172,7 +154,7 @@ fn a_drill_touches_only_its_volumes_and_leaves_nothing_behind() {
     assert_eq!((status, certificate["hashes"].as_array().unwrap().len()), (0, 4));
     wait_until_as_before(&cluster);
     assert_eq!(replicas(), placed);
-    stamps(&socket, "--verify-only", "1");
+    stamps(&socket, "--verify-only", "1", "8M");
     cluster.end();
 }
 
@@ -195,7 +177,7 @@ fn a_drill_whose_program_is_killed_or_that_meets_a_real_failure_is_ended_by_the_
     let (status, refusal) = certify(drill(&cluster, &["disk"]));
     assert_eq!(status, 2, "{refusal}");
     // These writes miss the victim, which gets them when the drill has ended.
-    stamps(&socket, "--fill", "2");
+    stamps(&socket, "--fill", "2", "8M");
     killed.kill().unwrap();
     killed.wait().unwrap();
     wait_until_as_before(&cluster);
@@ -211,7 +193,7 @@ fn a_drill_whose_program_is_killed_or_that_meets_a_real_failure_is_ended_by_the_
     );
     cluster.launch(3);
     wait_until_as_before(&cluster);
-    stamps(&socket, "--verify-only", "2");
+    stamps(&socket, "--verify-only", "2", "8M");
     cluster.end();
 }
 

@@ -1,6 +1,6 @@
 //! A cluster of a released version is upgraded node by node. `cargo xtask test --full` builds the releases.
 
-use unibody_harness::{Plan, Signal, runs};
+use unibody_harness::{Plan, Signal, stamps};
 
 #[test]
 fn a_cluster_of_each_release_keeps_its_data_while_it_is_upgraded() {
@@ -23,20 +23,8 @@ fn a_cluster_of_each_release_keeps_its_data_while_it_is_upgraded() {
                 cluster.restart(node);
             }
             cluster.wait_until_healthy();
-            let socket = cluster.run(node, &["volume", "attach", "v", "--on", &format!("n{node}")]);
-            let stamps = |mode, seed: usize| {
-                runs(&[
-                    "bench",
-                    socket.trim(),
-                    mode,
-                    "--seed",
-                    &seed.to_string(),
-                    "--bs",
-                    "64K",
-                    "--size",
-                    "16M",
-                ]);
-            };
+            let socket = cluster.attach(node, "v");
+            let stamps = |mode, seed: usize| stamps(&socket, mode, &seed.to_string(), "16M");
             if seed > 0 {
                 stamps("--verify-only", seed);
             }

@@ -13,7 +13,7 @@ use serde_json::Value;
 use unibody_control::cluster::NodeConfig;
 use unibody_harness::stdout;
 
-use super::common::{Node, Place, fails, runs};
+use super::common::{Node, Place, create_unmirrored, fails, runs};
 use crate::client::Client;
 
 const PIECE: u64 = 16 << 20;
@@ -41,10 +41,6 @@ fn password_file(place: &Place) -> String {
     place.str("password")
 }
 
-fn json(node: &Node, arguments: &[&str]) -> Value {
-    serde_json::from_str(&node.run(&[arguments, &["--json"]].concat())).unwrap()
-}
-
 fn assert_equal(one: &str, other: &str) {
     stdout(Command::new("cmp").args([one, other]));
 }
@@ -59,7 +55,7 @@ fn wait<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
 /// Waits until the only schedule has run. Returns that run.
 fn last_run(node: &Node) -> Value {
     wait("the schedule has run", || {
-        let settings = json(node, &["backup", "schedule"]);
+        let settings = node.json(&["backup", "schedule"]);
         assert!(!settings.to_string().contains(PASSWORD));
         Some(settings["schedules"][0]["last"].clone()).filter(Value::is_object)
     })
@@ -77,9 +73,7 @@ impl Scene {
             place,
         };
         let (size, socket) = (SIZE.to_string(), scene.place.str("v.sock"));
-        scene.node.run(&[
-            "volume", "create", "v", "--size", &size, "--mirror", "1", "--socket", &socket,
-        ]);
+        create_unmirrored(&scene.node, "v", &size, &socket);
         scene.model.set_len(SIZE).unwrap();
         for (at, seed) in [(0, 1), (3 * PIECE - 8192, 2), (4 * PIECE, 3)] {
             scene.write(at, seed);
@@ -117,7 +111,7 @@ impl Scene {
 
     /// Makes a backup. Returns its name, and how many bytes were read.
     fn back_up(&self) -> (String, u64) {
-        let done = json(&self.node, &self.with(&["backup", "run", "v"]));
+        let done = self.node.json(&self.with(&["backup", "run", "v"]));
         (
             format!("v@{}", done["backup"]["id"].as_str().unwrap()),
             done["read"].as_u64().unwrap(),
@@ -150,7 +144,7 @@ impl Scene {
     }
 
     fn snapshots(&self) -> Vec<String> {
-        let list = json(&self.node, &["snapshot", "list", "v"]);
+        let list = self.node.json(&["snapshot", "list", "v"]);
         let snapshots = list["snapshots"].as_array().unwrap().iter();
         snapshots
             .map(|snapshot| snapshot["name"].as_str().unwrap().to_owned())
@@ -275,7 +269,7 @@ fn damage_and_mistakes_are_reported_and_leave_nothing_behind() {
         "no such backup",
     );
     refuses(&["forget", "v"], "v@ID");
-    assert_eq!(json(&scene.node, &["backup", "verify"])["read"], 2 * PIECE + 8192);
+    assert_eq!(scene.node.json(&["backup", "verify"])["read"], 2 * PIECE + 8192);
 
     // No pack can be written.
     let (data, aside) = (scene.place.path("repository/data"), scene.place.path("aside"));
@@ -327,7 +321,7 @@ fn a_schedule_runs_by_itself_and_forgets_only_its_own_backups() {
         scene.node.run(&["backup", "schedule", "v", "--weekly", "1"]);
         assert_eq!(last_run(&scene.node)["error"], Value::Null);
         scene.node.run(&["backup", "schedule", "v", "--off"]);
-        let list = json(&scene.node, &["backup", "list"]);
+        let list = scene.node.json(&["backup", "list"]);
         let scheduled = list
             .as_array()
             .unwrap()
@@ -399,7 +393,7 @@ fn a_vm_survives_the_loss_of_its_cluster() {
     assert!(mac.is_string());
     node.run(&[&["backup", "schedule", "web", "--weekly", "2"], &access[..]].concat());
     assert_eq!(last_run(&node)["error"], Value::Null);
-    assert_eq!(json(&node, &["backup", "run", "web"])["read"], 0);
+    assert_eq!(node.json(&["backup", "run", "web"])["read"], 0);
 
     // A schedule fails if its repository is not mounted, and makes no new one.
     let api = |method: &str, path: &str, body: &Value| {

@@ -1,21 +1,37 @@
 //! A node with disks and a volume, and known contents for that.
 
-pub(crate) use unibody_harness::{Node, Place, fails, output, program, runs, runs_in};
+use unibody_harness::stamps;
+pub(crate) use unibody_harness::{Node, Place, bench, fails, output, program, runs, runs_in};
 
 /// Fills the first 16 MiB of a volume.
 pub(crate) fn fill(socket: &str, seed: &str) {
-    stamps(socket, "--fill", seed);
+    stamps(socket, "--fill", seed, "16M");
 }
 
 /// Reads the first 16 MiB of a volume, and checks that they were filled with this seed.
 pub(crate) fn verify(socket: &str, seed: &str) {
-    stamps(socket, "--verify-only", seed);
+    stamps(socket, "--verify-only", seed, "16M");
 }
 
-fn stamps(socket: &str, mode: &str, seed: &str) {
-    runs(&[
-        "bench", socket, mode, "--seed", seed, "--bs", "64K", "--size", "16M",
-    ]);
+/// Starts a node with these disks and further flags. Its state is in `place`.
+pub(crate) fn serve(place: &Place, disks: &[&str], more: &[&str]) -> Node {
+    start(["--state", &place.str("state")], disks, more)
+}
+
+/// Starts a node that keeps no state. Its control socket is `control.sock` in `place`.
+pub(crate) fn serve_stateless(place: &Place, disks: &[&str], more: &[&str]) -> Node {
+    start(["--control", &place.str("control.sock")], disks, more)
+}
+
+fn start(home: [&str; 2], disks: &[&str], more: &[&str]) -> Node {
+    let disks: Vec<_> = disks.iter().flat_map(|disk| ["--disk", disk]).collect();
+    Node::start(&[&home[..], &disks, more].concat())
+}
+
+/// Creates a volume with one copy, and serves it.
+pub(crate) fn create_unmirrored(node: &Node, name: &str, size: &str, socket: &str) {
+    let create = ["volume", "create", name, "--size", size, "--mirror", "1"];
+    node.run(&[&create[..], &["--socket", socket]].concat());
 }
 
 /// Disks, the state directory of a node, and the socket of its volume `v`.
@@ -41,12 +57,8 @@ impl Scene {
 
     /// Starts the node with these disks and further flags.
     pub(crate) fn start_with(&self, disks: &[usize], more: &[&str]) -> Node {
-        let mut flags = vec!["--state", &self.state];
-        for &disk in disks {
-            flags.extend(["--disk", &self.disks[disk]]);
-        }
-        flags.extend(more);
-        Node::start(&flags)
+        let disks: Vec<_> = disks.iter().map(|&disk| self.disks[disk].as_str()).collect();
+        serve(&self.place, &disks, more)
     }
 
     /// Starts the node with some of the disks.

@@ -1,21 +1,15 @@
 //! Disks of a node by itself return wrong data, fail, hang, fill up, are replaced and return.
 
-use super::common::{Node, Place, fails, runs};
+use super::common::{Node, Place, bench, fails, fill, runs, serve, serve_stateless, verify};
 
 /// A node with fault injection, and a volume that is mirrored on its two disks.
 fn two_disks(place: &Place) -> (Node, [String; 2]) {
     let disks = [place.disk("a.img", "256M"), place.disk("b.img", "256M")];
-    let node = Node::start(&[
-        "--faults",
-        "--disk",
-        &disks[0],
-        "--disk",
-        &disks[1],
-        "--state",
-        &place.str("state"),
-        "--volume",
-        &place.volume("v", "size=64M,mirror=2"),
-    ]);
+    let node = serve(
+        place,
+        &[&disks[0], &disks[1]],
+        &["--faults", "--volume", &place.volume("v", "size=64M,mirror=2")],
+    );
     (node, disks)
 }
 
@@ -24,9 +18,9 @@ fn damaged_data_is_repaired() {
     let place = Place::new();
     let (node, [a, _]) = two_disks(&place);
     let socket = place.str("v.sock");
-    runs(&["bench", &socket, "--fill", "--bs", "64K", "--size", "16M"]);
+    bench(&socket, "--fill --bs 64K --size 16M");
     node.run(&["disk", "fault", &a, "rot"]);
-    runs(&["bench", &socket, "--verify-only", "--bs", "4K", "--size", "16M"]);
+    bench(&socket, "--verify-only --bs 4K --size 16M");
     let volume = &node.status()["volumes"][0];
     assert!(
         volume["counters"]["read_repairs"].as_u64().unwrap() > 0,
@@ -40,7 +34,7 @@ fn a_failing_disk_causes_no_error_and_is_used_again() {
     let place = Place::new();
     let (node, [_, b]) = two_disks(&place);
     let socket = place.str("v.sock");
-    runs(&["bench", &socket, "--fill", "--bs", "64K", "--size", "16M"]);
+    bench(&socket, "--fill --bs 64K --size 16M");
     node.run(&["disk", "fault", &b, "write-errors"]);
     // With another seed, old data from the failed disk would be noticed.
     let second = ["--bs", "64K", "--size", "16M", "--seed", "2"];
@@ -67,7 +61,7 @@ fn a_returned_disk_gets_only_the_data_that_it_missed() {
     let place = Place::new();
     let (node, [_, b]) = two_disks(&place);
     let socket = place.str("v.sock");
-    runs(&["bench", &socket, "--fill", "--bs", "64K"]);
+    bench(&socket, "--fill --bs 64K");
     let synced = || {
         node.status()["volumes"][0]["counters"]["bytes_synced"]
             .as_u64()
@@ -89,7 +83,7 @@ fn data_that_is_lost_with_a_disk_cache_is_restored() {
     let place = Place::new();
     let (node, [a, b]) = two_disks(&place);
     let socket = place.str("v.sock");
-    runs(&["bench", &socket, "--fill", "--bs", "64K"]);
+    bench(&socket, "--fill --bs 64K");
     node.run(&["disk", "fault", &b, "cached"]);
     // The disk is so slow that it loses its power in the middle of that.
     let second = ["--bs", "64K", "--seed", "2"];
@@ -122,22 +116,19 @@ fn data_that_is_lost_with_a_disk_cache_is_restored() {
 #[test]
 fn a_full_disk_refuses_writes_and_loses_no_data() {
     let place = Place::new();
-    let node = Node::start(&[
-        "--disk",
-        "mem:64M",
-        "--control",
-        &place.str("control.sock"),
-        "--volume",
-        &place.volume("v", "size=256M,mirror=1"),
-    ]);
+    let node = serve_stateless(
+        &place,
+        &["mem:64M"],
+        &["--volume", &place.volume("v", "size=256M,mirror=1")],
+    );
     let socket = place.str("v.sock");
-    runs(&["bench", &socket, "--fill", "--bs", "64K", "--size", "32M"]);
+    bench(&socket, "--fill --bs 64K --size 32M");
     fails(&[
         "bench", &socket, "--fill", "--bs", "64K", "--offset", "32M", "--size", "200M",
     ]);
-    runs(&["bench", &socket, "--verify-only", "--bs", "64K", "--size", "32M"]);
+    bench(&socket, "--verify-only --bs 64K --size 32M");
     // Data can still be overwritten.
-    runs(&["bench", &socket, "--fill", "--bs", "64K", "--size", "32M"]);
+    bench(&socket, "--fill --bs 64K --size 32M");
     assert!(
         node.status()["volumes"][0]["counters"]["errors_no_space"]
             .as_u64()
@@ -155,34 +146,22 @@ fn disks_of_two_reactors_work_together() {
         eprintln!("SKIPPED disks_of_two_reactors_work_together: it needs two cores");
         return;
     }
-    let node = Node::start(&[
-        "--cores",
-        "0,1",
-        "--disk",
-        "mem:256M",
-        "--disk",
-        "mem:256M",
-        "--control",
-        &place.str("control.sock"),
-        "--volume",
-        &place.volume("v", "size=64M,mirror=2"),
-        "--volume",
-        &place.volume("w", "size=64M,mirror=2"),
-    ]);
+    let node = serve_stateless(
+        &place,
+        &["mem:256M", "mem:256M"],
+        &[
+            "--cores",
+            "0,1",
+            "--volume",
+            &place.volume("v", "size=64M,mirror=2"),
+            "--volume",
+            &place.volume("w", "size=64M,mirror=2"),
+        ],
+    );
     for socket in [place.str("v.sock"), place.str("w.sock")] {
-        runs(&["bench", &socket, "--fill", "--bs", "64K"]);
-        runs(&[
-            "bench",
-            &socket,
-            "--rw",
-            "randrw",
-            "--verify",
-            "--runtime",
-            "1",
-            "--iodepth",
-            "8",
-        ]);
-        runs(&["bench", &socket, "--verify-only", "--bs", "128K"]);
+        bench(&socket, "--fill --bs 64K");
+        bench(&socket, "--rw randrw --verify --runtime 1 --iodepth 8");
+        bench(&socket, "--verify-only --bs 128K");
     }
     assert_eq!(node.terminate(), Some(0));
 }
@@ -196,7 +175,7 @@ fn a_hanging_disk_does_not_block_the_guest() {
     let lent = |status: serde_json::Value| status["reactors"][0]["counters"]["buffers_lent"].clone();
     for seed in ["2", "3"] {
         // The regions are dirty already, so the next writes go directly to the device.
-        runs(&["bench", &socket, "--fill", "--bs", "2M"]);
+        bench(&socket, "--fill --bs 2M");
         node.run(&["disk", "fault", &b, "stuck"]);
         // The request is larger than a window, so the hung disk has the memory of the first window when the second
         // starts.
@@ -222,10 +201,10 @@ fn a_hanging_disk_does_not_block_discards() {
     let place = Place::new();
     let (node, [_, b]) = two_disks(&place);
     let socket = place.str("v.sock");
-    runs(&["bench", &socket, "--fill", "--bs", "64K"]);
+    bench(&socket, "--fill --bs 64K");
     node.run(&["disk", "fault", &b, "stuck"]);
     // It is for a single block. The rest of the extent stays, so the device has to write zeros.
-    runs(&["bench", &socket, "--rw", "trim", "--bs", "4K", "--runtime", "5"]);
+    bench(&socket, "--rw trim --bs 4K --runtime 5");
     assert_eq!(node.status()["disks"][1]["state"], "leaving");
     // The disk was not replaced, so the node tries it again.
     let refused = node.fails(&["disk", "replace", &b, &b]);
@@ -242,15 +221,11 @@ fn a_disk_that_hangs_forever_can_be_replaced() {
     let (node, [_, b]) = two_disks(&place);
     let (v, w) = (place.str("v.sock"), place.str("w.sock"));
     node.run(&["volume", "create", "w", "--size", "64M", "--socket", &w]);
-    let bench = |socket: &str, what: &str, seed: &str| {
-        let sizes = ["--bs", "64K", "--size", "16M"];
-        runs(&[&["bench", socket, what, "--seed", seed], &sizes[..]].concat());
-    };
-    bench(&v, "--fill", "1");
-    bench(&w, "--fill", "1");
+    fill(&v, "1");
+    fill(&w, "1");
     node.run(&["disk", "fault", &b, "stuck"]);
     // The other volume is not used meanwhile, so its owner may not have noticed.
-    bench(&v, "--fill", "2");
+    fill(&v, "2");
     assert_eq!(node.status()["disks"][1]["state"], "leaving");
     let refused = node.fails(&["disk", "replace", &b, &b]);
     assert!(refused.contains("another path"), "{refused}");
@@ -265,8 +240,8 @@ fn a_disk_that_hangs_forever_can_be_replaced() {
     node.wait("the disk is released", |status| {
         status["disks"][1]["state"] == "failed"
     });
-    bench(&v, "--verify-only", "2");
-    bench(&w, "--verify-only", "1");
+    verify(&v, "2");
+    verify(&w, "1");
     assert_eq!(node.terminate(), Some(0));
 }
 
@@ -276,15 +251,11 @@ fn a_disk_that_hangs_forever_can_be_replaced() {
 fn a_hanging_volume_leaves_memory_for_others() {
     let place = Place::new();
     let (a, b) = (place.disk("a.img", "256M"), place.disk("b.img", "256M"));
-    let node = Node::start(&[
-        "--faults",
-        "--disk",
-        &a,
-        "--state",
-        &place.str("state"),
-        "--volume",
-        &place.volume("v", "size=64M,mirror=1"),
-    ]);
+    let node = serve(
+        &place,
+        &[&a],
+        &["--faults", "--volume", &place.volume("v", "size=64M,mirror=1")],
+    );
     let (v, w) = (place.str("v.sock"), place.str("w.sock"));
     // The second volume is placed on the second disk, which has more room.
     node.run(&["disk", "add", &b]);
@@ -308,13 +279,13 @@ fn a_hanging_volume_leaves_memory_for_others() {
     node.run(&["disk", "fault", &a, "stuck"]);
     // There are twice as many requests as the reactor has large buffers.
     let hangs = std::thread::spawn(move || {
-        runs(&["bench", &v, "--fill", "--bs", "1M", "--iodepth", "128"]);
+        bench(&v, "--fill --bs 1M --iodepth 128");
     });
     let requests = |status: &serde_json::Value| status["reactors"][0]["counters"]["requests"].as_u64();
     node.wait("the requests are taken", |status| requests(status) >= Some(32));
-    runs(&["bench", &w, "--fill", "--bs", "1M", "--iodepth", "8"]);
+    bench(&w, "--fill --bs 1M --iodepth 8");
     assert!(!hangs.is_finished(), "the first volume should still hang");
-    runs(&["bench", &w, "--verify-only", "--bs", "64K"]);
+    bench(&w, "--verify-only --bs 64K");
     node.run(&["disk", "fault", &a, "none"]);
     // The disk is opened again, and no waiting request has failed.
     hangs.join().unwrap();
@@ -331,7 +302,7 @@ fn a_disk_replacement_survives_a_crash() {
     let node = Node::start(&[
         "--disk", &a, "--disk", &in_b, "--state", &state, "--volume", &volume,
     ]);
-    runs(&["bench", &place.str("v.sock"), "--fill", "--bs", "64K"]);
+    bench(&place.str("v.sock"), "--fill --bs 64K");
     node.run(&["disk", "fail", &a]);
     // The new disk is in the domain of the other copy, so it can not get the replicas.
     let in_b_too = format!("{c},domain=b");
@@ -341,7 +312,7 @@ fn a_disk_replacement_survives_a_crash() {
         "--disk", &in_b, "--disk", &in_b_too, "--disk", &d, "--state", &state, "--volume", &volume,
     ]);
     node.wait_until_healthy();
-    runs(&["bench", &place.str("v.sock"), "--verify-only", "--bs", "64K"]);
+    bench(&place.str("v.sock"), "--verify-only --bs 64K");
     assert_eq!(node.terminate(), Some(0));
 }
 
@@ -357,7 +328,7 @@ fn a_disk_is_replaced_only_if_its_data_is_readable_elsewhere_and_the_new_disk_ex
     ];
     let socket = place.str("v.sock");
     let node = Node::start(&flags);
-    runs(&["bench", &socket, "--fill", "--bs", "64K", "--size", "64M"]);
+    bench(&socket, "--fill --bs 64K --size 64M");
     assert_eq!(node.terminate(), Some(0));
 
     let away = [a, b].map(|disk| format!("{disk}.away"));
@@ -384,7 +355,7 @@ fn a_disk_is_replaced_only_if_its_data_is_readable_elsewhere_and_the_new_disk_ex
         let a = &status["disks"][0];
         status["volumes"][0]["state"] == "healthy" && a["state"] == "online" && a["reason"].is_null()
     });
-    runs(&["bench", &socket, "--verify-only", "--bs", "64K", "--size", "64M"]);
+    bench(&socket, "--verify-only --bs 64K --size 64M");
     assert_eq!(node.terminate(), Some(0));
 }
 
@@ -393,7 +364,7 @@ fn a_disk_is_replaced_by_another_at_the_same_path() {
     let place = Place::new();
     let (node, [a, b]) = two_disks(&place);
     let socket = place.str("v.sock");
-    runs(&["bench", &socket, "--fill", "--bs", "64K", "--size", "16M"]);
+    bench(&socket, "--fill --bs 64K --size 16M");
     let wait_until_whole = || {
         node.wait("redundancy is back", |status| {
             let disks = status["disks"].as_array().unwrap();
@@ -417,7 +388,7 @@ fn a_disk_is_replaced_by_another_at_the_same_path() {
     assert_eq!(missing["state"], "missing", "{status}");
     node.run(&["disk", "replace", missing["uuid"].as_str().unwrap(), &a]);
     wait_until_whole();
-    runs(&["bench", &socket, "--verify-only", "--bs", "64K", "--size", "16M"]);
+    bench(&socket, "--verify-only --bs 64K --size 16M");
     assert_eq!(node.terminate(), Some(0));
 }
 
@@ -429,18 +400,13 @@ fn a_returned_disk_frees_the_space_of_moved_replicas() {
         place.disk("b.img", "256M"),
         place.disk("c.img", "256M"),
     );
-    let node = Node::start(&[
-        "--disk",
-        &a,
-        "--disk",
-        &b,
-        "--state",
-        &place.str("state"),
-        "--volume",
-        &place.volume("v", "size=64M,mirror=2"),
-    ]);
+    let node = serve(
+        &place,
+        &[&a, &b],
+        &["--volume", &place.volume("v", "size=64M,mirror=2")],
+    );
     let empty = node.status()["disks"][0]["free"].as_u64().unwrap();
-    runs(&["bench", &place.str("v.sock"), "--fill", "--bs", "64K"]);
+    bench(&place.str("v.sock"), "--fill --bs 64K");
     assert_eq!(
         node.status()["disks"][0]["free"].as_u64(),
         Some(empty - (64 << 20))
@@ -453,7 +419,7 @@ fn a_returned_disk_frees_the_space_of_moved_replicas() {
     node.wait("the space is back", |status| {
         status["disks"][0]["free"].as_u64() == Some(empty)
     });
-    runs(&["bench", &place.str("v.sock"), "--verify-only", "--bs", "64K"]);
+    bench(&place.str("v.sock"), "--verify-only --bs 64K");
     assert_eq!(node.terminate(), Some(0));
 }
 
@@ -471,7 +437,7 @@ fn a_node_refuses_disks_that_its_state_does_not_know() {
     let start = |state: &str| Node::start(&flags(state).each_ref().map(String::as_str));
     let socket = place.str("v.sock");
     let node = start(&state);
-    runs(&["bench", &socket, "--fill", "--bs", "64K", "--size", "16M"]);
+    bench(&socket, "--fill --bs 64K --size 16M");
     assert_eq!(node.terminate(), Some(0));
 
     let refused = flags(&other);
@@ -482,7 +448,7 @@ fn a_node_refuses_disks_that_its_state_does_not_know() {
     );
 
     let node = start(&state);
-    runs(&["bench", &socket, "--verify-only", "--bs", "4K", "--size", "16M"]);
+    bench(&socket, "--verify-only --bs 4K --size 16M");
     assert_eq!(node.terminate(), Some(0));
 }
 
@@ -505,16 +471,7 @@ fn a_read_only_volume_can_be_measured_and_exported() {
         &socket,
     ];
     node.run(&create);
-    runs(&[
-        "bench",
-        &socket,
-        "--rw",
-        "read",
-        "--runtime",
-        "0.1",
-        "--ramp",
-        "0",
-    ]);
+    bench(&socket, "--rw read --runtime 0.1 --ramp 0");
     let said = fails(&["bench", &socket, "--fill"]);
     assert!(said.contains("is read-only: use"), "{said}");
     node.run(&["volume", "export", "v", &image]);
@@ -558,16 +515,12 @@ fn a_node_with_an_outdated_state_serves_the_newest_data_and_keeps_later_volumes(
             let create = ["volume", "create", name, "--size", "64M", "--mirror", mirror];
             node.run(&[&create[..], &["--socket", socket]].concat());
         };
-        let bench = |socket: &str, what: &str, seed: &str| {
-            let sizes = ["--bs", "64K", "--size", "16M"];
-            runs(&[&["bench", socket, what, "--seed", seed], &sizes[..]].concat());
-        };
         let node = start();
         if added {
             node.run(&["disk", "add", &b]);
         }
         create(&node, "v", "2", &v);
-        bench(&v, "--fill", "1");
+        fill(&v, "1");
         assert_eq!(node.terminate(), Some(0));
         std::fs::create_dir(&copy).unwrap();
         for file in ["state.json", "places.json"] {
@@ -577,18 +530,18 @@ fn a_node_with_an_outdated_state_serves_the_newest_data_and_keeps_later_volumes(
         let node = start();
         node.run(&["disk", "fail", &a]);
         create(&node, "w", "1", &w);
-        bench(&v, "--fill", "2");
-        bench(&w, "--fill", "1");
+        fill(&v, "2");
+        fill(&w, "1");
         assert_eq!(node.terminate(), Some(0));
 
         let node = Node::start(&[disks, &["--state", &copy]].concat());
-        bench(&v, "--verify-only", "2");
+        verify(&v, "2");
         node.wait_until_healthy();
         assert_eq!(node.terminate(), Some(0));
 
         let node = start();
-        bench(&v, "--verify-only", "2");
-        bench(&w, "--verify-only", "1");
+        verify(&v, "2");
+        verify(&w, "1");
         assert_eq!(node.terminate(), Some(0));
     }
 }
@@ -601,13 +554,13 @@ fn a_node_starts_without_a_missing_disk_and_uses_it_when_it_returns() {
     let flags = ["--disk", &a, "--disk", &b, "--state", &state, "--volume", &volume];
     let socket = place.str("v.sock");
     let node = Node::start(&flags);
-    runs(&["bench", &socket, "--fill", "--bs", "64K", "--size", "16M"]);
+    bench(&socket, "--fill --bs 64K --size 16M");
     assert_eq!(node.terminate(), Some(0));
 
     let away = place.str("away.img");
     std::fs::rename(&b, &away).unwrap();
     let node = Node::start(&flags);
-    runs(&["bench", &socket, "--verify-only", "--bs", "4K", "--size", "16M"]);
+    bench(&socket, "--verify-only --bs 4K --size 16M");
     let second = ["--bs", "64K", "--size", "16M", "--seed", "2"];
     runs(&[&["bench", &socket, "--fill"], &second[..]].concat());
     let status = node.status();

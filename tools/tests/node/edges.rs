@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
 use std::process::{Command, Stdio};
 
-use super::common::{Node, Place, fails, output, runs, runs_in};
+use super::common::{Node, Place, bench, fails, output, runs_in, serve, serve_stateless};
 
 #[test]
 fn a_command_ends_silently_when_its_output_is_closed() {
@@ -25,14 +25,7 @@ fn a_command_ends_silently_when_its_output_is_closed() {
 fn a_thin_volume_is_allowed_up_to_what_the_disks_can_ever_hold() {
     let place = Place::new();
     let (control, disk) = (place.str("control.sock"), place.disk("a.img", "256M"));
-    let node = Node::start(&[
-        "--disk",
-        &disk,
-        "--state",
-        &place.str("state"),
-        "--control",
-        &control,
-    ]);
+    let node = serve(&place, &[&disk], &["--control", &control]);
     let create = |name: &str, size: &str| {
         let create = ["volume", "create", name, "--size", size, "--mirror", "1"];
         let output = output(&[&create[..], &["--control", &control]].concat());
@@ -89,9 +82,7 @@ fn the_added_disk_is_reported() {
     assert_eq!(both.terminate(), Some(0));
     // The last disk in the list is a missing one.
     let node = Node::start(&["--disk", &a, "--state", &state]);
-    let added = |spec: &str| -> serde_json::Value {
-        serde_json::from_str(&node.run(&["disk", "add", spec, "--json"])).unwrap()
-    };
+    let added = |spec: &str| node.json(&["disk", "add", spec]);
     let (memory, file) = (added("mem:64M"), added(&c));
     assert_eq!(memory["kind"], "memory", "{memory}");
     assert_eq!(file["name"], c, "{file}");
@@ -102,14 +93,7 @@ fn the_added_disk_is_reported() {
 fn impossible_loads_are_refused_at_once() {
     let place = Place::new();
     let volume = place.volume("v", "size=64M,mirror=1");
-    let node = Node::start(&[
-        "--disk",
-        "mem:128M",
-        "--control",
-        &place.str("c.sock"),
-        "--volume",
-        &volume,
-    ]);
+    let node = serve_stateless(&place, &["mem:128M"], &["--volume", &volume]);
     let socket = place.str("v.sock");
     let refused = |flags: &[&str], what: &str| {
         let said = fails(&[&["bench", &socket], flags].concat());
@@ -119,8 +103,7 @@ fn impossible_loads_are_refused_at_once() {
     refused(&["--ramp", "1e30"], "number of seconds");
     refused(&["--offset", "100"], "multiples of 512");
     refused(&["--offset", "512", "--fill"], "4096");
-    let report: serde_json::Value =
-        serde_json::from_str(&runs(&["bench", &socket, "--runtime", "0.2", "--json"])).unwrap();
+    let report: serde_json::Value = serde_json::from_str(&bench(&socket, "--runtime 0.2 --json")).unwrap();
     let job = &report["jobs"][0];
     for number in [
         &job["read"]["lat_ns"]["stddev"],
@@ -135,7 +118,7 @@ fn impossible_loads_are_refused_at_once() {
     let _other = UnixStream::connect(&socket).unwrap();
     refused(&[], "is in use");
     drop(_other);
-    runs(&["bench", &socket, "--runtime", "0.1"]);
+    bench(&socket, "--runtime 0.1");
     assert_eq!(node.terminate(), Some(0));
 }
 
@@ -149,17 +132,17 @@ fn the_last_readable_copy_is_taken_out_only_with_force() {
     let socket = place.str("v.sock");
     node.run(&["disk", "fail", &b]);
     // The other disk has missed writes, so this one has the last copy.
-    runs(&["bench", &socket, "--fill", "--bs", "64K"]);
+    bench(&socket, "--fill --bs 64K");
     let refused = node.fails(&["disk", "fail", &a]);
     assert!(
         refused.contains("chunks of volume v") && refused.contains("--force"),
         "{refused}"
     );
-    runs(&["bench", &socket, "--verify-only", "--bs", "64K"]);
+    bench(&socket, "--verify-only --bs 64K");
     node.run(&["disk", "fail", &a, "--force"]);
     assert_eq!(node.status()["disks"][0]["state"], "failed");
     node.run(&["disk", "return", &a]);
-    runs(&["bench", &socket, "--verify-only", "--bs", "64K"]);
+    bench(&socket, "--verify-only --bs 64K");
     assert_eq!(node.terminate(), Some(0));
 }
 
@@ -169,7 +152,7 @@ fn a_path_that_is_not_utf_8_is_refused_before_anything_changes() {
     let place = Place::new();
     let odd = place.path("").join(OsStr::from_bytes(b"gr\xf6\xdfe"));
     std::fs::create_dir(&odd).unwrap();
-    let node = Node::start(&["--disk", "mem:64M", "--control", &place.str("c.sock")]);
+    let node = serve_stateless(&place, &["mem:64M"], &[]);
     // The same for a relative path in a directory whose path is not UTF-8.
     let said = |arguments: &[&OsStr]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_unibody"));
@@ -178,7 +161,7 @@ fn a_path_that_is_not_utf_8_is_refused_before_anything_changes() {
         assert_eq!(output.status.code(), Some(2), "{arguments:?}: {errors}");
         errors
     };
-    let control = place.str("c.sock");
+    let control = place.str("control.sock");
     let words = |text: &'static str| text.split(' ').map(OsStr::new);
     let (image, socket) = (odd.join("d.img"), odd.join("v.sock"));
     let of_node = [OsStr::new("--control"), OsStr::new(&control)];

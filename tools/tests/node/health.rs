@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 
-use super::common::{Node, Place, program};
+use super::common::{Node, Place, program, serve_stateless};
 use super::places::Loop;
 
 /// Notes its arguments, waits for a file, and reports a failing device.
@@ -61,14 +61,7 @@ fn a_failing_device_is_shown_and_the_status_does_not_wait_for_smartctl() {
 fn top_lists_the_volumes_of_a_node_by_itself() {
     let place = Place::new();
     let volume = place.volume("v", "size=16M,mirror=1");
-    let node = Node::start(&[
-        "--control",
-        &place.str("control"),
-        "--disk",
-        "mem:64M",
-        "--volume",
-        &volume,
-    ]);
+    let node = serve_stateless(&place, &["mem:64M"], &["--volume", &volume]);
     let text = node.run(&["top", "--interval", "1"]);
     assert!(text.contains("\nv ") && !text.contains('\x1b'), "{text}");
 }

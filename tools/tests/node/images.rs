@@ -13,14 +13,14 @@ use std::time::Duration;
 
 use unibody_harness::stdout;
 
-use super::common::{Node, Place, program};
+use super::common::{Node, Place, program, serve};
 
 const SIZE: u64 = 60 << 20;
 
 /// A node with enough space for some images.
 fn node(place: &Place) -> Node {
     let disk = place.disk("disk.img", "2G");
-    Node::start(&["--disk", &disk, "--state", &place.str("state")])
+    serve(place, &[&disk], &[])
 }
 
 /// A raw disk image with data in some places. Its size is a multiple of a sector, but not of a block.
@@ -124,7 +124,7 @@ fn ova(place: &Place, vmdk: &str) -> String {
 fn full_images_of_all_formats_need_less_memory_than_a_tenth_of_their_size() {
     const BYTES: u64 = 640 << 20;
     let place = Place::new();
-    let node = Node::start(&["--disk", "mem:2G", "--state", &place.str("state")]);
+    let node = serve(&place, &["mem:2G"], &[]);
     // On a disk, so many writes would slow down concurrent tests.
     let files = match rustix::fs::statvfs("/dev/shm") {
         Ok(memory) if memory.f_bavail * memory.f_frsize > 4 * BYTES => tempfile::tempdir_in("/dev/shm"),

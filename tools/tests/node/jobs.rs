@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::client::Client;
-use crate::node::common::{Node, Place, fails, runs};
+use crate::node::common::{Node, Place, bench, fails, runs};
 
 const FILE: &str = "[global]\nbs=8k\nsize=2m\nverify=crc32c\ndo_verify=0\nioengine=libaio\n[fill]\nrw=write\nfsync=16\n[mix]\nstonewall\nrw=randrw\niodepth=4\n\
                     numjobs=3\ngroup_reporting\n";
@@ -125,7 +125,7 @@ fn a_job_file_gives_the_jobs_and_amounts_that_fio_gives() {
 
     std::fs::write(place.path("job.fio"), "[a]\nrw=trim\nzonemode=zbd\n").unwrap();
     assert!(fails(&["bench", &socket, "--job", &place.str("job.fio")]).contains("job.fio:3: zonemode=zbd"));
-    runs(&["bench", &socket, "--verify-only", "--size", "2M"]);
+    bench(&socket, "--verify-only --size 2M");
     assert!(
         fails(&["bench", &socket, "--job", &place.str("job.fio"), "--bs", "4K"])
             .contains("cannot be used with")
@@ -227,17 +227,7 @@ fn jobs_have_the_depth_of_their_engine_and_wait_for_and_end_each_other() {
     let search = "[a] ioengine=libaio iodepth=6 time_based runtime=1h latency_target=1m latency_window=200ms";
     assert_eq!(run(search)[0]["latency_depth"], 6);
 
-    let idle = runs(&[
-        "bench",
-        &socket,
-        "--rate",
-        "0",
-        "--runtime",
-        "0.1",
-        "--ramp",
-        "0",
-        "--json",
-    ]);
+    let idle = bench(&socket, "--rate 0 --runtime 0.1 --ramp 0 --json");
     assert_eq!(
         serde_json::from_str::<Value>(&idle).unwrap()["jobs"][0]["read"]["total_ios"],
         0

@@ -7,19 +7,12 @@ use serde_json::{Value, json};
 use unibody_client::Target;
 use unibody_jobs::{Caller, Event, Job};
 
-use super::common::{Node, Place};
+use super::common::{Node, Place, serve};
 
 /// A node, and an image `disk.raw` whose content is returned.
 fn start(place: &Place) -> (Node, Target, Vec<u8>) {
     let (disk, control) = (place.disk("a.img", "256M"), place.str("control.sock"));
-    let node = Node::start(&[
-        "--disk",
-        &disk,
-        "--state",
-        &place.str("state"),
-        "--control",
-        &control,
-    ]);
+    let node = serve(place, &[&disk], &["--control", &control]);
     let image: Vec<_> = (0..3u32 << 20).map(|at| (at % 251) as u8).collect();
     std::fs::write(place.path("disk.raw"), &image).unwrap();
     (node, Target::Alone(control.into()), image)

@@ -1,6 +1,6 @@
 //! Disks with the only copy of some data that are gone for good.
 
-use super::common::{Node, Place, output, runs};
+use super::common::{Node, Place, bench, output};
 
 /// Reads the second stripe of a volume, which has a part of each chunk. Returns which parts can be read.
 fn readable(socket: &str) -> Vec<u32> {
@@ -34,7 +34,7 @@ fn lost_data_returns_errors_until_it_is_written_again() {
     let flags = ["--state", &state, "--volume", &volume];
     let socket = place.str("v.sock");
     let node = Node::start(&[&["--disk", a, "--disk", b, "--disk", c, "--disk", d], &flags[..]].concat());
-    runs(&["bench", &socket, "--fill", "--bs", "64K"]);
+    bench(&socket, "--fill --bs 64K");
     assert_eq!(node.terminate(), Some(0));
     for lost in [a, b] {
         std::fs::remove_file(lost).unwrap();
@@ -52,11 +52,11 @@ fn lost_data_returns_errors_until_it_is_written_again() {
     node.kill();
     let node = Node::start(&remaining);
     assert_eq!(readable(&socket), intact);
-    runs(&["bench", &socket, "--fill", "--bs", "64K"]);
-    runs(&["bench", &socket, "--verify-only", "--bs", "64K"]);
+    bench(&socket, "--fill --bs 64K");
+    bench(&socket, "--verify-only --bs 64K");
     node.kill();
     let node = Node::start(&remaining);
     node.wait_until_healthy();
-    runs(&["bench", &socket, "--verify-only", "--bs", "64K"]);
+    bench(&socket, "--verify-only --bs 64K");
     assert_eq!(node.terminate(), Some(0));
 }

@@ -30,7 +30,7 @@ mod vm;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use common::{Node, Place, fails, output, runs};
+use common::{Node, Place, bench, create_unmirrored, fails, output, runs, serve, serve_stateless};
 
 /// Runs a demo. It fails by itself if anything is wrong, so the test only checks that it has got to the end.
 fn demo(flags: &[&str], vm_output: [&str; 2]) {
@@ -77,7 +77,7 @@ fn a_node_keeps_its_data_over_clean_restarts_and_crashes() {
         .permissions()
         .mode();
     assert_eq!(mode & 0o777, 0o600, "only its owner may use the socket");
-    runs(&["bench", &place.str("v.sock"), "--fill", "--bs", "64K"]);
+    bench(&place.str("v.sock"), "--fill --bs 64K");
     assert_eq!(node.terminate(), Some(0));
     for disk in [&a, &b] {
         let report: serde_json::Value =
@@ -93,10 +93,10 @@ fn a_node_keeps_its_data_over_clean_restarts_and_crashes() {
         );
     }
     let node = Node::start(&flags);
-    runs(&["bench", &place.str("v.sock"), "--verify-only", "--bs", "64K"]);
+    bench(&place.str("v.sock"), "--verify-only --bs 64K");
     node.kill();
     let node = Node::start(&flags);
-    runs(&["bench", &place.str("v.sock"), "--verify-only", "--bs", "64K"]);
+    bench(&place.str("v.sock"), "--verify-only --bs 64K");
     assert_eq!(node.terminate(), Some(0));
     damage(&a);
     for (disk, code, verdict) in [(&a, 1, "damaged"), (&b, 0, "clean")] {
@@ -115,7 +115,7 @@ fn a_node_keeps_its_data_over_clean_restarts_and_crashes() {
         }
     }
     let node = Node::start(&flags);
-    runs(&["bench", &place.str("v.sock"), "--verify-only", "--bs", "64K"]);
+    bench(&place.str("v.sock"), "--verify-only --bs 64K");
     assert_eq!(node.terminate(), Some(0));
 }
 
@@ -282,23 +282,13 @@ fn a_disk_and_a_state_directory_can_be_used_by_one_node_only() {
 #[test]
 fn a_volume_can_grow_and_deleting_it_frees_its_space() {
     let place = Place::new();
-    let node = Node::start(&["--disk", "mem:256M", "--control", &place.str("control.sock")]);
+    let node = serve_stateless(&place, &["mem:256M"], &[]);
     let free = |node: &Node| node.status()["disks"][0]["free"].as_u64().unwrap();
     let empty = free(&node);
-    node.run(&[
-        "volume",
-        "create",
-        "v",
-        "--size",
-        "32M",
-        "--mirror",
-        "1",
-        "--socket",
-        &place.str("v.sock"),
-    ]);
+    create_unmirrored(&node, "v", "32M", &place.str("v.sock"));
     let again = node.fails(&["volume", "create", "v", "--size", "32M", "--mirror", "1"]);
     assert!(again.contains("already"), "{again}");
-    runs(&["bench", &place.str("v.sock"), "--fill", "--bs", "64K"]);
+    bench(&place.str("v.sock"), "--fill --bs 64K");
     assert_eq!(
         free(&node),
         empty - (32 << 20),
@@ -307,18 +297,9 @@ fn a_volume_can_grow_and_deleting_it_frees_its_space() {
     let shrink = node.fails(&["volume", "resize", "v", "--size", "16M"]);
     assert!(shrink.contains("cannot shrink"), "{shrink}");
     node.run(&["volume", "resize", "v", "--size", "100M"]);
-    runs(&["bench", &place.str("v.sock"), "--fill", "--bs", "64K"]);
-    runs(&["bench", &place.str("v.sock"), "--verify-only", "--bs", "64K"]);
-    runs(&[
-        "bench",
-        &place.str("v.sock"),
-        "--rw",
-        "trim",
-        "--bs",
-        "64K",
-        "--runtime",
-        "1",
-    ]);
+    bench(&place.str("v.sock"), "--fill --bs 64K");
+    bench(&place.str("v.sock"), "--verify-only --bs 64K");
+    bench(&place.str("v.sock"), "--rw trim --bs 64K --runtime 1");
     node.run(&["volume", "delete", "v"]);
     assert!(!place.path("v.sock").exists());
     node.wait("the space is back", |status| {
@@ -358,7 +339,7 @@ fn an_idle_node_sleeps() {
     let used = ticks(node.pid()) - before;
     assert!(used < 5, "the idle node has used {used} ticks of 10 ms in 5 s");
     // The first notification wakes it.
-    runs(&["bench", &place.str("v8.sock"), "--runtime", "0.2", "--ramp", "0"]);
+    bench(&place.str("v8.sock"), "--runtime 0.2 --ramp 0");
     assert_eq!(node.terminate(), Some(0));
 }
 
@@ -367,16 +348,13 @@ fn an_idle_node_sleeps() {
 fn a_reactor_under_load_makes_only_io_uring_enter_calls() {
     let place = Place::new();
     let disk = place.disk("a.img", "256M");
-    let node = Node::start(&[
-        "--disk",
-        &disk,
-        "--state",
-        &place.str("state"),
-        "--volume",
-        &place.volume("v", "size=64M,mirror=1"),
-    ]);
+    let node = serve(
+        &place,
+        &[&disk],
+        &["--volume", &place.volume("v", "size=64M,mirror=1")],
+    );
     let socket = place.str("v.sock");
-    runs(&["bench", &socket, "--fill", "--bs", "64K"]);
+    bench(&socket, "--fill --bs 64K");
     let reactor = std::fs::read_dir(format!("/proc/{}/task", node.pid()))
         .unwrap()
         .flatten()
@@ -384,18 +362,7 @@ fn a_reactor_under_load_makes_only_io_uring_enter_calls() {
         .expect("the node should have a thread `reactor0`");
     let load = {
         let socket = socket.clone();
-        std::thread::spawn(move || {
-            runs(&[
-                "bench",
-                &socket,
-                "--rw",
-                "randrw",
-                "--runtime",
-                "4",
-                "--ramp",
-                "0",
-            ])
-        })
+        std::thread::spawn(move || bench(&socket, "--rw randrw --runtime 4 --ramp 0"))
     };
     // The load has started its queues by then.
     std::thread::sleep(Duration::from_secs(1));

@@ -1,6 +1,6 @@
 //! A node by itself whose disks are full, or whose state cannot be written.
 
-use super::common::{Node, Place, Scene, fill, runs, verify};
+use super::common::{Node, Place, Scene, bench, fill, serve, verify};
 
 #[test]
 fn a_replica_leaves_a_full_disk_for_one_that_is_added_later() {
@@ -11,24 +11,15 @@ fn a_replica_leaves_a_full_disk_for_one_that_is_added_later() {
         place.str("v.sock"),
         place.volume("v", "size=48M,mirror=2,width=1"),
     );
-    let node = Node::start(&[
-        "--disk",
-        &a,
-        "--disk",
-        &small,
-        "--state",
-        &place.str("state"),
-        "--volume",
-        &volume,
-    ]);
-    runs(&["bench", &socket, "--fill", "--bs", "64K"]);
+    let node = serve(&place, &[&a, &small], &["--volume", &volume]);
+    bench(&socket, "--fill --bs 64K");
     node.wait("the small disk has had no space", |status| {
         status["volumes"][0]["state"] != "healthy"
     });
     node.run(&["disk", "add", &c]);
     node.wait_until_healthy();
     node.run(&["disk", "fail", &a]);
-    runs(&["bench", &socket, "--verify-only", "--bs", "64K"]);
+    bench(&socket, "--verify-only --bs 64K");
     assert_eq!(node.terminate(), Some(0));
 }
 

@@ -1,25 +1,16 @@
 //! Devices with several queues, and answers to unusual requests, with a real node.
 
-use super::common::{Node, Place, fails, runs};
+use super::common::{Node, Place, bench, fails, runs, serve_stateless};
 
 /// Four queues use the same few blocks at the same time. Every read has to return a block as one of the writes made it.
 fn four_queues(cores: &str) {
     let place = Place::new();
     let volumes = ["v", "w"].map(|name| place.volume(name, "size=64M,mirror=2,queues=4"));
-    let node = Node::start(&[
-        "--cores",
-        cores,
-        "--disk",
-        "mem:256M",
-        "--disk",
-        "mem:256M",
-        "--control",
-        &place.str("control.sock"),
-        "--volume",
-        &volumes[0],
-        "--volume",
-        &volumes[1],
-    ]);
+    let node = serve_stateless(
+        &place,
+        &["mem:256M", "mem:256M"],
+        &["--cores", cores, "--volume", &volumes[0], "--volume", &volumes[1]],
+    );
     // Queues with consecutive numbers belong to different reactors if there are two.
     for socket in ["v.sock", "w.sock"].map(|name| place.str(name)) {
         let queues = ["bench", &socket, "--queues", "4", "--size", "256K"];
@@ -70,7 +61,7 @@ fn a_request_can_have_65_megabytes() {
     let node = Node::start(&["--disk", "mem:256M", "--control", &control, "--volume", &volume]);
     let whole = ["--bs", "65M", "--iodepth", "1"];
     runs(&[&["bench", &socket, "--fill"], &whole[..]].concat());
-    runs(&["bench", &socket, "--verify-only", "--bs", "64K"]);
+    bench(&socket, "--verify-only --bs 64K");
     runs(&[&["bench", &socket, "--verify-only"], &whole[..]].concat());
     assert_eq!(node.terminate(), Some(0));
 }
@@ -107,7 +98,7 @@ fn a_configuration_file_and_flags_start_the_same_node() {
     };
     let node = Node::start(&["--config", &file, "--control", &format!("{state}/control.sock")]);
     check(&node);
-    runs(&["bench", &place.str("v.sock"), "--fill", "--bs", "64K"]);
+    bench(&place.str("v.sock"), "--fill --bs 64K");
     assert_eq!(node.terminate(), Some(0));
     // Flags result in the same node.
     let core = core.to_string();
@@ -116,7 +107,7 @@ fn a_configuration_file_and_flags_start_the_same_node() {
         "16M",
     ]);
     check(&node);
-    runs(&["bench", &place.str("v.sock"), "--verify-only", "--bs", "64K"]);
+    bench(&place.str("v.sock"), "--verify-only --bs 64K");
     assert_eq!(node.terminate(), Some(0));
     std::fs::write(&file, "colour = 'red'\n").unwrap();
     assert!(fails(&["serve", "--config", &file]).contains("is not a serve file"));
@@ -137,7 +128,7 @@ fn a_read_only_volume_refuses_writes_and_a_discarded_one_is_empty() {
         Node::start(&flags.iter().map(String::as_str).collect::<Vec<_>>())
     };
     let node = start("size=1M,mirror=1");
-    runs(&["bench", &socket, "--fill", "--bs", "64K"]);
+    bench(&socket, "--fill --bs 64K");
     assert_eq!(node.terminate(), Some(0));
 
     // The load generator sees that the device is read-only, and does not write.
@@ -148,25 +139,13 @@ fn a_read_only_volume_refuses_writes_and_a_discarded_one_is_empty() {
 
     let node = start("mirror=1");
     // Each request covers the whole volume.
-    let trim = [
-        "bench",
-        &socket,
-        "--rw",
-        "trim",
-        "--bs",
-        "1M",
-        "--runtime",
-        "0.2",
-        "--ramp",
-        "0",
-    ];
-    runs(&trim);
+    bench(&socket, "--rw trim --bs 1M --runtime 0.2 --ramp 0");
     let not_stamped = fails(&["bench", &socket, "--verify-only", "--bs", "64K"]);
     assert!(
         not_stamped.contains("zeros") && not_stamped.contains("--fill"),
         "{not_stamped}"
     );
-    runs(&["bench", &socket, "--fill", "--bs", "64K", "--seed", "2"]);
+    bench(&socket, "--fill --bs 64K --seed 2");
     let another = fails(&["bench", &socket, "--verify-only", "--bs", "64K"]);
     assert!(another.contains("wrong data at byte 0"), "{another}");
     assert_eq!(node.terminate(), Some(0));

@@ -5,7 +5,7 @@ use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use super::common::{Node, Place, Scene, fails, fill, runs, runs_in, verify};
+use super::common::{Node, Place, Scene, bench, fails, fill, runs_in, verify};
 
 #[test]
 fn a_volume_created_by_a_command_is_served_after_a_crash() {
@@ -16,20 +16,11 @@ fn a_volume_created_by_a_command_is_served_after_a_crash() {
     let create = ["volume", "create", "q4", "--size", "64M", "--mirror", "1"];
     let node = Node::start(&flags);
     node.run(&[&create[..], &["--socket", &socket, "--queues", "4"]].concat());
-    runs(&["bench", &socket, "--fill", "--bs", "64K"]);
+    bench(&socket, "--fill --bs 64K");
     node.kill();
 
     let verify = |socket: &str, queues: &str| {
-        let verify = [
-            "bench",
-            socket,
-            "--verify-only",
-            "--bs",
-            "64K",
-            "--queues",
-            queues,
-        ];
-        runs(&verify);
+        bench(socket, &format!("--verify-only --bs 64K --queues {queues}"));
     };
     let node = Node::start(&flags);
     verify(&socket, "4");
@@ -249,12 +240,12 @@ fn a_resized_volume_is_served_with_its_old_flags() {
     let socket = place.str("v.sock");
     let node = Node::start(&flags);
     node.run(&["volume", "resize", "v", "--size", "64M"]);
-    runs(&["bench", &socket, "--fill", "--bs", "64K"]);
+    bench(&socket, "--fill --bs 64K");
     node.kill();
 
     let node = Node::start(&flags);
     assert_eq!(node.status()["volumes"][0]["size"], 64 << 20);
-    runs(&["bench", &socket, "--verify-only", "--bs", "64K", "--size", "64M"]);
+    bench(&socket, "--verify-only --bs 64K --size 64M");
     assert_eq!(node.terminate(), Some(0));
 }
 

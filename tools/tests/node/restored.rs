@@ -1,6 +1,8 @@
 //! The state directory is restored from a backup, as the manual describes.
 
-use super::common::{Scene, runs};
+use unibody_harness::stamps;
+
+use super::common::Scene;
 
 /// Copies a state directory.
 fn copy(scene: &Scene, from: &str, to: &str) {
@@ -229,11 +231,7 @@ fn chunks_added_since_the_backup_are_kept() {
     copy(&scene, "state", "backup");
     node.run(&["volume", "resize", "v", "--size", "192M"]);
     let socket = scene.place.str("v.sock");
-    let all = |what| {
-        runs(&[
-            "bench", &socket, what, "--seed", "2", "--bs", "64K", "--size", "150M",
-        ])
-    };
+    let all = |what| stamps(&socket, what, "2", "150M");
     all("--fill");
     assert_eq!(node.terminate(), Some(0));
     copy(&scene, "backup", "state");
@@ -248,11 +246,7 @@ fn chunks_added_since_the_backup_are_kept() {
 fn volumes_created_since_the_backup_are_kept_and_their_numbers_are_not_used_again() {
     let scene = backed_up(&[0, 1]);
     let socket = scene.place.str("w.sock");
-    let bench = |what| {
-        runs(&[
-            "bench", &socket, what, "--seed", "7", "--bs", "64K", "--size", "8M",
-        ])
-    };
+    let bench = |what| stamps(&socket, what, "7", "8M");
     let node = scene.start(&[0, 1]);
     node.run(&["volume", "create", "w", "--size", "128M", "--socket", &socket]);
     bench("--fill");

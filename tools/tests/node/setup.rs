@@ -7,7 +7,7 @@ use std::process::Command;
 
 use unibody_harness::{free_address, stdout};
 
-use super::common::{Node, Place, fails, output, program, runs};
+use super::common::{Node, Place, bench, fails, output, program, runs, serve};
 
 /// Runs the wizard. Returns its JSON and its questions.
 fn setup(place: &Place, answers: &str) -> (serde_json::Value, String) {
@@ -124,17 +124,8 @@ fn a_setup_with_a_disk_that_has_the_data_of_another_node_fails() {
     let (address, disk) = (free_address(), empty_disk(&place, "disk"));
     runs(&["disk", "format", &disk]);
     let (volume, control) = (place.volume("v", "size=4M,mirror=1"), place.str("control.sock"));
-    let node = Node::start(&[
-        "--disk",
-        &disk,
-        "--volume",
-        &volume,
-        "--control",
-        &control,
-        "--state",
-        &place.str("state"),
-    ]);
-    runs(&["bench", &place.str("v.sock"), "--fill"]);
+    let node = serve(&place, &[&disk], &["--volume", &volume, "--control", &control]);
+    bench(&place.str("v.sock"), "--fill");
     drop(node);
     let error = fails(&[
         "node",

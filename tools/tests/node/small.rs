@@ -1,15 +1,15 @@
 //! A disk can replace another one only if it has room for its data.
 
-use super::common::{Node, Place, runs};
+use super::common::{Place, bench, serve};
 
 #[test]
 fn a_disk_that_is_too_small_can_not_replace_another() {
     let place = Place::new();
     let [a, b] = ["a", "b"].map(|name| place.disk(name, "256M"));
     let socket = place.str("v.sock");
-    let node = Node::start(&["--disk", &a, "--disk", &b, "--state", &place.str("state")]);
+    let node = serve(&place, &[&a, &b], &[]);
     node.run(&["volume", "create", "v", "--size", "192M", "--socket", &socket]);
-    runs(&["bench", &socket, "--fill", "--bs", "64K", "--size", "64M"]);
+    bench(&socket, "--fill --bs 64K --size 64M");
     node.run(&["disk", "fail", &b]);
     let short = place.disk("short", "65M");
     let refused = node.fails(&["disk", "replace", &b, &short]);

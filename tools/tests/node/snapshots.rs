@@ -8,7 +8,7 @@ use std::path::Path;
 use serde_json::Value;
 
 use super::archive::{pack, unpack};
-use super::common::{Node, Place, Scene, runs};
+use super::common::{Node, Place, Scene, create_unmirrored, runs, serve};
 use crate::client::Client;
 
 const MIB: usize = 1 << 20;
@@ -59,7 +59,7 @@ fn when_unused(node: &Node, arguments: &[&str]) {
 }
 
 fn list(node: &Node, name: &str) -> Value {
-    serde_json::from_str(&node.run(&["snapshot", "list", name, "--json"])).unwrap()
+    node.json(&["snapshot", "list", name])
 }
 
 /// The bytes that all disks use.
@@ -248,20 +248,10 @@ fn clones_outlive_their_image_and_the_last_one_frees_it() {
 fn a_disk_that_snapshots_fill_loses_expiring_ones_and_the_guest_sees_no_error() {
     let place = Place::new();
     let (disk, socket) = (place.disk("a.img", "24M"), place.str("v.sock"));
-    let node = Node::start(&["--disk", &disk, "--state", &place.str("state")]);
+    let node = serve(&place, &[&disk], &[]);
     let capacity = node.status()["disks"][0]["capacity"].as_u64().unwrap() as usize;
     let share = |percent: usize| capacity * percent / 100 / 65_536 * 65_536;
-    node.run(&[
-        "volume",
-        "create",
-        "v",
-        "--size",
-        &share(60).to_string(),
-        "--mirror",
-        "1",
-        "--socket",
-        &socket,
-    ]);
+    create_unmirrored(&node, "v", &share(60).to_string(), &socket);
     let mut model = vec![0; share(60)];
     paint(&socket, &mut model, 0, share(60), 1);
     node.run(&["snapshot", "take", "v", "a", "--for", "1d"]);
@@ -350,11 +340,9 @@ fn a_restored_state_doubts_a_snapshot_that_was_deleted_after_its_backup() {
 fn older_data_does_not_show_when_records_on_two_branches_are_lost() {
     let place = Place::new();
     let (disk, socket) = (place.disk("a.img", "16M"), place.str("v.sock"));
-    let start = || Node::start(&["--disk", &disk, "--state", &place.str("state")]);
+    let start = || serve(&place, &[&disk], &[]);
     let (node, mut model) = (start(), vec![0; MIB]);
-    node.run(&[
-        "volume", "create", "v", "--size", "1M", "--mirror", "1", "--socket", &socket,
-    ]);
+    create_unmirrored(&node, "v", "1M", &socket);
     paint(&socket, &mut model, 0, 4096, 1);
     node.run(&["snapshot", "take", "v", "first"]);
     paint(&socket, &mut model, 0, 4096, 2);
@@ -378,14 +366,7 @@ fn older_data_does_not_show_when_records_on_two_branches_are_lost() {
 const PAINTED: [(usize, usize, u8); 4] = [(0, 98_304, 1), (4096, 4096, 2), (65_536, 8192, 0), (512, 512, 4)];
 
 fn start_fixture(place: &Place) -> Node {
-    Node::start(&[
-        "--disk",
-        &place.str("a.img"),
-        "--disk",
-        &place.str("b.img"),
-        "--state",
-        &place.str("state"),
-    ])
+    serve(place, &[&place.str("a.img"), &place.str("b.img")], &[])
 }
 
 #[test]

@@ -6,7 +6,7 @@ mod controller;
 use std::os::unix::fs::FileExt;
 use std::process::Stdio;
 
-use crate::node::common::{Node, Place, fails, fill, program, runs, verify};
+use crate::node::common::{Place, fails, fill, program, runs, serve, verify};
 
 const BYTES: u64 = 192 << 20;
 
@@ -19,24 +19,9 @@ fn blank(place: &Place, name: &str) -> std::fs::File {
 /// Kills the node under load, again and again. What was flushed has to be there, and the disk has to pass its check.
 fn survives_crashes(place: &Place, disk: &str) {
     let config = place.str("spdk.json");
-    let (state, socket, volume) = (
-        place.str("state"),
-        place.str("v.sock"),
-        place.volume("v", "size=64M,mirror=1"),
-    );
+    let (socket, volume) = (place.str("v.sock"), place.volume("v", "size=64M,mirror=1"));
     runs(&["disk", "format", disk, "--spdk-config", &config]);
-    let start = || {
-        Node::start(&[
-            "--state",
-            &state,
-            "--disk",
-            disk,
-            "--volume",
-            &volume,
-            "--spdk-config",
-            &config,
-        ])
-    };
+    let start = || serve(place, &[disk], &["--volume", &volume, "--spdk-config", &config]);
     let mut node = start();
     assert_eq!(node.status()["disks"][0]["kind"], "spdk");
     for seed in ["1", "2", "3"] {
@@ -118,7 +103,7 @@ fn an_added_disk_is_opened_again_at_the_next_start() {
         format!("spdk:double={}", place.str("second")),
     );
     runs(&["disk", "format", &second]);
-    let start = || Node::start(&["--state", &place.str("state"), "--disk", &first]);
+    let start = || serve(&place, &[&first], &[]);
     let node = start();
     node.run(&["disk", "add", &second]);
     node.wait("the disk is in service", |status| {

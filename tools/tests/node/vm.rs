@@ -6,7 +6,7 @@ use std::time::Duration;
 use unibody_harness::{program, stdout, wait_until};
 use unibody_vmm_adapter::{RUNTIME_ENV, RuntimeRoot, VmSpec, Vmm, VmmKind, guest};
 
-use super::common::{Node, Place};
+use super::common::{Node, Place, create_unmirrored};
 
 /// Whether this VMM and the tiny guest are available. If not, prints that the test is skipped.
 fn can_run(test: &str, vmm: VmmKind) -> bool {
@@ -208,9 +208,7 @@ fn a_vm_keeps_running_after_vm_start_exits_and_the_node_is_killed() {
 
     // `vm swap` keeps a volume that was added at run time and is not in vm.toml.
     let more = place.str("more.sock");
-    node.run(&[
-        "volume", "create", "more", "--size", "64M", "--mirror", "1", "--socket", &more,
-    ]);
+    create_unmirrored(&node, "more", "64M", &more);
     assert_eq!(json(&["add-volume", "hold", "more", &more])["added"], "more");
     let vmms = json(&["vmms"]);
     let other = vmms

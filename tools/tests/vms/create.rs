@@ -47,8 +47,7 @@ fn a_disk_image_becomes_a_vm_that_boots_and_that_its_owner_can_log_in_to() {
     let status = cluster.status(2);
     assert_eq!(vm(&status, "web")["state"], "running");
     assert_eq!(status["volumes"][0]["size"], 64 << 20);
-    let detail = cluster.run(2, &["vm", "status", "web", "--json"]);
-    let detail: serde_json::Value = serde_json::from_str(&detail).unwrap();
+    let detail = cluster.json(2, &["vm", "status", "web"]);
     let cloud_init = &detail["definition"]["spec"]["cloud_init"];
     assert_eq!(cloud_init["ssh_keys"][0], super::common::KEY);
 

@@ -1,7 +1,5 @@
 //! Specifications of VMs in the encodings that editors write.
 
-use std::process::{Command, Output};
-
 use crate::vms::common::{Cluster, vm};
 
 const GOOD: &str =
@@ -51,8 +49,7 @@ fn what_is_wrong_with_a_file_is_said_with_its_name_and_line() {
         std::fs::write(&file, bytes).unwrap();
         cluster.run(1, &["vm", "define", &file, "--vmm", "qemu"]);
         assert_eq!(vm(&cluster.status(1), "web1")["memory"], 64 << 20);
-        let detail = cluster.run(1, &["vm", "status", "web1", "--json"]);
-        let detail: serde_json::Value = serde_json::from_str(&detail).unwrap();
+        let detail = cluster.json(1, &["vm", "status", "web1"]);
         assert_eq!(detail["definition"]["vmm"], "qemu", "{detail}");
         cluster.run(1, &["vm", "delete", "web1"]);
     }
@@ -66,20 +63,11 @@ fn a_word_is_never_taken_for_a_file_when_a_vm_has_that_name() {
     std::fs::create_dir(&here).unwrap();
     std::fs::write(format!("{here}/web1"), GOOD).unwrap();
     std::fs::write(format!("{here}/web2"), "").unwrap();
-    let start = |word: &str| -> Output {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_unibody"));
-        command.args([
-            "vm",
-            "start",
-            word,
-            "--vmm",
-            "qemu",
-            "--node-dir",
-            &cluster.str("n1"),
-        ]);
-        command.current_dir(&here).output().unwrap()
+    let says = |word: &str| {
+        let mut start = cluster.command(1, &["vm", "start", word, "--vmm", "qemu"]);
+        start.args(["--node-dir", &cluster.home(1)]).current_dir(&here);
+        String::from_utf8(start.output().unwrap().stderr).unwrap()
     };
-    let says = |word: &str| String::from_utf8(start(word).stderr).unwrap();
     assert!(
         says("web2").contains("missing field `name`"),
         "there is only the file"

@@ -94,10 +94,7 @@ fn a_vm_is_worked_on_from_any_node_and_stays_what_it_became() {
     }
     assert_eq!(cluster.guest_says("web"), "wrote");
     // The first node gets the request, and the second one carries it out.
-    let of = |arguments: &[&str]| -> serde_json::Value {
-        let text = cluster.run(1, &[&["vm"], arguments, &["--json"]].concat());
-        serde_json::from_str(&text).unwrap()
-    };
+    let of = |arguments: &[&str]| cluster.json(1, &[&["vm"], arguments].concat());
     let phase = || of(&["status", "web"])["process"]["status"]["phase"].clone();
     of(&["pause", "web"]);
     assert_eq!(phase(), "paused");

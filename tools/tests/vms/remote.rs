@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
-use unibody_harness::{Owned, program, stdout};
+use unibody_harness::{Owned, program, stamps, stdout};
 use unibody_vmm_adapter::VmmKind;
 
 use super::common::{Cluster, can_run, wait};
@@ -97,12 +97,7 @@ fn the_requests_of_a_volume_are_counted_exactly() {
     };
     assert_eq!(counts(), [0.0; 5]);
     for (mode, size) in [("--fill", "4M"), ("--verify-only", "1M")] {
-        cluster.run(
-            1,
-            &[
-                "bench", &socket, mode, "--seed", "1", "--bs", "64K", "--size", size,
-            ],
-        );
+        stamps(&socket, mode, "1", size);
     }
     let [counts @ .., seconds] = counts();
     assert_eq!(counts, [64, 4 << 20, 16, 1 << 20].map(f64::from));

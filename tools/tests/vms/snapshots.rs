@@ -13,21 +13,7 @@ fn words(line: &str) -> Vec<&str> {
 
 /// Fills or verifies the first 4 MiB of a volume, on a node.
 fn stamps(cluster: &Cluster, node: usize, name: &str, mode: &str, seed: &str) {
-    let socket = cluster.run(node, &["volume", "attach", name, "--on", &format!("n{node}")]);
-    cluster.run(
-        node,
-        &[
-            "bench",
-            socket.trim(),
-            "--bs",
-            "64K",
-            "--size",
-            "4M",
-            mode,
-            "--seed",
-            seed,
-        ],
-    );
+    unibody_harness::stamps(&cluster.attach(node, name), mode, seed, "4M");
     cluster.wait(node, "the volume is unused", |status| {
         volume(status, name)["counters"]["connected"] == 0
     });

@@ -150,7 +150,7 @@ fn a_repository_is_reached_by_s3_in_the_region_of_its_server() {
 }
 
 fn forget_one_and_restore(scene: &Scene) {
-    let first = super::json(&scene.node, &["backup", "list"])[0]["id"]
+    let first = scene.node.json(&["backup", "list"])[0]["id"]
         .as_str()
         .unwrap()
         .to_owned();

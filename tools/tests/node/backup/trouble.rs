@@ -12,8 +12,8 @@ use std::process::{Child, Command, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 use unibody_harness::stdout;
 
-use super::{PIECE, Scene, json, wait};
-use crate::node::common::{Node, Place, program, runs};
+use super::{PIECE, Scene, wait};
+use crate::node::common::{Place, create_unmirrored, program, runs, serve};
 
 const MIB: u64 = 1 << 20;
 
@@ -169,7 +169,7 @@ fn damage_is_salvaged_and_the_next_run_heals_it() {
     assert!(scene.node.fails(&restore).contains("--salvage"));
     assert!(scene.node.fails(&["backup", "verify"]).contains("stores again"));
 
-    let lost = json(&scene.node, &[&restore[..], &["--salvage"]].concat())["lost"].clone();
+    let lost = scene.node.json(&[&restore[..], &["--salvage"]].concat())["lost"].clone();
     assert_eq!(
         (lost.as_array().unwrap().len(), &lost[0]["bytes"]),
         (1, &MIB.into())
@@ -291,7 +291,7 @@ fn without_an_index_a_damaged_pack_is_salvaged_and_lost_trees_end_no_prune() {
         "--socket",
         &socket,
     ];
-    let lost = json(&scene.node, &restore)["lost"].clone();
+    let lost = scene.node.json(&restore)["lost"].clone();
     assert_eq!(
         (lost.as_array().unwrap().len(), &lost[0]["bytes"]),
         (1, &MIB.into())
@@ -412,15 +412,8 @@ fn a_volume_with_all_the_snapshots_it_can_have_is_backed_up() {
 fn a_nearly_full_disk_is_backed_up() {
     let place = Place::new();
     let (password, socket) = (super::password_file(&place), place.str("v.sock"));
-    let node = Node::start(&[
-        "--disk",
-        &place.disk("disk", "96M"),
-        "--state",
-        &place.str("state"),
-    ]);
-    node.run(&[
-        "volume", "create", "v", "--size", "96M", "--mirror", "1", "--socket", &socket,
-    ]);
+    let node = serve(&place, &[&place.disk("disk", "96M")], &[]);
+    create_unmirrored(&node, "v", "96M", &socket);
     let size = (node.status()["disks"][0]["capacity"].as_u64().unwrap() / 100 * 96 / MIB * MIB).to_string();
     runs(&["bench", &socket, "--fill", "--bs", "64K", "--size", &size]);
     assert!(node.fails(&["snapshot", "take", "v", "mine"]).contains("% full"));
@@ -433,5 +426,5 @@ fn a_nearly_full_disk_is_backed_up() {
         "--password-file",
         &password,
     ]);
-    assert_eq!(json(&node, &["backup", "verify"])["backups"], 1);
+    assert_eq!(node.json(&["backup", "verify"])["backups"], 1);
 }
