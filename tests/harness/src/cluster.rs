@@ -13,7 +13,7 @@ use unibody_vmm_adapter::{RuntimeRoot, find};
 use crate::machine::{core_flag, free_address};
 use crate::net::{Net, address};
 use crate::process::Owned;
-use crate::program::{Place, program, program_path, runs, stderr, stdout};
+use crate::program::{Place, each, program, program_path, runs, stderr, stdout};
 use crate::wait::{wait, wait_within};
 
 /// Time for a cluster to heal, and for a node to end.
@@ -69,12 +69,7 @@ impl Plan {
         wait_within(TIMEOUT, "disks, voters and the format are ready", || {
             let status = cluster.try_status(1)?;
             let count = |kind: &str, key: &str, value: &str| {
-                status[kind]
-                    .as_array()
-                    .unwrap()
-                    .iter()
-                    .filter(|one| one[key] == value)
-                    .count()
+                each(&status[kind]).filter(|one| one[key] == value).count()
             };
             // The number of voters is always odd.
             let votes =
@@ -302,6 +297,13 @@ impl Cluster {
                     && volume["socket"].is_string()
             })
         });
+    }
+
+    /// The id of a node's first disk.
+    pub fn disk_id(&self, node: usize) -> String {
+        let status = self.status(1);
+        let disk = each(&status["disks"]).find(|disk| disk["node"] == format!("n{node}"));
+        disk.unwrap()["uuid"].as_str().unwrap().to_owned()
     }
 
     /// Removes a disk of a dead node, as soon as the cluster knows that the node is dead.

@@ -17,6 +17,8 @@ pub use cluster::{Cluster, Plan};
 pub use machine::{free_address, tool};
 pub use node::Node;
 pub use process::{Owned, run};
-pub use program::{Place, bench, fails, output, program, program_path, runs, runs_in, stamps, stdout};
+pub use program::{
+    Place, bench, each, fails, output, program, program_path, runs, runs_in, stamps, stdout, words,
+};
 pub use rustix::process::Signal;
 pub use wait::{retry, wait, wait_until, wait_within};

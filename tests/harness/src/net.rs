@@ -77,6 +77,14 @@ impl Net {
         self.filter(to, &format!("ip saddr {} drop", address(from)));
     }
 
+    /// Drops everything between a machine and some others, in both directions.
+    pub fn isolate(&self, machine: usize, others: impl IntoIterator<Item = usize>) {
+        for other in others.into_iter().filter(|&other| other != machine) {
+            self.cut(machine, other);
+            self.cut(other, machine);
+        }
+    }
+
     /// Adds a rule of nftables for the packets that a machine receives.
     pub fn filter(&self, machine: usize, rule: &str) {
         let space = self.space(machine);

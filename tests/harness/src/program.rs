@@ -4,6 +4,8 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
+use serde_json::Value;
+
 use crate::process::run;
 
 /// The program under test: the one that `UNIBODY` names, or else the one that was built with the caller's profile.
@@ -104,10 +106,21 @@ pub fn fails(arguments: &[&str]) -> String {
     stderr(program().args(arguments))
 }
 
+/// The items of a list in JSON.
+#[track_caller]
+pub fn each(list: &Value) -> std::slice::Iter<'_, Value> {
+    list.as_array().unwrap().iter()
+}
+
 /// The output of a command that has to succeed.
 pub fn stdout(command: &mut Command) -> String {
     let output = run(command.stdin(Stdio::null())).unwrap_or_else(|error| panic!("{error:#}"));
     String::from_utf8(output.stdout).unwrap()
+}
+
+/// The words of a command line.
+pub fn words(line: &str) -> Vec<&str> {
+    line.split_whitespace().collect()
 }
 
 /// The error of a command that has to fail, without a panic.

@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
 use unibody_harness::net::Net;
-use unibody_harness::{Cluster, Plan, program, stamps};
+use unibody_harness::{Cluster, Plan, each, program, stamps};
 
 use crate::cluster::wait_until;
 
@@ -120,10 +120,7 @@ fn a_drill_touches_only_its_volumes_and_leaves_nothing_behind() {
         return;
     };
     let replicas = || {
-        cluster.try_status(1).unwrap()["disks"]
-            .as_array()
-            .unwrap()
-            .iter()
+        each(&cluster.try_status(1).unwrap()["disks"])
             .map(|disk| disk["replicas"].clone())
             .collect::<Vec<_>>()
     };

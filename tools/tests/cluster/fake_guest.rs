@@ -3,7 +3,8 @@
 //! The node starts a real QEMU whose firmware only halts. A network namespace takes the place of its operating system:
 //! `tc` passes the namespace's frames to the VM's tap as if the VMM had written them, and back.
 
-use std::fs::{self, File, Permissions};
+use std::fs;
+use std::fs::{File, Permissions};
 use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
@@ -87,12 +88,22 @@ pub(crate) fn entry(cluster: &Cluster, node: usize, list: &str, name: &str) -> V
         .unwrap_or_default()
 }
 
-/// Sets a VM timeout that no restart of a node reaches, even on a slow machine, and returns it.
-pub(crate) fn slow_failover(cluster: &Cluster) -> Duration {
-    const SECONDS: u64 = 600;
+pub(crate) fn wait_for_networks(cluster: &Cluster) {
     wait_until("the cluster has networks", || {
         !entry(cluster, 1, "networks", "default").is_null()
     });
+}
+
+/// Whether a node has a notice with this text.
+pub(crate) fn has_notice(cluster: &Cluster, node: usize, text: &str) -> bool {
+    let node = entry(cluster, node, "nodes", &format!("n{node}"));
+    node["notices"].to_string().contains(text)
+}
+
+/// Sets a VM timeout that no restart of a node reaches, even on a slow machine, and returns it.
+pub(crate) fn slow_failover(cluster: &Cluster) -> Duration {
+    const SECONDS: u64 = 600;
+    wait_for_networks(cluster);
     cluster.run(1, &["cluster", "set", "--vm-timeout", &SECONDS.to_string()]);
     Duration::from_secs(SECONDS)
 }
@@ -100,9 +111,7 @@ pub(crate) fn slow_failover(cluster: &Cluster) -> Duration {
 /// Defines a VM that halts. `keys` are further lines of its definition.
 pub(crate) fn define(cluster: &Cluster, name: &str, keys: &str) {
     const HALT: u8 = 0xf4;
-    wait_until("the cluster has networks", || {
-        !entry(cluster, 1, "networks", "default").is_null()
-    });
+    wait_for_networks(cluster);
     let (firmware, file) = (
         cluster.str(&format!("{name}.rom")),
         cluster.str(&format!("{name}.toml")),

@@ -8,7 +8,7 @@ use unibody_harness::net::{address, run};
 use unibody_harness::{Cluster, Plan};
 
 use crate::cluster::fake_guest::{
-    FakeGuest, LONG, define, entry, machines, must, passes, send, slow_failover, tap, udp,
+    FakeGuest, LONG, define, entry, has_notice, machines, must, passes, send, slow_failover, tap, udp,
 };
 use crate::cluster::wait_until;
 
@@ -178,9 +178,7 @@ fn disturb(cluster: &mut Cluster, round: usize) {
     cluster.launch(node);
     // A node checks its networks only after it has renewed the timeouts.
     wait_until("the node is back", || {
-        entry(cluster, node, "nodes", &format!("n{node}"))["notices"]
-            .to_string()
-            .contains("no default route")
+        has_notice(cluster, node, "no default route")
     });
 }
 

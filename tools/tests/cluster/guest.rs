@@ -1,13 +1,12 @@
 //! A real Linux uses the volume. Its file system, and all data that was reported as synced, survive failures of nodes.
 
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::time::Duration;
 
 use unibody_harness::guest::{GuestVolume, LinuxGuest, LinuxOptions, boot_files};
 use unibody_harness::{Cluster, tool};
 
-use crate::cluster::{begin, end, pause, wait_until};
+use crate::cluster::{begin, pause, wait_until};
 
 const SHORT: Duration = Duration::from_secs(60);
 const LONG: Duration = Duration::from_secs(300);
@@ -15,8 +14,8 @@ const LONG: Duration = Duration::from_secs(300);
 const FIO: &str = "fio --name=v --directory=/mnt --size=12m --numjobs=4 --group_reporting --rw=randwrite --bs=4k \
                    --ioengine=libaio --direct=1 --iodepth=4 --fsync=32 --verify=crc32c --verify_fatal=1 --randseed=7";
 
-fn start(cluster: &Mutex<Cluster>, workdir: &Path) -> LinuxGuest {
-    let volume = cluster.lock().unwrap().volume().unwrap();
+fn start(cluster: &Cluster, workdir: &Path) -> LinuxGuest {
+    let volume = cluster.volume().unwrap();
     let options = LinuxOptions {
         volumes: vec![GuestVolume {
             socket: volume["socket"].as_str().unwrap().into(),
@@ -53,14 +52,11 @@ fn a_linux_guest_keeps_its_file_system_when_nodes_fail() {
         eprintln!("SKIPPED {name}: {error:#}");
         return;
     }
-    let Some(cluster) = begin(name, 3, 3) else {
+    let Some(mut cluster) = begin(name, 3, 3) else {
         return;
     };
-    cluster
-        .lock()
-        .unwrap()
-        .run(1, &["volume", "attach", "v", "--on", "n1"]);
-    cluster.lock().unwrap().wait_until_healthy();
+    cluster.run(1, &["volume", "attach", "v", "--on", "n1"]);
+    cluster.wait_until_healthy();
     let workdir = tempfile::tempdir().unwrap();
     let mut guest = start(&cluster, workdir.path());
     let mut marks = Vec::new();
@@ -72,29 +68,22 @@ fn a_linux_guest_keeps_its_file_system_when_nodes_fail() {
     pause(1.0);
 
     for node in [2, 3] {
-        cluster.lock().unwrap().kill(node);
+        cluster.kill(node);
         write_mark(&mut guest, &mut marks, &format!("without-n{node}"));
-        cluster.lock().unwrap().launch(node);
-        cluster.lock().unwrap().wait_until_healthy();
+        cluster.launch(node);
+        cluster.wait_until_healthy();
     }
     // The owner can not reach one of the other nodes, and continues with the rest.
-    {
-        let cluster = cluster.lock().unwrap();
-        cluster.net().cut(1, 2);
-        cluster.net().cut(2, 1);
-    }
+    cluster.net().isolate(1, [2]);
     write_mark(&mut guest, &mut marks, "cut-off-from-n2");
-    cluster.lock().unwrap().net().reconnect();
-    cluster.lock().unwrap().wait_until_healthy();
+    cluster.net().reconnect();
+    cluster.wait_until_healthy();
     guest
         .must("test ! -e /run/code", SHORT)
         .expect("fio should still be running");
     // The owner's process restarts before its lease is over, and serves the guest's device again.
-    {
-        let mut cluster = cluster.lock().unwrap();
-        cluster.kill(1);
-        cluster.launch(1);
-    }
+    cluster.kill(1);
+    cluster.launch(1);
     write_mark(&mut guest, &mut marks, "n1-was-killed");
     let (code, said) = guest.finish(LONG).unwrap();
     assert!(
@@ -104,19 +93,14 @@ fn a_linux_guest_keeps_its_file_system_when_nodes_fail() {
     );
     let complaints = guest.must("dmesg | grep -ci 'I/O error' || true", SHORT).unwrap();
     assert_eq!(complaints.trim(), "0", "{}", guest.console());
-    wait_until("the owner serves again", || {
-        cluster.lock().unwrap().owner() == Some(1)
-    });
+    wait_until("the owner serves again", || cluster.owner() == Some(1));
 
     // All nodes and the guest are killed together, as in a power failure.
     write_mark(&mut guest, &mut marks, "before-the-end");
-    {
-        let mut cluster = cluster.lock().unwrap();
-        (1..=3).for_each(|node| cluster.kill(node));
-        drop(guest);
-        (1..=3).for_each(|node| cluster.launch(node));
-        cluster.wait_until_healthy();
-    }
+    (1..=3).for_each(|node| cluster.kill(node));
+    drop(guest);
+    (1..=3).for_each(|node| cluster.launch(node));
+    cluster.wait_until_healthy();
     let mut guest = start(&cluster, workdir.path());
     guest.must("mount /dev/vda /mnt", LONG).unwrap();
     for what in &marks {
@@ -128,5 +112,6 @@ fn a_linux_guest_keeps_its_file_system_when_nodes_fail() {
     let check = guest.must("umount /mnt && e2fsck -fn /dev/vda", LONG).unwrap();
     assert!(check.contains("files"), "{check}");
     guest.poweroff().unwrap();
-    end(cluster);
+    cluster.wait_until_healthy();
+    cluster.end();
 }

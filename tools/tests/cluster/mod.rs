@@ -25,11 +25,16 @@ fn wait_until(name: &str, mut condition: impl FnMut() -> bool) {
 }
 
 /// A cluster that serves one mirrored volume.
-fn begin(test: &str, nodes: usize, disks: usize) -> Option<Arc<Mutex<Cluster>>> {
+fn begin(test: &str, nodes: usize, disks: usize) -> Option<Cluster> {
     let cluster = Plan::on(Net::new(test, nodes + 1)?).start(nodes, disks);
     cluster.run(1, &["volume", "create", "v", "--size", "256M", "--mirror", "2"]);
     cluster.wait_until_healthy();
-    Some(Arc::new(Mutex::new(cluster)))
+    Some(cluster)
+}
+
+/// The same, to be shared with a [`Load`].
+fn begin_shared(test: &str, nodes: usize, disks: usize) -> Option<Arc<Mutex<Cluster>>> {
+    Some(Arc::new(Mutex::new(begin(test, nodes, disks)?)))
 }
 
 fn end(cluster: Arc<Mutex<Cluster>>) {
@@ -47,7 +52,7 @@ fn pause(seconds: f64) {
 
 #[test]
 fn nodes_are_killed_at_random_under_load() {
-    let Some(cluster) = begin("nodes_are_killed_at_random_under_load", 3, 3) else {
+    let Some(cluster) = begin_shared("nodes_are_killed_at_random_under_load", 3, 3) else {
         return;
     };
     let seconds = std::env::var("UNIBODY_DRILL_SECONDS")
@@ -74,7 +79,7 @@ fn nodes_are_killed_at_random_under_load() {
 
 #[test]
 fn an_owner_that_was_stopped_past_its_lease_answers_nothing() {
-    let Some(cluster) = begin("an_owner_that_was_stopped_past_its_lease_answers_nothing", 3, 3) else {
+    let Some(cluster) = begin_shared("an_owner_that_was_stopped_past_its_lease_answers_nothing", 3, 3) else {
         return;
     };
     let load = Load::start(&cluster);
@@ -88,12 +93,7 @@ fn an_owner_that_was_stopped_past_its_lease_answers_nothing() {
     // Most blocks have newer data by now. The stopped node gets these requests when it continues, before it can learn
     // of another owner. Only the end of its lease keeps it from answering with old data.
     load.answers(1000);
-    let others: Vec<usize> = (1..=3).filter(|&node| node != zombie).collect();
-    for &other in &others {
-        let cluster = cluster.lock().unwrap();
-        cluster.net().cut(zombie, other);
-        cluster.net().cut(other, zombie);
-    }
+    cluster.lock().unwrap().net().isolate(zombie, 1..=3);
     load.use_former_owner();
     cluster.lock().unwrap().resume(zombie);
     load.answers(3000);
@@ -111,19 +111,14 @@ fn an_owner_that_was_stopped_past_its_lease_answers_nothing() {
 
 #[test]
 fn partitions_lose_no_data() {
-    let Some(cluster) = begin("partitions_lose_no_data", 3, 3) else {
+    let Some(cluster) = begin_shared("partitions_lose_no_data", 3, 3) else {
         return;
     };
     let load = Load::start(&cluster);
     load.answers(1000);
     let owner = cluster.lock().unwrap().owner().unwrap();
-    let others: Vec<usize> = (1..=3).filter(|&node| node != owner).collect();
     // Disconnected in both directions, the node loses the volume to another one.
-    for &other in &others {
-        let cluster = cluster.lock().unwrap();
-        cluster.net().cut(owner, other);
-        cluster.net().cut(other, owner);
-    }
+    cluster.lock().unwrap().net().isolate(owner, 1..=3);
     wait_until("another node owns the volume", || {
         let now = cluster.lock().unwrap().owner();
         now.is_some_and(|now| now != owner)
@@ -147,7 +142,7 @@ fn partitions_lose_no_data() {
 
 #[test]
 fn a_volume_gains_a_copy_under_load_and_any_node_has_it_verified() {
-    let Some(cluster) = begin(
+    let Some(cluster) = begin_shared(
         "a_volume_gains_a_copy_under_load_and_any_node_has_it_verified",
         3,
         3,
@@ -174,7 +169,7 @@ fn a_volume_gains_a_copy_under_load_and_any_node_has_it_verified() {
 
 #[test]
 fn all_nodes_are_killed_at_once() {
-    let Some(cluster) = begin("all_nodes_are_killed_at_once", 3, 3) else {
+    let Some(cluster) = begin_shared("all_nodes_are_killed_at_once", 3, 3) else {
         return;
     };
     let load = Load::start(&cluster);
@@ -191,7 +186,7 @@ fn all_nodes_are_killed_at_once() {
 
 #[test]
 fn reads_and_writes_continue_without_a_majority() {
-    let Some(cluster) = begin("reads_and_writes_continue_without_a_majority", 5, 2) else {
+    let Some(cluster) = begin_shared("reads_and_writes_continue_without_a_majority", 5, 2) else {
         return;
     };
     {
@@ -219,19 +214,14 @@ fn reads_and_writes_continue_without_a_majority() {
 
 #[test]
 fn a_node_is_replaced_by_one_with_empty_disks() {
-    let Some(cluster) = begin("a_node_is_replaced_by_one_with_empty_disks", 3, 3) else {
+    let Some(cluster) = begin_shared("a_node_is_replaced_by_one_with_empty_disks", 3, 3) else {
         return;
     };
     let load = Load::start(&cluster);
     load.answers(1000);
     {
         let mut cluster = cluster.lock().unwrap();
-        let status = cluster.try_status(1).unwrap();
-        let disks = status["disks"].as_array().unwrap();
-        let lost = disks.iter().find(|disk| disk["node"] == "n3").unwrap()["uuid"]
-            .as_str()
-            .unwrap()
-            .to_owned();
+        let lost = cluster.disk_id(3);
         cluster.kill(3);
         std::fs::remove_dir_all(cluster.home(3)).unwrap();
         std::fs::remove_file(cluster.disk(3)).unwrap();
@@ -257,50 +247,47 @@ fn a_node_is_replaced_by_one_with_empty_disks() {
 /// n1 ran `node init`. After it has lost its state, it must not found a new cluster.
 #[test]
 fn a_node_without_its_state_joins_under_another_name_and_keeps_its_disk() {
-    let Some(cluster) = begin(
+    let Some(mut cluster) = begin(
         "a_node_without_its_state_joins_under_another_name_and_keeps_its_disk",
         3,
         3,
     ) else {
         return;
     };
-    {
-        let mut cluster = cluster.lock().unwrap();
-        cluster.wait_until_healthy();
-        cluster.kill(1);
-        std::fs::remove_file(Path::new(&cluster.home(1)).join("cluster.redb")).unwrap();
-        cluster.launch(1);
-        cluster.wait_end(1);
-        let config = Path::new(&cluster.home(1)).join("node.json");
-        let text = std::fs::read_to_string(&config).unwrap();
-        let renamed = text.replace("\"name\": \"n1\"", "\"name\": \"again\"");
-        assert_ne!(text, renamed);
-        std::fs::write(config, renamed).unwrap();
-        cluster.launch(1);
-        wait_until("the disk belongs to the new node", || {
-            let has_moved = |status: &serde_json::Value| {
-                let disks = status["disks"].as_array().unwrap();
-                let volumes = status["volumes"].as_array().unwrap();
-                let is_moved =
-                    |disk: &&serde_json::Value| disk["node"] == "again" && disk["state"] == "online";
-                disks.len() == 3
-                    && disks.iter().filter(is_moved).count() == 1
-                    && volumes.iter().all(|volume| volume["owner"] != "n1")
-            };
-            cluster.try_status(2).as_ref().is_some_and(has_moved)
-        });
-        cluster.run(2, &["node", "remove", "n1"]);
-        wait_until("full redundancy is back", || {
-            let is_healthy = |volume: serde_json::Value| volume["in_sync"] == volume["replicas"];
-            cluster.volume().is_some_and(is_healthy)
-        });
-    }
-    end(cluster);
+    cluster.wait_until_healthy();
+    cluster.kill(1);
+    std::fs::remove_file(Path::new(&cluster.home(1)).join("cluster.redb")).unwrap();
+    cluster.launch(1);
+    cluster.wait_end(1);
+    let config = Path::new(&cluster.home(1)).join("node.json");
+    let text = std::fs::read_to_string(&config).unwrap();
+    let renamed = text.replace("\"name\": \"n1\"", "\"name\": \"again\"");
+    assert_ne!(text, renamed);
+    std::fs::write(config, renamed).unwrap();
+    cluster.launch(1);
+    wait_until("the disk belongs to the new node", || {
+        let has_moved = |status: &serde_json::Value| {
+            let disks = status["disks"].as_array().unwrap();
+            let volumes = status["volumes"].as_array().unwrap();
+            let is_moved = |disk: &&serde_json::Value| disk["node"] == "again" && disk["state"] == "online";
+            disks.len() == 3
+                && disks.iter().filter(is_moved).count() == 1
+                && volumes.iter().all(|volume| volume["owner"] != "n1")
+        };
+        cluster.try_status(2).as_ref().is_some_and(has_moved)
+    });
+    cluster.run(2, &["node", "remove", "n1"]);
+    wait_until("full redundancy is back", || {
+        let is_healthy = |volume: serde_json::Value| volume["in_sync"] == volume["replicas"];
+        cluster.volume().is_some_and(is_healthy)
+    });
+    cluster.wait_until_healthy();
+    cluster.end();
 }
 
 #[test]
 fn a_node_that_joins_gets_its_share_of_replicas_under_load() {
-    let Some(cluster) = begin("a_node_that_joins_gets_its_share_of_replicas_under_load", 3, 3) else {
+    let Some(cluster) = begin_shared("a_node_that_joins_gets_its_share_of_replicas_under_load", 3, 3) else {
         return;
     };
     {

@@ -5,10 +5,11 @@ use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::MetadataExt;
 
 use unibody_harness::net::{address, run};
-use unibody_harness::{Cluster, Plan};
+use unibody_harness::{Cluster, Plan, words};
 
 use crate::cluster::fake_guest::{
-    FakeGuest, LONG, SHORT, define, entry, inside, machines, must, passes, send, slow_failover, tap, udp,
+    FakeGuest, LONG, SHORT, define, entry, has_notice, inside, machines, must, passes, send, slow_failover,
+    tap, udp, wait_for_networks,
 };
 use crate::cluster::wait_until;
 
@@ -17,16 +18,8 @@ const OUTSIDE: usize = 4;
 const IN_LAB: &str = "networks = [{ network = 'lab' }]";
 
 fn create(cluster: &Cluster, options: &str) {
-    wait_until("the cluster has networks", || {
-        !entry(cluster, 1, "networks", "default").is_null()
-    });
-    cluster.run(
-        1,
-        &["network", "create"]
-            .into_iter()
-            .chain(options.split(' '))
-            .collect::<Vec<_>>(),
-    );
+    wait_for_networks(cluster);
+    cluster.run(1, &words(&format!("network create {options}")));
 }
 
 fn delete_vm(cluster: &Cluster, name: &str) {
@@ -47,12 +40,6 @@ fn is_clean(space: &str) -> bool {
     !(must(space, "ip link") + &must(space, "nft list tables")).contains("unibody")
         && !must(space, "iptables -S").contains("ubr")
         && dnsmasq(space).is_empty()
-}
-
-fn has_notice(cluster: &Cluster, node: usize, text: &str) -> bool {
-    entry(cluster, node, "nodes", &format!("n{node}"))["notices"]
-        .to_string()
-        .contains(text)
 }
 
 /// Sends many full packets by TCP from a namespace to `address`, where `listener` has to get them.

@@ -2,22 +2,16 @@
 
 use std::sync::{Arc, Mutex};
 
-use serde_json::Value;
-use unibody_harness::Cluster;
+use unibody_harness::net::address;
+use unibody_harness::{Cluster, each};
 
 use crate::cluster::load::Load;
-use crate::cluster::{begin, end, pause, wait_until};
-
-fn leader(status: &Value) -> Option<usize> {
-    let mut nodes = status["nodes"].as_array()?.iter();
-    let leader = nodes.find(|node| node["role"] == "leader")?;
-    leader["name"].as_str()?.strip_prefix('n')?.parse().ok()
-}
+use crate::cluster::{begin_shared, end, pause, wait_until};
 
 /// Makes the leader the owner of the volume, and gives it a fault under load. `cause`: words of the notice and the event.
 fn drill(cluster: Arc<Mutex<Cluster>>, rule: &str, cause: &str) {
     let all = || cluster.lock().unwrap();
-    let sick = leader(&all().try_status(1).unwrap()).unwrap();
+    let sick = all().leader(1).unwrap();
     let (name, healthy) = (format!("n{sick}"), sick % 3 + 1);
     all().run(1, &["volume", "attach", "v", "--on", &name]);
     all().wait_until_healthy();
@@ -43,7 +37,8 @@ fn drill(cluster: Arc<Mutex<Cluster>>, rule: &str, cause: &str) {
         pause(7.0);
         before.is_some() && applied() == before
     });
-    assert_ne!(leader(&all().try_status(healthy).unwrap()), Some(sick));
+    let status = all().status(healthy);
+    assert!(!each(&status["nodes"]).any(|node| node["role"] == "leader" && node["name"] == *name));
 
     all().net().reconnect();
     all().wait_until_healthy();
@@ -59,7 +54,7 @@ fn drill(cluster: Arc<Mutex<Cluster>>, rule: &str, cause: &str) {
 
 #[test]
 fn a_leader_that_refuses_connections_is_replaced() {
-    if let Some(cluster) = begin("a_leader_that_refuses_connections_is_replaced", 3, 3) {
+    if let Some(cluster) = begin_shared("a_leader_that_refuses_connections_is_replaced", 3, 3) {
         let rule = "iifname eth0 tcp dport 7400 reject with tcp reset";
         drill(cluster, rule, "check the firewall");
     }
@@ -67,7 +62,7 @@ fn a_leader_that_refuses_connections_is_replaced() {
 
 #[test]
 fn a_node_that_gets_no_large_packets_is_left_out() {
-    if let Some(cluster) = begin("a_node_that_gets_no_large_packets_is_left_out", 3, 3) {
+    if let Some(cluster) = begin_shared("a_node_that_gets_no_large_packets_is_left_out", 3, 3) {
         drill(
             cluster,
             "iifname eth0 meta length gt 1400 drop",
@@ -78,7 +73,7 @@ fn a_node_that_gets_no_large_packets_is_left_out() {
 
 #[test]
 fn a_node_that_loses_many_packets_is_left_out() {
-    if let Some(cluster) = begin("a_node_that_loses_many_packets_is_left_out", 3, 3) {
+    if let Some(cluster) = begin_shared("a_node_that_loses_many_packets_is_left_out", 3, 3) {
         drill(
             cluster,
             "iifname eth0 numgen random mod 100 lt 35 drop",
@@ -90,19 +85,16 @@ fn a_node_that_loses_many_packets_is_left_out() {
 #[test]
 fn a_node_that_sends_no_large_packets_leaves_the_other_copies_in_sync() {
     let test = "a_node_that_sends_no_large_packets_leaves_the_other_copies_in_sync";
-    let Some(cluster) = begin(test, 3, 3) else {
+    let Some(cluster) = begin_shared(test, 3, 3) else {
         return;
     };
     let all = || cluster.lock().unwrap();
-    let sick = leader(&all().try_status(1).unwrap()).unwrap() % 3 + 1;
+    let sick = all().leader(1).unwrap() % 3 + 1;
     all().run(1, &["volume", "attach", "v", "--on", &format!("n{sick}")]);
     all().wait_until_healthy();
     let load = Load::start(&cluster);
     load.answers(1000);
-    let rule = format!(
-        "ip saddr {} meta length gt 1400 drop",
-        unibody_harness::net::address(sick)
-    );
+    let rule = format!("ip saddr {} meta length gt 1400 drop", address(sick));
     (1..=3)
         .filter(|node| *node != sick)
         .for_each(|node| all().net().filter(node, &rule));
@@ -120,26 +112,21 @@ fn a_node_that_sends_no_large_packets_leaves_the_other_copies_in_sync() {
 #[test]
 fn a_bad_link_between_leader_and_owner_moves_the_lead() {
     let test = "a_bad_link_between_leader_and_owner_moves_the_lead";
-    let Some(cluster) = begin(test, 3, 3) else {
+    let Some(cluster) = begin_shared(test, 3, 3) else {
         return;
     };
     let all = || cluster.lock().unwrap();
-    let first = leader(&all().try_status(1).unwrap()).unwrap();
+    let first = all().leader(1).unwrap();
     let (owner, third) = (first % 3 + 1, (first + 1) % 3 + 1);
     all().run(1, &["volume", "attach", "v", "--on", &format!("n{owner}")]);
     all().wait_until_healthy();
     let load = Load::start(&cluster);
     load.answers(1000);
     for (from, to) in [(first, owner), (owner, first)] {
-        let rule = format!(
-            "ip saddr {} meta length gt 1400 drop",
-            unibody_harness::net::address(from)
-        );
+        let rule = format!("ip saddr {} meta length gt 1400 drop", address(from));
         all().net().filter(to, &rule);
     }
-    wait_until("the third node leads", || {
-        all().try_status(third).and_then(|status| leader(&status)) == Some(third)
-    });
+    wait_until("the third node leads", || all().leader(third) == Some(third));
     load.answers(2000);
     all().net().reconnect();
     load.end();

@@ -3,10 +3,10 @@
 
 use std::path::Path;
 
-use unibody_harness::Cluster;
+use unibody_harness::{Cluster, each};
 use unibody_vmm_adapter::{RuntimeRoot, VmmKind, guest};
 
-use crate::cluster::{begin, end, wait_until};
+use crate::cluster::{begin, wait_until};
 
 /// The node on which the VM runs, according to the other nodes.
 fn place(cluster: &Cluster) -> Option<usize> {
@@ -25,10 +25,7 @@ fn leave_behind(cluster: &Cluster, serial: &Path) -> usize {
         guest::verdict(serial).is_some()
     });
     cluster.wait_until_healthy();
-    for other in [1, 3] {
-        cluster.net().cut(2, other);
-        cluster.net().cut(other, 2);
-    }
+    cluster.net().isolate(2, [1, 3]);
     let mut to = None;
     wait_until("the VM runs elsewhere", || {
         to = place(cluster).filter(|node| *node != 2);
@@ -49,10 +46,9 @@ fn the_old_process_of_a_moved_vm_ends_when_its_node_reconnects_or_was_removed() 
         eprintln!("SKIPPED {name}: it needs a VMM and gcc");
         return;
     }
-    let Some(shared) = begin(name, 3, 3) else {
+    let Some(mut cluster) = begin(name, 3, 3) else {
         return;
     };
-    let mut cluster = shared.lock().unwrap();
     let dir = tempfile::tempdir().unwrap();
     let [kernel, serial, spec] = ["guest", "serial", "web.toml"].map(|name| dir.path().join(name));
     std::fs::write(&kernel, guest::KERNEL).unwrap();
@@ -76,18 +72,10 @@ fn the_old_process_of_a_moved_vm_ends_when_its_node_reconnects_or_was_removed() 
 
     cluster.run(1, &["vm", "kill", "web"]);
     leave_behind(&cluster, &serial);
-    let disks = cluster.try_status(1).unwrap()["disks"].clone();
-    let mut disks = disks.as_array().unwrap().iter();
-    let lost = disks.find(|disk| disk["node"] == "n2").unwrap()["uuid"]
-        .as_str()
-        .unwrap();
-    cluster.remove_disk(lost);
+    cluster.remove_disk(&cluster.disk_id(2));
     wait_until("the node can be removed", || {
         let status = cluster.try_status(1);
-        status.is_some_and(|status| {
-            let mut disks = status["disks"].as_array().unwrap().iter();
-            disks.all(|disk| disk["node"] != "n2")
-        })
+        status.is_some_and(|status| each(&status["disks"]).all(|disk| disk["node"] != "n2"))
     });
     cluster.run(1, &["node", "remove", "n2"]);
     assert!(
@@ -100,6 +88,6 @@ fn the_old_process_of_a_moved_vm_ends_when_its_node_reconnects_or_was_removed() 
         cluster.vmm(2, "web").is_none(),
         "the node should end the old process before it ends itself"
     );
-    drop(cluster);
-    end(shared);
+    cluster.wait_until_healthy();
+    cluster.end();
 }

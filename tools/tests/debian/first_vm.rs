@@ -1,14 +1,15 @@
 //! Three machines become a cluster, a cloud image becomes a VM, and the VM survives the loss of its node.
 
-use std::fs::{self, File};
+use std::fs;
+use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use unibody_harness::Owned;
 use unibody_harness::net::{Net, address};
+use unibody_harness::{Owned, each};
 use unibody_vmm_adapter::{RuntimeRoot, find};
 
 use crate::debian::{PROGRAM, TIMEOUT, debian, documented, retry};
@@ -170,11 +171,7 @@ impl Drop for Machines {
 }
 
 fn count(list: &Value, field: &str, value: &str) -> usize {
-    list.as_array()
-        .unwrap()
-        .iter()
-        .filter(|item| item[field] == value)
-        .count()
+    each(list).filter(|item| item[field] == value).count()
 }
 
 #[test]

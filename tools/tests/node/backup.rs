@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use unibody_control::cluster::NodeConfig;
-use unibody_harness::stdout;
+use unibody_harness::{each, stdout};
 
 use super::common::{Node, Place, create_unmirrored, fails, runs};
 use crate::client::Client;
@@ -145,7 +145,7 @@ impl Scene {
 
     fn snapshots(&self) -> Vec<String> {
         let list = self.node.json(&["snapshot", "list", "v"]);
-        let snapshots = list["snapshots"].as_array().unwrap().iter();
+        let snapshots = each(&list["snapshots"]);
         snapshots
             .map(|snapshot| snapshot["name"].as_str().unwrap().to_owned())
             .collect()
@@ -322,11 +322,7 @@ fn a_schedule_runs_by_itself_and_forgets_only_its_own_backups() {
         assert_eq!(last_run(&scene.node)["error"], Value::Null);
         scene.node.run(&["backup", "schedule", "v", "--off"]);
         let list = scene.node.json(&["backup", "list"]);
-        let scheduled = list
-            .as_array()
-            .unwrap()
-            .iter()
-            .map(|backup| backup["scheduled"] == true);
+        let scheduled = each(&list).map(|backup| backup["scheduled"] == true);
         assert_eq!(scheduled.collect::<Vec<_>>(), [false, true]);
         ids.push(list[1]["id"].clone());
     }
@@ -442,14 +438,7 @@ fn a_vm_survives_the_loss_of_its_cluster() {
     node.run(&[&["backup", "restore", "web"], &access[..]].concat());
     node.run(&[&["backup", "restore", "web", "--as", "copy"], &access[..]].concat());
     let status = node.status();
-    let vm = |name: &str| {
-        status["vms"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .find(|vm| vm["name"] == name)
-            .unwrap()
-    };
+    let vm = |name: &str| each(&status["vms"]).find(|vm| vm["name"] == name).unwrap();
     assert_eq!(
         (&vm("web")["nics"][0]["mac"], &vm("web")["state"]),
         (&mac, &"stopped".into())

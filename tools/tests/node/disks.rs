@@ -1,5 +1,7 @@
 //! Disks of a node by itself return wrong data, fail, hang, fill up, are replaced and return.
 
+use unibody_harness::each;
+
 use super::common::{Node, Place, bench, fails, fill, runs, serve, serve_stateless, verify};
 
 /// A node with fault injection, and a volume that is mirrored on its two disks.
@@ -231,8 +233,7 @@ fn a_disk_that_hangs_forever_can_be_replaced() {
     assert!(refused.contains("another path"), "{refused}");
     node.run(&["disk", "replace", &b, &place.disk("c.img", "256M")]);
     node.wait("redundancy is back", |status| {
-        let mut volumes = status["volumes"].as_array().unwrap().iter();
-        volumes.all(|volume| volume["state"] == "healthy")
+        each(&status["volumes"]).all(|volume| volume["state"] == "healthy")
     });
     assert_eq!(node.status()["disks"][1]["state"], "leaving");
     // The disk completes its old requests after all. That changes nothing.

@@ -11,7 +11,7 @@ use std::os::unix::net::UnixStream;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use unibody_harness::stdout;
+use unibody_harness::{each, stdout};
 
 use super::common::{Node, Place, program, serve};
 
@@ -237,10 +237,7 @@ fn images_can_be_compressed_piped_or_downloaded() {
     let original = std::fs::read(&raw).unwrap();
     assert!(piped.len() == 61 << 20 && piped.starts_with(&original));
     let status = node.status();
-    let names: BTreeSet<_> = status["volumes"]
-        .as_array()
-        .unwrap()
-        .iter()
+    let names: BTreeSet<_> = each(&status["volumes"])
         .filter_map(|volume| volume["name"].as_str())
         .collect();
     assert_eq!(

@@ -1,6 +1,7 @@
 //! `unibody bench --job`, beside the real fio.
 
 use serde_json::Value;
+use unibody_harness::each;
 
 use crate::client::Client;
 use crate::node::common::{Node, Place, bench, fails, runs};
@@ -95,12 +96,7 @@ fn a_job_file_gives_the_jobs_and_amounts_that_fio_gives() {
                 bytes[0] + bytes[1],
             )
         };
-        all["jobs"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .map(amount)
-            .collect::<Vec<_>>()
+        each(&all["jobs"]).map(amount).collect::<Vec<_>>()
     };
     assert_eq!(amounts(&ours), amounts(&theirs));
     let (fill, mix) = (&ours["jobs"][0], &ours["jobs"][1]);
@@ -142,7 +138,7 @@ fn amounts(report: &Value) -> Vec<String> {
             ["read", "write"].map(|side| format!("{} in {}", job[side]["io_bytes"], job[side]["total_ios"]));
         format!("{} {}: {sides:?}", job["groupid"], job["jobname"])
     };
-    report["jobs"].as_array().unwrap().iter().map(amount).collect()
+    each(&report["jobs"]).map(amount).collect()
 }
 
 /// The numbers of the sectors that are not zero.

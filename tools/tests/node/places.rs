@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
+use unibody_harness::each;
+
 use super::common::{Node, Place, Scene, fails, fill, verify};
 
 fn swap(a: &str, b: &str) {
@@ -43,8 +45,8 @@ fn disks_are_recognised_after_their_paths_are_swapped() {
             swap(&paths[0], &paths[1]);
             let node = start();
             node.wait("all disks are online", |status| {
-                let mut disks = status["disks"].as_array().unwrap().iter();
-                disks.all(|disk| disk["state"] == "online") && status["volumes"][0]["state"] == "healthy"
+                each(&status["disks"]).all(|disk| disk["state"] == "online")
+                    && status["volumes"][0]["state"] == "healthy"
             });
             verify(&socket, seed);
             fill(&socket, "2");

@@ -1,5 +1,7 @@
 //! Devices with several queues, and answers to unusual requests, with a real node.
 
+use unibody_harness::each;
+
 use super::common::{Node, Place, bench, fails, runs, serve_stateless};
 
 /// Four queues use the same few blocks at the same time. Every read has to return a block as one of the writes made it.
@@ -84,7 +86,7 @@ fn a_configuration_file_and_flags_start_the_same_node() {
     .unwrap();
     let check = |node: &Node| {
         let status = node.status();
-        let cores: Vec<_> = status["reactors"].as_array().unwrap().iter().collect();
+        let cores: Vec<_> = each(&status["reactors"]).collect();
         assert!(cores.len() == 1 && cores[0]["core"] == core, "{cores:?}");
         let volume = &status["volumes"][0];
         let number = |key: &str| volume[key].as_u64().unwrap();

@@ -1,6 +1,6 @@
 //! The state directory is restored from a backup, as the manual describes.
 
-use unibody_harness::stamps;
+use unibody_harness::{each, stamps};
 
 use super::common::Scene;
 
@@ -271,7 +271,7 @@ fn volumes_created_since_the_backup_are_kept_and_their_numbers_are_not_used_agai
         node.run(&["volume", "create", name, "--size", "64M"]);
         node.wait_until_healthy();
         let status = node.status();
-        let mut volumes = status["volumes"].as_array().unwrap().iter();
+        let mut volumes = each(&status["volumes"]);
         assert!(
             volumes.all(|volume| volume["name"] != "w"),
             "an empty volume has its name"

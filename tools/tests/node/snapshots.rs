@@ -6,6 +6,7 @@
 use std::path::Path;
 
 use serde_json::Value;
+use unibody_harness::each;
 
 use super::archive::{pack, unpack};
 use super::common::{Node, Place, Scene, create_unmirrored, runs, serve};
@@ -53,7 +54,7 @@ fn check(place: &Place, node: &Node, volume: &[&str], model: &[u8]) {
 fn when_unused(node: &Node, arguments: &[&str]) {
     let is_unused = |volume: &Value| volume["counters"]["connected"].as_u64().unwrap_or(0) == 0;
     node.wait("no volume is in use", |status| {
-        status["volumes"].as_array().unwrap().iter().all(is_unused)
+        each(&status["volumes"]).all(is_unused)
     });
     node.run(arguments);
 }
@@ -65,7 +66,7 @@ fn list(node: &Node, name: &str) -> Value {
 /// The bytes that all disks use.
 fn used(status: &Value) -> u64 {
     let used = |disk: &Value| disk["capacity"].as_u64().unwrap() - disk["free"].as_u64().unwrap();
-    status["disks"].as_array().unwrap().iter().map(used).sum()
+    each(&status["disks"]).map(used).sum()
 }
 
 fn disk_format(path: &str) -> u8 {

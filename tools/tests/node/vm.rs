@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use unibody_harness::{program, stdout, wait_until};
+use unibody_harness::{each, program, stdout, wait_until};
 use unibody_vmm_adapter::{RUNTIME_ENV, RuntimeRoot, VmSpec, Vmm, VmmKind, guest};
 
 use super::common::{Node, Place, create_unmirrored};
@@ -211,11 +211,7 @@ fn a_vm_keeps_running_after_vm_start_exits_and_the_node_is_killed() {
     create_unmirrored(&node, "more", "64M", &more);
     assert_eq!(json(&["add-volume", "hold", "more", &more])["added"], "more");
     let vmms = json(&["vmms"]);
-    let other = vmms
-        .as_array()
-        .unwrap()
-        .iter()
-        .find(|vmm| vmm["vmm"] == "cloud-hypervisor");
+    let other = each(&vmms).find(|vmm| vmm["vmm"] == "cloud-hypervisor");
     if other.unwrap()["error"].is_string() {
         eprintln!(
             "SKIPPED the swap of a VM: it needs Cloud Hypervisor: {}",

@@ -1,6 +1,7 @@
 //! What the tests of VMs share.
 
 use serde_json::Value;
+use unibody_harness::each;
 pub(crate) use unibody_harness::{Cluster, wait};
 use unibody_vmm_adapter::{RuntimeRoot, VmmKind, guest};
 
@@ -29,6 +30,7 @@ pub(crate) fn volume<'a>(status: &'a Value, name: &str) -> &'a Value {
 }
 
 fn of<'a>(status: &'a Value, kind: &str, name: &str) -> &'a Value {
-    let mut all = status[kind].as_array().unwrap().iter();
-    all.find(|one| one["name"] == name).unwrap_or(&Value::Null)
+    each(&status[kind])
+        .find(|one| one["name"] == name)
+        .unwrap_or(&Value::Null)
 }

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 
-use unibody_harness::Owned;
+use unibody_harness::{Owned, each};
 use unibody_vmm_adapter::VmmKind;
 
 use crate::vms::common::{Cluster, can_run, vm, volume, wait};
@@ -28,8 +28,7 @@ fn a_vm_without_ha_gets_its_volume_healed_and_restarts_when_its_node_returns() {
     start_without_ha(&cluster, "n3");
     cluster.wait_whole(1);
     let has_replicas = |status: &serde_json::Value| {
-        let mut disks = status["disks"].as_array().unwrap().iter();
-        disks.any(|disk| disk["node"] == "n3" && disk["replicas"] != 0)
+        each(&status["disks"]).any(|disk| disk["node"] == "n3" && disk["replicas"] != 0)
     };
     assert!(has_replicas(&cluster.status(1)));
     let old = cluster.vmm(3, "web").expect("it runs there");

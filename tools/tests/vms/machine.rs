@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 use unibody_harness::guest::boot_disk;
+use unibody_harness::{each, words};
 use unibody_vmm_adapter::{VmmKind, boot_id};
 
 use crate::vms::common::{Cluster, KEY, can_run, vm, wait};
@@ -30,7 +31,7 @@ fn booted(flags: &str) -> Cluster {
 }
 
 fn run(cluster: &Cluster, line: &str) -> String {
-    cluster.run(1, &line.split_whitespace().collect::<Vec<_>>())
+    cluster.run(1, &words(line))
 }
 
 fn ask_qemu(cluster: &Cluster, name: &str, command: &str) -> Value {
@@ -48,7 +49,7 @@ fn ask_qemu(cluster: &Cluster, name: &str, command: &str) -> Value {
 fn disks(cluster: &Cluster, name: &str) -> BTreeMap<u64, String> {
     cluster.console_shows(1, name, "both sectors");
     let buses = ask_qemu(cluster, name, "query-pci");
-    let ports = buses[0]["devices"].as_array().unwrap().iter();
+    let ports = each(&buses[0]["devices"]);
     let disks = ports.filter_map(|port| port["pci_bridge"]["devices"].get(0));
     let place = |disk: &Value| {
         (
@@ -129,8 +130,7 @@ fn added_disks_and_the_uuid_are_the_same_after_a_start_and_a_clone_is_another_ma
     run(&cluster, "snapshot take b second");
     let all = cluster.json(1, &["snapshot", "list"]);
     let has = |of: &str, kind: &str, snapshot: &str| {
-        let mut lists = all.as_array().unwrap().iter();
-        lists.any(|list| {
+        each(&all).any(|list| {
             list["of"] == of && list["kind"] == kind && list["snapshots"].to_string().contains(snapshot)
         })
     };

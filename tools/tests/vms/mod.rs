@@ -14,6 +14,7 @@ mod terminal;
 mod viewer;
 
 use common::{Cluster, can_run, vm, volume, wait};
+use unibody_harness::each;
 use unibody_vmm_adapter::VmmKind;
 
 /// The index of a node by its name, `n1` and so on.
@@ -235,7 +236,7 @@ fn a_vm_that_fits_nowhere_waits() {
     });
     assert!(vm(&waits, "c")["node"].is_null());
     let free = |status: &serde_json::Value| {
-        let nodes = status["nodes"].as_array().unwrap().iter();
+        let nodes = each(&status["nodes"]);
         nodes
             .map(|node| node["memory_free"].as_u64().unwrap() >> 20)
             .collect::<Vec<_>>()

@@ -3,13 +3,14 @@
 use std::path::Path;
 
 use serde_json::Value;
+use unibody_harness::each;
 
 use crate::vms::common::{Cluster, volume};
 
 /// Waits until a node has disks in these states, in the order of their names.
 fn wait_disks(cluster: &Cluster, node: &str, wanted: &[&str]) {
     cluster.wait(1, &format!("the disks of {node} are {wanted:?}"), |status| {
-        let disks = status["disks"].as_array().unwrap().iter();
+        let disks = each(&status["disks"]);
         let of_node = disks.filter(|disk| disk["node"] == node);
         let states: Vec<&Value> = of_node.map(|disk| &disk["state"]).collect();
         states == wanted

@@ -3,13 +3,10 @@
 use std::os::unix::fs::MetadataExt;
 
 use unibody_harness::guest::boot_disk;
+use unibody_harness::{each, words};
 use unibody_vmm_adapter::VmmKind;
 
 use super::common::{Cluster, can_run, vm, volume, wait};
-
-fn words(line: &str) -> Vec<&str> {
-    line.split(' ').collect()
-}
 
 /// Fills or verifies the first 4 MiB of a volume, on a node.
 fn stamps(cluster: &Cluster, node: usize, name: &str, mode: &str, seed: &str) {
@@ -75,16 +72,12 @@ fn all_disks_of_a_vm_are_restored_and_cloned_together_and_clones_survive_a_node(
     );
     cluster.run(1, &words("vm delete web --volumes --snapshots"));
     cluster.wait(1, "the kept volumes are swept", |status| {
-        let mut volumes = status["volumes"].as_array().unwrap().iter();
-        volumes.all(|volume| volume["past"]["freeing"] != true && volume["state"] == "healthy")
+        each(&status["volumes"])
+            .all(|volume| volume["past"]["freeing"] != true && volume["state"] == "healthy")
     });
     cluster.kill(3);
     cluster.wait(1, "no volume is left on the node", |status| {
-        status["volumes"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .all(|volume| volume["owner"] == "n1" || volume["owner"] == "n2")
+        each(&status["volumes"]).all(|volume| volume["owner"] == "n1" || volume["owner"] == "n2")
     });
     both(&cluster, "w1", "--verify-only", "2");
     both(&cluster, "w2", "--verify-only", "3");
