@@ -3,10 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use unibody_harness::guest::{GuestVolume, LinuxGuest, LinuxOptions, boot_files};
+use unibody_harness::guest::{LinuxGuest, boot_files};
 use unibody_harness::{Cluster, tool};
 
 use crate::cluster::{begin, pause, wait_until};
+use crate::guest::cache;
 
 const SHORT: Duration = Duration::from_secs(60);
 const LONG: Duration = Duration::from_secs(300);
@@ -15,17 +16,8 @@ const FIO: &str = "fio --name=v --directory=/mnt --size=12m --numjobs=4 --group_
                    --ioengine=libaio --direct=1 --iodepth=4 --fsync=32 --verify=crc32c --verify_fatal=1 --randseed=7";
 
 fn start(cluster: &Cluster, workdir: &Path) -> LinuxGuest {
-    let volume = cluster.volume().unwrap();
-    let options = LinuxOptions {
-        volumes: vec![GuestVolume {
-            socket: volume["socket"].as_str().unwrap().into(),
-            queues: 1,
-        }],
-        workdir: workdir.to_owned(),
-        cache: Path::new(env!("CARGO_TARGET_TMPDIR")).join("guest"),
-        vcpus: 1,
-    };
-    LinuxGuest::start(&options).unwrap()
+    let socket = cluster.volume().unwrap()["socket"].as_str().unwrap().into();
+    LinuxGuest::start(&[socket], 1, workdir, &cache()).unwrap()
 }
 
 /// Writes and syncs a file. When this returns, the file is durable.
@@ -41,7 +33,7 @@ fn write_mark(guest: &mut LinuxGuest, marks: &mut Vec<String>, what: &str) {
 
 fn needs() -> anyhow::Result<PathBuf> {
     let dir = tempfile::tempdir()?;
-    boot_files(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("guest"), dir.path())?;
+    boot_files(&cache(), dir.path())?;
     tool("qemu-system-x86_64", "qemu-system-x86")
 }
 

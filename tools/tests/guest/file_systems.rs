@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use serde_json::json;
 use unibody_client::socket::Request;
-use unibody_harness::guest::{GuestVolume, LinuxGuest, LinuxOptions};
+use unibody_harness::guest::LinuxGuest;
 use unibody_harness::run;
 
 use super::node::Node;
@@ -24,17 +24,6 @@ const FILE_SYSTEMS: [(&str, &str, &[&str]); 3] = [
 ];
 const VOLUME: &str = "size=320M,mirror=2,width=1";
 
-fn fail(node: &Node, disk: usize) -> Result<()> {
-    let (disk, force) = (node.disk(disk), false);
-    node.ask(&Request::DiskFail { disk, force }).map(drop)
-}
-
-fn put_back(node: &Node, disk: usize) -> Result<()> {
-    let (disk, older) = (node.disk(disk), false);
-    node.ask(&Request::DiskReturn { disk, older })?;
-    node.heal()
-}
-
 /// Lets the guest work through all faults. Leaves the replicas on the second and third disk.
 fn work(dir: &Path) -> Result<()> {
     Node::format(dir, 3, 1 << 30)?;
@@ -45,16 +34,7 @@ fn work(dir: &Path) -> Result<()> {
             json!({"command": "volume-create", "name": name, "size": 320 << 20, "socket": socket(name)});
         node.ask(&serde_json::from_value(create)?)?;
     }
-    let volumes = FILE_SYSTEMS.map(|(name, ..)| GuestVolume {
-        socket: socket(name),
-        queues: 1,
-    });
-    let mut guest = LinuxGuest::start(&LinuxOptions {
-        volumes: volumes.into(),
-        workdir: dir.to_path_buf(),
-        cache: cache(),
-        vcpus: 1,
-    })?;
+    let mut guest = LinuxGuest::start(&FILE_SYSTEMS.map(|(name, ..)| socket(name)), 1, dir, &cache())?;
     guest.must(
         "for m in $(cat /modules/file-systems); do insmod /modules/$m || exit; done",
         LONG,
@@ -70,15 +50,15 @@ fn work(dir: &Path) -> Result<()> {
          cp -a /usr $d/$((n % 3)); echo $n >>$d/log; done; sync; done'",
     )?;
     wait_for_writes(&node)?;
-    fail(&node, 1)?;
+    node.fail(1)?;
     wait_for_writes(&node)?;
-    put_back(&node, 1)?;
+    node.put_back(1)?;
     wait_for_writes(&node)?;
-    node.kill()?;
+    node.kill();
     let node = Node::start(dir, 2, VOLUME)?;
     wait_for_writes(&node)?;
     node.heal()?;
-    fail(&node, 0)?;
+    node.fail(0)?;
     let (disk, spec, lost) = (node.disk(0), node.disk(2), false);
     node.ask(&Request::DiskReplace { disk, spec, lost })?;
     wait_for_writes(&node)?;
@@ -91,11 +71,12 @@ fn work(dir: &Path) -> Result<()> {
         LONG,
     )?;
     // Unmounting changes the superblocks for the last time. No later write hides what a resync leaves out.
-    fail(&node, 2)?;
+    node.fail(2)?;
     guest.must("umount /mnt/*", LONG)?;
     guest.poweroff()?;
-    put_back(&node, 2)?;
-    node.kill()
+    node.put_back(2)?;
+    node.kill();
+    Ok(())
 }
 
 #[test]
@@ -119,7 +100,7 @@ fn each_replica_of_ext4_xfs_and_btrfs_is_equal_to_the_other_and_passes_its_check
             run(export.arg("--control").arg(dir.join("state/control.sock")))?;
             run(Command::new(check[0]).args(&check[1..]).arg(image(name, kept)))?;
         }
-        node.kill()?;
+        node.kill();
         std::fs::remove_dir_all(&dir)?;
     }
     for (name, ..) in FILE_SYSTEMS {

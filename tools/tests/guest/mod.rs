@@ -3,6 +3,7 @@
 mod file_systems;
 mod node;
 mod selfcheck;
+mod tiny;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -10,11 +11,11 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use node::Node;
+use tiny::Tiny;
 use unibody_client::socket::Request;
 use unibody_client::status::NodeStatus;
-use unibody_harness::guest::{GuestVolume, LinuxGuest, LinuxOptions, boot_disk, pvh};
-use unibody_harness::wait_until;
-use unibody_vmm_adapter::{CloudHypervisor, Phase, Qemu, RuntimeRoot, VmSpec, Vmm, VmmKind, swap};
+use unibody_harness::guest::{LinuxGuest, boot_disk, pvh};
+use unibody_vmm_adapter::{CloudHypervisor, Qemu, VmSpec, Vmm, swap};
 
 const SHORT: Duration = Duration::from_secs(60);
 const LONG: Duration = Duration::from_secs(300);
@@ -22,22 +23,14 @@ const VOLUME: &str = "size=256M,mirror=2,queues=4";
 /// Arguments with which QEMU boots from a disk.
 const SEABIOS: &str = "/usr/share/seabios/bios-256k.bin";
 
-fn cache() -> PathBuf {
+pub(crate) fn cache() -> PathBuf {
     Path::new(env!("CARGO_TARGET_TMPDIR")).join("guest")
 }
 
 /// A Linux that has the volume of each node.
 fn linux<'a>(nodes: impl IntoIterator<Item = &'a Node>, dir: &Path) -> Result<LinuxGuest> {
-    let volume = |node: &Node| GuestVolume {
-        socket: node.socket(),
-        queues: 4,
-    };
-    LinuxGuest::start(&LinuxOptions {
-        volumes: nodes.into_iter().map(volume).collect(),
-        workdir: dir.to_path_buf(),
-        cache: cache(),
-        vcpus: 4,
-    })
+    let sockets: Vec<_> = nodes.into_iter().map(Node::socket).collect();
+    LinuxGuest::start(&sockets, 4, dir, &cache())
 }
 
 /// Waits until the guest has written some more.
@@ -70,19 +63,14 @@ fn a_linux_guest_survives_a_failed_disk_and_a_killed_data_plane() -> Result<()> 
          --fsync=64 --rate_iops=400 --verify=crc32c --do_verify=1 --verify_fatal=1 --randrepeat=0; done'",
     )?;
     wait_for_writes(&node)?;
-    let disk = node.disk(1);
-    node.ask(&Request::DiskFail {
-        disk: disk.clone(),
-        force: false,
-    })?;
+    node.fail(1)?;
     node.wait("the failed disk is out", |status| {
         status.volumes[0].state == "degraded" && status.disks[1].state == "failed"
     })?;
     wait_for_writes(&node)?;
-    node.ask(&Request::DiskReturn { disk, older: false })?;
-    node.heal()?;
+    node.put_back(1)?;
     wait_for_writes(&node)?;
-    node.kill()?;
+    node.kill();
     let node = Node::start(dir, 3, VOLUME)?;
     wait_for_writes(&node)?;
     guest.must("touch /tmp/stop", SHORT)?;
@@ -141,61 +129,31 @@ fn a_volume_keeps_its_data_when_its_vm_changes_the_vmm() -> Result<()> {
     let dir = dir.path();
     Node::format(dir, 2, 256 << 20)?;
     let node = Node::start(dir, 2, "size=64M,mirror=2")?;
-    let kernel = pvh::build(&cache())?;
-    let root = RuntimeRoot::new(dir.join("run"));
-    let (qemu, cloud) = (Qemu::new(root.clone()), CloudHypervisor::new(root.clone()));
-    let vms = VmGuard(root);
-    let log = |work: &str| dir.join(format!("{}.serial", work.replace(' ', "-")));
-    let spec = |work: &str| {
-        VmSpec::parse(&format!(
-            "name = 'tiny'\nmemory = '64M'\nserial_log = '{}'\n[boot]\nkernel = '{}'\ncmdline = '{work}'\n[[volumes]]\n\
-             name = 'root'\nsocket = '{}'\n",
-            log(work).display(),
-            kernel.display(),
-            dir.join("v.sock").display()
-        ))
-    };
-    let run = |vmm: &dyn Vmm, work: &str| -> Result<String> {
-        vmm.start(&spec(work)?)?;
-        let verdict = pvh::verdict(&log(work), LONG)?;
-        ensure!(wait_until(SHORT, || vmm
-            .status("tiny")
-            .is_ok_and(|status| status.phase == Phase::Stopped)));
-        vmm.kill("tiny")?;
-        Ok(verdict)
-    };
-    ensure!(run(&qemu, "write one")?.starts_with("wrote "));
+    let tiny = Tiny::new(dir, node.socket())?;
+    let (qemu, cloud) = (
+        Qemu::new(tiny.root.clone()),
+        CloudHypervisor::new(tiny.root.clone()),
+    );
+    ensure!(tiny.run(&qemu, "write one")?.starts_with("wrote "));
     if let Err(error) = cloud.probe() {
         eprintln!(
             "SKIPPED the half of a_volume_keeps_its_data_when_its_vm_changes_the_vmm that needs Cloud Hypervisor: {error}"
         );
-        run(&qemu, "verify one")?;
+        tiny.run(&qemu, "verify one")?;
         return node.finish();
     }
-    run(&cloud, "verify one")?;
-    run(&cloud, "write two")?;
-    node.kill()?;
+    tiny.run(&cloud, "verify one")?;
+    tiny.run(&cloud, "write two")?;
+    node.kill();
     let node = Node::start(dir, 2, "size=64M,mirror=2")?;
-    run(&qemu, "verify two")?;
+    tiny.run(&qemu, "verify two")?;
 
-    cloud.start(&spec("hold three")?)?;
-    pvh::verdict(&log("hold three"), LONG)?;
-    swap(&spec("verify three")?, &cloud, &qemu, Duration::from_secs(1))?;
-    pvh::verdict(&log("verify three"), LONG)?;
-    drop(vms);
+    cloud.start(&tiny.spec("hold three")?)?;
+    pvh::verdict(&tiny.serial("hold three"), LONG)?;
+    swap(&tiny.spec("verify three")?, &cloud, &qemu, Duration::from_secs(1))?;
+    pvh::verdict(&tiny.serial("verify three"), LONG)?;
+    drop(tiny);
     node.finish()
-}
-
-/// Kills the test's VM when this is dropped.
-struct VmGuard(RuntimeRoot);
-
-impl Drop for VmGuard {
-    fn drop(&mut self) {
-        for kind in VmmKind::ALL {
-            // It runs under one of them at most, and the other returns an error.
-            kind.adapter(self.0.clone()).kill("tiny").ok();
-        }
-    }
 }
 
 /// Checks that every replica has the guest's data, by removing each disk in turn.
@@ -212,21 +170,13 @@ fn each_replica_has_the_guests_whole_file_system() -> Result<()> {
         LONG,
     )?;
     for disk in 0..2 {
-        let name = node.disk(disk);
-        node.ask(&Request::DiskFail {
-            disk: name.clone(),
-            force: false,
-        })?;
+        node.fail(disk)?;
         node.wait("the disk is out", |status| {
             status.disks[disk].state == "failed" && status.volumes[0].state == "degraded"
         })?;
         guest.must("echo 3 >/proc/sys/vm/drop_caches; e2fsck -fn /dev/vda", LONG)?;
         guest.must("mount -o ro /dev/vda /mnt && test $(sha256sum /mnt/big | cut -d' ' -f1) = $(cat /mnt/sum) && umount /mnt", LONG)?;
-        node.ask(&Request::DiskReturn {
-            disk: name,
-            older: false,
-        })?;
-        node.heal()?;
+        node.put_back(disk)?;
     }
     guest.poweroff()?;
     node.finish()
@@ -314,15 +264,14 @@ fn a_guest_uses_resize_discard_zeroing_and_boot() -> Result<()> {
     )?;
     guest.poweroff()?;
     let log = dir.join("firmware.serial");
-    let root = RuntimeRoot::new(dir.join("run"));
-    let vms = VmGuard(root.clone());
-    Qemu::new(root).start(&VmSpec::parse(&format!(
+    let tiny = Tiny::new(dir, node.socket())?;
+    Qemu::new(tiny.root.clone()).start(&VmSpec::parse(&format!(
         "name = 'tiny'\nmemory = '64M'\nserial_log = '{}'\n[boot.firmware]\nqemu = '{SEABIOS}'\n[[volumes]]\nname = 'root'\n\
          socket = '{}'\n",
         log.display(),
         node.socket().display()
     ))?)?;
     ensure!(pvh::verdict(&log, LONG)? == "both sectors");
-    drop(vms);
+    drop(tiny);
     node.finish()
 }

@@ -89,10 +89,22 @@ impl Node {
         })
     }
 
+    /// Takes a disk out.
+    pub(crate) fn fail(&self, disk: usize) -> Result<()> {
+        let (disk, force) = (self.disk(disk), false);
+        self.ask(&Request::DiskFail { disk, force }).map(drop)
+    }
+
+    /// Returns a disk, and waits for full redundancy.
+    pub(crate) fn put_back(&self, disk: usize) -> Result<()> {
+        let (disk, older) = (self.disk(disk), false);
+        self.ask(&Request::DiskReturn { disk, older })?;
+        self.heal()
+    }
+
     /// Kills the node.
-    pub(crate) fn kill(self) -> Result<()> {
+    pub(crate) fn kill(self) {
         self.process.kill();
-        Ok(())
     }
 
     /// Ends the node with SIGTERM, and checks every disk offline.

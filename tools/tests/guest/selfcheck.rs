@@ -8,24 +8,16 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use unibody_harness::guest::backend::StorageDaemon;
-use unibody_harness::guest::{GuestVolume, LinuxGuest, LinuxOptions, boot_files, pvh};
+use unibody_harness::guest::{LinuxGuest, boot_files, pvh};
 use unibody_harness::{run, tool, wait_until};
 use unibody_vmm_adapter::{
-    CloudHypervisor, Phase, Qemu, RuntimeRoot, Stopped, VmSpec, Vmm, VmmError, VmmKind, VolumeSpec, swap,
+    CloudHypervisor, Phase, Qemu, RuntimeRoot, Stopped, Vmm, VmmError, VmmKind, VolumeSpec, swap,
 };
 
-const SHORT: Duration = Duration::from_secs(60);
-const LONG: Duration = Duration::from_secs(300);
+use super::tiny::Tiny;
+use super::{LONG, SHORT, cache};
 
-fn cache() -> PathBuf {
-    Path::new(env!("CARGO_TARGET_TMPDIR")).join("guest")
-}
-
-fn image(dir: &Path, bytes: u64) -> Result<PathBuf> {
-    image_named(dir, "disk.img", bytes)
-}
-
-fn image_named(dir: &Path, name: &str, bytes: u64) -> Result<PathBuf> {
+fn image(dir: &Path, name: &str, bytes: u64) -> Result<PathBuf> {
     let path = dir.join(name);
     File::create(&path)?.set_len(bytes)?;
     Ok(path)
@@ -34,19 +26,11 @@ fn image_named(dir: &Path, name: &str, bytes: u64) -> Result<PathBuf> {
 #[test]
 fn a_linux_guest_creates_a_file_system_and_its_data_is_on_the_disk() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let image = image(dir.path(), 256 << 20)?;
+    let image = image(dir.path(), "disk.img", 256 << 20)?;
     let daemon = StorageDaemon::start(&image, &dir.path().join("disk.sock"), 2)?;
-    let volumes = vec![GuestVolume {
-        socket: daemon.socket().to_path_buf(),
-        queues: 2,
-    }];
-    let options = LinuxOptions {
-        volumes,
-        workdir: dir.path().to_path_buf(),
-        cache: cache(),
-        vcpus: 2,
-    };
-    let mut guest = LinuxGuest::start(&options)?;
+    let linux =
+        |daemon: &StorageDaemon| LinuxGuest::start(&[daemon.socket().into()], 2, dir.path(), &cache());
+    let mut guest = linux(&daemon)?;
 
     let (code, output) = guest.run("echo out; echo err >&2; exit 7", SHORT)?;
     ensure!(
@@ -61,11 +45,7 @@ fn a_linux_guest_creates_a_file_system_and_its_data_is_on_the_disk() -> Result<(
 
     daemon.stop();
     let daemon = StorageDaemon::start(&image, &dir.path().join("again.sock"), 2)?;
-    let volumes = vec![GuestVolume {
-        socket: daemon.socket().to_path_buf(),
-        queues: 2,
-    }];
-    let mut guest = LinuxGuest::start(&LinuxOptions { volumes, ..options })?;
+    let mut guest = linux(&daemon)?;
     guest.must(
         "test -b /dev/vda && mkfs.ext4 -q /dev/vda && mount /dev/vda /mnt",
         LONG,
@@ -97,18 +77,17 @@ fn a_linux_guest_creates_a_file_system_and_its_data_is_on_the_disk() -> Result<(
     Ok(())
 }
 
-/// One VM with one disk and the tiny kernel. It is killed when this is dropped, under whichever VMM it runs.
+/// The tiny VM, with a disk of qemu-storage-daemon.
 struct Bench {
+    tiny: Tiny,
+    _daemon: StorageDaemon,
     dir: tempfile::TempDir,
-    root: RuntimeRoot,
-    daemon: StorageDaemon,
-    kernel: PathBuf,
 }
 
 impl Bench {
     /// Creates a second volume, `more`. Returns it with the daemon that serves it.
     fn another_volume(&self) -> Result<(StorageDaemon, VolumeSpec)> {
-        let image = image_named(self.dir.path(), "more.img", 16 << 20)?;
+        let image = image(self.dir.path(), "more.img", 16 << 20)?;
         let daemon = StorageDaemon::start(&image, &self.dir.path().join("more.sock"), 1)?;
         let volume = VolumeSpec {
             name: "more".to_owned(),
@@ -121,61 +100,13 @@ impl Bench {
 
     fn new() -> Result<Self> {
         let dir = tempfile::tempdir()?;
-        let image = image(dir.path(), 64 << 20)?;
+        let image = image(dir.path(), "disk.img", 64 << 20)?;
         let daemon = StorageDaemon::start(&image, &dir.path().join("disk.sock"), 1)?;
-        let root = RuntimeRoot::new(dir.path().join("run"));
         Ok(Bench {
-            root,
-            daemon,
-            kernel: pvh::build(&cache())?,
+            tiny: Tiny::new(dir.path(), daemon.socket().to_path_buf())?,
+            _daemon: daemon,
             dir,
         })
-    }
-
-    /// The specification of the VM, with `work` as its kernel command line. Each command line has its own serial log.
-    fn spec(&self, work: &str) -> Result<VmSpec> {
-        let (kernel, socket) = (self.kernel.display(), self.daemon.socket().display());
-        let log = self.serial(work);
-        Ok(VmSpec::parse(&format!(
-            "name = 'tiny'\nmemory = '64M'\nserial_log = '{}'\n[boot]\nkernel = '{kernel}'\ncmdline = '{work}'\n\
-             [[volumes]]\nname = 'root'\nsocket = '{socket}'\n",
-            log.display()
-        ))?)
-    }
-
-    fn serial(&self, work: &str) -> PathBuf {
-        self.dir.path().join(format!("{}.serial", work.replace(' ', "-")))
-    }
-
-    /// Starts the VM, and waits until it has powered itself off. Returns the guest's result.
-    fn run(&self, vmm: &dyn Vmm, work: &str) -> Result<String> {
-        let log = self.serial(work);
-        if log.exists() {
-            std::fs::remove_file(&log)?;
-        }
-        for notice in vmm.start(&self.spec(work)?)?.notices {
-            eprintln!("{}: {notice}", vmm.kind());
-        }
-        let verdict = pvh::verdict(&log, LONG);
-        ensure!(
-            verdict.is_err()
-                || wait_until(SHORT, || vmm
-                    .status("tiny")
-                    .is_ok_and(|status| status.phase == Phase::Stopped)),
-            "{} did not end after its guest powered off",
-            vmm.kind()
-        );
-        vmm.kill("tiny")?;
-        verdict
-    }
-}
-
-impl Drop for Bench {
-    fn drop(&mut self) {
-        for kind in VmmKind::ALL {
-            // It runs under at most one of them. The other returns an error.
-            let _ = kind.adapter(self.root.clone()).kill("tiny");
-        }
     }
 }
 
@@ -194,14 +125,15 @@ fn usable(vmm: &dyn Vmm, test: &str) -> bool {
 }
 
 fn check_content(vmm: &dyn Vmm, bench: &Bench) -> Result<()> {
-    let wrote = bench.run(vmm, "write one")?;
+    let wrote = bench.tiny.run(vmm, "write one")?;
     ensure!(wrote.starts_with("wrote "), "{wrote}");
-    let verified = bench.run(vmm, "verify one")?;
+    let verified = bench.tiny.run(vmm, "verify one")?;
     ensure!(
         verified.replace("verified", "wrote") == wrote,
         "{verified} is another token than {wrote}"
     );
     let other = bench
+        .tiny
         .run(vmm, "verify two")
         .err()
         .context("a guest that finds another token must fail")?;
@@ -212,13 +144,13 @@ fn check_content(vmm: &dyn Vmm, bench: &Bench) -> Result<()> {
 #[test]
 fn the_tiny_guest_checks_a_disk_under_qemu() -> Result<()> {
     let bench = Bench::new()?;
-    check_content(&Qemu::new(bench.root.clone()), &bench)
+    check_content(&Qemu::new(bench.tiny.root.clone()), &bench)
 }
 
 #[test]
 fn the_tiny_guest_checks_a_disk_under_cloud_hypervisor() -> Result<()> {
     let bench = Bench::new()?;
-    let vmm = CloudHypervisor::new(bench.root.clone());
+    let vmm = CloudHypervisor::new(bench.tiny.root.clone());
     if !usable(&vmm, "the_tiny_guest_checks_a_disk_under_cloud_hypervisor") {
         return Ok(());
     }
@@ -229,17 +161,17 @@ fn the_tiny_guest_checks_a_disk_under_cloud_hypervisor() -> Result<()> {
 fn a_vm_moves_to_the_other_vmm_and_back_with_its_disk() -> Result<()> {
     let bench = Bench::new()?;
     let (qemu, cloud) = (
-        Qemu::new(bench.root.clone()),
-        CloudHypervisor::new(bench.root.clone()),
+        Qemu::new(bench.tiny.root.clone()),
+        CloudHypervisor::new(bench.tiny.root.clone()),
     );
     if !usable(&cloud, "a_vm_moves_to_the_other_vmm_and_back_with_its_disk") {
         return Ok(());
     }
     let (second, first): (&dyn Vmm, &dyn Vmm) = (&cloud, &qemu);
-    qemu.start(&bench.spec("hold there")?)?;
-    pvh::verdict(&bench.serial("hold there"), LONG)?;
+    qemu.start(&bench.tiny.spec("hold there")?)?;
+    pvh::verdict(&bench.tiny.serial("hold there"), LONG)?;
     let (stopped, _) = swap(
-        &bench.spec("verify there")?,
+        &bench.tiny.spec("verify there")?,
         first,
         second,
         Duration::from_secs(1),
@@ -248,31 +180,36 @@ fn a_vm_moves_to_the_other_vmm_and_back_with_its_disk() -> Result<()> {
         stopped == Stopped::Killed,
         "a guest that ignores its power button must be killed, not {stopped:?}"
     );
-    pvh::verdict(&bench.serial("verify there"), LONG)?;
+    pvh::verdict(&bench.tiny.serial("verify there"), LONG)?;
     cloud.kill("tiny")?;
-    cloud.start(&bench.spec("hold back")?)?;
-    pvh::verdict(&bench.serial("hold back"), LONG)?;
-    swap(&bench.spec("verify back")?, second, first, Duration::from_secs(1))?;
-    pvh::verdict(&bench.serial("verify back"), LONG)?;
+    cloud.start(&bench.tiny.spec("hold back")?)?;
+    pvh::verdict(&bench.tiny.serial("hold back"), LONG)?;
+    swap(
+        &bench.tiny.spec("verify back")?,
+        second,
+        first,
+        Duration::from_secs(1),
+    )?;
+    pvh::verdict(&bench.tiny.serial("verify back"), LONG)?;
     Ok(())
 }
 
 /// Tests all operations on a VM under one VMM. Each step uses a new adapter, as a new command would.
 fn check_operations(kind: VmmKind) -> Result<()> {
     let bench = Bench::new()?;
-    let vmm = || kind.adapter(RuntimeRoot::new(bench.root.path()));
+    let vmm = || kind.adapter(RuntimeRoot::new(bench.tiny.root.path()));
     let phase = || vmm().status("tiny").map(|status| status.phase);
     ensure!(phase()? == Phase::Stopped);
     ensure!(vmm().stop("tiny", SHORT.into())? == Stopped::WasNotRunning);
     ensure!(matches!(vmm().pause("tiny"), Err(VmmError::NotRunning { .. })));
 
-    let spec = bench.spec("hold x")?;
+    let spec = bench.tiny.spec("hold x")?;
     let process = vmm().start(&spec)?.process;
-    pvh::verdict(&bench.serial("hold x"), LONG)?;
+    pvh::verdict(&bench.tiny.serial("hold x"), LONG)?;
     ensure!(phase()? == Phase::Running, "{:?}", phase()?);
-    ensure!(unibody_vmm_adapter::find(&bench.root, "tiny")?.is_some_and(|found| found.kind() == kind));
+    ensure!(unibody_vmm_adapter::find(&bench.tiny.root, "tiny")?.is_some_and(|found| found.kind() == kind));
     for other in VmmKind::ALL {
-        let refused = other.adapter(bench.root.clone()).start(&spec);
+        let refused = other.adapter(bench.tiny.root.clone()).start(&spec);
         ensure!(
             matches!(
                 refused,
@@ -286,28 +223,26 @@ fn check_operations(kind: VmmKind) -> Result<()> {
     vmm().resume("tiny")?;
     ensure!(phase()? == Phase::Running);
 
-    let more = image_named(bench.dir.path(), "more.img", 16 << 20)?;
-    let daemon = StorageDaemon::start(&more, &bench.dir.path().join("more.sock"), 1)?;
-    let volume = |name: &str, socket: &Path| VolumeSpec {
-        name: name.to_owned(),
-        socket: socket.to_path_buf(),
-        queues: 1,
-        readonly: false,
-    };
-    let not_served = vmm().add_volume("tiny", &volume("more", &bench.dir.path().join("missing.sock")));
+    let (_daemon, more) = bench.another_volume()?;
+    let socket = bench.dir.path().join("missing.sock");
+    let not_served = vmm().add_volume(
+        "tiny",
+        &VolumeSpec {
+            socket,
+            ..more.clone()
+        },
+    );
     ensure!(
         matches!(not_served, Err(VmmError::Volume { .. })),
         "{not_served:?}"
     );
-    vmm().add_volume("tiny", &volume("more", daemon.socket()))?;
+    vmm().add_volume("tiny", &more)?;
     ensure!(
-        bench.root.spec("tiny")?.volumes.len() == 2,
+        bench.tiny.root.spec("tiny")?.volumes.len() == 2,
         "the kept specification must have the new volume"
     );
     ensure!(
-        vmm()
-            .add_volume("tiny", &volume("more", daemon.socket()))
-            .is_err(),
+        vmm().add_volume("tiny", &more).is_err(),
         "the same volume must not be added twice"
     );
     let none = vmm().remove_volume("tiny", "none", SHORT.into());
@@ -317,13 +252,13 @@ fn check_operations(kind: VmmKind) -> Result<()> {
         .err()
         .context("this guest should never release a volume")?;
     ensure!(kept.to_string().contains("did not let go"), "{kept}");
-    ensure!(bench.root.spec("tiny")?.volumes.len() == 2);
+    ensure!(bench.tiny.root.spec("tiny")?.volumes.len() == 2);
 
     ensure!(process.is_alive());
     ensure!(vmm().stop("tiny", Duration::from_secs(1).into())? == Stopped::Killed);
     ensure!(!process.is_alive() && phase()? == Phase::Stopped);
 
-    let mut broken = bench.spec("hold x")?;
+    let mut broken = bench.tiny.spec("hold x")?;
     (broken.vcpus, broken.volumes[0].queues) = (9, 9);
     let failed = vmm()
         .start(&broken)
@@ -355,18 +290,22 @@ fn all_operations_work_under_cloud_hypervisor() -> Result<()> {
 #[test]
 fn cloud_hypervisor_removes_a_disk_that_the_guest_releases() -> Result<()> {
     let bench = Bench::new()?;
-    let vmm = CloudHypervisor::new(bench.root.clone());
+    let vmm = CloudHypervisor::new(bench.tiny.root.clone());
     if !usable(&vmm, "cloud_hypervisor_removes_a_disk_that_the_guest_releases") {
         return Ok(());
     }
-    vmm.start(&bench.spec("yield x")?)?;
-    pvh::verdict(&bench.serial("yield x"), LONG)?;
+    vmm.start(&bench.tiny.spec("yield x")?)?;
+    pvh::verdict(&bench.tiny.serial("yield x"), LONG)?;
     let (_daemon, volume) = bench.another_volume()?;
     for _ in 0..2 {
         vmm.add_volume("tiny", &volume)?;
-        vmm.remove_volume("tiny", "more", SHORT.into())
-            .with_context(|| format!("the guest: {:?}", pvh::verdict(&bench.serial("yield x"), SHORT)))?;
-        ensure!(bench.root.spec("tiny")?.volumes.len() == 1);
+        vmm.remove_volume("tiny", "more", SHORT.into()).with_context(|| {
+            format!(
+                "the guest: {:?}",
+                pvh::verdict(&bench.tiny.serial("yield x"), SHORT)
+            )
+        })?;
+        ensure!(bench.tiny.root.spec("tiny")?.volumes.len() == 1);
     }
     Ok(())
 }
@@ -375,12 +314,12 @@ fn cloud_hypervisor_removes_a_disk_that_the_guest_releases() -> Result<()> {
 #[test]
 fn a_linux_guest_supports_hot_plug_and_the_power_button() -> Result<()> {
     let bench = Bench::new()?;
-    let vmm = Qemu::new(bench.root.clone());
+    let vmm = Qemu::new(bench.tiny.root.clone());
     let (kernel, initramfs) = boot_files(&cache(), bench.dir.path())?;
-    let mut spec = bench.spec("console=ttyS0 watch")?;
+    let mut spec = bench.tiny.spec("console=ttyS0 watch")?;
     spec.memory = "512M".parse().map_err(anyhow::Error::msg)?;
     (spec.boot.kernel, spec.boot.initramfs) = (Some(kernel), Some(initramfs));
-    let log = bench.serial("console=ttyS0 watch");
+    let log = bench.tiny.serial("console=ttyS0 watch");
     let wait_for_disks = |disks: &str| {
         let line = format!("disks {disks}");
         ensure!(
@@ -400,7 +339,7 @@ fn a_linux_guest_supports_hot_plug_and_the_power_button() -> Result<()> {
         wait_for_disks("/sys/block/vda /sys/block/vdb")?;
         vmm.remove_volume("tiny", "more", SHORT.into())?;
         wait_for_disks("/sys/block/vda")?;
-        ensure!(bench.root.spec("tiny")?.volumes.len() == 1);
+        ensure!(bench.tiny.root.spec("tiny")?.volumes.len() == 1);
     }
     // A paused guest does not notice the power button, so the stop has to resume it.
     vmm.pause("tiny")?;

@@ -33,27 +33,6 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("blkdiscard", "util-linux"),
 ];
 
-/// A disk of the guest. The first one is `/dev/vda`, the second `/dev/vdb`, and so on.
-pub struct GuestVolume {
-    /// The vhost-user-blk socket.
-    pub socket: PathBuf,
-    /// Number of request queues.
-    pub queues: u16,
-}
-
-/// The configuration of a guest.
-pub struct LinuxOptions {
-    /// The guest's disks.
-    pub volumes: Vec<GuestVolume>,
-    /// Directory for its logs and sockets.
-    pub workdir: PathBuf,
-    /// Directory for files that are fetched or built once. Use one inside the cargo target directory,
-    /// `env!("CARGO_TARGET_TMPDIR")`.
-    pub cache: PathBuf,
-    /// Number of virtual CPUs.
-    pub vcpus: u32,
-}
-
 /// A running guest. It is killed when this is dropped.
 pub struct LinuxGuest {
     qemu: Owned,
@@ -64,12 +43,15 @@ pub struct LinuxGuest {
 impl LinuxGuest {
     /// Boots a guest. Returns when it accepts commands.
     ///
+    /// `sockets` serve its disks: `/dev/vda`, `/dev/vdb`, and so on. Each disk has a queue for each of the `vcpus`. `workdir` is
+    /// for logs and sockets, and `cache` for files that are fetched or built once.
+    ///
     /// # Errors
     /// A program or package is missing, and the message names it. Or the guest does not boot, and the message has the end of its
     /// console.
-    pub fn start(options: &LinuxOptions) -> Result<Self> {
+    pub fn start(sockets: &[PathBuf], vcpus: u16, workdir: &Path, cache: &Path) -> Result<Self> {
         let qemu = tool("qemu-system-x86_64", "qemu-system-x86")?;
-        let (kernel, initramfs) = boot_files(&options.cache, &options.workdir)?;
+        let (kernel, initramfs) = boot_files(cache, workdir)?;
         let mut command = Command::new(qemu);
         command.args([
             "-machine",
@@ -80,22 +62,22 @@ impl LinuxGuest {
             "512M",
         ]);
         command.args(["-object", "memory-backend-memfd,id=mem0,size=512M,share=on"]);
-        command.args(["-smp", &options.vcpus.to_string()]);
+        command.args(["-smp", &vcpus.to_string()]);
         command.arg("-kernel").arg(&kernel).arg("-initrd").arg(&initramfs);
         command.args([
             "-append",
             "console=ttyS0 panic=-1 loglevel=4 mitigations=off tsc=nowatchdog",
         ]);
-        for (index, volume) in options.volumes.iter().enumerate() {
-            let (path, queues) = (volume.socket.display(), volume.queues);
+        for (index, socket) in sockets.iter().enumerate() {
+            let path = socket.display();
             command
                 .arg("-chardev")
                 .arg(format!("socket,id=disk{index},path={path},reconnect=1"));
             command.arg("-device").arg(format!(
-                "vhost-user-blk-pci,chardev=disk{index},num-queues={queues}"
+                "vhost-user-blk-pci,chardev=disk{index},num-queues={vcpus}"
             ));
         }
-        Self::launch(command, &options.workdir)
+        Self::launch(command, workdir)
     }
 
     /// Adds the serial ports to a command line of QEMU, runs it, and waits until the guest accepts commands.
