@@ -14,7 +14,7 @@ mod vms;
 mod wait;
 
 pub use cluster::{Cluster, Plan};
-pub use machine::{free_address, tool};
+pub use machine::{can_run, free_address, skip, tool};
 pub use node::Node;
 pub use process::{Owned, run};
 pub use program::{

@@ -1,11 +1,13 @@
 //! What a test takes from the machine: programs, addresses and cores.
 
+use std::fmt::Display;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use anyhow::{Context, Result};
 use unibody_dataplane::reactor::pin::allowed_cores;
+use unibody_vmm_adapter::{RuntimeRoot, VmmKind, guest};
 
 /// Finds a program of the machine. The error names the Debian package with it.
 pub fn tool(name: &str, package: &str) -> Result<PathBuf> {
@@ -18,6 +20,23 @@ pub fn tool(name: &str, package: &str) -> Result<PathBuf> {
     found.with_context(|| {
         format!("{name} is missing: install the Debian package {package} (`cargo xtask test` does so)")
     })
+}
+
+/// Prints that the calling test is skipped, and why.
+pub fn skip(why: impl Display) {
+    let thread = std::thread::current();
+    let test = thread.name().and_then(|path| path.rsplit("::").next());
+    eprintln!("SKIPPED {}: {why}", test.unwrap_or_default());
+}
+
+/// Whether this VMM and the tiny guest are available. If not, prints that the test is skipped.
+pub fn can_run(vmm: VmmKind) -> bool {
+    let probe = vmm.adapter(RuntimeRoot::new("/nonexistent")).probe();
+    let is_there = probe.is_ok() && !guest::KERNEL.is_empty();
+    if !is_there {
+        skip(format!("it needs {vmm} and gcc"));
+    }
+    is_there
 }
 
 /// An address and port for a server, which no other test can take, even while the server is down.

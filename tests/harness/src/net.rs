@@ -4,6 +4,8 @@ use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use crate::machine::skip;
+
 /// The network. It is removed when this is dropped.
 pub struct Net {
     name: String,
@@ -23,8 +25,8 @@ pub fn run(command: &str) -> Result<String, String> {
 
 impl Net {
     /// Creates a network with this number of machines. If that is not allowed, or `ip` or `nft` is missing, prints that
-    /// `test` is skipped and returns `None`.
-    pub fn new(test: &str, machines: usize) -> Option<Self> {
+    /// the test is skipped and returns `None`.
+    pub fn new(machines: usize) -> Option<Self> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let net = Net {
@@ -34,7 +36,7 @@ impl Net {
         match net.create() {
             Ok(()) => Some(net),
             Err(error) => {
-                eprintln!("SKIPPED {test}: it needs root, iproute2 and nftables: {error}");
+                skip(format!("it needs root, iproute2 and nftables: {error}"));
                 None
             }
         }

@@ -95,8 +95,8 @@ fn run_until(mut command: Command, step: &str) -> Child {
 }
 
 /// Three nodes, and a filled volume `v` on the first, with its socket.
-fn begin(test: &str) -> Option<(Cluster, String)> {
-    let cluster = Plan::on(Net::new(test, 3)?).start(3, 3);
+fn begin() -> Option<(Cluster, String)> {
+    let cluster = Plan::on(Net::new(3)?).start(3, 3);
     cluster.run(1, &["volume", "create", "v", "--size", "192M", "--mirror", "2"]);
     let socket = cluster.attach(1, "v");
     stamps(&socket, "--fill", "1", "8M");
@@ -116,7 +116,7 @@ fn wait_until_as_before(cluster: &Cluster) {
 
 #[test]
 fn a_drill_touches_only_its_volumes_and_leaves_nothing_behind() {
-    let Some((cluster, socket)) = begin("drill") else {
+    let Some((cluster, socket)) = begin() else {
         return;
     };
     let replicas = || {
@@ -157,7 +157,7 @@ fn a_drill_touches_only_its_volumes_and_leaves_nothing_behind() {
 
 #[test]
 fn a_drill_whose_program_is_killed_or_that_meets_a_real_failure_is_ended_by_the_cluster() {
-    let Some((mut cluster, socket)) = begin("dying") else {
+    let Some((mut cluster, socket)) = begin() else {
         return;
     };
     let arguments = [
@@ -197,7 +197,7 @@ fn a_drill_whose_program_is_killed_or_that_meets_a_real_failure_is_ended_by_the_
 #[test]
 fn a_damaged_replica_fails_the_drill() {
     use std::os::unix::fs::FileExt;
-    let Some((cluster, _)) = begin("damage") else {
+    let Some((cluster, _)) = begin() else {
         return;
     };
     // The load would find and repair the block, so it is one of `v`, which nobody reads. Its stamp begins with its address.

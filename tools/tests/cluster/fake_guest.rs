@@ -14,7 +14,7 @@ use std::time::Duration;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::Value;
 use unibody_harness::net::{Net, delete_space, run};
-use unibody_harness::{Cluster, tool};
+use unibody_harness::{Cluster, skip, tool};
 
 use crate::cluster::wait_until;
 
@@ -24,7 +24,7 @@ pub(crate) const SHORT: Duration = Duration::from_millis(300);
 pub(crate) const LONG: Duration = Duration::from_secs(60);
 
 /// Machines for a test with fake guests, or `None` if the test has to be skipped.
-pub(crate) fn machines(test: &str, count: usize) -> Option<Net> {
+pub(crate) fn machines(count: usize) -> Option<Net> {
     let programs = [
         ("qemu-system-x86_64", "qemu-system-x86"),
         ("dnsmasq", "dnsmasq-base"),
@@ -35,10 +35,10 @@ pub(crate) fn machines(test: &str, count: usize) -> Option<Net> {
         .iter()
         .find_map(|(name, package)| tool(name, package).err())
     {
-        eprintln!("SKIPPED {test}: {error}");
+        skip(error);
         return None;
     }
-    Net::new(test, count)
+    Net::new(count)
 }
 
 /// Runs a command in a namespace. It has to succeed.

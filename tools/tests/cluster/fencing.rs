@@ -58,7 +58,7 @@ impl Path {
 
 #[test]
 fn a_vm_is_cut_off_before_it_is_placed_elsewhere_unless_it_has_no_ha() {
-    let Some(net) = machines("a_vm_is_cut_off_before_it_is_placed_elsewhere", OUTSIDE) else {
+    let Some(net) = machines(OUTSIDE) else {
         return;
     };
     let mut cluster = Plan::on(net).start(3, 0);
@@ -184,7 +184,7 @@ fn disturb(cluster: &mut Cluster, round: usize) {
 
 #[test]
 fn the_loss_of_the_leader_and_restarts_cut_nobody_off() {
-    let Some(net) = machines("the_loss_of_the_leader_and_restarts_cut_nobody_off", OUTSIDE) else {
+    let Some(net) = machines(OUTSIDE) else {
         return;
     };
     let mut cluster = Plan::on(net).start(3, 0);

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use unibody_harness::guest::{LinuxGuest, boot_files};
-use unibody_harness::{Cluster, tool};
+use unibody_harness::{Cluster, skip, tool};
 
 use crate::cluster::{begin, pause, wait_until};
 use crate::guest::cache;
@@ -39,12 +39,11 @@ fn needs() -> anyhow::Result<PathBuf> {
 
 #[test]
 fn a_linux_guest_keeps_its_file_system_when_nodes_fail() {
-    let name = "a_linux_guest_keeps_its_file_system_when_nodes_fail";
     if let Err(error) = needs() {
-        eprintln!("SKIPPED {name}: {error:#}");
+        skip(format!("{error:#}"));
         return;
     }
-    let Some(mut cluster) = begin(name, 3, 3) else {
+    let Some(mut cluster) = begin(3, 3) else {
         return;
     };
     cluster.run(1, &["volume", "attach", "v", "--on", "n1"]);

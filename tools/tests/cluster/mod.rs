@@ -25,16 +25,16 @@ fn wait_until(name: &str, mut condition: impl FnMut() -> bool) {
 }
 
 /// A cluster that serves one mirrored volume.
-fn begin(test: &str, nodes: usize, disks: usize) -> Option<Cluster> {
-    let cluster = Plan::on(Net::new(test, nodes + 1)?).start(nodes, disks);
+fn begin(nodes: usize, disks: usize) -> Option<Cluster> {
+    let cluster = Plan::on(Net::new(nodes + 1)?).start(nodes, disks);
     cluster.run(1, &["volume", "create", "v", "--size", "256M", "--mirror", "2"]);
     cluster.wait_until_healthy();
     Some(cluster)
 }
 
 /// The same, to be shared with a [`Load`].
-fn begin_shared(test: &str, nodes: usize, disks: usize) -> Option<Arc<Mutex<Cluster>>> {
-    Some(Arc::new(Mutex::new(begin(test, nodes, disks)?)))
+fn begin_shared(nodes: usize, disks: usize) -> Option<Arc<Mutex<Cluster>>> {
+    Some(Arc::new(Mutex::new(begin(nodes, disks)?)))
 }
 
 fn end(cluster: Arc<Mutex<Cluster>>) {
@@ -52,7 +52,7 @@ fn pause(seconds: f64) {
 
 #[test]
 fn nodes_are_killed_at_random_under_load() {
-    let Some(cluster) = begin_shared("nodes_are_killed_at_random_under_load", 3, 3) else {
+    let Some(cluster) = begin_shared(3, 3) else {
         return;
     };
     let seconds = std::env::var("UNIBODY_DRILL_SECONDS")
@@ -79,7 +79,7 @@ fn nodes_are_killed_at_random_under_load() {
 
 #[test]
 fn an_owner_that_was_stopped_past_its_lease_answers_nothing() {
-    let Some(cluster) = begin_shared("an_owner_that_was_stopped_past_its_lease_answers_nothing", 3, 3) else {
+    let Some(cluster) = begin_shared(3, 3) else {
         return;
     };
     let load = Load::start(&cluster);
@@ -111,7 +111,7 @@ fn an_owner_that_was_stopped_past_its_lease_answers_nothing() {
 
 #[test]
 fn partitions_lose_no_data() {
-    let Some(cluster) = begin_shared("partitions_lose_no_data", 3, 3) else {
+    let Some(cluster) = begin_shared(3, 3) else {
         return;
     };
     let load = Load::start(&cluster);
@@ -142,11 +142,7 @@ fn partitions_lose_no_data() {
 
 #[test]
 fn a_volume_gains_a_copy_under_load_and_any_node_has_it_verified() {
-    let Some(cluster) = begin_shared(
-        "a_volume_gains_a_copy_under_load_and_any_node_has_it_verified",
-        3,
-        3,
-    ) else {
+    let Some(cluster) = begin_shared(3, 3) else {
         return;
     };
     let load = Load::start(&cluster);
@@ -169,7 +165,7 @@ fn a_volume_gains_a_copy_under_load_and_any_node_has_it_verified() {
 
 #[test]
 fn all_nodes_are_killed_at_once() {
-    let Some(cluster) = begin_shared("all_nodes_are_killed_at_once", 3, 3) else {
+    let Some(cluster) = begin_shared(3, 3) else {
         return;
     };
     let load = Load::start(&cluster);
@@ -186,7 +182,7 @@ fn all_nodes_are_killed_at_once() {
 
 #[test]
 fn reads_and_writes_continue_without_a_majority() {
-    let Some(cluster) = begin_shared("reads_and_writes_continue_without_a_majority", 5, 2) else {
+    let Some(cluster) = begin_shared(5, 2) else {
         return;
     };
     {
@@ -214,7 +210,7 @@ fn reads_and_writes_continue_without_a_majority() {
 
 #[test]
 fn a_node_is_replaced_by_one_with_empty_disks() {
-    let Some(cluster) = begin_shared("a_node_is_replaced_by_one_with_empty_disks", 3, 3) else {
+    let Some(cluster) = begin_shared(3, 3) else {
         return;
     };
     let load = Load::start(&cluster);
@@ -247,11 +243,7 @@ fn a_node_is_replaced_by_one_with_empty_disks() {
 /// n1 ran `node init`. After it has lost its state, it must not found a new cluster.
 #[test]
 fn a_node_without_its_state_joins_under_another_name_and_keeps_its_disk() {
-    let Some(mut cluster) = begin(
-        "a_node_without_its_state_joins_under_another_name_and_keeps_its_disk",
-        3,
-        3,
-    ) else {
+    let Some(mut cluster) = begin(3, 3) else {
         return;
     };
     cluster.wait_until_healthy();
@@ -287,7 +279,7 @@ fn a_node_without_its_state_joins_under_another_name_and_keeps_its_disk() {
 
 #[test]
 fn a_node_that_joins_gets_its_share_of_replicas_under_load() {
-    let Some(cluster) = begin_shared("a_node_that_joins_gets_its_share_of_replicas_under_load", 3, 3) else {
+    let Some(cluster) = begin_shared(3, 3) else {
         return;
     };
     {

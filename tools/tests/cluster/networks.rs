@@ -111,7 +111,7 @@ fn check_guards(cluster: &Cluster, web: &FakeGuest, db: &FakeGuest) {
 
 #[test]
 fn a_nat_network_spans_nodes_is_guarded_and_repaired_and_leaves_nothing_behind() {
-    let Some(net) = machines("a_nat_network_spans_nodes", OUTSIDE) else {
+    let Some(net) = machines(OUTSIDE) else {
         return;
     };
     let mut cluster = Plan::on(net).start(3, 0);
@@ -221,7 +221,7 @@ fn a_nat_network_spans_nodes_is_guarded_and_repaired_and_leaves_nothing_behind()
 
 #[test]
 fn nodes_on_one_machine_share_a_network() {
-    let Some(net) = machines("nodes_on_one_machine_share_a_network", 1) else {
+    let Some(net) = machines(1) else {
         return;
     };
     let mut cluster = Plan {
@@ -261,7 +261,7 @@ fn nodes_on_one_machine_share_a_network() {
 
 #[test]
 fn a_bridged_network_uses_a_free_interface_or_the_operators_bridge() {
-    let Some(net) = machines("a_bridged_network_uses_a_free_interface", 1) else {
+    let Some(net) = machines(1) else {
         return;
     };
     let cluster = Plan::on(net).start(1, 0);

@@ -54,7 +54,7 @@ fn drill(cluster: Arc<Mutex<Cluster>>, rule: &str, cause: &str) {
 
 #[test]
 fn a_leader_that_refuses_connections_is_replaced() {
-    if let Some(cluster) = begin_shared("a_leader_that_refuses_connections_is_replaced", 3, 3) {
+    if let Some(cluster) = begin_shared(3, 3) {
         let rule = "iifname eth0 tcp dport 7400 reject with tcp reset";
         drill(cluster, rule, "check the firewall");
     }
@@ -62,7 +62,7 @@ fn a_leader_that_refuses_connections_is_replaced() {
 
 #[test]
 fn a_node_that_gets_no_large_packets_is_left_out() {
-    if let Some(cluster) = begin_shared("a_node_that_gets_no_large_packets_is_left_out", 3, 3) {
+    if let Some(cluster) = begin_shared(3, 3) {
         drill(
             cluster,
             "iifname eth0 meta length gt 1400 drop",
@@ -73,7 +73,7 @@ fn a_node_that_gets_no_large_packets_is_left_out() {
 
 #[test]
 fn a_node_that_loses_many_packets_is_left_out() {
-    if let Some(cluster) = begin_shared("a_node_that_loses_many_packets_is_left_out", 3, 3) {
+    if let Some(cluster) = begin_shared(3, 3) {
         drill(
             cluster,
             "iifname eth0 numgen random mod 100 lt 35 drop",
@@ -84,8 +84,7 @@ fn a_node_that_loses_many_packets_is_left_out() {
 
 #[test]
 fn a_node_that_sends_no_large_packets_leaves_the_other_copies_in_sync() {
-    let test = "a_node_that_sends_no_large_packets_leaves_the_other_copies_in_sync";
-    let Some(cluster) = begin_shared(test, 3, 3) else {
+    let Some(cluster) = begin_shared(3, 3) else {
         return;
     };
     let all = || cluster.lock().unwrap();
@@ -111,8 +110,7 @@ fn a_node_that_sends_no_large_packets_leaves_the_other_copies_in_sync() {
 
 #[test]
 fn a_bad_link_between_leader_and_owner_moves_the_lead() {
-    let test = "a_bad_link_between_leader_and_owner_moves_the_lead";
-    let Some(cluster) = begin_shared(test, 3, 3) else {
+    let Some(cluster) = begin_shared(3, 3) else {
         return;
     };
     let all = || cluster.lock().unwrap();

@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use unibody_harness::{Cluster, each};
-use unibody_vmm_adapter::{RuntimeRoot, VmmKind, guest};
+use unibody_harness::{Cluster, can_run, each};
+use unibody_vmm_adapter::{VmmKind, guest};
 
 use crate::cluster::{begin, wait_until};
 
@@ -40,13 +40,10 @@ fn leave_behind(cluster: &Cluster, serial: &Path) -> usize {
 
 #[test]
 fn the_old_process_of_a_moved_vm_ends_when_its_node_reconnects_or_was_removed() {
-    let name = "the_old_process_of_a_moved_vm_ends_when_its_node_reconnects_or_was_removed";
-    let is_installed = |vmm: VmmKind| vmm.adapter(RuntimeRoot::new("/nonexistent")).probe().is_ok();
-    if guest::KERNEL.is_empty() || !VmmKind::ALL.into_iter().any(is_installed) {
-        eprintln!("SKIPPED {name}: it needs a VMM and gcc");
+    if !VmmKind::ALL.into_iter().any(can_run) {
         return;
     }
-    let Some(mut cluster) = begin(name, 3, 3) else {
+    let Some(mut cluster) = begin(3, 3) else {
         return;
     };
     let dir = tempfile::tempdir().unwrap();

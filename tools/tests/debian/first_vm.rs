@@ -176,8 +176,7 @@ fn count(list: &Value, field: &str, value: &str) -> usize {
 
 #[test]
 fn a_vm_from_a_cloud_image_survives_the_loss_of_its_node() {
-    let name = "a_vm_from_a_cloud_image_survives_the_loss_of_its_node";
-    let (Some(debian), Some(net)) = (debian(name), Net::new(name, 3)) else {
+    let (Some(debian), Some(net)) = (debian(), Net::new(3)) else {
         return;
     };
     let mut machines = Machines {

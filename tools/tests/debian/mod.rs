@@ -7,15 +7,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use unibody_harness::guest::debian::Debian;
+use unibody_harness::skip;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_unibody");
 /// Time for each step. The slowest is a boot, which takes a minute on an idle machine.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The image. If this machine can not build it, prints that `test` is skipped and returns `None`.
-fn debian(test: &str) -> Option<Debian> {
+/// The image. If this machine can not build it, prints that the test is skipped and returns `None`.
+fn debian() -> Option<Debian> {
     if let Err(error) = Debian::check_machine() {
-        eprintln!("SKIPPED {test}: {error:#}");
+        skip(format!("{error:#}"));
         return None;
     }
     Some(Debian::get(Path::new(env!("CARGO_TARGET_TMPDIR"))).unwrap())

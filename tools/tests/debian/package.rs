@@ -203,7 +203,7 @@ fn purge_and_install_again(machine: &mut Machine) {
 
 #[test]
 fn the_package_is_installed_upgraded_rebooted_and_purged() {
-    let Some(debian) = debian("the_package_is_installed_upgraded_rebooted_and_purged") else {
+    let Some(debian) = debian() else {
         return;
     };
     let dir = tempfile::tempdir().unwrap();

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use unibody_harness::guest::backend::StorageDaemon;
 use unibody_harness::guest::{LinuxGuest, boot_files, pvh};
-use unibody_harness::{run, tool, wait_until};
+use unibody_harness::{run, skip, tool, wait_until};
 use unibody_vmm_adapter::{
     CloudHypervisor, Phase, Qemu, RuntimeRoot, Stopped, Vmm, VmmError, VmmKind, VolumeSpec, swap,
 };
@@ -111,14 +111,14 @@ impl Bench {
 }
 
 /// Whether the VMM can be used. If not, prints that the test is skipped, and why.
-fn usable(vmm: &dyn Vmm, test: &str) -> bool {
+fn usable(vmm: &dyn Vmm) -> bool {
     match vmm.probe() {
         Ok(probe) => {
-            eprintln!("{test}: {} ({})", probe.version, probe.accel_reason);
+            eprintln!("{} ({})", probe.version, probe.accel_reason);
             true
         }
         Err(error) => {
-            eprintln!("SKIPPED {test}: {error}");
+            skip(error);
             false
         }
     }
@@ -151,7 +151,7 @@ fn the_tiny_guest_checks_a_disk_under_qemu() -> Result<()> {
 fn the_tiny_guest_checks_a_disk_under_cloud_hypervisor() -> Result<()> {
     let bench = Bench::new()?;
     let vmm = CloudHypervisor::new(bench.tiny.root.clone());
-    if !usable(&vmm, "the_tiny_guest_checks_a_disk_under_cloud_hypervisor") {
+    if !usable(&vmm) {
         return Ok(());
     }
     check_content(&vmm, &bench)
@@ -164,7 +164,7 @@ fn a_vm_moves_to_the_other_vmm_and_back_with_its_disk() -> Result<()> {
         Qemu::new(bench.tiny.root.clone()),
         CloudHypervisor::new(bench.tiny.root.clone()),
     );
-    if !usable(&cloud, "a_vm_moves_to_the_other_vmm_and_back_with_its_disk") {
+    if !usable(&cloud) {
         return Ok(());
     }
     let (second, first): (&dyn Vmm, &dyn Vmm) = (&cloud, &qemu);
@@ -280,7 +280,7 @@ fn all_operations_work_under_qemu() -> Result<()> {
 #[test]
 fn all_operations_work_under_cloud_hypervisor() -> Result<()> {
     let vmm = VmmKind::CloudHypervisor.adapter(RuntimeRoot::from_env());
-    if usable(&*vmm, "all_operations_work_under_cloud_hypervisor") {
+    if usable(&*vmm) {
         check_operations(vmm.kind())
     } else {
         Ok(())
@@ -291,7 +291,7 @@ fn all_operations_work_under_cloud_hypervisor() -> Result<()> {
 fn cloud_hypervisor_removes_a_disk_that_the_guest_releases() -> Result<()> {
     let bench = Bench::new()?;
     let vmm = CloudHypervisor::new(bench.tiny.root.clone());
-    if !usable(&vmm, "cloud_hypervisor_removes_a_disk_that_the_guest_releases") {
+    if !usable(&vmm) {
         return Ok(());
     }
     vmm.start(&bench.tiny.spec("yield x")?)?;

@@ -1,6 +1,6 @@
 //! Disks of a node by itself return wrong data, fail, hang, fill up, are replaced and return.
 
-use unibody_harness::each;
+use unibody_harness::{each, skip};
 
 use super::common::{Node, Place, bench, fails, fill, runs, serve, serve_stateless, verify};
 
@@ -145,8 +145,7 @@ fn disks_of_two_reactors_work_together() {
     let place = Place::new();
     let cores = std::thread::available_parallelism().unwrap().get();
     if cores < 2 {
-        eprintln!("SKIPPED disks_of_two_reactors_work_together: it needs two cores");
-        return;
+        return skip("it needs two cores");
     }
     let node = serve_stateless(
         &place,

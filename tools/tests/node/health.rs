@@ -2,6 +2,8 @@
 
 use std::os::unix::fs::PermissionsExt;
 
+use unibody_harness::skip;
+
 use super::common::{Node, Place, program, serve_stateless};
 use super::places::Loop;
 
@@ -17,10 +19,7 @@ exit 8
 fn a_failing_device_is_shown_and_the_status_does_not_wait_for_smartctl() {
     let place = Place::new();
     let Some(device) = Loop::new(&place.disk("a", "64M")) else {
-        eprintln!(
-            "SKIPPED a_failing_device_is_shown_and_the_status_does_not_wait_for_smartctl: it needs loop devices"
-        );
-        return;
+        return skip("it needs loop devices");
     };
     let (smartctl, hold) = (place.path("smartctl"), place.path("smartctl.hold"));
     std::fs::write(&smartctl, SMARTCTL).unwrap();

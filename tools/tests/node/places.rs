@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use unibody_harness::each;
+use unibody_harness::{each, skip};
 
 use super::common::{Node, Place, Scene, fails, fill, verify};
 
@@ -145,8 +145,7 @@ fn a_device_is_found_under_another_name() {
     let [a, b, other] = ["a", "b", "other"].map(|name| place.disk(name, "256M"));
     std::fs::write(&other, vec![7; 1 << 20]).unwrap();
     let Some(device) = Loop::new(&b) else {
-        eprintln!("SKIPPED a_device_is_found_under_another_name: it needs loop devices");
-        return;
+        return skip("it needs loop devices");
     };
     let (state, socket, sdb) = (place.str("state"), place.str("v.sock"), place.str("sdb"));
     let leads_to = |target: &str| {

@@ -1,6 +1,6 @@
 //! Devices with several queues, and answers to unusual requests, with a real node.
 
-use unibody_harness::each;
+use unibody_harness::{each, skip};
 
 use super::common::{Node, Place, bench, fails, runs, serve_stateless};
 
@@ -48,8 +48,7 @@ fn four_queues_of_a_device_on_one_reactor() {
 #[test]
 fn four_queues_of_a_device_on_a_node_of_two_reactors() {
     if std::thread::available_parallelism().unwrap().get() < 2 {
-        eprintln!("SKIPPED four_queues_of_a_device_on_a_node_of_two_reactors: it needs two cores");
-        return;
+        return skip("it needs two cores");
     }
     four_queues("0,1");
 }

@@ -3,20 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use unibody_harness::{each, program, stdout, wait_until};
+use unibody_harness::{can_run, each, program, stdout, wait_until};
 use unibody_vmm_adapter::{RUNTIME_ENV, RuntimeRoot, VmSpec, Vmm, VmmKind, guest};
 
 use super::common::{Node, Place, create_unmirrored};
-
-/// Whether this VMM and the tiny guest are available. If not, prints that the test is skipped.
-fn can_run(test: &str, vmm: VmmKind) -> bool {
-    let probe = vmm.adapter(RuntimeRoot::new("/nonexistent")).probe();
-    let available = probe.is_ok() && !guest::KERNEL.is_empty();
-    if !available {
-        eprintln!("SKIPPED {test}: it needs {vmm} and gcc");
-    }
-    available
-}
 
 /// A guest that writes and verifies in rounds, without an end. It is killed at the end of its test.
 struct Worker {
@@ -91,16 +81,14 @@ fn requests_survive_a_restart(vmm: VmmKind) {
 
 #[test]
 fn requests_of_a_guest_under_qemu_survive_a_restart_of_the_data_plane() {
-    let name = "requests_of_a_guest_under_qemu_survive_a_restart_of_the_data_plane";
-    if can_run(name, VmmKind::Qemu) {
+    if can_run(VmmKind::Qemu) {
         requests_survive_a_restart(VmmKind::Qemu);
     }
 }
 
 #[test]
 fn requests_of_a_guest_under_cloud_hypervisor_survive_a_restart_of_the_data_plane() {
-    let name = "requests_of_a_guest_under_cloud_hypervisor_survive_a_restart_of_the_data_plane";
-    if can_run(name, VmmKind::CloudHypervisor) {
+    if can_run(VmmKind::CloudHypervisor) {
         requests_survive_a_restart(VmmKind::CloudHypervisor);
     }
 }
@@ -110,7 +98,7 @@ fn requests_of_a_guest_under_cloud_hypervisor_survive_a_restart_of_the_data_plan
 #[test]
 fn a_paused_guest_continues_after_a_restart_of_the_data_plane() {
     for vmm in VmmKind::ALL {
-        if !can_run("a_paused_guest_continues_after_a_restart_of_the_data_plane", vmm) {
+        if !can_run(vmm) {
             continue;
         }
         let place = Place::new();
@@ -132,8 +120,7 @@ fn a_paused_guest_continues_after_a_restart_of_the_data_plane() {
 
 #[test]
 fn a_vm_with_more_queues_than_its_volume_is_refused() {
-    let name = "a_vm_with_more_queues_than_its_volume_is_refused";
-    if !can_run(name, VmmKind::Qemu) {
+    if !can_run(VmmKind::Qemu) {
         return;
     }
     let place = Place::new();
@@ -162,8 +149,7 @@ fn a_vm_with_more_queues_than_its_volume_is_refused() {
 
 #[test]
 fn a_vm_keeps_running_after_vm_start_exits_and_the_node_is_killed() {
-    let name = "a_vm_keeps_running_after_vm_start_exits_and_the_node_is_killed";
-    if !can_run(name, VmmKind::Qemu) {
+    if !can_run(VmmKind::Qemu) {
         return;
     }
     let place = Place::new();

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use serde_json::json;
 use unibody_harness::guest::boot_disk;
-use unibody_harness::stdout;
+use unibody_harness::{skip, stdout};
 use unibody_vmm_adapter::VmmKind;
 
 use crate::vms::common::{Cluster, can_run};
@@ -21,12 +21,12 @@ const NETBOOT: Need = (
     "debian-installer-12-netboot-amd64",
 );
 
-fn has(test: &str, needs: &[Need]) -> bool {
+fn has(needs: &[Need]) -> bool {
     let missing = needs.iter().find(|(path, _)| !Path::new(path).exists());
     if let Some((_, package)) = missing {
-        eprintln!("SKIPPED {test}: it needs the package {package}");
+        skip(format!("it needs the package {package}"));
     }
-    missing.is_none() && can_run(test, VmmKind::Qemu)
+    missing.is_none() && can_run(VmmKind::Qemu)
 }
 
 /// Runs a command line in a directory.
@@ -80,8 +80,7 @@ fn selected_language(screen: &Screen) -> Option<usize> {
 
 #[test]
 fn the_debian_installer_boots_by_uefi_and_is_typed_into_over_vnc() {
-    let test = "the_debian_installer_boots_by_uefi_and_is_typed_into_over_vnc";
-    if !has(test, &[XORRISO, MTOOLS, OVMF, NETBOOT]) {
+    if !has(&[XORRISO, MTOOLS, OVMF, NETBOOT]) {
         return;
     }
     let mut cluster = Cluster::start(2, "1G");
@@ -120,7 +119,7 @@ fn the_debian_installer_boots_by_uefi_and_is_typed_into_over_vnc() {
 
 #[test]
 fn the_bios_boots_a_cdrom_unless_the_disk_has_a_system() {
-    if !has("the_bios_boots_a_cdrom_unless_the_disk_has_a_system", &[XORRISO]) {
+    if !has(&[XORRISO]) {
         return;
     }
     let cluster = Cluster::start(2, "256M");
@@ -159,7 +158,7 @@ fn the_bios_boots_a_cdrom_unless_the_disk_has_a_system() {
 #[test]
 fn uefi_variables_follow_the_vm_to_another_node() {
     const VARIABLE: &str = "setvar Mark -guid 3f2c1a90-5b7e-4d11-9c55-0a1b2c3d4e5f";
-    if !has("uefi_variables_follow_the_vm_to_another_node", &[OVMF]) {
+    if !has(&[OVMF]) {
         return;
     }
     let cluster = Cluster::start(2, "256M");

@@ -104,7 +104,7 @@ fn a_file_drops_volumes_after_a_question_or_with_a_warning() {
 
 #[test]
 fn reboot_and_stop_say_whether_they_killed() {
-    if !can_run("reboot_and_stop_say_whether_they_killed", VmmKind::Qemu) {
+    if !can_run(VmmKind::Qemu) {
         return;
     }
     let (cluster, _) = one_node();
@@ -136,8 +136,7 @@ fn reboot_and_stop_say_whether_they_killed() {
 
 #[test]
 fn the_serial_log_survives_swaps_in_both_directions() {
-    let test = "the_serial_log_survives_swaps_in_both_directions";
-    if !VmmKind::ALL.into_iter().all(|vmm| can_run(test, vmm)) {
+    if !VmmKind::ALL.into_iter().all(can_run) {
         return;
     }
     let (cluster, _) = one_node();
@@ -159,7 +158,7 @@ fn the_serial_log_survives_swaps_in_both_directions() {
 #[test]
 fn a_volume_is_read_only_while_its_vm_asks_for_that() {
     const VIRTIO_BLK_F_RO: u64 = 1 << 5;
-    if !can_run("a_volume_is_read_only_while_its_vm_asks_for_that", VmmKind::Qemu) {
+    if !can_run(VmmKind::Qemu) {
         return;
     }
     let (mut cluster, _) = one_node();

@@ -2,22 +2,11 @@
 
 use serde_json::Value;
 use unibody_harness::each;
-pub(crate) use unibody_harness::{Cluster, wait};
-use unibody_vmm_adapter::{RuntimeRoot, VmmKind, guest};
+pub(crate) use unibody_harness::{Cluster, can_run, wait};
 
 /// A public ssh key.
 pub(crate) const KEY: &str =
     "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAABAgMEBQYHCAkKCwwNDg8QERITFBUWFxgZGhscHR4f somebody";
-
-/// Whether this VMM and our guest are available. Prints a line if not.
-pub(crate) fn can_run(test: &str, vmm: VmmKind) -> bool {
-    let probe = vmm.adapter(RuntimeRoot::new("/nonexistent")).probe();
-    let there = probe.is_ok() && !guest::KERNEL.is_empty();
-    if !there {
-        eprintln!("SKIPPED {test}: it needs {vmm} and gcc");
-    }
-    there
-}
 
 /// A VM in a status.
 pub(crate) fn vm<'a>(status: &'a Value, name: &str) -> &'a Value {

@@ -1,6 +1,7 @@
 //! VMs that are made of a disk image.
 
 use unibody_harness::guest::boot_disk;
+use unibody_harness::skip;
 use unibody_vmm_adapter::VmmKind;
 
 use super::common::{Cluster, can_run, vm};
@@ -24,8 +25,7 @@ fn create<'a>(image: &'a str, more: &[&'a str]) -> Vec<&'a str> {
 
 #[test]
 fn a_disk_image_becomes_a_vm_that_boots_and_that_its_owner_can_log_in_to() {
-    let name = "a_disk_image_becomes_a_vm_that_boots_and_that_its_owner_can_log_in_to";
-    if !can_run(name, VmmKind::Qemu) {
+    if !can_run(VmmKind::Qemu) {
         return;
     }
     let cluster = Cluster::start(2, "256M");
@@ -101,7 +101,6 @@ fn a_new_vm_has_an_address_and_a_refused_one_leaves_no_volume() {
 
 #[test]
 fn cloud_hypervisor_without_its_firmware_is_passed_over() {
-    let test = "cloud_hypervisor_without_its_firmware_is_passed_over";
     let has_kvm = std::fs::File::options().write(true).open("/dev/kvm").is_ok();
     let has_firmware = [
         "/usr/share/cloud-hypervisor",
@@ -110,8 +109,8 @@ fn cloud_hypervisor_without_its_firmware_is_passed_over() {
     ]
     .iter()
     .any(|dir| std::path::Path::new(dir).exists());
-    if !can_run(test, VmmKind::Qemu) || !has_kvm || has_firmware {
-        return eprintln!("SKIPPED {test}: it needs qemu, /dev/kvm, and no firmware for Cloud Hypervisor");
+    if !can_run(VmmKind::Qemu) || !has_kvm || has_firmware {
+        return skip("it needs qemu, /dev/kvm, and no firmware for Cloud Hypervisor");
     }
     let mut cluster = Cluster::start(1, "256M");
     // The program is only asked for its version.

@@ -20,8 +20,7 @@ fn start_without_ha(cluster: &Cluster, node: &str) {
 
 #[test]
 fn a_vm_without_ha_gets_its_volume_healed_and_restarts_when_its_node_returns() {
-    let name = "a_vm_without_ha_gets_its_volume_healed_and_restarts_when_its_node_returns";
-    if !can_run(name, VmmKind::Qemu) {
+    if !can_run(VmmKind::Qemu) {
         return;
     }
     let mut cluster = Cluster::start_with(3, "256M", &["--out-after", "15"]);
@@ -58,7 +57,7 @@ fn a_node_in_maintenance_serves_a_volume_that_no_other_node_can_take() {
 
 #[test]
 fn vm_start_prints_what_each_node_lacks() {
-    if !can_run("vm_start_prints_what_each_node_lacks", VmmKind::Qemu) {
+    if !can_run(VmmKind::Qemu) {
         return;
     }
     let cluster = Cluster::start(2, "256M");
@@ -83,10 +82,7 @@ fn vm_start_prints_what_each_node_lacks() {
 
 #[test]
 fn a_vm_without_ha_moves_only_for_maintenance_or_on_request() {
-    if !can_run(
-        "a_vm_without_ha_moves_only_for_maintenance_or_on_request",
-        VmmKind::Qemu,
-    ) {
+    if !can_run(VmmKind::Qemu) {
         return;
     }
     let mut cluster = Cluster::start(3, "256M");

@@ -62,7 +62,7 @@ fn disks(cluster: &Cluster, name: &str) -> BTreeMap<u64, String> {
 
 #[test]
 fn added_disks_and_the_uuid_are_the_same_after_a_start_and_a_clone_is_another_machine() {
-    if !can_run("added_disks_and_the_uuid_are_the_same", VmmKind::Qemu) {
+    if !can_run(VmmKind::Qemu) {
         return;
     }
     let cluster = booted("");
@@ -139,7 +139,7 @@ fn added_disks_and_the_uuid_are_the_same_after_a_start_and_a_clone_is_another_ma
 
 #[test]
 fn the_console_outlasts_its_node_and_a_deleted_vm_leaves_no_file() {
-    if !can_run("the_console_outlasts_its_node", VmmKind::Qemu) {
+    if !can_run(VmmKind::Qemu) {
         return;
     }
     let mut cluster = booted("");
@@ -171,7 +171,7 @@ fn the_console_outlasts_its_node_and_a_deleted_vm_leaves_no_file() {
 
 #[test]
 fn a_vm_that_has_lost_its_disk_is_reported_or_restarted() {
-    if !can_run("a_vm_that_has_lost_its_disk", VmmKind::Qemu) {
+    if !can_run(VmmKind::Qemu) {
         return;
     }
     for is_ha in [false, true] {

@@ -25,10 +25,7 @@ fn number(node: &serde_json::Value) -> usize {
 #[test]
 fn a_vm_is_defined_started_listed_everywhere_stopped_and_deleted() {
     // Our guest supports the power button of QEMU, and not that of Cloud Hypervisor.
-    if !can_run(
-        "a_vm_is_defined_started_listed_everywhere_stopped_and_deleted",
-        VmmKind::Qemu,
-    ) {
+    if !can_run(VmmKind::Qemu) {
         return;
     }
     let cluster = Cluster::start(2, "256M");
@@ -80,8 +77,7 @@ fn a_vm_is_defined_started_listed_everywhere_stopped_and_deleted() {
 
 #[test]
 fn a_vm_is_worked_on_from_any_node_and_stays_what_it_became() {
-    let name = "a_vm_is_worked_on_from_any_node_and_stays_what_it_became";
-    if !can_run(name, VmmKind::Qemu) {
+    if !can_run(VmmKind::Qemu) {
         return;
     }
     let cluster = Cluster::start(2, "256M");
@@ -125,7 +121,7 @@ fn a_vm_is_worked_on_from_any_node_and_stays_what_it_became() {
     };
     cluster.wait(1, "the guest has the other volume", used);
 
-    let last = if can_run(name, VmmKind::CloudHypervisor) {
+    let last = if can_run(VmmKind::CloudHypervisor) {
         of(&["swap", "web", "--to", "cloud-hypervisor"]);
         assert_eq!(
             cluster.next_guest_says("web"),
@@ -163,12 +159,9 @@ fn a_vm_is_worked_on_from_any_node_and_stays_what_it_became() {
 
 #[test]
 fn a_vm_runs_elsewhere_when_its_node_is_killed_and_what_is_left_behind_ends() {
-    let Some(_) = VmmKind::ALL
-        .into_iter()
-        .find(|vmm| can_run("a_vm_runs_elsewhere", *vmm))
-    else {
+    if !VmmKind::ALL.into_iter().any(can_run) {
         return;
-    };
+    }
     let mut cluster = Cluster::start(3, "256M");
     cluster.create_volume("web");
     let spec = cluster.definition("web", "64M");
@@ -211,12 +204,9 @@ fn a_vm_runs_elsewhere_when_its_node_is_killed_and_what_is_left_behind_ends() {
 
 #[test]
 fn a_vm_that_fits_nowhere_waits() {
-    let Some(_) = VmmKind::ALL
-        .into_iter()
-        .find(|vmm| can_run("a_vm_that_fits_nowhere_waits", *vmm))
-    else {
+    if !VmmKind::ALL.into_iter().any(can_run) {
         return;
-    };
+    }
     let cluster = Cluster::start(2, "100M");
     let specs = ["a", "b", "c"].map(|name| {
         cluster.run(1, &["volume", "create", name, "--size", "64M", "--mirror", "1"]);
@@ -271,10 +261,7 @@ fn a_vm_that_fits_nowhere_waits() {
 
 #[test]
 fn a_drained_node_is_left_by_everything_and_can_be_removed() {
-    if !can_run(
-        "a_drained_node_is_left_by_everything_and_can_be_removed",
-        VmmKind::Qemu,
-    ) {
+    if !can_run(VmmKind::Qemu) {
         return;
     }
     let mut cluster = Cluster::start(3, "256M");
@@ -311,12 +298,9 @@ fn a_drained_node_is_left_by_everything_and_can_be_removed() {
 
 #[test]
 fn when_all_nodes_were_killed_everything_comes_back_by_itself() {
-    let Some(_) = VmmKind::ALL
-        .into_iter()
-        .find(|vmm| can_run("when_all_nodes_were_killed", *vmm))
-    else {
+    if !VmmKind::ALL.into_iter().any(can_run) {
         return;
-    };
+    }
     let mut cluster = Cluster::start(3, "256M");
     for (name, node) in [("kept", "n2"), ("lost", "n3")] {
         cluster.create_volume(name);

@@ -6,15 +6,15 @@ use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
-use unibody_harness::{Owned, program, stamps, stdout};
+use unibody_harness::{Owned, program, skip, stamps, stdout};
 use unibody_vmm_adapter::VmmKind;
 
 use super::common::{Cluster, can_run, wait};
 
-fn has(test: &str, program: &str) -> bool {
+fn has(program: &str) -> bool {
     let is_there = Command::new(program).arg("-V").output().is_ok();
     if !is_there {
-        eprintln!("SKIPPED {test}: it needs {program}");
+        skip(format!("it needs {program}"));
     }
     is_there
 }
@@ -47,8 +47,7 @@ fn top(cluster: &Cluster) -> Value {
 
 #[test]
 fn the_screen_and_the_load_of_a_vm_are_seen_from_another_node() {
-    let name = "the_screen_and_the_load_of_a_vm_are_seen_from_another_node";
-    if !can_run(name, VmmKind::Qemu) || !has(name, "curl") {
+    if !can_run(VmmKind::Qemu) || !has("curl") {
         return;
     }
     let cluster = Cluster::start(2, "256M");
@@ -79,7 +78,7 @@ fn the_screen_and_the_load_of_a_vm_are_seen_from_another_node() {
 
 #[test]
 fn the_requests_of_a_volume_are_counted_exactly() {
-    if !has("the_requests_of_a_volume_are_counted_exactly", "curl") {
+    if !has("curl") {
         return;
     }
     let mut cluster = Cluster::start(2, "256M");
@@ -120,10 +119,7 @@ fn the_requests_of_a_volume_are_counted_exactly() {
 
 #[test]
 fn ssh_gets_the_user_of_the_definition_and_connects_by_way_of_the_node() {
-    if !has(
-        "ssh_gets_the_user_of_the_definition_and_connects_by_way_of_the_node",
-        "ssh",
-    ) {
+    if !has("ssh") {
         return;
     }
     let cluster = Cluster::start(2, "256M");

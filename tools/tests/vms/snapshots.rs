@@ -140,10 +140,7 @@ fn the_leader_takes_scheduled_snapshots_of_a_whole_vm_and_deletes_expired_ones()
 
 #[test]
 fn vms_boot_from_an_image_and_from_a_clone_of_a_running_vm() {
-    if !can_run(
-        "vms_boot_from_an_image_and_from_a_clone_of_a_running_vm",
-        VmmKind::Qemu,
-    ) {
+    if !can_run(VmmKind::Qemu) {
         return;
     }
     let cluster = Cluster::start(2, "256M");

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
-use unibody_harness::{Owned, stdout};
+use unibody_harness::{Owned, skip, stdout};
 
 use super::{Scene, wait};
 use crate::node::common::program;
@@ -105,9 +105,7 @@ fn a_repository_is_reached_by_s3_in_the_region_of_its_server() {
         .spawn()
         .map(Owned::new)
     else {
-        return eprintln!(
-            "SKIPPED a_repository_is_reached_by_s3_in_the_region_of_its_server: it needs minio on the PATH or in UNIBODY_MINIO"
-        );
+        return skip("it needs minio on the PATH or in UNIBODY_MINIO");
     };
     wait("the server is ready", || {
         let mut curl = Command::new("curl");

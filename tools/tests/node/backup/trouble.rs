@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
-use unibody_harness::stdout;
+use unibody_harness::{skip, stdout};
 
 use super::{PIECE, Scene, wait};
 use crate::node::common::{Place, create_unmirrored, program, runs, serve};
@@ -365,7 +365,7 @@ fn a_full_repository_can_be_emptied() {
         .arg(&dir)
         .output();
     if !mounted.is_ok_and(|mounted| mounted.status.success()) {
-        return eprintln!("SKIPPED a_full_repository_can_be_emptied: it needs the right to mount");
+        return skip("it needs the right to mount");
     }
     let _mount = Mount(dir);
     scene.repository = scene.place.str("nas/repository");
