@@ -14,6 +14,7 @@ use unibody_dataplane::ids::{
 use unibody_dataplane::memory::Arena;
 use unibody_dataplane::mirror::{Effect, Limits, Mirror, OpId, OpKind};
 use unibody_dataplane::replica::{ChunkRef, Held, Reply, Request, Sealed};
+use unibody_harness::figures::resident;
 
 const COMPARE_MS: u64 = 6 * 3_600_000;
 
@@ -25,16 +26,6 @@ fn cpu_time() -> u64 {
         .next()
         .expect("the file should have a first number");
     first.parse().expect("the value should be a number")
-}
-
-/// Resident memory of this process, bytes.
-fn resident() -> u64 {
-    let stat = fs::read_to_string("/proc/self/statm").expect("Linux should have this file");
-    let pages = stat
-        .split(' ')
-        .nth(1)
-        .expect("the file should have a second number");
-    pages.parse::<u64>().expect("the value should be a number") * 4096
 }
 
 /// The owner of the volume: the mirror, and the configuration that the control plane would keep.
@@ -146,7 +137,7 @@ impl Owner {
     fn run(config: VolumeConfig, disks: u128, boot: u128, name: &str) -> VolumeConfig {
         let chunks = config.chunks.len() as u64;
         let arena = Arena::new(1).expect("one page should be allocated");
-        let before = resident();
+        let before = resident(std::process::id());
         let begun = cpu_time();
         let limits = Limits {
             compare_ms: COMPARE_MS,
@@ -187,7 +178,7 @@ impl Owner {
             owner.call(|mirror, out| mirror.tick(now, out));
             owner.carry_out(boot);
         }
-        let memory = resident().saturating_sub(before) / chunks;
+        let memory = resident(std::process::id()).saturating_sub(before) / chunks;
         println!(
             "| {name}, {disks} disks | {:.3} | {:.1} | {now} | {} | {memory} |",
             first_write as f64 / 1e9,

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use unibody_dataplane::ids::{CHUNK, DiskUuid};
+use unibody_harness::figures::median;
 use unibody_state::planner::plan_chunks_near;
 use unibody_state::{Command, NodeId, State};
 
@@ -67,11 +68,6 @@ fn cluster(volumes: usize) -> State {
     state
 }
 
-fn median(mut times: Vec<f64>) -> f64 {
-    times.sort_by(f64::total_cmp);
-    times[times.len() / 2]
-}
-
 fn main() {
     let quick = std::env::args().any(|arg| arg == "--quick");
     let part = if quick { 10 } else { 1 };
@@ -96,6 +92,10 @@ fn main() {
             apply(&mut state, &attach);
             attached.push(begun.elapsed().as_secs_f64() * 1e6);
         }
-        println!("| {volumes} | {:.0} | {:.0} |", median(created), median(attached));
+        println!(
+            "| {volumes} | {:.0} | {:.0} |",
+            median(&mut created),
+            median(&mut attached)
+        );
     }
 }

@@ -15,6 +15,7 @@ use std::time::Instant;
 
 use cluster::{Client, Cluster, Node, memory_disk};
 use unibody_dataplane::ids::DiskUuid;
+use unibody_harness::figures::median;
 
 const SIZE: u64 = 64 << 20;
 const BLOCK: usize = 4096;
@@ -117,11 +118,6 @@ fn volume_write(client: &mut Client, depth: usize, count: usize) -> f64 {
     begun.elapsed().as_secs_f64() * 1e6 / count as f64
 }
 
-fn median(mut runs: Vec<f64>) -> f64 {
-    runs.sort_by(f64::total_cmp);
-    runs[runs.len() / 2]
-}
-
 /// Measures a volume whose second replica is on another node if `remote`, and on the owner's node otherwise. Returns the time
 /// for a write, and the minimum cost if `remote`.
 fn measure(remote: bool, depth: usize, runs: usize, count: usize) -> (f64, f64) {
@@ -147,7 +143,7 @@ fn measure(remote: bool, depth: usize, runs: usize, count: usize) -> (f64, f64) 
             minimum.push(0.0);
         }
     }
-    (median(ours), median(minimum))
+    (median(&mut ours), median(&mut minimum))
 }
 
 fn main() {

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use blkio::{Blkio, MemoryRegion};
+use unibody_harness::figures::{cpu_seconds, resident};
 
 use crate::process::Server;
-use crate::servers;
-use crate::{Args, Measure, load, median_and_range};
+use crate::{Args, Measure, load, median_and_range, servers};
 
 const BUSY: usize = 8;
 const IDLE: usize = 1000;
@@ -54,28 +54,6 @@ fn start(args: &Args, name: &str, devices: usize) -> Result<(Server, Vec<PathBuf
     Ok((server, sockets))
 }
 
-/// Resident memory of a process, KiB.
-fn resident_kib(pid: u32) -> Result<f64> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status
-        .lines()
-        .find(|line| line.starts_with("VmRSS"))
-        .context("VmRSS")?;
-    Ok(line.split_whitespace().nth(1).context("a number")?.parse()?)
-}
-
-/// CPU time of a process, seconds.
-fn cpu_seconds(pid: u32) -> Result<f64> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    let fields: Vec<&str> = stat
-        .rsplit_once(')')
-        .context("stat")?
-        .1
-        .split_whitespace()
-        .collect();
-    Ok((fields[11].parse::<f64>()? + fields[12].parse::<f64>()?) / 100.0)
-}
-
 /// Runs a load on these devices. Returns its requests per second.
 fn run_load(args: &Args, sockets: &[PathBuf]) -> Result<f64> {
     let seconds = (args.seconds / f64::from(TURNS)).to_string();
@@ -105,11 +83,12 @@ pub(crate) fn measure(args: &Args) -> Result<Vec<String>> {
             .collect::<Result<Vec<_>>>()
             .context("attaching idle devices")?;
         // This includes the memory that a volume takes before a client attaches.
-        memory.push((resident_kib(server.pid())? - resident_kib(alone.0.pid())?) / IDLE as f64);
+        let kib = |server: &Server| resident(server.pid()) as f64 / 1024.0;
+        memory.push((kib(&server) - kib(&alone.0)) / IDLE as f64);
         std::thread::sleep(Duration::from_secs(1));
-        let (seconds, start) = (args.seconds.max(2.0), cpu_seconds(server.pid())?);
+        let (seconds, start) = (args.seconds.max(2.0), cpu_seconds(server.pid()));
         std::thread::sleep(Duration::from_secs_f64(seconds));
-        idle_cpu.push((cpu_seconds(server.pid())? - start) / seconds * 100.0);
+        idle_cpu.push((cpu_seconds(server.pid()) - start) / seconds * 100.0);
         for busy in [&sockets[..BUSY], &alone.1, &twin.1] {
             load(args, busy, &["--fill", "--bs", "64K"])?;
         }

@@ -20,6 +20,7 @@ use clap::Parser;
 use serde_json::{Value, json};
 use servers::{Contender, Place};
 use spdk::Bdev;
+use unibody_harness::figures::{median, range};
 
 /// Compares Unibody with other servers, and prints a table.
 #[derive(Parser)]
@@ -364,15 +365,9 @@ fn run_once(args: &Args, row: &Row, contender: &Contender) -> Result<f64> {
 
 /// The median, and the text "median [min - max]". Sorts the values.
 pub(crate) fn median_and_range(values: &mut [f64]) -> (f64, String) {
-    values.sort_by(f64::total_cmp);
+    let median = median(values);
     let digits = usize::from(values[0] < 100.0) + usize::from(values[0] < 10.0);
-    let median = values[values.len() / 2];
-    let text = format!(
-        "{median:.digits$} [{:.digits$} - {:.digits$}]",
-        values[0],
-        values[values.len() - 1]
-    );
-    (median, text)
+    (median, range(values, digits))
 }
 
 /// Describes the machine on which the figures were measured.

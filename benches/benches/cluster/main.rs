@@ -9,7 +9,8 @@ mod control;
 mod unibody;
 mod vitastor;
 
-use std::fs::{self, File};
+use std::fs;
+use std::fs::File;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::FileExt;
@@ -17,6 +18,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use unibody_dataplane::reactor::pin::spawn_pinned;
+use unibody_harness::figures;
 
 /// Size of the range that is written and read. The volume is twice as large.
 pub(crate) const SPAN: u64 = 512 << 20;
@@ -54,21 +56,7 @@ pub(crate) trait Contender {
 
 /// CPU time that these processes have used so far, seconds.
 pub(crate) fn cpu_seconds(processes: &[u32]) -> f64 {
-    let ticks = |pid: &u32| -> f64 {
-        let text = fs::read_to_string(format!("/proc/{pid}/stat")).expect("the daemon should be running");
-        let (_, fields) = text
-            .rsplit_once(')')
-            .expect("the file should have a name in parentheses");
-        let fields: Vec<&str> = fields.split_whitespace().collect();
-        let number = |at: usize| {
-            fields[at]
-                .parse::<f64>()
-                .expect("the field should be a number of ticks")
-        };
-        number(11) + number(12)
-    };
-    // The kernel counts 100 ticks per second in these files, on all architectures.
-    processes.iter().map(ticks).sum::<f64>() / 100.0
+    processes.iter().copied().map(figures::cpu_seconds).sum()
 }
 
 /// Runs a load on a peer. `fio` runs fio on the peer's volume with these further options, and returns its report.
@@ -85,15 +73,7 @@ pub(crate) fn run_fio(work: Work, daemons: &[u32], fio: impl FnOnce(&[&str]) -> 
 }
 
 fn resident_mib(processes: &[u32]) -> f64 {
-    let pages = |pid: &u32| -> f64 {
-        let text = fs::read_to_string(format!("/proc/{pid}/statm")).expect("the daemon should be running");
-        let field = text
-            .split(' ')
-            .nth(1)
-            .expect("the file should have the number of resident pages");
-        field.parse().expect("the field should be a number of pages")
-    };
-    processes.iter().map(pages).sum::<f64>() * 4096.0 / f64::from(1 << 20)
+    processes.iter().copied().map(figures::resident).sum::<u64>() as f64 / f64::from(1 << 20)
 }
 
 /// Microseconds of a round trip over TCP: a request with a block, and its answer. The client is a thread on core 0, the
@@ -156,15 +136,8 @@ fn device_write(dir: &Path, count: u32) -> f64 {
 
 /// The median, and the text "median [min - max]".
 fn median_and_range(mut runs: Vec<f64>) -> (f64, String) {
-    runs.sort_by(f64::total_cmp);
-    let median = runs[runs.len() / 2];
-    let digits = usize::from(median < 1000.0);
-    let text = format!(
-        "{median:.digits$} [{:.digits$} - {:.digits$}]",
-        runs[0],
-        runs[runs.len() - 1]
-    );
-    (median, text)
+    let median = figures::median(&mut runs);
+    (median, figures::range(&mut runs, usize::from(median < 1000.0)))
 }
 
 /// Another cluster, and our targets beside it: for IOPS, and for requests per CPU-second of writes and of reads at depth 32.

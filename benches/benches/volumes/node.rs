@@ -1,8 +1,8 @@
 //! The size of a measurement, and how its figures are printed.
 
-use std::fs;
 use std::time::{Duration, Instant};
 
+use unibody_harness::figures::{cpu_seconds, range, resident, threads};
 use unibody_harness::{Owned, Place, program};
 
 /// Size of each of the many volumes.
@@ -11,29 +11,6 @@ pub(crate) const SIZE: u64 = 64 << 20;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(900);
 /// For how long the CPU time of idle nodes is measured.
 const IDLE: Duration = Duration::from_secs(10);
-
-/// CPU time so far in seconds, resident memory in MiB, and number of threads.
-fn usage(node: &Owned) -> (f64, f64, f64) {
-    let read = |file: &str| {
-        let path = format!("/proc/{}/{file}", node.pid());
-        fs::read_to_string(path).expect("the process should be running")
-    };
-    let stat = read("stat");
-    let (_, fields) = stat.rsplit_once(')').expect("the name should be in parentheses");
-    let ticks = fields.split_whitespace().skip(11).take(2);
-    let ticks: f64 = ticks
-        .map(|ticks| ticks.parse::<f64>().expect("the value should be a number"))
-        .sum();
-    let status = read("status");
-    let field = |name: &str| {
-        let line = status.lines().find_map(|line| line.strip_prefix(name));
-        let value = line.and_then(|line| line.split_whitespace().next());
-        value
-            .and_then(|value| value.parse::<f64>().ok())
-            .expect("the value should be a number")
-    };
-    (ticks / 100.0, field("VmRSS:") / 1024.0, field("Threads:"))
-}
 
 /// A directory for the files, and the size of the measurement.
 pub(crate) struct Bench {
@@ -53,18 +30,16 @@ pub(crate) fn row(what: &str, seconds: f64) {
 
 /// Prints the median and the range of several runs.
 pub(crate) fn spread(what: &str, mut values: Vec<f64>) {
-    values.sort_by(f64::total_cmp);
-    let (median, least, most) = (values[values.len() / 2], values[0], values[values.len() - 1]);
-    println!("| {what} | {median:.2} [{least:.2} - {most:.2}] |");
+    println!("| {what} | {} |", range(&mut values, 2));
 }
 
 /// Prints what each node costs while its volumes are idle.
 pub(crate) fn measure_idle(nodes: &[&Owned]) {
-    let usages = || -> Vec<_> { nodes.iter().copied().map(usage).collect() };
-    let before = usages();
+    let before: Vec<_> = nodes.iter().map(|node| cpu_seconds(node.pid())).collect();
     std::thread::sleep(IDLE);
-    for ((now, memory, threads), (before, ..)) in usages().into_iter().zip(before) {
-        let share = (now - before) / IDLE.as_secs_f64() * 100.0;
+    for (pid, before) in nodes.iter().map(|node| node.pid()).zip(before) {
+        let share = (cpu_seconds(pid) - before) / IDLE.as_secs_f64() * 100.0;
+        let (memory, threads) = (resident(pid) as f64 / f64::from(1 << 20), threads(pid));
         println!("| idle: of a core, resident memory, threads | {share:.1} %, {memory:.0} MiB, {threads} |");
     }
 }

@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use unibody_dataplane::ids::EXTENT;
 use unibody_dataplane::store::layout::Layout;
+use unibody_harness::figures::range;
 use unibody_harness::{Owned, Place, runs};
 
 use crate::guest::Guest;
@@ -76,7 +77,7 @@ fn measure_case(case: &Case) {
             Guest::connect(&socket).write([case.volume / 2]);
             first_write.push(seconds(begun));
         }
-        let (first_write, reading) = (median_and_range(first_write), median_and_range(reading));
+        let (first_write, reading) = (range(&mut first_write, 2), range(&mut reading, 2));
         println!(
             "| {}: first write after {how} | {first_write} s; reading the records: {reading} s |",
             case.name
@@ -104,14 +105,4 @@ fn read_records(disks: &[String], bytes: u64) -> f64 {
         }
     });
     seconds(begun)
-}
-
-fn median_and_range(mut times: Vec<f64>) -> String {
-    times.sort_by(f64::total_cmp);
-    format!(
-        "{:.2} [{:.2} - {:.2}]",
-        times[times.len() / 2],
-        times[0],
-        times[times.len() - 1]
-    )
 }

@@ -4,6 +4,7 @@
 //! has its own directory, loopback address and namespaces. A function without a `Result` panics if it fails.
 
 mod cluster;
+pub mod figures;
 pub mod guest;
 mod machine;
 pub mod net;

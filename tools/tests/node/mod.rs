@@ -31,6 +31,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use common::{Node, Place, bench, create_unmirrored, fails, output, runs, serve, serve_stateless};
+use unibody_harness::figures::ticks;
 
 /// Runs a demo. It fails by itself if anything is wrong, so the test only checks that it has got to the end.
 fn demo(flags: &[&str], vm_output: [&str; 2]) {
@@ -306,13 +307,6 @@ fn a_volume_can_grow_and_deleting_it_frees_its_space() {
         status["disks"][0]["free"].as_u64() == Some(empty)
     });
     assert_eq!(node.terminate(), Some(0));
-}
-
-/// CPU time of a process so far, in ticks of 10 ms.
-fn ticks(pid: u32) -> u64 {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
-    let fields = stat.rsplit_once(')').unwrap().1.split_whitespace().skip(11);
-    fields.take(2).map(|ticks| ticks.parse::<u64>().unwrap()).sum()
 }
 
 /// There are 50 devices, and one of them has a client that sends no requests.
