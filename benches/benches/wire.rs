@@ -15,6 +15,7 @@ use std::time::Instant;
 
 use cluster::{Client, Cluster, Node, memory_disk};
 use unibody_dataplane::ids::DiskUuid;
+use unibody_dataplane::reactor::pin::pin_current;
 use unibody_harness::figures::median;
 
 const SIZE: u64 = 64 << 20;
@@ -22,15 +23,6 @@ const BLOCK: usize = 4096;
 /// Sizes of a write's message without its data, and of the answer, bytes.
 const FRAME: usize = 64 + 12;
 const ANSWER: usize = 64;
-
-fn pin(core: usize) {
-    // SAFETY: a set of cores is plain data, so zeros are valid, and it lives until the call returns.
-    unsafe {
-        let mut set: libc::cpu_set_t = std::mem::zeroed();
-        libc::CPU_SET(core, &mut set);
-        libc::sched_setaffinity(0, size_of::<libc::cpu_set_t>(), &raw const set);
-    }
-}
 
 /// Repeats `transfer` until `len` bytes are through. It never sleeps, like a polling reactor. Returns false if the other end has
 /// closed the connection.
@@ -66,7 +58,7 @@ fn minimum_cost(depth: usize, count: usize) -> f64 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let far = std::thread::spawn(move || {
-        pin(0);
+        pin_current(0).ok();
         let (mut socket, _) = listener.accept().unwrap();
         configure(&socket);
         let mut disk = vec![1u8; SIZE as usize];
@@ -85,7 +77,7 @@ fn minimum_cost(depth: usize, count: usize) -> f64 {
         black_box(disk);
     });
     let near = std::thread::spawn(move || {
-        pin(1);
+        pin_current(1).ok();
         let mut socket = TcpStream::connect(address).unwrap();
         configure(&socket);
         let mut disk = vec![1u8; SIZE as usize];

@@ -335,14 +335,14 @@ fn run_once(args: &Args, row: &Row, contender: &Contender) -> Result<f64> {
         return run_once(args, row, &DISK.1);
     }
     if let Fio(place) = contender {
-        let report = servers::fio(args, *place, row.rw, row.bs, row.depth, &seconds)?;
+        let report = servers::fio(args, *place, row)?;
         return row.measure.read_from(&report, row.rw);
     }
     let server = servers::start(args, contender)?;
     if let Spdk(_) = row.peer {
         return slices::measure(args, row, [server]).map(|[iops]| iops);
     }
-    let sockets = [server.socket().to_path_buf()];
+    let sockets = [server.socket.clone()];
     load(args, &sockets, &["--fill", "--bs", "128K", "--size", "512M"])?;
     let flags = [
         "--rw",

@@ -1,6 +1,6 @@
 //! The process of a server, which ends with the benchmark.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command};
 
 use anyhow::{Context, Result};
@@ -27,10 +27,6 @@ impl Server {
             .wait_for_socket(&server.socket)
             .context("is the path of its program right?")?;
         Ok(server)
-    }
-
-    pub(crate) fn socket(&self) -> &Path {
-        &self.socket
     }
 
     pub(crate) fn pid(&self) -> u32 {

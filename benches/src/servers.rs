@@ -5,11 +5,11 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
-use unibody_harness::Owned;
+use unibody_harness::{Owned, run};
 
-use crate::Args;
 use crate::process::{NO_SETPRIV, Server, ending_with_us};
-use crate::spdk::{self, Bdev};
+use crate::spdk::Bdev;
+use crate::{Args, Row, spdk};
 
 /// Where a disk file is.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -67,19 +67,10 @@ fn file(args: &Args, place: Place, name: &str) -> PathBuf {
 }
 
 /// Keeps core 0 busy until the result is dropped.
-pub(crate) fn busy_loop() -> Result<Server> {
+pub(crate) fn busy_loop() -> Result<Owned> {
     let mut command = ending_with_us("taskset");
     command.args(["-c", "0", "sh", "-c", "while :; do :; done"]);
-    let (process, socket, files) = (
-        Owned::new(command.spawn().context(NO_SETPRIV)?),
-        PathBuf::new(),
-        Vec::new(),
-    );
-    Ok(Server {
-        process,
-        socket,
-        files,
-    })
+    Ok(Owned::new(command.spawn().context(NO_SETPRIV)?))
 }
 
 /// Starts `unibody serve` and waits until it is ready. All its threads start on core 0, so the load generator has core 1 for
@@ -133,16 +124,9 @@ pub(crate) fn start(args: &Args, contender: &Contender) -> Result<Server> {
             // The peer's file is filled, too. Formatting then frees the space. Filling the range allocates it again before the
             // measurement. Only the first pass through the journal allocates space during the measurement.
             fill_file(&disk)?;
-            let format = Command::new(&args.unibody)
-                .args(["disk", "format"])
-                .arg(&disk)
-                .arg("--force")
-                .output()?;
-            ensure!(
-                format.status.success(),
-                "{}",
-                String::from_utf8_lossy(&format.stderr)
-            );
+            run(Command::new(&args.unibody)
+                .args(["disk", "format", "--force"])
+                .arg(&disk))?;
             let mut flags: Vec<String> = vec![
                 "--state".into(),
                 state.display().to_string(),
@@ -206,29 +190,15 @@ fn qsd(args: &Args, null: bool, socket: PathBuf) -> Result<Server> {
 }
 
 fn fill_file(path: &Path) -> Result<()> {
-    let status = Command::new("dd")
-        .args([
-            "if=/dev/zero",
-            "bs=1M",
-            &format!("count={}", FILE_SIZE.trim_end_matches('M')),
-            "conv=fsync",
-            "status=none",
-        ])
-        .arg(format!("of={}", path.display()))
-        .status()?;
-    ensure!(status.success(), "{} can not be written", path.display());
-    Ok(())
+    let mut dd = Command::new("dd");
+    dd.args(["if=/dev/zero", "bs=1M", "conv=fsync", "status=none"]);
+    dd.arg(format!("count={}", FILE_SIZE.trim_end_matches('M')));
+    run(dd.arg(format!("of={}", path.display()))).map(drop)
 }
 
 /// Runs fio on a plain file. It runs on core 1, like the load generator, and its requests are served on the same core.
-pub(crate) fn fio(
-    args: &Args,
-    place: Place,
-    rw: &str,
-    bs: &str,
-    depth: &str,
-    seconds: &str,
-) -> Result<Value> {
+pub(crate) fn fio(args: &Args, place: Place, row: &Row) -> Result<Value> {
+    let (Row { rw, bs, depth, .. }, seconds) = (row, args.seconds);
     let path = file(args, place, "fio");
     fill_file(&path)?;
     let mut command = Command::new("taskset");
@@ -260,12 +230,7 @@ pub(crate) fn fio(
         format!("--iodepth={depth}"),
         format!("--runtime={seconds}"),
     ]);
-    let output = command.output().context("fio does not start: install fio")?;
+    let output = run(&mut command).context("fio has failed; is it installed?");
     std::fs::remove_file(&path).ok();
-    ensure!(
-        output.status.success(),
-        "fio: {}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    Ok(serde_json::from_slice(&output.stdout)?)
+    Ok(serde_json::from_slice(&output?.stdout)?)
 }

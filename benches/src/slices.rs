@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result};
-use rustix::process::{Pid, Signal, kill_process};
+use anyhow::Result;
 use rustix::thread::{CpuSet, sched_setaffinity};
+use unibody_harness::Signal;
 
 use crate::driver::{Driver, Load};
 use crate::process::Server;
@@ -17,16 +17,12 @@ use crate::{Args, Row};
 const SLICE: Duration = Duration::from_millis(50);
 const WARM_UP: Duration = Duration::from_millis(5);
 
-fn signal(server: &Server, signal: Signal) -> Result<()> {
-    let pid = Pid::from_raw(server.pid() as i32).context("the server has no process id")?;
-    Ok(kill_process(pid, signal)?)
-}
-
 /// Lets a stopped server run while `work` does.
 fn slice<T>(server: &Server, work: impl FnOnce() -> Result<T>) -> Result<T> {
-    signal(server, Signal::CONT)?;
+    server.process.signal(Signal::CONT);
     let done = work()?;
-    signal(server, Signal::STOP).map(|()| done)
+    server.process.signal(Signal::STOP);
+    Ok(done)
 }
 
 /// Fills the range of each server, and returns its mean IOPS under the row's load.
@@ -42,13 +38,13 @@ pub(crate) fn measure<const N: usize>(args: &Args, row: &Row, servers: [Server; 
         let mut core = CpuSet::new();
         core.set(1);
         sched_setaffinity(None, &core)?;
-        servers
-            .iter()
-            .try_for_each(|server| signal(server, Signal::STOP))?;
+        for server in &servers {
+            server.process.signal(Signal::STOP);
+        }
         let mut drivers = Vec::new();
         for server in &servers {
             drivers.push(slice(server, || {
-                let mut driver = Driver::connect(server.socket())?;
+                let mut driver = Driver::connect(&server.socket)?;
                 driver.fill().map(|()| driver)
             })?);
         }

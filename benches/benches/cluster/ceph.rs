@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use unibody_harness::stdout;
+
 use super::{Contender, Outcome, SPAN, Work, run_fio};
 
 pub(crate) struct Ceph {
@@ -68,22 +70,13 @@ impl Ceph {
         Some(ceph)
     }
 
-    fn command(&self, program: &str) -> Command {
-        let mut command = Command::new(program);
-        command.env("CEPH_CONF", self.dir.join("ceph.conf"));
-        command
-    }
-
     /// Runs a program of Ceph, which must succeed. Returns its output.
     fn run_program(&self, program: &str, args: &[&str]) -> String {
-        let output = self
-            .command(program)
-            .args(args)
-            .output()
-            .expect("the program should start");
-        let error = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{program} {args:?}: {error}");
-        String::from_utf8_lossy(&output.stdout).into_owned()
+        stdout(
+            Command::new(program)
+                .args(args)
+                .env("CEPH_CONF", self.dir.join("ceph.conf")),
+        )
     }
 
     /// Repeats the command `ceph {question}` until its output contains `answer`.

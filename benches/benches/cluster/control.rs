@@ -7,7 +7,7 @@ use blkio::{Blkio, Completion, ReqFlags};
 use unibody_harness::{Cluster, retry};
 
 use super::median_and_range;
-use super::unibody::{longest_write, spawn_load};
+use super::unibody::longest_write;
 
 /// Time for a volume to be attached, and the pause between two attempts.
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -56,11 +56,11 @@ pub(crate) fn measure(nodes: &mut Cluster, runs: usize) {
         attached.push(1e3 * seconds(|| drop(attach(nodes, 2))));
         // Kill a node with replicas that is neither the volume's owner, n1, nor the leader.
         let socket = attach(nodes, 1);
-        let load = spawn_load(&socket, 12);
+        let load = std::thread::spawn(move || longest_write(&socket, 12));
         sleep(Duration::from_secs(2));
         let other = if nodes.leader(1) == Some(3) { 2 } else { 3 };
         nodes.kill(other);
-        longest_writes.push(longest_write(load));
+        longest_writes.push(load.join().expect("the load should succeed"));
         nodes.restart(other);
         nodes.wait_until_healthy();
         for (leads, times) in [(false, &mut owner_killed), (true, &mut owner_and_leader_killed)] {

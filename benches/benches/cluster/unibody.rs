@@ -1,10 +1,9 @@
 //! A cluster of three nodes on this machine. Each node is a process of the release build.
 
 use std::path::Path;
-use std::process::{Child, Stdio};
 
 use serde_json::Value;
-use unibody_harness::{Cluster, Place, Plan, program, runs};
+use unibody_harness::{Cluster, Place, Plan, bench};
 
 use super::{Contender, Outcome, SPAN, Work, cpu_seconds};
 
@@ -24,71 +23,29 @@ impl Nodes {
             ..plan
         }
         .start(3, 3);
-        let (size, span) = ((2 * SPAN).to_string(), SPAN.to_string());
+        let size = (2 * SPAN).to_string();
         cluster.run(1, &["volume", "create", "v", "--size", &size, "--near", "n1"]);
-        let socket = cluster
-            .run(1, &["volume", "attach", "v", "--on", "n1"])
-            .trim()
-            .to_owned();
-        runs(&["bench", &socket, "--fill", "--bs", "128K", "--size", &span]);
+        let socket = cluster.attach(1, "v");
+        bench(&socket, &format!("--fill --bs 128K --size {SPAN}"));
         Nodes { cluster, socket }
     }
 }
 
-/// Starts a load that runs in the background. Pass it to [`longest_write`].
-pub(crate) fn spawn_load(socket: &str, seconds: u32) -> Child {
-    let mut command = program();
-    command.args([
-        "bench",
-        socket,
-        "--rw",
-        "randwrite",
-        "--bs",
-        "4K",
-        "--iodepth",
-        "1",
-    ]);
-    command.args(["--runtime", &seconds.to_string(), "--ramp", "0", "--json"]);
-    command
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("the program should start")
-}
-
-/// Waits for the end of a load. Returns how long its slowest write took, seconds.
-pub(crate) fn longest_write(load: Child) -> f64 {
-    let output = load.wait_with_output().expect("the load should end");
-    assert!(output.status.success(), "the load has failed");
-    let result: Value = serde_json::from_slice(&output.stdout).expect("the load should print JSON");
+/// Writes for some seconds. Returns how long the slowest write took, seconds.
+pub(crate) fn longest_write(socket: &str, seconds: u32) -> f64 {
+    let load = format!("--rw randwrite --bs 4K --iodepth 1 --runtime {seconds} --ramp 0 --json");
+    let result: Value = serde_json::from_str(&bench(socket, &load)).expect("the load should print JSON");
     let slowest = &result["jobs"][0]["write"]["clat_ns"]["max"];
     slowest.as_f64().expect("the latency should be a number") / 1e9
 }
 
 impl Contender for Nodes {
     fn run(&mut self, work: Work) -> Outcome {
-        let (depth, seconds, span) = (work.depth.to_string(), work.seconds.to_string(), SPAN.to_string());
+        let Work { rw, depth, seconds } = work;
+        let load = format!("--rw {rw} --bs 4K --iodepth {depth} --runtime {seconds} --ramp 0 --size {SPAN}");
         let daemons = self.daemons();
         let before = cpu_seconds(&daemons);
-        let args = [
-            "bench",
-            &self.socket,
-            "--rw",
-            work.rw,
-            "--bs",
-            "4K",
-            "--iodepth",
-            &depth,
-            "--runtime",
-            &seconds,
-            "--ramp",
-            "0",
-            "--size",
-            &span,
-            "--core",
-            "1",
-            "--json",
-        ];
-        let text = runs(&args);
+        let text = bench(&self.socket, &format!("{load} --core 1 --json"));
         let spent = cpu_seconds(&daemons) - before;
         outcome(&text, work, spent)
     }

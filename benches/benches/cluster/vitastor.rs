@@ -6,6 +6,8 @@
 use std::fs;
 use std::process::Command;
 
+use unibody_harness::{stdout, words};
+
 use super::{Contender, Outcome, SPAN, Work, run_fio};
 
 const IMAGE: &str = "unibody-bench";
@@ -31,27 +33,15 @@ impl Vitastor {
     }
 
     fn fio(&self, args: &[&str]) -> String {
-        let output = Command::new("fio")
-            .args([
-                "--name=v",
-                "--thread",
-                "--direct=1",
-                "--cpus_allowed=1",
-                "--output-format=json",
-            ])
-            .arg(format!("--ioengine={}", self.engine))
-            .arg(format!("--conf={}", self.conf))
-            .arg(format!("--image={IMAGE}"))
-            .arg(format!("--size={SPAN}"))
-            .args(args)
-            .output()
-            .expect("fio should be installed");
-        let error = String::from_utf8_lossy(&output.stderr);
-        assert!(
-            output.status.success(),
-            "fio on Vitastor's image {IMAGE}: {error}"
-        );
-        String::from_utf8_lossy(&output.stdout).into_owned()
+        let mut fio = Command::new("fio");
+        fio.args(words(
+            "--name=v --thread --direct=1 --cpus_allowed=1 --output-format=json",
+        ))
+        .arg(format!("--ioengine={}", self.engine))
+        .arg(format!("--conf={}", self.conf))
+        .arg(format!("--image={IMAGE}"))
+        .arg(format!("--size={SPAN}"));
+        stdout(fio.args(args))
     }
 }
 

@@ -1,12 +1,11 @@
 //! Many volumes on a node by itself: restart, `status`, one more volume, and what they cost while idle.
 
-use std::io::{BufRead, BufReader, Write};
-use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Instant;
 
 use serde_json::{Value, json};
-use unibody_harness::{runs, wait_within};
+use unibody_client::socket::call;
+use unibody_harness::{each, runs, wait_within};
 
 use crate::node::{Bench, SIZE, TIMEOUT, measure_idle, row, seconds, start};
 
@@ -53,21 +52,12 @@ pub(crate) fn measure(bench: &Bench) {
 }
 
 fn is_served(status: &Value, volumes: usize) -> bool {
-    let all = status["volumes"]
-        .as_array()
-        .expect("the status should have a list of volumes");
-    all.len() == volumes && all.iter().all(|volume| volume["state"] == "healthy")
+    let mut all = each(&status["volumes"]);
+    all.len() == volumes && all.all(|volume| volume["state"] == "healthy")
 }
 
 /// Sends a request to the control socket of a node by itself. Returns the answer.
 fn ask(control: &Path, request: &Value) -> Value {
-    let mut socket = UnixStream::connect(control).expect("the node should accept connections");
-    writeln!(socket, "{request}").expect("the node should accept the request");
-    let mut answer = String::new();
-    BufReader::new(socket)
-        .read_line(&mut answer)
-        .expect("the node should answer");
-    let answer: Value = serde_json::from_str(&answer).expect("the answer should be JSON");
-    assert!(answer.get("error").is_none(), "{request}: {answer}");
-    answer["ok"].clone()
+    let request = serde_json::from_value(request.clone()).expect("the request should be valid");
+    call(control, &request).expect("the node should carry out the request")
 }

@@ -3,12 +3,14 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use unibody_harness::words;
+
 use crate::cluster;
 use crate::node::{Bench, measure_idle, row, seconds};
 
 pub(crate) fn measure(bench: &Bench) {
     let nodes = cluster::start();
-    let run = |line: &str| nodes.run(1, &line.split(' ').collect::<Vec<_>>());
+    let run = |line: &str| nodes.run(1, &words(line));
     run("vm create golden --disk 4G --memory 64M --no-start");
     let mut made = 0;
     for count in if bench.quick { &[10][..] } else { &[0, 100, 1000] } {

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
@@ -11,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use unibody_harness::{Cluster, Plan, wait_within};
+use ureq::Agent;
 
 use crate::guest::Guest;
 use crate::node::{Bench, SIZE, TIMEOUT, measure_idle, row, seconds};
@@ -29,24 +28,32 @@ pub(crate) fn measure(bench: &Bench, kill_leader: bool) {
     let mut nodes = start();
     let homes = [1, 2, 3].map(|node| nodes.home(node));
     let (address, token) = (nodes.address(1), nodes.token(&["--api"]));
-    let connect =
-        || BufReader::new(TcpStream::connect(&address).expect("the node should accept connections"));
-    let create = |api: &mut BufReader<TcpStream>, number: usize| {
-        let body = json!({"name": format!("v{number}"), "size": SIZE, "mirror": 2, "stripe_width": 1});
-        post(api, &address, &token, "/v1/volumes", &body)
+    // Each agent keeps its connection open.
+    let connect = || Agent::from(Agent::config_builder().proxy(None).build());
+    let create = |api: &Agent, volume: Value| {
+        let request = api.post(format!("http://{address}/v1/volumes"));
+        let answer = request
+            .header("authorization", format!("Bearer {token}"))
+            .send_json(volume);
+        let text = answer.and_then(|mut answer| answer.body_mut().read_to_string());
+        text.expect("the disks should have enough space");
     };
     let begun = Instant::now();
     let next = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for _ in 0..CREATORS {
             scope.spawn(|| {
-                let mut api = connect();
+                let api = connect();
                 loop {
                     let number = next.fetch_add(1, Ordering::Relaxed);
                     if number >= bench.volumes {
                         return;
                     }
-                    create(&mut api, number).expect("the disks should have enough space");
+                    let name = format!("v{number}");
+                    create(
+                        &api,
+                        json!({"name": name, "size": SIZE, "mirror": 2, "stripe_width": 1}),
+                    );
                 }
             });
         }
@@ -76,7 +83,7 @@ pub(crate) fn measure(bench: &Bench, kill_leader: bool) {
     // This volume needs nothing from the victim: its only replica is on its owner.
     let owner = format!("n{}", survivors[0] + 1);
     let body = json!({"name": "bystander", "size": SIZE, "mirror": 1, "stripe_width": 1, "near": owner});
-    post(&mut connect(), &address, &token, "/v1/volumes", &body).expect("the disks should have enough space");
+    create(&connect(), body);
     nodes.run(1, &["volume", "attach", "bystander", "--on", &owner]);
     let socket = format!("{}/volumes/bystander.sock", homes[survivors[0]]);
     let (running, stop) = mpsc::channel();
@@ -135,40 +142,4 @@ fn longest_pause(socket: &str, stop: &mpsc::Receiver<()>) -> f64 {
         longest = longest.max(seconds(begun));
     }
     longest
-}
-
-/// Sends a POST request to a cluster's API. The connection stays open.
-fn post(
-    api: &mut BufReader<TcpStream>,
-    host: &str,
-    token: &str,
-    path: &str,
-    body: &Value,
-) -> Result<(), String> {
-    let body = body.to_string();
-    let head = format!(
-        "POST {path} HTTP/1.1\r\nhost: {host}\r\nauthorization: Bearer {token}\r\ncontent-type: application/json\r\ncontent-length: {}",
-        body.len()
-    );
-    write!(api.get_mut(), "{head}\r\n\r\n{body}").expect("the node should accept the request");
-    let (mut line, mut status, mut length) = (String::new(), String::new(), 0);
-    while line != "\r\n" {
-        line.clear();
-        assert!(
-            api.read_line(&mut line).expect("the node should answer") > 0,
-            "the node has closed the connection"
-        );
-        if status.is_empty() {
-            status.clone_from(&line);
-        }
-        if let Some(value) = line.to_ascii_lowercase().strip_prefix("content-length:") {
-            length = value.trim().parse().expect("the value should be a number");
-        }
-    }
-    let mut answer = vec![0; length];
-    api.read_exact(&mut answer).expect("the node should answer");
-    let is_done = status.contains(" 20");
-    is_done
-        .then_some(())
-        .ok_or_else(|| String::from_utf8_lossy(&answer).into_owned())
 }

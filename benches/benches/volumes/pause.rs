@@ -4,7 +4,7 @@ use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use unibody_harness::Plan;
+use unibody_harness::{Plan, words};
 
 use crate::guest::Guest;
 use crate::node::{Bench, spread};
@@ -18,11 +18,7 @@ pub(crate) fn measure(bench: &Bench) {
 fn on_cores(bench: &Bench, cores: &str) {
     let plan = Plan::with(&["--cores", cores, "--log", "unibody_control::snapshots=debug"]);
     let node = Plan { disk: "8G", ..plan }.start(1, 1);
-    let run = |line: &str| {
-        node.run(1, &line.split(' ').collect::<Vec<_>>())
-            .trim()
-            .to_owned()
-    };
+    let run = |line: &str| node.run(1, &words(line));
     let file = node.str("vm.toml");
     let mut definition = "name = 'vm'\nmemory = '64M'\n[boot]\nkernel = '/kernel'\n".to_owned();
     for n in 0..DISKS {
@@ -34,7 +30,7 @@ fn on_cores(bench: &Bench, cores: &str) {
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for n in 0..DISKS {
-            let (socket, is_over) = (run(&format!("volume attach v{n} --on n1")), &is_over);
+            let (socket, is_over) = (node.attach(1, &format!("v{n}")), &is_over);
             scope.spawn(move || {
                 let mut guest = Guest::connect(&socket);
                 for block in (0..1024).cycle().take_while(|_| !is_over.load(Ordering::Relaxed)) {

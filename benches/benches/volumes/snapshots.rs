@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use unibody_dataplane::ids::BLOCK;
-use unibody_harness::{Owned, run, runs, wait_within};
+use unibody_harness::{Owned, runs, stdout, wait_within};
 
 use crate::guest::Guest;
 use crate::node::{Bench, TIMEOUT, seconds, spread, start};
@@ -28,9 +28,7 @@ impl<'a> Alone<'a> {
             .expect("the directory should be emptied");
         let mut serve = vec!["serve".to_owned(), "--state".into(), bench.dir.str("state")];
         for (n, size) in disks.iter().enumerate() {
-            let disk = bench.dir.str(&format!("d{n}"));
-            runs(&["disk", "format", &disk, "--size", size]);
-            serve.extend(["--disk".into(), disk]);
+            serve.extend(["--disk".into(), bench.dir.disk(&format!("d{n}"), size)]);
         }
         let serve: Vec<_> = serve.iter().map(String::as_str).collect();
         let alone = Alone {
@@ -152,11 +150,6 @@ fn serve_qcow2(image: &str, socket: &str) -> Owned {
     server
 }
 
-/// Runs another program to its end.
-fn run_other(program: &str, args: &[&str]) {
-    run(Command::new(program).args(args)).expect("the program should succeed");
-}
-
 pub(crate) fn overwrite(bench: &Bench) {
     let (runs, size) = amount(bench);
     let mut all = Vec::new();
@@ -170,14 +163,14 @@ pub(crate) fn overwrite(bench: &Bench) {
         drop((guest, alone));
 
         let (image, socket) = (bench.dir.str("v.qcow2"), bench.dir.str("q.sock"));
-        run_other("qemu-img", &["create", "-f", "qcow2", &image, &size.to_string()]);
+        stdout(Command::new("qemu-img").args(["create", "-f", "qcow2", &image, &size.to_string()]));
         let mut server = serve_qcow2(&image, &socket);
         let mut guest = Guest::connect(&socket);
         guest.fill(size);
         let their_plain = write_twice(&mut guest, size)[1];
         drop(guest);
         server.terminate(TIMEOUT);
-        run_other("qemu-img", &["snapshot", "-c", "s", &image]);
+        stdout(Command::new("qemu-img").args(["snapshot", "-c", "s", &image]));
         let _server = serve_qcow2(&image, &socket);
         let [their_first, their_second] = write_twice(&mut Guest::connect(&socket), size);
         all.push([(plain, their_plain), (first, their_first), (second, their_second)]);
@@ -274,9 +267,8 @@ pub(crate) fn backup(bench: &Bench) {
             alone.socket
         ));
         let restic = |args: &[&str]| {
-            run_other(
-                "restic",
-                &[&["-r", &theirs, "-p", &password, "--no-cache"], args].concat(),
+            stdout(
+                Command::new("restic").args([&["-r", &theirs, "-p", &password, "--no-cache"], args].concat()),
             )
         };
         restic(&["init"]);
