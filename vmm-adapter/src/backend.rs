@@ -24,7 +24,6 @@ const PROTOCOL_MQ: u64 = 1;
 /// vhost-user message flags: protocol version 1, and the bit that marks a reply.
 const VERSION: u32 = 1;
 const REPLY: u32 = 1 << 2;
-/// virtio-blk feature bit: the device is read-only.
 /// The feature by which a virtio block device says that it is read-only.
 pub const VIRTIO_BLK_F_RO: u64 = 1 << 5;
 
@@ -73,10 +72,7 @@ fn ask(
 
 /// Checks that the volume is served, is not in use, has enough queues, and is read-only if the specification says so.
 pub(crate) fn check(volume: &VolumeSpec) -> Result<(), VmmError> {
-    let fail = |problem| VmmError::Volume {
-        volume: volume.name.clone(),
-        problem,
-    };
+    let fail = |problem: String| VmmError::volume(&volume.name, problem);
     let features = offered_features(&volume.socket).map_err(|error| fail(error.to_string()))?;
     if volume.queues > 1 {
         let queues = ask(&volume.socket, queue_count).map_err(|error| fail(error.to_string()))?;

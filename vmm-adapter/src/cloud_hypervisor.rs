@@ -27,7 +27,7 @@ use crate::runtime::{RuntimeRoot, VmDir};
 use crate::spec::{Accelerator, Layout, Slot};
 use crate::{
     Accel, Phase, Probe, Started, Stopped, Timeout, VmSpec, VmStatus, Vmm, VmmError, VmmKind, VolumeSpec,
-    backend, lost, terminal,
+    lost, terminal,
 };
 
 const KIND: VmmKind = VmmKind::CloudHypervisor;
@@ -186,12 +186,7 @@ impl Vmm for CloudHypervisor {
     fn add_volume(&self, name: &str, volume: &VolumeSpec) -> Result<(), VmmError> {
         let _lock = self.root.vm(name).lock()?;
         self.with(name, |api| {
-            let spec = self
-                .root
-                .spec(name)?
-                .changed(|spec| spec.volumes.push(volume.clone()));
-            spec.check()?;
-            backend::check(volume)?;
+            let spec = lifecycle::with_volume(self.root.spec(name)?, volume)?;
             let add = |at| api.call("vm.add-disk", |client| client.vm_add_disk_put(disk(volume, at)));
             let layout = spec.layout();
             match add(layout.disks.last().map(|&index| address(&layout, index))) {
@@ -206,18 +201,7 @@ impl Vmm for CloudHypervisor {
     fn remove_volume(&self, name: &str, volume: &str, timeout: Timeout<'_>) -> Result<(), VmmError> {
         let _lock = self.root.vm(name).lock()?;
         self.with(name, |api| {
-            let spec = self.root.spec(name)?;
-            let before = spec.volumes.len();
-            let spec = spec.changed(|spec| spec.volumes.retain(|candidate| candidate.name != volume));
-            if spec.volumes.len() == before {
-                let problem = format!("VM {name} has no such volume");
-                return Err(VmmError::Volume {
-                    volume: volume.to_owned(),
-                    problem,
-                });
-            }
-            // Without the volume that it boots there would be no specification that can be read again.
-            spec.check()?;
+            let spec = lifecycle::without_volume(self.root.spec(name)?, name, volume)?;
             api.remove_device(volume, timeout)?;
             api.dir.write_spec(&spec)
         })
@@ -422,16 +406,11 @@ fn firmware(spec: &VmSpec) -> Result<Option<&Path>, VmmError> {
         None if spec.boot.kernel.is_some() => Ok(None),
         None => {
             let found = FIRMWARE.into_iter().map(Path::new).find(|path| path.exists());
-            let problem = || {
-                let place = FIRMWARE[0];
-                format!(
-                    "it needs a firmware to boot a disk, and there is none at {place}; install one there or the package cloudhv-efi-x86-64, or use qemu"
-                )
-            };
-            found.map(Some).ok_or_else(|| VmmError::Unsupported {
-                kind: KIND,
-                problem: problem(),
-            })
+            let place = FIRMWARE[0];
+            let problem = format!(
+                "it needs a firmware to boot a disk, and there is none at {place}; install one there or the package cloudhv-efi-x86-64, or use qemu"
+            );
+            found.map(Some).ok_or_else(|| unsupported(&problem))
         }
     }
 }

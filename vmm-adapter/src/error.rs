@@ -136,4 +136,9 @@ impl VmmError {
         let path = path.into();
         move |source| VmmError::Io { what, path, source }
     }
+
+    pub(crate) fn volume(volume: impl Into<String>, problem: impl Into<String>) -> Self {
+        let (volume, problem) = (volume.into(), problem.into());
+        VmmError::Volume { volume, problem }
+    }
 }

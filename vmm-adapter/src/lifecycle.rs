@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use crate::process::{POLL, Process, spawn_detached};
 use crate::runtime::{RuntimeRoot, VmDir};
-use crate::spec::VmSpec;
+use crate::spec::{VmSpec, VolumeSpec};
 use crate::{Accel, Phase, Stopped, Timeout, VmStatus, VmmError, VmmKind, backend, uefi};
 
 /// How long a killed process may take to disappear.
@@ -37,13 +37,7 @@ impl Launch<'_> {
         // Other commands take a missing lock file as a sign that there is no such VM, so only a start creates it.
         self.dir.create_lock()?;
         let _lock = self.dir.lock()?;
-        if let Some(state) = self.dir.running()? {
-            return Err(VmmError::AlreadyRunning {
-                name: self.spec.name.clone(),
-                kind: state.vmm,
-                pid: state.process.pid,
-            });
-        }
+        self.dir.require_stopped()?;
         check_files(self.kind, self.spec)?;
         let mut networks = self.spec.networks.iter();
         networks.try_for_each(|network| check_tap(self.kind, &network.tap))?;
@@ -210,6 +204,25 @@ pub(crate) fn kill(root: &RuntimeRoot, kind: VmmKind, name: &str) -> Result<Stop
     Ok(Stopped::Killed)
 }
 
+/// The specification of a running VM with another volume, if that can be attached.
+pub(crate) fn with_volume(spec: VmSpec, volume: &VolumeSpec) -> Result<VmSpec, VmmError> {
+    let spec = spec.changed(|spec| spec.volumes.push(volume.clone()));
+    spec.check()?;
+    backend::check(volume)?;
+    Ok(spec)
+}
+
+/// The specification of the running VM `name` without one of its volumes.
+pub(crate) fn without_volume(spec: VmSpec, name: &str, volume: &str) -> Result<VmSpec, VmmError> {
+    if !spec.volumes.iter().any(|candidate| candidate.name == volume) {
+        return Err(VmmError::volume(volume, format!("VM {name} has no such volume")));
+    }
+    let spec = spec.changed(|spec| spec.volumes.retain(|candidate| candidate.name != volume));
+    // Without the volume that it boots there would be no specification that can be read again.
+    spec.check()?;
+    Ok(spec)
+}
+
 /// Waits until the guest has released a volume that is being removed. `holds` says whether the guest still has it.
 pub(crate) fn wait_for_release(
     volume: &str,
@@ -226,10 +239,7 @@ pub(crate) fn wait_for_release(
                 "the guest did not let go of it within {} s; unmount it there and try again",
                 timeout.seconds()
             );
-            return Err(VmmError::Volume {
-                volume: volume.to_owned(),
-                problem,
-            });
+            return Err(VmmError::volume(volume, problem));
         }
         std::thread::sleep(POLL);
     }

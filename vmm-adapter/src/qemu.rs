@@ -167,12 +167,7 @@ impl Vmm for Qemu {
     fn add_volume(&self, name: &str, volume: &VolumeSpec) -> Result<(), VmmError> {
         let _lock = self.root.vm(name).lock()?;
         self.with(name, |monitor| {
-            let spec = self
-                .root
-                .spec(name)?
-                .changed(|spec| spec.volumes.push(volume.clone()));
-            spec.check()?;
-            backend::check(volume)?;
+            let spec = lifecycle::with_volume(self.root.spec(name)?, volume)?;
             monitor.add_volume(volume, last_port(&spec))?;
             monitor.dir.write_spec(&spec)
         })
@@ -190,17 +185,7 @@ impl Vmm for Qemu {
             Monitor::connect(&dir)?.execute("eject", &Eject { id, force })?;
             return dir.write_spec(&spec);
         }
-        let before = spec.volumes.len();
-        let spec = spec.changed(|spec| spec.volumes.retain(|candidate| candidate.name != volume));
-        if spec.volumes.len() == before {
-            let problem = format!("VM {name} has no such volume");
-            return Err(VmmError::Volume {
-                volume: volume.to_owned(),
-                problem,
-            });
-        }
-        // Without the volume that it boots there would be no specification that can be read again.
-        spec.check()?;
+        let spec = lifecycle::without_volume(spec, name, volume)?;
         remove_volume(&dir, volume, timeout)?;
         dir.write_spec(&spec)
     }
@@ -257,10 +242,7 @@ impl<'a> Monitor<'a> {
             if Instant::now() >= deadline {
                 let problem = "nothing serves it, and a guest that is resumed without it would lose it; start its data \
                                plane (`unibody serve`) first";
-                return Err(VmmError::Volume {
-                    volume,
-                    problem: problem.to_owned(),
-                });
+                return Err(VmmError::volume(volume, problem));
             }
             std::thread::sleep(POLL);
         }
@@ -321,10 +303,7 @@ impl<'a> Monitor<'a> {
             let problem = format!(
                 "no free slot: QEMU keeps {SPARE_PORTS} for volumes added later; stop and start the VM to get new ones"
             );
-            return Err(VmmError::Volume {
-                volume: volume.name.clone(),
-                problem,
-            });
+            return Err(VmmError::volume(&volume.name, problem));
         };
         let (id, chardev) = (device_id(&volume.name), chardev_id(&volume.name));
         let (key, value) = reconnect(self.version);
@@ -513,6 +492,15 @@ mod tests {
         }
     }
 
+    /// The VM `a`, with a process that only sleeps in the place of QEMU.
+    fn running(root: &RuntimeRoot) -> (VmDir, Process) {
+        root.create("a").unwrap();
+        let dir = root.vm("a");
+        let state = dir.create_state(KIND, crate::Accel::Tcg).unwrap();
+        let process = spawn_detached(Command::new("sleep").arg("60"), &dir.open_log().unwrap(), state);
+        (dir, process.unwrap())
+    }
+
     /// If a suspended guest counted as ended, it would be killed.
     #[test]
     fn only_a_guest_that_can_not_continue_has_ended() {
@@ -538,12 +526,7 @@ mod tests {
     #[test]
     fn a_suspended_guest_is_woken_before_it_is_stopped() {
         let root = tempfile::tempdir().unwrap();
-        let dir = RuntimeRoot::new(root.path()).vm("a");
-        dir.create().unwrap();
-        dir.create_lock().unwrap();
-        let state = dir.create_state(KIND, crate::Accel::Tcg).unwrap();
-        let process =
-            spawn_detached(Command::new("sleep").arg("60"), &dir.open_log().unwrap(), state).unwrap();
+        let (dir, process) = running(&RuntimeRoot::new(root.path()));
         let listener = UnixListener::bind(dir.api_socket()).unwrap();
         let (sender, asked) = std::sync::mpsc::channel();
         // The guest notices the third press of the power button.
@@ -573,14 +556,9 @@ mod tests {
     fn a_guest_keeps_the_only_volume_that_it_can_boot() {
         let root = tempfile::tempdir().unwrap();
         let root = RuntimeRoot::new(root.path());
-        let dir = root.vm("a");
-        dir.create().unwrap();
-        dir.create_lock().unwrap();
+        let (dir, process) = running(&root);
         let spec = VmSpec::parse("name='a'\nmemory='1G'\n[[volumes]]\nname='v'\nsocket='/s'").unwrap();
         dir.write_spec(&spec).unwrap();
-        let state = dir.create_state(KIND, crate::Accel::Tcg).unwrap();
-        let process =
-            spawn_detached(Command::new("sleep").arg("60"), &dir.open_log().unwrap(), state).unwrap();
         let refused = Qemu::new(root.clone()).remove_volume("a", "v", Duration::ZERO.into());
         assert!(matches!(refused, Err(VmmError::Spec(_))), "{refused:?}");
         assert_eq!(root.spec("a").unwrap(), spec);
@@ -623,11 +601,7 @@ mod tests {
     fn a_stop_resumes_a_paused_guest_only_when_its_volumes_are_connected() {
         let root = tempfile::tempdir().unwrap();
         let root = RuntimeRoot::new(root.path());
-        let dir = root.vm("a");
-        dir.create().unwrap();
-        dir.create_lock().unwrap();
-        let state = dir.create_state(KIND, crate::Accel::Tcg).unwrap();
-        spawn_detached(Command::new("sleep").arg("60"), &dir.open_log().unwrap(), state).unwrap();
+        let (dir, _) = running(&root);
         let listener = UnixListener::bind(dir.api_socket()).unwrap();
         let (sender, asked) = std::sync::mpsc::channel();
         let mut prefixes = ["disconnected:", "disconnected:", ""].into_iter();

@@ -191,13 +191,7 @@ impl RuntimeRoot {
         let dir = self.vm(name);
         dir.create_lock()?;
         let _lock = dir.lock()?;
-        if let Some(state) = dir.running()? {
-            return Err(VmmError::AlreadyRunning {
-                name: name.to_owned(),
-                kind: state.vmm,
-                pid: state.process.pid,
-            });
-        }
+        dir.require_stopped()?;
         // Without vm.toml the directory is not listed, so after a crash nobody would remove the seed.
         fs::remove_file(dir.seed()).ok();
         fs::remove_dir_all(&dir.path).map_err(VmmError::io("removing", &dir.path))
@@ -364,6 +358,18 @@ impl VmDir {
             });
         }
         Ok(state)
+    }
+
+    /// Fails if the VM runs.
+    pub(crate) fn require_stopped(&self) -> Result<(), VmmError> {
+        let Some(state) = self.running()? else {
+            return Ok(());
+        };
+        Err(VmmError::AlreadyRunning {
+            name: self.name.clone(),
+            kind: state.vmm,
+            pid: state.process.pid,
+        })
     }
 
     /// Writes the header of the state file of a VM that is being started. The VMM's process appends itself to the file.
