@@ -138,7 +138,6 @@ pub struct Ring {
     /// Registered memory; the position is the kernel's index.
     spans: Vec<Span>,
     files: Vec<bool>,
-    taskrun_flag: bool,
     /// Most requests of the next submit's first system call.
     portion: usize,
 }
@@ -182,11 +181,8 @@ impl Ring {
             .setup_single_issuer()
             .setup_defer_taskrun()
             .build(entries);
-        let (inner, taskrun_flag) = match deferred.or_else(|_| builder.build(entries)) {
-            Ok(inner) => (inner, true),
-            Err(_) => (IoUring::builder().setup_clamp().build(entries)?, false),
-        };
-        Self::from_inner(inner, taskrun_flag)
+        let inner = deferred.or_else(|_| builder.build(entries));
+        Self::from_inner(inner.or_else(|_| IoUring::builder().setup_clamp().build(entries))?)
     }
 
     /// A ring whose completions are polled from the device; it takes reads and writes on O_DIRECT files only.
@@ -199,10 +195,10 @@ impl Ring {
             .setup_iopoll()
             .setup_single_issuer()
             .build(entries)?;
-        Self::from_inner(inner, false)
+        Self::from_inner(inner)
     }
 
-    fn from_inner(inner: IoUring, taskrun_flag: bool) -> io::Result<Self> {
+    fn from_inner(inner: IoUring) -> io::Result<Self> {
         check_kernel(inner.params().is_feature_skip_cqe_on_success())?;
         // Every flush occupies a kernel worker, and so does other I/O to a saturated device. The default limit for this
         // thread is four workers per core, so one hung disk would block the flushes of all disks. Workers are created
@@ -225,7 +221,6 @@ impl Ring {
             stats: RingStats::default(),
             spans,
             files,
-            taskrun_flag,
             portion: usize::MAX,
         })
     }
@@ -505,11 +500,6 @@ impl Ring {
                 at >= span.base && at - span.base < span.bytes && len <= span.bytes - (at - span.base)
             })
             .map(|index| index as u16)
-    }
-
-    /// Whether the kernel processes completions only during this thread's system calls.
-    pub fn is_deferred(&self) -> bool {
-        self.taskrun_flag
     }
 }
 
