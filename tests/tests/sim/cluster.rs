@@ -1,10 +1,11 @@
 //! Runs the simulator of a cluster with many seeds, and with the seeds that once found a bug.
 
 use unibody_tests::seeds::{Simulator, amount, for_each_seed};
-use unibody_tests::sim::cluster::{self, Profile};
+use unibody_tests::sim::cluster;
+use unibody_tests::sim::cluster::Profile;
 use unibody_tests::sim::common::run::guarded;
 
-const CLUSTER: Simulator = Simulator {
+pub(crate) const CLUSTER: Simulator = Simulator {
     test: "cluster",
     run: cluster::run_seed,
 };

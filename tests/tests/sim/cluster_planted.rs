@@ -1,12 +1,13 @@
 //! Checks that the simulator of a cluster finds each planted bug within a number of seeds.
 
 use unibody_dataplane::ids::{BootId, DiskUuid, PowerId};
-use unibody_dataplane::planted::{self, Bug};
+use unibody_dataplane::planted;
+use unibody_dataplane::planted::Bug;
 use unibody_dataplane::store::{OpenError, OpenOptions, Position, Store};
 use unibody_state::{Command, Disk, FORMAT, NodeId, State};
-use unibody_tests::seeds::Simulator;
-use unibody_tests::sim::cluster;
 use unibody_tests::sim::common::disk::VirtualDisk;
+
+use crate::cluster::CLUSTER;
 
 /// The planted bugs, the number of seeds, beginning with zero, within which each must be found, and the known seed.
 const FOUND: &[(Bug, u64, u64)] = &[
@@ -45,11 +46,7 @@ const FOUND: &[(Bug, u64, u64)] = &[
 
 #[test]
 fn each_planted_bug_is_found() {
-    let cluster = Simulator {
-        test: "cluster",
-        run: cluster::run_seed,
-    };
-    cluster.finds(FOUND, &[Bug::CLUSTER, Bug::MIRROR, Bug::STORE]);
+    CLUSTER.finds(FOUND, &[Bug::CLUSTER, Bug::MIRROR, Bug::STORE]);
 }
 
 /// Opens a disk three times and reports its position to the control state each time. Then repeats the first report, and replaces

@@ -1,8 +1,11 @@
 //! Checks that the simulator of a node finds each planted bug within a number of seeds.
 
-use unibody_dataplane::planted::{self, Bug};
-use unibody_tests::seeds::{Simulator, amount, number};
-use unibody_tests::sim::node::{self, script};
+use unibody_dataplane::planted;
+use unibody_dataplane::planted::Bug;
+use unibody_tests::seeds::{amount, number};
+use unibody_tests::sim::node::script;
+
+use crate::node::NODE;
 
 /// The planted bugs, the number of seeds, beginning with zero, within which each must be found, and the known seed.
 const FOUND: &[(Bug, u64, u64)] = &[
@@ -85,9 +88,5 @@ fn the_exhaustive_mode_finds_bugs() {
 
 #[test]
 fn each_planted_bug_is_found() {
-    let simulator = Simulator {
-        test: "node",
-        run: node::run_seed,
-    };
-    simulator.finds(FOUND, &[Bug::MIRROR, Bug::STORE]);
+    NODE.finds(FOUND, &[Bug::MIRROR, Bug::STORE]);
 }

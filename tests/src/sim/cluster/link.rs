@@ -359,7 +359,7 @@ impl Cluster {
         if entry.turn != turn || entry.store.is_none() {
             self.count("request for an earlier boot of the disk refused");
             let reply = Reply::Refused(Status::DiskFailed);
-            return self.remote_done((from, to), session, (place, order), drive, request, memory, reply);
+            return self.remote_done((from, to), session, (place, order), memory, reply);
         }
         let old = entry.jobs.values().any(|job| {
             matches!(job, Job::Remote { from: f, to: t, session: s, .. } if (*f, *t) == (from, to) && *s != session)
@@ -388,38 +388,30 @@ impl Cluster {
             session,
             place,
             order,
-            request,
             memory,
         };
         self.ask_store(drive, header, request, job)
     }
 
     /// Sends the answer to a request that came over a link.
-    #[allow(clippy::too_many_arguments)]
     pub(super) fn remote_done(
         &mut self,
         (from, to): (usize, usize),
         session: u64,
         (place, order): (u32, u64),
-        drive: usize,
-        request: Request,
         memory: Option<Buffer>,
         reply: Reply,
     ) -> Checked {
-        let link = self.link(from, to);
-        if link.served != session {
+        let answer = Message::Answer {
+            place,
+            order,
+            reply,
+            memory,
+        };
+        if self.link(from, to).served != session {
             self.count("answer of an old session");
             if planted::on(Bug::LateAnswer) {
-                self.transmit(
-                    from,
-                    to,
-                    Message::Answer {
-                        place,
-                        order,
-                        reply,
-                        memory,
-                    },
-                );
+                self.transmit(from, to, answer);
             }
             let held = std::mem::take(&mut self.link(from, to).held);
             for (message, session) in held {
@@ -430,17 +422,7 @@ impl Cluster {
             }
             return Ok(());
         }
-        let _ = (drive, request);
-        self.transmit(
-            from,
-            to,
-            Message::Answer {
-                place,
-                order,
-                reply,
-                memory,
-            },
-        );
+        self.transmit(from, to, answer);
         Ok(())
     }
 

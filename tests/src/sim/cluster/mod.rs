@@ -163,7 +163,6 @@ enum Job {
         session: u64,
         place: u32,
         order: u64,
-        request: Request,
         memory: Option<Buffer>,
     },
     Oracle,

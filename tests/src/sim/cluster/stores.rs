@@ -181,9 +181,8 @@ impl Cluster {
                 session,
                 place,
                 order,
-                request,
                 memory,
-            } => self.remote_done((from, to), session, (place, order), drive, request, memory, reply),
+            } => self.remote_done((from, to), session, (place, order), memory, reply),
             Job::Oracle => {
                 self.oracle_reply = Some(reply);
                 Ok(())
