@@ -197,6 +197,13 @@ impl Cluster {
         stderr(&mut self.command(node, arguments))
     }
 
+    /// Runs a command that has to fail with an error that contains `why`.
+    #[track_caller]
+    pub fn refuses(&self, node: usize, arguments: &[&str], why: &str) {
+        let error = self.fails(node, arguments);
+        assert!(error.contains(why), "{arguments:?} does not say {why:?}: {error}");
+    }
+
     /// Runs a command with `--json`. It has to succeed.
     pub fn json(&self, node: usize, arguments: &[&str]) -> Value {
         serde_json::from_str(&self.run(node, &[arguments, &["--json"]].concat())).unwrap()

@@ -71,6 +71,13 @@ impl Node {
         fails(&[arguments, &self.address.each_ref().map(String::as_str)].concat())
     }
 
+    /// Runs a command for this node, which has to fail with an error that contains `why`.
+    #[track_caller]
+    pub fn refuses(&self, arguments: &[&str], why: &str) {
+        let error = self.fails(arguments);
+        assert!(error.contains(why), "{arguments:?} does not say {why:?}: {error}");
+    }
+
     /// Runs a command with `--json`. It has to succeed.
     pub fn json(&self, arguments: &[&str]) -> Value {
         serde_json::from_str(&self.run(&[arguments, &["--json"]].concat())).unwrap()

@@ -207,7 +207,7 @@ fn a_nat_network_spans_nodes_is_guarded_and_repaired_and_leaves_nothing_behind()
     wait_until("the bridge is back", || passes(&web.udp(0), &db.udp(0)));
     web.resolves("db", &db);
 
-    assert!(cluster.fails(1, &["network", "delete", "lab"]).contains("db"));
+    cluster.refuses(1, &["network", "delete", "lab"], "db");
     delete_vm(&cluster, "web");
     assert!(
         !must(&first, "ip link").contains("ubt"),
@@ -284,8 +284,7 @@ fn a_bridged_network_uses_a_free_interface_or_the_operators_bridge() {
         ("spare1", "--on br0"),
         ("eth9", "spare0"),
     ] {
-        let error = cluster.fails(1, &["network", "create", "x", "--on", interface]);
-        assert!(error.contains(words), "{error}");
+        cluster.refuses(1, &["network", "create", "x", "--on", interface], words);
     }
     let list = cluster.run(1, &["network", "list"]);
     assert!(list.contains("theirs") && list.contains("br0"), "{list}");

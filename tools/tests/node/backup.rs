@@ -339,11 +339,9 @@ fn a_schedule_runs_by_itself_and_forgets_only_its_own_backups() {
     scene
         .node
         .run(&["backup", "disconnect", "--from", &scene.repository]);
-    assert!(
-        scene
-            .node
-            .fails(&["backup", "list", "--from", &scene.repository])
-            .contains("--password-file")
+    scene.node.refuses(
+        &["backup", "list", "--from", &scene.repository],
+        "--password-file",
     );
 }
 

@@ -208,8 +208,7 @@ fn a_hanging_disk_does_not_block_discards() {
     bench(&socket, "--rw trim --bs 4K --runtime 5");
     assert_eq!(node.status()["disks"][1]["state"], "leaving");
     // The disk was not replaced, so the node tries it again.
-    let refused = node.fails(&["disk", "replace", &b, &b]);
-    assert!(refused.contains("another path"), "{refused}");
+    node.refuses(&["disk", "replace", &b, &b], "another path");
     node.run(&["disk", "fault", &b, "none"]);
     node.wait_until_healthy();
     assert_eq!(node.terminate(), Some(0));
@@ -228,8 +227,7 @@ fn a_disk_that_hangs_forever_can_be_replaced() {
     // The other volume is not used meanwhile, so its owner may not have noticed.
     fill(&v, "2");
     assert_eq!(node.status()["disks"][1]["state"], "leaving");
-    let refused = node.fails(&["disk", "replace", &b, &b]);
-    assert!(refused.contains("another path"), "{refused}");
+    node.refuses(&["disk", "replace", &b, &b], "another path");
     node.run(&["disk", "replace", &b, &place.disk("c.img", "256M")]);
     node.wait("redundancy is back", |status| {
         each(&status["volumes"]).all(|volume| volume["state"] == "healthy")
@@ -345,10 +343,7 @@ fn a_disk_is_replaced_only_if_its_data_is_readable_elsewhere_and_the_new_disk_ex
         status["disks"][1]["state"] == "online"
     });
     let absent = place.str("absent.img");
-    assert!(
-        node.fails(&["disk", "replace", a, &absent])
-            .contains("absent.img")
-    );
+    node.refuses(&["disk", "replace", a, &absent], "absent.img");
     // The disk was not replaced, so the node tries it again.
     std::fs::rename(&away[0], a).unwrap();
     node.wait("redundancy is back", |status| {

@@ -52,10 +52,7 @@ fn a_disk_is_found_by_any_path_to_it() {
         &["disk", "return", "./state/../a.img", "--control", &control],
     );
     assert_eq!(node.status()["disks"][0]["state"], "online");
-    assert!(
-        node.fails(&["disk", "add", &place.str("./a.img")])
-            .contains("twice")
-    );
+    node.refuses(&["disk", "add", &place.str("./a.img")], "twice");
     assert_eq!(node.terminate(), Some(0));
 }
 

@@ -73,7 +73,7 @@ fn images_of_all_formats_can_be_imported_and_exported() {
         "--socket",
         &place.str("again.sock"),
     ];
-    assert!(node.fails(&again).contains("already"));
+    node.refuses(&again, "already");
     for (format, driver) in [
         ("qcow2", "qcow2"),
         ("vmdk", "vmdk"),
@@ -345,8 +345,7 @@ fn nbd_clients_can_use_a_volume() {
     let (node, raw) = (node(&place), raw(&place));
     import(&place, &node, "v", &["--from", &raw], &raw);
     let device = place.str("v.sock");
-    let refused = node.fails(&["volume", "export", "v", &device, "--force"]);
-    assert!(refused.contains("is no file"), "{refused}");
+    node.refuses(&["volume", "export", "v", &device, "--force"], "is no file");
     let socket = place.str("nbd.sock");
     let control = place.str("state/control.sock");
     let serve = |more: &[&str]| {

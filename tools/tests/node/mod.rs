@@ -287,16 +287,17 @@ fn a_volume_can_grow_and_deleting_it_frees_its_space() {
     let free = |node: &Node| node.status()["disks"][0]["free"].as_u64().unwrap();
     let empty = free(&node);
     create_unmirrored(&node, "v", "32M", &place.str("v.sock"));
-    let again = node.fails(&["volume", "create", "v", "--size", "32M", "--mirror", "1"]);
-    assert!(again.contains("already"), "{again}");
+    node.refuses(
+        &["volume", "create", "v", "--size", "32M", "--mirror", "1"],
+        "already",
+    );
     bench(&place.str("v.sock"), "--fill --bs 64K");
     assert_eq!(
         free(&node),
         empty - (32 << 20),
         "a volume should take only the space that was written"
     );
-    let shrink = node.fails(&["volume", "resize", "v", "--size", "16M"]);
-    assert!(shrink.contains("cannot shrink"), "{shrink}");
+    node.refuses(&["volume", "resize", "v", "--size", "16M"], "cannot shrink");
     node.run(&["volume", "resize", "v", "--size", "100M"]);
     bench(&place.str("v.sock"), "--fill --bs 64K");
     bench(&place.str("v.sock"), "--verify-only --bs 64K");

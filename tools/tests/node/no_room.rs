@@ -46,7 +46,7 @@ fn a_failed_disk_is_retried_while_the_state_cannot_be_written() {
     node.run(&["disk", "fail", &a, "--force"]);
     let lock = std::fs::File::open(&a).unwrap();
     lock.lock().unwrap();
-    assert!(node.fails(&["disk", "return", &a]).contains("in use"));
+    node.refuses(&["disk", "return", &a], "in use");
     drop(lock);
     node.wait("the disk is back", |status| {
         status["disks"][0]["state"] == "online"
@@ -68,8 +68,7 @@ fn a_replacement_that_could_not_be_recorded_does_not_take_effect_later() {
     scene.place.state_can_be_written(false);
     let node = scene.start(&[0, 1]);
     node.run(&["disk", "fail", &scene.disks[1]]);
-    let why = node.fails(&["disk", "replace", &scene.disks[1], "mem:256M"]);
-    assert!(why.contains("state.json"), "{why}");
+    node.refuses(&["disk", "replace", &scene.disks[1], "mem:256M"], "state.json");
     scene.place.state_can_be_written(true);
     node.wait("the volume is served", |status| {
         status["volumes"][0]["socket"].is_string()

@@ -64,8 +64,7 @@ fn an_older_copy_of_a_disk_is_rebuilt_from_the_newer_one() {
 
     mixed.return_newer();
     let node = scene.start(&[0, 1]);
-    let refused = node.fails(&["disk", "return", b, "--older"]);
-    assert!(refused.contains("not an older copy"), "{refused}");
+    node.refuses(&["disk", "return", b, "--older"], "not an older copy");
     scene.verify("2");
     node.wait_until_healthy();
     // Read only from the disk that was the older copy.
@@ -82,8 +81,7 @@ fn an_operator_can_accept_an_older_copy_and_newer_disks_follow_it() {
     let node = scene.start(&[0]);
     wait_for_older_copy(&node);
     let name = scene.disks[0].as_str();
-    let refused = node.fails(&["disk", "return", name]);
-    assert!(refused.contains("older copy"), "{refused}");
+    node.refuses(&["disk", "return", name], "older copy");
     node.run(&["disk", "return", name, "--older"]);
     scene.verify("1");
     scene.fill("3");

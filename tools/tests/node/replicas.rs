@@ -173,8 +173,7 @@ fn a_volume_gains_and_loses_copies_and_its_flag_still_starts_the_node() {
     let flag = scene.place.volume("v", "size=64M,mirror=1");
     let node = scene.start_with(&[0], &["--volume", &flag]);
     write(&scene, 0, 1);
-    let refusal = node.fails(&["volume", "set", "v", "--mirror", "2"]);
-    assert!(refusal.contains("2 failure domains"), "{refusal}");
+    node.refuses(&["volume", "set", "v", "--mirror", "2"], "2 failure domains");
     node.run(&["disk", "add", &scene.disks[1]]);
     node.run(&["volume", "set", "v", "--mirror", "2"]);
     write(&scene, 1, 2);

@@ -216,8 +216,7 @@ fn a_volume_is_not_created_if_its_socket_can_not_be() {
     let (a, state) = (place.disk("a.img", "256M"), place.str("state"));
     let node = Node::start(&["--disk", &a, "--state", &state]);
     let create = ["volume", "create", "w", "--size", "64M", "--mirror", "1"];
-    let refused = node.fails(&[&create[..], &["--socket", &a]].concat());
-    assert!(refused.contains("not a socket"), "{refused}");
+    node.refuses(&[&create[..], &["--socket", &a]].concat(), "not a socket");
     assert_eq!(node.status()["volumes"].as_array().unwrap().len(), 0);
     node.run(&create);
     assert_eq!(node.terminate(), Some(0));
@@ -284,8 +283,7 @@ fn a_volume_is_served_as_soon_as_its_owner_can_be_recorded() {
         &["volume", "delete", "v"][..],
         &["volume", "create", "w", "--size", "1M", "--mirror", "1"],
     ] {
-        let why = node.fails(refused);
-        assert!(why.contains("state"), "{why}");
+        node.refuses(refused, "state");
     }
     place.state_can_be_written(true);
     node.wait("the volume is served", |status| {

@@ -107,8 +107,10 @@ fn a_volume_waits_for_a_missing_disk_that_may_have_newer_data() {
     };
     assert_eq!(waits().terminate(), Some(0));
     let node = waits();
-    let said = node.fails(&["volume", "create", "w", "--size", "64M"]);
-    assert!(said.contains("restored from a backup"), "{said}");
+    node.refuses(
+        &["volume", "create", "w", "--size", "64M"],
+        "restored from a backup",
+    );
     node.run(&["disk", "add", &scene.disks[2]]);
     node.wait("the volume is served", |status| {
         status["volumes"][0]["socket"].is_string()
@@ -180,8 +182,10 @@ fn a_volume_does_not_wait_for_disks_without_its_replicas() {
     copy(&scene, "backup", "state");
     let node = scene.start(&[0, 1]);
     scene.verify("2");
-    let said = node.fails(&["volume", "create", "w", "--size", "64M"]);
-    assert!(said.contains("restored from a backup"), "{said}");
+    node.refuses(
+        &["volume", "create", "w", "--size", "64M"],
+        "restored from a backup",
+    );
     node.run(&["disk", "add", &scene.disks[2]]);
     node.run(&["volume", "create", "w", "--size", "64M"]);
     node.wait_until_healthy();
@@ -200,8 +204,7 @@ fn a_disk_with_data_that_no_other_disk_knows_is_not_used() {
     for seed in ["3", "4", "5"] {
         let node = scene.start(&[0]);
         scene.fill(seed);
-        let said = node.fails(&["disk", "add", &scene.disks[1]]);
-        assert!(said.contains("that no other disk has"), "{said}");
+        node.refuses(&["disk", "add", &scene.disks[1]], "that no other disk has");
         assert_eq!(node.terminate(), Some(0));
     }
     let node = scene.start(&[0, 1]);
@@ -260,8 +263,10 @@ fn volumes_created_since_the_backup_are_kept_and_their_numbers_are_not_used_agai
 
     // The missing disk may know further numbers.
     let node = scene.start(&[0]);
-    let said = node.fails(&["volume", "create", "x", "--size", "64M"]);
-    assert!(said.contains("restored from a backup"), "{said}");
+    node.refuses(
+        &["volume", "create", "x", "--size", "64M"],
+        "restored from a backup",
+    );
     assert_eq!(node.terminate(), Some(0));
 
     let flag = scene.place.volume("w", "size=128M");

@@ -19,10 +19,7 @@ fn a_disk_that_is_too_small_can_not_replace_another() {
     );
     // It can be added as a further disk.
     node.run(&["disk", "return", &short]);
-    assert!(
-        node.fails(&["disk", "replace", &b, &short])
-            .contains("needs 64 MiB")
-    );
+    node.refuses(&["disk", "replace", &b, &short], "needs 64 MiB");
     let enough = place.disk("enough", "72M");
     node.run(&["disk", "replace", &b, &enough]);
     node.wait_until_healthy();

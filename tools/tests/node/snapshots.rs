@@ -165,16 +165,10 @@ fn a_restore_can_be_undone_and_is_refused_while_the_volume_is_in_use() {
     paint(&scene.socket, &mut model, MIB / 2, 2 * MIB, 2);
 
     let guest = Client::connect(Path::new(&scene.socket), 1, 4096).unwrap();
-    assert!(
-        node.fails(&["snapshot", "restore", "v", "good"])
-            .contains("in use")
-    );
+    node.refuses(&["snapshot", "restore", "v", "good"], "in use");
     drop(guest);
-    assert!(
-        node.fails(&["snapshot", "restore", "v", "typo"])
-            .contains("no snapshot typo")
-    );
-    assert!(node.fails(&["snapshot", "take", "v", "good"]).contains("already"));
+    node.refuses(&["snapshot", "restore", "v", "typo"], "no snapshot typo");
+    node.refuses(&["snapshot", "take", "v", "good"], "already");
     when_unused(&node, &["snapshot", "restore", "v", "good"]);
     check(&scene.place, &node, &["v"], &good);
     paint(&scene.socket, &mut good, 1024, 512, 3);
@@ -210,11 +204,8 @@ fn clones_outlive_their_image_and_the_last_one_frees_it() {
     std::fs::write(scene.place.path("image.raw"), &image).unwrap();
     node.run(&["image", "create", "base", "--from", &scene.place.str("image.raw")]);
     node.run(&["volume", "clone", "base", "c{1..2}"]);
-    assert!(
-        node.fails(&["volume", "clone", "base", "c{2..3}"])
-            .contains("c2 already")
-    );
-    assert!(node.fails(&["volume", "delete", "base"]).contains("image delete"));
+    node.refuses(&["volume", "clone", "base", "c{2..3}"], "c2 already");
+    node.refuses(&["volume", "delete", "base"], "image delete");
     assert_eq!(used(&node.status()), 6 << 20, "nothing is copied");
     let sockets = ["c1", "c2", "d"].map(|name| scene.place.str(&format!("{name}.sock")));
     node.run(&["volume", "attach", "c1", "--socket", &sockets[0]]);
@@ -257,11 +248,8 @@ fn a_disk_that_snapshots_fill_loses_expiring_ones_and_the_guest_sees_no_error() 
     paint(&socket, &mut model, 0, share(60), 1);
     node.run(&["snapshot", "take", "v", "a", "--for", "1d"]);
     paint(&socket, &mut model, 0, share(87) - share(60), 2);
-    assert!(node.fails(&["snapshot", "take", "v", "b"]).contains("85 %"));
-    assert!(
-        node.fails(&["volume", "clone", "v", "c", "--snapshot", "a"])
-            .contains("85 %")
-    );
+    node.refuses(&["snapshot", "take", "v", "b"], "85 %");
+    node.refuses(&["volume", "clone", "v", "c", "--snapshot", "a"], "85 %");
     node.run(&["snapshot", "take", "v", "b", "--for", "1d"]);
     check(&place, &node, &["v", "--snapshot", "b"], &model);
     // This needs more than the disk has, unless both snapshots go.
@@ -273,14 +261,8 @@ fn a_disk_that_snapshots_fill_loses_expiring_ones_and_the_guest_sees_no_error() 
     node.wait("the space is freed", |status| used(status) <= share(61) as u64);
     node.run(&["snapshot", "take", "v", "kept"]);
     paint(&socket, &mut model.clone(), 0, share(93) - share(60), 4);
-    assert!(
-        node.fails(&["snapshot", "take", "v", "c", "--for", "1d"])
-            .contains("90 %")
-    );
-    assert!(
-        node.fails(&["snapshot", "restore", "v", "kept"])
-            .contains("--discard")
-    );
+    node.refuses(&["snapshot", "take", "v", "c", "--for", "1d"], "90 %");
+    node.refuses(&["snapshot", "restore", "v", "kept"], "--discard");
     when_unused(&node, &["snapshot", "restore", "v", "kept", "--discard"]);
     node.wait("what was left is freed", |status| {
         used(status) <= share(61) as u64
@@ -294,10 +276,7 @@ fn a_schedule_takes_snapshots_and_an_expired_one_goes() {
     let node = scene.start(&[0, 1]);
     create(&scene, &node, MIB);
     node.run(&["snapshot", "take", "v", "brief", "--for", "1s"]);
-    assert!(
-        node.fails(&["snapshot", "schedule", "v", "--hourly", "201"])
-            .contains("200")
-    );
+    node.refuses(&["snapshot", "schedule", "v", "--hourly", "201"], "200");
     node.run(&["snapshot", "schedule", "v", "--weekly", "1"]);
     assert_eq!(
         node.run(&["snapshot", "schedule", "v", "--daily", "1"]).trim(),
@@ -307,7 +286,7 @@ fn a_schedule_takes_snapshots_and_an_expired_one_goes() {
         let text = node.run(&["snapshot", "list", "v"]);
         text.contains("daily-") && text.contains("weekly-") && !text.contains("brief")
     });
-    assert!(node.fails(&["volume", "delete", "v"]).contains("--snapshots"));
+    node.refuses(&["volume", "delete", "v"], "--snapshots");
     node.run(&["volume", "delete", "v", "--snapshots"]);
 }
 
@@ -329,10 +308,7 @@ fn a_restored_state_doubts_a_snapshot_that_was_deleted_after_its_backup() {
     unpack(&backup, &scene.place.path("state"));
     let node = scene.start(&[0, 1]);
     node.wait_until_healthy();
-    assert!(
-        node.fails(&["snapshot", "restore", "v", "gone"])
-            .contains("may have changed")
-    );
+    node.refuses(&["snapshot", "restore", "v", "gone"], "may have changed");
     check(&scene.place, &node, &["v"], &model);
 }
 

@@ -134,8 +134,11 @@ fn the_bios_boots_a_cdrom_unless_the_disk_has_a_system() {
     bytes[2048..][..text.len()].copy_from_slice(text);
     std::fs::write(&iso, bytes).unwrap();
 
-    let missing = cluster.fails(1, &create("a", "64M", &["--iso", &iso, "--iso", "missing.iso"]));
-    assert!(missing.contains("missing.iso"), "{missing}");
+    cluster.refuses(
+        1,
+        &create("a", "64M", &["--iso", &iso, "--iso", "missing.iso"]),
+        "missing.iso",
+    );
     cluster.run(1, &create("a", "64M", &["--iso", &iso, "--iso", &disk]));
     cluster.run(1, &["vm", "start", "a", "--on", "n2"]);
     cluster.console_shows(1, "a", "from the CD-ROM");
@@ -170,9 +173,5 @@ fn uefi_variables_follow_the_vm_to_another_node() {
         cluster.console_dialog(1, "a", &[("Shell>", &keys), ("C0 FF EE", "")]);
         cluster.run(1, &["vm", "kill", "a"]);
     }
-    assert!(
-        cluster
-            .fails(1, &["vm", "remove-volume", "a", "a.uefi"])
-            .contains("UEFI variables")
-    );
+    cluster.refuses(1, &["vm", "remove-volume", "a", "a.uefi"], "UEFI variables");
 }

@@ -108,11 +108,7 @@ fn reboot_and_stop_say_whether_they_killed() {
         return;
     }
     let (cluster, _) = one_node();
-    assert!(
-        cluster
-            .fails(1, &["vm", "reboot", "web"])
-            .contains("vm start web")
-    );
+    cluster.refuses(1, &["vm", "reboot", "web"], "vm start web");
     // With `hold` the guest ignores the power button.
     edit(&cluster, "s/live web/hold web/");
     cluster.run(1, &["vm", "start", "web"]);

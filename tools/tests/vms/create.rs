@@ -32,8 +32,7 @@ fn a_disk_image_becomes_a_vm_that_boots_and_that_its_owner_can_log_in_to() {
     let (image, key) = (cluster.str("disk.raw"), cluster.str("id.pub"));
     std::fs::write(&image, boot_disk::sectors().repeat(64)).unwrap();
     std::fs::write(&key, super::common::KEY).unwrap();
-    let locked = cluster.fails(1, &create(&image, &[]));
-    assert!(locked.contains("--ssh-key"), "{locked}");
+    cluster.refuses(1, &create(&image, &[]), "--ssh-key");
     let wrong = cluster.fails(1, &create(&image, &["--ssh-key", &image]));
     assert!(wrong.contains("disk.raw") || wrong.contains(".pub"), "{wrong}");
     assert_eq!(
@@ -51,8 +50,7 @@ fn a_disk_image_becomes_a_vm_that_boots_and_that_its_owner_can_log_in_to() {
     let cloud_init = &detail["definition"]["spec"]["cloud_init"];
     assert_eq!(cloud_init["ssh_keys"][0], super::common::KEY);
 
-    let twice = cluster.fails(1, &create(&image, &["--ssh-key", &key]));
-    assert!(twice.contains("already"), "{twice}");
+    cluster.refuses(1, &create(&image, &["--ssh-key", &key]), "already");
     cluster.run(1, &["vm", "kill", "web"]);
 }
 
@@ -77,24 +75,19 @@ fn a_new_vm_has_an_address_and_a_refused_one_leaves_no_volume() {
         cluster.json(1, &["vm", "show", "a"])["spec"]["cloud_init"]["hostname"],
         "www"
     );
-    assert!(
-        cluster
-            .fails(1, &empty("b --network lan"))
-            .contains("no network lan")
-    );
-    assert!(
-        cluster
-            .fails(1, &empty("b --network none --publish 2222:22"))
-            .contains("NAT")
-    );
+    cluster.refuses(1, &empty("b --network lan"), "no network lan");
+    cluster.refuses(1, &empty("b --network none --publish 2222:22"), "NAT");
     // Only the cluster knows that the node's own port is taken, so the volumes are created first.
     let (_, port) = status["nodes"][0]["addresses"][0]
         .as_str()
         .unwrap()
         .rsplit_once(':')
         .unwrap();
-    let refused = cluster.fails(1, &empty(&format!("b --no-start --uefi --publish {port}:22")));
-    assert!(refused.contains(port), "{refused}");
+    cluster.refuses(
+        1,
+        &empty(&format!("b --no-start --uefi --publish {port}:22")),
+        port,
+    );
     let volumes = cluster.status(1)["volumes"].as_array().unwrap().len();
     assert_eq!(volumes, 1);
 }
@@ -127,10 +120,10 @@ fn cloud_hypervisor_without_its_firmware_is_passed_over() {
         "{text}"
     );
     let process = cluster.vmm(1, "a");
-    let refused = cluster.fails(
+    cluster.refuses(
         1,
         &["vm", "swap", "a", "--to", "cloud-hypervisor", "--timeout", "0"],
+        "CLOUDHV.fd",
     );
-    assert!(refused.contains("CLOUDHV.fd"), "{refused}");
     assert_eq!(cluster.vmm(1, "a"), process, "the VM still runs");
 }

@@ -61,8 +61,7 @@ fn a_vm_is_defined_started_listed_everywhere_stopped_and_deleted() {
         cluster.fails(1, &["vm", "delete", "web"]).contains("web"),
         "it runs"
     );
-    let elsewhere = cluster.fails(1, &["vm", "start", "web", "--on", "n1"]);
-    assert!(elsewhere.contains("n2"), "{elsewhere}");
+    cluster.refuses(1, &["vm", "start", "web", "--on", "n1"], "n2");
 
     cluster.run(1, &["vm", "stop", "web"]);
     assert_eq!(cluster.guest_says("web"), "stopped");
@@ -111,8 +110,7 @@ fn a_vm_is_worked_on_from_any_node_and_stays_what_it_became() {
         "{by_itself}"
     );
 
-    let nobody = cluster.fails(1, &["vm", "console", "data"]);
-    assert!(nobody.contains("no VM data"), "{nobody}");
+    cluster.refuses(1, &["vm", "console", "data"], "no VM data");
 
     of(&["add-volume", "web", "data"]);
     let used = |status: &serde_json::Value| {
@@ -214,8 +212,7 @@ fn a_vm_that_fits_nowhere_waits() {
     });
     cluster.run(1, &["vm", "start", &specs[0], "--on", "n1"]);
     cluster.run(1, &["vm", "define", &specs[1]]);
-    let full = cluster.fails(1, &["vm", "start", "b", "--on", "n1"]);
-    assert!(full.contains("memory"), "{full}");
+    cluster.refuses(1, &["vm", "start", "b", "--on", "n1"], "memory");
     let said = cluster.run(1, &["vm", "start", "b"]);
     assert!(said.contains("n2"), "where there is room: {said}");
 
@@ -271,8 +268,7 @@ fn a_drained_node_is_left_by_everything_and_can_be_removed() {
     cluster.run(1, &["vm", "start", &spec, "--vmm", "qemu", "--on", "n2"]);
     cluster.run(1, &["volume", "attach", "data", "--on", "n2"]);
     assert_eq!(cluster.guest_says("web"), "wrote");
-    let early = cluster.fails(1, &["node", "remove", "n2"]);
-    assert!(early.contains("drain"), "{early}");
+    cluster.refuses(1, &["node", "remove", "n2"], "drain");
 
     cluster.run(3, &["node", "drain", "n2"]);
     let said = cluster.next_guest_says("web");

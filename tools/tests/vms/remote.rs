@@ -52,7 +52,7 @@ fn the_screen_and_the_load_of_a_vm_are_seen_from_another_node() {
     }
     let cluster = Cluster::start(2, "256M");
     define(&cluster, "display = true", "");
-    assert!(cluster.fails(1, &["vm", "vnc", "web"]).contains("does not run"));
+    cluster.refuses(1, &["vm", "vnc", "web"], "does not run");
     cluster.run(1, &["vm", "start", "web", "--on", "n2"]);
     let vnc = ["vm", "vnc", "web", "--port", "0", "--node-dir", &cluster.home(1)];
     let (_vnc, mut lines) = Owned::spawn(program().args(vnc));

@@ -41,35 +41,26 @@ fn all_disks_of_a_vm_are_restored_and_cloned_together_and_clones_survive_a_node(
     assert_eq!(list["snapshots"][0]["added"], 8 << 20);
     both(&cluster, "web", "--fill", "2");
     cluster.run(3, &words("vm clone web w{1..2}"));
-    assert!(
-        cluster
-            .fails(3, &words("vm clone web w{2..3}"))
-            .contains("w2 already")
-    );
+    cluster.refuses(3, &words("vm clone web w{2..3}"), "w2 already");
     cluster.run(3, &words("snapshot restore web first"));
     both(&cluster, "web", "--verify-only", "1");
     cluster.run(3, &words("snapshot delete --volume web.uefi first"));
-    assert!(
-        cluster
-            .fails(3, &words("snapshot restore web first"))
-            .contains("not of one instant")
-    );
+    cluster.refuses(3, &words("snapshot restore web first"), "not of one instant");
     // Times are in seconds.
     std::thread::sleep(std::time::Duration::from_secs(1));
     cluster.run(3, &words("snapshot take --volume web.uefi first"));
-    let refusal = cluster.fails(3, &words("vm clone web mixed --snapshot first"));
-    assert!(refusal.contains("not of one instant"), "{refusal}");
+    cluster.refuses(
+        3,
+        &words("vm clone web mixed --snapshot first"),
+        "not of one instant",
+    );
     let list = cluster.run(3, &words("snapshot list web"));
     assert!(list.contains("first is not of one instant"), "{list}");
     both(&cluster, "w2", "--fill", "3");
     let status = cluster.status(1);
     assert_ne!(vm(&status, "w1")["nics"], vm(&status, "w2")["nics"]);
 
-    assert!(
-        cluster
-            .fails(1, &words("vm delete web --volumes"))
-            .contains("--snapshots")
-    );
+    cluster.refuses(1, &words("vm delete web --volumes"), "--snapshots");
     cluster.run(1, &words("vm delete web --volumes --snapshots"));
     cluster.wait(1, "the kept volumes are swept", |status| {
         each(&status["volumes"])
@@ -155,11 +146,7 @@ fn vms_boot_from_an_image_and_from_a_clone_of_a_running_vm() {
     cluster.console_shows(1, "web", "both sectors");
     assert_eq!(cluster.json(1, &words("image list"))[0]["past"]["clones"], 1);
     cluster.run(1, &words("snapshot take web running"));
-    assert!(
-        cluster
-            .fails(1, &words("snapshot restore web running"))
-            .contains("vm stop web")
-    );
+    cluster.refuses(1, &words("snapshot restore web running"), "vm stop web");
     cluster.run(1, &words("image delete base"));
     cluster.run(1, &words("vm clone web copy --start"));
     cluster.wait(1, "the clone runs", |status| {

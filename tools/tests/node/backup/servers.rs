@@ -43,8 +43,7 @@ fn a_repository_is_reached_by_sftp_only_on_the_known_server() {
     scene.repository = format!("sftp://me@127.0.0.1:{port}/repository");
     let first = scene.with(&["backup", "run", "v", "--ssh-key", &key, "--known-hosts", &hosts]);
     trust(&key);
-    let error = scene.node.fails(&first);
-    assert!(error.contains("key mismatch"), "{error}");
+    scene.node.refuses(&first, "key mismatch");
     trust(&host);
     scene.node.run(&first);
     // The node has copies.

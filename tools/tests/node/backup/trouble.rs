@@ -120,12 +120,7 @@ fn nothing_is_removed_while_another_program_has_a_lock() {
     assert_eq!(scene.files("snapshots"), backups);
 
     let mut run = scene.stopped_run();
-    assert!(
-        scene
-            .node
-            .fails(&["backup", "prune"])
-            .contains("uses the repository")
-    );
+    scene.node.refuses(&["backup", "prune"], "uses the repository");
     run.kill().unwrap();
     run.wait().unwrap();
     scene.node.run(&["backup", "prune"]);
@@ -166,8 +161,8 @@ fn damage_is_salvaged_and_the_next_run_heals_it() {
     pack.write_all_at(b"rot", 2 * MIB + MIB / 2).unwrap();
     let (socket, out) = (scene.place.str("saved.sock"), scene.place.str("out"));
     let restore = ["backup", "restore", "v", "--as", "saved", "--socket", &socket];
-    assert!(scene.node.fails(&restore).contains("--salvage"));
-    assert!(scene.node.fails(&["backup", "verify"]).contains("stores again"));
+    scene.node.refuses(&restore, "--salvage");
+    scene.node.refuses(&["backup", "verify"], "stores again");
 
     let lost = scene.node.json(&[&restore[..], &["--salvage"]].concat())["lost"].clone();
     assert_eq!(
@@ -211,10 +206,10 @@ fn damage_is_salvaged_and_the_next_run_heals_it() {
         verified.contains("snapshots/1111") && verified.contains(&first[..10]),
         "{verified}"
     );
-    assert!(scene.node.fails(&["backup", "prune"]).contains("put a good copy"));
+    scene.node.refuses(&["backup", "prune"], "put a good copy");
     std::fs::remove_file(torn).unwrap();
     // The older backups lack their manifests.
-    assert!(scene.node.fails(&["backup", "prune"]).contains("lacks data"));
+    scene.node.refuses(&["backup", "prune"], "lacks data");
     for line in verified.lines().filter(|line| line.starts_with("v@")) {
         scene
             .command(&["backup", "forget", &line[..10]])
@@ -373,7 +368,7 @@ fn a_full_repository_can_be_emptied() {
     let (first, _) = scene.back_up();
     let before = scene.data_bytes();
     scene.write_much(64, 23);
-    assert!(scene.node.fails(&["backup", "run", "v"]).contains("No space"));
+    scene.node.refuses(&["backup", "run", "v"], "No space");
     assert!(
         scene.data_bytes() < before + MIB,
         "the run has freed what it took"
@@ -416,7 +411,7 @@ fn a_nearly_full_disk_is_backed_up() {
     create_unmirrored(&node, "v", "96M", &socket);
     let size = (node.status()["disks"][0]["capacity"].as_u64().unwrap() / 100 * 96 / MIB * MIB).to_string();
     runs(&["bench", &socket, "--fill", "--bs", "64K", "--size", &size]);
-    assert!(node.fails(&["snapshot", "take", "v", "mine"]).contains("% full"));
+    node.refuses(&["snapshot", "take", "v", "mine"], "% full");
     node.run(&[
         "backup",
         "run",
