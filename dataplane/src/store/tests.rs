@@ -122,12 +122,7 @@ fn a_full_disk_refuses_and_changes_nothing() {
     assert_eq!(rig.store.stats().free_bytes, 0);
     assert_eq!(rig.read(1, span(chunk(0, 1), full as u16, 0, 1)).0, 1);
     // Space is freed only when the trim is stable.
-    let zero = Request::Zero {
-        span: span(chunk(0, 1), 1, 0, 16),
-        version: Version(full),
-        cover: crate::replica::Cover::Data,
-        epoch: Default::default(),
-    };
+    let zero = zeroing(span(chunk(0, 1), 1, 0, 16), full);
     assert_eq!(rig.ask(header(1, 0), zero), Reply::Done);
     rig.tick(10);
     rig.drain();

@@ -29,20 +29,8 @@ fn in_use() -> Rig {
         let write = rig.stamped(0, span(chunk(0, 1), extent, 0, 3), 1);
         assert_eq!(rig.ask(header(1, 0), write), Reply::Done);
     }
-    let span = span(chunk(0, 1), 2, 0, 16);
-    let version = Version(2);
-    assert_eq!(
-        rig.ask(
-            header(1, 0),
-            Request::Zero {
-                span,
-                version,
-                cover: crate::replica::Cover::Data,
-                epoch: Default::default(),
-            }
-        ),
-        Reply::Done
-    );
+    let zero = zeroing(span(chunk(0, 1), 2, 0, 16), 2);
+    assert_eq!(rig.ask(header(1, 0), zero), Reply::Done);
     rig
 }
 

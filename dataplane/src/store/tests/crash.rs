@@ -130,12 +130,7 @@ impl World {
         self.version += 1;
         let zero = self.rng.below(3) == 0;
         let request = if zero {
-            Request::Zero {
-                span: s,
-                version: Version(self.version),
-                cover: crate::replica::Cover::Data,
-                epoch: Default::default(),
-            }
+            zeroing(s, self.version)
         } else {
             rig.stamped(page, s, self.version)
         };

@@ -261,6 +261,16 @@ pub(super) fn span(chunk: ChunkRef, extent: u16, first: u8, count: u8) -> Span {
     }
 }
 
+/// A request that zeroes blocks of a volume without snapshots.
+pub(super) fn zeroing(span: Span, version: u64) -> Request {
+    Request::Zero {
+        span,
+        version: Version(version),
+        cover: crate::replica::Cover::Data,
+        epoch: Default::default(),
+    }
+}
+
 pub(super) fn formatted(bytes: usize, journal: u64) -> SimDisk {
     let mut disk = SimDisk::new(bytes);
     let options = FormatOptions {

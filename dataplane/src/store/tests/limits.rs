@@ -102,20 +102,8 @@ fn one_tick_frees_all_trimmed_extents() {
     for extent in 0..EXTENTS_PER_CHUNK as u16 {
         let write = rig.stamped(0, span(chunk(0, 1), extent, 0, 1), 1);
         assert_eq!(rig.ask(header(1, 0), write), Reply::Done);
-        let span = span(chunk(0, 1), extent, 0, 16);
-        let version = Version(2);
-        assert_eq!(
-            rig.ask(
-                header(1, 0),
-                Request::Zero {
-                    span,
-                    version,
-                    cover: crate::replica::Cover::Data,
-                    epoch: Default::default(),
-                }
-            ),
-            Reply::Done
-        );
+        let zero = zeroing(span(chunk(0, 1), extent, 0, 16), 2);
+        assert_eq!(rig.ask(header(1, 0), zero), Reply::Done);
     }
     rig.ask(header(1, 2), Request::Flush);
     rig.tick(10);

@@ -95,12 +95,7 @@ fn a_discard_works_on_a_full_file_system_and_frees_space() {
     while write(&mut rig, 1, has, 0, 1) == Reply::Done {
         has += 1;
     }
-    let discard = Request::Zero {
-        span: span(chunk(0, 1), 0, 0, 16),
-        version: Version(2),
-        cover: crate::replica::Cover::Data,
-        epoch: Default::default(),
-    };
+    let discard = zeroing(span(chunk(0, 1), 0, 0, 16), 2);
     assert_eq!(rig.ask(header(1, 0), discard), Reply::Done);
     // The discarded extent was deallocated, so writing it allocates again.
     assert_eq!(write(&mut rig, 1, 0, 3, 3), Reply::Done);
@@ -120,18 +115,8 @@ fn no_device_write_fails_for_lack_of_space() {
             let first = rng.below(16) as u8;
             let count = 1 + rng.below(16 - u64::from(first)) as u8;
             let request = match rng.below(4) {
-                0 => Request::Zero {
-                    span: span(chunk(0, 1), extent, 0, 16),
-                    version: Version(step + 1),
-                    cover: crate::replica::Cover::Data,
-                    epoch: Default::default(),
-                },
-                1 => Request::Zero {
-                    span: span(chunk(0, 1), extent, first, count),
-                    version: Version(step + 1),
-                    cover: crate::replica::Cover::Data,
-                    epoch: Default::default(),
-                },
+                0 => zeroing(span(chunk(0, 1), extent, 0, 16), step + 1),
+                1 => zeroing(span(chunk(0, 1), extent, first, count), step + 1),
                 _ => rig.stamped(
                     (step as usize % 200) * 16,
                     span(chunk(0, 1), extent, first, count),
