@@ -17,8 +17,7 @@ use blkio::{Blkio, Blkioq, Completion, MemoryRegion, ReqFlags};
 use unibody_dataplane::config::{Change, Outcome, Proposal, Slot, SlotState, VolumeConfig};
 use unibody_dataplane::disk::faulty::{FaultHandle, FaultyDisk};
 use unibody_dataplane::disk::memory_disk::MemoryDisk;
-use unibody_dataplane::frontend;
-use unibody_dataplane::frontend::{DeviceConfig, DeviceId, Export, Queue, Return};
+use unibody_dataplane::frontend::{self, DeviceConfig, DeviceId, Export, Queue, Return};
 use unibody_dataplane::geometry::Geometry;
 use unibody_dataplane::ids::{BootId, DiskUuid, Generation, LayerId, PowerId, VolumeId};
 use unibody_dataplane::mirror::{MirrorStatus, Phase};
@@ -26,9 +25,8 @@ use unibody_dataplane::plane::{
     DiskIndex, DiskService, DiskUp, Event, LinkStatus, Plane, QueueKey, VolumeIndex,
 };
 use unibody_dataplane::store::{FormatOptions, OpenOptions, Store};
-use unibody_dataplane::wire::handshake;
 use unibody_dataplane::wire::handshake::{
-    Counts, Handshake, Incarnation, Local, NodeId, PARAMS, Purpose, Token,
+    self, Counts, Handshake, Incarnation, Local, NodeId, PARAMS, Purpose, Token,
 };
 
 /// Time for each thing that a test waits for.

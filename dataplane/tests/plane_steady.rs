@@ -7,8 +7,7 @@ use unibody_dataplane::geometry::Geometry;
 
 use crate::cluster::Client;
 use crate::counting::{TRIES, allocations_of};
-use crate::plane_world;
-use crate::plane_world::SIZE;
+use crate::plane_world::{self, SIZE};
 
 #[test]
 fn a_steady_load_allocates_nothing_and_copies_each_write_once() {

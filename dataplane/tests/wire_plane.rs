@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::plane::{DiskIndex, reactor_params};
-use unibody_dataplane::wire::handshake;
-use unibody_dataplane::wire::handshake::{Handshake, HandshakeError, Incarnation, NodeId, Purpose, Refusal};
+use unibody_dataplane::wire::handshake::{
+    self, Handshake, HandshakeError, Incarnation, NodeId, Purpose, Refusal,
+};
 
 use crate::cluster::{
     Client, Cluster, Device, Node, Relay, faulty_disk, local, memory_disk, mix, wait_until,

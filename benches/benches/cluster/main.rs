@@ -9,8 +9,7 @@ mod control;
 mod unibody;
 mod vitastor;
 
-use std::fs;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::FileExt;

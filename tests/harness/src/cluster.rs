@@ -1,7 +1,6 @@
 //! A cluster of real processes: on loopback, or each on its own machine of a [`Net`].
 
-use std::fs;
-use std::fs::File;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;

@@ -1,8 +1,7 @@
 //! Runs the simulator of a cluster with many seeds, and with the seeds that once found a bug.
 
 use unibody_tests::seeds::{Simulator, amount, for_each_seed};
-use unibody_tests::sim::cluster;
-use unibody_tests::sim::cluster::Profile;
+use unibody_tests::sim::cluster::{self, Profile};
 use unibody_tests::sim::common::run::guarded;
 
 pub(crate) const CLUSTER: Simulator = Simulator {

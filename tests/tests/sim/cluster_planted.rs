@@ -1,8 +1,7 @@
 //! Checks that the simulator of a cluster finds each planted bug within a number of seeds.
 
 use unibody_dataplane::ids::{BootId, DiskUuid, PowerId};
-use unibody_dataplane::planted;
-use unibody_dataplane::planted::Bug;
+use unibody_dataplane::planted::{self, Bug};
 use unibody_dataplane::store::{OpenError, OpenOptions, Position, Store};
 use unibody_state::{Command, Disk, FORMAT, NodeId, State};
 use unibody_tests::sim::common::disk::VirtualDisk;

@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use unibody_dataplane::store::Position;
 use unibody_tests::seeds::{Simulator, amount, for_each_seed, number};
 use unibody_tests::sim::common::run::guarded;
-use unibody_tests::sim::node;
-use unibody_tests::sim::node::script::Crash;
+use unibody_tests::sim::node::{self, script::Crash};
 use unibody_tests::sim::node::{Profile, script};
 
 pub(crate) const NODE: Simulator = Simulator {

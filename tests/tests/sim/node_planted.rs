@@ -1,7 +1,6 @@
 //! Checks that the simulator of a node finds each planted bug within a number of seeds.
 
-use unibody_dataplane::planted;
-use unibody_dataplane::planted::Bug;
+use unibody_dataplane::planted::{self, Bug};
 use unibody_tests::seeds::{amount, number};
 use unibody_tests::sim::node::script;
 

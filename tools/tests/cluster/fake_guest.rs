@@ -3,8 +3,7 @@
 //! The node starts a real QEMU whose firmware only halts. A network namespace takes the place of its operating system:
 //! `tc` passes the namespace's frames to the VM's tap as if the VMM had written them, and back.
 
-use std::fs;
-use std::fs::{File, Permissions};
+use std::fs::{self, File, Permissions};
 use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;

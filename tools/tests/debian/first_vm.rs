@@ -1,7 +1,6 @@
 //! Three machines become a cluster, a cloud image becomes a VM, and the VM survives the loss of its node.
 
-use std::fs;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

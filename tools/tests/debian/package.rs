@@ -1,7 +1,6 @@
 //! The life of the package on a Debian machine with systemd. Its VMs are the tiny guest, under emulation within emulation.
 
-use std::fs;
-use std::fs::File;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 

@@ -1,7 +1,6 @@
 //! The wizard `unibody setup`, with its answers in a pipe. The tests in `tools/tests/debian` join nodes with it.
 
-use std::fs;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::Write;
 use std::process::Command;
 
