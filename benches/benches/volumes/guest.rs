@@ -64,6 +64,11 @@ impl Guest {
         self.complete(1);
     }
 
+    pub(crate) fn flush(&mut self) {
+        self.queue.flush(0, ReqFlags::empty());
+        self.complete(1);
+    }
+
     /// Waits for all `count` requests in flight.
     fn complete(&mut self, count: usize) {
         let mut completions = [const { MaybeUninit::uninit() }; DEPTH];

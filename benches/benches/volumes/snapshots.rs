@@ -164,12 +164,13 @@ pub(crate) fn overwrite(bench: &Bench) {
 
         let (image, socket) = (bench.dir.str("v.qcow2"), bench.dir.str("q.sock"));
         stdout(Command::new("qemu-img").args(["create", "-f", "qcow2", &image, &size.to_string()]));
-        let mut server = serve_qcow2(&image, &socket);
+        let server = serve_qcow2(&image, &socket);
         let mut guest = Guest::connect(&socket);
         guest.fill(size);
         let their_plain = write_twice(&mut guest, size)[1];
-        drop(guest);
-        server.terminate(TIMEOUT);
+        // qemu-storage-daemon 7.2 can deadlock if SIGTERM comes while its client leaves, so it is killed.
+        guest.flush();
+        drop((server, guest));
         stdout(Command::new("qemu-img").args(["snapshot", "-c", "s", &image]));
         let _server = serve_qcow2(&image, &socket);
         let [their_first, their_second] = write_twice(&mut Guest::connect(&socket), size);
