@@ -13,6 +13,8 @@ use std::time::{Duration, Instant, SystemTime};
 use serde_json::Value;
 use unibody_client::status::{DiskHealth, NVME_TEMPERATURE};
 
+use crate::spawn::spawn;
+
 /// Shortest time between two readings of a device. Some devices delay I/O while they answer.
 const INTERVAL: Duration = Duration::from_secs(15 * 60);
 /// Time after which `smartctl` is killed.
@@ -49,8 +51,7 @@ impl Monitor {
         }
         if !last.is_reading && last.started.is_none_or(|started| started.elapsed() >= INTERVAL) {
             let (monitor, device) = (self.clone(), device.to_owned());
-            let thread = std::thread::Builder::new().name("health".into());
-            last.is_reading = thread.spawn(move || monitor.read(&device)).is_ok();
+            last.is_reading = spawn("health", move || monitor.read(&device)).is_ok();
             last.started = Some(Instant::now());
         }
         last.health.clone()

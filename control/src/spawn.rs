@@ -3,10 +3,18 @@
 use std::io;
 use std::sync::mpsc;
 
-/// Runs `work` on a thread of its own. If the thread cannot be started, the process ends: the callers that wait for the
+/// Runs `work` on a thread of its own.
+pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    std::thread::Builder::new()
+        .name(name.into())
+        .spawn(work)
+        .map(drop)
+}
+
+/// As [`spawn`]. If the thread cannot be started, the process ends: the callers that wait for the
 /// result would wait for ever, and the next start recovers as after a crash.
 pub(crate) fn spawn_or_abort(name: &str, work: impl FnOnce() + Send + 'static) {
-    if let Err(error) = std::thread::Builder::new().name(name.into()).spawn(work) {
+    if let Err(error) = spawn(name, work) {
         tracing::error!("the process ends, because it cannot start another thread: {error}");
         std::process::abort();
     }
@@ -19,15 +27,16 @@ pub(crate) fn forward<T: Send + 'static, I: Send + 'static>(
     to: mpsc::Sender<I>,
     into: fn(T) -> I,
 ) -> io::Result<()> {
-    let thread = std::thread::Builder::new().name(name.into());
-    thread.spawn(move || from.into_iter().all(|item| to.send(into(item)).is_ok()))?;
-    Ok(())
+    spawn(name, move || {
+        _ = from.into_iter().all(|item| to.send(into(item)).is_ok())
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::os::unix::process::ExitStatusExt;
+
+    use super::*;
 
     const ABORTED: i32 = signal_hook::consts::SIGABRT;
     const INSIDE: &str = "UNIBODY_TEST_WITHOUT_THREADS";

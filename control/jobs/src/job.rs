@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::{Value, to_value};
 use unibody_client::Target;
 use unibody_state::BackupJob;
 
@@ -58,28 +58,30 @@ impl Job {
     /// Runs the job on this thread, and returns its result.
     pub fn run(&self, target: &Target, caller: &Caller) -> Result<Value> {
         Ok(match self {
-            Job::CreateVolume(job) => json!(job.run(target, caller)?),
-            Job::CloneVolume(job) => json!(job.of_volume(target, caller)?),
-            Job::ExportVolume(job) => json!(job.run(target, caller)?),
-            Job::ServeNbd(job) => json!(job.run(target, caller)?),
-            Job::CreateImage(job) => json!(job.run(target, caller)?),
-            Job::CreateVm(job) => json!(job.run(target, caller)?),
-            Job::CloneVm(job) => json!(job.of_vm(target, caller)?),
-            Job::DeleteVm(job) => json!(job.run(target)?),
-            Job::MakeBackup(job) => json!(job.run(target, caller)?),
-            Job::ScheduledBackup(job) => json!(backup::run_scheduled(job, target, caller)?),
-            Job::ListBackups(job) => json!(job.run(target, caller)?),
-            Job::VerifyBackups(job) => json!(job.run(target, caller)?),
-            Job::RestoreBackup(job) => json!(job.run(target, caller)?),
-            Job::ForgetBackup(job) => json!(job.run(target, caller)?),
-            Job::PruneBackups(job) => json!(backup::prune(job, target, caller)?),
-            Job::Drill(job) => json!(job.run(target.cluster()?, None, caller)?),
-        })
+            Job::CreateVolume(job) => to_value(job.run(target, caller)?),
+            Job::CloneVolume(job) => to_value(job.of_volume(target, caller)?),
+            Job::ExportVolume(job) => to_value(job.run(target, caller)?),
+            Job::ServeNbd(job) => to_value(job.run(target, caller)?),
+            Job::CreateImage(job) => to_value(job.run(target, caller)?),
+            Job::CreateVm(job) => to_value(job.run(target, caller)?),
+            Job::CloneVm(job) => to_value(job.of_vm(target, caller)?),
+            Job::DeleteVm(job) => to_value(job.run(target)?),
+            Job::MakeBackup(job) => to_value(job.run(target, caller)?),
+            Job::ScheduledBackup(job) => to_value(backup::run_scheduled(job, target, caller)?),
+            Job::ListBackups(job) => to_value(job.run(target, caller)?),
+            Job::VerifyBackups(job) => to_value(job.run(target, caller)?),
+            Job::RestoreBackup(job) => to_value(job.run(target, caller)?),
+            Job::ForgetBackup(job) => to_value(job.run(target, caller)?),
+            Job::PruneBackups(job) => to_value(backup::prune(job, target, caller)?),
+            Job::Drill(job) => to_value(job.run(target.cluster()?, None, caller)?),
+        }?)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]

@@ -20,7 +20,7 @@ mod unserved;
 mod upkeep;
 mod volumes;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
@@ -33,11 +33,14 @@ use unibody_state::{Command, NodeId, State};
 
 use crate::agent::{Agent, Cause, IO_TIMEOUT, Mailbox, Setup, Turn};
 use crate::error::NodeError;
+use crate::spawn::spawn;
 use crate::state_store::StateStore;
 use crate::state_store::file::FileStore;
 
-/// Pause between two ticks of the agent, and between two attempts at what the machine has prevented.
+/// Pause between two ticks of the agent.
 const TICK: Duration = Duration::from_millis(500);
+/// Pause between two attempts at what the machine has prevented.
+const RETRY: Duration = Duration::from_secs(2);
 /// Pause between two looks at I/O that is to end.
 const POLL: Duration = Duration::from_millis(2);
 
@@ -98,10 +101,8 @@ pub struct Alone {
     unread: usize,
     /// The volumes that are not served as their flags or saved sockets say, and why.
     unserved: BTreeMap<String, (VolumeSpec, String)>,
-    /// The volumes whose last I/O did not end in time. Nothing waits for them again.
-    hanging: BTreeSet<VolumeIndex>,
-    /// The names of those among them that were deleted.
-    deleted: Vec<String>,
+    /// The volumes whose last I/O did not end in time. Nothing waits for them again. Those that were deleted have their name.
+    hanging: BTreeMap<VolumeIndex, Option<String>>,
     /// The number of replicas for which their disks had no space, and when they were last offered other disks.
     without_space: (u64, Instant),
     socket: Option<socket::ControlSocket>,
@@ -136,8 +137,7 @@ impl Alone {
             mail,
             unread: 0,
             unserved: BTreeMap::new(),
-            hanging: BTreeSet::new(),
-            deleted: Vec::new(),
+            hanging: BTreeMap::new(),
             without_space: (0, Instant::now()),
             socket: None,
         };
@@ -158,10 +158,11 @@ impl Alone {
         spawn("stop", move || {
             stop.recv().ok();
             mailbox.send(Mail::Stop);
-        })?;
-        self.start_chores()?;
-        self.start_keeper()?;
-        let mut next_retry = Instant::now() + TICK;
+        })
+        .and_then(|()| self.start_chores())
+        .and_then(|()| self.start_keeper())
+        .map_err(NodeError::Thread)?;
+        let mut next_retry = Instant::now() + RETRY;
         loop {
             self.turn(if self.unread > 0 { Duration::ZERO } else { TICK });
             if self.unread > 0 {
@@ -173,7 +174,7 @@ impl Alone {
             }
             if Instant::now() >= next_retry {
                 self.retry_unserved();
-                next_retry = Instant::now() + TICK;
+                next_retry = Instant::now() + RETRY;
             }
         }
         let closed = self.agent.shut_down(|| false);
@@ -219,9 +220,10 @@ impl Alone {
                 continue;
             }
             let ending = volumes.ending();
-            let has_ended = ending.is_subset(&self.hanging);
+            let has_ended = ending.iter().all(|index| self.hanging.contains_key(index));
             if has_ended || is_late {
-                self.hanging = ending;
+                let named = |index| (index, self.hanging.remove(&index).flatten());
+                self.hanging = ending.into_iter().map(named).collect();
                 return has_ended;
             }
             wait = POLL;
@@ -245,9 +247,4 @@ impl Alone {
         let why = self.store.trouble();
         NodeError::Unwritten(why.unwrap_or_else(|| "the node is busy with its disks: try again".into()))
     }
-}
-
-fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), NodeError> {
-    let thread = std::thread::Builder::new().name(name.into());
-    thread.spawn(work).map(drop).map_err(NodeError::Thread)
 }

@@ -8,10 +8,11 @@ use unibody_client::text::chain;
 use unibody_dataplane::ids::DiskUuid;
 use unibody_state::{Command, Disk, Named, NodeId, Purpose, Refused, SnapshotCommand, State};
 
-use super::{Alone, Handle, spawn};
+use super::{Alone, Handle};
 use crate::backups::Runs;
 use crate::error::NodeError;
 use crate::snapshots::{self, CHORES_INTERVAL, Chores, Cutting, Failed, Site, Surveyed};
+use crate::spawn::spawn;
 use crate::state_store::file::ExecuteError;
 use crate::verify;
 
@@ -74,7 +75,7 @@ impl Site for Handle {
 
 impl Alone {
     /// Starts the thread for schedules and expiry. It ends with the node.
-    pub(super) fn start_chores(&self) -> Result<(), NodeError> {
+    pub(super) fn start_chores(&self) -> std::io::Result<()> {
         let (site, mut chores) = (self.handle.clone(), Chores::default());
         let control = self.options.control.iter();
         let mut runs = Runs::new(control.map(|path| ("UNIBODY_CONTROL", path.into())).collect());
@@ -93,7 +94,7 @@ impl Alone {
     }
 
     /// Starts the thread for the verification of volumes. It ends with the node.
-    pub(super) fn start_keeper(&self) -> Result<(), NodeError> {
+    pub(super) fn start_keeper(&self) -> std::io::Result<()> {
         let dir = self.options.state.clone().unwrap_or_else(|| ".".into());
         let site = self.handle.clone();
         let mut keeper = verify::Keeper::new(self.agent.context.plane.verifier(), NodeId::LOCAL, &dir);

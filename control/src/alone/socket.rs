@@ -10,6 +10,8 @@ use unibody_client::socket::{LINE_MAX, Request, Response};
 use unibody_client::text;
 use unibody_dataplane::frontend::{self, ServeError};
 
+use crate::spawn::spawn;
+
 /// Limit on simultaneous clients.
 const CLIENTS_MAX: usize = 32;
 
@@ -30,26 +32,24 @@ pub(super) fn listen(
 ) -> Result<ControlSocket, ServeError> {
     let listener = frontend::listen(path)?;
     let clients = Arc::new(AtomicUsize::new(0));
-    std::thread::Builder::new()
-        .name("control".into())
-        .spawn(move || {
-            for stream in listener.incoming().flatten() {
-                if clients.fetch_add(1, Ordering::Relaxed) >= CLIENTS_MAX {
-                    clients.fetch_sub(1, Ordering::Relaxed);
-                    continue;
-                }
-                let (answer, clients) = (answer.clone(), Arc::clone(&clients));
-                std::thread::spawn(move || {
-                    // An error ends only the connection of this client.
-                    serve(stream, answer).ok();
-                    clients.fetch_sub(1, Ordering::Relaxed);
-                });
+    spawn("control", move || {
+        for stream in listener.incoming().flatten() {
+            if clients.fetch_add(1, Ordering::Relaxed) >= CLIENTS_MAX {
+                clients.fetch_sub(1, Ordering::Relaxed);
+                continue;
             }
-        })
-        .map_err(|source| ServeError::Io {
-            path: path.to_path_buf(),
-            source,
-        })?;
+            let (answer, clients) = (answer.clone(), Arc::clone(&clients));
+            std::thread::spawn(move || {
+                // An error ends only the connection of this client.
+                serve(stream, answer).ok();
+                clients.fetch_sub(1, Ordering::Relaxed);
+            });
+        }
+    })
+    .map_err(|source| ServeError::Io {
+        path: path.to_path_buf(),
+        source,
+    })?;
     Ok(ControlSocket(path.to_path_buf()))
 }
 

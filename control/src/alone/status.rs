@@ -30,10 +30,10 @@ impl Alone {
             let unserved = || Some(self.unserved.get(&volume.name)?.1.clone());
             volume.reason = unattached.or_else(unserved).or(volume.reason.take());
         }
-        let hanging = self
-            .deleted
+        let ending = self.agent.volumes.ending();
+        let hanging = ending
             .iter()
-            .filter(|_| !self.agent.volumes.ending().is_empty());
+            .filter_map(|index| self.hanging.get(index)?.as_ref());
         status.volumes.extend(hanging.map(|name| VolumeStatus {
             name: format!("(deleted) {name}"),
             state: "offline".into(),

@@ -47,13 +47,10 @@ impl Alone {
         for (name, served) in saved {
             let spec = VolumeSpec {
                 name: name.clone(),
-                size: None,
-                mirror: None,
-                stripe_width: None,
-                stripe_unit: None,
                 socket: Some(served.socket),
                 queues: Some(served.queues),
                 read_only: served.read_only,
+                ..VolumeSpec::default()
             };
             if let Err(error) = self.serve_or_retry(spec) {
                 tracing::warn!(

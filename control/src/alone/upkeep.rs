@@ -80,6 +80,9 @@ impl Alone {
     /// Changes the state, and logs what fails. Returns whether all commands were applied. The agent follows in a later
     /// turn.
     fn decide(&self, commands: &[Command]) -> bool {
+        if commands.is_empty() {
+            return true;
+        }
         let failures = match self.store.execute_all(commands) {
             Ok(outcomes) => outcomes
                 .into_iter()

@@ -299,10 +299,14 @@ impl Alone {
     /// Deletes a volume with this command. Its bases may go with it, and it may be kept for its clones.
     pub(super) fn delete_by(&mut self, name: &str, command: &Command) -> Result<(), NodeError> {
         self.check_unused(name)?;
+        let before = self.agent.volumes.ending();
         self.store.execute(command)?;
         self.unserved.remove(name);
-        self.wait_for_end(name)
-            .inspect_err(|_| self.deleted.push(name.to_owned()))
+        let ended = self.wait_for_end(name);
+        if let Some((_, deleted)) = self.hanging.iter_mut().find(|(index, _)| !before.contains(index)) {
+            *deleted = Some(name.to_owned());
+        }
+        ended
     }
 
     /// Lets the agent follow a change that ends the owner of a volume.

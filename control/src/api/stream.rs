@@ -17,6 +17,7 @@ use unibody_client::tls;
 
 use super::ask::PASSED_ON;
 use super::failure::Failure;
+use crate::spawn::spawn;
 
 /// Time after which an idle connection ends if the other machine answers no probes.
 const LOST: Duration = Duration::from_secs(60);
@@ -134,7 +135,7 @@ impl Stream {
         let mut local = tokio::net::UnixStream::from_std(local)?;
         drop(context);
         let (failed, failure) = mpsc::channel();
-        std::thread::Builder::new().name("stream".into()).spawn(move || {
+        spawn("stream", move || {
             if let Err(error) = runtime.block_on(tokio::io::copy_bidirectional(&mut local, &mut remote)) {
                 // The stream may have been dropped.
                 failed.send(error).ok();

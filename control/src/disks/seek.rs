@@ -18,6 +18,7 @@ use unibody_dataplane::plane::DiskIndex;
 use unibody_dataplane::store::Store;
 
 use super::{NodeDisk, file_path};
+use crate::spawn::spawn;
 
 /// Pause between two searches.
 const PAUSE: Duration = Duration::from_secs(5);
@@ -89,8 +90,7 @@ impl Reads {
                 }
             };
             // If no thread can be started, the search ends here.
-            let thread = std::thread::Builder::new().name("seek".into());
-            if thread.spawn(reader).is_err() {
+            if spawn("seek", reader).is_err() {
                 break;
             }
             while let Ok(answer) = answers.recv_timeout(TIMEOUT) {

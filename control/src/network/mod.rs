@@ -29,7 +29,6 @@ mod tunnel;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, mpsc};
-use std::thread::Builder;
 
 use controller::{Controller, Message, Reply};
 use fence::Fence;
@@ -44,6 +43,7 @@ use unibody_client::status::NodeStatus;
 use unibody_state::{Command, NAT_MTU, State, Vm};
 
 use crate::raft::Cluster;
+use crate::spawn::spawn;
 
 /// The handle of a node's networks. When the last one is dropped, the threads end and leave the kernel as it is.
 #[derive(Clone)]
@@ -72,15 +72,11 @@ impl Networks {
 
         let ((fence, messages), weak) = (mpsc::channel(), Arc::downgrade(cluster));
         let thread = Fence::new(owner.node, records.clone(), report.clone());
-        Builder::new()
-            .name("fence".into())
-            .spawn(move || thread.run(&weak, &messages, propose))?;
+        spawn("fence", move || thread.run(&weak, &messages, propose))?;
 
         let ((controller, messages), weak) = (mpsc::channel(), Arc::downgrade(cluster));
         let thread = Controller::new(owner.clone(), dir, records, fence.clone(), report.clone());
-        Builder::new()
-            .name("network".into())
-            .spawn(move || thread.run(&weak, &messages))?;
+        spawn("network", move || thread.run(&weak, &messages))?;
         Ok((
             Networks {
                 owner,

@@ -31,6 +31,7 @@ use unibody_state::{Command, Disk, NodeId, Refused, State};
 
 use super::COMMANDS_PER_ENTRY;
 use crate::raft::{Cluster, LEASE, LEASE_MARGIN, ProposeError};
+use crate::spawn::spawn;
 use crate::state_store::{Follower, View};
 
 /// Longest pause between two comparisons of the cluster with the control state. A change of the state ends the pause.
@@ -49,10 +50,7 @@ pub(crate) fn start(
     reports: &Arc<Reports>,
 ) -> std::io::Result<()> {
     let (cluster, reports) = (Arc::downgrade(cluster), Arc::clone(reports));
-    std::thread::Builder::new()
-        .name("lead".into())
-        .spawn(move || run(&cluster, out_after, &reports))?;
-    Ok(())
+    spawn("lead", move || run(&cluster, out_after, &reports))
 }
 
 fn run(cluster: &Weak<Cluster>, out_after: Duration, reports: &Reports) {

@@ -13,6 +13,7 @@ use unibody_state::{Nic, State, Vm};
 
 use crate::network::Networks;
 use crate::raft::Cluster;
+use crate::spawn::spawn;
 
 /// Most checks that wait.
 const WAITING_MAX: usize = 64;
@@ -39,7 +40,7 @@ impl Checker {
         networks: Networks,
     ) -> std::io::Result<Self> {
         let ((sender, checks), views) = (mpsc::sync_channel(WAITING_MAX), cluster.views());
-        std::thread::Builder::new().name("lacks".into()).spawn(move || {
+        spawn("lacks", move || {
             let mut surveyed = (Instant::now(), State::default().networks);
             for check in checks {
                 let state = Arc::clone(&views.borrow().state);

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::network::{Networks, Uptime, raise_priority};
 use crate::raft::{Cluster, Lease};
+use crate::spawn::spawn;
 
 /// Pause between two renewals of the lease.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(1500);
@@ -21,7 +22,7 @@ pub(super) fn start(
 ) -> std::io::Result<mpsc::Receiver<Lease>> {
     let renewing = Arc::downgrade(cluster);
     let (leases, receiver) = mpsc::channel();
-    std::thread::Builder::new().name("lease".into()).spawn(move || {
+    spawn("lease", move || {
         raise_priority();
         while let Some(cluster) = renewing.upgrade() {
             let (started, asked) = (Instant::now(), Uptime::now());

@@ -16,6 +16,7 @@ use unibody_dataplane::wire::handshake::{self, Counts, Handshake, Local, PARAMS,
 
 use crate::raft::Cluster;
 use crate::random::fill_random;
+use crate::spawn::spawn;
 
 /// Most connections that are not identified yet.
 const UNKNOWN_MAX: usize = 128;
@@ -96,7 +97,7 @@ pub(crate) fn local(me: &Local) -> Local {
 pub(crate) fn open(listener: TcpListener, services: Arc<Services>) -> io::Result<SocketAddr> {
     let address = listener.local_addr()?;
     let unknown = Arc::new(Unknown::default());
-    std::thread::Builder::new().name("door".into()).spawn(move || {
+    spawn("door", move || {
         for stream in listener.incoming() {
             let Ok(stream) = stream else {
                 std::thread::sleep(PAUSE);
@@ -107,12 +108,9 @@ pub(crate) fn open(listener: TcpListener, services: Arc<Services>) -> io::Result
                 continue;
             };
             let services = Arc::clone(&services);
-            let thread = std::thread::Builder::new().name("greeter".into());
             // Errors are ignored: a peer whose handshake failed was told why, or has disconnected, and failed
             // handshakes are counted.
-            thread
-                .spawn(move || identify(stream, &services, &place).ok())
-                .ok();
+            spawn("greeter", move || drop(identify(stream, &services, &place))).ok();
         }
     })?;
     Ok(address)

@@ -12,6 +12,7 @@ use super::listener;
 use crate::agent::Notices;
 use crate::cluster::AgentError;
 use crate::raft::Start;
+use crate::spawn::spawn;
 
 /// Time to connect, and again for the handshake.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -59,7 +60,7 @@ pub(super) fn watch_address(
 ) -> std::io::Result<()> {
     let (me, address, listen, notices) = (me.clone(), address.to_owned(), listen.to_owned(), notices.clone());
     let (checked, first_check) = mpsc::channel();
-    std::thread::Builder::new().name("reach".into()).spawn(move || {
+    spawn("reach", move || {
         loop {
             let result = check(&me, &address);
             let is_reachable = result.is_ok();

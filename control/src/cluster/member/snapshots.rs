@@ -10,11 +10,11 @@ use unibody_state::{Named, Purpose};
 
 use super::Member;
 use crate::snapshots::{Cutting, NOT_SERVED, Surveyed};
+use crate::spawn::spawn;
 
 /// Runs `work` on a new thread, and sends its answer. Without a thread the asking node sees a node that is shutting down.
 fn answer_later(reply: Sender<LocalAnswer>, work: impl FnOnce() -> LocalAnswer + Send + 'static) {
-    let thread = std::thread::Builder::new().name("snapshot".into());
-    thread.spawn(move || reply.send(work())).ok();
+    spawn("snapshot", move || drop(reply.send(work()))).ok();
 }
 
 impl Member {
