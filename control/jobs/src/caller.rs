@@ -64,7 +64,8 @@ impl Default for Caller {
 }
 
 impl Caller {
-    /// `sink` gets the events, on any thread. Once `cancel` is set, the job removes what it has half made, and fails.
+    /// `sink` gets the events, on any thread. Once `cancel` is set, the job removes what it has half made, and fails. If its
+    /// work was complete by then, the error says so.
     pub fn new(cancel: Arc<AtomicBool>, sink: impl Fn(Event) + Send + Sync + 'static) -> Self {
         Caller {
             cancel,

@@ -111,14 +111,14 @@ fn volume(target: &Target, args: &Clones, caller: &Caller) -> Result<Vec<String>
     }
     let make = |snapshot: Option<&str>| {
         for (n, batch) in names.chunks(BATCH).enumerate() {
-            caller.check()?;
             let some = || {
                 format!(
                     "not all clones were made: those before {} are complete, see `unibody volume list`",
                     batch[0]
                 )
             };
-            match target.clone_volume(&args.name, batch.to_vec(), snapshot, None) {
+            let clone = |()| target.clone_volume(&args.name, batch.to_vec(), snapshot, None);
+            match caller.check().and_then(clone) {
                 Err(error) if n > 0 => return Err(error.context(some())),
                 outcome => outcome?,
             }
@@ -126,6 +126,7 @@ fn volume(target: &Target, args: &Clones, caller: &Caller) -> Result<Vec<String>
         }
         Ok(())
     };
+    caller.needs_cleanup();
     match volumes
         .iter()
         .any(|volume| volume.name == args.name && volume.is_image())
@@ -229,7 +230,7 @@ fn vm(target: &Target, args: &Clones, caller: &Caller) -> Result<Vec<String>> {
         Ok(())
     })?;
     caller.end_stage();
-    caller.is_clean()?;
+    caller.is_clean().context("all clones are made")?;
     caller.warn_if(client.space_warning());
     Ok(specs.into_iter().map(|spec| spec.name).collect())
 }

@@ -16,7 +16,7 @@ use crate::vm::delete::DeleteVm;
 use crate::volumes::{CreateImage, CreateVolume};
 
 /// A job. In JSON it is an object with one key, as in `{"create-volume": {"name": "v", "size": 4096, "mirror": 2}}`. Those of
-/// backups may have secrets.
+/// backups and of new VMs may have secrets. Paths, and `-` for the standard streams, are those of the process that runs it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Job {

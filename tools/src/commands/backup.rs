@@ -165,7 +165,10 @@ impl RepositoryArgs {
     fn access(&self) -> Result<Access> {
         let mut variables = BTreeMap::new();
         for name in Access::s3_variables() {
-            variables.extend(variable(name)?.map(|value| (name.to_owned(), value)));
+            match variable(name) {
+                Err(error) if self.to.as_ref().is_some_and(|to| to.starts_with("s3:")) => return Err(error),
+                value => variables.extend(value.ok().flatten().map(|value| (name.to_owned(), value))),
+            }
         }
         Ok(Access {
             password: self.password()?,

@@ -220,6 +220,7 @@ pub fn prepare_schedule(
 
 /// One run of a schedule: makes a backup, and forgets those that the schedule no longer keeps.
 pub fn run_scheduled(job: &BackupJob, target: &Target, caller: &Caller) -> Result<()> {
+    caller.needs_cleanup();
     let repository = access::open_known(target, &job.location, caller)?;
     let stored = store::store(target, &repository, job, (true, false), caller)?;
     // The operator may have asked for more backups meanwhile.

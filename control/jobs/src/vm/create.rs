@@ -54,6 +54,7 @@ impl CreateVm {
         check_cluster(&status, &self.spec)?;
         let base = find_image(&status, self)?;
         let volumes = open_volumes(self, base.is_some(), caller)?;
+        caller.needs_cleanup();
         let mut created = Vec::new();
         let make = || {
             if let Some(base) = base {
@@ -78,6 +79,7 @@ impl CreateVm {
                 }
                 created.push(new.name);
             }
+            caller.check()?;
             client.define_new_vm(name, definition)
         };
         if let Err(error) = make() {

@@ -141,7 +141,9 @@ impl Repository {
         let (files, sizes) = (self.index_files()?, self.backend.packs()?);
         let (known, mut found, mut remains) = (packs_in(&files), Vec::new(), Vec::new());
         for id in sizes.keys().filter(|id| !known.contains(id)) {
-            let pack = self.backend.read(FileType::Pack, id).unwrap_or_default();
+            // A passing error must not make an intact pack count as lost.
+            let read = || self.backend.read(FileType::Pack, id);
+            let pack = read().or_else(|_| read()).unwrap_or_default();
             self.backend.caller.check()?;
             match entry(&self.cipher, **id, &pack) {
                 Some(entry) if hash(&pack) == **id => found.push(entry),
