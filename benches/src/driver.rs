@@ -1,6 +1,6 @@
 //! A polling virtio-blk driver with one queue: the load generator of the rows with SPDK.
 //!
-//! `unibody bench` can not connect to SPDK, because libblkio needs a feature of vhost-user that SPDK's target lacks (memory
+//! `unibody bench` cannot connect to SPDK, because libblkio needs a feature of vhost-user that SPDK's target lacks (memory
 //! regions that are added one by one).
 
 use std::fs::File;

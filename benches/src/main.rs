@@ -317,7 +317,7 @@ fn generate(mut command: Command, sockets: &[PathBuf], more: &[&str]) -> Result<
 
 /// Runs Unibody and its peer once. Returns their figures.
 fn run_pair(args: &Args, row: &Row) -> Result<[f64; 2]> {
-    // Two programs with SPDK can not share the huge pages and the disk file.
+    // Two programs with SPDK cannot share the huge pages and the disk file.
     if matches!((&row.ours, &row.peer), (Unibody(_), Spdk(_))) {
         let start = |contender: &Contender| servers::start(args, contender).context(contender.name());
         let servers = [start(&row.ours)?, start(&row.peer)?];

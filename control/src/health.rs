@@ -34,7 +34,7 @@ struct Last {
     device: PathBuf,
     health: Option<DiskHealth>,
     started: Option<Instant>,
-    /// A process that hangs in the kernel can not be killed. No second one is started then.
+    /// A process that hangs in the kernel cannot be killed. No second one is started then.
     is_reading: bool,
 }
 

@@ -10,8 +10,8 @@
 use crate::ids::{Generation, Version};
 use crate::planted::{self, Bug};
 
-/// Most gaps in a view: restores that each went back to a snapshot taken after the one before, while snapshots still
-/// show what they left.
+/// Most gaps in a view. A gap is the range of writes that a restore has abandoned. It lasts while a snapshot has some of
+/// them. Gaps add up if each restore goes back to a snapshot that was taken after the restore before.
 pub const GAPS_MAX: usize = 6;
 
 /// The version of the head, above all others.

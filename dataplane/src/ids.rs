@@ -1,6 +1,6 @@
 //! Sizes, limits, identifiers and versions of the data plane.
 //!
-//! Everything here is plain data. Numbers with different meanings have different types, so that a chunk can not be
+//! Everything here is plain data. Numbers with different meanings have different types, so that a chunk cannot be
 //! mistaken for an extent.
 
 use std::fmt;

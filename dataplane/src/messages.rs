@@ -5,8 +5,7 @@
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::mpsc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::boot_time::BootTime;
 use crate::config::{Base, Outcome, Proposal, VolumeConfig};
@@ -40,7 +39,7 @@ pub(crate) enum Command {
     AddDisk(DiskUp, DiskService, mpsc::Sender<io::Result<()>>),
     /// To every reactor: a disk of this node can be reached.
     DiskUp(DiskUp),
-    /// To every reactor: a disk of this node can not be reached any more.
+    /// To every reactor: a disk of this node cannot be reached any more.
     DiskDown(DiskIndex),
     /// Take the disk out of service as if it had failed.
     FailDisk(DiskIndex),

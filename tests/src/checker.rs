@@ -118,7 +118,7 @@ impl Checker {
 
     /// All replicas lost power. Writes that were not flushed may be gone.
     pub fn power_lost(&mut self, now: u64) {
-        // A flushed write can not be lost, so the values that it has overwritten stay dead.
+        // A flushed write cannot be lost, so the values that it has overwritten stay dead.
         for v in self.units.values_mut().flatten().filter(|v| !v.dead_for_good) {
             v.dead = NEVER;
             // An acknowledged write that was not flushed may have happened or not.

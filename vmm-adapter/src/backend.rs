@@ -27,7 +27,7 @@ const REPLY: u32 = 1 << 2;
 /// The feature by which a virtio block device says that it is read-only.
 pub const VIRTIO_BLK_F_RO: u64 = 1 << 5;
 
-/// Why a socket can not be used as a volume.
+/// Why a socket cannot be used as a volume.
 #[derive(Debug, thiserror::Error)]
 pub enum BackendError {
     /// No process listens on the socket.
@@ -137,8 +137,9 @@ fn request(stream: &mut UnixStream, code: u32) -> std::io::Result<u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::os::unix::net::UnixListener;
+
+    use super::*;
 
     fn volume(dir: &std::path::Path, readonly: bool) -> VolumeSpec {
         VolumeSpec {

@@ -426,7 +426,7 @@ fn config(spec: &VmSpec, firmware: Option<&Path>, dir: &VmDir) -> VmConfig {
         cmdline: spec.boot.cmdline.clone(),
         ..PayloadConfig::new()
     };
-    // Cloud Hypervisor can not have both a log file and a terminal for its serial port.
+    // Cloud Hypervisor cannot have both a log file and a terminal for its serial port.
     let serial = SerialConfig::new(match &spec.serial_log {
         Some(_) => ConsoleMode::Tty,
         None => ConsoleMode::Pty,

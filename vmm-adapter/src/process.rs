@@ -41,7 +41,7 @@ impl Process {
         parse_stat(&stat).map(|(_, process)| process)
     }
 
-    /// Whether the process is running. A zombie is not. If that can not be determined, the answer is true.
+    /// Whether the process is running. A zombie is not. If that cannot be determined, the answer is true.
     pub fn is_alive(&self) -> bool {
         self.try_is_alive().unwrap_or(true)
     }

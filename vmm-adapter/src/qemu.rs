@@ -375,7 +375,7 @@ fn remove_volume(dir: &VmDir, volume: &str, timeout: Timeout<'_>) -> Result<(), 
     }
 }
 
-/// The phase for a state of QEMU. Only a guest that can not continue counts as ended, because callers then end its process.
+/// The phase for a state of QEMU. Only a guest that cannot continue counts as ended, because callers then end its process.
 fn phase(state: qmp::RunState) -> Phase {
     use qmp::RunState;
     match state {

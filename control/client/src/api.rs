@@ -108,7 +108,7 @@ pub struct DiskSummary {
     pub leaving: bool,
     /// Number of replicas on the disk.
     pub replicas: u64,
-    /// Whether the disk can not be emptied because no other disk can take its replicas. Only in the status, not in the
+    /// Whether the disk cannot be emptied because no other disk can take its replicas. Only in the status, not in the
     /// stream of changes.
     #[serde(default)]
     pub stuck: bool,
@@ -218,7 +218,7 @@ pub struct NetworkSummary {
     pub vlan: Option<u16>,
     /// The VMs that have a NIC in the network.
     pub vms: Vec<String>,
-    /// The nodes that can not provide the network, each with the reason.
+    /// The nodes that cannot provide the network, each with the reason.
     pub lacks: BTreeMap<String, String>,
 }
 
@@ -417,7 +417,7 @@ impl VmDefinition {
     }
 }
 
-/// The data that can not be read after a disk was given up.
+/// The data that cannot be read after a disk was given up.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct GivenUp {
     /// For each volume, the number of chunks that have no other readable copy now.

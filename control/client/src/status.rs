@@ -190,7 +190,7 @@ pub struct NodeStatus {
     /// Those of `vms` that are paused.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub paused: Vec<String>,
-    /// Why the node can not provide a network, by network.
+    /// Why the node cannot provide a network, by network.
     #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
     pub network_lacks: std::collections::BTreeMap<String, String>,
     /// Why the kernel drops what a VM sends, by VM.

@@ -97,7 +97,7 @@ pub enum VmAct {
     Status,
     /// Report a text that changes whenever the VM is killed on this node: null if it never was.
     LastKilled,
-    /// Report why a VMM can not run the running VM: null if it can.
+    /// Report why a VMM cannot run the running VM: null if it can.
     CheckVmm {
         /// The name of the VMM.
         vmm: String,
@@ -183,7 +183,7 @@ pub trait VmHost: Send + Sync {
     /// `before`, or else a new machine, whose identity is made of `random`. `is_taken` tells whether the definition of another VM contains a text.
     ///
     /// # Errors
-    /// If a definition can not be read.
+    /// If a definition cannot be read.
     fn identify(
         &self,
         definition: String,
@@ -296,13 +296,13 @@ pub trait VmHost: Send + Sync {
         Ok(())
     }
 
-    /// The VMMs on this machine. For those that can not be used, the reason is included.
+    /// The VMMs on this machine. For those that cannot be used, the reason is included.
     fn vmms(&self) -> serde_json::Value;
 
     /// The names of the VMs that this node started and that still run.
     ///
     /// # Errors
-    /// If that can not be determined.
+    /// If that cannot be determined.
     fn running(&self) -> Result<Vec<String>, String>;
 }
 

@@ -4,7 +4,7 @@
 //! A command runs on the agent's thread, one at a time: it checks, changes the state, and lets the agent follow before
 //! it answers. What takes long, such as opening a disk, runs on the client's thread between two such steps.
 //!
-//! * `start`: opens the disks that flags name; `unserved`: retries what the machine prevented at the start
+//! * `start`: opens the disks that flags name; `unserved`: retries sockets and volumes that failed at the start
 //! * `socket`: the line protocol; `requests`: its commands, with `disks`, `volumes`, `site` and `status`
 //! * `upkeep`: moves replicas and rebuilds older disks, which in a cluster the leader does
 

@@ -56,7 +56,7 @@ impl Connections {
     }
 
     fn lock(&self) -> MutexGuard<'_, (BTreeMap<u64, Arc<Connection>>, u64)> {
-        // The list is complete after each statement, so a panic can not have damaged it.
+        // The list is complete after each statement, so a panic cannot have damaged it.
         self.all.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -49,7 +49,7 @@ struct Output {
 
 impl Consoles {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Console>>> {
-        // The map is complete after each statement, so a panic can not have damaged it.
+        // The map is complete after each statement, so a panic cannot have damaged it.
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

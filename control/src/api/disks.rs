@@ -55,7 +55,7 @@ pub(super) async fn remove_disk(State(api): State<Api>, Path(name): Path<String>
         .await
 }
 
-/// Gives up the data on a disk that can not be read. The answer lists the parts of volumes that have no other readable
+/// Gives up the data on a disk that cannot be read. The answer lists the parts of volumes that have no other readable
 /// copy now. A part that has an in-sync copy on another disk becomes readable again when that disk returns. Any other
 /// part is lost until it is written again.
 #[utoipa::path(post, path = "/v1/disks/{disk}/give-up", params(("disk" = String, Path, description = "its identity, or its name if no other node has one of that name")), responses((status = 200, body = GivenUp), (status = "4XX", body = unibody_client::api::Problem)))]
@@ -236,7 +236,7 @@ impl KnownDisk {
         Ok(Command::AcceptOlder { disks, absent, salt })
     }
 
-    /// For each volume, the number of chunks that are in sync on the disk and can not be read from any other disk.
+    /// For each volume, the number of chunks that are in sync on the disk and cannot be read from any other disk.
     fn only_copies(&self) -> BTreeMap<String, u64> {
         self.state.alone_on(self.disk, |disk| self.is_online(disk))
     }

@@ -155,7 +155,7 @@ impl utoipa::Modify for Limits {
     }
 }
 
-/// Removed nodes, disks, volumes and VMs are `null` in the stream of changes. utoipa can not derive that for the values
+/// Removed nodes, disks, volumes and VMs are `null` in the stream of changes. utoipa cannot derive that for the values
 /// of a map, so it is added here.
 struct Nulls;
 
@@ -245,7 +245,7 @@ fn merge(schema: &Schema, schemas: &BTreeMap<String, RefOr<Schema>>) -> Object {
     }
 }
 
-/// Adds the failures that any request can have: it is refused (4XX), or can not be fulfilled now (503).
+/// Adds the failures that any request can have: it is refused (4XX), or cannot be fulfilled now (503).
 struct Failures;
 
 impl utoipa::Modify for Failures {

@@ -29,7 +29,7 @@ pub(super) fn conflict(why: impl Into<String>) -> Failure {
     Failure(StatusCode::CONFLICT, why.into())
 }
 
-/// The request can not be fulfilled now, and may succeed later.
+/// The request cannot be fulfilled now, and may succeed later.
 pub(super) fn unavailable(why: impl Into<String>) -> Failure {
     Failure(StatusCode::SERVICE_UNAVAILABLE, why.into())
 }

@@ -16,7 +16,7 @@ use super::propose::check_upgraded;
 use super::{Api, Done};
 use crate::random::random;
 
-/// All networks, with their VMs and the nodes that can not provide them.
+/// All networks, with their VMs and the nodes that cannot provide them.
 #[utoipa::path(get, path = "/v1/networks", responses((status = 200, body = Vec<NetworkSummary>)))]
 pub(super) async fn list_networks(State(api): State<Api>) -> Json<Vec<NetworkSummary>> {
     let (view, _) = api.upgraded_view().await;

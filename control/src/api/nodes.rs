@@ -193,7 +193,7 @@ pub(super) async fn command(
     Ok(Json(Answer::Value(answer)))
 }
 
-/// Waits until a new disk is in service, and returns its status. If the disk can not be used, the node forgets it
+/// Waits until a new disk is in service, and returns its status. If the disk cannot be used, the node forgets it
 /// again.
 async fn wait_for_disk(api: &Api, state: &Control, node: NodeId, spec: &str) -> Result<Value, Failure> {
     let spec: DiskSpec = spec

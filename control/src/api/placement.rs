@@ -83,7 +83,7 @@ fn fits_on(state: &State, survey: &Survey, name: &str, node: NodeId) -> Result<(
     fits(state, survey, name, &state.vms[name], candidate)
 }
 
-/// Why each other node can not take a VM that needs one, by the name of the node. Empty if any can.
+/// Why each other node cannot take a VM that needs one, by the name of the node. Empty if any can.
 pub(super) fn waits_for(state: &State, survey: &Survey, name: &str) -> BTreeMap<String, Vec<String>> {
     let Some(vm) = survey.question.vms.get(name) else {
         return BTreeMap::new();
@@ -104,7 +104,7 @@ pub(super) async fn survey_for_leader(api: Api, reports: Arc<Reports>) {
         let survey = api.survey(&api.0.cluster.view().state, question).await;
         reports.survey.send_replace(Arc::new(survey));
         tokio::select! {
-            // This can not fail, since `reports` has the sender.
+            // This cannot fail, since `reports` has the sender.
             _ = questions.changed() => {}
             () = tokio::time::sleep(SURVEY_INTERVAL), if !is_idle => {}
         }

@@ -23,7 +23,7 @@ const RETRY: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(100);
 /// Connections that the kernel keeps until they are accepted.
 const BACKLOG: u32 = 1024;
-/// One port gets at most this fraction of the node's connections, so that it can not block all others.
+/// One port gets at most this fraction of the node's connections, so that it cannot block all others.
 const SHARES: usize = 4;
 /// Most closed ports that the status of a node names.
 const NOTICES_MAX: usize = 16;

@@ -125,7 +125,7 @@ pub(super) fn disks(state: &Control, reported: &Reported) -> Vec<DiskSummary> {
     summaries
 }
 
-/// Marks disks that are to be emptied but can not be, and adds warnings. The stream of changes leaves this out, because
+/// Marks disks that are to be emptied but cannot be, and adds warnings. The stream of changes leaves this out, because
 /// it is too slow to do for every change.
 fn with_warnings(state: &Control, reported: &Reported, mut disks: Vec<DiskSummary>) -> Vec<DiskSummary> {
     let mut report = DiskReport::default();

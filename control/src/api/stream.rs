@@ -108,7 +108,7 @@ impl Stream {
     /// Opens the stream at `path` of the node at `address`.
     ///
     /// # Errors
-    /// If the node can not be reached, or refuses.
+    /// If the node cannot be reached, or refuses.
     pub fn open(
         credentials: &Credentials,
         address: &str,

@@ -227,7 +227,7 @@ pub(super) async fn swap_vm(
     let (view, _) = api.view().await;
     let node = find(&view.state, &name)?.node;
     if let Some(node) = node {
-        // The VM must not be shut down if its node can not run the other VMM.
+        // The VM must not be shut down if its node cannot run the other VMM.
         let vmms = api.ask(&view.state, node, LocalRequest::Vmms).await;
         let vmms = vmms.map_err(conflict)?;
         let mut vmms = vmms.as_array().into_iter().flatten();
@@ -302,7 +302,7 @@ async fn add_to_vm(api: Api, name: String, volume: VmVolume) -> Done {
     match process(&api, &name).await {
         Ok(process) if has_volume(&process, &volume) => Ok(StatusCode::NO_CONTENT),
         Ok(_) => {
-            // The definition must not keep a volume that the VM can not use, or the VM would not start again. The node
+            // The definition must not keep a volume that the VM cannot use, or the VM would not start again. The node
             // may still be adding the volume, so it is removed from the process too.
             let undo = async {
                 amend(&api, &name, &VmChange::RemoveVolume(volume.clone())).await?;

@@ -21,7 +21,7 @@ const FORMAT: u32 = 1;
 /// Length of a cluster's secret, bytes.
 const SECRET_BYTES: usize = 32;
 
-/// Why the configuration can not be used.
+/// Why the configuration cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The directory has no node.
@@ -38,7 +38,7 @@ pub enum ConfigError {
         /// What is wrong.
         why: String,
     },
-    /// One of the values can not be used.
+    /// One of the values cannot be used.
     #[error("`{key}` in {path}: {why}")]
     Wrong {
         /// The file.
@@ -186,7 +186,7 @@ impl NodeConfig {
     /// one.
     ///
     /// # Errors
-    /// If there is already a node in `dir`, or the file can not be written.
+    /// If there is already a node in `dir`, or the file cannot be written.
     pub fn make(dir: &Path, setup: NodeSetup, token: Option<&JoinToken>) -> Result<Self, ConfigError> {
         let path = dir.join(FILE);
         if path.exists() || dir.join(crate::raft::FILE).exists() {
@@ -539,7 +539,7 @@ mod tests {
             config.record(dir.path(), NodeId(1), &State::default(), disks);
             NodeConfig::load(dir.path()).unwrap().disks.len()
         };
-        // The new file can not be created while there is a directory with its name.
+        // The new file cannot be created while there is a directory with its name.
         let obstacle = dir.path().join("node.new");
         fs::create_dir(&obstacle).unwrap();
         assert_eq!((record(), record()), (1, 1));

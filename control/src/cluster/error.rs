@@ -4,19 +4,19 @@ use super::ConfigError;
 use crate::error::NodeError;
 use crate::raft::{ClusterError, Start};
 
-/// Why a node can not start, or why it stopped with an error.
+/// Why a node cannot start, or why it stopped with an error.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
-    /// The node's configuration can not be used.
+    /// The node's configuration cannot be used.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The cluster refused the node or can not be reached, or the node's state store can not be used.
+    /// The cluster refused the node or cannot be reached, or the node's state store cannot be used.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
-    /// A disk, a reactor or a setting can not be used, as on a node without a cluster.
+    /// A disk, a reactor or a setting cannot be used, as on a node without a cluster.
     #[error(transparent)]
     Node(#[from] NodeError),
-    /// The node can not listen at its address.
+    /// The node cannot listen at its address.
     #[error(
         "the node can not listen at {address}: its address is `listen` in node.json, or --listen for a new node"
     )]

@@ -139,7 +139,7 @@ impl Networks {
             .unwrap_or_else(|_| Err("the node is shutting down".into()))
     }
 
-    /// Why this node can not provide a network, by network. Blocks, and keeps the result for the status.
+    /// Why this node cannot provide a network, by network. Blocks, and keeps the result for the status.
     pub(crate) fn survey(&self, state: &State) -> BTreeMap<String, String> {
         let survey = Survey::read();
         let mut lacks = BTreeMap::new();

@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 pub(super) struct Report {
     /// Why the kernel drops what a VM sends, by VM.
     pub(super) cut_off: BTreeMap<String, String>,
-    /// Why the timeouts of taps can not be set.
+    /// Why the timeouts of taps cannot be set.
     pub(super) fence_notice: Option<String>,
     /// Problems of the networks in use.
     pub(super) notices: BTreeSet<String>,
-    /// Why the node can not provide a network, by network.
+    /// Why the node cannot provide a network, by network.
     pub(super) lacks: BTreeMap<String, String>,
     /// The largest MTU for guests that the node can tunnel.
     pub(super) mtu: Option<u32>,

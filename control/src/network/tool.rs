@@ -85,7 +85,7 @@ pub(super) fn check_rights() -> Result<(), String> {
 }
 
 fn output(command: &mut Command, input: &str) -> io::Result<String> {
-    // Files in memory can not fill up like pipes, so one thread is enough.
+    // Files in memory cannot fill up like pipes, so one thread is enough.
     let file = || memfd_create("tool", MemfdFlags::CLOEXEC).map(File::from);
     let (mut stdin, stdout, stderr) = (file()?, file()?, file()?);
     stdin.write_all(input.as_bytes())?;

@@ -23,7 +23,7 @@ const MISSES_MAX: u32 = 4;
 /// The IP addresses of each node, in order of preference.
 pub(super) type Addresses = BTreeMap<NodeId, Vec<IpAddr>>;
 
-/// Resolves the addresses of nodes. A name that can not be resolved keeps its last addresses.
+/// Resolves the addresses of nodes. A name that cannot be resolved keeps its last addresses.
 #[derive(Default)]
 pub(super) struct Resolver(pub(super) BTreeMap<String, (Instant, Vec<IpAddr>)>);
 

@@ -476,7 +476,7 @@ impl BlockIo for FileBlocks {
             return Ok(());
         }
         match io::Error::last_os_error() {
-            // The file system can not preallocate. A lack of space will show when writing.
+            // The file system cannot preallocate. A lack of space will show when writing.
             error if error.raw_os_error().is_some_and(is_unsupported) => Ok(()),
             error => Err(from_system(&error)),
         }

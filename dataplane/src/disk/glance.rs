@@ -21,7 +21,7 @@ pub struct Growth {
 /// How far a disk can grow; `None` for a block device, which has all of its space.
 ///
 /// # Errors
-/// The metadata of the file or its file system can not be read.
+/// The metadata of the file or its file system cannot be read.
 pub fn growth(path: &Path) -> io::Result<Option<Growth>> {
     let meta = std::fs::metadata(path)?;
     if !meta.is_file() {
@@ -45,7 +45,7 @@ impl Glance {
     /// Opens a file or block device.
     ///
     /// # Errors
-    /// The path is neither a file nor a block device, or can not be opened.
+    /// The path is neither a file nor a block device, or cannot be opened.
     pub fn open(path: &Path) -> io::Result<Self> {
         let kind = std::fs::metadata(path)?.file_type();
         if !kind.is_file() && !kind.is_block_device() {

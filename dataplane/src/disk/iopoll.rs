@@ -32,7 +32,7 @@ impl Polled {
     /// # Errors
     /// The ring could not be created, or failed.
     pub(super) fn probe(file: &DiskFile) -> io::Result<bool> {
-        // Kernels 6.1 to 6.10 may execute a polled read without error on a device that can not be polled.
+        // Kernels 6.1 to 6.10 may execute a polled read without error on a device that cannot be polled.
         if !file.can_be_polled() {
             return Ok(false);
         }
@@ -56,7 +56,7 @@ impl Polled {
     /// this on the reactor.
     ///
     /// # Errors
-    /// The kernel can not create the ring.
+    /// The kernel cannot create the ring.
     ///
     /// # Safety
     /// The memory is private and outlives the ring.

@@ -1,6 +1,6 @@
 //! A disk that stores nothing. Every I/O completes at once, and reads leave their buffer unchanged.
 //!
-//! It serves to benchmark the layers above the disk. A store can not use it, because the superblock would be lost.
+//! It serves to benchmark the layers above the disk. A store cannot use it, because the superblock would be lost.
 
 use super::{Busy, Completion, Disk, DiskInfo, DiskKind, Io, Token};
 use crate::reactor::Ring;

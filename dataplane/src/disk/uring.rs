@@ -98,7 +98,7 @@ pub struct UringDisk {
     full: bool,
     /// I/Os not begun yet.
     waiting: VecDeque<(Token, Io)>,
-    /// I/Os that can not begin without a bounce buffer.
+    /// I/Os that cannot begin without a bounce buffer.
     unbounced: VecDeque<(Token, Io)>,
     /// Deallocations that wait for others to end.
     unallocated: VecDeque<(Token, Io)>,

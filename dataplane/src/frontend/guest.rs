@@ -93,7 +93,7 @@ impl Mapping {
     /// Maps `len` bytes from `offset` of `file` for a device that has `held` bytes mapped.
     ///
     /// # Errors
-    /// The file is not a regular file, is too short, or can not be mapped for reading and writing.
+    /// The file is not a regular file, is too short, or cannot be mapped for reading and writing.
     pub(crate) fn new(file: &File, offset: u64, len: u64, held: u64) -> Result<Self, MapError> {
         let kind = file_system(file)?;
         let on_disk = LOCAL_MAGICS.contains(&kind);
@@ -197,7 +197,7 @@ const TMPFS_MAGIC: i64 = 0x0102_1994;
 const HUGETLBFS_MAGIC: i64 = 0x9584_58f6;
 /// File systems whose pages the kernel reads directly from a local disk: ext2 to ext4, XFS, Btrfs, F2FS, bcachefs, ZFS.
 /// A page fault on them depends neither on another program (as with FUSE) nor on another machine. Unlike overlayfs,
-/// they can not be mounted by an ordinary user on top of a file system that does.
+/// they cannot be mounted by an ordinary user on top of a file system that does.
 const LOCAL_MAGICS: [i64; 6] = [
     0xef53,
     0x5846_5342,

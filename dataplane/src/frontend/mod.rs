@@ -180,7 +180,7 @@ impl Shared {
     }
 
     /// Whether the guest assumes that completed writes are durable, so that each write must be flushed before it
-    /// completes. True if the guest turned the write cache off, or if its driver can not flush.
+    /// completes. True if the guest turned the write cache off, or if its driver cannot flush.
     #[inline]
     pub fn write_through(&self) -> bool {
         self.write_through.load(Ordering::Relaxed)

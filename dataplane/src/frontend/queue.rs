@@ -468,7 +468,7 @@ impl Queue {
         unsafe { std::slice::from_raw_parts(ptr, request.len as usize) }
     }
 
-    /// Whether the driver violated the protocol in a way that can not be answered. A broken queue takes no more
+    /// Whether the driver violated the protocol in a way that cannot be answered. A broken queue takes no more
     /// requests.
     pub fn broken(&self) -> bool {
         self.broken

@@ -71,7 +71,7 @@ pub(crate) enum Parsed {
     Request(Request),
     /// Answer at once with this status. `written` bytes of data are already in guest memory.
     Answer { status: u8, written: u32 },
-    /// The chain has no usable status byte, so it can not be answered.
+    /// The chain has no usable status byte, so it cannot be answered.
     Broken,
 }
 

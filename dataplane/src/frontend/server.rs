@@ -15,7 +15,7 @@ use std::sync::{Arc, mpsc};
 use super::device::Device;
 use super::{DeviceConfig, DeviceId, Plane, QUEUE_SIZE_MAX, QUEUES_MAX, SECTOR, Shared};
 
-/// Why a device can not be served.
+/// Why a device cannot be served.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     /// A property is out of range.
@@ -50,7 +50,7 @@ impl Export {
     /// Serves a device on a new socket at `path`.
     ///
     /// # Errors
-    /// The configuration is invalid, or the socket can not be created.
+    /// The configuration is invalid, or the socket cannot be created.
     pub fn new(
         device: DeviceId,
         config: DeviceConfig,
@@ -142,7 +142,7 @@ fn check(config: &DeviceConfig) -> Result<(), ServeError> {
 /// A listening socket of mode 0600 at `path`.
 ///
 /// # Errors
-/// Another process listens at `path`, the path is not a socket, or the socket can not be created.
+/// Another process listens at `path`, the path is not a socket, or the socket cannot be created.
 pub fn listen(path: &Path) -> Result<UnixListener, ServeError> {
     let io = |source| ServeError::Io {
         path: path.to_owned(),

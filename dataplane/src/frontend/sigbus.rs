@@ -2,7 +2,7 @@
 //!
 //! Touching a page that is gone raises SIGBUS, which would end the process and with it every other device. The handler
 //! installed here looks the address up in a lock-free table of shared mappings; if it is one of them, all of that
-//! mapping is covered with private zero pages, so that it can not fault again, and is marked poisoned: its device fails
+//! mapping is covered with private zero pages, so that it cannot fault again, and is marked poisoned: its device fails
 //! from then on, and no other is affected. Any other SIGBUS goes to the handler that was installed before, such as
 //! SPDK's for a device that was pulled, and this one stays installed.
 //!
@@ -60,7 +60,7 @@ impl Guard {
     /// Registers `len` bytes at `start`, mapped in pages of `page` bytes.
     ///
     /// # Errors
-    /// When the handler can not be installed or the table is full.
+    /// When the handler cannot be installed or the table is full.
     pub(crate) fn new(start: usize, len: usize, page: usize) -> io::Result<Self> {
         catch_sigbus()?;
         // Start after the last allocated slot. With many mappings, the first slots are mostly in use.

@@ -148,7 +148,7 @@ impl Disks {
     /// Whether every disk with in-sync or rebuilding replicas has flushed all writes answered up to `want`.
     pub(super) fn are_flushed(&self, want: u64) -> bool {
         self.list.iter().all(|disk| {
-            // A flush can not restore writes that the disk lost. Flushes wait until it is decided whether its replicas
+            // A flush cannot restore writes that the disk lost. Flushes wait until it is decided whether its replicas
             // stay in sync.
             let forgot = disk.faulty > 0 && disk.lost_unflushed;
             disk.counted == 0 || disk.is_flushed(want) && !forgot

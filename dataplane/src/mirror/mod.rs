@@ -107,11 +107,6 @@ mod write_order;
 
 use std::collections::BTreeMap;
 
-use crate::config::{Base, Outcome, Proposal, VolumeConfig};
-use crate::ids::{ChunkKey, DiskUuid, Version};
-use crate::placement::Placement;
-use crate::replica::{ChunkRef, Header, Reply, View};
-
 use agenda::Agenda;
 use chunk_table::Chunks;
 use conflicts::Conflicts;
@@ -134,6 +129,11 @@ pub use types::{
 };
 use versions::Versions;
 use write_order::WriteOrder;
+
+use crate::config::{Base, Outcome, Proposal, VolumeConfig};
+use crate::ids::{ChunkKey, DiskUuid, Version};
+use crate::placement::Placement;
+use crate::replica::{ChunkRef, Header, Reply, View};
 
 /// The replication state machine of one volume.
 #[derive(Debug)]
@@ -163,7 +163,7 @@ pub struct Mirror {
     // Resync.
     tasks: Vec<Task>,
     sync_queue: SyncQueue,
-    /// Regions that can not be copied, because no in-sync replica can read a block at the moment.
+    /// Regions that cannot be copied, because no in-sync replica can read a block at the moment.
     unreadable: BTreeMap<(u32, u8), Unreadable>,
     compares: Compares,
     scrub: Scrub,

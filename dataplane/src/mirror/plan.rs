@@ -137,7 +137,7 @@ pub(super) fn plan(views: &[View<'_>], terms: Terms) -> Option<Plan> {
     let first = plan_as(views, terms, false)?;
     let unsure =
         (0..BLOCKS_PER_EXTENT).any(|b| first.image.valid >> b & 1 != 0 && first.source[b] == Source::None);
-    // A replica that is being rebuilt can not count as equal to one whose block is unreadable.
+    // A replica that is being rebuilt cannot count as equal to one whose block is unreadable.
     if unsure && (first.install.iter().any(Option::is_some) || views.iter().any(|view| !view.in_sync)) {
         return plan_as(views, terms, true);
     }

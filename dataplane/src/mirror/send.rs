@@ -1,10 +1,9 @@
 //! Sends requests to disks, and passes their answers on.
 
-use crate::ids::{Generation, Version};
-use crate::replica::{Reply, Request, Status, View};
-
 use super::requests::{Pending, Purpose};
 use super::{Effect, Mirror, Phase, RequestId, VolumeDisk};
+use crate::ids::{Generation, Version};
+use crate::replica::{Reply, Request, Status, View};
 
 impl Mirror {
     /// Sends a request to a disk, or holds it back while the generation changes.
@@ -147,7 +146,7 @@ impl Mirror {
                 Some(Reply::Sealed(sealed)) => self.sealed(d, &sealed),
                 Some(_) => {
                     self.counts.odd += 1;
-                    // The disk can not be sealed. Mark it lost, or its held requests would wait for ever.
+                    // The disk cannot be sealed. Mark it lost, or its held requests would wait for ever.
                     self.lose_disk(d);
                 }
                 None => {}

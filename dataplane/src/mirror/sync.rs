@@ -13,7 +13,7 @@
 //! its disk was flushed, the replica is equal, flushed, and has had every write since.
 //!
 //! If a member fails the task ends, and the region is done again with the others. A region whose in-sync
-//! replicas differed can not be used before they are equal; repairing bad data under a correct record does
+//! replicas differed cannot be used before they are equal; repairing bad data under a correct record does
 //! not block it.
 //!
 //! A task with requests stuck at a lost disk keeps its memory and its table entry, and another task takes over.

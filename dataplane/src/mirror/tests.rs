@@ -9,14 +9,14 @@ mod loss;
 mod room;
 mod scene;
 
+use scene::Scene;
+
 use super::read::FAR;
 use super::*;
 use crate::config::SlotState;
 use crate::ids::{BLOCK, EXTENTS_PER_REGION, Generation};
 use crate::memory::{Arena, Payload};
 use crate::replica::{ExtentDigest, Request};
-
-use scene::Scene;
 
 #[test]
 fn a_write_flushed_on_the_survivor_completes_when_the_silent_disk_is_dropped() {
@@ -188,7 +188,7 @@ fn a_disk_that_returns_with_the_same_boot_is_flushed() {
     assert_eq!(scene.flushes[1], before + 1);
 }
 
-/// The disk has lost its acknowledged, unflushed writes, and flushing it can not restore them.
+/// The disk has lost its acknowledged, unflushed writes, and flushing it cannot restore them.
 #[test]
 fn a_flush_waits_until_a_disk_that_lost_power_is_dropped() {
     for times in [1, 2] {
@@ -359,7 +359,7 @@ fn a_write_does_not_wait_for_the_flush_of_a_replica_that_was_replaced() {
     assert_eq!(scene.done, [(OpId(0), Ok(()), true)]);
 }
 
-/// A read waits for a region that can not be compared yet. A detach must still let the read complete.
+/// A read waits for a region that cannot be compared yet. A detach must still let the read complete.
 #[test]
 fn detach_completes_reads_that_wait_for_a_resync() {
     let arena = Arena::new(1).unwrap();

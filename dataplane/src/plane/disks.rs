@@ -13,7 +13,7 @@ impl Plane {
     /// Puts a disk into service and tells all volumes.
     ///
     /// # Errors
-    /// When the reactor can not drive the device.
+    /// When the reactor cannot drive the device.
     pub fn add_disk(&self, up: DiskUp, service: DiskService) -> io::Result<()> {
         self.ask(self.owner(up.index.0), |reply| {
             Command::AddDisk(up, service, reply)
@@ -29,7 +29,7 @@ impl Plane {
         self.send(self.owner(index.0), Command::FailDisk(index));
     }
 
-    /// Tells all volumes that a disk can not be reached any more, and that none of its I/Os uses their memory.
+    /// Tells all volumes that a disk cannot be reached any more, and that none of its I/Os uses their memory.
     pub fn disk_down(&self, index: DiskIndex) {
         self.send_all(|| Command::DiskDown(index));
     }

@@ -62,7 +62,7 @@ impl Plane {
     /// listener's handshake parameters are 32 zero bytes.
     ///
     /// # Errors
-    /// The socket can not be configured: its connection has ended already.
+    /// The socket cannot be configured: its connection has ended already.
     pub fn accept(&self, socket: TcpStream, peer: Peer) -> io::Result<()> {
         socket::prepare(&socket)?;
         let reactor = params_reactor(&peer.params);

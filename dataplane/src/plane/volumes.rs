@@ -67,7 +67,7 @@ impl Plane {
         }
     }
 
-    /// Like `remove_volume`, for a caller that can not wait. The returned function starts the removal and does not
+    /// Like `remove_volume`, for a caller that cannot wait. The returned function starts the removal and does not
     /// borrow the plane. `ended` is called when all operations are answered and flushed, with a receiver that is
     /// signalled when the volume's index is free. It runs on the reactor, so it must not block.
     pub fn removal<F>(&self, index: VolumeIndex, ended: F) -> impl FnOnce() + Send + use<F>

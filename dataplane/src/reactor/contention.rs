@@ -108,7 +108,7 @@ impl ContentionMonitor {
     /// Starts the monitor thread.
     ///
     /// # Errors
-    /// When the thread can not be spawned.
+    /// When the thread cannot be spawned.
     pub fn start(threads: Vec<(Waiting, Arc<CoreContention>)>) -> io::Result<Self> {
         let over = Arc::new((Mutex::new(false), Condvar::new()));
         let ends = Arc::clone(&over);

@@ -1,7 +1,7 @@
 //! Eventfds, which wake a sleeping reactor.
 //!
 //! A reactor never reads an eventfd. It uses an edge-triggered multishot poll ([`Ring::watch`]), which reports every
-//! write regardless of the counter's value. The 64-bit counter is incremented at most once per sleep, so it can not
+//! write regardless of the counter's value. The 64-bit counter is incremented at most once per sleep, so it cannot
 //! overflow.
 //!
 //! [`Ring::watch`]: super::ring::Ring::watch

@@ -42,7 +42,7 @@ pub fn allowed_cores() -> Vec<usize> {
 /// Runs `body` on a new thread called `name` that never leaves `core`.
 ///
 /// # Errors
-/// When this process may not use the core, or the thread can not be spawned.
+/// When this process may not use the core, or the thread cannot be spawned.
 pub fn spawn_pinned<T: Send + 'static>(
     name: &str,
     core: usize,
@@ -63,7 +63,7 @@ pub fn spawn_pinned<T: Send + 'static>(
         .spawn(move || {
             let pinned = pin_current(core);
             let failed = pinned.is_err();
-            // If the message can not be sent, the starting thread has ended and the work is not needed.
+            // If the message cannot be sent, the starting thread has ended and the work is not needed.
             if send.send(pinned).is_err() || failed {
                 return None;
             }

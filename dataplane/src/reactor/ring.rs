@@ -142,7 +142,7 @@ pub struct Ring {
     portion: usize,
 }
 
-/// Rejects a kernel that can not skip successful completions. There, wake-ups would be mistaken for other completions.
+/// Rejects a kernel that cannot skip successful completions. There, wake-ups would be mistaken for other completions.
 fn check_kernel(skips_success: bool) -> io::Result<()> {
     if skips_success {
         return Ok(());

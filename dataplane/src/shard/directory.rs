@@ -4,10 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::Shard;
 use crate::ids::{BootId, DISKS_MAX, DiskIndex, DiskUuid, VolumeIndex};
 use crate::messages::DiskUp;
-
-use super::Shard;
 
 /// The route to a replica's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -170,7 +169,7 @@ impl Shard {
         }
         let known = |route: &Option<Route>| match route {
             Some(Route::Near(disk, _)) => self.directory.disk(*disk),
-            // Nothing is assumed of a disk that can not be reached, and a disk of another node may always answer late.
+            // Nothing is assumed of a disk that cannot be reached, and a disk of another node may always answer late.
             Some(Route::Far { .. }) | None => None,
         };
         let all = |is: &dyn Fn(DiskUp) -> bool| {

@@ -14,18 +14,17 @@ mod lend;
 mod names;
 mod windows;
 
+pub(super) use direct::DirectReads;
+pub(super) use lend::Lending;
+pub(super) use names::{Holder, Names};
+
+use super::Shard;
 use crate::buffers::{Lent, REQUEST_MAX};
 use crate::checksum;
 use crate::frontend::{Completion, Kind, Request};
 use crate::ids::{BLOCK, VolumeIndex};
 use crate::memory::Payload;
 use crate::mirror::{OpError, OpId, OpKind};
-
-use super::Shard;
-
-pub(super) use direct::DirectReads;
-pub(super) use lend::Lending;
-pub(super) use names::{Holder, Names};
 
 /// Blocks of the longest window: it may begin and end inside a block.
 const BLOCKS_MAX: usize = REQUEST_MAX / BLOCK + 1;
@@ -38,7 +37,7 @@ enum State {
     Active,
     /// Waits for buffers.
     Waiting,
-    /// The window is done, but an outstanding request still uses memory that can not be detached from the operation.
+    /// The window is done, but an outstanding request still uses memory that cannot be detached from the operation.
     Lingering,
 }
 
@@ -272,7 +271,7 @@ impl Shard {
             return self.window_over(id);
         }
         // A disk still holds the memory, perhaps for ever. Private buffers can be detached so that the operation
-        // continues; guest memory can not.
+        // continues; guest memory cannot.
         op.state = State::Lingering;
         let ends = op.failed
             || op.left == 0

@@ -3,10 +3,9 @@
 
 use std::collections::BTreeMap;
 
-pub use super::findings::{FINDINGS_MAX, Finding};
-
 use super::codec::{ChunkState, RECORD, RECORDS_PER_PAGE, Record};
 use super::findings::Findings;
+pub use super::findings::{FINDINGS_MAX, Finding};
 use super::layout::Layout;
 use super::load::{LoadError, copy_is_intact, load};
 use super::slots::WINDOW;
@@ -20,7 +19,7 @@ pub enum Verdict {
     Clean,
     /// The disk is damaged, but can be opened.
     Damaged,
-    /// The disk can not be opened.
+    /// The disk cannot be opened.
     Unusable,
 }
 

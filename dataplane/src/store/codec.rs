@@ -134,7 +134,7 @@ pub struct Superblock {
     pub volume_capacity: u32,
 }
 
-/// Why a superblock can not be used.
+/// Why a superblock cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SuperError {
     /// All zero: a blank disk.

@@ -11,14 +11,14 @@ pub const FINDINGS_MAX: usize = 10_000;
 /// A problem found on a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Finding {
-    /// The disk can not be opened.
+    /// The disk cannot be opened.
     Unusable(&'static str),
     /// One of the two superblocks is damaged.
     Superblock {
         /// True for the copy at the end of the disk.
         copy: bool,
     },
-    /// A checkpoint header can not be read.
+    /// A checkpoint header cannot be read.
     CheckpointHeader {
         /// 0: A, 1: B.
         area: usize,
@@ -87,7 +87,7 @@ pub enum Finding {
         /// The first such block.
         block: u8,
     },
-    /// A block can not be read.
+    /// A block cannot be read.
     Unreadable {
         /// First byte on the disk.
         offset: u64,

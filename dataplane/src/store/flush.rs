@@ -177,7 +177,7 @@ impl Store {
         while let Some(i) = self.ops.pop(&mut covered) {
             match self.ops[i].step {
                 // The operation waited for a window announcement, or for a dirty mark or something later. Then it counts
-                // as a writer, so the chunk can not have been marked clean meanwhile.
+                // as a writer, so the chunk cannot have been marked clean meanwhile.
                 Step::Begin => {
                     if self.ops[i].writing {
                         let region = usize::from(self.ops[i].extent) / crate::ids::EXTENTS_PER_REGION;

@@ -16,7 +16,7 @@ use crate::ids::BLOCK;
 /// Bytes read at once.
 const STRIDE: usize = 1 << 20;
 
-/// Why a disk's metadata can not be used.
+/// Why a disk's metadata cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LoadError {
     Io(IoError),
@@ -281,7 +281,7 @@ fn replay(io: &mut dyn BlockIo, loaded: &mut Loaded, findings: &mut Findings) ->
                 Some(place) => *place = entry,
                 None => fits = false,
             },
-            // Accept only windows that exist on the disk, so that a bad journal can not grow the set without bound.
+            // Accept only windows that exist on the disk, so that a bad journal cannot grow the set without bound.
             Entry::Window { window, .. } if u64::from(window) * u64::from(WINDOW) < slots => {
                 windows.insert(window);
             }

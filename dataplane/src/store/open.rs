@@ -78,7 +78,7 @@ pub struct OpenReport {
     pub damage: Vec<String>,
 }
 
-/// Why a disk can not be opened.
+/// Why a disk cannot be opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
     /// The disk is blank.
@@ -232,7 +232,7 @@ impl Store {
         }
         let mut mark = vec![0; BLOCK];
         match io.read(loaded.layout.mark, &mut mark) {
-            // A block that can not be read may be a mark.
+            // A block that cannot be read may be a mark.
             Err(IoError::Media) => mark.fill(0xff),
             read => read?,
         }

@@ -1,6 +1,6 @@
 //! Retries of reads while a disk is opened.
 //!
-//! An opening records a block that can not be read as damaged, and may overwrite it. So a short fault, such as a link
+//! An opening records a block that cannot be read as damaged, and may overwrite it. So a short fault, such as a link
 //! reset or a disk that was just switched on, must not look like damage.
 
 use crate::disk::{BlockIo, IoError};

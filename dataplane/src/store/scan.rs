@@ -22,7 +22,7 @@ const PER_PAGE: u32 = RECORDS_PER_PAGE as u32;
 pub(super) struct Scanned {
     pub(super) tables: Tables,
     pub(super) slots: Slots,
-    /// Slots whose record can not be read or is not valid, in order.
+    /// Slots whose record cannot be read or is not valid, in order.
     rotten: Vec<u32>,
     /// Slots whose record is intact, but belongs to no chunk or is a superseded duplicate.
     strays: Vec<u32>,

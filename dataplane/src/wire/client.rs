@@ -436,7 +436,7 @@ impl Client {
         let far = &mut self.disks[usize::from(asked.disk)];
         let mut meta = [0; META_MAX];
         let Some((mut head, len, data)) = encode_request(&asked.header, &asked.request, &mut meta) else {
-            // A request that can not be encoded is refused, as the replica would refuse it.
+            // A request that cannot be encoded is refused, as the replica would refuse it.
             self.counts.refused += 1;
             let reply = Reply::Refused(Status::Invalid);
             out.push(Effect::Answer {

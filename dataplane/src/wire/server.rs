@@ -7,7 +7,7 @@
 //!
 //! A link has one connection (session) at a time. When a session ends, jobs that the disks already have keep running,
 //! waiting requests are dropped, and replies are discarded. A request of the next session waits until all jobs of
-//! earlier sessions on the same disk have ended, so that a delayed old write can not overwrite a newer one. Until then,
+//! earlier sessions on the same disk have ended, so that a delayed old write cannot overwrite a newer one. Until then,
 //! the slots of the old jobs are not granted as credits.
 //!
 //! Invariants:

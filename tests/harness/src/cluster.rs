@@ -13,10 +13,12 @@ use crate::machine::{core_flag, free_address};
 use crate::net::{Net, address};
 use crate::process::Owned;
 use crate::program::{Place, each, program, program_path, runs, stderr, stdout};
-use crate::wait::{wait, wait_within};
+use crate::wait::{wait, wait_slowly};
 
 /// Time for a cluster to heal, and for a node to end.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
+/// The exit status after a panic.
+const PANICKED: i32 = 101;
 
 /// How the nodes of a cluster are made.
 pub struct Plan {
@@ -65,7 +67,7 @@ impl Plan {
             environment: Vec::new(),
         };
         (1..=nodes).for_each(|node| cluster.join(node, node <= disks));
-        wait_within(TIMEOUT, "disks, voters and the format are ready", || {
+        wait_slowly(TIMEOUT, "disks, voters and the format are ready", || {
             let status = cluster.try_status(1)?;
             let count = |kind: &str, key: &str, value: &str| {
                 each(&status[kind]).filter(|one| one[key] == value).count()
@@ -296,7 +298,7 @@ impl Cluster {
 
     /// Waits until all replicas of that volume are in sync and its owner serves it.
     pub fn wait_until_healthy(&self) {
-        wait_within(TIMEOUT, "full redundancy is back", || {
+        wait_slowly(TIMEOUT, "full redundancy is back", || {
             self.volume().filter(|volume| {
                 volume["state"] == "healthy"
                     && volume["in_sync"] == volume["replicas"]
@@ -314,7 +316,7 @@ impl Cluster {
 
     /// Removes a disk of a dead node, as soon as the cluster knows that the node is dead.
     pub fn remove_disk(&self, disk: &str) {
-        wait_within(TIMEOUT, "the disk of the lost node can be removed", || {
+        wait_slowly(TIMEOUT, "the disk of the lost node can be removed", || {
             self.try_run(1, &["disk", "remove", disk]).ok()
         });
     }
@@ -418,7 +420,10 @@ impl Cluster {
         for node in 1..=self.nodes.len() {
             if self.nodes[node - 1].is_some() {
                 let status = self.wait_end(node);
-                assert!(status.code().is_some(), "n{node} ended with {status}");
+                assert!(
+                    status.code().is_some_and(|code| code != PANICKED),
+                    "n{node} ended with {status}"
+                );
                 if Path::new(&self.disk(node)).exists() {
                     runs(&["disk", "check", &self.disk(node)]);
                 }

@@ -1,7 +1,8 @@
 //! Starts nodes, network namespaces and guests for tests and benchmarks.
 //!
-//! Invariants: every wait has a timeout. Every process is killed when its owner is dropped. Tests can run side by side: each
-//! has its own directory, loopback address and namespaces. A function without a `Result` panics if it fails.
+//! Invariants: every wait for a condition has a timeout; only the test runner limits one for a program's output. Every process
+//! is killed when its owner is dropped. Tests can run side by side: each has its own directory, loopback address and
+//! namespaces. A function without a `Result` panics if it fails.
 
 mod cluster;
 pub mod figures;

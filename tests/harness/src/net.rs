@@ -33,18 +33,23 @@ impl Net {
             name: format!("ub{}-{number}", std::process::id()),
             machines,
         };
-        match net.create() {
-            Ok(()) => Some(net),
-            Err(error) => {
-                skip(format!("it needs root, iproute2 and nftables: {error}"));
-                None
-            }
+        // A killed test with the same process id may have left its namespaces.
+        net.delete();
+        if let Err(error) = run("nft --version").and_then(|_| run(&format!("ip netns add {}", net.space(0))))
+        {
+            skip(format!("it needs root, iproute2 and nftables: {error}"));
+            return None;
         }
+        net.create().expect("the network should be set up");
+        Some(net)
+    }
+
+    fn delete(&self) {
+        (0..=self.machines).for_each(|machine| delete_space(&self.space(machine)));
     }
 
     fn create(&self) -> Result<(), String> {
         let middle = self.space(0);
-        run(&format!("ip netns add {middle}"))?;
         run(&format!("ip -n {middle} link add name hub type bridge"))?;
         run(&format!("ip -n {middle} link set dev hub up"))?;
         for machine in 1..=self.machines {
@@ -112,9 +117,7 @@ pub fn address(machine: usize) -> String {
 
 impl Drop for Net {
     fn drop(&mut self) {
-        for machine in 0..=self.machines {
-            delete_space(&self.space(machine));
-        }
+        self.delete();
     }
 }
 

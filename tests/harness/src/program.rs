@@ -62,7 +62,7 @@ impl Place {
         } else {
             std::fs::remove_file(&next).ok();
             std::fs::create_dir(&next).unwrap();
-            // With an incomplete line at the end, the node can not append changes and has to write the whole state.
+            // With an incomplete line at the end, the node cannot append changes and has to write the whole state.
             let changes = std::fs::OpenOptions::new()
                 .append(true)
                 .open(self.path("state/changes.jsonl"));

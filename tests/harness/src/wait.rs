@@ -3,6 +3,8 @@
 use std::time::{Duration, Instant};
 
 const PAUSE: Duration = Duration::from_millis(50);
+/// A look at a cluster starts a program and asks every node. At the short pause that would take half a core.
+const LONG_PAUSE: Duration = Duration::from_millis(250);
 
 /// Repeats `attempt`, with a `pause` in between, until it succeeds.
 ///
@@ -30,17 +32,28 @@ pub fn wait_until(timeout: Duration, mut condition: impl FnMut() -> bool) -> boo
 
 /// Waits until `look` finds something. `what` describes it in the panic after `timeout`.
 #[track_caller]
-pub fn wait_within<T>(timeout: Duration, what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let Ok(found) = retry(timeout, PAUSE, || look().ok_or(())) else {
+pub fn wait_within<T>(timeout: Duration, what: &str, look: impl FnMut() -> Option<T>) -> T {
+    expect(timeout, PAUSE, what, look)
+}
+
+/// [`wait_within`] for a wait that no benchmark measures.
+#[track_caller]
+pub(crate) fn wait_slowly<T>(timeout: Duration, what: &str, look: impl FnMut() -> Option<T>) -> T {
+    expect(timeout, LONG_PAUSE, what, look)
+}
+
+/// Waits up to three minutes until `look` finds something. It looks four times a second.
+#[track_caller]
+pub fn wait<T>(what: &str, look: impl FnMut() -> Option<T>) -> T {
+    wait_slowly(Duration::from_secs(180), what, look)
+}
+
+#[track_caller]
+fn expect<T>(timeout: Duration, pause: Duration, what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+    let Ok(found) = retry(timeout, pause, || look().ok_or(())) else {
         panic!("{what}: not within {} s", timeout.as_secs());
     };
     found
-}
-
-/// [`wait_within`] three minutes.
-#[track_caller]
-pub fn wait<T>(what: &str, look: impl FnMut() -> Option<T>) -> T {
-    wait_within(Duration::from_secs(180), what, look)
 }
 
 #[cfg(test)]

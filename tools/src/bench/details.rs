@@ -1,4 +1,4 @@
-//! What a job file can say about a load, and flags can not.
+//! What a job file can say about a load, and flags cannot.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! `--wait` of `unibody node drain` and `unibody node maintenance`: shows the progress until a node is empty, or until it
-//! is clear that something can not leave it.
+//! is clear that something cannot leave it.
 
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
@@ -56,7 +56,7 @@ fn vms_on<'a>(status: &'a ClusterStatus, node: &'a str) -> impl Iterator<Item = 
         .filter(move |vm| vm.node.as_deref() == Some(node))
 }
 
-/// What can not leave a node, and what would help. `None` as long as anything can leave it.
+/// What cannot leave a node, and what would help. `None` as long as anything can leave it.
 fn stuck(status: &ClusterStatus, name: &str) -> Option<String> {
     let others = || {
         let other =

@@ -42,7 +42,7 @@ enum NetworkCommand {
         #[arg(long)]
         mtu: Option<u16>,
     },
-    /// List the networks, their VMs, and the nodes that can not provide them.
+    /// List the networks, their VMs, and the nodes that cannot provide them.
     List,
     /// Change a network.
     #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]

@@ -86,7 +86,7 @@ pub(crate) enum NodeCommand {
         /// End the draining, and use the node again.
         #[arg(long, conflicts_with = "wait")]
         off: bool,
-        /// Wait until the node is empty. If something can not leave it, an error says what.
+        /// Wait until the node is empty. If something cannot leave it, an error says what.
         #[arg(long)]
         wait: bool,
         #[command(flatten)]

@@ -24,7 +24,7 @@ pub(crate) enum HostingCommand {
         /// End the maintenance, so that the node gets VMs again.
         #[arg(long, conflicts_with = "wait")]
         off: bool,
-        /// Wait until all VMs have left. If one can not leave, an error says why.
+        /// Wait until all VMs have left. If one cannot leave, an error says why.
         #[arg(long)]
         wait: bool,
         #[command(flatten)]

@@ -60,7 +60,7 @@ pub(crate) fn join_token(dir: &Path) -> Result<JoinToken> {
     Ok(config.join_token(vec![config.address.clone()]))
 }
 
-/// Warns if other machines can not reach a node that is restarted. Its address may have been edited.
+/// Warns if other machines cannot reach a node that is restarted. Its address may have been edited.
 fn warn_if_unreachable(config: &NodeConfig) {
     let NodeConfig { listen, address, .. } = config;
     // The start refuses an invalid address.

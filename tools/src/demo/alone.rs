@@ -67,7 +67,7 @@ fn disk_path(dir: &Path, disk: usize) -> PathBuf {
 /// The VMMs of this machine, which boot a tiny guest with the volume `vm`.
 struct Vms {
     there: Vec<Box<dyn Vmm>>,
-    /// Why the others can not be used.
+    /// Why the others cannot be used.
     missing: Vec<String>,
     dir: PathBuf,
     runs: usize,

@@ -57,7 +57,7 @@ fn assert_holds(certificate: &Value) {
 fn drill(cluster: &Cluster, arguments: &[&str]) -> Command {
     let home = cluster.home(1);
     let mut command = cluster.command(1, &[&["drill"], arguments, &SMALL].concat());
-    command.args([
+    command.env_remove("UNIBODY_NODE").args([
         "--timing",
         "report",
         "--node-dir",

@@ -64,7 +64,7 @@ fn a_linux_guest_keeps_its_file_system_when_nodes_fail() {
         cluster.launch(node);
         cluster.wait_until_healthy();
     }
-    // The owner can not reach one of the other nodes, and continues with the rest.
+    // The owner cannot reach one of the other nodes, and continues with the rest.
     cluster.net().isolate(1, [2]);
     write_mark(&mut guest, &mut marks, "cut-off-from-n2");
     cluster.net().reconnect();

@@ -63,7 +63,7 @@ fn transfer(space: &str, address: &str, listener: &TcpListener) {
     });
 }
 
-/// Checks what guests can not do. `web` is on the first node, and `db` on the second.
+/// Checks what guests cannot do. `web` is on the first node, and `db` on the second.
 fn check_guards(cluster: &Cluster, web: &FakeGuest, db: &FakeGuest) {
     let (gateway, outside) = (&web.offer[0], cluster.space(OUTSIDE));
     for (node, address) in [(1, gateway.clone()), (1, address(1)), (3, address(3))] {

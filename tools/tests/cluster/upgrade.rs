@@ -34,6 +34,7 @@ fn a_cluster_of_each_release_keeps_its_data_while_it_is_upgraded() {
             status["format"] == unibody_state::FORMAT
         });
         cluster.wait_until_healthy();
+        stamps(&cluster.attach(1, "v"), "--verify-only", "4", "16M");
         cluster.end();
     }
 }

@@ -40,7 +40,7 @@ fn leave_behind(cluster: &Cluster, serial: &Path) -> usize {
 
 #[test]
 fn the_old_process_of_a_moved_vm_ends_when_its_node_reconnects_or_was_removed() {
-    if !VmmKind::ALL.into_iter().any(can_run) {
+    if ![VmmKind::Qemu, VmmKind::CloudHypervisor].into_iter().any(can_run) {
         return;
     }
     let Some(mut cluster) = begin(3, 3) else {

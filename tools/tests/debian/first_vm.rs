@@ -11,7 +11,7 @@ use unibody_harness::net::{Net, address};
 use unibody_harness::{Owned, each};
 use unibody_vmm_adapter::{RuntimeRoot, find};
 
-use crate::debian::{PROGRAM, TIMEOUT, debian, documented, retry};
+use crate::debian::{TIMEOUT, debian, documented, retry};
 
 const PASSWORD: &str = "a test's password";
 /// These keep `ssh` from the files of the user who runs the test. A changed host key is refused.
@@ -36,7 +36,8 @@ impl Machines {
 
     /// A simple shell command on a machine.
     fn shell(&self, machine: usize, line: &str) -> Command {
-        let programs = Path::new(PROGRAM).parent().unwrap().display();
+        let program = unibody_harness::program_path();
+        let programs = program.parent().unwrap().display();
         let mut command = Command::new("ip");
         command
             .args([

@@ -9,11 +9,10 @@ use std::time::Duration;
 use unibody_harness::guest::debian::Debian;
 use unibody_harness::skip;
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_unibody");
 /// Time for each step. The slowest is a boot, which takes a minute on an idle machine.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The image. If this machine can not build it, prints that the test is skipped and returns `None`.
+/// The image. If this machine cannot build it, prints that the test is skipped and returns `None`.
 fn debian() -> Option<Debian> {
     if let Err(error) = Debian::check_machine() {
         skip(format!("{error:#}"));

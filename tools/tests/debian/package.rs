@@ -8,7 +8,7 @@ use unibody_harness::guest::{LinuxGuest, pvh};
 use unibody_harness::stdout;
 use xtask::deb::Package;
 
-use crate::debian::{PROGRAM, TIMEOUT, debian, documented, retry};
+use crate::debian::{TIMEOUT, debian, documented, retry};
 
 /// Prints the process ids of the node, and of the VMMs.
 const NODE: &str = "systemctl show --value --property MainPID unibody";
@@ -58,7 +58,7 @@ fn archive(dir: &Path) -> PathBuf {
     for (revision, out) in [(1, files.clone()), (2, files.join("next"))] {
         let package = Package {
             source: Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/..")),
-            program: Path::new(PROGRAM),
+            program: &unibody_harness::program_path(),
             revision,
             compression: "none",
         };

@@ -95,7 +95,7 @@ fn each_replica_of_ext4_xfs_and_btrfs_is_equal_to_the_other_and_passes_its_check
         std::fs::remove_file(dir.join(format!("disk{lost}.img")))?;
         let node = Node::start(&dir, 3, VOLUME)?;
         for (name, _, check) in FILE_SYSTEMS {
-            let mut export = Command::new(env!("CARGO_BIN_EXE_unibody"));
+            let mut export = unibody_harness::program();
             export.args(["volume", "export", name]).arg(image(name, kept));
             run(export.arg("--control").arg(dir.join("state/control.sock")))?;
             run(Command::new(check[0]).args(&check[1..]).arg(image(name, kept)))?;

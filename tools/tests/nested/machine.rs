@@ -123,8 +123,7 @@ pub(crate) fn run() -> Result<()> {
         "the path of CLOUDHV.fd; docs/using/vms.md says where to get it",
     )?;
     let qemu = tool("qemu-system-x86_64", "qemu-system-x86")?;
-    let built = Path::new(env!("CARGO_BIN_EXE_unibody"));
-    let program = named("UNIBODY", Some(built), "the program to test")?;
+    let program = unibody_harness::program_path();
     for program in [&qemu, &vmm] {
         let version = output(Command::new(program).arg("--version"))?;
         println!("{}", version.lines().next().unwrap_or_default());

@@ -214,7 +214,7 @@ fn a_hanging_disk_does_not_block_discards() {
     assert_eq!(node.terminate(), Some(0));
 }
 
-/// Its last I/O does not end, so the node can not close the disk.
+/// Its last I/O does not end, so the node cannot close the disk.
 #[test]
 fn a_disk_that_hangs_forever_can_be_replaced() {
     let place = Place::new();
@@ -302,7 +302,7 @@ fn a_disk_replacement_survives_a_crash() {
     ]);
     bench(&place.str("v.sock"), "--fill --bs 64K");
     node.run(&["disk", "fail", &a]);
-    // The new disk is in the domain of the other copy, so it can not get the replicas.
+    // The new disk is in the domain of the other copy, so it cannot get the replicas.
     let in_b_too = format!("{c},domain=b");
     node.run(&["disk", "replace", &a, &in_b_too]);
     node.kill();

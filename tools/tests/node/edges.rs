@@ -11,7 +11,7 @@ use super::common::{Node, Place, bench, fails, output, runs_in, serve, serve_sta
 fn a_command_ends_silently_when_its_output_is_closed() {
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
-    let mut command = Command::new(env!("CARGO_BIN_EXE_unibody"));
+    let mut command = unibody_harness::program();
     let output = command
         .args(["vm", "vmms"])
         .stdout(writer)
@@ -143,7 +143,7 @@ fn the_last_readable_copy_is_taken_out_only_with_force() {
     assert_eq!(node.terminate(), Some(0));
 }
 
-/// Paths can have any bytes, and JSON can not.
+/// Paths can have any bytes, and JSON cannot.
 #[test]
 fn a_path_that_is_not_utf_8_is_refused_before_anything_changes() {
     let place = Place::new();
@@ -152,7 +152,7 @@ fn a_path_that_is_not_utf_8_is_refused_before_anything_changes() {
     let node = serve_stateless(&place, &["mem:64M"], &[]);
     // The same for a relative path in a directory whose path is not UTF-8.
     let said = |arguments: &[&OsStr]| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_unibody"));
+        let mut command = unibody_harness::program();
         let output = command.args(arguments).current_dir(&odd).output().unwrap();
         let errors = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!(output.status.code(), Some(2), "{arguments:?}: {errors}");

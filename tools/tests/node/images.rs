@@ -149,7 +149,7 @@ fn full_images_of_all_formats_need_less_memory_than_a_tenth_of_their_size() {
             "%M",
             "-o",
             &report,
-            env!("CARGO_BIN_EXE_unibody"),
+            &unibody_harness::program_path().display().to_string(),
         ];
         tool("env", &[&time[..], arguments, &["--control", &control]].concat());
         let kib: u64 = std::fs::read_to_string(report).unwrap().trim().parse().unwrap();

@@ -33,7 +33,7 @@ fn a_volume_created_by_a_command_is_served_after_a_crash() {
     assert!(!place.path("q4.sock").exists());
     assert_eq!(node.terminate(), Some(0));
 
-    // A volume whose socket can not be used any more can be served at another one.
+    // A volume whose socket cannot be used any more can be served at another one.
     std::fs::write(&socket, "something else").unwrap();
     let node = Node::start(&flags);
     assert!(node.status()["volumes"][0]["socket"].is_null());

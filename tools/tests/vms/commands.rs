@@ -58,7 +58,7 @@ fn a_definition_is_shown_and_edited() {
     assert!(std::fs::read_to_string(kept).unwrap().contains("cores"));
     assert_eq!(shown(), first);
 
-    let program = env!("CARGO_BIN_EXE_unibody");
+    let program = unibody_harness::program_path().display().to_string();
     let late = refusal(&format!("'{program}' vm add-volume web data; sed -i s/64M/32M/"));
     assert!(late.contains("kept in"), "{late}");
     assert!(shown().contains("\"data\""), "the concurrent change is not lost");

@@ -66,6 +66,7 @@ fn a_word_is_never_taken_for_a_file_when_a_vm_has_that_name() {
     let says = |word: &str| {
         let mut start = cluster.command(1, &["vm", "start", word, "--vmm", "qemu"]);
         start.args(["--node-dir", &cluster.home(1)]).current_dir(&here);
+        start.env_remove("UNIBODY_NODE");
         String::from_utf8(start.output().unwrap().stderr).unwrap()
     };
     assert!(

@@ -157,7 +157,7 @@ fn a_vm_is_worked_on_from_any_node_and_stays_what_it_became() {
 
 #[test]
 fn a_vm_runs_elsewhere_when_its_node_is_killed_and_what_is_left_behind_ends() {
-    if !VmmKind::ALL.into_iter().any(can_run) {
+    if ![VmmKind::Qemu, VmmKind::CloudHypervisor].into_iter().any(can_run) {
         return;
     }
     let mut cluster = Cluster::start(3, "256M");
@@ -202,7 +202,7 @@ fn a_vm_runs_elsewhere_when_its_node_is_killed_and_what_is_left_behind_ends() {
 
 #[test]
 fn a_vm_that_fits_nowhere_waits() {
-    if !VmmKind::ALL.into_iter().any(can_run) {
+    if ![VmmKind::Qemu, VmmKind::CloudHypervisor].into_iter().any(can_run) {
         return;
     }
     let cluster = Cluster::start(2, "100M");
@@ -294,7 +294,7 @@ fn a_drained_node_is_left_by_everything_and_can_be_removed() {
 
 #[test]
 fn when_all_nodes_were_killed_everything_comes_back_by_itself() {
-    if !VmmKind::ALL.into_iter().any(can_run) {
+    if ![VmmKind::Qemu, VmmKind::CloudHypervisor].into_iter().any(can_run) {
         return;
     }
     let mut cluster = Cluster::start(3, "256M");

@@ -47,7 +47,7 @@ fn the_console_of_cloud_hypervisor_outlasts_a_client_that_is_killed() {
     let screen = root.path().join("screen");
     let console = || {
         let log = File::create(&screen).unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_unibody"));
+        let mut command = unibody_harness::program();
         command.args(["vm", "console", "a"]).current_dir(&root);
         command.env_clear().env(RUNTIME_ENV, root.path());
         command.stdout(log.try_clone().unwrap()).stderr(log);

@@ -123,10 +123,12 @@ pub(crate) fn prebuilt(name: &str, program: &str) -> Option<PathBuf> {
     works(program.to_str()?, "--version").then_some(program)
 }
 
-/// Builds the image of the Debian tests. Without root they are skipped.
+/// Builds the image of the Debian tests.
 pub(crate) fn debian_image() -> Result<()> {
     if !rustix::process::geteuid().is_root() {
-        return Ok(());
+        bail!(
+            "run this as root: otherwise the tests with Debian or with network namespaces would be skipped"
+        );
     }
     let script = source().join("tests/harness/src/guest/debian.sh");
     run(Command::new("unshare")

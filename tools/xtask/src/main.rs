@@ -124,6 +124,8 @@ fn compile(amount: Amount) -> Result<()> {
     })?;
     if amount > Amount::Quick {
         step("licences and sources", dependencies)?;
+    }
+    if amount >= Amount::Full {
         step("documentation", || {
             run(cargo(&format!("doc {ALL} --no-deps --quiet")).env("RUSTDOCFLAGS", "--deny warnings"))
         })?;

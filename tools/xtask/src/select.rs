@@ -23,6 +23,15 @@ const COMMANDS: &[&str] = &[
     "unibody-tools::program node::",
 ];
 const CONTROL: &[&str] = &["unibody-control", "unibody-tools::program corpora::"];
+const JOBS: &[&str] = &[
+    "unibody-tools::program cluster::drills::a_damaged_replica",
+    "unibody-tools::program vms::commands::",
+    "unibody-tools::program vms::create::",
+];
+const STORED: &[&str] = &[
+    "unibody-tools::program corpora::",
+    "unibody-tools::program node::released::",
+];
 const DRILLS: &[&str] = &[
     "unibody-tools::program cluster::all_nodes_are_killed_at_once",
     "unibody-tools::program cluster::a_node_is_replaced",
@@ -40,10 +49,11 @@ const SEEDS: &[&str] = &[
 
 /// What `--quick` runs if a path with this beginning has changed. The first row that fits counts.
 const AFFECTED: &[(&str, &[&[&str]])] = &[
+    ("README.md", &[&["unibody-tools::bin/unibody tests::"]]),
     ("benches/results/", &[]),
     ("benches/", &[&["unibody-benches"]]),
-    ("control/jobs/", &[COMMANDS]),
-    ("control/state/", &[&["unibody-state"], SEEDS, DRILLS]),
+    ("control/jobs/", &[COMMANDS, JOBS]),
+    ("control/state/", &[&["unibody-state"], CONTROL, SEEDS, DRILLS]),
     ("control/", &[CONTROL, COMMANDS, DRILLS]),
     (
         "dataplane/spdk/",
@@ -53,8 +63,9 @@ const AFFECTED: &[(&str, &[&[&str]])] = &[
         "dataplane/tests/",
         &[&["unibody-dataplane::plane", "unibody-spdk"]],
     ),
-    ("dataplane/src/", &[&["unibody-dataplane"], SEEDS]),
-    ("docs/formats/", &[&["unibody-control api::tests::document"]]),
+    ("dataplane/src/", &[&["unibody-dataplane"], STORED, SEEDS]),
+    ("docs/formats/", &[&["unibody-control api::tests::"]]),
+    ("docs/using/vms.md", &[&["unibody-jobs host::"]]),
     (
         "docs/using/backup.md",
         &[&["unibody-tools::program node::backup::a_run_reads_only"]],
@@ -83,10 +94,12 @@ const AFFECTED: &[(&str, &[&[&str]])] = &[
     ),
 ];
 
-/// The paths in `tree` that differ from the last published commit, whether they are committed or not.
+/// The paths in `tree` that differ from the last published commit, whether they are committed or not. Without a remote,
+/// those that differ from the last commit.
 pub(crate) fn changed(tree: &Path) -> Result<Vec<String>> {
     let git = |arguments: &str| output(Command::new("git").args(arguments.split(' ')).current_dir(tree));
-    let base = git("merge-base HEAD @{upstream}").or_else(|_| git("merge-base HEAD origin/main"))?;
+    let base = git("merge-base HEAD @{upstream}").or_else(|_| git("merge-base HEAD origin/main"));
+    let base = base.unwrap_or_else(|_| "HEAD".into());
     let paths = git(&format!("diff -z --name-only --no-renames {}", base.trim()))?
         + &git("ls-files -z --others --exclude-standard")?;
     Ok(paths.split_terminator('\0').map(str::to_owned).collect())
@@ -97,7 +110,7 @@ pub(crate) fn affected(paths: &[String]) -> Option<BTreeSet<&'static str>> {
     let mut selectors = BTreeSet::from_iter(TREE.iter().copied());
     for path in paths
         .iter()
-        .filter(|path| path.starts_with("docs/") || !path.ends_with(".md"))
+        .filter(|path| path.starts_with("docs/") || *path == "README.md" || !path.ends_with(".md"))
     {
         let (_, groups) = AFFECTED
             .iter()
@@ -149,10 +162,13 @@ mod tests {
         let of = |paths: &str| affected(&paths.split(' ').map(str::to_owned).collect::<Vec<_>>());
         let tree_and =
             |groups: &[&[&'static str]]| Some(groups.concat().into_iter().chain([TREE[0]]).collect());
-        assert_eq!(of("README.md docs/glossary.md benches/README.md"), tree_and(&[]));
+        assert_eq!(
+            of("CHANGELOG.md docs/glossary.md benches/README.md"),
+            tree_and(&[])
+        );
         assert_eq!(
             of("control/state/src/lib.rs"),
-            tree_and(&[&["unibody-state"], SEEDS, DRILLS])
+            tree_and(&[&["unibody-state"], CONTROL, SEEDS, DRILLS])
         );
         assert_eq!(
             of("tests/src/lib.rs tools/tests/node/mod.rs"),
@@ -201,5 +217,12 @@ mod tests {
             && git mv old renamed && git commit -qm 2 && echo 4 >edited && echo 5 >new";
         output(Command::new("sh").args(["-c", script]).current_dir(&dir)).unwrap();
         assert_eq!(changed(dir.path()).unwrap(), ["edited", "old", "renamed", "new"]);
+        output(
+            Command::new("git")
+                .args(["branch", "--unset-upstream"])
+                .current_dir(&dir),
+        )
+        .unwrap();
+        assert_eq!(changed(dir.path()).unwrap(), ["edited", "new"]);
     }
 }

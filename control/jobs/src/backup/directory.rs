@@ -19,7 +19,7 @@ impl Directory {
     }
 }
 
-/// Some file systems of servers, such as SMB, can not flush a directory.
+/// Some file systems of servers, such as SMB, cannot flush a directory.
 fn flush_directory(dir: &Path) -> std::io::Result<()> {
     match File::open(dir)?.sync_all() {
         Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => Ok(()),

@@ -61,7 +61,7 @@ pub(super) struct Rclone {
     /// The same for the remote control.
     control: String,
     remote: String,
-    /// Whether the server can rename a file. One that can not is a store of objects, which appear whole.
+    /// Whether the server can rename a file. One that cannot is a store of objects, which appear whole.
     renames: bool,
     agent: ureq::Agent,
     /// The last line of rclone's log, which says why a request has failed.

@@ -305,7 +305,7 @@ pub(super) fn store(
     };
     // A random name proves that the backup is from this cluster. The snapshots of all images have the same name.
     let is_proof = |old: &Disk| old.source.snapshot.starts_with(&snapshots.prefix) && has_source(old);
-    // A backup that can not be read is no parent. Two are tried, since runs may have overlapped.
+    // A backup that cannot be read is no parent. Two are tried, since runs may have overlapped.
     let parent = earlier
         .iter()
         .rev()

@@ -1,5 +1,5 @@
 //! The least time in which disks and links could carry a rebuild, from each source straight to its target. The real way through
-//! the owner is not in it, so a rebuild can not look better for taking that.
+//! the owner is not in it, so a rebuild cannot look better for taking that.
 
 use std::collections::BTreeMap;
 

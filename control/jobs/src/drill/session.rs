@@ -151,7 +151,7 @@ impl Session {
         self.ledger.as_mut().expect("no load runs")
     }
 
-    /// Takes the measurements. Fails if the drill can not go on.
+    /// Takes the measurements. Fails if the drill cannot go on.
     fn poll(&mut self) -> Result<()> {
         std::thread::sleep(POLL.saturating_sub(self.polled.elapsed()));
         ensure!(!self.caller.has_cancelled(), "a signal has ended it");

@@ -133,7 +133,7 @@ impl Host {
     }
 }
 
-/// The VMMs that can be used on this machine, and why the others can not.
+/// The VMMs that can be used on this machine, and why the others cannot.
 pub fn vmms(root: &RuntimeRoot) -> serde_json::Value {
     let say = |kind: VmmKind| match kind.adapter(root.clone()).probe() {
         Ok(probe) => serde_json::json!(probe),
@@ -181,7 +181,7 @@ impl VmHost for Host {
         // A file that was copied from another VM has its UUID.
         definition.spec.machine.uuid.take_if(|uuid| is_taken(uuid));
         match before {
-            // A definition that can not be read must not stand in the way of its replacement.
+            // A definition that cannot be read must not stand in the way of its replacement.
             Some(before) => {
                 if let Ok(before) = Definition::parse(before) {
                     definition.spec.follow(&before.spec);

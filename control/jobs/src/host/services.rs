@@ -223,7 +223,7 @@ struct CdromServer(UnixListener);
 
 impl CdromServer {
     fn start(name: String, path: &Path, volume: PathBuf) -> Result<Self> {
-        // If the old socket can not be removed, the next line reports that.
+        // If the old socket cannot be removed, the next line reports that.
         std::fs::remove_file(path).ok();
         let listener =
             UnixListener::bind(path).with_context(|| format!("{} can not be created", path.display()))?;

@@ -27,7 +27,7 @@ pub(super) fn copy_variables(job: &Job) -> Result<()> {
     call("variables", serde_json::to_string(job)?.as_ref(), Stdio::null()).map(drop)
 }
 
-/// Whether a disk can be booted only by a BIOS. One that can not be read is left to the start of the VM.
+/// Whether a disk can be booted only by a BIOS. One that cannot be read is left to the start of the VM.
 pub fn needs_bios(disk: &VolumeSpec) -> bool {
     call("needs-bios", disk.socket.as_os_str(), Stdio::piped()).is_ok_and(|said| said == b"true\n")
 }

@@ -136,7 +136,7 @@ impl ExportVolume {
         file.sync_all()?;
         caller.end_stage();
         std::fs::rename(&part, &to).with_context(|| format!("{} can not be written", to.display()))?;
-        // Some file systems of servers can not flush a directory.
+        // Some file systems of servers cannot flush a directory.
         File::open(dir).and_then(|dir| dir.sync_all()).ok();
         Ok(Some(Exported {
             volume: self.name.clone(),

@@ -147,7 +147,7 @@ fn contents(mut file: &File) -> Result<Contents> {
     Ok(found)
 }
 
-/// The disks that a description names. One that can not be read names none.
+/// The disks that a description names. One that cannot be read names none.
 fn listed(description: &str) -> Vec<Listed> {
     let Ok(document) = roxmltree::Document::parse(description) else {
         return Vec::new();

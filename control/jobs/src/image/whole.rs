@@ -27,7 +27,7 @@ pub(super) fn has_its_data(source: &str, spans: &[Span], caller: &Caller) -> Res
         start: u64,
         length: u64,
         data: bool,
-        /// Compressed data has none. It can not be unpacked if it is cut off.
+        /// Compressed data has none. It cannot be unpacked if it is cut off.
         offset: Option<u64>,
     }
     let mut command = qemu_img();

@@ -49,7 +49,7 @@ struct DiskEntry {
     recording: bool,
     /// The disk no longer belongs to this node. Only its number is still taken.
     gone: bool,
-    /// The disk has been in service, so messages with its number may still arrive, and the number can not be reused.
+    /// The disk has been in service, so messages with its number may still arrive, and the number cannot be reused.
     was_in_service: bool,
     /// Since when the state's record of the disk names another node ([`RecordMatch::OtherNode`]).
     other_node_since: Option<Instant>,

@@ -53,7 +53,7 @@ pub(crate) struct Volumes {
     /// How the volumes of a node by itself are served.
     chosen: BTreeMap<String, Served>,
     attachments: Slots<Attachment>,
-    /// Numbers of detached volumes that can not be used again yet. The receiver is disconnected once the last disk has
+    /// Numbers of detached volumes that cannot be used again yet. The receiver is disconnected once the last disk has
     /// finished its I/O for the volume. If a disk hangs, that may never happen.
     lingering: BTreeMap<VolumeIndex, mpsc::Receiver<()>>,
     /// Volumes with a proposal to attach or detach them whose outcome is not known yet.

@@ -73,7 +73,7 @@ fn the_disks_of_a_drained_node_are_used_again_after_the_draining() {
 #[test]
 fn the_removal_of_a_disk_can_be_undone() {
     let node = Node::start();
-    // The replica has no other failure domain to move to, so the disk can not be emptied.
+    // The replica has no other failure domain to move to, so the disk cannot be emptied.
     let new = json!({ "name": "v", "size": 1 << 20, "mirror": 2 });
     node.post("/v1/volumes", new);
     let disk = node.first_disk();
@@ -90,7 +90,7 @@ fn the_removal_of_a_disk_can_be_undone() {
     assert_eq!(status, 409, "{problem}");
 }
 
-/// The disk's replica can not move until the volume is deleted.
+/// The disk's replica cannot move until the volume is deleted.
 #[test]
 fn a_disk_that_is_removed_while_its_node_is_drained_is_not_used_again() {
     let node = Node::start();
@@ -153,7 +153,7 @@ fn a_disk_whose_node_does_not_answer_is_neither_removed_nor_given_up() {
     assert!(!node.cluster.view().state.disks[&disk].out);
 }
 
-/// A dead node can not report that its disk is out of service.
+/// A dead node cannot report that its disk is out of service.
 #[test]
 fn a_disk_of_a_dead_node_can_be_removed() {
     let node = Node::start();

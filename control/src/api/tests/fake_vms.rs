@@ -35,7 +35,7 @@ pub(super) struct Behaviour {
     pub(super) stubborn: bool,
     /// Number of calls that are waiting for a guest.
     pub(super) waiting: u32,
-    /// The host can not ask guests to shut down, so such a request fails.
+    /// The host cannot ask guests to shut down, so such a request fails.
     pub(super) unreachable: bool,
     /// The timeout passed to the last stop.
     pub(super) stop_timeout: Option<Duration>,
@@ -43,7 +43,7 @@ pub(super) struct Behaviour {
     pub(super) refuses: bool,
     /// Every action is carried out and reported as failed.
     pub(super) loses_answers: bool,
-    /// The status of VMs can not be read.
+    /// The status of VMs cannot be read.
     pub(super) status_fails: bool,
 }
 

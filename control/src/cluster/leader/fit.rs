@@ -76,7 +76,7 @@ pub(crate) fn fits(
     }
     match survey.lacks(name, vm, on.node) {
         Some(lacks) => reasons.extend(lacks.missing.iter().cloned()),
-        // Older programs can not be asked. They pass on a VM that does not start.
+        // Older programs cannot be asked. They pass on a VM that does not start.
         None if state.format < FORMAT_WITH_NETWORKS => {}
         None => reasons.push("it has not answered whether it can run the VM".into()),
     }

@@ -255,7 +255,7 @@ fn run_round(
         commands = memory.plan_disks(view, observed, now);
         count = commands.len();
     }
-    // A batch can not contain another one.
+    // A batch cannot contain another one.
     let is_single = |command: &Command| !matches!(command, Command::Batch(_));
     let runs = commands.chunk_by(|one, next| is_single(one) && is_single(next));
     for batch in runs.flat_map(|run| run.chunks(COMMANDS_PER_ENTRY)) {

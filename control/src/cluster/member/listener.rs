@@ -3,7 +3,7 @@
 //! A connection that begins like a handshake has to prove that it knows the cluster's token before anything more is
 //! read from it. Any other connection is for the API. Until a connection is identified, it has a thread of its own,
 //! for a few seconds at most. There are at most [`UNKNOWN_MAX`] such connections. A further one replaces the oldest, so
-//! that silent connections can not block the port.
+//! that silent connections cannot block the port.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -87,7 +87,7 @@ impl Member {
     /// after its first lease.
     ///
     /// # Errors
-    /// If the node can not listen at its address, can not use its state store or one of its disks, or is refused by the
+    /// If the node cannot listen at its address, cannot use its state store or one of its disks, or is refused by the
     /// cluster.
     pub fn start(
         dir: &Path,

@@ -504,7 +504,7 @@ fn time_to_end(state: &State, me: NodeId, name: &str, placement: Option<u32>) ->
     }
 }
 
-/// Chooses a random other node with room for a VM. The choice is random so that a node that can not run the VM either
+/// Chooses a random other node with room for a VM. The choice is random so that a node that cannot run the VM either
 /// is not chosen again and again.
 fn choose_other_node(state: &State, me: NodeId, memory: u64, random_number: u128) -> Option<NodeId> {
     let others = state.nodes.iter().filter(|(id, node)| **id != me && !node.drain);

@@ -24,7 +24,7 @@ use unibody_dataplane::wire::handshake::Token;
 use unibody_state::fixtures::{self, attach};
 use unibody_state::{Applied, Command, FORMAT, NodeId, Refused, State};
 
-use crate::fixtures::{LIMIT, raft_options, wait_for, wait_until};
+use crate::fixtures::{LIMIT, free_address, raft_options, wait_for, wait_until};
 use crate::raft::lease::LEASE;
 use crate::raft::store::{FILE, Part, StoreError};
 use crate::raft::{Cluster, ClusterError, Gate, Options, ProposeError, Start, Status, Timing};
@@ -111,10 +111,14 @@ impl Member {
     /// Runs the node as a new process would: with another incarnation, and at the same address as before, if it had
     /// one.
     fn start(&mut self, start: &Start) {
-        let address = self.options.addresses.first();
-        let address = address.map_or("127.0.0.1:0", String::as_str);
+        let address = self
+            .options
+            .addresses
+            .first()
+            .cloned()
+            .unwrap_or_else(free_address);
         // The node that was dropped before may still be listening, and may not have released its file yet.
-        let listener = wait_for("the address is free", || TcpListener::bind(address).ok());
+        let listener = wait_for("the address is free", || TcpListener::bind(&address).ok());
         self.options.addresses = vec![listener.local_addr().unwrap().to_string()];
         self.options.incarnation = crate::raft::random();
         let cluster = wait_for("the file is free", || {

@@ -247,7 +247,7 @@ fn is_not_needed(
 }
 
 /// If a replica and its successor are both out of sync, and both on disks that are being emptied, one of them has to be
-/// removed so that the other can get a new successor. Returns the disk of the one to remove: one that can not be
+/// removed so that the other can get a new successor. Returns the disk of the one to remove: one that cannot be
 /// brought up to date now, or else the newest one, which has the least data.
 fn superseded(state: &State, slots: &[Replica], online: &BTreeSet<Disk>) -> Option<Disk> {
     let stale = || slots.iter().filter(|slot| slot.state != ReplicaState::InSync);

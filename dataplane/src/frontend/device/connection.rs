@@ -255,7 +255,7 @@ fn take_back_channel(fd: RawFd, session: &Mutex<Session>, device: &Device) -> io
     Ok(())
 }
 
-/// Notifies a front end of a configuration change. Returns false if the message can not be sent at once.
+/// Notifies a front end of a configuration change. Returns false if the message cannot be sent at once.
 pub(super) fn notice(socket: &OwnedFd) -> bool {
     let mut message = [0u8; HEADER_BYTES];
     message[..4].copy_from_slice(&CONFIG_CHANGE_MSG.to_le_bytes());

@@ -140,7 +140,7 @@ impl Device {
     /// Ends the device, then calls `then` on a device worker thread. `then` must not block.
     pub(super) fn end(self: &Arc<Self>, then: Then) {
         {
-            // Set the flag under the lock, so that a concurrent step can not miss it.
+            // Set the flag under the lock, so that a concurrent step cannot miss it.
             let mut work = lock(&self.work);
             self.stopping.store(true, Ordering::Release);
             work.then.push(then);

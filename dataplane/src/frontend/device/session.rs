@@ -481,7 +481,7 @@ impl VhostUserBackendReqHandlerMut for Session {
     }
 }
 
-/// New shared memory. With `sealed` its size can not be changed, so that the front end can not truncate it.
+/// New shared memory. With `sealed` its size cannot be changed, so that the front end cannot truncate it.
 pub(crate) fn shared_memory(bytes: u64, sealed: bool) -> std::io::Result<File> {
     let name = c"unibody";
     // SAFETY: a valid C string and flags; the result is checked.

@@ -96,7 +96,7 @@ impl Threads {
     /// The threads of this process, which are started if need be.
     ///
     /// # Errors
-    /// A thread or descriptor can not be created. The next call tries again.
+    /// A thread or descriptor cannot be created. The next call tries again.
     pub(super) fn get() -> io::Result<Arc<Self>> {
         let mut there = lock(&THREADS);
         if let Some(threads) = &*there {

@@ -425,7 +425,7 @@ fn every_stuck_read_of_a_chunk_is_retried() {
     }
 }
 
-/// A digest request that is stuck on the old replica can not modify the new one.
+/// A digest request that is stuck on the old replica cannot modify the new one.
 #[test]
 fn a_replica_is_rebuilt_while_a_digest_of_its_predecessor_hangs() {
     let arena = Arena::new(1).unwrap();

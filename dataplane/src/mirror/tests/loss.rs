@@ -154,7 +154,7 @@ fn no_power_loss_is_reported_if_a_replica_under_promotion_has_the_data() {
     assert!(!scene.mirror.power_lost);
 }
 
-/// If operations wait for a region, its resync skips a rebuilding replica to which it can not be copied at the moment.
+/// If operations wait for a region, its resync skips a rebuilding replica to which it cannot be copied at the moment.
 #[test]
 fn a_replica_that_was_left_out_of_a_comparison_does_not_count_as_equal() {
     let arena = Arena::new(1).unwrap();
@@ -253,7 +253,7 @@ fn a_flapping_disk_without_the_block_does_not_reset_the_unreadable_timer() {
     assert_eq!(scene.first[1].lost, 1);
 }
 
-/// The only in-sync replica can not read a block, and may not retain its repair. A rebuilding replica is already equal
+/// The only in-sync replica cannot read a block, and may not retain its repair. A rebuilding replica is already equal
 /// in that region.
 #[test]
 fn io_to_a_bad_block_succeeds_if_an_equal_rebuilding_replica_has_it() {
@@ -325,7 +325,7 @@ fn damage_in_one_chunk_loses_no_block_of_another() {
     }
 }
 
-/// The only copy of a torn block can not be read while its region is compared after a power loss.
+/// The only copy of a torn block cannot be read while its region is compared after a power loss.
 #[test]
 fn a_torn_block_is_adopted_once_it_can_be_read() {
     let arena = Arena::new(1).unwrap();

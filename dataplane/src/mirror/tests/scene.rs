@@ -26,9 +26,9 @@ pub(super) struct Scene {
     pub(super) no_room: Vec<VolumeDisk>,
     /// No disk has room for another replica.
     pub(super) full: bool,
-    /// The first disk can not read the first block.
+    /// The first disk cannot read the first block.
     pub(super) unreadable: bool,
-    /// Blocks of the first extent that each disk can not read until they are written.
+    /// Blocks of the first extent that each disk cannot read until they are written.
     pub(super) bad: [u16; 3],
     /// The first disk returns corrupt data for the first block, once.
     pub(super) flicker: std::cell::Cell<bool>,

@@ -31,7 +31,7 @@ pub(super) struct SimDisk {
     counter: u64,
     /// Writes remaining until the power fails.
     pub(super) fuse: Option<u64>,
-    /// Blocks that can not be read.
+    /// Blocks that cannot be read.
     pub(super) unreadable: Vec<u64>,
     /// Failing reads remaining until the first unreadable block recovers. `None` means never.
     pub(super) heals: Option<u32>,

@@ -22,7 +22,7 @@ pub fn run(
     let deadline = Instant::now() + limit;
     let left = || {
         let left = deadline.saturating_duration_since(Instant::now());
-        // A socket timeout can not be zero, which would mean no timeout.
+        // A socket timeout cannot be zero, which would mean no timeout.
         (!left.is_zero()).then_some(left).ok_or(HandshakeError::TimedOut)
     };
     let mut room = [0; MESSAGE_MAX];

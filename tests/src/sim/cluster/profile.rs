@@ -33,7 +33,7 @@ pub struct Profile {
     pub blackout: u64,
     /// A node's process pauses for up to fifteen seconds.
     pub pause: u64,
-    /// Nodes can not reach each other, in one or both directions.
+    /// Nodes cannot reach each other, in one or both directions.
     pub cut: u64,
     /// A node is cut off from the consensus, but not from disks of other nodes.
     pub isolate: u64,

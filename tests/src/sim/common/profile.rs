@@ -16,7 +16,7 @@ pub enum Damage {
     /// On one disk only, and no other fault takes replicas away. So each block keeps a good copy, and every read must succeed.
     Within,
     /// In the data of any disk. Reads may fail, but must never return wrong bytes. Such a run has no crashes, because after a
-    /// crash damage in a block that was being written can not be told from a torn write.
+    /// crash damage in a block that was being written cannot be told from a torn write.
     Beyond,
     /// In the records of any disk, together with crashes, and lost and replaced disks. Reads may fail, but must never return
     /// wrong bytes.

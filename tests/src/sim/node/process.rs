@@ -25,7 +25,7 @@ impl World {
         self.mark(&[6, self.now, owner]);
         self.restarting = 0;
         self.replace_by_image();
-        // A disk that can not be opened is replaced, which adds another one.
+        // A disk that cannot be opened is replaced, which adds another one.
         let mut next = 0..;
         while let Some(node) = next.next().filter(|node| *node < self.nodes.len()) {
             if self.faulty && self.random.one_in(self.profile.absent) {
@@ -322,7 +322,7 @@ impl World {
 
     /// A clean restart begins.
     fn restart(&mut self) -> Checked {
-        // After a restart, a region with recent writes is in doubt, and damage there can not be told from a torn write. In
+        // After a restart, a region with recent writes is in doubt, and damage there cannot be told from a torn write. In
         // runs where that must not happen, the restart waits until no region is unsettled.
         let strict = self.profile.damage == Damage::Beyond;
         let ready = self.mirror.as_ref().is_some_and(|mirror| {

@@ -259,7 +259,7 @@ fn an_export_reads_only_where_there_is_data() {
     scene
         .node
         .run(&["volume", "attach", "c", "--socket", &scene.place.str("c.sock")]);
-    let unibody = env!("CARGO_BIN_EXE_unibody");
+    let unibody = unibody_harness::program_path().display().to_string();
     scene.sh(&format!(
         "'{unibody}' volume export c - --control state/control.sock | cmp - model.raw"
     ));

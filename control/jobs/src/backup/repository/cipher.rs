@@ -55,7 +55,7 @@ impl Cipher {
         self.seal(&serde_json::to_vec(value)?)
     }
 
-    /// `None` if the file is damaged. An intact one that can not be understood is an error.
+    /// `None` if the file is damaged. An intact one that cannot be understood is an error.
     pub(super) fn open_json<T: DeserializeOwned>(&self, sealed: &[u8]) -> Result<Option<T>> {
         Ok(Some(match self.open(sealed).as_deref() {
             None => return Ok(None),

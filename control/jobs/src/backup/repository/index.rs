@@ -20,7 +20,7 @@ const READERS: usize = 8;
 pub(in crate::backup) struct Files {
     pub(super) id: String,
     pub(super) nodes: BTreeMap<String, Node>,
-    /// The directories that can not be read, each with a slash at its end.
+    /// The directories that cannot be read, each with a slash at its end.
     pub(in crate::backup) lost: Vec<String>,
 }
 

@@ -92,7 +92,7 @@ pub(super) enum Attempt {
     Locked(Lock),
     /// Who has a lock that conflicts.
     Busy(String),
-    /// Why the file can not be written.
+    /// Why the file cannot be written.
     Unwritable(anyhow::Error),
 }
 

@@ -12,7 +12,7 @@ use super::lock::{Attempt, Lock};
 use super::mend::packs_in;
 use crate::backup::storage::PARTIAL;
 
-/// If `rustic_core` can not read a tree, it returns the error, and its other threads that load trees panic. That would abort
+/// If `rustic_core` cannot read a tree, it returns the error, and its other threads that load trees panic. That would abort
 /// the program. Nobody waits for these threads, so they are put to sleep instead.
 fn survive_tree_loaders() {
     static ONCE: Once = Once::new();

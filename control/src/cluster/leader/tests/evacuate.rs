@@ -447,7 +447,7 @@ fn chunks_on(state: &State, disks: &[u128]) -> Vec<Vec<Replica>> {
     chunks.filter(on).map(<[_]>::to_vec).collect()
 }
 
-/// The site has lost power. One node does not return, and the disks of another can not be opened.
+/// The site has lost power. One node does not return, and the disks of another cannot be opened.
 #[test]
 fn a_replica_on_a_lost_node_is_kept_while_no_other_is_in_service() {
     let mut state = with_volume(3, None);
