@@ -1,8 +1,13 @@
 //! VMs that are made of a disk image.
 
+use std::sync::Arc;
+
+use unibody_client::{Client, Target};
 use unibody_harness::guest::boot_disk;
-use unibody_harness::skip;
-use unibody_vmm_adapter::VmmKind;
+use unibody_harness::{each, skip};
+use unibody_jobs::Caller;
+use unibody_jobs::vm::create::CreateVm;
+use unibody_vmm_adapter::{VmSpec, VmmKind};
 
 use super::common::{Cluster, can_run, vm};
 
@@ -126,4 +131,28 @@ fn cloud_hypervisor_without_its_firmware_is_passed_over() {
         "CLOUDHV.fd",
     );
     assert_eq!(cluster.vmm(1, "a"), process, "the VM still runs");
+}
+
+#[test]
+fn a_cancelled_job_leaves_neither_the_vm_nor_its_empty_disk() {
+    let cluster = Cluster::start(1, "256M");
+    let spec = "name = 'a'\nmemory = '64M'\n[[volumes]]\nname = 'a'\n";
+    let job = CreateVm {
+        spec: VmSpec::parse_unplaced(spec).unwrap(),
+        image: None,
+        format: None,
+        isos: Vec::new(),
+        disk: Some(16 << 20),
+        mirror: 1,
+    };
+    let target = Target::Cluster(Client::new(&cluster.address(1), &cluster.token(&["--api"])));
+    for is_cancelled in [true, false] {
+        let outcome = job.run(&target, &Caller::new(Arc::new(is_cancelled.into()), drop));
+        assert_eq!(outcome.is_err(), is_cancelled, "{outcome:?}");
+        let status = cluster.status(1);
+        assert_eq!(
+            ["vms", "volumes"].map(|kind| each(&status[kind]).len()),
+            [usize::from(!is_cancelled); 2]
+        );
+    }
 }
