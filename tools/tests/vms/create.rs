@@ -136,9 +136,12 @@ fn cloud_hypervisor_without_its_firmware_is_passed_over() {
 #[test]
 fn a_cancelled_job_leaves_neither_the_vm_nor_its_empty_disk() {
     let cluster = Cluster::start(1, "256M");
-    let spec = "name = 'a'\nmemory = '64M'\n[[volumes]]\nname = 'a'\n";
+    let definition = "name = 'a'\nmemory = '64M'\n[[volumes]]\nname = 'a'\n";
+    let mut spec = VmSpec::parse_unplaced(definition).unwrap();
+    // The cluster chooses the socket.
+    spec.volumes[0].socket.clear();
     let job = CreateVm {
-        spec: VmSpec::parse_unplaced(spec).unwrap(),
+        spec,
         image: None,
         format: None,
         isos: Vec::new(),
