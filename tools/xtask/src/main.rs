@@ -83,9 +83,12 @@ fn test(amount: Amount) -> Result<()> {
     })?;
     let usual = format!("not ({})", select::filter(select::FULL_ONLY));
     match amount {
-        Amount::Quick => nextest
-            .env("UNIBODY_SEEDS", "100")
-            .args(["-E", &format!("{usual} & ({})", affected())]),
+        Amount::Quick => nextest.env("UNIBODY_SEEDS", "100").args([
+            "--profile",
+            "quick",
+            "-E",
+            &format!("{usual} & ({})", affected()),
+        ]),
         Amount::Normal => nextest.args(["-E", &usual]),
         Amount::Full => nextest.env("UNIBODY_FULL", "1"),
         Amount::Soak => nextest
