@@ -147,7 +147,8 @@ fn a_read_only_volume_refuses_writes_and_a_discarded_one_is_empty() {
         "{not_stamped}"
     );
     bench(&socket, "--fill --bs 64K --seed 2");
-    let another = fails(&["bench", &socket, "--verify-only", "--bs", "64K"]);
+    // The first read that completes is the one that is reported.
+    let another = fails(&["bench", &socket, "--verify-only", "--bs", "64K", "--iodepth", "1"]);
     assert!(another.contains("wrong data at byte 0"), "{another}");
     assert_eq!(node.terminate(), Some(0));
 }
