@@ -17,6 +17,7 @@ mod commands;
 mod daemon;
 mod demo;
 mod flags;
+mod machine;
 mod output;
 mod signals;
 

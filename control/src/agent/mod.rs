@@ -10,7 +10,7 @@
 //! treats them differently.
 //!
 //! * `disks`, `volumes`: the two controllers; `context`: what they share; `input`: what they react to
-//! * `status`, `heal_eta`, `notices`: what the node reports
+//! * `status`, `heal_eta`, `limits`, `notices`: what the node reports
 //!
 //! Invariants:
 //! * A volume is served only under a generation that this process has requested, never under one of an earlier process.
@@ -21,6 +21,7 @@ mod context;
 pub(crate) mod disks;
 mod heal_eta;
 mod input;
+mod limits;
 mod notices;
 mod status;
 pub(crate) mod volumes;
@@ -35,6 +36,7 @@ use disks::Disks;
 use heal_eta::HealEta;
 use input::Input;
 pub(crate) use input::{Cause, Mailbox};
+use limits::Limits;
 pub(crate) use notices::Notices;
 use unibody_client::status::{NodeStatus, VolumeStatus};
 use unibody_client::vm_host::VmHost;
@@ -91,6 +93,7 @@ pub(crate) struct Agent {
     pub(crate) is_current: bool,
     follower: Follower,
     heal_eta: HealEta,
+    limits: Limits,
     inputs: mpsc::Receiver<Input>,
     /// Inputs that have arrived together. The proposals that they cause are flushed together.
     batch: VecDeque<Input>,
@@ -125,6 +128,7 @@ impl Agent {
             is_current: false,
             follower: Follower::default(),
             heal_eta: HealEta::default(),
+            limits: Limits::new(setup.cache_bytes, setup.me == NodeId::LOCAL),
             inputs,
             batch: VecDeque::new(),
             tick: setup.tick,
@@ -276,6 +280,12 @@ impl Agent {
             let shards = self.context.plane.status();
             self.heal_eta.add_sample(now, &self.volumes.healing(&shards));
             self.volumes.spare_unavailable(&shards);
+            // The reactors are awake now.
+            if self.limits.due(now) {
+                let shards = self.context.plane.status_without_volumes();
+                self.limits
+                    .add_sample(now, shards, |index| &self.disks.get(index).name);
+            }
         }
     }
 
@@ -295,6 +305,7 @@ impl Agent {
     fn status_with(&self, volumes: Vec<VolumeStatus>, shards: &[ShardStatus]) -> NodeStatus {
         let state = &self.view.state;
         let mut notices = self.notices.list();
+        notices.extend_from_slice(&self.limits.notices);
         notices.extend(crate::verify::notices(state, self.context.me));
         NodeStatus {
             disks: self.disks.status(state, shards),

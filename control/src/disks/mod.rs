@@ -26,6 +26,6 @@ pub use error::DiskError;
 pub(crate) use error::OlderCopy;
 pub(crate) use faults::inject;
 pub use format::{format_disk, format_with_progress, space_warning};
-pub use open::check_disk;
 pub(crate) use open::{Opened, open, power};
+pub use open::{cache_for_all_records, check_disk};
 pub(crate) use owned::{last_copies, may_use};

@@ -32,6 +32,12 @@ pub(crate) fn power(salt: u128) -> PowerId {
     PowerId(host_power().0 ^ salt)
 }
 
+/// The cache that holds all extent records of a disk of this size, in bytes that make whole MiB. An extent of 64 KiB has
+/// a record of 128 bytes.
+pub fn cache_for_all_records(disk_bytes: u64) -> u64 {
+    disk_bytes.div_ceil(512).next_multiple_of(1 << 20)
+}
+
 /// Verifies a whole disk that no node is using.
 ///
 /// # Errors

@@ -23,6 +23,7 @@ use crate::daemon::log::LogArgs;
 use crate::daemon::node::{MOVE, is_here, join_token, reaches_far, run_node};
 use crate::flags::node::{NODE_DIR, NodeArgs, SYSTEM_DIR};
 use crate::flags::{SECONDS_MAX, whole_disk_path};
+use crate::machine::Machine;
 use crate::output;
 use crate::output::{Out, parse_size};
 
@@ -135,19 +136,21 @@ pub(crate) struct SetupArgs {
     #[arg(long)]
     domain: Option<String>,
     /// Memory for VMs. The cluster places no more VMs on the node than fit [default: this machine's memory less a
-    /// reserve of 2 GiB and 5 %, but at least half of it].
+    /// reserve of 2 GiB and 5 %, but at least half of it, and less the caches of the disks].
     #[arg(long, value_parser = parse_size)]
     memory: Option<u64>,
-    /// CPU cores for storage. One reactor runs on each.
-    #[arg(long, value_delimiter = ',', default_value = "0")]
+    /// CPU cores for storage. One reactor runs on each [default: one for each NVMe disk, for four other SSDs and for all
+    /// hard disks, at most a quarter of the cores].
+    #[arg(long, value_delimiter = ',')]
     cores: Vec<usize>,
     /// A disk: a formatted file or block device, or `mem:2G` for memory. `,domain=a` after it names its failure domain.
     /// Can be repeated.
     #[arg(long = "disk", value_name = "SPEC")]
     disks: Vec<String>,
-    /// Cache for extent records, for each disk. 4 KiB cover 2 MiB of data.
-    #[arg(long, value_parser = parse_size, default_value = "64M")]
-    cache: u64,
+    /// Cache for extent records, for each disk. 4 KiB cover 2 MiB of data [default: enough for all records, within an
+    /// eighth of the memory for all disks; at least 64M].
+    #[arg(long, value_parser = parse_size)]
+    cache: Option<u64>,
     /// Allow `unibody disk fault`, for drills. It makes disks a little slower.
     #[arg(long)]
     faults: bool,
@@ -291,15 +294,25 @@ impl SetupArgs {
         if !is_name(&name) {
             return Err(Refused::Name(name)).context("choose a name for the node with --name");
         }
+        let disks: Vec<String> = disks.collect::<Result<_>>()?;
+        let specs = disks.iter().map(|text| text.parse::<DiskSpec>());
+        let machine = Machine::read(&specs.collect::<Result<Vec<_>, _>>()?);
+        let cache = self.cache.unwrap_or_else(|| machine.cache_bytes());
         let setup = NodeSetup {
             name,
             address,
             listen,
             domain: self.domain,
-            memory: self.memory.map_or_else(node_vms::default_memory, Ok)?,
-            cores: self.cores,
-            cache_bytes: self.cache as usize,
-            disks: disks.collect::<Result<_>>()?,
+            memory: self
+                .memory
+                .map_or_else(|| node_vms::default_memory(&machine, cache), Ok)?,
+            cores: if self.cores.is_empty() {
+                machine.cores()
+            } else {
+                self.cores
+            },
+            cache_bytes: cache as usize,
+            disks,
             faults: self.faults,
             out_after: Duration::from_secs(self.out_after),
         };

@@ -8,6 +8,7 @@ use unibody_client::text::size;
 
 use super::drain::{find_node, wait_empty};
 use crate::flags::node::NodeArgs;
+use crate::machine::Machine;
 use crate::output::{Out, parse_size, warn};
 
 /// The fixed part of the memory that is kept for the system and the node, bytes.
@@ -141,23 +142,19 @@ fn reboot_warnings(status: &ClusterStatus, name: &str) -> Result<Vec<String>> {
     Ok(warnings)
 }
 
-/// The default memory for VMs on this machine, bytes.
-pub(crate) fn default_memory() -> Result<u64> {
-    let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    memory_for_vms(&text).context("/proc/meminfo does not show the memory of this machine: use --memory")
+/// The default memory for VMs on a machine whose disks each have a cache of `cache_bytes`, bytes.
+pub(crate) fn default_memory(machine: &Machine, cache_bytes: u64) -> Result<u64> {
+    let unknown = "/proc/meminfo does not show the memory of this machine: use --memory";
+    Ok(memory_for_vms(
+        machine.memory.context(unknown)?,
+        machine.memory_of_caches(cache_bytes),
+    ))
 }
 
-/// The total in the text of `/proc/meminfo` less the reserve, in whole MiB. The reserve is at most half of the total.
-fn memory_for_vms(meminfo: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    let total = line
-        .strip_suffix("kB")?
-        .trim()
-        .parse::<u64>()
-        .ok()?
-        .checked_mul(1024)?;
+/// The total less the reserve and the caches, in whole MiB. The reserve is at most half of the total.
+fn memory_for_vms(total: u64, caches: u64) -> u64 {
     let reserve = (RESERVE_BYTES + total / 100 * RESERVE_PERCENT).min(total / 2);
-    Some((total - reserve) >> 20 << 20)
+    (total - reserve).saturating_sub(caches) >> 20 << 20
 }
 
 #[cfg(test)]
@@ -168,11 +165,10 @@ mod tests {
 
     #[test]
     fn vms_get_the_memory_of_the_machine_less_the_reserve() {
-        let of = |gib: u64| memory_for_vms(&format!("MemTotal:   {} kB\nMemFree: 1 kB\n", gib << 20));
-        assert_eq!(of(100), Some(93 << 30));
-        assert_eq!(of(2), Some(1 << 30));
-        assert_eq!(memory_for_vms(""), None);
-        assert!(default_memory().unwrap() > 0);
+        assert_eq!(memory_for_vms(100 << 30, 0), 93 << 30);
+        assert_eq!(memory_for_vms(100 << 30, 8 << 30), 85 << 30);
+        assert_eq!(memory_for_vms(2 << 30, 0), 1 << 30);
+        assert!(default_memory(&Machine::read(&[]), 0).unwrap() > 0);
     }
 
     #[test]

@@ -13,6 +13,7 @@ use unibody_dataplane::disk::spec::{Backend, DiskSpec, split};
 
 use super::log::LogArgs;
 use super::systemd;
+use crate::machine::{CACHE_BYTES_DEFAULT, Machine};
 use crate::output::{self, Out, parse_size};
 
 #[derive(Args)]
@@ -39,6 +40,9 @@ pub(crate) struct ServeArgs {
     /// Memory for extent records, for each disk: 4 KiB cover 2 MiB of data [default: 64M].
     #[arg(long, value_parser = parse_size)]
     cache: Option<u64>,
+    /// Choose the cores and the cache from this machine and the disks given, as `node init` does, unless they are set.
+    #[arg(long)]
+    auto: bool,
     /// Put a fault injector in front of every disk, for drills (`disk fault`). It costs a little.
     #[arg(long)]
     faults: bool,
@@ -131,13 +135,18 @@ fn options(args: ServeArgs) -> Result<Options> {
     } else {
         args.cores
     };
+    let machine = args.auto.then(|| Machine::read(&disks));
     let cache = match (args.cache, file.cache) {
         (Some(bytes), _) => bytes,
         (None, Some(text)) => parse_size(&text).map_err(anyhow::Error::msg).context("cache")?,
-        (None, None) => 64 << 20,
+        (None, None) => machine.as_ref().map_or(CACHE_BYTES_DEFAULT, Machine::cache_bytes),
     };
     Ok(Options {
-        cores: if cores.is_empty() { vec![0] } else { cores },
+        cores: if cores.is_empty() {
+            machine.as_ref().map_or(vec![0], Machine::cores)
+        } else {
+            cores
+        },
         disks,
         volumes,
         control: args
@@ -230,6 +239,10 @@ mod tests {
             wins.contains("cores: [3]") && wins.contains(&format!("cache_bytes: {}", 8 << 20)),
             "{wins}"
         );
+        assert_eq!(given(&file), given(&[&file[..], &["--auto"]].concat()));
+        let default = format!("cache_bytes: {CACHE_BYTES_DEFAULT},");
+        assert!(given(&["--disk", "mem:1T"]).contains(&default));
+        assert!(!given(&["--disk", "mem:1T", "--auto"]).contains(&default));
     }
 
     #[test]

@@ -161,3 +161,20 @@ fn a_node_that_is_ready_has_its_disk_and_its_volumes() {
     std::os::unix::net::UnixStream::connect(socket.trim()).unwrap();
     assert_eq!(node.status()["disks"][0]["state"], "online");
 }
+
+#[test]
+fn a_new_node_gets_a_cache_for_all_records_of_its_disk() {
+    let place = Place::new();
+    let disk = place.disk("a", "40G");
+    let made = |name: &str, flags: &[&str]| {
+        let (dir, address) = (place.str(name), free_address());
+        let init = ["node", "init", "--setup-only", "--name", name, "--dir", &dir];
+        runs(&[&init, &["--listen", &address, "--disk", &disk][..], flags].concat());
+        let config = fs::read(place.path(name).join("node.json")).unwrap();
+        let config: serde_json::Value = serde_json::from_slice(&config).unwrap();
+        ["cache_bytes", "memory"].map(|key| config[key].as_u64().unwrap())
+    };
+    let ([cache, memory], [given, more]) = (made("n1", &[]), made("n2", &["--cache", "16M"]));
+    assert_eq!((cache, given), (80 << 20, 16 << 20));
+    assert_eq!(more - memory, cache - given);
+}
