@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use unibody_client::replicas::Copies;
 use unibody_dataplane::ids::VolumeId;
-use unibody_dataplane::store::layout::chunk_capacity;
 use unibody_state::planner::copies::plan;
 use unibody_state::{Command, Disk, FORMAT_WITH_VERIFICATION, MIRROR_MAX, Refused, State, Volume};
 
@@ -101,7 +100,7 @@ pub(crate) fn set(site: &dyn Site, name: &str, new: &Copies) -> Result<Vec<Strin
             .map_or(0, |load| load.replicas)
     };
     for (disk, record) in &after.disks {
-        if replicas(&after, disk) > replicas(&state, disk).max(chunk_capacity(record.bytes)) {
+        if replicas(&after, disk) > replicas(&state, disk).max(record.replicas_max()) {
             return Err(Failed::Other(format!(
                 "disk {disk} would have more chunks than it can hold even if they stay empty: add disks"
             )));

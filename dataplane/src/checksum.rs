@@ -1,4 +1,4 @@
-//! Checksums of blocks (CRC-32C, iSCSI polynomial) and the copies that are made together with them.
+//! Checksums of blocks (`checksum/crc.rs`) and the copies that are made together with them.
 //!
 //! A block is copied and summed in one pass (`checksum/fold.rs`). On processors where that is slower, it is copied by a plain
 //! vector loop, and the private side is summed right after, while it is in the first-level cache. `memcpy` of the C library
@@ -8,10 +8,13 @@
 //! through accesses that are opaque to the compiler. Each of its bytes is read once, so checksums always match the stored
 //! bytes.
 
+mod crc;
 #[cfg(target_arch = "x86_64")]
 mod fold;
 
-use crate::ids::BLOCK;
+pub use crc::Crc;
+
+use crate::ids::{BLOCK, BlockMask};
 use crate::memory::Payload;
 
 /// The checksum of private bytes.
@@ -194,18 +197,18 @@ unsafe fn copy_bytes(from: *const u8, to: *mut u8, len: usize) {
 /// # Safety
 /// As [`copy`] for 4096 bytes; nobody else changes `private`.
 #[inline]
-unsafe fn copy_block(from: *const u8, to: *mut u8, private: *const u8, goes_on: bool) -> u32 {
+unsafe fn copy_block(from: *const u8, to: *mut u8, private: *const u8, goes_on: bool, crc: Crc) -> u32 {
     #[cfg(target_arch = "x86_64")]
-    if let Some(kernel) = *fold::KERNEL {
+    if let Some(kernels) = *fold::KERNELS {
         // SAFETY: the caller vouches for the ranges, and the kernel was chosen for this processor.
-        return unsafe { kernel(from, to, goes_on) };
+        return unsafe { kernels[crc as usize](from, to, goes_on) };
     }
     #[cfg(not(target_arch = "x86_64"))]
     let _ = goes_on;
     // SAFETY: the caller's obligations; after the copy `private` is initialised and unchanging.
     unsafe {
         copy(from, to, BLOCK);
-        crc32c(std::slice::from_raw_parts(private, BLOCK))
+        crc.of(std::slice::from_raw_parts(private, BLOCK))
     }
 }
 
@@ -258,7 +261,7 @@ unsafe fn stream(from: *const u8, to: *mut u8, len: usize) {
         && std::arch::is_x86_feature_detected!("avx512f")
         && !std::arch::is_x86_feature_detected!("vpclmulqdq")
     {
-        // SAFETY: the caller's obligations.
+        // SAFETY: the caller's obligations; AVX-512 includes AVX.
         return unsafe { copy_fetching(from, to, len) };
     }
     #[cfg(target_arch = "x86_64")]
@@ -277,18 +280,22 @@ unsafe fn stream(from: *const u8, to: *mut u8, len: usize) {
 /// Copies with plain stores, and fetches the target's cache lines ahead of them.
 ///
 /// # Safety
-/// As [`copy`].
+/// As [`copy`], and the processor has AVX.
 #[cfg(target_arch = "x86_64")]
 unsafe fn copy_fetching(from: *const u8, to: *mut u8, len: usize) {
     const STEP: usize = 512;
     const AHEAD: usize = 1024;
-    for at in (0..len).step_by(STEP) {
-        for line in (at + AHEAD..len.min(at + AHEAD + STEP)).step_by(64) {
-            crate::memory::prefetch::<true>(to.wrapping_add(line));
+    let mut at = 0;
+    while at + AHEAD + STEP <= len {
+        for line in 0..STEP / 64 {
+            crate::memory::prefetch::<true>(to.wrapping_add(at + AHEAD + 64 * line));
         }
-        // SAFETY: a part of the caller's ranges.
-        unsafe { copy(from.add(at), to.add(at), STEP.min(len - at)) };
+        // SAFETY: a part of the caller's ranges, and a multiple of 128.
+        unsafe { copy_avx(from.wrapping_add(at), to.wrapping_add(at), STEP) };
+        at += STEP;
     }
+    // SAFETY: the rest of the caller's ranges.
+    unsafe { copy(from.add(at), to.add(at), len - at) };
 }
 
 /// Orders this thread's earlier [`gather_streaming`] stores before its later stores, as seen by all threads.
@@ -323,38 +330,38 @@ pub unsafe fn scatter(from: *const u8, to: Payload, len: usize) {
 /// # Safety
 /// As [`gather`]; nobody else changes `to`.
 #[inline]
-pub unsafe fn copy_in(from: Payload, to: *mut u8, crcs: &mut [u32]) {
+pub unsafe fn copy_in(from: Payload, to: *mut u8, crcs: &mut [u32], kind: Crc) {
     let blocks = crcs.len();
     for (i, crc) in crcs.iter_mut().enumerate() {
         let (source, target) = (from.advance(i * BLOCK), to.wrapping_add(i * BLOCK));
         // SAFETY: the caller's obligations, block by block.
         *crc = unsafe {
             if let Some(piece) = source.contiguous(BLOCK) {
-                copy_block(piece.as_ptr(), target, target, i + 1 < blocks)
+                copy_block(piece.as_ptr(), target, target, i + 1 < blocks, kind)
             } else {
                 gather(source, BLOCK, target);
-                crc32c(std::slice::from_raw_parts(target, BLOCK))
+                kind.of(std::slice::from_raw_parts(target, BLOCK))
             }
         };
     }
 }
 
-/// Copies `crcs.len()` private blocks to a payload, with the checksum of each.
+/// Copies `crcs.len()` private blocks to a payload, with the checksum of each: CRC-32U for the blocks in `crc_u`.
 ///
 /// # Safety
 /// As [`scatter`]; nobody changes `from`.
 #[inline]
-pub unsafe fn copy_out(from: *const u8, to: Payload, crcs: &mut [u32]) {
+pub unsafe fn copy_out(from: *const u8, to: Payload, crcs: &mut [u32], crc_u: BlockMask) {
     let blocks = crcs.len();
     for (i, crc) in crcs.iter_mut().enumerate() {
         let (source, target) = (from.wrapping_add(i * BLOCK), to.advance(i * BLOCK));
         // SAFETY: the caller's obligations, block by block.
         *crc = unsafe {
             if let Some(piece) = target.contiguous(BLOCK) {
-                copy_block(source, piece.as_ptr(), source, i + 1 < blocks)
+                copy_block(source, piece.as_ptr(), source, i + 1 < blocks, Crc::at(crc_u, i))
             } else {
                 scatter(source, target, BLOCK);
-                crc32c(std::slice::from_raw_parts(source, BLOCK))
+                Crc::at(crc_u, i).of(std::slice::from_raw_parts(source, BLOCK))
             }
         };
     }
@@ -367,7 +374,7 @@ pub unsafe fn copy_out(from: *const u8, to: Payload, crcs: &mut [u32]) {
 /// As [`gather`].
 // The aligned buffer would enlarge the stack frame of each caller by three pages.
 #[inline(never)]
-pub unsafe fn sums(of: Payload, crcs: &mut [u32]) {
+pub unsafe fn sums(of: Payload, crcs: &mut [u32], crc_u: BlockMask) {
     let mut aside = std::mem::MaybeUninit::<BlockBuffer>::uninit();
     // SAFETY: the caller's obligations for the payload; the buffer is private and as large as one block.
     unsafe {
@@ -376,8 +383,17 @@ pub unsafe fn sums(of: Payload, crcs: &mut [u32]) {
                 of.advance(i * BLOCK),
                 aside.as_mut_ptr().cast(),
                 std::slice::from_mut(crc),
+                Crc::at(crc_u, i),
             );
         }
+    }
+}
+
+/// Computes the checksums of private blocks: CRC-32U for those in `crc_u`.
+#[inline]
+pub fn sums_of(bytes: &[u8], crcs: &mut [u32], crc_u: BlockMask) {
+    for (i, (crc, block)) in crcs.iter_mut().zip(bytes.chunks_exact(BLOCK)).enumerate() {
+        *crc = Crc::at(crc_u, i).of(block);
     }
 }
 

@@ -36,6 +36,10 @@ pub(crate) enum Message {
 
 /// A command from a control thread. Replies go to the enclosed senders; a stopped reactor drops them.
 pub(crate) enum Command {
+    /// All nodes know disk format 3.
+    Upgrade,
+    /// A disk has a volatile cache from now on.
+    CacheAppeared(DiskIndex),
     AddDisk(DiskUp, DiskService, mpsc::Sender<io::Result<()>>),
     /// To every reactor: a disk of this node can be reached.
     DiskUp(DiskUp),

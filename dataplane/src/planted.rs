@@ -132,6 +132,33 @@ pub enum Bug {
     CleanAboveStable,
     /// Store: a write does not wait for a clean mark that is in flight.
     CleanMarkRace,
+    /// Store: carried data goes to its slot before its dirty mark is durable.
+    HomeBeforeFlush,
+    /// Store: a carried write is released before its slot is flushed.
+    ReleasedBeforeHomeFlushed,
+    /// Store: a checkpoint frees the journal blocks of carried writes that are not released.
+    TailPassesCarried,
+    /// Store: replay takes a journal block whose data is torn.
+    CarriedUnchecked,
+    /// Store: an opening writes carried data that was released.
+    CarriedReplayedOverNewer,
+    /// Store: a read goes to the slot although a carried write holds the block.
+    ReadSkipsCarried,
+    /// Store: a write goes to its slot although a carried write holds the block.
+    WritePassesCarried,
+    /// Store: a block of the log does not have the pages of its share written.
+    ShareWithoutPages,
+    /// Store: a block of the log lacks the chunks of its share.
+    ShareWithoutChunks,
+    /// Store: an opening does not put the journal's records into the log.
+    JournalSkipsLog,
+    /// Store: an opening takes the slots of the log for free.
+    LogNotListed,
+    /// Store: data that looks like a journal block is carried.
+    HeaderCarried,
+    /// Store: a write is answered as durable although the device has a volatile cache.
+    DurableWithCache,
+
     /// Link: a reply from an old session is matched to the request that now uses its slot.
     LateAnswer,
     /// Link: a restarted peer is treated as the same process.
@@ -230,6 +257,20 @@ impl Bug {
         Bug::ForgetFailedFlush,
         Bug::OldCopyOpened,
         Bug::OldCopyCreeps,
+    ];
+    /// The bugs in carried writes and the log.
+    pub const FORMAT_3: &'static [Bug] = &[
+        Bug::HomeBeforeFlush,
+        Bug::ReleasedBeforeHomeFlushed,
+        Bug::TailPassesCarried,
+        Bug::CarriedUnchecked,
+        Bug::CarriedReplayedOverNewer,
+        Bug::ReadSkipsCarried,
+        Bug::WritePassesCarried,
+        Bug::ShareWithoutPages,
+        Bug::ShareWithoutChunks,
+        Bug::JournalSkipsLog,
+        Bug::LogNotListed,
     ];
     /// The bugs in the simulator's models of link, agent and leader.
     pub const CLUSTER: &'static [Bug] = &[

@@ -20,6 +20,7 @@
 
 use std::fmt;
 
+use crate::checksum::Crc;
 use crate::history::Epochs;
 use crate::ids::{
     BLOCKS_PER_EXTENT, BlockMask, BootId, ChunkKey, DiskUuid, EXTENTS_PER_REGION, Generation, PowerId,
@@ -27,10 +28,13 @@ use crate::ids::{
 };
 use crate::memory::Payload;
 
-/// Checksums (CRC-32C, iSCSI polynomial) of the blocks of one extent; entry `i` belongs to block `i` of the extent.
+/// Checksums of the blocks of one extent; entry `i` belongs to block `i` of the extent.
 ///
-/// Equal checksums are not equal bytes: a block that ends with its own CRC-32C keeps its checksum when it changes.
+/// Equal checksums are not equal bytes: a block that ends with its own CRC-32C keeps its CRC-32C when it changes.
 pub type Crcs = [u32; BLOCKS_PER_EXTENT];
+
+/// A checksum and its kind.
+pub type Sum = (Crc, u32);
 
 /// The part that all requests have in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,6 +98,8 @@ pub struct ExtentImage {
     pub lost: BlockMask,
     /// Checksums of the valid blocks; zero elsewhere.
     pub crcs: Crcs,
+    /// The valid blocks whose checksum is CRC-32U.
+    pub crc_u: BlockMask,
 }
 
 impl ExtentImage {
@@ -101,6 +107,17 @@ impl ExtentImage {
     #[inline]
     pub fn known(&self) -> BlockMask {
         self.valid | self.zero | self.lost
+    }
+
+    /// The checksum of a block, with its kind.
+    pub fn sum(&self, block: usize) -> Sum {
+        (Crc::at(self.crc_u, block), self.crcs[block])
+    }
+
+    /// Sets the checksum of a block. That of a block without data is the default.
+    pub fn set_sum(&mut self, block: usize, (kind, crc): Sum) {
+        self.crc_u = self.crc_u & !(1 << block) | kind.mask() & 1 << block;
+        self.crcs[block] = crc;
     }
 }
 
@@ -112,7 +129,8 @@ pub struct ExtentDigest {
     /// Valid blocks that were read and did not match their checksum (only a verifying digest reads them), or whose
     /// state is unknown because the disk is suspect.
     pub bad: BlockMask,
-    /// Checksums of what the device really returned for the blocks in `bad`; zero if it returned nothing.
+    /// Checksums of what the device really returned for the blocks in `bad`, of the kinds in `image`; zero if it
+    /// returned nothing.
     pub found: Crcs,
     /// Blocks in `bad` that the device could not read at all, of which nothing is known, or that have rotted in a
     /// region that is in doubt without a crash.
@@ -203,6 +221,8 @@ pub enum Request {
         epoch: Version,
         /// Checksums, indexed by block of the extent.
         crcs: Crcs,
+        /// Their kind. CRC-32U may be sent only if all nodes know disk format 3.
+        crc: Crc,
         /// `span.count` blocks.
         data: Payload,
     },
@@ -345,6 +365,8 @@ pub struct Held {
 pub enum Reply {
     /// Done (`CreateChunk`, `DropChunk`, `Write`, `Zero`, `Install`, `Settle`, `GiveUp`, `Flush`, `Confirm`).
     Done,
+    /// To a `Write` with CRC-32U: done, and a flush would add nothing, because the device has no volatile cache.
+    Durable,
     /// To `Seal`.
     Sealed(Box<Sealed>),
     /// To `Read`. All masks are within the span asked for.
@@ -360,6 +382,8 @@ pub enum Reply {
         lost: BlockMask,
         /// Checksums of the data that was read, indexed by block of the extent.
         crcs: Crcs,
+        /// The blocks for which that is CRC-32U.
+        crc_u: BlockMask,
     },
     /// To `Digest`.
     Digest {

@@ -283,6 +283,7 @@ fn an_io_beyond_the_disk_panics() {
         Io::Verify {
             offset: DISK - BLOCK as u64,
             len: 2 * BLOCK as u32,
+            crc_u: 0,
         },
     );
 }
@@ -368,7 +369,14 @@ fn verifies_that_wait_for_a_buffer_do_not_delay_reads() {
     for token in 0..64 {
         let offset = token * EXTENT as u64;
         let len = EXTENT as u32;
-        rig.submit(token, Io::Verify { offset, len });
+        rig.submit(
+            token,
+            Io::Verify {
+                offset,
+                len,
+                crc_u: 0,
+            },
+        );
     }
     let queued = rig.ring.stats().requests;
     assert_eq!(queued, BOUNCES as u64);

@@ -191,6 +191,7 @@ impl World {
                 crcs,
                 data,
                 epoch: Default::default(),
+                crc: Default::default(),
             }
         };
         let stay = self.stays[usize::from(disk)];
@@ -369,6 +370,7 @@ impl World {
                     lost: 0,
                     crcs,
                     absent: 0,
+                    crc_u: 0,
                 }
             }
             other => panic!("{other:?}"),

@@ -65,7 +65,14 @@ impl Load {
             let offset = self.dice.below(DISK / B - 2) * B;
             let data = Payload::new(&self.crooked[i as usize]);
             rig.submit(i, read_io(offset, 8192, data, true));
-            rig.submit(i, Io::Verify { offset, len: 8192 });
+            rig.submit(
+                i,
+                Io::Verify {
+                    offset,
+                    len: 8192,
+                    crc_u: 0,
+                },
+            );
             let data = self.guest.payload(60);
             rig.submit(i, read_io(offset, 4096, data, true));
             ios += 3;

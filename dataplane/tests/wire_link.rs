@@ -170,6 +170,7 @@ fn a_damaged_write_ends_the_connection_and_a_damaged_read_has_a_bad_block() {
         lost: 0,
         crcs,
         absent: 0,
+        crc_u: 0,
     };
     world.server.answered(job.slot, reply, &mut world.ready);
     let all = bytes(world.server.gather().unwrap());

@@ -169,6 +169,7 @@ impl Want {
                 crcs: filled(memory, stamp),
                 data: memory.payload(0),
                 epoch: Default::default(),
+                crc: Default::default(),
             },
             What::Zero => Request::Zero {
                 span,
@@ -185,6 +186,7 @@ impl Want {
                     zero: !span.mask(),
                     lost: 0,
                     crcs: filled(memory, stamp),
+                    crc_u: 0,
                 },
                 write: span.mask(),
                 data: memory.payload(0),

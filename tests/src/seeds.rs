@@ -10,6 +10,7 @@ use rayon::prelude::*;
 #[cfg(feature = "planted")]
 use unibody_dataplane::planted::{self, Bug};
 
+use crate::sim::common::profile::UPGRADED;
 use crate::sim::common::run::{Run, Stats, guarded};
 
 /// Default number of chunks of a large volume.
@@ -116,9 +117,11 @@ impl Simulator {
             false => twice,
         };
         let totals = Mutex::new((Stats::default(), Vec::new()));
-        for_each_seed(seeds.clone(), |seed| {
+        for_each_seed(seeds.clone(), |n| {
+            // Two of three runs have the newest disk format.
+            let seed = if n.is_multiple_of(3) { n } else { n + UPGRADED };
             let run = (self.run)(seed, false);
-            let differs = seed.is_multiple_of(twice) && run != (self.run)(seed, false);
+            let differs = n.is_multiple_of(twice) && run != (self.run)(seed, false);
             let (stats, failed) = &mut *totals
                 .lock()
                 .expect("no thread should have panicked with the lock");
@@ -201,13 +204,14 @@ impl Simulator {
             let mut order = (first..seeds)
                 .take(1)
                 .chain((0..seeds).filter(|&seed| searches && seed != first));
-            let found = order.find_map(|seed| Some((seed, (self.run)(seed, false).verdict.err()?)));
+            let base = if Bug::FORMAT_3.contains(&bug) { UPGRADED } else { 0 };
+            let found = order.find_map(|seed| Some((seed, (self.run)(base + seed, false).verdict.err()?)));
             planted::set(None);
             match &found {
                 Some((seed, error)) => {
                     let error: String = error.chars().take(110).collect();
                     println!("{bug:?}: seed {seed}: {error}");
-                    self.must_pass(*seed, &(self.run)(*seed, false));
+                    self.must_pass(base + seed, &(self.run)(base + seed, false));
                 }
                 None if searches => println!("{bug:?}: not found within {seeds}"),
                 None => println!("{bug:?}: not found at seed {first}; UNIBODY_FULL=1 searches for another"),

@@ -41,7 +41,7 @@ pub(crate) use notices::Notices;
 use unibody_client::status::{NodeStatus, VolumeStatus};
 use unibody_client::vm_host::VmHost;
 use unibody_dataplane::plane::{Event, Plane, ShardStatus};
-use unibody_state::NodeId;
+use unibody_state::{FORMAT_WITH_LOGS, NodeId};
 use volumes::Volumes;
 
 use crate::error::NodeError;
@@ -108,6 +108,9 @@ impl Agent {
         let (sender, inputs) = mpsc::channel();
         forward("events", events, sender.clone(), Input::Plane).map_err(NodeError::Thread)?;
         let view = setup.store.view();
+        if view.state.format >= FORMAT_WITH_LOGS {
+            plane.upgrade();
+        }
         let mut disks = Disks::new(setup.me, setup.cache_bytes, setup.faults);
         if let Some(dir) = setup.dir {
             disks.open_files(dir, &view.state)?;
@@ -246,6 +249,9 @@ impl Agent {
     /// store's present one. Returns whether the node now serves another volume.
     pub(crate) fn reconcile(&mut self, view: Arc<View>, cause: Cause) -> bool {
         let (context, state) = (&self.context, &*view.state);
+        if self.view.state.format < FORMAT_WITH_LOGS && state.format >= FORMAT_WITH_LOGS {
+            context.plane.upgrade();
+        }
         self.disks.follow(context, &view);
         self.disks.reconcile(context, state);
         if self
@@ -306,6 +312,7 @@ impl Agent {
         let state = &self.view.state;
         let mut notices = self.notices.list();
         notices.extend_from_slice(&self.limits.notices);
+        notices.extend(self.disks.without_log(state));
         notices.extend(crate::verify::notices(state, self.context.me));
         NodeStatus {
             disks: self.disks.status(state, shards),

@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
 use unibody_dataplane::ids::{CHUNK, ChunkKey, DiskUuid, EXTENT};
 use unibody_dataplane::plane::DiskIndex;
-use unibody_dataplane::store::layout::chunk_capacity;
 use unibody_state::{AbsentDisk, Command, Disk, Refused, parts};
 
 use super::{Alone, Handle, shutting_down};
@@ -101,7 +100,7 @@ impl Alone {
             (Ok(opened), Some(replaced)) => self.check_space(
                 index,
                 replaced,
-                (opened.bytes, opened.free, opened.chunks.len() as u64),
+                (opened.replicas_max, opened.free, opened.chunks.len() as u64),
             ),
             _ => Ok(()),
         };
@@ -341,7 +340,7 @@ impl Alone {
         &self,
         index: DiskIndex,
         replaced: Replaced,
-        (capacity, free, chunks): (u64, u64, u64),
+        (most, free, chunks): (u64, u64, u64),
     ) -> Result<(), NodeError> {
         let (bytes, needed) = self.space_needed(replaced.uuid);
         let name = &self.agent.disks.get(index).name;
@@ -352,7 +351,6 @@ impl Alone {
                 free >> 20
             )));
         }
-        let most = chunk_capacity(capacity);
         if chunks + needed > most {
             return Err(NodeError::Wrong(format!(
                 "{name} is too small: the disk that it should replace has chunks for {} GiB of volumes, and it can hold chunks for only {} GiB, however \
@@ -364,14 +362,18 @@ impl Alone {
         Ok(())
     }
 
-    /// The capacity of a disk in service and its free space, both in bytes, and the number of its replicas.
+    /// The most replicas of a disk in service, its free space in bytes, and the number of its replicas.
     fn space(&self, index: DiskIndex) -> (u64, u64, u64) {
         let shards = self.agent.context.plane.status_without_volumes();
         let mut disks = shards.iter().flat_map(|shard| &shard.disks);
         let found = disks.find(|(disk, ..)| *disk == index);
         // A null disk never fills up.
         found.map_or((u64::MAX, u64::MAX, 0), |(_, stats, _)| {
-            (stats.capacity_bytes, stats.free_bytes, stats.chunks)
+            (
+                self.agent.disks.get(index).replicas_max,
+                stats.free_bytes,
+                stats.chunks,
+            )
         })
     }
 

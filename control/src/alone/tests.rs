@@ -68,7 +68,7 @@ fn starting_with_many_volumes_needs_few_writes() {
     const WRITES_MAX: usize = 8;
     let dir = tempfile::tempdir().unwrap();
     let (disk, state) = (dir.path().join("a.img"), dir.path().join("state"));
-    // Each volume has its own chunk, and a disk's chunk table has entries for four times the disk's size.
+    // Each volume has its own chunk, and a disk's chunk table has entries for at least four times the disk's size.
     let uuid = format_disk(&disk, Some(5 << 30), Some(1 << 20), false).unwrap();
     let start = || Alone::start(options(&state, &[disk.to_str().unwrap()], Vec::new())).unwrap();
     // The sender is dropped, so the node shuts down once it has handled the waiting inputs.

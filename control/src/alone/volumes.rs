@@ -9,7 +9,6 @@ use unibody_dataplane::frontend::QUEUES_MAX;
 use unibody_dataplane::geometry::Geometry;
 use unibody_dataplane::ids::{CHUNK, DiskUuid};
 use unibody_dataplane::plane::VOLUMES_MAX;
-use unibody_dataplane::store::layout::chunk_capacity;
 use unibody_state::{Command, Disk, Refused, planner};
 
 use super::Alone;
@@ -237,7 +236,7 @@ impl Alone {
             let (Some(uuid), Some(record)) = (disk.uuid, record) else {
                 continue;
             };
-            let most = chunk_capacity(record.bytes);
+            let most = record.replicas_max();
             if count > 0 && entries.get(&uuid).is_some_and(|&entries| entries > most) {
                 return Err(NodeError::Wrong(format!(
                     "that is more than these disks can ever hold: the chunk table of {} covers {} GiB of volumes, written or not. \

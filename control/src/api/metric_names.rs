@@ -53,6 +53,11 @@ pub(super) const METRICS: &[(&str, Kind, &str)] = &[
         "Pages of extent records that had to be read from the disk.",
     ),
     ("disk_capacity_bytes", Gauge, "Space for data on the disk."),
+    (
+        "disk_carried",
+        Counter,
+        "Writes whose data went through the journal.",
+    ),
     ("disk_checkpoints", Counter, "Completed checkpoints."),
     ("disk_chunks", Gauge, "Replicas of chunks on the disk."),
     ("disk_cleaned", Counter, "Chunks that were marked clean."),
@@ -116,6 +121,7 @@ pub(super) const METRICS: &[(&str, Kind, &str)] = &[
     ),
     ("disk_journal_size", Gauge, "Size of the journal."),
     ("disk_journal_used", Gauge, "Part of the journal that is in use."),
+    ("disk_log_blocks", Counter, "Blocks appended to the log."),
     ("disk_marks", Counter, "Regions that were marked dirty."),
     (
         "disk_media_errors",

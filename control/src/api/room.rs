@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use unibody_client::api::Space;
 use unibody_dataplane::ids::{CHUNK, DiskUuid};
-use unibody_dataplane::store::layout::chunk_capacity;
 use unibody_state::planner::{self, PlanError};
 use unibody_state::{Disk, NodeId, State as Control};
 
@@ -66,10 +65,7 @@ fn check_capacity(state: &Control, planned: &[Vec<DiskUuid>]) -> Option<String> 
             *chunks += load.replicas;
         }
     }
-    let most = |disk| {
-        let bytes = state.disks.get(disk).map_or(0, |record| record.bytes);
-        chunk_capacity(bytes)
-    };
+    let most = |disk| state.disks.get(disk).map_or(0, |record| record.replicas_max());
     let (disk, chunks) = chunks.iter().find(|(disk, chunks)| **chunks > most(disk))?;
     Some(format!(
         "the volume is too large for the disks: disk {disk} would have {chunks} chunks of {} MiB, and has room for {} even \

@@ -13,6 +13,8 @@ use unibody_dataplane::replica::ChunkRef;
 use unibody_dataplane::store::Position;
 use unibody_state::{Disk, DiskRecord, OlderDisk, Refused, State};
 
+use super::open::NoLog;
+use super::write_cache::WriteCache;
 use super::{DiskContents, OlderCopy};
 use crate::health::Monitor;
 
@@ -74,6 +76,11 @@ pub(crate) struct NodeDisk {
     pub(crate) distrust: bool,
     /// The position of its store when it was opened.
     pub(crate) position: Position,
+    /// The entries of its chunk table when it was opened.
+    pub(crate) replicas_max: u64,
+    pub(crate) no_log: Option<NoLog>,
+    /// Set while it gets no flushes because the kernel says that it has no volatile cache.
+    pub(crate) write_cache: Option<WriteCache>,
     /// Set if an older copy of the disk is in its place.
     pub(crate) older: Option<OlderCopy>,
     /// When to check again whether everything on the older copy has newer replicas in service.
@@ -107,6 +114,9 @@ impl NodeDisk {
             _in_use: None,
             distrust: false,
             position: Position::default(),
+            replicas_max: 0,
+            no_log: None,
+            write_cache: None,
             older: None,
             older_at: None,
             found: Vec::new(),

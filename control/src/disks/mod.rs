@@ -18,6 +18,7 @@ mod owned;
 pub(crate) mod positions;
 pub(crate) mod seek;
 mod signatures;
+mod write_cache;
 
 pub(crate) use close::close;
 pub(crate) use contents::DiskContents;
@@ -26,6 +27,6 @@ pub use error::DiskError;
 pub(crate) use error::OlderCopy;
 pub(crate) use faults::inject;
 pub use format::{format_disk, format_with_progress, space_warning};
-pub(crate) use open::{Opened, open, power};
+pub(crate) use open::{NoLog, Opened, open, power};
 pub use open::{cache_for_all_records, check_disk};
 pub(crate) use owned::{last_copies, may_use};

@@ -9,12 +9,14 @@ use unibody_dataplane::disk::{Disk, DiskKind, IoError};
 use unibody_dataplane::ids::{BootId, DiskUuid, PowerId};
 use unibody_dataplane::plane::{DiskIndex, DiskService, DiskUp};
 use unibody_dataplane::replica::ChunkRef;
+use unibody_dataplane::store::layout::chunk_capacity;
 use unibody_dataplane::store::{
     CheckReport, FormatOptions, OpenError as StoreError, OpenOptions as StoreOptions, OpenReport, Position,
     Store, check,
 };
 
 use super::positions::KnownDisks;
+use super::write_cache::WriteCache;
 use super::{DiskContents, DiskError};
 use crate::random::random;
 
@@ -50,6 +52,15 @@ pub fn check_disk(path: &Path, progress: &mut dyn FnMut(u64, u64)) -> Result<Che
     Ok(check(blocks, progress))
 }
 
+/// Why a disk has no log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NoLog {
+    /// It was opened before all nodes knew the format.
+    OpenedEarlier,
+    /// It had too little free space.
+    NoRoom,
+}
+
 /// A disk ready for its reactor.
 pub(crate) struct Opened {
     pub(crate) uuid: DiskUuid,
@@ -58,6 +69,12 @@ pub(crate) struct Opened {
     pub(crate) bytes: u64,
     /// Free bytes.
     pub(crate) free: u64,
+    /// The entries of its chunk table.
+    pub(crate) replicas_max: u64,
+    /// Why it has no log. `None` if it has one, or keeps no data.
+    pub(crate) no_log: Option<NoLog>,
+    /// Set if it gets no flushes because the kernel says that it has no volatile cache.
+    pub(crate) write_cache: Option<WriteCache>,
     /// The position of its store.
     pub(crate) position: Position,
     pub(crate) kind: DiskKind,
@@ -85,13 +102,14 @@ impl Opened {
 }
 
 /// Opens a disk: takes its lock and recovers its store. This may take minutes, so call it on a thread of its own.
-/// `known` comes from [`super::positions`].
+/// `known` comes from [`super::positions`]. With `upgrade` the disk may be raised to format 3 and get a log.
 pub(crate) fn open(
     name: &str,
     spec: &DiskSpec,
     cache_bytes: usize,
     faults: bool,
     known: &KnownDisks,
+    upgrade: bool,
 ) -> Result<Opened, DiskError> {
     let mut disk = OpenDisk::open(&spec.backend)?;
     let info = disk.info().clone();
@@ -106,6 +124,9 @@ pub(crate) fn open(
             power,
             bytes,
             free: bytes,
+            replicas_max: chunk_capacity(bytes),
+            no_log: None,
+            write_cache: None,
             position: Position::default(),
             kind,
             inline: true,
@@ -152,6 +173,7 @@ pub(crate) fn open(
         cache_bytes,
         recorded: known.recorded,
         accepted: known.accepted,
+        upgrade,
     };
     // Disks of earlier releases have not reserved the space for their journal. Reserving it changes no data.
     let full = Store::reserve(blocks) == Err(StoreError::Io(IoError::NoSpace));
@@ -186,6 +208,18 @@ pub(crate) fn open(
         power: store.power(),
         bytes: store.stats().capacity_bytes,
         free: store.stats().free_bytes,
+        replicas_max: report.replicas_max,
+        no_log: (!report.has_log).then_some(if upgrade {
+            NoLog::NoRoom
+        } else {
+            NoLog::OpenedEarlier
+        }),
+        write_cache: match &spec.backend {
+            Backend::Path(path) if info.kind == DiskKind::BlockDevice && info.is_write_through() => {
+                Some(WriteCache::of(path))
+            }
+            _ => None,
+        },
         position: store.position(),
         kind: info.kind,
         inline: memory && !faults,

@@ -363,6 +363,10 @@ impl Core {
         if self.shuns(node) {
             return Err(ProposeError::Unavailable(SHUNNED.into()));
         }
+        if self.view().state.nodes.len() == 1 {
+            // A node opens its disks at its first lease. In a new cluster they get the newest format at once.
+            self.raise_format().await;
+        }
         let ticket = self.leases().ticket();
         let index = self.confirm_read().await?;
         let view = self.wait_applied(index).await?;

@@ -139,6 +139,14 @@ pub enum Command {
         /// Bytes for data.
         bytes: u64,
     },
+    /// Records the size of a disk's chunk table. Since format 14.
+    DiskTable {
+        /// The disk.
+        #[serde(with = "disk_uuid")]
+        disk: DiskUuid,
+        /// The entries of the table.
+        replicas_max: u64,
+    },
     /// Reports that a disk was opened. After this, a replica on it can be marked in sync only if it was brought up to
     /// date in this boot.
     DiskUp {
@@ -571,6 +579,7 @@ impl Command {
                 super::FORMAT_WITH_SNAPSHOTS
             }
             Command::Verify(..) | Command::SetMirror { .. } => super::FORMAT_WITH_VERIFICATION,
+            Command::DiskTable { .. } => super::FORMAT_WITH_LOGS,
             Command::Drill(_) => super::FORMAT_WITH_DRILLS,
             Command::SkipVolumes { .. } => 10,
             Command::Raise { found, .. } if found.iter().any(|found| !found.groups.is_empty()) => 10,

@@ -5,12 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::store::Position;
+use unibody_dataplane::store::layout::chunk_capacity;
+use unibody_dataplane::wire::frame::SEALED_MAX;
 
 use super::ids::{hex_u128, maybe_position, position};
 use super::{Applied, Disk, NodeId, Refused, Replica, ReplicaState, State};
 
 /// Limit on the number of disks.
 pub const DISKS_MAX: usize = 1 << 12;
+
+/// The first format in which all nodes know disk format 3, whose disks may have a log and a larger chunk table.
+pub const FORMAT_WITH_LOGS: u32 = 14;
 
 /// A disk, as the state records it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,6 +48,17 @@ pub struct DiskRecord {
     /// The position of an older copy that may be opened. `None` again once it was opened.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "maybe_position")]
     pub older: Option<Position>,
+    /// The entries of its chunk table, once its node has recorded them. See [`DiskRecord::replicas_max`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub table: Option<u64>,
+}
+
+impl DiskRecord {
+    /// The most replicas that the disk can hold, however empty they are. The answer to a seal has to list them.
+    pub fn replicas_max(&self) -> u64 {
+        let entries = self.table.unwrap_or_else(|| chunk_capacity(self.bytes));
+        entries.min(SEALED_MAX as u64)
+    }
 }
 
 impl State {
@@ -97,6 +113,7 @@ impl State {
             distrust: known.map_or(0, |record| record.distrust),
             position: known.map_or(Position::default(), |record| record.position),
             older: known.and_then(|record| record.older),
+            table: known.and_then(|record| record.table),
         };
         self.check_disk_domain(disk, self.domain_of_record(&record))?;
         self.disks.insert(Disk(disk), record);
@@ -265,7 +282,24 @@ pub fn parts(alone: &BTreeMap<String, u64>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{create_volume, disk_out, state_with};
+    use crate::Command;
+    use crate::fixtures::{add_disk, create_volume, disk_out, state_with};
+
+    #[test]
+    fn a_recorded_table_limits_the_replicas_from_format_14_on() {
+        let disk = DiskUuid(1);
+        let mut state = state_with([disk]);
+        let most = |state: &State| state.usable(disk).unwrap().replicas_max();
+        let table = |replicas_max| Command::DiskTable { disk, replicas_max };
+        assert_eq!(most(&state), chunk_capacity(state.usable(disk).unwrap().bytes));
+        state.format = FORMAT_WITH_LOGS - 1;
+        assert!(state.apply(&table(7)).is_err());
+        state.format = FORMAT_WITH_LOGS;
+        state.apply_all([table(7), add_disk(disk, NodeId::LOCAL, "a")]);
+        assert_eq!(most(&state), 7);
+        state.apply_all([table(u64::MAX)]);
+        assert_eq!(most(&state), SEALED_MAX as u64);
+    }
 
     #[test]
     fn chunks_that_only_one_disk_has_are_counted() {

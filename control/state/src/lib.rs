@@ -62,7 +62,7 @@ pub use backups::{
 pub use changed::Changed;
 pub use command::{BATCH_MAX, COMMAND_MAX, Command, DefineVm, Replaces, VmSpec};
 pub use counts::{Load, Placed, VmCounts, VolumeCounts};
-pub use disks::{DISKS_MAX, DiskRecord, parts};
+pub use disks::{DISKS_MAX, DiskRecord, FORMAT_WITH_LOGS, parts};
 pub use drill::{Cut, DRILL_VOLUMES_MAX, Drill, DrillCommand, DrillStep, FORMAT_WITH_DRILLS};
 pub use events::{EVENT_BYTES_MAX, EVENTS_KEPT, Event, EventKind};
 pub use ha::{Fence, HA_NODES_MIN, VM_TIMEOUT, VM_TIMEOUTS};
@@ -95,7 +95,7 @@ pub use volumes::{MIRROR_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX};
 /// A state follows the rules of its own format, [`State::format`]. [`Command::UseFormat`] raises that once every node
 /// of the cluster supports the newer one. Until then nothing is written that needs the newer format, so that nodes of
 /// both versions can follow one log.
-pub const FORMAT: u32 = 13;
+pub const FORMAT: u32 = 14;
 
 /// The first format with networks, NICs, `ha`, maintenance and events.
 pub const FORMAT_WITH_NETWORKS: u32 = 9;
@@ -244,6 +244,10 @@ impl State {
                 bytes,
             } => self.add_disk(*disk, *node, domain, *bytes),
             Command::DiskUp { disk, boot, position } => self.disk_up(*disk, *boot, *position),
+            Command::DiskTable { disk, replicas_max } => {
+                self.disk_mut(*disk)?.table = Some(*replicas_max);
+                Ok(Applied::Done)
+            }
             Command::DiskOlder(older) => self.disk_older(older),
             Command::AcceptOlder { disks, absent, salt } => self.accept_older(disks, absent, *salt),
             Command::DiskOut { disk, lost } => {

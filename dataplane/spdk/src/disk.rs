@@ -114,7 +114,7 @@ impl SpdkDisk {
         {
             let entry = self.entries[index].as_mut().expect("a waiting I/O has an entry");
             let (op, offset, all, most) = match entry.io {
-                Io::Read { offset, len, .. } | Io::Verify { offset, len } => {
+                Io::Read { offset, len, .. } | Io::Verify { offset, len, .. } => {
                     (Op::Read, offset, len, BUFFER as u32)
                 }
                 Io::WriteZeroes { offset, len } if queue.info().can_zero => (Op::Zero, offset, len, ZERO_MAX),
@@ -172,21 +172,23 @@ impl SpdkDisk {
             let blocks = part.len as usize / BLOCK;
             match entry.io {
                 _ if result.is_err() => entry.completion.result = result,
-                // SAFETY: the device has given the buffer back, and the submitter keeps the payload until the I/O completes.
-                // An I/O with checksums has one extent at most (`Io::check`), so it is one part.
-                Io::Read { data, crcs: true, .. } => unsafe {
-                    checksum::copy_out(buffer, data, &mut entry.completion.crcs[..blocks]);
-                },
+                Io::Read {
+                    data,
+                    crcs: Some(crc_u),
+                    ..
+                } => {
+                    // SAFETY: the device has given the buffer back, and the submitter keeps the payload until the I/O
+                    // completes. An I/O with checksums has one extent at most (`Io::check`), so it is one part.
+                    unsafe { checksum::copy_out(buffer, data, &mut entry.completion.crcs[..blocks], crc_u) };
+                }
                 // SAFETY: as above.
                 Io::Read { data, .. } => unsafe {
                     checksum::scatter(buffer, data.advance(part.skip as usize), part.len as usize);
                 },
-                Io::Verify { .. } => {
+                Io::Verify { crc_u, .. } => {
                     // SAFETY: the device has filled so much of the buffer, and given it back.
                     let bytes = unsafe { std::slice::from_raw_parts(buffer, part.len as usize) };
-                    for (crc, block) in entry.completion.crcs.iter_mut().zip(bytes.chunks_exact(BLOCK)) {
-                        *crc = checksum::crc32c(block);
-                    }
+                    checksum::sums_of(bytes, &mut entry.completion.crcs, crc_u);
                 }
                 _ => {}
             }
@@ -289,7 +291,7 @@ impl BlockIo for SpdkDisk {
                     offset,
                     len,
                     data,
-                    crcs: false,
+                    crcs: None,
                 })
             }?;
             offset += u64::from(len);

@@ -18,7 +18,11 @@ use unibody_spdk::Spdk;
 use unibody_spdk::disk::{SpdkDisk, TIMEOUT};
 use unibody_spdk::double::{Double, Fault};
 
-const VERIFY: Io = Io::Verify { offset: 0, len: 4096 };
+const VERIFY: Io = Io::Verify {
+    crc_u: 0,
+    offset: 0,
+    len: 4096,
+};
 
 fn double(dir: &Path) -> Double {
     let path = dir.join("disk");

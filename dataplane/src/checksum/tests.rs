@@ -7,12 +7,17 @@ use crate::memory::Seg;
 
 /// CRC-32C by its definition, a bit at a time.
 fn bitwise(bytes: &[u8]) -> u32 {
+    divided(bytes, 0x82f6_3b78)
+}
+
+/// The checksum for a polynomial with reflected bits.
+fn divided(bytes: &[u8], polynomial: u32) -> u32 {
     let mut crc = !0u32;
     for &byte in bytes {
         crc ^= u32::from(byte);
         for _ in 0..8 {
             crc = if crc & 1 == 1 {
-                crc >> 1 ^ 0x82f6_3b78
+                crc >> 1 ^ polynomial
             } else {
                 crc >> 1
             };
@@ -72,8 +77,8 @@ fn the_checksum_is_that_of_the_copy_while_the_source_changes() {
         let wrong = (0..50_000).any(|_| {
             let to = private.as_mut_ptr();
             // SAFETY: two separate blocks, and only the source is changed by the other thread.
-            let crc = unsafe { copy_block(guest.as_ptr().cast(), to, to, false) };
-            crc != crc32c(&private)
+            let crc = unsafe { copy_block(guest.as_ptr().cast(), to, to, false, Crc::U) };
+            crc != Crc::U.of(&private)
         });
         done.store(true, Relaxed);
         assert!(!wrong);
@@ -93,11 +98,11 @@ proptest! {
     #[test]
     fn each_kernel_copies_a_block_and_sums_it(seed: u64, from in 0usize..70, to in 0usize..70, goes_on: bool) {
         let source = noise(seed, from + BLOCK);
-        for kernel in fold::runnable() {
+        for (kernel, polynomial) in fold::runnable().flat_map(|both| both.into_iter().zip([0x82f6_3b78, 0xeab5_63fe])) {
             let mut target = vec![0xa5; to + BLOCK + 70];
             // SAFETY: both vectors are long enough and nobody else uses them.
             let crc = unsafe { kernel(source.as_ptr().add(from), target.as_mut_ptr().add(to), goes_on) };
-            prop_assert_eq!(crc, bitwise(&source[from..]));
+            prop_assert_eq!(crc, divided(&source[from..], polynomial));
             prop_assert_eq!(&target[to..to + BLOCK], &source[from..]);
             prop_assert!(target[..to].iter().chain(&target[to + BLOCK..]).all(|&byte| byte == 0xa5));
         }
@@ -107,6 +112,7 @@ proptest! {
     fn checksum_matches_the_bitwise_definition(seed: u64, skew in 0usize..64, len in 0usize..5000) {
         let bytes = noise(seed, skew + len);
         prop_assert_eq!(crc32c(&bytes[skew..]), bitwise(&bytes[skew..]));
+        prop_assert_eq!(Crc::U.of(&bytes[skew..]), divided(&bytes[skew..], 0xeab5_63fe));
     }
 
     #[test]
@@ -151,13 +157,13 @@ proptest! {
         let mut private = vec![0u8; len];
         let mut crcs = vec![0; blocks];
         // SAFETY: `segs` and both vectors outlive the calls, are large enough and used by nobody else.
-        unsafe { copy_in(payload, private.as_mut_ptr(), &mut crcs) };
+        unsafe { copy_in(payload, private.as_mut_ptr(), &mut crcs, Crc::C) };
         prop_assert_eq!(&private, &expected);
         prop_assert_eq!(&crcs, &sums_expected);
 
         crcs.fill(0);
         // SAFETY: as above.
-        unsafe { sums(payload, &mut crcs) };
+        unsafe { sums(payload, &mut crcs, 0) };
         prop_assert_eq!(&crcs, &sums_expected);
 
         private.fill(0);
@@ -172,8 +178,19 @@ proptest! {
 
         let other = noise(!seed, len);
         // SAFETY: as above.
-        unsafe { copy_out(other.as_ptr(), payload, &mut crcs) };
+        unsafe { copy_out(other.as_ptr(), payload, &mut crcs, 0) };
         prop_assert_eq!(&guest[skip..], &other[..]);
         prop_assert_eq!(crcs, other.chunks(BLOCK).map(bitwise).collect::<Vec<_>>());
     }
+}
+
+#[test]
+fn a_block_that_ends_with_its_crc_32c_changes_its_crc_32u() {
+    let [a, b] = [1, 3].map(|seed| {
+        let mut block = noise(seed, BLOCK - 4);
+        block.extend(crc32c(&block).to_le_bytes());
+        block
+    });
+    assert_eq!(Crc::C.of(&a), Crc::C.of(&b));
+    assert_ne!(Crc::U.of(&a), Crc::U.of(&b));
 }

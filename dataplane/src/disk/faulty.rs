@@ -395,7 +395,7 @@ impl FaultyDisk {
                 offset: offset + u64::from(whole),
                 len: BLOCK as u32,
                 data: aside.payload(),
-                crcs: false,
+                crcs: None,
             };
             entry.aside = Some(aside);
             entry.stage = Stage::TearRead { bytes };
@@ -562,7 +562,9 @@ impl Rule {
     /// Counts the I/O if it matches this rule. Returns true if the fault must be injected.
     fn hits(&mut self, io: &Io) -> bool {
         let (kind, range) = match *io {
-            Io::Read { offset, len, .. } | Io::Verify { offset, len } => (self.on.reads, Some((offset, len))),
+            Io::Read { offset, len, .. } | Io::Verify { offset, len, .. } => {
+                (self.on.reads, Some((offset, len)))
+            }
             Io::Write { offset, len, .. } => (self.on.writes, Some((offset, len))),
             Io::WriteZeroes { offset, len } => (self.on.zeroes, Some((offset, len))),
             Io::Allocate { .. } => return false,
@@ -596,7 +598,7 @@ unsafe fn rot_what_was_read(io: &Io, range: Range<u64>, crcs: &mut Crcs) {
             data,
             crcs,
         } => (offset, len, Some(data), crcs),
-        Io::Verify { offset, len } => (offset, len, None, true),
+        Io::Verify { offset, len, .. } => (offset, len, None, None),
         _ => return,
     };
     for i in 0..len as usize / BLOCK {
@@ -616,8 +618,8 @@ unsafe fn rot_what_was_read(io: &Io, range: Range<u64>, crcs: &mut Crcs) {
                 .pieces(1, |ptr, _| {
                     ptr.write_volatile(ptr.read_volatile() ^ (1 << (number % 8)));
                 });
-            if summed {
-                checksum::sums(here, &mut crcs[i..=i]);
+            if let Some(crc_u) = summed {
+                checksum::sums(here, &mut crcs[i..=i], crc_u >> i);
             }
         }
     }

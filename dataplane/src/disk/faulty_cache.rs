@@ -124,7 +124,7 @@ impl Cache {
     /// block may have left the cache by then, but reached the inner disk only after that was read.
     pub(super) fn look(&self, io: &Io) -> Seen {
         match *io {
-            Io::Read { offset, len, .. } | Io::Verify { offset, len } if !self.is_empty() => {
+            Io::Read { offset, len, .. } | Io::Verify { offset, len, .. } if !self.is_empty() => {
                 range(offset, len)
                     .enumerate()
                     .filter_map(|(i, at)| {
@@ -146,7 +146,7 @@ pub(super) unsafe fn overlay(seen: &Seen, io: &Io, crcs: &mut Crcs) {
     const ZEROS: &Block = &Block([0; BLOCK]);
     let (data, summed) = match *io {
         Io::Read { data, crcs, .. } => (Some(data), crcs),
-        Io::Verify { .. } => (None, true),
+        Io::Verify { crc_u, .. } => (None, Some(crc_u)),
         _ => return,
     };
     for &(i, ref block) in seen {
@@ -155,8 +155,8 @@ pub(super) unsafe fn overlay(seen: &Seen, io: &Io, crcs: &mut Crcs) {
             // SAFETY: the caller's obligations; the source is a whole block of ours.
             unsafe { checksum::scatter(bytes.as_ptr(), data.advance(i * BLOCK), BLOCK) };
         }
-        if summed {
-            crcs[i] = checksum::crc32c(bytes);
+        if let Some(crc_u) = summed {
+            crcs[i] = checksum::Crc::at(crc_u, i).of(bytes);
         }
     }
 }

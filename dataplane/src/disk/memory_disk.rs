@@ -126,28 +126,26 @@ impl Disk for MemoryDisk {
                 offset,
                 len,
                 data,
-                crcs: true,
+                crcs: Some(crc_u),
             } => {
                 let sums = &mut crcs[..len as usize / BLOCK];
                 // SAFETY: `check` keeps the source inside our mapping, which nobody changes meanwhile (`&mut self`);
                 // the caller keeps the payload. Payloads never lie in a disk's memory.
-                unsafe { checksum::copy_out(self.at(offset), data, sums) };
+                unsafe { checksum::copy_out(self.at(offset), data, sums, crc_u) };
             }
             Io::Read {
                 offset,
                 len,
                 data,
-                crcs: false,
+                crcs: None,
             } => {
                 // SAFETY: as above.
                 unsafe { checksum::scatter(self.at(offset), data, len as usize) };
             }
-            Io::Verify { offset, len } => {
-                for (i, crc) in crcs[..len as usize / BLOCK].iter_mut().enumerate() {
-                    // SAFETY: the block is within our private mapping (checked), and does not change while borrowed.
-                    let block = unsafe { std::slice::from_raw_parts(self.at(offset).add(i * BLOCK), BLOCK) };
-                    *crc = checksum::crc32c(block);
-                }
+            Io::Verify { offset, len, crc_u } => {
+                // SAFETY: the blocks are within our private mapping (checked), and do not change while borrowed.
+                let bytes = unsafe { std::slice::from_raw_parts(self.at(offset), len as usize) };
+                checksum::sums_of(bytes, &mut crcs, crc_u);
             }
             // SAFETY: as for reads, with source and destination swapped.
             Io::Write { offset, len, data } => unsafe {

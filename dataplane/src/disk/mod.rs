@@ -12,7 +12,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::ids::{BLOCK, EXTENT};
+use crate::ids::{BLOCK, BlockMask, EXTENT};
 use crate::memory::Payload;
 use crate::reactor::Ring;
 use crate::replica::Crcs;
@@ -51,8 +51,8 @@ pub enum Io {
         len: u32,
         /// The destination.
         data: Payload,
-        /// Compute checksums.
-        crcs: bool,
+        /// Compute checksums: CRC-32U for these blocks of the read, CRC-32C for the others.
+        crcs: Option<BlockMask>,
     },
     /// Read at most one extent into the back end's own memory, and return only the checksums.
     Verify {
@@ -60,6 +60,8 @@ pub enum Io {
         offset: u64,
         /// Bytes.
         len: u32,
+        /// The blocks of the read that get CRC-32U.
+        crc_u: BlockMask,
     },
     /// Write `len` bytes from `data`.
     Write {
@@ -135,17 +137,17 @@ impl Io {
             Io::Read {
                 offset,
                 len,
-                crcs: false,
+                crcs: None,
                 ..
             }
             | Io::Write { offset, len, .. } => (offset, len, IO_MAX),
             Io::Read {
                 offset,
                 len,
-                crcs: true,
+                crcs: Some(_),
                 ..
             }
-            | Io::Verify { offset, len } => (offset, len, EXTENT as u32),
+            | Io::Verify { offset, len, .. } => (offset, len, EXTENT as u32),
             Io::WriteZeroes { offset, len } | Io::Allocate { offset, len } => (offset, len, u32::MAX),
         };
         let block = BLOCK as u64;
@@ -192,6 +194,15 @@ pub struct DiskInfo {
     pub direct: bool,
     /// Completions are polled from the device.
     pub iopoll: bool,
+}
+
+impl DiskInfo {
+    /// Whether a completed write survives a loss of power without a flush. A file never does: its file system has a state of
+    /// its own.
+    pub fn is_write_through(&self) -> bool {
+        !self.volatile_cache
+            && (self.kind == DiskKind::Spdk || self.kind == DiskKind::BlockDevice && self.direct)
+    }
 }
 
 /// The disk has [`QUEUE_MAX`] I/Os in flight. Retry after some have completed.

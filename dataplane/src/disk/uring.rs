@@ -207,7 +207,7 @@ impl UringDisk {
                 self.transfer(ring, index, true, at, 1)
             }
             Io::Allocate { offset, len } => self.fallocate(ring, index, Step::Room, TAKE_ROOM, (offset, len)),
-            Io::Verify { offset, len } => {
+            Io::Verify { offset, len, .. } => {
                 self.bounced(ring, index, None, false, offset + u64::from(done), len - done)
             }
             Io::Read {
@@ -531,7 +531,8 @@ impl UringDisk {
             return Some(Err(IoError::Media));
         }
         let (from, data) = (op.done as usize, moved as usize);
-        let blocks = from / BLOCK..(from + data) / BLOCK;
+        let skipped = from / BLOCK;
+        let blocks = skipped..(from + data) / BLOCK;
         let io = op.io;
         op.done += moved;
         let ended = (op.done == len).then_some(Ok(()));
@@ -540,8 +541,13 @@ impl UringDisk {
                 let (buffer, to) = (self.bounce(bounce), to.advance(from));
                 // SAFETY: the caller keeps the payload; the device is done with the buffer, which is ours.
                 unsafe {
-                    if crcs {
-                        checksum::copy_out(buffer, to, &mut self.ops[usize::from(index)].crcs[blocks]);
+                    if let Some(crc_u) = crcs {
+                        checksum::copy_out(
+                            buffer,
+                            to,
+                            &mut self.ops[usize::from(index)].crcs[blocks],
+                            crc_u >> skipped,
+                        );
                     } else {
                         checksum::scatter(buffer, to, data);
                     }
@@ -549,7 +555,9 @@ impl UringDisk {
             }
             (
                 Io::Read {
-                    data: to, crcs: true, ..
+                    data: to,
+                    crcs: Some(crc_u),
+                    ..
                 },
                 Step::Direct { private },
             ) => {
@@ -560,21 +568,17 @@ impl UringDisk {
                     match to.contiguous(data).filter(|_| private) {
                         Some(ptr) => {
                             let bytes = std::slice::from_raw_parts(ptr.as_ptr(), data);
-                            for (crc, block) in crcs.iter_mut().zip(bytes.chunks_exact(BLOCK)) {
-                                *crc = checksum::crc32c(block);
-                            }
+                            checksum::sums_of(bytes, crcs, crc_u >> skipped);
                         }
-                        None => checksum::sums(to, crcs),
+                        None => checksum::sums(to, crcs, crc_u >> skipped),
                     }
                 }
             }
-            (Io::Verify { .. }, Step::Bounced(bounce)) => {
+            (Io::Verify { crc_u, .. }, Step::Bounced(bounce)) => {
                 // SAFETY: the device is done with the buffer, which is ours and at least as long as what was moved.
                 let bytes = unsafe { std::slice::from_raw_parts(self.bounce(bounce), data) };
                 let crcs = &mut self.ops[usize::from(index)].crcs[blocks];
-                for (crc, block) in crcs.iter_mut().zip(bytes.chunks_exact(BLOCK)) {
-                    *crc = checksum::crc32c(block);
-                }
+                checksum::sums_of(bytes, crcs, crc_u >> skipped);
             }
             _ => {}
         }

@@ -2,6 +2,7 @@
 
 use crate::ids::BLOCK;
 use crate::memory::Payload;
+
 use crate::replica::{Reply, Span, Status};
 
 use super::piece::{PieceKind, Stage};
@@ -82,8 +83,14 @@ impl Mirror {
                 self.pieces[p].tried &= !bit;
                 self.recheck_piece(p, out);
             }
-            (_, Some(Reply::Done)) => {
+            (_, Some(reply @ (Reply::Done | Reply::Durable))) => {
+                let d = usize::from(pending.disk);
+                // The answer says nothing about earlier writes.
+                let was_flushed = self.disks[d].is_flushed(u64::MAX);
                 self.count_write(&pending, c, slot);
+                if reply == Reply::Durable && was_flushed {
+                    self.flushed_to(d, self.flushes.seq());
+                }
                 let bytes = u64::from(self.pieces[p].count) * BLOCK as u64;
                 self.count_unstable(bytes, out);
                 if present && self.chunks[c as usize].lost & bit == 0 {

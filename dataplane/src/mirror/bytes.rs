@@ -11,7 +11,6 @@
 //!
 //! A thorough task also compares the other extents. A difference there is a divergence (`verify`).
 
-use crate::checksum::crc32c;
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION};
 use crate::planted::{self, Bug};
 use crate::replica::{ExtentImage, Request, Span};
@@ -171,10 +170,11 @@ impl Mirror {
             true => task.members,
             false => task.in_doubt & !(1 << best),
         };
+        let (kind, crc) = task.plans[e].image.sum(b);
         let applies = |Correction { divergence, kept }: &Correction| {
             let is_known = |slot| (divergence.copies.iter()).any(|(_, copy)| bytes(slot) == Some(copy));
             divergence.place == place
-                && crc32c(&divergence.copies[*kept].1[..]) == task.plans[e].image.crcs[b]
+                && kind.of(&divergence.copies[*kept].1[..]) == crc
                 && slots(read & !excused | 1 << best).all(is_known)
         };
         if let Some(n) = task.corrections.iter().rposition(applies) {

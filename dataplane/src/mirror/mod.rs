@@ -140,6 +140,8 @@ use crate::replica::{ChunkRef, Header, Reply, View};
 pub struct Mirror {
     config: VolumeConfig,
     limits: Limits,
+    /// The kind of the checksums of new writes.
+    crc: crate::checksum::Crc,
     phase: Phase,
     now: u64,
     started: u64,
@@ -201,6 +203,7 @@ impl Mirror {
             ..limits
         };
         let mut mirror = Mirror {
+            crc: crate::checksum::Crc::C,
             config: VolumeConfig {
                 chunks: Placement::default(),
                 ..config.clone()

@@ -8,6 +8,7 @@ use std::ops::{Deref, DerefMut};
 use super::edge_memory::NO_PAIR;
 use super::slab::NIL;
 use super::types::{OpError, OpKind};
+use crate::checksum::Crc;
 use crate::ids::{BlockMask, EXTENTS_PER_REGION, Version};
 use crate::memory::Payload;
 use crate::replica::Crcs;
@@ -85,6 +86,7 @@ pub(super) struct Piece {
     /// The first version that it was sent with, see `write_order`.
     pub(super) since: Version,
     pub(super) crcs: Crcs,
+    pub(super) crc: Crc,
     /// Bytes of the operation's payload before this piece.
     pub(super) skip: u32,
     /// The `seq` that `flush_disk` has to flush first.
@@ -147,6 +149,7 @@ impl Default for Piece {
             version: Version::ZERO,
             since: Version::ZERO,
             crcs: [0; 16],
+            crc: Crc::C,
             skip: 0,
             want: 0,
             flush_disk: 0,

@@ -13,10 +13,9 @@
 //! forget the record of an empty extent at any time. In later epochs a zero hides older data, and differs from an absent
 //! block.
 
-use crate::checksum::crc32c;
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, Version};
 use crate::planted::{self, Bug};
-use crate::replica::{ExtentDigest, ExtentImage};
+use crate::replica::{ExtentDigest, ExtentImage, Sum};
 
 /// Limit of replicas that take part.
 pub(super) const VIEWS_MAX: usize = crate::config::SLOTS_MAX;
@@ -103,7 +102,7 @@ fn same(a: &ExtentImage, b: &ExtentImage, is_upper: bool) -> bool {
             && a.valid == b.valid
             && a.zero == b.zero
             && a.lost == b.lost
-            && (0..BLOCKS_PER_EXTENT).all(|i| a.valid >> i & 1 == 0 || a.crcs[i] == b.crcs[i])
+            && (0..BLOCKS_PER_EXTENT).all(|i| a.valid >> i & 1 == 0 || a.sum(i) == b.sum(i))
 }
 
 /// Holes that may have held data before the replica lost records.
@@ -115,8 +114,9 @@ fn good(digest: &ExtentDigest, b: usize) -> bool {
     digest.image.valid >> b & 1 != 0 && digest.bad >> b & 1 == 0
 }
 
-fn found(digest: &ExtentDigest, b: usize) -> Option<u32> {
-    (digest.bad >> b & 1 != 0 && digest.unreadable >> b & 1 == 0).then_some(digest.found[b])
+fn found(digest: &ExtentDigest, b: usize) -> Option<Sum> {
+    (digest.bad >> b & 1 != 0 && digest.unreadable >> b & 1 == 0)
+        .then(|| (digest.image.sum(b).0, digest.found[b]))
 }
 
 /// Whether the replicas have equal records and no bad block in any extent, so that no plan would change them.
@@ -185,7 +185,7 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
         if base.image.valid & bit == 0 && !unknown {
             continue;
         }
-        let wanted = (!unknown).then_some(base.image.crcs[b]);
+        let wanted = (!unknown).then_some(base.image.sum(b));
         let choice = choose(views, order, b, wanted, terms).or_else(|| {
             let crc = wanted.filter(|_| record_lost)?;
             let source = with_checksum((0..).zip(views.iter().map(|view| view.digest)), b, crc)?;
@@ -199,7 +199,7 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
                 plan.image.valid &= !bit;
                 plan.image.zero = plan.image.zero & !bit | if is_zero || !terms.is_upper { bit } else { 0 };
                 plan.image.lost &= !bit;
-                plan.image.crcs[b] = 0;
+                plan.image.set_sum(b, Sum::default());
                 plan.changed |= !terms.is_upper || plan.image != before;
                 // No replica has confirmed the hole, so the block may also have rotted.
                 let is_torn = |&i: &u8| views[usize::from(i)].digest.first & bit != 0;
@@ -211,7 +211,7 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
                 plan.image.valid &= !bit;
                 plan.image.zero &= !bit;
                 plan.image.lost |= bit;
-                plan.image.crcs[b] = 0;
+                plan.image.set_sum(b, Sum::default());
                 plan.lost |= bit;
                 plan.changed = true;
                 continue;
@@ -226,10 +226,10 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
             plan.changed = true;
             plan.image.valid |= bit;
             plan.image.zero &= !bit;
-            plan.image.crcs[b] = crc;
+            plan.image.set_sum(b, crc);
             let recorded = order.iter().any(|&i| {
                 let image = &views[usize::from(i)].digest.image;
-                image.valid & bit != 0 && image.crcs[b] == crc
+                image.valid & bit != 0 && image.sum(b) == crc
             });
             plan.adopted |= if recorded { 0 } else { bit };
         }
@@ -240,7 +240,7 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
         let mut write = 0;
         for b in 0..BLOCKS_PER_EXTENT {
             let has = plan.source[b] == Source::Good(i as u8)
-                || has_record && good(view.digest, b) && there.crcs[b] == plan.image.crcs[b];
+                || has_record && good(view.digest, b) && there.sum(b) == plan.image.sum(b);
             if plan.image.valid >> b & 1 != 0 && plan.source[b] != Source::None && !has {
                 write |= 1 << b;
             }
@@ -262,7 +262,7 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
 /// The target content of a block.
 enum Choice {
     /// Data from this source, with this checksum.
-    Data(Source, u32),
+    Data(Source, Sum),
     /// A hole: the block is zero or absent, and no later write of it was made durable.
     Hole { is_zero: bool },
 }
@@ -271,9 +271,9 @@ enum Choice {
 fn with_checksum<'a>(
     mut replicas: impl Iterator<Item = (u8, &'a ExtentDigest)> + Clone,
     b: usize,
-    crc: u32,
+    crc: Sum,
 ) -> Option<Source> {
-    let is_recorded = |(_, digest): &(u8, &ExtentDigest)| good(digest, b) && digest.image.crcs[b] == crc;
+    let is_recorded = |(_, digest): &(u8, &ExtentDigest)| good(digest, b) && digest.image.sum(b) == crc;
     let recorded = replicas.clone().find(is_recorded);
     recorded.map(|(i, _)| Source::Good(i)).or_else(|| {
         let raw = replicas.find(|(_, digest)| found(digest, b) == Some(crc));
@@ -282,7 +282,7 @@ fn with_checksum<'a>(
 }
 
 /// Where block `b` comes from, and its checksum.
-fn choose(views: &[View<'_>], order: &[u8], b: usize, wanted: Option<u32>, terms: Terms) -> Option<Choice> {
+fn choose(views: &[View<'_>], order: &[u8], b: usize, wanted: Option<Sum>, terms: Terms) -> Option<Choice> {
     let in_sync = || order.iter().map(|&i| (i, views[usize::from(i)].digest));
     let others = || {
         views
@@ -307,7 +307,7 @@ fn choose(views: &[View<'_>], order: &[u8], b: usize, wanted: Option<u32>, terms
     // The same holds for a rebuilding replica that was equal.
     for (i, digest) in in_sync().chain(others().filter(|&(i, _)| views[usize::from(i)].whole)) {
         if good(digest, b) {
-            return Some(Choice::Data(Source::Good(i), digest.image.crcs[b]));
+            return Some(Choice::Data(Source::Good(i), digest.image.sum(b)));
         }
         let bit: BlockMask = 1 << b;
         let image = &digest.image;
@@ -319,16 +319,16 @@ fn choose(views: &[View<'_>], order: &[u8], b: usize, wanted: Option<u32>, terms
     }
     for (_, record) in in_sync().filter(|(_, digest)| digest.image.valid >> b & 1 != 0) {
         for (i, digest) in in_sync() {
-            if found(digest, b) == Some(record.image.crcs[b]) {
-                return Some(Choice::Data(Source::Raw(i), record.image.crcs[b]));
+            if found(digest, b) == Some(record.image.sum(b)) {
+                return Some(Choice::Data(Source::Raw(i), record.image.sum(b)));
             }
         }
     }
     if terms.adopt && wanted.is_some() {
-        let lost = terms.given_up.then(|| crc32c(&[0; BLOCK]));
+        let is_lost = |&(kind, crc): &Sum| terms.given_up && crc == kind.of(&[0; BLOCK]);
         let is_first = |digest: &ExtentDigest| digest.first >> b & 1 != 0;
         for (i, digest) in in_sync().filter(|(_, digest)| !is_first(digest)) {
-            if let Some(crc) = found(digest, b).filter(|&crc| Some(crc) != lost) {
+            if let Some(crc) = found(digest, b).filter(|sum| !is_lost(sum)) {
                 return Some(Choice::Data(Source::Raw(i), crc));
             }
         }
@@ -343,6 +343,7 @@ fn choose(views: &[View<'_>], order: &[u8], b: usize, wanted: Option<u32>, terms
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::checksum::crc32c;
 
     fn digest(version: u64, blocks: &[(usize, u32)]) -> ExtentDigest {
         let mut digest = ExtentDigest::default();

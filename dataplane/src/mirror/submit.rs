@@ -87,6 +87,12 @@ impl Mirror {
         self.pump(out);
     }
 
+    /// Sets the kind of the checksums that [`Mirror::submit`] gets from now on.
+    #[inline]
+    pub fn use_crc(&mut self, crc: crate::checksum::Crc) {
+        self.crc = crc;
+    }
+
     /// Splits further pieces off the operation, until `WINDOW` are in flight.
     pub(super) fn feed(&mut self, id: u32, crcs: &[u32]) {
         let first = self.ops[id as usize].next;
@@ -142,6 +148,7 @@ impl Mirror {
             if kind == PieceKind::Write {
                 let (at, n) = (usize::from(place.first), usize::from(place.count));
                 copy_crcs(&mut piece.crcs[at..at + n], &crcs[from..from + n]);
+                piece.crc = self.crc;
             }
             self.enter(p);
         }

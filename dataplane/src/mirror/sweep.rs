@@ -197,7 +197,7 @@ impl Mirror {
         image.zero |= older.image.zero & blocks;
         image.lost |= older.image.lost & blocks;
         for b in (0..image.crcs.len()).filter(|b| blocks >> b & 1 != 0) {
-            image.crcs[b] = older.image.crcs[b];
+            image.set_sum(b, older.image.sum(b));
         }
         let (epoch, image, write) = (*epoch, *image, older.image.valid & blocks);
         let data = self.page(t, e, 0);

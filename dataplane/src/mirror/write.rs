@@ -61,6 +61,7 @@ impl Mirror {
                     version: piece.version,
                     epoch: piece.epoch,
                     crcs: piece.crcs,
+                    crc: piece.crc,
                     data,
                 }
             };

@@ -23,6 +23,16 @@ impl Plane {
         Ok(())
     }
 
+    /// Makes the owners of this node write with CRC-32U, which raises their disks to format 3. All nodes must know that format.
+    pub fn upgrade(&self) {
+        self.send_all(|| Command::Upgrade);
+    }
+
+    /// Tells the store of a disk that had no volatile cache that it has one now. It flushes, and sends real flushes from then on.
+    pub fn cache_appeared(&self, index: DiskIndex) {
+        self.send(self.owner(index.0), Command::CacheAppeared(index));
+    }
+
     /// Takes a disk out of service as if it had failed: all further requests to it are refused.
     /// [`Event::DiskFailed`](super::Event::DiskFailed) follows when its last I/O has ended and the device is closed.
     pub fn fail_disk(&self, index: DiskIndex) {

@@ -14,6 +14,13 @@ impl Shard {
             }
             Command::DiskUp(up) => self.disk_up(up),
             Command::DiskDown(disk) => self.disk_down(disk),
+            Command::Upgrade => self.ops.crc = crate::checksum::Crc::U,
+            Command::CacheAppeared(disk) => {
+                if let Some(served) = self.local_disks.store_mut(disk) {
+                    served.store.set_write_through(false);
+                    self.touch(disk);
+                }
+            }
             Command::FailDisk(disk) => self.fail_disk(disk),
             Command::CloseDisk(disk, reply) => self.close_disk(disk, reply),
             Command::DropChunks(disk, chunks, generation) => self.drop_chunks(disk, chunks, generation),

@@ -144,7 +144,7 @@ impl LocalDisks {
 
     /// Whether any store has requests in flight.
     pub(super) fn has_in_flight(&self) -> bool {
-        self.stores().any(|(_, served)| !served.store.idle())
+        self.stores().any(|(_, served)| served.store.is_busy())
     }
 
     /// Returns the stores and devices. The caller keeps them for as long as a device may use their memory.
@@ -164,7 +164,8 @@ impl Shard {
         );
         let local_disk = match service {
             DiskService::Null => LocalDisk::Null(Box::new(up)),
-            DiskService::Store(store, mut disk) => {
+            DiskService::Store(mut store, mut disk) => {
+                store.set_write_through(disk.info().is_write_through());
                 disk.attach(&mut self.ring, u32::from(up.index.0))?;
                 if disk.info().direct {
                     self.lending.register(&mut self.ring);

@@ -406,6 +406,7 @@ fn null_reply(up: &DiskUp, request: &Request) -> Reply {
             bad: 0,
             lost: 0,
             crcs: [0; BLOCKS_PER_EXTENT],
+            crc_u: 0,
         },
         Request::Digest { .. } => Reply::Digest {
             given_up: false,

@@ -1,7 +1,8 @@
 //! Admission: validates requests, orders them, and limits how many run at once.
 
 use super::ops::{self, Step};
-use super::{Effect, Store, Tag, codec, refused};
+use super::{Effect, Store, Tag, carry, codec, refused};
+use crate::checksum::Crc;
 use crate::history::HEAD;
 use crate::ids::block_mask;
 use crate::replica::{Header, Request, Status};
@@ -77,6 +78,8 @@ impl Store {
         let Some(i) = self.ops.take(tag.0, header, request) else {
             return false;
         };
+        self.ops[i].may_carry =
+            matches!(request, Request::Write { span, crc: Crc::U, .. } if span.count <= carry::BLOCKS_MAX);
         if mask == 0 {
             self.ops[i].place = place;
             self.advance(i, out);

@@ -13,6 +13,9 @@ use crate::planted::{self, Bug};
 
 /// Milliseconds without a write after which a chunk is marked clean.
 pub(super) const CLEAN_AFTER_MS: u64 = 5000;
+/// Milliseconds without a flush after which the store flushes for carried writes and marks of first writes. The rounds of
+/// owners come sooner.
+const FLUSH_AFTER_MS: u64 = 1500;
 /// Chunks examined per call.
 const EXAMINED_MAX: usize = 256;
 
@@ -63,6 +66,12 @@ impl Store {
             return;
         }
         self.thin.iter_mut().for_each(thin::Thin::relax);
+        // Clean marks that come once a second share their journal blocks.
+        let cleaned_ms = if self.log.is_some() {
+            now_ms / 1000 * 1000
+        } else {
+            now_ms
+        };
         for _ in 0..EXAMINED_MAX.min(self.tables.watched()) {
             let Some(place) = self.tables.next_watched() else {
                 break;
@@ -73,7 +82,7 @@ impl Store {
                 && chunk.writers == 0
                 && !chunk.cleaning
                 && (chunk.newest <= stable || planted::on(Bug::CleanAboveStable))
-                && now_ms >= chunk.written_ms + CLEAN_AFTER_MS;
+                && cleaned_ms >= chunk.written_ms + CLEAN_AFTER_MS;
             if idle {
                 chunk.cleaning = self.flusher.clean(place, chunk.writes);
             }
@@ -88,7 +97,11 @@ impl Store {
                 }
             }
         }
-        self.flush_first_writes();
+        let is_overdue = now_ms >= self.flusher.sent_ms + FLUSH_AFTER_MS;
+        if is_overdue {
+            self.carry.hurry();
+        }
+        self.flush_first_writes(is_overdue);
         self.journal_standings(out);
         self.free_dropped(out);
         self.pump(out);

@@ -1,8 +1,12 @@
 //! Pages of extent records in memory, within a fixed budget.
 //!
 //! A frame is free, loading, clean or dirty. Only clean frames that no checkpoint is writing are given to other pages;
-//! the clock algorithm chooses which. A dirty frame becomes clean when a checkpoint has copied it.
+//! the clock algorithm chooses which. A dirty frame becomes clean when a checkpoint has copied it. A frame also
+//! stays until the log has its changed records.
 
+use std::collections::VecDeque;
+
+use super::codec::RECORDS_PER_PAGE;
 use super::ops::List;
 
 /// The smallest cache, frames.
@@ -29,6 +33,8 @@ struct Frame {
     /// A checkpoint is writing a copy, which is not on the disk yet.
     writing: bool,
     recent: bool,
+    /// The records that the log has not got yet.
+    changed: u32,
     /// Operations that wait for the page to be loaded.
     waiters: List,
 }
@@ -47,6 +53,8 @@ pub(super) enum Found {
 pub(super) struct Cache {
     frames: Vec<Frame>,
     of_page: Vec<u32>,
+    /// The frames with changed records, oldest first.
+    changed: VecDeque<u32>,
     hand: usize,
     dirty: usize,
     loading: usize,
@@ -62,11 +70,13 @@ impl Cache {
             dirty: false,
             writing: false,
             recent: false,
+            changed: 0,
             waiters: List::EMPTY,
         };
         Cache {
             frames: (0..frames).map(|_| frame()).collect(),
             of_page: vec![NO_FRAME; pages as usize],
+            changed: VecDeque::with_capacity(frames),
             hand: 0,
             dirty: 0,
             loading: 0,
@@ -112,7 +122,7 @@ impl Cache {
             let frame = &mut self.frames[f];
             match frame.held {
                 Held::Loading => continue,
-                Held::Page if frame.dirty || frame.writing => continue,
+                Held::Page if frame.dirty || frame.writing || frame.changed != 0 => continue,
                 Held::Page if frame.recent => {
                     frame.recent = false;
                     continue;
@@ -180,16 +190,83 @@ impl Cache {
         self.frames[f as usize].page
     }
 
-    /// Whether any frame is dirty, and whether half of them are.
-    #[inline]
-    pub(super) fn is_dirty(&self) -> (bool, bool) {
-        (self.dirty > 0, self.dirty * 2 > self.frames.len())
+    /// The number of frames.
+    pub(super) fn frames(&self) -> usize {
+        self.frames.len()
     }
 
-    /// Lists the dirty frames in the order of their pages.
+    /// The number of dirty frames.
+    #[inline]
+    pub(super) fn dirty(&self) -> usize {
+        self.dirty
+    }
+
+    pub(super) fn is_frame_dirty(&self, f: u32) -> bool {
+        self.frames[f as usize].dirty
+    }
+
+    /// Whether every page can have a frame.
+    #[inline]
+    pub(super) fn holds_all(&self) -> bool {
+        self.frames.len() >= self.of_page.len()
+    }
+
+    /// Whether pages compete for frames, and more than so many quarters of these are dirty.
+    #[inline]
+    pub(super) fn is_dirty_over(&self, quarters: usize) -> bool {
+        !self.holds_all() && self.dirty * 4 > self.frames.len() * quarters
+    }
+
+    /// Notes that the log has to get the record of a slot.
+    #[inline]
+    pub(super) fn note_change(&mut self, f: u32, slot: u32) {
+        let changed = &mut self.frames[f as usize].changed;
+        if *changed == 0 {
+            self.changed.push_back(f);
+        }
+        *changed |= 1 << (slot as usize % RECORDS_PER_PAGE);
+    }
+
+    /// The number of frames with changed records.
+    pub(super) fn changed_frames(&self) -> usize {
+        self.changed.len()
+    }
+
+    /// Takes a changed record of the oldest such frame. Returns the frame, the record's index, and whether it was the last.
+    pub(super) fn next_change(&mut self) -> (u32, usize, bool) {
+        let f = self.changed[0];
+        let changed = &mut self.frames[f as usize].changed;
+        let record = changed.trailing_zeros() as usize;
+        *changed &= *changed - 1;
+        let is_last = *changed == 0;
+        if is_last {
+            self.changed.pop_front();
+        }
+        (f, record, is_last)
+    }
+
+    /// Forgets the changed records: all dirty pages are about to be written.
+    pub(super) fn forget_changes(&mut self) {
+        self.changed
+            .drain(..)
+            .for_each(|f| self.frames[f as usize].changed = 0);
+    }
+
+    /// Gives the next frame to a page that an opening has read. Returns `None` if not more than `spare` frames are left.
+    pub(super) fn fill(&mut self, page: u32, spare: usize) -> Option<u32> {
+        let f = self.hand;
+        if f + spare >= self.frames.len() || self.frames[f].held != Held::Nothing {
+            return None;
+        }
+        self.hand = (f + 1) % self.frames.len();
+        (self.frames[f].page, self.frames[f].held) = (page, Held::Page);
+        self.of_page[page as usize] = f as u32;
+        Some(f as u32)
+    }
+
+    /// Lists the dirty frames.
     pub(super) fn list_dirty(&self, frames: &mut Vec<u32>) {
         frames.extend((0..self.frames.len() as u32).filter(|&f| self.frames[f as usize].dirty));
-        frames.sort_unstable_by_key(|&f| self.page(f));
     }
 
     /// How often a page was in memory, and how often it was read.

@@ -7,7 +7,8 @@ use super::codec::{ChunkState, RECORD, RECORDS_PER_PAGE, Record};
 use super::findings::Findings;
 pub use super::findings::{FINDINGS_MAX, Finding};
 use super::layout::Layout;
-use super::load::{LoadError, copy_is_intact, load};
+use super::load::{LoadError, copy_is_intact};
+use super::replay::load;
 use super::slots::WINDOW;
 use crate::disk::{BlockIo, IoError};
 use crate::ids::{BLOCK, DiskUuid, EXTENT, EXTENTS_PER_REGION};
@@ -111,6 +112,7 @@ fn walk(
     let mut found = vec![0u32; loaded.chunks.len()];
     let slots = loaded.layout.superblock.slots;
     let mut data = vec![0; EXTENT];
+    let log: Vec<_> = loaded.header.log.iter().flat_map(|log| log.used_runs()).collect();
     loaded.scan(io, super::load::Pages::All, |io, first, page, _| {
         let mut free = Vec::with_capacity(RECORDS_PER_PAGE);
         for (slot, bytes) in loaded.layout.slots_of(first).zip(page.chunks_exact(RECORD)) {
@@ -119,7 +121,10 @@ fn walk(
                     // Skip free slots that may legitimately hold data. Those of announced windows are zeroed on open.
                     // After records were lost, the others are zeroed before their window is announced.
                     let window = slot / WINDOW;
-                    if window < loaded.header.zeroed && !loaded.windows.contains(&window) {
+                    if window < loaded.header.zeroed
+                        && !loaded.windows.contains(&window)
+                        && !log.iter().any(|run| run.contains(&slot))
+                    {
                         free.push(slot);
                     }
                     continue;
@@ -179,7 +184,7 @@ fn walk(
                             block: b,
                         });
                     }
-                } else if crate::checksum::crc32c(block) == record.image.crcs[usize::from(b)] {
+                } else if record.image.sum(b.into()).0.of(block) == record.image.crcs[usize::from(b)] {
                 } else if doubtful {
                     report.in_doubt += 1;
                 } else {

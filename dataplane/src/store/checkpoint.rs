@@ -7,9 +7,12 @@
 //! durable. Requests go on meanwhile: a page that they change after it was copied stays dirty for the next checkpoint,
 //! and its journal entries lie after the new tail. Tables may be newer than the tail, since replay writes whole new
 //! states in order.
+//!
+//! A disk with a log first has rounds of its blocks. It writes only the pages that these ask for, and no tables (`log.rs`).
 
 use super::codec::{CHUNK_ENTRY, CheckpointHeader, NO_WINDOW, VOLUME_ENTRY, WINDOWS};
 use super::layout::{CHUNKS_PER_BLOCK, VOLUMES_PER_BLOCK};
+use super::log::Log;
 use super::{Effect, Failure, Kind, Store, token};
 use crate::checksum::crc32c;
 use crate::disk::{Completion, Io};
@@ -17,7 +20,7 @@ use crate::ids::BLOCK;
 use crate::planted::{self, Bug};
 
 /// Pages copied and written in one round.
-pub(super) const ROUND: usize = 64;
+pub(super) const ROUND: usize = 256;
 /// Table blocks written at once.
 pub(super) const TABLE_BLOCKS: usize = 16;
 /// Where the pages that are read back begin, among those of the checkpoint.
@@ -25,7 +28,7 @@ const READ_BACK: usize = ROUND + TABLE_BLOCKS + 1;
 /// Pages of the arena that a checkpoint uses: copies, table blocks, the header, the pages that are read back.
 pub(super) const PAGES: usize = READ_BACK + ROUND;
 /// Maximum number of adjacent pages that are written or read back in one I/O.
-const RUN: usize = 16;
+const RUN: usize = 64;
 
 /// The phase of a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +46,8 @@ enum Phase {
     Tables,
     /// Flushing the tables and the journal blocks that they reflect.
     TablesFlush,
+    /// Waiting for the release of the writes that the journal carries before the new tail.
+    Carried,
     /// Writing the header.
     Header,
     /// Flushing the header.
@@ -62,11 +67,11 @@ pub(super) struct Checkpoint {
     /// The windows as they were at the tail.
     windows: [u32; WINDOWS],
     zeroed: u32,
-    /// Dirty frames at the start, in the order of their pages, and how many of them are done.
+    /// The dirty frames that are to be written, and how many of them are done.
     frames: Vec<u32>,
     done: usize,
-    /// The present round: frame and page.
-    round: Vec<(u32, u32)>,
+    /// The present round: where each block goes, and its frame unless it is of the log.
+    round: Vec<(u64, Option<u32>)>,
     ios: usize,
     volumes: u32,
     chunks: u32,
@@ -87,7 +92,7 @@ impl Checkpoint {
             tail_hash: [0; 32],
             windows: [NO_WINDOW; WINDOWS],
             zeroed: 0,
-            frames: Vec::with_capacity(frames),
+            frames: Vec::with_capacity(2 * frames),
             done: 0,
             round: Vec::with_capacity(ROUND),
             ios: 0,
@@ -120,20 +125,23 @@ impl Checkpoint {
 }
 
 impl Store {
-    /// Begins a checkpoint when half of the ring or of the page frames is used up.
+    /// Begins a checkpoint when half of the ring is used up, or frames become scarce.
     #[inline]
     pub(super) fn pace_checkpoint(&mut self, out: &mut Vec<Effect>) {
-        let (dirty, half_dirty) = self.cache.is_dirty();
+        let is_scarce = match self.log {
+            Some(_) => self.cache.is_dirty_over(3),
+            None => self.cache.dirty() * 2 > self.cache.frames(),
+        };
         let due = self.journal.ring_used() * 2 > self.journal.ring()
-            || half_dirty
-            || (dirty && self.ops.is_frame_awaited());
+            || is_scarce
+            || self.ops.is_frame_awaited() && self.cache.dirty() + self.cache.changed_frames() > 0;
         if due && self.checkpoint.idle() {
             self.begin_checkpoint(out);
         }
     }
 
     #[cold]
-    fn begin_checkpoint(&mut self, out: &mut Vec<Effect>) {
+    pub(super) fn begin_checkpoint(&mut self, out: &mut Vec<Effect>) {
         if self.journal.pending() {
             self.close_batch(out);
         }
@@ -142,15 +150,44 @@ impl Store {
         (cp.windows, cp.zeroed) = self.windows.state();
         cp.frames.clear();
         cp.done = 0;
-        if !planted::on(Bug::FreeJournalEarly) {
-            self.cache.list_dirty(&mut cp.frames);
+        self.carry.hurry();
+        if self.begin_log() && !planted::on(Bug::FreeJournalEarly) {
+            self.cache.list_dirty(&mut self.checkpoint.frames);
         }
         self.next_round(out);
     }
 
-    /// Copies the next pages, or begins the tables if there are none.
+    /// Writes the next blocks of the log. They count only from the header on, so they need not wait for the journal.
+    fn log_round(&mut self, out: &mut Vec<Effect>) {
+        let (first, mut frames) = (
+            self.checkpoint.first_page,
+            std::mem::take(&mut self.checkpoint.frames),
+        );
+        let (mut second_copies, mut count) = ([0; ROUND / 2], 0);
+        self.checkpoint.round.clear();
+        while count < ROUND / 2 && self.log.as_ref().is_some_and(Log::has_more) {
+            let [offset, second] = self.append_log(first + count, &mut frames);
+            self.checkpoint.round.push((offset, None));
+            (second_copies[count], count) = (second, count + 1);
+        }
+        for (k, &offset) in second_copies[..count].iter().enumerate() {
+            self.arena.copy_page(first + k, first + count + k);
+            self.checkpoint.round.push((offset, None));
+        }
+        (self.checkpoint.frames, self.checkpoint.phase) = (frames, Phase::RoundWrite);
+        self.each_run(Kind::PageWrite, out);
+    }
+
+    /// Goes on with the log, or copies the next pages, or begins the tables if there are none.
     fn next_round(&mut self, out: &mut Vec<Effect>) {
+        if self.log.as_ref().is_some_and(Log::has_more) {
+            return self.log_round(out);
+        }
         let cp = &mut self.checkpoint;
+        if cp.done == 0 {
+            cp.frames.sort_unstable_by_key(|&frame| self.cache.page(frame));
+            cp.frames.dedup();
+        }
         if cp.done == cp.frames.len() {
             return self.begin_tables(out);
         }
@@ -159,7 +196,8 @@ impl Store {
         for k in 0..count {
             let frame = cp.frames[cp.done + k];
             self.arena.copy_page(frame as usize, cp.first_page + k);
-            cp.round.push((frame, self.cache.page(frame)));
+            cp.round
+                .push((self.layout.page_at(self.cache.page(frame)), Some(frame)));
             self.cache.begin_write(frame);
         }
         cp.done += count;
@@ -192,12 +230,12 @@ impl Store {
         let cp = &mut self.checkpoint;
         let mut k = 0;
         while k < cp.round.len() {
-            let page = cp.round[k].1;
+            let (offset, frame) = cp.round[k];
             let mut n = 1;
-            while n < RUN && k + n < cp.round.len() && cp.round[k + n].1 == page + n as u32 {
+            while n < RUN && k + n < cp.round.len() && cp.round[k + n].0 == offset + (n * BLOCK) as u64 {
                 n += 1;
             }
-            let (offset, len) = (self.layout.page_at(page), (n * BLOCK) as u32);
+            let len = (n * BLOCK) as u32;
             let io = if kind == Kind::PageWrite {
                 Io::Write {
                     offset,
@@ -209,11 +247,15 @@ impl Store {
                     offset,
                     len,
                     data: self.arena.payload(cp.first_page + READ_BACK + k),
-                    crcs: false,
+                    crcs: None,
                 }
             };
             cp.ios += 1;
-            self.counters.pages_home += if kind == Kind::PageWrite { n as u64 } else { 0 };
+            self.counters.pages_home += if kind == Kind::PageWrite && frame.is_some() {
+                n as u64
+            } else {
+                0
+            };
             out.push(Effect::Io {
                 token: token(kind, 0, 0, n as u8, k as u32),
                 io,
@@ -260,8 +302,8 @@ impl Store {
                 self.flusher.flush_for_checkpoint(0);
             }
             Phase::RoundVerify => {
-                for k in 0..self.checkpoint.round.len() {
-                    self.cache.end_write(self.checkpoint.round[k].0);
+                for frame in self.checkpoint.round.iter().filter_map(|&(_, frame)| frame) {
+                    self.cache.end_write(frame);
                 }
                 self.ops.frame_freed();
                 self.next_round(out);
@@ -277,8 +319,13 @@ impl Store {
 
     fn begin_tables(&mut self, out: &mut Vec<Effect>) {
         let cp = &mut self.checkpoint;
-        cp.volumes = self.tables.volumes_in_use().len() as u32;
-        cp.chunks = self.tables.in_use().len() as u32;
+        (cp.volumes, cp.chunks) = match self.log {
+            Some(_) => (0, 0),
+            None => (
+                self.tables.volumes_in_use().len() as u32,
+                self.tables.in_use().len() as u32,
+            ),
+        };
         cp.block = 0;
         cp.hasher = self.seed.table_hasher();
         cp.phase = Phase::Tables;
@@ -335,8 +382,20 @@ impl Store {
         });
     }
 
+    /// Carried writes were released.
+    pub(super) fn resume_checkpoint(&mut self, out: &mut Vec<Effect>) {
+        if self.checkpoint.phase == Phase::Carried {
+            self.write_header(out);
+        }
+    }
+
     fn write_header(&mut self, out: &mut Vec<Effect>) {
         let cp = &mut self.checkpoint;
+        if self.carry.oldest().is_some_and(|oldest| oldest < cp.tail) && !planted::on(Bug::TailPassesCarried)
+        {
+            cp.phase = Phase::Carried;
+            return;
+        }
         let header = CheckpointHeader {
             sequence: cp.sequence,
             tail: cp.tail,
@@ -349,6 +408,7 @@ impl Store {
             tables: *cp.hasher.finalize().as_bytes(),
             windows: cp.windows,
             zeroed: cp.zeroed,
+            log: self.log.as_ref().map(|log| log.place),
         };
         let page = cp.first_page + ROUND + TABLE_BLOCKS;
         header.encode(&self.seed, cp.area as u32, self.arena.bytes_mut(page, 1));
@@ -398,6 +458,7 @@ impl Store {
         for place in 0..self.tables.in_use().len() {
             let stable = self.stable_of(place as u32);
             let chunk = &mut self.tables.chunks[place];
+            let before = chunk.entry;
             if chunk.newest <= stable || planted::on(Bug::CleanAboveStable) {
                 chunk.entry.dirty = 0;
                 chunk.marked = 0;
@@ -405,12 +466,15 @@ impl Store {
             // The next opening finds these regions as this one did.
             chunk.entry.dirty |= chunk.untorn & chunk.entry.in_doubt;
             chunk.entry.in_doubt &= !chunk.untorn;
+            if chunk.entry != before {
+                self.tables.changed_chunks.note(place as u32);
+            }
             self.tables.recount(place as u32);
         }
         // Free slots are durably zero then, too.
         self.windows.withdraw();
         self.checkpoint.last = true;
         self.begin_checkpoint(out);
-        self.send_flush(out);
+        self.flush_batch(out);
     }
 }

@@ -13,8 +13,10 @@ use crate::replica::{ChunkRef, Crcs, ExtentImage};
 
 /// The format of a new disk, and the version in checkpoints, journal blocks and marks.
 pub const FORMAT_VERSION: u32 = 1;
-/// The format of a disk that may have records above epoch zero, and the newest that this program reads.
+/// The format of a disk that may have records above epoch zero.
 pub const FORMAT_EPOCHS: u32 = 2;
+/// The format of a disk that may have CRC-32U, carried writes and a log, and the newest that this program reads.
+pub const FORMAT_LOG: u32 = 3;
 /// Bytes of an extent record.
 pub const RECORD: usize = 128;
 /// Records of a page.
@@ -180,7 +182,7 @@ impl Superblock {
         }
         let version = get_u32(b, 8);
         let intact = blake3::hash(&b[..BLOCK - 32]).as_bytes()[..] == b[BLOCK - 32..BLOCK];
-        if intact && version > FORMAT_EPOCHS {
+        if intact && version > FORMAT_LOG {
             return Err(SuperError::Newer(version));
         }
         if !intact || version < FORMAT_VERSION {
@@ -201,6 +203,35 @@ impl Superblock {
 /// Highest sequence of a checkpoint or journal block. No disk gets that far, so a structure with a higher one is
 /// damaged.
 pub(super) const SEQUENCE_MAX: u64 = 1 << 62;
+
+/// Most runs of slots that a log takes.
+pub const LOG_RUNS: usize = 256;
+
+/// Where a disk's log is, and which of its blocks count (`log.rs`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogPlace {
+    /// Most blocks that count. The ring has twice as many, and is there twice.
+    pub window: u32,
+    /// The sequence of the first block that counts.
+    pub tail: u64,
+    /// The sequence of the next block.
+    pub head: u64,
+    /// Its slots, each run as the first and their number. Unused runs are zero.
+    pub runs: [(u32, u32); LOG_RUNS],
+}
+
+impl LogPlace {
+    /// The number of its slots.
+    pub fn slots(&self) -> u32 {
+        self.window / (BLOCKS_PER_EXTENT as u32 / 4)
+    }
+
+    /// The runs in use.
+    pub fn used_runs(&self) -> impl Iterator<Item = std::ops::Range<u32>> {
+        let used = self.runs.iter().take_while(|(_, count)| *count > 0);
+        used.map(|&(first, count)| first..first.saturating_add(count))
+    }
+}
 
 /// The header of a checkpoint area. It is written last: if it is intact, so are the tables, the record pages and the
 /// tail.
@@ -229,6 +260,8 @@ pub struct CheckpointHeader {
     /// Number of leading windows whose free slots are all zero. The others may hold old data, because records were
     /// lost.
     pub zeroed: u32,
+    /// The log. If there is one, it has the tables, and the area has none.
+    pub log: Option<LogPlace>,
 }
 
 impl CheckpointHeader {
@@ -251,6 +284,15 @@ impl CheckpointHeader {
             put(b, 144 + 4 * n, &window.to_le_bytes());
         }
         put(b, 160, &self.zeroed.to_le_bytes());
+        if let Some(log) = &self.log {
+            put(b, 164, &log.window.to_le_bytes());
+            put(b, 168, &log.tail.to_le_bytes());
+            put(b, 176, &log.head.to_le_bytes());
+            for (n, (first, count)) in log.runs.iter().enumerate() {
+                put(b, 192 + 8 * n, &first.to_le_bytes());
+                put(b, 196 + 8 * n, &count.to_le_bytes());
+            }
+        }
         let hash = seed.hash(&b[..BLOCK], BLOCK - 32);
         put(b, BLOCK - 32, &hash);
     }
@@ -275,6 +317,12 @@ impl CheckpointHeader {
             tables: get_hash(b, 112),
             windows: std::array::from_fn(|n| get_u32(b, 144 + 4 * n)),
             zeroed: get_u32(b, 160),
+            log: (get_u32(b, 164) != 0).then(|| LogPlace {
+                window: get_u32(b, 164),
+                tail: get_u64(b, 168),
+                head: get_u64(b, 176),
+                runs: std::array::from_fn(|n| (get_u32(b, 192 + 8 * n), get_u32(b, 196 + 8 * n))),
+            }),
         })
     }
 }
@@ -503,6 +551,7 @@ impl Record {
                 put(b, 28, &r.chunk.incarnation.to_le_bytes());
                 put(b, 32, &r.extent.to_le_bytes());
                 put(b, 34, &r.first.to_le_bytes());
+                put(b, 38, &r.image.crc_u.to_le_bytes());
                 put(b, 40, &r.epoch.0.to_le_bytes());
                 put(b, 48, &r.above.0.to_le_bytes());
                 for (i, crc) in r.image.crcs.iter().enumerate() {
@@ -570,6 +619,7 @@ impl Record {
                 zero,
                 lost,
                 crcs,
+                crc_u: get_u16(b, 38),
             },
         }))
     }

@@ -1,10 +1,12 @@
 //! Handling of I/O completions.
 
 use super::codec::{RECORD, RECORDS_PER_PAGE, Record};
-use super::ops::{List, Step};
+use super::ops::{List, NIL, Step};
 use super::thin::ZEROS;
 use super::{Effect, Failure, Kind, Store};
+use crate::checksum::Crc;
 use crate::disk::{Completion, IoError};
+use crate::planted::{self, Bug};
 use crate::replica::{Reply, Request, Status};
 
 impl Store {
@@ -82,11 +84,19 @@ impl Store {
         }
         match op.step {
             Step::Under => {
+                // Only an owner that writes CRC-32U knows this reply.
+                let is_durable = (self.flusher.is_write_through || planted::on(Bug::DurableWithCache))
+                    && matches!(op.request, Some(Request::Write { crc: Crc::U, .. }));
+                let reply = if is_durable { Reply::Durable } else { Reply::Done };
+                if op.copy != NIL {
+                    return self.answer_carried(i, reply, out);
+                }
                 if op.marks != 0 {
                     self.first_written(i);
                 }
-                self.end(i, Reply::Done, out);
+                self.end(i, reply, out);
             }
+            Step::Carried => self.arrived_home(out),
             Step::Zeroing if matches!(op.request, Some(Request::Settle { .. })) => self.holes_zeroed(i),
             Step::Zeroing => self.wait_flush(i, 0, Step::ZeroFlush),
             step => unreachable!("no data I/O is in flight in {step:?}"),
@@ -94,7 +104,7 @@ impl Store {
     }
 
     #[inline]
-    fn journal_completed(&mut self, sequence: u64, ok: bool, out: &mut Vec<Effect>) {
+    fn journal_completed(&mut self, number: u64, ok: bool, out: &mut Vec<Effect>) {
         if !ok || self.failed.is_some() {
             self.journal.failed();
             self.fail(Failure::Journal, out);
@@ -102,10 +112,14 @@ impl Store {
         }
         let mut done = List::EMPTY;
         self.journal
-            .written(sequence, |waiters| self.ops.append(&mut done, waiters));
+            .written(number, |waiters| self.ops.append(&mut done, waiters));
         while let Some(i) = self.ops.pop(&mut done) {
             self.ops[i].journaling = false;
             self.changed(i, out);
+        }
+        if self.flusher.is_write_through {
+            self.journal.flushed(self.journal.complete());
+            self.send_home(out);
         }
         self.ready_flush();
         self.clear_marks(out);

@@ -4,7 +4,7 @@
 //! A digest is not ordered with other operations: the owner locks the range if it needs a stable result.
 
 use super::codec::ExtentRecord;
-use super::ops::Step;
+use super::ops::{NIL, Step};
 use super::tables::{ABSENT, Chunk, EMPTY};
 use super::{Effect, Failure, Kind, Store, token};
 use crate::disk::{Completion, Io};
@@ -48,7 +48,11 @@ impl Store {
             let Some((digest, slot)) = self.digest_extent(i, &chunk, extent, epoch, out) else {
                 return;
             };
-            let valid = digest.image.valid;
+            // The slot may not have carried data yet. Reads check that, and so did the write.
+            let carried = self
+                .ops
+                .blocks_of(place, extent, |op| op.copy != NIL && op.slot == slot);
+            let valid = digest.image.valid & !carried;
             self.ops[i]
                 .digest
                 .as_mut()
@@ -125,11 +129,13 @@ impl Store {
 
     fn verify(&mut self, i: u32, slot: u32, n: u8, first: u8, count: u8, out: &mut Vec<Effect>) {
         self.ops[i].ios += 1;
+        let digest = self.ops[i].digest.as_ref().expect("the digest should exist");
         out.push(Effect::Io {
             token: token(Kind::Verify, n, first, count, i),
             io: Io::Verify {
                 offset: self.layout.block_at(slot, first),
                 len: u32::from(count) * BLOCK as u32,
+                crc_u: digest[usize::from(n)].image.crc_u >> first,
             },
         });
     }

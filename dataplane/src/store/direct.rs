@@ -8,7 +8,7 @@ use super::codec::RECORDS_PER_PAGE;
 use super::{Kind, Store, token};
 use crate::disk::{Completion, Token};
 use crate::history::HEAD;
-use crate::ids::Version;
+use crate::ids::{BlockMask, Version};
 use crate::replica::{Crcs, Header, Span, View};
 
 /// Where the blocks of a read are.
@@ -25,6 +25,8 @@ pub struct Location {
 pub struct Located {
     /// Where they are.
     pub location: Location,
+    /// The blocks that have CRC-32U, counted from the first of the read.
+    pub crc_u: BlockMask,
     crcs: Crcs,
     first: u8,
     count: u8,
@@ -73,6 +75,7 @@ impl Store {
                 version: record.image.version,
             },
             crcs: record.image.crcs,
+            crc_u: record.image.crc_u >> span.first,
             first: span.first,
             count: span.count,
             page,

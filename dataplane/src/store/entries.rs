@@ -1,10 +1,10 @@
-//! Encoding of journal blocks and their entries. As in `codec.rs`, all input is untrusted.
+//! Encoding of the blocks of journal and log, and of their entries. As in `codec.rs`, all input is untrusted.
 
 use super::codec::{
     CHUNK_ENTRY, ChunkEntry, FORMAT_VERSION, RECORD, SEQUENCE_MAX, Seed, VOLUME_ENTRY, VolumeEntry, get_hash,
     get_u32, get_u64, get_u128, put,
 };
-use crate::ids::BLOCK;
+use crate::ids::{BLOCK, BLOCKS_PER_EXTENT};
 
 /// Bytes of a journal block's header.
 pub const JOURNAL_HEADER: usize = 128;
@@ -15,8 +15,18 @@ pub(crate) const RECORDS_PER_JOURNAL_BLOCK: usize = (BLOCK - JOURNAL_HEADER) / E
 /// Bytes of the entry for a chunk.
 pub(super) const CHUNK_CHANGE: usize = ENTRY_HEADER + CHUNK_ENTRY;
 
+/// Bytes of the entry for a carried block.
+pub(super) const CARRIED_ENTRY: usize = ENTRY_HEADER;
+/// What a block of the log has in place of its predecessor's hash.
+pub(super) const LOG_PREVIOUS: [u8; 32] = [b'L'; 32];
+
 const ENTRY_HEADER: usize = 16;
 const JOURNAL_MAGIC: u64 = u64::from_le_bytes(*b"UniBodyJ");
+
+/// Whether a block begins like one of the journal.
+pub(super) fn looks_like_header(block: &[u8]) -> bool {
+    get_u64(block, 0) == JOURNAL_MAGIC
+}
 
 /// One change in the journal: always the whole new state, so that replaying it twice changes nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +63,15 @@ pub enum Entry<'a> {
         /// The window.
         window: u32,
     },
+    /// The next block of data that follows this journal block belongs into a slot.
+    Carried {
+        /// The slot.
+        slot: u32,
+        /// The block of the slot.
+        block: u8,
+        /// The CRC-32U of the data.
+        crc: u32,
+    },
 }
 
 impl Entry<'_> {
@@ -63,7 +82,7 @@ impl Entry<'_> {
             Entry::Record { .. } => ENTRY_HEADER + RECORD,
             Entry::Chunk { .. } => CHUNK_CHANGE,
             Entry::Volume { .. } => ENTRY_HEADER + VOLUME_ENTRY,
-            Entry::Window { .. } => ENTRY_HEADER,
+            Entry::Window { .. } | Entry::Carried { .. } => ENTRY_HEADER,
         }
     }
 
@@ -77,6 +96,7 @@ impl Entry<'_> {
             Entry::Chunk { index, .. } => (2, index, 0, 0),
             Entry::Volume { index, .. } => (3, index, 0, 0),
             Entry::Window { index, window } => (4, index, window, 0),
+            Entry::Carried { slot, block, crc } => (5, slot, block.into(), crc),
         };
         put(b, 0, &kind.to_le_bytes());
         put(b, 4, &index.to_le_bytes());
@@ -87,13 +107,13 @@ impl Entry<'_> {
             Entry::Record { bytes, .. } => body[..RECORD].copy_from_slice(&bytes[..]),
             Entry::Chunk { entry, .. } => entry.encode(body),
             Entry::Volume { entry, .. } => entry.encode(body),
-            Entry::Window { .. } => {}
+            Entry::Window { .. } | Entry::Carried { .. } => {}
         }
     }
 }
 
 /// The header of a journal block.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BlockHeader {
     /// Bytes used, header included.
     pub used: u32,
@@ -107,6 +127,8 @@ pub struct BlockHeader {
     pub boot: u128,
     /// Hash of the block before.
     pub previous: [u8; 32],
+    /// The data that the blocks before this one carry is durable in its slots.
+    pub home: u64,
 }
 
 impl BlockHeader {
@@ -122,6 +144,7 @@ impl BlockHeader {
         put(b, 32, &self.flushed.to_le_bytes());
         put(b, 40, &self.boot.to_le_bytes());
         put(b, 56, &self.previous);
+        put(b, 88, &self.home.to_le_bytes());
         b[self.used as usize..BLOCK].fill(0);
         let hash = seed.hash_whole(&b[..self.used as usize]);
         put(b, 96, &hash);
@@ -149,6 +172,7 @@ impl BlockHeader {
             flushed: get_u64(b, 32),
             boot: get_u128(b, 40),
             previous: get_hash(b, 56),
+            home: get_u64(b, 88),
         };
         Some((header, hash))
     }
@@ -190,6 +214,10 @@ impl BlockHeader {
                     VOLUME_ENTRY,
                 ),
                 4 => (Some(Entry::Window { index, window: chunk }), 0),
+                5 if (chunk as usize) < BLOCKS_PER_EXTENT => {
+                    let (slot, block, crc) = (index, chunk as u8, extents);
+                    (Some(Entry::Carried { slot, block, crc }), 0)
+                }
                 _ => return false,
             };
             let Some(entry) = entry else { return false };

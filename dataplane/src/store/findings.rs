@@ -33,6 +33,13 @@ pub enum Finding {
         /// Its sequence.
         sequence: u64,
     },
+    /// A block of the log is damaged.
+    Log {
+        /// Its sequence.
+        sequence: u64,
+        /// So is its second copy.
+        is_lost: bool,
+    },
     /// The disk has lost changes that were durable.
     Behind {
         /// The disk's current position.
@@ -127,6 +134,17 @@ impl fmt::Display for Finding {
                     "journal block {sequence} had been flushed and is damaged: later changes are lost"
                 )
             }
+            Finding::Log {
+                sequence,
+                is_lost: false,
+            } => write!(f, "the first copy of log block {sequence} is damaged"),
+            Finding::Log {
+                sequence,
+                is_lost: true,
+            } => write!(
+                f,
+                "both copies of log block {sequence} are damaged: its changes are lost"
+            ),
             Finding::Behind { found, recorded } => {
                 write!(
                     f,

@@ -7,7 +7,7 @@
 //!
 //! That is right only for the first write. Before a marked block is changed again, its data is flushed, its mark is cleared,
 //! and that is flushed too. Every flush takes the completed first writes one step further, and ticks ask for flushes. So
-//! only a change that follows a first write closely has to wait.
+//! only a change that follows a first write closely has to wait, and a small one is carried instead (`carry.rs`).
 
 use std::collections::VecDeque;
 
@@ -44,6 +44,8 @@ pub(super) struct FirstWrites {
     cleared: Vec<(BlockMask, u64)>,
     /// The highest of these sequences.
     need: u64,
+    /// One of the writes could not have been carried. Probably the next write of its blocks cannot either, and would wait.
+    is_urgent: bool,
 }
 
 impl FirstWrites {
@@ -54,6 +56,7 @@ impl FirstWrites {
             covered: 0,
             cleared: vec![(0, 0); CLEARED],
             need: 0,
+            is_urgent: false,
         }
     }
 
@@ -78,6 +81,7 @@ impl FirstWrites {
 impl Store {
     /// Notes that the data of a write that has set marks is written.
     pub(super) fn first_written(&mut self, i: u32) {
+        self.first_writes.is_urgent |= !self.ops[i].may_carry;
         let (op, waiting) = (&self.ops[i], &mut self.first_writes.waiting);
         if waiting.len() < WAITING_MAX {
             waiting.push_back(Written {
@@ -92,11 +96,26 @@ impl Store {
     }
 
     /// Asks for a flush if that brings marks closer to being cleared.
-    pub(super) fn flush_first_writes(&mut self) {
-        let FirstWrites { waiting, need, .. } = &self.first_writes;
-        if !waiting.is_empty() || *need > self.journal.durable() {
+    pub(super) fn flush_first_writes(&mut self, is_overdue: bool) {
+        let FirstWrites {
+            waiting,
+            need,
+            is_urgent,
+            ..
+        } = &mut self.first_writes;
+        if waiting.is_empty() && *need <= self.journal.durable() {
+            *is_urgent = false;
+        } else if *is_urgent || is_overdue {
             self.flusher.flush_for_marks(*need);
         }
+    }
+
+    /// Whether any of the blocks has a mark, or had one that is not durably cleared.
+    #[inline]
+    pub(super) fn is_first_write(&self, slot: u32, record: &ExtentRecord, blocks: BlockMask) -> bool {
+        let (cleared, need) = self.first_writes.cleared[slot as usize % CLEARED];
+        let cleared = if need > self.journal.durable() { cleared } else { 0 };
+        (record.first | cleared) & record.image.valid & blocks != 0
     }
 
     /// Clears the marks of the first writes that are flushed, as far as the journal has room.

@@ -1,7 +1,7 @@
 //! Device flushes. One flush serves all waiters: guest flushes, dirty marks, freed slots, seals and the checkpoint.
 //!
 //! An operation that needs durable journal blocks first waits until they are written. Only one flush is in flight at a
-//! time; operations that arrive meanwhile wait for the next one.
+//! time; operations that arrive meanwhile wait for the next one. On a device without a volatile cache, a flush ends at once.
 
 use super::ops::{List, Step};
 use super::{Effect, Kind, Store, token};
@@ -21,6 +21,10 @@ pub(super) struct Flusher {
     /// Operations that wait for the flush in flight.
     covered: List,
     in_flight: bool,
+    /// The device has no volatile cache.
+    pub(super) is_write_through: bool,
+    /// When the last flush was sent, as of the last tick.
+    pub(super) sent_ms: u64,
     /// How far the journal was complete when that flush was sent.
     reach: u64,
     /// The checkpoint waits until the journal reaches this sequence, and then for a flush.
@@ -44,6 +48,8 @@ impl Flusher {
             ready: List::EMPTY,
             covered: List::EMPTY,
             in_flight: false,
+            is_write_through: false,
+            sent_ms: 0,
             reach: 0,
             checkpoint: None,
             checkpoint_covered: false,
@@ -107,6 +113,13 @@ impl Store {
         self.flusher.in_flight
     }
 
+    /// Says whether the device's completed writes are durable without a flush. If that ends, the store flushes.
+    pub fn set_write_through(&mut self, is_write_through: bool) {
+        if std::mem::replace(&mut self.flusher.is_write_through, is_write_through) {
+            self.flusher.flush_for_marks(0);
+        }
+    }
+
     pub(super) fn begin_flush(&mut self, i: u32) {
         self.counters.flushes += 1;
         self.wait_flush(i, 0, Step::LastFlush);
@@ -140,17 +153,25 @@ impl Store {
         }
     }
 
-    /// Sends a flush if something waits for one and none is in flight.
-    pub(super) fn send_flush(&mut self, out: &mut Vec<Effect>) {
+    /// Sends a flush if something waits for one and none is in flight. Returns true if it has ended at once.
+    pub(super) fn send_flush(&mut self, out: &mut Vec<Effect>) -> bool {
+        if std::mem::take(&mut self.ops.is_held_up) || self.closing {
+            self.carry.hurry();
+        }
+        // Carried writes will bring a flush soon.
+        let cleaning_min = if self.carry.len() > 0 { CLEANING_MAX / 2 } else { 1 };
         let is_due = |need: Option<u64>| need.is_some_and(|need| need <= self.journal.complete());
         let checkpoint = is_due(self.flusher.checkpoint);
         let wanted = checkpoint
             || is_due(self.flusher.marks)
             || self.flusher.raise
             || !self.flusher.ready.is_empty()
-            || !self.flusher.cleaning.is_empty();
+            || self.flusher.cleaning.len() >= cleaning_min
+            || self
+                .carry
+                .wants_flush(self.journal.complete(), self.flusher.is_write_through);
         if self.flusher.in_flight || !wanted {
-            return;
+            return false;
         }
         self.flusher.covered = self.flusher.ready;
         self.flusher.ready = List::EMPTY;
@@ -161,11 +182,18 @@ impl Store {
         self.first_writes.flush_sent();
         self.flusher.in_flight = true;
         self.flusher.reach = self.journal.complete();
+        self.carry.flush_sent();
+        self.flusher.sent_ms = self.background.now_ms();
+        if self.flusher.is_write_through {
+            self.flushed(out);
+            return true;
+        }
         self.counters.device_flushes += 1;
         out.push(Effect::Io {
             token: token(Kind::Flush, 0, 0, 0, 0),
             io: Io::Flush,
         });
+        false
     }
 
     /// The flush succeeded.
@@ -191,7 +219,9 @@ impl Store {
                 }
                 Step::FreeFlush => self.freed(i, out),
                 Step::LastFlush => self.last_flush(i, out),
-                Step::Ordered | Step::Under | Step::Zeroing | Step::FreeJournal => unreachable!(),
+                Step::Ordered | Step::Under | Step::Zeroing | Step::FreeJournal | Step::Carried => {
+                    unreachable!()
+                }
             }
         }
         if self.flusher.checkpoint_covered {
@@ -202,6 +232,7 @@ impl Store {
         if std::mem::take(&mut self.flusher.raise_covered) {
             self.raise_completed(true, out);
         }
+        self.release_carried(out);
         self.cleaning_flushed(out);
         self.first_writes.flush_ended();
         self.clear_marks(out);

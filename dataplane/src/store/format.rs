@@ -104,6 +104,7 @@ impl super::Store {
             tables: *seed.table_hasher().finalize().as_bytes(),
             windows: [NO_WINDOW; WINDOWS],
             zeroed: ALL_ZEROED,
+            log: None,
         };
         let mut bytes = [0; BLOCK];
         header.encode(&seed, 0, &mut bytes);

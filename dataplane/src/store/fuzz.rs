@@ -39,9 +39,8 @@ pub fn journal_block(bytes: &[u8]) {
         used,
         count,
         sequence: 1,
-        flushed: 0,
         boot: 1,
-        previous: [0; 32],
+        ..BlockHeader::default()
     };
     header.seal(&seed, &mut block);
     let (header, _) = BlockHeader::open(&seed, &block).expect("sealed just now");
@@ -63,6 +62,7 @@ pub fn image(bytes: &[u8]) {
         boot: BootId(7),
         power: PowerId(7),
         cache_bytes: 0,
+        upgrade: true,
         ..OpenOptions::default()
     };
     let _ = Store::open(&mut disk, &options);

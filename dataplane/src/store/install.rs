@@ -1,6 +1,6 @@
 //! An install replaces an extent with the exact image that the owner sends. Resync, repair and adoption use installs.
 
-use super::codec::Record;
+use super::codec::{FORMAT_LOG, Record};
 use super::ops::Step;
 use super::write::Found;
 use super::{Effect, Failure, Store};
@@ -24,6 +24,9 @@ impl Store {
         else {
             unreachable!()
         };
+        if image.crc_u != 0 && !self.has_format(i, FORMAT_LOG, out) {
+            return;
+        }
         let (remove, is_flushed) = (image.version.0 == 0, self.ops[i].step == Step::FreeJournal);
         if remove && is_flushed {
             return self.journal_freeing(i, out);
@@ -52,7 +55,7 @@ impl Store {
         let mut agree = kept & !record.image.valid == 0;
         mask_runs(kept, |first, count| {
             for b in usize::from(first)..usize::from(first + count) {
-                agree &= record.image.crcs[b] == image.crcs[b];
+                agree &= record.image.sum(b) == image.sum(b);
             }
         });
         if !agree {
@@ -84,12 +87,12 @@ impl Store {
         record.image = image;
         for b in 0..16 {
             if image.valid >> b & 1 == 0 {
-                record.image.crcs[b] = 0;
+                record.image.set_sum(b, Default::default());
             }
         }
         self.counters.installs += 1;
-        let need = self.change_record(i, frame, slot, Record::Extent(record));
-        self.wait_journal(i, need);
+        self.change_record(i, frame, slot, Record::Extent(record));
+        self.wait_journal(i);
         self.write_blocks(i, slot, write & !early, data, out);
         // Blocks that are not valid may hold anything; they must be zero before they can be valid again.
         mask_runs(!image.valid, |first, count| {

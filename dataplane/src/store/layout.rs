@@ -3,7 +3,7 @@
 //! `superblock | checkpoint A | checkpoint B | journal | records | data | mark | superblock copy`, in blocks of 4 KiB,
 //! the data aligned to extents. Computed from the superblock alone, and checked before anything is sized by it.
 
-use super::codec::{CHUNK_ENTRY, RECORDS_PER_PAGE, Superblock, VOLUME_ENTRY};
+use super::codec::{CHUNK_ENTRY, LogPlace, RECORDS_PER_PAGE, SEQUENCE_MAX, Superblock, VOLUME_ENTRY};
 use crate::disk::{BlockIo, IoError};
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, CHUNK, EXTENT};
 
@@ -54,7 +54,59 @@ pub fn chunk_capacity(data_bytes: u64) -> u64 {
     (data_bytes.div_ceil(CHUNK) * 4).max(CHUNKS_MIN)
 }
 
+/// Entries of the chunk table in the share of one block of the log.
+pub(super) const LOG_CHUNKS: usize = 32;
+/// Entries of the volume table, which has one more than the chunk table.
+pub(super) const LOG_VOLUMES: usize = LOG_CHUNKS + 1;
+/// Most replicas on any disk: a seal's answer names them all.
+const REPLICAS_MAX: u64 = 1 << 23;
+
 impl Layout {
+    /// The window of this disk's log, in blocks: a quarter of its records.
+    pub fn log_window(&self) -> u32 {
+        (self.superblock.slots * EXTENT as u64).div_ceil(CHUNK) as u32 * 8
+    }
+
+    /// The size of the chunk table. A log makes it 64 times as large.
+    pub fn replicas_max(&self, has_log: bool) -> u64 {
+        match has_log {
+            true => REPLICAS_MAX.min(u64::from(self.log_window()) * LOG_CHUNKS as u64),
+            false => self.superblock.chunk_capacity.into(),
+        }
+    }
+
+    /// Whether a header's log can be that of this disk.
+    pub(super) fn fits(&self, log: &LogPlace) -> bool {
+        let mut runs: Vec<_> = log.used_runs().collect();
+        runs.sort_unstable_by_key(|run| run.start);
+        log.window == self.log_window()
+            && log.head <= SEQUENCE_MAX
+            && log
+                .head
+                .checked_sub(log.tail)
+                .is_some_and(|used| used <= log.window.into())
+            && runs.is_sorted_by(|a, b| a.end <= b.start)
+            && runs.iter().all(|run| u64::from(run.end) <= self.superblock.slots)
+            && runs.iter().map(ExactSizeIterator::len).sum::<usize>() == log.slots() as usize
+    }
+
+    /// The first byte of a copy of the log's block with this sequence, and how many blocks lie in a row from there.
+    pub fn log_at(&self, log: &LogPlace, copy: u64, sequence: u64) -> (u64, u64) {
+        let ring = 2 * u64::from(log.window);
+        let mut block = copy * ring + sequence % ring;
+        for run in log.used_runs() {
+            let blocks = (run.len() * BLOCKS_PER_EXTENT) as u64;
+            if block < blocks {
+                return (
+                    self.block_at(run.start, 0) + block * BLOCK as u64,
+                    (blocks - block).min(ring - sequence % ring),
+                );
+            }
+            block -= blocks;
+        }
+        unreachable!("the runs of a log hold both copies")
+    }
+
     /// The largest layout that fits a disk of `bytes` with the journal asked for.
     pub fn plan(uuid: u128, bytes: u64, journal_bytes: Option<u64>) -> Option<Self> {
         if bytes < DISK_MIN {

@@ -1,20 +1,20 @@
 //! Reads a disk's metadata, for both opening and checking. This module never writes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, VecDeque};
 
 use super::codec::{
     CHUNK_ENTRY, CheckpointHeader, ChunkEntry, RECORD, RECORDS_PER_PAGE, Record, RecordDamaged, Seed,
     SuperError, Superblock, VOLUME_ENTRY, VolumeEntry,
 };
-use super::entries::{BlockHeader, Entry};
 use super::findings::{Finding, Findings};
 use super::layout::{CHUNKS_PER_BLOCK, Layout, VOLUMES_PER_BLOCK};
-use super::slots::WINDOW;
+use super::overlay::Overlay;
+
 use crate::disk::{BlockIo, IoError};
 use crate::ids::BLOCK;
 
 /// Bytes read at once.
-const STRIDE: usize = 1 << 20;
+pub(super) const STRIDE: usize = 1 << 20;
 
 /// Why a disk's metadata cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,16 @@ impl From<IoError> for LoadError {
     }
 }
 
-/// A disk's metadata with the journal replayed over it, in memory.
+/// A block of data in the journal.
+#[derive(Clone, Copy)]
+pub(super) struct CarriedBlock {
+    pub(super) sequence: u64,
+    /// Its place in its slot.
+    pub(super) offset: u64,
+    pub(super) crc: u32,
+}
+
+/// A disk's metadata with log and journal replayed over it, in memory.
 pub(super) struct Loaded {
     pub(super) layout: Layout,
     pub(super) seed: Seed,
@@ -46,8 +55,16 @@ pub(super) struct Loaded {
     pub(super) both_headers: bool,
     pub(super) chunks: Vec<ChunkEntry>,
     pub(super) volumes: Vec<VolumeEntry>,
-    /// Records that the journal changed.
-    pub(super) overlay: BTreeMap<u32, [u8; RECORD]>,
+    /// Records that log and journal have.
+    pub(super) overlay: Overlay,
+    /// What the journal has changed, with repetitions: slots, and entries of the two tables.
+    pub(super) journaled: [Vec<u32>; 3],
+    /// The blocks in the journal that may not be in their slots, oldest first.
+    pub(super) carried: VecDeque<CarriedBlock>,
+    /// A block of the log is damaged, in one copy or both.
+    pub(super) is_log_damaged: bool,
+    /// The journal has lost blocks that were flushed.
+    pub(super) is_journal_cut: bool,
     /// Windows that slots may have been taken from: their free slots may hold anything.
     pub(super) windows: BTreeSet<u32>,
     /// Blocks replayed.
@@ -58,8 +75,8 @@ pub(super) struct Loaded {
     pub(super) rot: bool,
 }
 
-/// Reads superblock, checkpoint and journal.
-pub(super) fn load(io: &mut dyn BlockIo, findings: &mut Findings) -> Result<Loaded, LoadError> {
+/// Reads superblock and checkpoint. Log and journal are still to be replayed.
+pub(super) fn load_checkpoint(io: &mut dyn BlockIo, findings: &mut Findings) -> Result<Loaded, LoadError> {
     let (layout, superblock_lost) = superblock(io, findings)?;
     let seed = Seed::new(layout.superblock.uuid);
     let mut rot = false;
@@ -87,7 +104,7 @@ pub(super) fn load(io: &mut dyn BlockIo, findings: &mut Findings) -> Result<Load
             rot = true;
             continue;
         };
-        let mut loaded = Loaded {
+        return Ok(Loaded {
             layout,
             seed,
             superblock_lost,
@@ -96,14 +113,16 @@ pub(super) fn load(io: &mut dyn BlockIo, findings: &mut Findings) -> Result<Load
             both_headers: headers[1 - area].is_some() || blank && header.sequence == 1,
             chunks,
             volumes,
-            overlay: BTreeMap::new(),
+            overlay: Overlay::new(layout.record_pages),
+            journaled: Default::default(),
+            carried: VecDeque::new(),
+            is_log_damaged: false,
+            is_journal_cut: false,
             windows: header.windows.into_iter().collect(),
             replayed: 0,
             next_sequence: header.tail + 1,
             rot,
-        };
-        replay(io, &mut loaded, findings)?;
-        return Ok(loaded);
+        });
     }
     Err(LoadError::Checkpoints)
 }
@@ -171,14 +190,14 @@ pub(super) fn copy_is_intact(
     Ok(copy == layout.superblock.encode())
 }
 
-/// Whether each sector is that of the superblock in one of the two formats, as a crash leaves it while the format is raised.
+/// Whether each sector is that of the superblock in one of the formats, as a crash leaves it while the format is raised.
 fn is_half_raised(block: &[u8], superblock: Superblock) -> bool {
-    use super::codec::{FORMAT_EPOCHS, FORMAT_VERSION};
-    let both = [FORMAT_VERSION, FORMAT_EPOCHS].map(|format| Superblock { format, ..superblock }.encode());
-    (0..BLOCK).step_by(512).all(|at| {
-        both.iter()
-            .any(|whole| whole[at..at + 512] == block[at..at + 512])
-    })
+    use super::codec::{FORMAT_EPOCHS, FORMAT_LOG, FORMAT_VERSION};
+    let all = [FORMAT_VERSION, FORMAT_EPOCHS, FORMAT_LOG]
+        .map(|format| Superblock { format, ..superblock }.encode());
+    (0..BLOCK)
+        .step_by(512)
+        .all(|at| all.iter().any(|whole| whole[at..at + 512] == block[at..at + 512]))
 }
 
 type TableEntries = (Vec<VolumeEntry>, Vec<ChunkEntry>);
@@ -191,7 +210,10 @@ fn tables(
     header: &CheckpointHeader,
 ) -> Result<Option<TableEntries>, LoadError> {
     let superblock = &layout.superblock;
-    if header.volumes > superblock.volume_capacity || header.chunks > superblock.chunk_capacity {
+    if header.volumes > superblock.volume_capacity
+        || header.chunks > superblock.chunk_capacity
+        || header.log.is_some_and(|log| !layout.fits(&log))
+    {
         return Ok(None);
     }
     let mut volumes = vec![VolumeEntry::FREE; superblock.volume_capacity as usize];
@@ -236,121 +258,13 @@ fn tables(
     Ok(intact.then_some((volumes, chunks)))
 }
 
-/// Replays the journal from the tail up to the first block that does not continue the chain. That is normally a torn
-/// end. It is corruption if an intact later block records that this block was flushed, or belongs to a later boot.
-fn replay(io: &mut dyn BlockIo, loaded: &mut Loaded, findings: &mut Findings) -> Result<(), LoadError> {
-    let ring = loaded.layout.superblock.journal_blocks;
-    let header = loaded.header;
-    let (mut sequence, mut hash) = (header.tail, header.tail_hash);
-    let mut block = vec![0; BLOCK];
-    let mut nonsense = false;
-    while sequence < header.tail.saturating_add(ring) {
-        match io.read(loaded.layout.journal_at(sequence), &mut block) {
-            Ok(()) => {}
-            Err(IoError::Media) => break,
-            Err(e) => return Err(e.into()),
-        }
-        let Some((head, own)) = BlockHeader::open(&loaded.seed, &block) else {
-            break;
-        };
-        if head.sequence != sequence || head.boot != header.boot || head.previous != hash {
-            break;
-        }
-        let mut fits = true;
-        let (chunks, volumes, overlay) = (&mut loaded.chunks, &mut loaded.volumes, &mut loaded.overlay);
-        let windows = &mut loaded.windows;
-        let slots = loaded.layout.superblock.slots;
-        let read = head.entries(&block, |entry| match entry {
-            Entry::Record {
-                slot,
-                chunk,
-                extents,
-                bytes,
-            } => match chunks.get_mut(chunk as usize) {
-                Some(entry) if u64::from(slot) < slots => {
-                    entry.extents = extents;
-                    overlay.insert(slot, *bytes);
-                }
-                _ => fits = false,
-            },
-            Entry::Chunk { index, entry } => match chunks.get_mut(index as usize) {
-                Some(place) => *place = entry,
-                None => fits = false,
-            },
-            Entry::Volume { index, entry } => match volumes.get_mut(index as usize) {
-                Some(place) => *place = entry,
-                None => fits = false,
-            },
-            // Accept only windows that exist on the disk, so that a bad journal cannot grow the set without bound.
-            Entry::Window { window, .. } if u64::from(window) * u64::from(WINDOW) < slots => {
-                windows.insert(window);
-            }
-            Entry::Window { .. } => fits = false,
-        });
-        if !read || !fits {
-            nonsense = true;
-            break;
-        }
-        hash = own;
-        sequence += 1;
-        loaded.replayed += 1;
-    }
-    let stopped = sequence;
-    let mut highest = stopped;
-    let mut rotten = nonsense;
-    let mut at = 0;
-    let mut stride = stride_for(ring);
-    while at < ring {
-        let count = (ring - at).min((STRIDE / BLOCK) as u64);
-        let bytes = &mut stride[..count as usize * BLOCK];
-        match io.read(loaded.layout.journal + at * BLOCK as u64, bytes) {
-            Ok(()) => {}
-            // Retry block by block, so that one bad block does not hide the others.
-            Err(IoError::Media) => {
-                for (n, one) in bytes.chunks_exact_mut(BLOCK).enumerate() {
-                    match io.read(loaded.layout.journal + (at + n as u64) * BLOCK as u64, one) {
-                        Ok(()) => {}
-                        Err(IoError::Media) => one.fill(0),
-                        Err(e) => return Err(e.into()),
-                    }
-                }
-            }
-            Err(e) => return Err(e.into()),
-        }
-        read_ahead(io, loaded.layout.journal, at + count, ring);
-        for one in bytes.chunks_exact(BLOCK) {
-            // Earlier blocks say nothing about the end of the chain, so they are not worth their hash.
-            if BlockHeader::claimed_sequence(one) >= stopped
-                && let Some((head, _)) = BlockHeader::open(&loaded.seed, one)
-            {
-                let next = (head.sequence, head.boot, head.previous) == (stopped, header.boot, hash);
-                if next && !nonsense {
-                    // This block continues the chain, but was unreadable a moment ago: the fault is transient.
-                    return Err(IoError::Media.into());
-                }
-                highest = highest.max(head.sequence);
-                // A later boot starts its chain above all earlier sequences, and only after its checkpoint is durable.
-                // A block of such a boot proves that a newer checkpoint and its changes are lost.
-                rotten |= head.sequence > stopped && (head.boot != header.boot || head.flushed > stopped);
-            }
-        }
-        at += count;
-    }
-    if rotten {
-        findings.push(Finding::JournalRot { sequence: stopped });
-        loaded.rot = true;
-    }
-    loaded.next_sequence = highest.saturating_add(1);
-    Ok(())
-}
-
 /// A buffer for reading so many blocks, a stride at a time.
-fn stride_for(blocks: u64) -> Vec<u8> {
+pub(super) fn stride_for(blocks: u64) -> Vec<u8> {
     vec![0; blocks.min((STRIDE / BLOCK) as u64) as usize * BLOCK]
 }
 
 /// Keeps the disk busy with the two strides from block `next` on, of an area of `blocks` that begins at byte `area`.
-fn read_ahead(io: &mut dyn BlockIo, area: u64, next: u64, blocks: u64) {
+pub(super) fn read_ahead(io: &mut dyn BlockIo, area: u64, next: u64, blocks: u64) {
     let stride = (STRIDE / BLOCK) as u64;
     for first in [next, next + stride].into_iter().filter(|&first| first < blocks) {
         let len = (blocks - first).min(stride) as usize * BLOCK;
@@ -392,9 +306,7 @@ impl Loaded {
         let mut stride = stride_for(pages);
         while page < pages {
             let count = (pages - page).min((STRIDE / BLOCK) as u64) as usize;
-            let first = page as u32 * RECORDS_PER_PAGE as u32;
-            let slots = first..first + (count * RECORDS_PER_PAGE) as u32;
-            let is_changed = self.overlay.range(slots).next().is_some();
+            let is_changed = self.overlay.touches(page as u32..page as u32 + count as u32);
             if wanted == Pages::Changed && !is_changed {
                 page += count as u64;
                 continue;
@@ -420,7 +332,7 @@ impl Loaded {
             }
             for (n, one) in bytes.chunks_exact_mut(BLOCK).enumerate() {
                 let first = (page as u32 + n as u32) * RECORDS_PER_PAGE as u32;
-                let changed = self.replay_page(first, one);
+                let changed = self.overlay.apply(page as u32 + n as u32, one);
                 visit(io, first, one, changed)?;
             }
             page += count as u64;
@@ -428,21 +340,10 @@ impl Loaded {
         Ok(())
     }
 
-    /// Applies the journal's records to the page that starts at slot `first`. Returns whether the page changed.
-    fn replay_page(&self, first: u32, page: &mut [u8]) -> bool {
-        let mut changed = false;
-        for (slot, record) in self.overlay.range(first..first + RECORDS_PER_PAGE as u32) {
-            let at = (slot - first) as usize * RECORD;
-            changed |= page[at..at + RECORD] != record[..];
-            page[at..at + RECORD].copy_from_slice(record);
-        }
-        changed
-    }
-
     /// The page that begins with slot `first`, as it is after replay.
     pub(super) fn read_page(&self, io: &mut dyn BlockIo, first: u32, page: &mut [u8]) -> Result<(), IoError> {
         read_records(io, self.layout.page_at(first / RECORDS_PER_PAGE as u32), page)?;
-        self.replay_page(first, page);
+        self.overlay.apply(first / RECORDS_PER_PAGE as u32, page);
         Ok(())
     }
 
@@ -452,7 +353,8 @@ impl Loaded {
         io: &mut dyn BlockIo,
         slot: u32,
     ) -> Result<Result<Record, RecordDamaged>, IoError> {
-        if let Some(bytes) = self.overlay.get(&slot) {
+        let mut records = self.overlay.of(slot / RECORDS_PER_PAGE as u32);
+        if let Some((_, bytes)) = records.find(|&(index, _)| index == slot as usize % RECORDS_PER_PAGE) {
             return Ok(Record::decode(&self.seed, slot, bytes));
         }
         let mut page = vec![0; BLOCK];

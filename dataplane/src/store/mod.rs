@@ -1,16 +1,17 @@
 //! One disk: format, journal, recovery and the replica's obligations of [`crate::replica`].
 //!
 //! The store is a deterministic state machine without I/O, clock, randomness or hash order. It takes requests,
-//! completions and ticks, and emits effects. It never touches data; checksums arrive with writes and read completions.
+//! completions and ticks, and emits effects. It touches only the data of carried writes; checksums arrive with writes and read completions.
 //! `docs/formats/disk.md` specifies the format. The path of a write: [`submit`](Store::submit) in `admit.rs` ->
 //! `write.rs` -> `journal.rs` -> `complete.rs`.
 //!
 //! Invariants:
-//! * A write is answered when its data and every journal block up to its own have been written.
+//! * A write is answered when its data, in its slot or in the journal, and every journal block up to its own have been
+//!   written.
 //! * A slot is reused only when its data is zero and its freeing is journaled, both durably.
 //! * A region is written only while its dirty mark is durable.
 //! * A record page is written to its place only after the journal entries for it are durable; journal blocks are
-//!   overwritten only after the pages are durable and were read back.
+//!   overwritten only after the pages or the log have them durably, and were read back.
 //! * After the first failed write or flush, the store executes no more requests in this boot.
 //! * Space in a thin file is allocated before it is written. If allocation finds no space, the write is refused and the
 //!   disk stays in service.
@@ -20,10 +21,13 @@
 mod admit;
 mod background;
 mod cache;
+mod carry;
+mod changed;
 pub mod check;
 mod checkpoint;
 mod chunks;
 pub mod codec;
+mod commit;
 mod complete;
 mod digest;
 mod direct;
@@ -40,13 +44,16 @@ mod journal;
 pub mod layout;
 mod links;
 mod load;
+mod log;
 pub mod loss_mark;
 pub mod open;
 mod ops;
+mod overlay;
 mod position;
 mod raise;
 mod read;
 mod read_view;
+mod replay;
 mod retry;
 mod scan;
 mod seal;
@@ -66,6 +73,7 @@ use std::collections::VecDeque;
 
 use background::Background;
 use cache::Cache;
+use carry::Carry;
 pub use check::{CheckReport, Finding, Verdict, check};
 use checkpoint::Checkpoint;
 use codec::{ChunkState, Seed};
@@ -76,6 +84,7 @@ use flush::Flusher;
 pub use format::{FormatError, FormatOptions};
 use journal::Journal;
 use layout::Layout;
+use log::Log;
 use loss_mark::Marker;
 pub use open::{OpenError, OpenOptions, OpenReport};
 use ops::Ops;
@@ -160,7 +169,8 @@ pub struct Store {
     layout: Layout,
     boot: BootId,
     power: PowerId,
-    /// Memory for the store's own I/O: cache frames, then the buffers for journal, checkpoint, loss mark and superblock.
+    /// Memory for the store's own I/O: cache frames, then the buffers for journal, checkpoint, loss mark, superblock and
+    /// carried writes.
     arena: Arena,
 
     // Contents of the disk.
@@ -172,6 +182,9 @@ pub struct Store {
 
     // Durability.
     journal: Journal,
+    carry: Carry,
+    /// Only from format 3 on, and if there was room for it.
+    log: Option<Log>,
     flusher: Flusher,
     checkpoint: Checkpoint,
     raise: Raise,
@@ -243,7 +256,16 @@ impl Store {
 
     /// Whether all requests are answered and no I/O is in flight.
     pub fn idle(&self) -> bool {
-        let quiet = self.ops.in_flight() == 0
+        self.is_idle_but(0)
+    }
+
+    /// Whether the store has anything to do but to hold carried writes until the next flush.
+    pub fn is_busy(&self) -> bool {
+        !self.is_idle_but(self.carry.resting())
+    }
+
+    fn is_idle_but(&self, ops: usize) -> bool {
+        let quiet = self.ops.in_flight() <= ops
             && self.backlog.is_empty()
             && !self.journal.is_writing()
             && !self.flusher.is_flushing()
@@ -324,7 +346,7 @@ impl Store {
     #[inline]
     fn end(&mut self, i: u32, reply: Reply, out: &mut Vec<Effect>) {
         let op = &mut self.ops[i];
-        if op.request.is_some() {
+        if op.request.is_some() && op.step != ops::Step::Carried {
             out.push(Effect::Reply {
                 tag: Tag(op.tag),
                 reply,
@@ -373,21 +395,22 @@ impl Store {
     /// after every round of other calls, so that the requests of a round share a journal block.
     #[inline]
     pub fn flush_batch(&mut self, out: &mut Vec<Effect>) {
-        if self.failed.is_some() {
-            return;
-        }
-        if !self.closing {
-            self.go_on_freeing(out);
-            if self.failed.is_some() {
-                return;
+        while self.failed.is_none() {
+            if !self.closing {
+                self.go_on_freeing(out);
+                if self.failed.is_some() {
+                    return;
+                }
             }
+            self.pace_checkpoint(out);
+            if self.journal.should_close() {
+                self.close_batch(out);
+            }
+            if !self.send_flush(out) {
+                return self.pump_close(out);
+            }
+            self.pump(out);
         }
-        self.pace_checkpoint(out);
-        if self.journal.should_close() {
-            self.close_batch(out);
-        }
-        self.send_flush(out);
-        self.pump_close(out);
     }
 
     /// Whether the chunk table entry at `place` is still the live replica `chunk`.

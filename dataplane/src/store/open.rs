@@ -12,22 +12,26 @@ use std::collections::VecDeque;
 use super::admit::BACKLOG_ROOM;
 use super::background::Background;
 use super::cache::{Cache, FRAMES_MIN};
+use super::carry::{self, Carry};
 use super::checkpoint::{self, Checkpoint};
-use super::codec::{CHUNK_ENTRY, CheckpointHeader, ChunkState, NO_WINDOW, VOLUME_ENTRY, WINDOWS};
+use super::codec::{CheckpointHeader, ChunkState, FORMAT_LOG, NO_WINDOW, WINDOWS};
+use super::commit::{commit, reserve_log, write_carried, zero_windows};
 use super::findings::{Finding, Findings};
 use super::flush::Flusher;
 use super::journal::{self, Journal};
-use super::layout::{CHUNKS_PER_BLOCK, VOLUMES_PER_BLOCK};
-use super::load::{LoadError, Loaded, copy_is_intact, load};
+use super::log::{Log, find_place};
+use super::replay::load;
+
+use super::load::{LoadError, Loaded, copy_is_intact};
 use super::loss_mark::Marker;
 use super::ops::Ops;
 use super::position::{Age, Position};
 use super::retry::RetryingDisk;
 use super::scan::{Scanned, read_back, scan};
-use super::slots::Slots;
+use super::slots::WINDOW;
 use super::standing::Standings;
 use super::stats::Counters;
-use super::tables::Tables;
+
 use super::window::Windows;
 use super::{Store, loss_mark};
 use crate::disk::{BlockIo, IoError};
@@ -48,6 +52,8 @@ pub struct OpenOptions {
     pub recorded: Position,
     /// An older position, as reported by [`OpenError::Older`], at which the disk may be used anyway.
     pub accepted: Option<Position>,
+    /// Raise the disk to format 3, which older programs refuse. A disk of that format gets a log if it has room for one.
+    pub upgrade: bool,
 }
 
 /// Maximum number of damage messages in an [`OpenReport`].
@@ -68,6 +74,10 @@ pub struct OpenReport {
     pub pages_home: u64,
     /// Replicas held, ones that are being dropped included.
     pub chunks: u64,
+    /// Most replicas that the disk can hold.
+    pub replicas_max: u64,
+    /// The disk has a log.
+    pub has_log: bool,
     /// Extents held.
     pub extents: u64,
     /// Regions in doubt now.
@@ -187,7 +197,7 @@ impl Store {
         options: &OpenOptions,
     ) -> Result<(Store, OpenReport), OpenError> {
         let mut findings = Findings::default();
-        let (mut loaded, mut scanned) = read_metadata(io, &mut findings)?;
+        let (mut loaded, mut scanned, mut memory) = read_metadata(io, options, &mut findings)?;
         let age = |loaded: &Loaded| loaded.age(options.recorded, options.accepted);
         if loaded.rot || io.gave_up || scanned.damaged() || age(&loaded) != Age::Current {
             let seen = |loaded: &Loaded, scanned: &Scanned| {
@@ -200,9 +210,9 @@ impl Store {
                 (loaded.header, journal, scanned.digest())
             };
             let first = seen(&loaded, &scanned);
-            drop((loaded, scanned));
+            drop((loaded, scanned, memory));
             io.restart();
-            (loaded, scanned) = read_metadata(io, &mut Findings::default())?;
+            (loaded, scanned, memory) = read_metadata(io, options, &mut Findings::default())?;
             if seen(&loaded, &scanned) != first {
                 // The two passes differ, so the fault is transient. Another attempt may read more.
                 return Err(OpenError::Io(IoError::Media));
@@ -227,7 +237,7 @@ impl Store {
                     found,
                     recorded: options.recorded,
                 });
-                loaded.rot = true;
+                (loaded.rot, loaded.is_journal_cut) = (true, true);
             }
         }
         let mut mark = vec![0; BLOCK];
@@ -240,8 +250,24 @@ impl Store {
         // A killed process may have left journal blocks in the device's cache. They must be durable before the pages
         // that reflect them are written.
         io.flush()?;
-        scanned.write_changed_pages(io, &loaded)?;
-        read_back(io, &loaded)?;
+        // A journal that is cut may lack the block which says that carried data is home, and was overwritten since.
+        if !loaded.is_journal_cut {
+            write_carried(io, &loaded)?;
+        }
+        let (mut cache, arena) = memory;
+        let frames = cache.frames();
+        let is_damaged = loaded.rot || loaded.is_log_damaged || scanned.damaged();
+        // The log goes on if its pages can stay in memory. Otherwise they are written, and it begins anew.
+        let log_goes_on = loaded.header.log.is_some()
+            && !is_damaged
+            && (cache.holds_all() || loaded.overlay.pages() * 2 <= frames);
+        if !log_goes_on {
+            scanned.write_changed_pages(io, &loaded)?;
+            read_back(io, &loaded)?;
+        }
+        if scanned.damaged() {
+            cache = Cache::new(frames, loaded.layout.record_pages);
+        }
         let copy_lost = !copy_is_intact(io, &loaded.layout, &mut findings)?;
         let mut report = OpenReport {
             clean: loaded.header.clean,
@@ -258,7 +284,7 @@ impl Store {
         // old too.
         let doubted = loaded.rot || scanned.has_strays();
         let (mut missed, mut missing) = (doubted, 0);
-        for chunk in &mut scanned.tables.chunks {
+        for (chunk, place) in scanned.tables.chunks.iter_mut().zip(0..) {
             let found = chunk.extents_found();
             let entry = &mut chunk.entry;
             if entry.state == ChunkState::Free {
@@ -302,6 +328,9 @@ impl Store {
                 entry.standing = Some(0);
             }
             chunk.untorn = entry.in_doubt & !(may_be_torn | entry.suspect);
+            if *entry != loaded.chunks[place as usize] {
+                scanned.tables.changed_chunks.note(place);
+            }
             dropping += usize::from(entry.state == ChunkState::Dropping);
             report.chunks += 1;
             report.in_doubt_regions += u64::from(entry.in_doubt.count_ones());
@@ -324,56 +353,110 @@ impl Store {
         let next = so_far.next(options.recorded, leaps);
         let (sequence, tail) = (next.checkpoint, next.journal);
         let tail_hash = loaded.seed.chain_start(options.boot.0, tail);
-        commit(io, &loaded, &scanned.tables, area, |volumes, chunks, tables| {
-            CheckpointHeader {
-                sequence,
-                tail,
-                tail_hash,
-                boot: options.boot.0,
-                power: power.0,
-                volumes,
-                chunks,
-                clean: false,
-                tables,
-                windows: [NO_WINDOW; WINDOWS],
-                zeroed,
+        let wants_log = options.upgrade || loaded.layout.superblock.format >= FORMAT_LOG;
+        let mut log = loaded.header.log;
+        let mut next_checkpoint = (area, sequence);
+        if let Some(log) = &mut log {
+            reserve_log(io, &loaded.layout, log)?;
+            if !log_goes_on {
+                log.tail = log.head;
             }
-        })?;
+        } else {
+            log = wants_log
+                .then(|| find_place(&scanned.slots, loaded.layout.log_window()))
+                .flatten();
+            if let Some(place) = &log
+                && !reserve_log(io, &loaded.layout, place)?
+            {
+                // The slots are free, so zeroing them only gives back what was allocated.
+                for run in place.used_runs() {
+                    io.write_zeroes(loaded.layout.block_at(run.start, 0), (run.len() * EXTENT) as u64)?;
+                }
+                log = None;
+            }
+            // Until a header lists the log, its slots are free, and not zero.
+            let windows = log
+                .iter()
+                .flat_map(|log| log.used_runs())
+                .map(|run| run.start / WINDOW);
+            let zeroed = windows.fold(zeroed, u32::min);
+            commit(io, &loaded, &scanned.tables, area, |volumes, chunks, tables| {
+                CheckpointHeader {
+                    sequence,
+                    tail,
+                    tail_hash,
+                    boot: options.boot.0,
+                    power: power.0,
+                    volumes,
+                    chunks,
+                    clean: false,
+                    tables,
+                    windows: [NO_WINDOW; WINDOWS],
+                    zeroed,
+                    log: None,
+                }
+            })?;
+            next_checkpoint = (1 - area, sequence + 1);
+            log.iter()
+                .flat_map(|log| log.used_runs())
+                .flatten()
+                .for_each(|slot| scanned.slots.mark(slot));
+        }
         if age == Age::Older && planted::on(Bug::OldCopyCreeps) {
             return Err(older);
         }
-        scanned.quarantine(io, &loaded)?;
         // One after the other, since a loss of power may tear the one that is being written.
+        let is_raised = wants_log && loaded.layout.superblock.format < FORMAT_LOG;
+        let write_superblock = |io: &mut dyn BlockIo, loaded: &Loaded, offset| {
+            io.write(offset, &loaded.layout.superblock.encode())?;
+            io.flush()
+        };
+        let Scanned {
+            mut tables,
+            slots,
+            damage,
+            changed_pages,
+            quarantined,
+            ..
+        } = scanned;
+        if loaded.header.log.is_none() {
+            damage.quarantine(io, &loaded)?;
+        }
         for (lost, offset) in [(loaded.superblock_lost, 0), (copy_lost, loaded.layout.copy)] {
             if lost {
-                io.write(offset, &loaded.layout.superblock.encode())?;
-                io.flush()?;
+                write_superblock(io, &loaded, offset)?;
             }
         }
-        let frames = (options.cache_bytes / BLOCK)
-            .min(loaded.layout.record_pages as usize)
-            .max(FRAMES_MIN);
-        let arena =
-            Arena::new(frames + journal::BUFFERS + checkpoint::PAGES + 2).map_err(|_| OpenError::Memory)?;
+        if is_raised {
+            loaded.layout.superblock.format = FORMAT_LOG;
+            write_superblock(io, &loaded, loaded.layout.copy)?;
+            write_superblock(io, &loaded, 0)?;
+        }
+        (report.has_log, report.replicas_max) = (log.is_some(), loaded.layout.replicas_max(log.is_some()));
+        tables.most = report.replicas_max as usize;
         let ring = loaded.layout.superblock.journal_blocks;
-        let store = Store {
-            cache: Cache::new(frames, loaded.layout.record_pages),
+        let own_pages = frames + journal::BUFFERS + checkpoint::PAGES;
+        let mut store = Store {
+            cache,
             journal: Journal::new(frames, ring, tail, options.boot.0, tail_hash),
-            checkpoint: Checkpoint::new(frames + journal::BUFFERS, 1 - area, sequence + 1, frames),
-            seed: loaded.seed,
+            carry: Carry::new(own_pages + 2),
+            log: log.map(Log::new),
+            checkpoint: Checkpoint::new(
+                frames + journal::BUFFERS,
+                next_checkpoint.0,
+                next_checkpoint.1,
+                frames,
+            ),
+            seed: loaded.seed.clone(),
             layout: loaded.layout,
             boot: options.boot,
             power,
-            marker: Marker::new(
-                options.boot,
-                options.power,
-                frames + journal::BUFFERS + checkpoint::PAGES,
-            ),
-            raise: super::Raise::new(frames + journal::BUFFERS + checkpoint::PAGES + 1),
+            marker: Marker::new(options.boot, options.power, own_pages),
+            raise: super::Raise::new(own_pages + 1),
             first_writes: super::FirstWrites::new(),
             arena,
-            tables: scanned.tables.counted(),
-            windows: Windows::new(scanned.slots, zeroed),
+            tables: tables.counted(),
+            windows: Windows::new(slots, zeroed),
             thin: None,
             ops: Ops::new(),
             backlog: VecDeque::with_capacity(BACKLOG_ROOM),
@@ -382,65 +465,44 @@ impl Store {
             standings: Standings::default(),
             failed: None,
             closing: false,
-            counters: Counters {
-                missing,
-                quarantined: scanned.quarantined,
-                ..Counters::default()
-            },
+            counters: Counters::default(),
+        };
+        if log.is_some() {
+            if log_goes_on {
+                store.keep_changes(&loaded, &changed_pages);
+            } else {
+                store.tables.note_all();
+            }
+            if !store.checkpoint_now(io)? {
+                return Err(OpenError::ReadBack);
+            }
+        }
+        if loaded.header.log.is_some() {
+            damage.quarantine(io, &loaded)?;
+        }
+        store.counters = Counters {
+            missing,
+            quarantined,
+            ..Counters::default()
         };
         Ok((store, report))
     }
 }
 
-/// Reads all metadata.
-fn read_metadata(io: &mut dyn BlockIo, findings: &mut Findings) -> Result<(Loaded, Scanned), OpenError> {
-    let loaded = load(io, findings)?;
-    let scanned = scan(io, &loaded, findings)?;
-    Ok((loaded, scanned))
-}
-
-/// Zeroes the free slots of the windows: a write whose record was lost may have reached them. Durable with the commit.
-fn zero_windows(io: &mut dyn BlockIo, loaded: &Loaded, slots: &Slots) -> Result<(), IoError> {
-    for &window in loaded.windows.range(..slots.windows()) {
-        for (first, count) in slots.free_runs(window) {
-            io.write_zeroes(loaded.layout.block_at(first, 0), u64::from(count) * EXTENT as u64)?;
-        }
-    }
-    Ok(())
-}
-
-/// Writes tables and header to an area; durable when it returns.
-fn commit(
+/// Reads all metadata. From format 3 on, that fills the cache.
+fn read_metadata(
     io: &mut dyn BlockIo,
-    loaded: &Loaded,
-    tables: &Tables,
-    area: usize,
-    header: impl FnOnce(u32, u32, [u8; 32]) -> CheckpointHeader,
-) -> Result<(), IoError> {
-    let (volumes, chunks) = (tables.volumes_in_use(), tables.in_use());
-    let mut hasher = loaded.seed.table_hasher();
-    let base = loaded.layout.checkpoints[area] + BLOCK as u64;
-    let mut block = vec![0; BLOCK];
-    for (n, entries) in volumes.chunks(VOLUMES_PER_BLOCK).enumerate() {
-        block.fill(0);
-        for (place, volume) in block.chunks_exact_mut(VOLUME_ENTRY).zip(entries) {
-            volume.entry.encode(place);
-        }
-        hasher.update(&block);
-        io.write(base + (n * BLOCK) as u64, &block)?;
-    }
-    let base = base + loaded.layout.volume_blocks * BLOCK as u64;
-    for (n, entries) in chunks.chunks(CHUNKS_PER_BLOCK).enumerate() {
-        block.fill(0);
-        for (place, chunk) in block.chunks_exact_mut(CHUNK_ENTRY).zip(entries) {
-            chunk.entry.encode(place);
-        }
-        hasher.update(&block);
-        io.write(base + (n * BLOCK) as u64, &block)?;
-    }
-    io.flush()?;
-    let hash = *hasher.finalize().as_bytes();
-    header(volumes.len() as u32, chunks.len() as u32, hash).encode(&loaded.seed, area as u32, &mut block);
-    io.write(loaded.layout.checkpoints[area], &block)?;
-    io.flush()
+    options: &OpenOptions,
+    findings: &mut Findings,
+) -> Result<(Loaded, Scanned, (Cache, Arena)), OpenError> {
+    let loaded = load(io, findings)?;
+    let frames = (options.cache_bytes / BLOCK)
+        .min(loaded.layout.record_pages as usize)
+        .max(FRAMES_MIN);
+    let mut arena = Arena::new(frames + journal::BUFFERS + checkpoint::PAGES + 2 + carry::PAGES)
+        .map_err(|_| OpenError::Memory)?;
+    let mut cache = Cache::new(frames, loaded.layout.record_pages);
+    let fills = options.upgrade || loaded.layout.superblock.format >= FORMAT_LOG;
+    let scanned = scan(io, &loaded, fills.then_some((&mut cache, &mut arena)), findings)?;
+    Ok((loaded, scanned, (cache, arena)))
 }

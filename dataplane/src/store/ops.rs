@@ -41,6 +41,8 @@ pub(super) enum Step {
     FreeFlush,
     /// Waits for a flush, then is done.
     LastFlush,
+    /// A carried write that is answered, and not released.
+    Carried,
 }
 
 /// One operation.
@@ -72,6 +74,12 @@ pub(super) struct Op {
     /// The operation is a seal that has been journaled.
     pub(super) sealing: bool,
     pub(super) slot: u32,
+    /// A write that may be carried, and so need not wait for carried writes.
+    pub(super) may_carry: bool,
+    /// A carried write: the arena page at which its copy begins.
+    pub(super) copy: u32,
+    /// A read: the blocks that have CRC-32U.
+    pub(super) crc_u: BlockMask,
     pub(super) holes: BlockMask,
     pub(super) bad: BlockMask,
     pub(super) lost: BlockMask,
@@ -110,6 +118,7 @@ impl Op {
         self.request
             .as_ref()
             .is_some_and(|request| !request.is_for_base())
+            && self.step != Step::Carried
     }
 }
 
@@ -148,6 +157,8 @@ pub(super) struct Ops {
     awaiting_frame: List,
     /// Seals that wait, or may have to wait, for operations of older generations.
     seals: usize,
+    /// An operation has begun to wait for a carried write.
+    pub(super) is_held_up: bool,
 }
 
 impl std::ops::Index<u32> for Ops {
@@ -197,6 +208,9 @@ impl Ops {
             older: 0,
             sealing: false,
             slot: 0,
+            may_carry: false,
+            copy: NIL,
+            crc_u: 0,
             holes: 0,
             bad: 0,
             lost: 0,
@@ -223,6 +237,7 @@ impl Ops {
             awaiting_journal: List::EMPTY,
             awaiting_frame: List::EMPTY,
             seals: 0,
+            is_held_up: false,
         }
     }
 
@@ -264,7 +279,7 @@ impl Ops {
         op.journaling = false;
         op.need = 0;
         (op.older, op.sealing) = (0, false);
-        op.slot = NIL;
+        (op.slot, op.copy, op.may_carry, op.crc_u) = (NIL, NIL, false, 0);
         op.holes = 0;
         op.bad = 0;
         (op.lost, op.rest, op.marks, op.epoch) = (0, 0, 0, Version::ZERO);
@@ -330,49 +345,68 @@ impl Ops {
 
     /// Whether the operation conflicts with an earlier one in its bucket.
     #[inline]
-    fn blocked(&self, i: u32) -> bool {
-        let op = &self[i];
+    pub(super) fn blocked(&mut self, i: u32) -> bool {
+        let op = &self.all[i as usize];
         let mut at = op.before;
         while at != NIL {
-            let other = &self[at];
-            let same = other.place == op.place && other.extent == op.extent;
-            if same && (other.mask & op.mask != 0 && (other.exclusive || op.exclusive) || op.crosses(other)) {
-                return true;
+            let other = &self.all[at as usize];
+            if other.place == op.place && other.extent == op.extent {
+                let overlaps = other.mask & op.mask != 0 && (other.exclusive || op.exclusive);
+                if other.step != Step::Carried {
+                    if overlaps || op.crosses(other) {
+                        return true;
+                    }
+                } else if overlaps && op.exclusive && !op.may_carry {
+                    self.is_held_up = true;
+                    return true;
+                }
             }
             at = other.before;
         }
         false
     }
 
-    /// Whether an operation changes the extent, or waits to.
-    #[inline]
-    pub(super) fn is_changing(&self, place: u32, extent: u16) -> bool {
-        if self.in_flight() == 0 {
-            return false;
+    /// The last carried write of an operation's extent that came before it; [`NIL`] if there is none.
+    pub(super) fn carrier_before(&self, i: u32) -> u32 {
+        let (op, mut at) = (&self[i], self[i].before);
+        while at != NIL
+            && (self[at].copy == NIL || (self[at].place, self[at].extent) != (op.place, op.extent))
+        {
+            at = self[at].before;
         }
-        let mut at = self.buckets[bucket(place, extent)].head;
+        at
+    }
+
+    /// The blocks of all operations on an extent that `counts` selects.
+    #[inline]
+    pub(super) fn blocks_of(&self, place: u32, extent: u16, counts: impl Fn(&Op) -> bool) -> BlockMask {
+        let (mut at, mut blocks) = (self.buckets[bucket(place, extent)].head, 0);
         while at != NIL {
             let op = &self[at];
-            if (op.place, op.extent) == (place, extent) && op.exclusive {
-                return true;
+            if (op.place, op.extent) == (place, extent) && counts(op) {
+                blocks |= op.mask;
             }
             at = op.after;
         }
-        false
+        blocks
+    }
+
+    /// Whether an operation changes the extent, or waits to.
+    #[inline]
+    pub(super) fn is_changing(&self, place: u32, extent: u16) -> bool {
+        self.in_flight() > 0 && self.blocks_of(place, extent, |op| op.exclusive) != 0
     }
 
     /// The blocks of an operation's extent that are being written.
     pub(super) fn being_written(&self, i: u32) -> BlockMask {
-        let (op, mut blocks) = (&self[i], 0);
-        let mut at = self.buckets[bucket(op.place, op.extent)].head;
-        while at != NIL {
-            let other = &self[at];
-            if (other.place, other.extent) == (op.place, op.extent) && other.exclusive && other.ios > 0 {
-                blocks |= other.mask;
-            }
-            at = other.after;
-        }
-        blocks
+        self.blocks_of(self[i].place, self[i].extent, |op| op.exclusive && op.ios > 0)
+    }
+
+    /// The blocks that carried writes of an operation's extent are writing to a slot.
+    pub(super) fn being_written_to(&self, i: u32, slot: u32) -> BlockMask {
+        self.blocks_of(self[i].place, self[i].extent, |op| {
+            op.copy != NIL && op.slot == slot && op.ios > 0
+        })
     }
 
     /// Removes an operation from its bucket, and wakes the operations that this unblocks.
@@ -394,7 +428,13 @@ impl Ops {
         } else {
             self[after].before = before;
         }
-        let mut at = after;
+        self.wake_after(i);
+    }
+
+    /// Wakes the later operations of an operation's bucket that are not blocked any more.
+    #[inline]
+    pub(super) fn wake_after(&mut self, i: u32) {
+        let mut at = self[i].after;
         while at != NIL {
             if self[at].step == Step::Ordered && !self.blocked(at) {
                 self[at].step = Step::Begin;

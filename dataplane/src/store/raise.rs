@@ -1,10 +1,10 @@
-//! Raises the disk's format before its first record above epoch zero. An older program would take such a record for a
-//! duplicate, so it has to refuse the disk.
+//! Raises the disk's format before its first record above epoch zero, and before its first CRC-32U. An older program would
+//! misread such a record, so it has to refuse the disk.
 //!
 //! The copy of the superblock is written and flushed, then the superblock. A crash tears at most one of them. If the
 //! superblock still has the old format, no new record was written, and all begins again.
 
-use super::codec::{FORMAT_EPOCHS, Superblock};
+use super::codec::Superblock;
 use super::{Effect, Failure, Kind, Store, token};
 use crate::disk::Io;
 use crate::ids::BLOCK;
@@ -15,6 +15,7 @@ pub(super) struct Raise {
     /// The arena page that is written.
     page: usize,
     step: Option<RaiseStep>,
+    format: u32,
 }
 
 /// The I/O in flight.
@@ -28,7 +29,11 @@ enum RaiseStep {
 
 impl Raise {
     pub(super) fn new(page: usize) -> Self {
-        Raise { page, step: None }
+        Raise {
+            page,
+            step: None,
+            format: 0,
+        }
     }
 
     pub(super) fn is_writing(&self) -> bool {
@@ -37,19 +42,26 @@ impl Raise {
 }
 
 impl Store {
-    /// Whether the disk may have records above epoch zero. If not, parks the operation until it may.
-    pub(super) fn has_epochs(&mut self, i: u32, out: &mut Vec<Effect>) -> bool {
-        if self.layout.superblock.format >= FORMAT_EPOCHS {
-            return true;
+    /// Whether the disk has this format or a later one. If not, parks the operation until it has.
+    #[inline]
+    pub(super) fn has_format(&mut self, i: u32, format: u32, out: &mut Vec<Effect>) -> bool {
+        let has = self.layout.superblock.format >= format;
+        if !has {
+            self.await_format(i, format, out);
         }
+        has
+    }
+
+    #[cold]
+    fn await_format(&mut self, i: u32, format: u32, out: &mut Vec<Effect>) {
         self.ops.await_journal(i);
         if !self.raise.is_writing() {
-            let (format, old) = (FORMAT_EPOCHS, self.layout.superblock);
+            self.raise.format = format;
+            let old = self.layout.superblock;
             let block = Superblock { format, ..old }.encode();
             self.arena.bytes_mut(self.raise.page, 1).copy_from_slice(&block);
             self.begin_raise_step(RaiseStep::Copy, out);
         }
-        false
     }
 
     fn begin_raise_step(&mut self, step: RaiseStep, out: &mut Vec<Effect>) {
@@ -78,7 +90,7 @@ impl Store {
             RaiseStep::CopyFlush => self.begin_raise_step(RaiseStep::First, out),
             RaiseStep::First => self.begin_raise_step(RaiseStep::FirstFlush, out),
             RaiseStep::FirstFlush => {
-                self.layout.superblock.format = FORMAT_EPOCHS;
+                self.layout.superblock.format = self.raise.format;
                 self.ops.journal_moved();
             }
         }

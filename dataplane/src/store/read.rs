@@ -35,7 +35,7 @@ impl Store {
                 return self.fail(Failure::MetadataRead, out);
             };
             image = record.image;
-            self.ops[i].expected = image.crcs;
+            (self.ops[i].expected, self.ops[i].crc_u) = (image.crcs, image.crc_u & span.mask());
         }
         self.counters.reads += 1;
         let mask = span.mask();
@@ -52,11 +52,10 @@ impl Store {
         op.holes = mask & !(valid | lost | unknown);
         op.bad = lost | unknown;
         op.lost = lost;
-        if valid == 0 {
-            self.end_read(i, out);
-            return;
-        }
         self.read_blocks(i, slot & !EMPTY, valid, out);
+        if self.ops[i].ios == 0 {
+            self.end_read(i, out);
+        }
     }
 
     /// Reads blocks of a slot into their places in the request's memory.
@@ -64,6 +63,11 @@ impl Store {
     pub(super) fn read_blocks(&mut self, i: u32, slot: u32, valid: BlockMask, out: &mut Vec<Effect>) {
         let Some(Request::Read { span, data, .. }) = self.ops[i].request else {
             unreachable!()
+        };
+        let valid = if self.carry.len() > 0 {
+            self.read_carried(i, slot, valid)
+        } else {
+            valid
         };
         mask_runs(valid, |first, count| {
             self.ops[i].ios += 1;
@@ -73,7 +77,7 @@ impl Store {
                     offset: self.layout.block_at(slot, first),
                     len: u32::from(count) * BLOCK as u32,
                     data: data.advance(usize::from(first - span.first) * BLOCK),
-                    crcs: true,
+                    crcs: Some(self.ops[i].crc_u >> first),
                 },
             });
         });
@@ -129,6 +133,7 @@ impl Store {
             bad: op.bad,
             lost: op.lost,
             crcs: op.found,
+            crc_u: op.crc_u,
         };
         self.end(i, reply, out);
     }

@@ -46,6 +46,7 @@ impl Store {
             op.holes |= zero & !unknown;
             op.bad |= lost | unknown;
             op.lost |= lost;
+            op.crc_u |= image.crc_u & valid;
             for (b, expected) in op.expected.iter_mut().enumerate() {
                 if valid >> b & 1 == 1 {
                     *expected = image.crcs[b];

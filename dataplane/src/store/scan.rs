@@ -7,57 +7,87 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use super::OpenError;
+use super::cache::Cache;
 use super::codec::{ChunkState, RECORD, RECORDS_PER_PAGE, Record};
 use super::epochs::Upper;
 use super::findings::{Finding, Findings};
 use super::load::{Loaded, Pages};
 use super::slots::Slots;
 use super::tables::{ABSENT, Chunk, EMPTY, Tables};
+use crate::checksum::Crc;
 use crate::disk::{BlockIo, IoError};
 use crate::ids::{BLOCK, Version};
+use crate::memory::Arena;
+use crate::planted::{self, Bug};
 
 const PER_PAGE: u32 = RECORDS_PER_PAGE as u32;
+
+/// The slots whose records do not count, in order.
+#[derive(Default, Hash)]
+pub(super) struct Damage {
+    /// The record cannot be read or is not valid.
+    rotten: Vec<u32>,
+    /// The record is intact, but belongs to no chunk or is a superseded duplicate.
+    strays: Vec<u32>,
+}
 
 /// The result of scanning the records.
 pub(super) struct Scanned {
     pub(super) tables: Tables,
     pub(super) slots: Slots,
-    /// Slots whose record cannot be read or is not valid, in order.
-    rotten: Vec<u32>,
-    /// Slots whose record is intact, but belongs to no chunk or is a superseded duplicate.
-    strays: Vec<u32>,
-    /// Pages that the journal changes, in order: each page's first slot, and the hash of its new contents.
-    pub(super) changed_pages: Vec<(u32, blake3::Hash)>,
+    pub(super) damage: Damage,
+    /// Pages that log and journal change, in order: each page's first slot, and the checksum of its new contents.
+    pub(super) changed_pages: Vec<(u32, u32)>,
     pub(super) quarantined: u64,
     pub(super) extents: u64,
 }
 
-/// Reads all records and finds out where every extent lies.
+/// Reads all records and finds out where every extent lies. Fills the cache, if it is given one: pages of the overlay have
+/// precedence.
 pub(super) fn scan(
     io: &mut dyn BlockIo,
     loaded: &Loaded,
+    mut cache: Option<(&mut Cache, &mut Arena)>,
     findings: &mut Findings,
 ) -> Result<Scanned, OpenError> {
     let mut scanned = Scanned {
         tables: Tables::new(loaded.chunks.clone(), loaded.volumes.clone()),
         slots: Slots::new(loaded.layout.superblock.slots),
-        rotten: Vec::new(),
-        strays: Vec::new(),
+        damage: Damage::default(),
         changed_pages: Vec::new(),
         quarantined: 0,
         extents: 0,
     };
     let s = &mut scanned;
+    for slot in loaded.header.log.iter().flat_map(|log| log.used_runs()).flatten() {
+        if !planted::on(Bug::LogNotListed) {
+            s.slots.mark(slot);
+        }
+    }
+    let mut spare = loaded.overlay.pages();
     // Cache the last lookup: adjacent slots mostly belong to the same chunk.
     let mut last = None;
     loaded.scan(io, Pages::Used, |io, first, page, changed| {
         if changed {
-            s.changed_pages.push((first, blake3::hash(page)));
+            s.changed_pages.push((first, Crc::U.of(page)));
+        }
+        if let Some((cache, arena)) = &mut cache {
+            let number = first / PER_PAGE;
+            let is_overlaid = loaded.overlay.touches(number..number + 1);
+            spare -= usize::from(is_overlaid);
+            if (is_overlaid || *page != [0; BLOCK])
+                && let Some(frame) = cache.fill(number, spare)
+            {
+                arena.bytes_mut(frame as usize, 1).copy_from_slice(page);
+            }
         }
         for (slot, bytes) in loaded.layout.slots_of(first).zip(page.chunks_exact(RECORD)) {
+            // A slot of the log holds no extent, whatever its record says.
+            let is_log = !s.slots.is_free(slot);
             let record = match Record::decode(&loaded.seed, slot, bytes) {
                 Ok(Record::Free) => continue,
                 Ok(Record::Extent(record)) => Some(record),
+                Ok(Record::Quarantined) if is_log => continue,
                 Ok(Record::Quarantined) => {
                     s.slots.mark(slot);
                     s.quarantined += 1;
@@ -65,8 +95,10 @@ pub(super) fn scan(
                 }
                 Err(_) => None,
             };
-            s.slots.mark(slot);
-            let placed = record.and_then(|record| {
+            if !is_log {
+                s.slots.mark(slot);
+            }
+            let placed = record.filter(|_| !is_log).and_then(|record| {
                 if last.is_none_or(|(chunk, _)| chunk != record.chunk) {
                     last = s.tables.replica(record.chunk).map(|place| (record.chunk, place));
                 }
@@ -75,7 +107,12 @@ pub(super) fn scan(
             let Some((record, place)) = placed else {
                 let stray = record.is_some();
                 findings.push(Finding::Record { slot, stray });
-                if stray { &mut s.strays } else { &mut s.rotten }.push(slot);
+                if stray {
+                    &mut s.damage.strays
+                } else {
+                    &mut s.damage.rotten
+                }
+                .push(slot);
                 continue;
             };
             let chunk = &mut s.tables.chunks[place as usize];
@@ -95,10 +132,10 @@ pub(super) fn scan(
                 let other = present & !EMPTY;
                 findings.push(Finding::Twice { slots: [other, slot] });
                 if version_at(io, loaded, other)? >= record.image.version {
-                    s.strays.push(slot);
+                    s.damage.strays.push(slot);
                     continue;
                 }
-                s.strays.push(other);
+                s.damage.strays.push(other);
                 chunk.empties -= u32::from(present & EMPTY != 0);
                 s.extents -= 1;
             }
@@ -119,12 +156,15 @@ pub(super) fn scan(
             if is_newer {
                 chunk.uppers.set(twin);
             }
-            scanned.strays.push(if is_newer { other } else { twin.slot });
+            scanned
+                .damage
+                .strays
+                .push(if is_newer { other } else { twin.slot });
             scanned.extents -= 1;
         }
     }
-    scanned.strays.sort_unstable();
-    scanned.quarantined += (scanned.rotten.len() + scanned.strays.len()) as u64;
+    scanned.damage.strays.sort_unstable();
+    scanned.quarantined += (scanned.damage.rotten.len() + scanned.damage.strays.len()) as u64;
     Ok(scanned)
 }
 
@@ -142,12 +182,12 @@ impl Scanned {
         let miscounted = |chunk: &Chunk| {
             chunk.entry.state != ChunkState::Free && chunk.entry.extents != chunk.extents_found()
         };
-        !self.rotten.is_empty() || self.has_strays() || self.tables.in_use().iter().any(miscounted)
+        !self.damage.rotten.is_empty() || self.has_strays() || self.tables.in_use().iter().any(miscounted)
     }
 
     /// Whether any record is stray, which means that old metadata has reappeared.
     pub(super) fn has_strays(&self) -> bool {
-        !self.strays.is_empty()
+        !self.damage.strays.is_empty()
     }
 
     /// A hash of all that was found, to compare two scans: the maps of a large disk need not fit into memory twice.
@@ -156,7 +196,7 @@ impl Scanned {
         for chunk in self.tables.in_use() {
             (chunk.map(), &chunk.uppers).hash(&mut hasher);
         }
-        (&self.rotten, &self.strays, &self.changed_pages, self.quarantined).hash(&mut hasher);
+        (&self.damage, &self.changed_pages, self.quarantined).hash(&mut hasher);
         hasher.finish()
     }
 
@@ -167,7 +207,7 @@ impl Scanned {
             if !changed {
                 return Ok(());
             }
-            if pages.next() != Some(&(first, blake3::hash(page))) {
+            if pages.next() != Some(&(first, Crc::U.of(page))) {
                 return Err(IoError::Media);
             }
             io.write(loaded.layout.page_at(first / PER_PAGE), page)
@@ -177,7 +217,9 @@ impl Scanned {
         }
         Ok(io.flush()?)
     }
+}
 
+impl Damage {
     /// Marks damaged records as quarantined, so that the next boot does not treat them as new damage.
     pub(super) fn quarantine(&self, io: &mut dyn BlockIo, loaded: &Loaded) -> Result<(), OpenError> {
         if self.rotten.is_empty() && self.strays.is_empty() {
@@ -222,15 +264,11 @@ fn pages(slots: &[u32]) -> impl Iterator<Item = &[u32]> {
 /// Reads back the pages that the journal changed, and verifies the changed records.
 pub(super) fn read_back(io: &mut dyn BlockIo, loaded: &Loaded) -> Result<(), OpenError> {
     let mut page = vec![0; BLOCK];
-    let mut held = None;
-    for (&slot, record) in &loaded.overlay {
-        let number = slot / PER_PAGE;
-        if held != Some(number) {
-            io.read(loaded.layout.page_at(number), &mut page)?;
-            held = Some(number);
-        }
-        let at = slot as usize % RECORDS_PER_PAGE * RECORD;
-        if page[at..at + RECORD] != record[..] {
+    for number in
+        (0..loaded.layout.record_pages as u32).filter(|&number| loaded.overlay.touches(number..number + 1))
+    {
+        io.read(loaded.layout.page_at(number), &mut page)?;
+        if loaded.overlay.apply(number, &mut page) {
             return Err(OpenError::ReadBack);
         }
     }

@@ -29,6 +29,7 @@ impl Store {
         }
         volume.entry.sealed = header.generation.0;
         let entry = volume.entry;
+        self.tables.changed_volumes.note(v);
         let need = self
             .journal
             .append(&mut self.arena, &Entry::Volume { index: v, entry });

@@ -119,9 +119,9 @@ impl Store {
 
     /// Journals the chunk's current entry. The operation ends when the journal block is written.
     fn journal_change(&mut self, i: u32, place: u32) {
-        let need = self.journal_chunk(place);
+        self.journal_chunk(place);
         self.ops[i].step = Step::Under;
         self.ops[i].journaling = true;
-        self.ops.push(self.journal.waiters(need), i);
+        self.ops.push(self.journal.waiters(), i);
     }
 }

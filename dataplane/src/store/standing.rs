@@ -39,12 +39,13 @@ impl Store {
                     let entry = &mut self.tables.chunks[place as usize].entry;
                     if entry.standing.replace(config) != Some(config) {
                         self.standings.changed.push(place);
+                        self.tables.changed_chunks.note(place);
                     }
                 }
                 _ if config > 0 => {
                     self.standings.ahead.remove(&chunk);
                 }
-                _ if self.standings.ahead.len() < self.tables.chunks.len() => {
+                _ if self.standings.ahead.len() < self.tables.most => {
                     self.standings.ahead.insert(chunk);
                 }
                 _ => {}

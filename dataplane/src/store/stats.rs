@@ -19,6 +19,8 @@ pub(super) struct Counters {
     pub(super) checkpoints: u64,
     pub(super) pages_home: u64,
     pub(super) marks: u64,
+    pub(super) carried: u64,
+    pub(super) log_blocks: u64,
     pub(super) cleaned: u64,
     pub(super) freed: u64,
     pub(super) mismatches: u64,
@@ -74,6 +76,10 @@ pub struct StoreStats {
     pub checkpoints: u64,
     /// Record pages written by checkpoints.
     pub pages_home: u64,
+    /// Writes whose data went through the journal.
+    pub carried: u64,
+    /// Blocks appended to the log.
+    pub log_blocks: u64,
     /// Dirty marks journaled.
     pub marks: u64,
     /// Chunks marked clean.
@@ -113,6 +119,8 @@ impl StoreStats {
             ("device_flushes", self.device_flushes),
             ("checkpoints", self.checkpoints),
             ("pages_home", self.pages_home),
+            ("carried", self.carried),
+            ("log_blocks", self.log_blocks),
             ("marks", self.marks),
             ("cleaned", self.cleaned),
             ("freed", self.freed),
@@ -133,7 +141,12 @@ impl StoreStats {
 impl Store {
     /// How full the disk is, in percent.
     pub fn fill(&self) -> u64 {
-        100 - self.windows.free() * 100 / self.layout.superblock.slots
+        100 - self.windows.free() * 100 / self.slots()
+    }
+
+    /// The slots that are not the log's.
+    fn slots(&self) -> u64 {
+        self.layout.superblock.slots - self.log.as_ref().map_or(0, |log| log.place.slots().into())
     }
 
     /// The state of the store, for monitoring.
@@ -146,12 +159,12 @@ impl Store {
             dirty_regions: totals.dirty,
             in_doubt_regions: totals.in_doubt,
             suspect_chunks: totals.suspect,
-            capacity_bytes: self.layout.superblock.slots * EXTENT as u64,
+            capacity_bytes: self.slots() * EXTENT as u64,
             free_bytes: self.windows.free() * EXTENT as u64,
             quarantined_slots: c.quarantined,
             failed: self.failed,
             position: self.position(),
-            in_flight: (self.ops.in_flight() + self.backlog.len()) as u64,
+            in_flight: (self.ops.in_flight().saturating_sub(self.carry.len()) + self.backlog.len()) as u64,
             reads: c.reads,
             writes: c.writes,
             zeroes: c.zeroes,
@@ -164,6 +177,8 @@ impl Store {
             device_flushes: c.device_flushes,
             checkpoints: c.checkpoints,
             pages_home: c.pages_home,
+            carried: c.carried,
+            log_blocks: c.log_blocks,
             marks: c.marks,
             cleaned: c.cleaned,
             freed: c.freed,

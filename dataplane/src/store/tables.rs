@@ -1,12 +1,14 @@
 //! The in-memory chunk and volume tables of a disk, their indexes, and each chunk's map from extents to slots.
 //!
-//! The tables are sized when the disk is opened. Memory is allocated when a chunk is created or dropped, and for its
+//! The tables are sized when the disk is opened, and those of a disk with a log double when they are full.
+//! Memory is allocated when a chunk is created or dropped, and for its
 //! map when it gets its first extent. No iteration depends on hash order. Separate lists track the chunks of each
 //! volume, the chunks with pending background work, and the dropped chunks.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
 
+use super::changed::Changed;
 use super::codec::{ChunkEntry, ChunkState, VolumeEntry};
 use super::epochs::{Upper, Uppers};
 use crate::ids::{BlockMask, ChunkKey, EXTENTS_PER_CHUNK, Generation, Version, VolumeId};
@@ -142,6 +144,17 @@ pub(super) struct Volume {
     turn: u64,
 }
 
+impl Volume {
+    fn new(entry: VolumeEntry) -> Self {
+        Volume {
+            entry,
+            stable: Version::ZERO,
+            chunks: Vec::new(),
+            turn: 0,
+        }
+    }
+}
+
 /// Counts over the chunk table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Totals {
@@ -181,6 +194,10 @@ impl Totals {
 pub(super) struct Tables {
     pub(super) chunks: Vec<Chunk>,
     pub(super) volumes: Vec<Volume>,
+    pub(super) changed_chunks: Changed,
+    pub(super) changed_volumes: Changed,
+    /// The limit of the chunk table.
+    pub(super) most: usize,
     chunk_index: Index,
     volume_index: Index,
     free_chunks: Vec<u32>,
@@ -212,10 +229,13 @@ impl Tables {
     /// Tables with these entries; no chunk has a map yet.
     pub(super) fn new(chunks: Vec<ChunkEntry>, volumes: Vec<VolumeEntry>) -> Self {
         let mut tables = Tables {
-            chunk_index: Index::new(chunks.len()),
-            volume_index: Index::new(volumes.len()),
-            free_chunks: Vec::with_capacity(chunks.len()),
-            free_volumes: Vec::with_capacity(volumes.len()),
+            changed_chunks: Changed::default(),
+            changed_volumes: Changed::default(),
+            most: chunks.len(),
+            chunk_index: Index::new(0),
+            volume_index: Index::new(0),
+            free_chunks: Vec::new(),
+            free_volumes: Vec::new(),
             end: chunks
                 .iter()
                 .rposition(|entry| entry.state != ChunkState::Free)
@@ -226,7 +246,7 @@ impl Tables {
                 .map_or(0, |i| i as u32 + 1),
             turns: 0,
             strangers: Vec::new(),
-            watched: VecDeque::with_capacity(chunks.len()),
+            watched: VecDeque::new(),
             dropping: BTreeSet::new(),
             totals: Totals::default(),
             chunks: chunks
@@ -236,39 +256,50 @@ impl Tables {
                     ..Chunk::default()
                 })
                 .collect(),
-            volumes: volumes
-                .into_iter()
-                .map(|entry| Volume {
-                    entry,
-                    stable: Version::ZERO,
-                    chunks: Vec::new(),
-                    turn: 0,
-                })
-                .collect(),
+            volumes: volumes.into_iter().map(Volume::new).collect(),
         };
-        for i in (0..tables.volumes.len()).rev() {
-            let entry = tables.volumes[i].entry;
-            if entry.used {
-                tables.volume_index.insert(volume_hash(entry.volume), i as u32);
-            } else {
-                tables.free_volumes.push(i as u32);
+        tables.grow(tables.chunks.len().max(tables.volumes.len() - 1));
+        for i in (0..tables.end).rev() {
+            let entry = tables.chunks[i as usize].entry;
+            if entry.state == ChunkState::Dropping {
+                tables.dropping.insert((entry.chunk, i));
             }
-        }
-        for i in (0..tables.chunks.len()).rev() {
-            let entry = tables.chunks[i].entry;
-            match entry.state {
-                ChunkState::Free => {
-                    tables.free_chunks.push(i as u32);
-                    continue;
-                }
-                ChunkState::Live => tables.chunk_index.insert(chunk_hash(entry.chunk.key), i as u32),
-                ChunkState::Dropping => {
-                    tables.dropping.insert((entry.chunk, i as u32));
-                }
+            if entry.state != ChunkState::Free {
+                tables.join(i);
             }
-            tables.join(i as u32);
         }
         tables
+    }
+
+    /// Gives the chunk table this size and the volume table one entry more, and builds their indexes.
+    fn grow(&mut self, size: usize) {
+        self.chunks.resize_with(size, Chunk::default);
+        self.volumes
+            .resize_with(size + 1, || Volume::new(VolumeEntry::FREE));
+        self.changed_chunks.grow(size);
+        self.changed_volumes.grow(size + 1);
+        self.watched.reserve(size - self.watched.len());
+        (self.chunk_index, self.volume_index) = (Index::new(size), Index::new(size + 1));
+        (self.free_chunks, self.free_volumes) = (Vec::with_capacity(size), Vec::with_capacity(size + 1));
+        for (i, Volume { entry, .. }) in self.volumes.iter().enumerate().rev() {
+            match entry.used {
+                true => self.volume_index.insert(volume_hash(entry.volume), i as u32),
+                false => self.free_volumes.push(i as u32),
+            }
+        }
+        for (i, Chunk { entry, .. }) in self.chunks.iter().enumerate().rev() {
+            match entry.state {
+                ChunkState::Free => self.free_chunks.push(i as u32),
+                ChunkState::Live => self.chunk_index.insert(chunk_hash(entry.chunk.key), i as u32),
+                ChunkState::Dropping => {}
+            }
+        }
+    }
+
+    /// Notes all entries in use as changed, for a log that begins anew.
+    pub(super) fn note_all(&mut self) {
+        (0..self.end).for_each(|i| self.changed_chunks.note(i));
+        (0..self.volumes_end).for_each(|v| self.changed_volumes.note(v));
     }
 
     /// Recomputes the derived state after the entries were changed on open.
@@ -404,6 +435,9 @@ impl Tables {
 
     /// A new live chunk; `None` when the table is full.
     pub(super) fn create(&mut self, chunk: ChunkRef) -> Option<u32> {
+        if self.free_chunks.is_empty() && self.has_room() {
+            self.grow(self.most.min(2 * self.chunks.len()));
+        }
         let i = self.free_chunks.pop()?;
         self.end = self.end.max(i + 1);
         let entry = ChunkEntry {
@@ -430,7 +464,7 @@ impl Tables {
 
     /// Room for one more chunk.
     pub(super) fn has_room(&self) -> bool {
-        !self.free_chunks.is_empty()
+        !self.free_chunks.is_empty() || self.chunks.len() < self.most
     }
 
     /// The chunk is no longer served; its extents are to be freed.

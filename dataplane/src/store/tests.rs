@@ -1,11 +1,13 @@
 //! Tests of basic store behaviour.
 
+mod carry;
 mod check;
 mod crash;
 mod disk;
 mod epochs;
 mod golden;
 mod limits;
+mod log;
 mod loss_mark;
 mod older;
 mod rot;
@@ -102,6 +104,7 @@ fn wrong_generation_incarnation_or_span_is_refused() {
         crcs,
         data,
         epoch: Default::default(),
+        crc: Default::default(),
     };
     assert_eq!(rig.ask(header(3, 0), wide), refused(Status::Invalid));
 }
@@ -213,6 +216,7 @@ fn corruption_is_reported_and_repaired_by_an_install() {
         zero: 1,
         lost: 1 << 6,
         crcs,
+        crc_u: 0,
     };
     image.crcs[6] = 0;
     let data = rig.memory.payload(100);

@@ -94,6 +94,11 @@ impl Windows {
         self.taken.contains(&slot)
     }
 
+    /// The slot is free, or only taken.
+    pub(super) fn has_no_record(&self, slot: u32) -> bool {
+        self.slots.is_free(slot) || self.is_taken(slot)
+    }
+
     /// Notes that a taken slot has received its first record.
     pub(super) fn recorded(&mut self, slot: u32) {
         let at = self.taken.iter().position(|&taken| taken == slot);

@@ -3,15 +3,16 @@
 //! A change checks these preconditions in order: the chunk still exists, the extent has a slot, its region is durably
 //! marked dirty, its record page is cached, and the journal has room. A step that must wait parks the operation, which
 //! later restarts from the top. Then the record is updated in memory and in the open batch, and the data is written in
-//! parallel.
+//! parallel. A small write that would wait for a flush is carried instead (`carry.rs`).
 
-use super::codec::{ExtentRecord, RECORD, RECORDS_PER_PAGE, Record};
+use super::codec::{ExtentRecord, FORMAT_EPOCHS, FORMAT_LOG, RECORD, RECORDS_PER_PAGE, Record};
 use super::entries::{ENTRY_MAX, Entry};
-use super::ops::Step;
+use super::ops::{NIL, Step};
 use super::tables::{ABSENT, EMPTY};
 use super::thin::ZEROS;
 use super::window::Taken;
 use super::{Effect, Failure, Kind, Store, cache, token};
+use crate::checksum::Crc;
 use crate::disk::Io;
 use crate::ids::{BLOCK, BlockMask, EXTENTS_PER_REGION, Version};
 use crate::planted::{self, Bug};
@@ -32,12 +33,16 @@ impl Store {
             span,
             version,
             epoch,
+            crc,
             data,
             ..
         }) = self.ops[i].request
         else {
             unreachable!()
         };
+        if crc == Crc::U && !self.has_format(i, FORMAT_LOG, out) {
+            return;
+        }
         let epoch = self.tables.chunks[self.ops[i].place as usize].target(span.extent, epoch, version);
         self.ops[i].epoch = epoch;
         let Found::Here((slot, frame)) = self.prepare_change(i, &span.chunk, span.extent, true, out) else {
@@ -47,7 +52,14 @@ impl Store {
         let Some(mut record) = self.extent_record(frame, slot, &span.chunk, span.extent, epoch) else {
             return self.fail(Failure::MetadataRead, out);
         };
-        if epoch != Version::ZERO {
+        let is_carried = self.ops[i].may_carry && self.would_wait(i, slot, &record);
+        if is_carried {
+            // A crash must not leave a record without its data over unknown bytes, even if the journal rots.
+            if record.image.lost & mask != 0 || self.unknown(self.ops[i].place, span.extent) {
+                return self.write_in_place(i, out);
+            }
+            self.note_above(i, slot, &mut record);
+        } else if epoch != Version::ZERO {
             if !self.may_rewrite(i, (slot, frame), &record, mask, 0) {
                 return;
             }
@@ -60,7 +72,7 @@ impl Store {
         if record.image.lost & mask != 0 && self.ops[i].step != Step::FreeJournal {
             // A lost block has unknown bytes in its place. If a loss of power kept only the new record, they would be
             // taken for the data. So the data is made durable before the record changes.
-            self.ops[i].step = Step::Zeroing;
+            (self.ops[i].step, self.ops[i].may_carry) = (Step::Zeroing, false);
             return self.write_data(i, slot, span.first, span.count, data, out);
         }
         let image = &mut record.image;
@@ -73,10 +85,14 @@ impl Store {
             unreachable!()
         };
         copy_crcs(&mut image.crcs[blocks.clone()], &crcs[blocks]);
+        image.crc_u = image.crc_u & !mask | crc.mask() & mask;
+        if is_carried {
+            return self.carry(i, (slot, frame), record, out);
+        }
         self.counters.writes += 1;
-        let need = self.change_record(i, frame, slot, Record::Extent(record));
+        self.change_record(i, frame, slot, Record::Extent(record));
         self.fill_batch(self.ops[i].place);
-        self.wait_journal(i, need);
+        self.wait_journal(i);
         self.write_data(i, slot, span.first, span.count, data, out);
     }
 
@@ -131,10 +147,21 @@ impl Store {
         image.lost &= !mask;
         image.zero |= mask;
         image.crcs[usize::from(span.first)..usize::from(span.first + span.count)].fill(0);
+        image.crc_u &= !mask;
         self.counters.zeroes += 1;
-        let need = self.change_record(i, frame, slot, Record::Extent(record));
-        self.wait_journal(i, need);
+        self.change_record(i, frame, slot, Record::Extent(record));
+        self.wait_journal(i);
         self.zero_data(i, slot, span.first, span.count, out);
+    }
+
+    /// Whether a write in place would wait: for its dirty mark, for carried writes, or for the marks of first writes.
+    #[inline]
+    fn would_wait(&self, i: u32, slot: u32, record: &ExtentRecord) -> bool {
+        let op = &self.ops[i];
+        let is_held = || self.ops.blocks_of(op.place, op.extent, |other| other.copy != NIL) & op.mask != 0;
+        self.tables.chunks[op.place as usize].marked >> (usize::from(op.extent) / EXTENTS_PER_REGION) & 1 == 0
+            || self.carry.len() > 0 && is_held() && !planted::on(Bug::WritePassesCarried)
+            || record.epoch != Version::ZERO && self.is_first_write(slot, record, op.mask)
     }
 
     /// Links a new record to the next newer one.
@@ -168,7 +195,7 @@ impl Store {
                 self.end(i, crate::replica::Reply::Done, out);
                 return Found::Later;
             }
-            if epoch != Version::ZERO && !self.has_epochs(i, out) {
+            if epoch != Version::ZERO && !self.has_format(i, FORMAT_EPOCHS, out) {
                 return Found::Later;
             }
             slot = match self.take_slot(out) {
@@ -207,7 +234,7 @@ impl Store {
             state.newest = state.newest.max(version);
         }
         let region = 1u64 << (usize::from(extent) / EXTENTS_PER_REGION);
-        if state.marked & region == 0 && !planted::on(Bug::SkipDirtyMark) {
+        if state.marked & region == 0 && !self.ops[i].may_carry && !planted::on(Bug::SkipDirtyMark) {
             self.mark_region(i, place, region, out);
             return Found::Later;
         }
@@ -227,20 +254,23 @@ impl Store {
     /// Marks a region dirty and parks the operation until that is durable.
     #[cold]
     fn mark_region(&mut self, i: u32, place: u32, region: u64, out: &mut Vec<Effect>) {
-        let chunk = &mut self.tables.chunks[place as usize];
-        if chunk.entry.dirty & region == 0 {
-            if !self.make_room(ENTRY_MAX, out) {
-                self.ops.await_journal(i);
-                return;
-            }
-            self.tables.chunks[place as usize].entry.dirty |= region;
-            self.tables.watch(place);
-            let need = self.journal_chunk(place);
-            self.tables.chunks[place as usize].mark_need = need;
-            self.counters.marks += 1;
+        if self.tables.chunks[place as usize].entry.dirty & region == 0 && !self.make_room(ENTRY_MAX, out) {
+            return self.ops.await_journal(i);
         }
+        self.journal_mark(place, region);
         let need = self.tables.chunks[place as usize].mark_need;
         self.wait_flush(i, need, Step::Begin);
+    }
+
+    /// Journals the dirty mark of a region, unless it has one. The caller has made room.
+    pub(super) fn journal_mark(&mut self, place: u32, region: u64) {
+        let entry = &mut self.tables.chunks[place as usize].entry;
+        if entry.dirty & region == 0 {
+            entry.dirty |= region;
+            self.tables.watch(place);
+            self.tables.chunks[place as usize].mark_need = self.journal_chunk(place);
+            self.counters.marks += 1;
+        }
     }
 
     /// The frame of a slot's record page. Returns `None` and parks the operation if the page is not loaded yet.
@@ -250,17 +280,24 @@ impl Store {
         match self.cache.find(page) {
             cache::Found::Here(frame) => return Some(frame),
             cache::Found::Loading(frame) => self.ops.push(self.cache.waiters(frame), i),
-            cache::Found::Absent => self.load_page(i, page, out),
+            cache::Found::Absent => return self.load_page(i, page, out),
         }
         None
     }
 
-    /// Parks the operation until a page is loaded, or until a frame is free for it.
+    /// Parks the operation until a page is loaded, or until a frame is free for it. A page without records is not read.
     #[cold]
-    fn load_page(&mut self, i: u32, page: u32, out: &mut Vec<Effect>) {
+    fn load_page(&mut self, i: u32, page: u32, out: &mut Vec<Effect>) -> Option<u32> {
         let Some(frame) = self.cache.assign(page) else {
-            return self.ops.await_frame(i);
+            self.ops.await_frame(i);
+            return None;
         };
+        let mut slots = self.layout.slots_of(page * RECORDS_PER_PAGE as u32);
+        if self.log.is_some() && slots.all(|slot| self.windows.has_no_record(slot)) {
+            self.arena.bytes_mut(frame as usize, 1).fill(0);
+            self.cache.loaded(frame);
+            return Some(frame);
+        }
         self.ops.push(self.cache.waiters(frame), i);
         out.push(Effect::Io {
             token: token(Kind::Page, 0, 0, 0, frame),
@@ -268,9 +305,10 @@ impl Store {
                 offset: self.layout.page_at(page),
                 len: BLOCK as u32,
                 data: self.arena.payload(frame as usize),
-                crcs: false,
+                crcs: None,
             },
         });
+        None
     }
 
     /// The record of a slot, from its loaded page.
@@ -337,6 +375,9 @@ impl Store {
         if empty {
             self.tables.watch(place);
         }
+        if was_free || record == Record::Free {
+            self.tables.changed_chunks.note(place);
+        }
         self.put_record(place, frame, slot, record)
     }
 
@@ -347,6 +388,9 @@ impl Store {
         record.encode(&self.seed, slot, &mut bytes);
         self.arena.bytes_mut(frame as usize, 1)[at..at + RECORD].copy_from_slice(&bytes);
         self.cache.mark_dirty(frame);
+        if self.log.is_some() {
+            self.cache.note_change(frame, slot);
+        }
         let extents = self.tables.chunks[place as usize].entry.extents;
         self.journal.append(
             &mut self.arena,
@@ -361,13 +405,13 @@ impl Store {
 
     /// The operation ends no sooner than its journal block has been written.
     #[inline]
-    pub(super) fn wait_journal(&mut self, i: u32, need: u64) {
+    pub(super) fn wait_journal(&mut self, i: u32) {
         self.ops[i].step = Step::Under;
         if planted::on(Bug::AckBeforeJournal) {
             return;
         }
         self.ops[i].journaling = true;
-        self.ops.push(self.journal.waiters(need), i);
+        self.ops.push(self.journal.waiters(), i);
     }
 
     /// Sends blocks to a slot.

@@ -561,7 +561,7 @@ impl Client {
     /// Copies a block that was read to the request's memory. It is the only copy on this side.
     fn block(&mut self, block: u8) {
         let asked = &self.asked[self.coming.expect("a header should precede the data") as usize];
-        let (Request::Read { span, data, .. }, Some(Reply::Read { bad, crcs, .. })) =
+        let (Request::Read { span, data, .. }, Some(Reply::Read { bad, crcs, crc_u, .. })) =
             (&asked.request, &mut self.reply)
         else {
             unreachable!("only read replies carry data")
@@ -574,7 +574,7 @@ impl Client {
         let to = data.advance(usize::from(block) * BLOCK);
         // SAFETY: the receive buffer holds a whole block. The client may use the request's memory until the reply. That
         // memory covers the span, and `head` checked the reply's span against the request's.
-        unsafe { checksum::copy_out(self.incoming.block(), to, &mut crc) };
+        unsafe { checksum::copy_out(self.incoming.block(), to, &mut crc, *crc_u >> b) };
         if crc[0] != crcs[b] {
             self.counts.mismatches += 1;
             crcs[b] = crc[0];

@@ -25,7 +25,7 @@ use super::handshake::SessionKey;
 /// Bytes of a header.
 pub const HEAD: usize = 64;
 /// Maximum length of `meta` in bytes, except in digest and seal replies.
-pub const META_MAX: usize = IMAGE + INSTALL_EPOCH;
+pub const META_MAX: usize = IMAGE + INSTALL_EPOCH + 2;
 /// Maximum number of replicas in a seal reply: as many as the largest disk can hold.
 pub const SEALED_MAX: usize = 1 << 23;
 /// Longest frame without its header, bytes.
@@ -42,6 +42,8 @@ pub(super) const NOTICE: usize = 48;
 /// Bytes of an image, with the mask of blocks that come with it.
 pub(super) const IMAGE: usize = 80;
 
+/// The flag of a write, install or digest with CRC-32U. The `meta` of the last two ends with a mask for each image.
+pub(super) const CRC_U: u16 = 16;
 /// The flag of a request or digest whose `meta` goes on with the fields for snapshots. A volume that never had a snapshot
 /// needs none of them, so its frames are those of the first version.
 pub(super) const EPOCHS: u16 = 8;
@@ -320,8 +322,14 @@ impl Head {
             Kind::DigestReply => DIGEST_EPOCHS,
             _ => 0,
         };
+        let masks = match self.kind {
+            _ if self.flags & CRC_U == 0 => 0,
+            Kind::Install => 1,
+            Kind::DigestReply => EXTENTS_PER_REGION,
+            _ => 0,
+        };
         let layout = |meta, data| Layout {
-            meta: meta + more,
+            meta: meta + more + 2 * masks,
             data,
         };
         let layout = match self.kind {

@@ -167,6 +167,7 @@ fn serve(data: &[u8]) -> LinkCounts {
                     bad: 0,
                     lost: 0,
                     crcs: Default::default(),
+                    crc_u: 0,
                     absent: 0,
                 },
                 _ => Reply::Done,

@@ -4,9 +4,10 @@
 //! never reach a replica.
 
 use super::frame::{
-    DIGEST, DIGEST_EXTENT, EPOCHS, FrameError, Head, IMAGE, INSTALL_EPOCH, Kind, META_MAX, NOTICE,
+    CRC_U, DIGEST, DIGEST_EXTENT, EPOCHS, FrameError, Head, IMAGE, INSTALL_EPOCH, Kind, META_MAX, NOTICE,
     READ_EPOCHS, SEALED_CHUNK, SEALED_HEAD, SEALED_MAX, put, u16_at, u32_at, u64_at, u128_at,
 };
+use crate::checksum::Crc;
 use crate::history::{Branch, Epochs};
 use crate::ids::{
     BlockMask, BootId, ChunkKey, DiskUuid, EXTENTS_PER_REGION, Generation, LayerId, PowerId, Version,
@@ -58,9 +59,11 @@ pub fn encode_request(
             version,
             epoch,
             crcs,
+            crc,
             data: payload,
         } => {
             head.put_span(span);
+            head.flags = crc.mask() & CRC_U;
             put(meta, 0, &version.0.to_le_bytes());
             len = 8 + put_crcs(&mut meta[8..], span, crcs)?;
             len += put_epoch(&mut head, &mut meta[len..], *epoch);
@@ -122,6 +125,11 @@ pub fn encode_request(
                 put(meta, IMAGE + 8, &bad.to_le_bytes());
                 len += INSTALL_EPOCH;
             }
+            if image.crc_u != 0 {
+                head.flags |= CRC_U;
+                put(meta, len, &image.crc_u.to_le_bytes());
+                len += 2;
+            }
             data = (*payload, *write);
             Some(chunk)
         }
@@ -157,7 +165,12 @@ pub fn decode_request(head: &Head, meta: &[u8], data: Payload) -> Result<Request
         return Err(FrameError::Value);
     }
     let chunk = head.chunk();
-    let (has_epoch, flags) = (head.flags & EPOCHS != 0, head.flags & !EPOCHS);
+    let (has_epoch, mut flags) = (head.flags & EPOCHS != 0, head.flags & !EPOCHS);
+    let (mut meta, mut crc_u) = (meta, 0);
+    if head.kind == Kind::Install && flags & CRC_U != 0 {
+        let end = meta.len() - 2;
+        (crc_u, meta, flags) = (u16_at(meta, end), &meta[..end], flags & !CRC_U);
+    }
     let epoch_at = |from_end: usize| match has_epoch {
         true => Some(Version(u64_at(meta, meta.len() - from_end)))
             .filter(|epoch| epoch.0 != 0)
@@ -173,6 +186,7 @@ pub fn decode_request(head: &Head, meta: &[u8], data: Payload) -> Result<Request
             let span = head.span()?;
             Request::Write {
                 crcs: crcs_at(&meta[8..], span.first, span.count),
+                crc: if flags & CRC_U == 0 { Crc::C } else { Crc::U },
                 span,
                 version: Version(u64_at(meta, 0)),
                 epoch: epoch_at(8)?,
@@ -211,7 +225,10 @@ pub fn decode_request(head: &Head, meta: &[u8], data: Payload) -> Result<Request
             epoch: epoch_at(INSTALL_EPOCH)?,
             ordered: has_epoch && flag(flags)?,
             bad: if has_epoch { u16_at(meta, IMAGE + 8) } else { 0 },
-            image: image_at(meta),
+            image: ExtentImage {
+                crc_u,
+                ..image_at(meta)
+            },
             write: layout.data,
             data,
         },
@@ -241,6 +258,7 @@ pub fn encode_reply(
     let mut data = 0;
     match reply {
         Reply::Done => {}
+        Reply::Durable => head.flags = 1,
         Reply::Refused(status) => {
             head.kind = Kind::Refused;
             head.flags = match status {
@@ -257,10 +275,18 @@ pub fn encode_reply(
             bad,
             lost,
             crcs,
+            crc_u,
         } => {
             let span = span?;
             head.kind = Kind::ReadReply;
-            for (at, mask) in [(0, *holes), (2, *bad), (4, *lost), (6, present), (8, *absent)] {
+            for (at, mask) in [
+                (0, *holes),
+                (2, *bad),
+                (4, *lost),
+                (6, present),
+                (8, *absent),
+                (10, *crc_u),
+            ] {
                 put(&mut head.place, at, &mask.to_le_bytes());
             }
             (head.place[14], head.place[15]) = (span.first, span.count);
@@ -294,6 +320,10 @@ pub fn encode_reply(
                 meta.extend_from_slice(&others.regions.to_le_bytes());
                 meta.extend(extents.iter().flat_map(|extent| extent.first.to_le_bytes()));
             }
+            if extents.iter().any(|extent| extent.image.crc_u != 0) {
+                head.flags |= CRC_U;
+                meta.extend(extents.iter().flat_map(|extent| extent.image.crc_u.to_le_bytes()));
+            }
         }
         Reply::Sealed(sealed) => {
             if sealed.chunks.len() > SEALED_MAX {
@@ -326,6 +356,7 @@ pub fn decode_reply(head: &Head, meta: &[u8], volume: VolumeId) -> Result<Reply,
     assert_eq!(meta.len(), layout.meta, "`meta` should have the layout's length");
     head.check_meta(meta)?;
     Ok(match head.kind {
+        Kind::Done if head.flags == 1 => Reply::Durable,
         Kind::Done => Reply::Done,
         Kind::Refused => Reply::Refused(match head.flags {
             1 => Status::StaleGeneration,
@@ -355,6 +386,7 @@ pub fn decode_reply(head: &Head, meta: &[u8], volume: VolumeId) -> Result<Reply,
                 bad,
                 lost,
                 crcs: crcs_at(meta, first, count),
+                crc_u: u16_at(&head.place, 10),
             }
         }
         Kind::DigestReply => {
@@ -374,9 +406,14 @@ pub fn decode_reply(head: &Head, meta: &[u8], volume: VolumeId) -> Result<Reply,
                     extent.first = u16_at(meta, DIGEST + 16 + 2 * n);
                 }
             }
+            if head.flags & CRC_U != 0 {
+                for (n, extent) in extents.iter_mut().enumerate() {
+                    extent.image.crc_u = u16_at(meta, meta.len() - 2 * (EXTENTS_PER_REGION - n));
+                }
+            }
             Reply::Digest {
                 others,
-                in_doubt: flag(head.flags & !(2 | 4 | EPOCHS))?,
+                in_doubt: flag(head.flags & !(2 | 4 | EPOCHS | CRC_U))?,
                 given_up: head.flags & 2 != 0,
                 suspect: head.flags & 4 != 0,
                 extents,

@@ -284,16 +284,16 @@ impl Server {
     /// Copies a data block into the slot and verifies its checksum. This is the only copy on the server's side.
     fn block(&mut self, block: u8) -> Result<(), FrameError> {
         let n = usize::from(self.coming.expect("a header should precede the data"));
-        let expected = match &self.slots[n].request {
-            Request::Write { span, crcs, .. } => crcs[usize::from(span.first + block)],
-            Request::Install { image, .. } => image.crcs[usize::from(block)],
+        let (kind, expected) = match &self.slots[n].request {
+            Request::Write { span, crcs, crc, .. } => (*crc, crcs[usize::from(span.first + block)]),
+            Request::Install { image, .. } => image.sum(block.into()),
             _ => unreachable!("only writes and installs carry data"),
         };
         let data = self.memory.payload(n * BLOCKS_PER_EXTENT + usize::from(block));
         let mut crc = [0];
         // SAFETY: the receive buffer holds a whole block, and the slot has room for an extent. Nothing else uses the
         // slot's memory while its request is being received.
-        unsafe { checksum::copy_out(self.incoming.block(), data, &mut crc) };
+        unsafe { checksum::copy_out(self.incoming.block(), data, &mut crc, kind.mask()) };
         if crc[0] == expected {
             return Ok(());
         }
@@ -483,7 +483,14 @@ impl Server {
 /// The blocks to send with a read reply, by their index in the span: all blocks with valid data and, for a raw read,
 /// the bad blocks that match the checksum in the reply.
 fn present(span: &Span, raw: bool, data: Payload, reply: &Reply) -> BlockMask {
-    let Reply::Read { holes, bad, crcs, .. } = reply else {
+    let Reply::Read {
+        holes,
+        bad,
+        crcs,
+        crc_u,
+        ..
+    } = reply
+    else {
         return 0;
     };
     let asked = span.mask();
@@ -494,7 +501,7 @@ fn present(span: &Span, raw: bool, data: Payload, reply: &Reply) -> BlockMask {
                 let mut crc = [0];
                 let block = data.advance(usize::from(b - span.first) * BLOCK);
                 // SAFETY: this is the slot's own memory, and its job has ended, so nothing else uses it.
-                unsafe { checksum::sums(block, &mut crc) };
+                unsafe { checksum::sums(block, &mut crc, crc_u >> b) };
                 if crc[0] == crcs[usize::from(b)] {
                     present |= 1 << b;
                 }

@@ -108,7 +108,11 @@ impl Rig {
     }
 
     pub fn verify(&mut self, offset: u64, len: u32) -> Completion {
-        self.run(Io::Verify { offset, len })
+        self.run(Io::Verify {
+            offset,
+            len,
+            crc_u: 0,
+        })
     }
 }
 
@@ -126,7 +130,7 @@ pub fn read_io(offset: u64, len: usize, data: Payload, crcs: bool) -> Io {
         offset,
         len,
         data,
-        crcs,
+        crcs: crcs.then_some(0),
     }
 }
 

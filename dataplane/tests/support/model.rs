@@ -1,10 +1,14 @@
 //! Checks a disk against a simple model: random I/O, many at a time, with memory in pieces of all shapes.
 
+use unibody_dataplane::checksum::Crc;
 use unibody_dataplane::disk::Io;
 use unibody_dataplane::ids::{BLOCK, EXTENT};
 use unibody_dataplane::memory::{Arena, Payload, Seg};
 
 use super::{Dice, Rig, crc32c};
+
+/// The blocks of each read that get CRC-32U.
+const CRC_U: u16 = 0x5a36;
 
 /// The bytes of the disk that are used. They have to be zeros at first.
 pub const DISK: u64 = 8 << 20;
@@ -92,9 +96,13 @@ pub fn random_run(rig: &mut Rig, seed: u64, rounds: usize) {
                     offset,
                     len,
                     data,
-                    crcs: dice.below(4) > 0,
+                    crcs: (dice.below(4) > 0).then_some(CRC_U),
                 },
-                3 => Io::Verify { offset, len },
+                3 => Io::Verify {
+                    offset,
+                    len,
+                    crc_u: CRC_U,
+                },
                 4..=7 => {
                     dice.fill(&mut model[range.clone()]);
                     let mut at = range.start;
@@ -125,7 +133,11 @@ pub fn random_run(rig: &mut Rig, seed: u64, rounds: usize) {
             let slot = &mut slots[completion.token.0 as usize];
             let io = slot.io.take().expect("an I/O should complete only once");
             assert_eq!(completion.result, Ok(()), "{io:?}");
-            let sums: Vec<u32> = slot.expect.chunks(BLOCK).map(crc32c).collect();
+            let sum = |(i, block)| match Crc::at(CRC_U, i) {
+                Crc::C => crc32c(block),
+                Crc::U => Crc::U.of(block),
+            };
+            let sums: Vec<u32> = slot.expect.chunks(BLOCK).enumerate().map(sum).collect();
             match io {
                 Io::Read { crcs, .. } => {
                     // SAFETY: the read has ended; nobody else uses the slot's memory.
@@ -136,7 +148,7 @@ pub fn random_run(rig: &mut Rig, seed: u64, rounds: usize) {
                         .copied()
                         .collect();
                     assert!(read == slot.expect, "{io:?} has returned wrong data");
-                    if crcs {
+                    if crcs.is_some() {
                         assert_eq!(&completion.crcs[..sums.len()], sums);
                     }
                 }

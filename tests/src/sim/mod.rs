@@ -14,4 +14,5 @@
 
 pub mod cluster;
 pub mod common;
+pub mod meter;
 pub mod node;

@@ -5,6 +5,7 @@ mod cluster_clones;
 #[cfg(feature = "planted")]
 mod cluster_planted;
 mod cluster_snapshots;
+mod counts;
 mod epochs_model;
 mod model;
 mod node;

@@ -34,6 +34,13 @@ const FOUND: &[(Bug, u64, u64)] = &[
     (Bug::OlderStaysInSync, 500, 45),
     (Bug::KeepByChecksum, 200, 34),
     (Bug::SettleByChecksum, 200, 5),
+    (Bug::CarriedReplayedOverNewer, 60, 3),
+    (Bug::ReadSkipsCarried, 60, 4),
+    (Bug::WritePassesCarried, 60, 9),
+    (Bug::ShareWithoutPages, 60, 1),
+    (Bug::ShareWithoutChunks, 60, 5),
+    (Bug::JournalSkipsLog, 60, 3),
+    (Bug::LogNotListed, 60, 1),
 ];
 
 /// Bugs that the exhaustive mode must find within its first [`DRAWS`] seeds, with the known draw and script.
@@ -87,5 +94,5 @@ fn the_exhaustive_mode_finds_bugs() {
 
 #[test]
 fn each_planted_bug_is_found() {
-    NODE.finds(FOUND, &[Bug::MIRROR, Bug::STORE]);
+    NODE.finds(FOUND, &[Bug::MIRROR, Bug::STORE, Bug::FORMAT_3]);
 }

@@ -22,6 +22,7 @@ pub(crate) fn json(finding: &Finding) -> Value {
         Finding::CheckpointHeader { area: a } => ("checkpoint-header", json!({ "area": area(a) })),
         Finding::Tables { area: a } => ("tables", json!({ "area": area(a) })),
         Finding::JournalRot { sequence } => ("journal", json!({ "sequence": sequence })),
+        Finding::Log { sequence, is_lost } => ("log", json!({ "sequence": sequence, "lost": is_lost })),
         Finding::Behind { found, recorded } => (
             "behind",
             json!({ "checkpoint": found.checkpoint, "recorded": recorded.checkpoint }),

@@ -9,6 +9,7 @@ mod health;
 mod images;
 mod jobs;
 mod library;
+mod logs;
 mod lost;
 mod no_room;
 mod older;

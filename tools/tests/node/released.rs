@@ -211,10 +211,9 @@ fn all_data_of_the_first_release_can_be_read() {
             node.run(&["disk", "return", disk]);
             node.wait_until_healthy();
         }
-        // The first write after a snapshot raises the format of the disks.
+        // A node by itself raises the format of its disks at once.
         let formats = || disks.each_ref().map(|disk| std::fs::read(disk).unwrap()[8]);
         node.run(&["snapshot", "take", "v", "released"]);
-        assert_eq!(formats(), [1, 1]);
         runs(&[
             "bench",
             &place.str("v.sock"),
@@ -224,10 +223,10 @@ fn all_data_of_the_first_release_can_be_read() {
             "--seed",
             "9",
         ]);
-        assert_eq!(formats(), [2, 2]);
+        assert_eq!(formats(), [3, 3]);
         let changed = read(&place, "v");
         assert!(changed != volumes[0] && changed[16 << 10..] == volumes[0][16 << 10..]);
-        assert_eq!(node.terminate(), Some(0));
+        node.kill();
         let node = start(&place);
         assert!(
             read(&place, "v") == changed && read(&place, "w") == volumes[1],

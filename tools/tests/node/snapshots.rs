@@ -394,4 +394,17 @@ fn the_first_disks_with_snapshots_are_read() {
         ]);
         check(&place, &node, &[volume], &model(&[0, 3]));
     }
+    // The disks now have format 3. A write in it and a crash leave everything else as it was.
+    let fill = |mode| unibody_harness::stamps(&place.str("v.sock"), mode, "9", "16K");
+    fill("--fill");
+    let written = place.str("written.raw");
+    node.run(&["volume", "export", "v", &written]);
+    let written = std::fs::read(written).unwrap();
+    assert!(written[16 << 10..] == model(&[0, 3])[16 << 10..]);
+    node.kill();
+    let node = start_fixture(&place);
+    fill("--verify-only");
+    check(&place, &node, &["v"], &written);
+    check(&place, &node, &["c"], &model(&[0, 3]));
+    check(&place, &node, &["v", "--snapshot", "s1"], &model(&[0, 1]));
 }

@@ -6,10 +6,12 @@
 //! uses its state, and its disks must work while the state cannot be written.
 //!
 //! * `commands`: what an operator does to a disk; `orphans`: replicas that the state no longer has
+//! * `logs`: what disk format 3 brings
 //! * `places`, `seek`: where disks were, and the search for those that have moved
 //! * `recovery`: a state or a disk that is older than it should be
 
 mod commands;
+mod logs;
 mod orphans;
 mod places;
 mod recovery;
@@ -28,7 +30,9 @@ use unibody_dataplane::disk::spec::DiskSpec;
 use unibody_dataplane::ids::{BootId, DiskUuid};
 use unibody_dataplane::plane::{DISKS_MAX, DiskIndex, DiskUp, ShardStatus};
 use unibody_dataplane::store::Position;
-use unibody_state::{Applied, Command, Disk, DiskRecord, FORMAT_WITH_POSITIONS, NodeId, Refused, State};
+use unibody_state::{
+    Applied, Command, Disk, DiskRecord, FORMAT_WITH_LOGS, FORMAT_WITH_POSITIONS, NodeId, Refused, State,
+};
 
 use super::context::Context;
 use super::input::{Input, Record};
@@ -225,13 +229,20 @@ impl Disks {
         (disk.phase, disk.absent) = (Phase::Opening, false);
         let (name, spec) = (disk.name.clone(), disk.spec.clone());
         move || {
-            let known = loop {
+            let (known, format) = loop {
                 match store.upgrade()?.confirmed() {
-                    Some(view) => break kept.known(&view.state),
+                    Some(view) => break (kept.known(&view.state), view.state.format),
                     None => std::thread::sleep(CONFIRM_RETRY_PAUSE),
                 }
             };
-            Some(disks::open(&name, &spec, cache, faults, &known))
+            Some(disks::open(
+                &name,
+                &spec,
+                cache,
+                faults,
+                &known,
+                format >= FORMAT_WITH_LOGS,
+            ))
         }
     }
 
@@ -350,11 +361,20 @@ impl Disks {
         let add = Command::AddDisk {
             disk,
             node,
-            domain,
+            domain: domain.clone(),
             bytes,
         };
         if let Some(file) = file.filter(|_| !is_recorded) {
-            file.execute(&add)?;
+            match known.is_some_and(|record| record.domain == domain) {
+                // Only its size has changed, by a log.
+                true => context.propose(add.clone(), |_| Input::Changed),
+                false => drop(file.execute(&add)?),
+            }
+        }
+        let table = logs::table_to_record(state, known, disk, opened.replicas_max);
+        // Only a new disk waits for this: the others must work while the state cannot be written.
+        if let (Some(file), Some(table), None) = (file, &table, known) {
+            file.execute(table)?;
         }
         let entry = self.entry(index);
         (entry.disk.uuid, entry.disk.kind, entry.disk.position) = (Some(disk), opened.kind, opened.position);
@@ -371,12 +391,17 @@ impl Disks {
                     |_| Input::Changed,
                 );
             }
+            if let (Some(table), Some(_)) = (table, known) {
+                context.propose(table, |_| Input::Changed);
+            }
             return self.put_into_service(context, index, opened);
         }
-        let up = entry.opened.insert(opened).up(index);
         match is_recorded {
-            true => self.record_boot(context, up),
-            false => self.record(context, index, Record::Place, add),
+            true => self.record_table_then_boot(context, index, opened),
+            false => {
+                entry.opened = Some(opened);
+                self.record(context, index, Record::Place, add);
+            }
         }
         Ok(())
     }
@@ -445,10 +470,7 @@ impl Disks {
         let result = match outcome {
             // The store is dropped without being closed, as after a crash.
             Err(refused) => Err(refused.clone().into()),
-            Ok(_) if record == Record::Place => {
-                let up = entry.opened.insert(opened).up(index);
-                return self.record_boot(context, up);
-            }
+            Ok(_) if record == Record::Place => return self.record_table_then_boot(context, index, opened),
             Ok(_) => self.put_into_service(context, index, opened),
         };
         if let Err(error) = result {
@@ -477,6 +499,8 @@ impl Disks {
         disk.up = Some(up);
         disk.faults = opened.faults;
         disk.older = None;
+        (disk.replicas_max, disk.no_log, disk.write_cache) =
+            (opened.replicas_max, opened.no_log, opened.write_cache);
         (disk.found, disk.contents) = (opened.chunks, not_told);
         self.positions.record_returned(Disk(up.uuid));
         Ok(())
@@ -594,6 +618,7 @@ impl Disks {
     pub(super) fn tick(&mut self, context: &Context, state: &State) {
         let now = Instant::now();
         self.seek(context, state, now);
+        self.watch_caches(context, now);
         for index in (0..self.entries.len() as u16).map(DiskIndex) {
             let entry = self.entry(index);
             let may_open = !entry.gone && !entry.disk.distrust && !entry.recording;

@@ -4,6 +4,7 @@ mod format_10;
 mod format_11;
 mod format_12;
 mod format_13;
+mod format_14;
 mod format_9;
 
 use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Membership};

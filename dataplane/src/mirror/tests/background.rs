@@ -81,6 +81,7 @@ fn the_hash_pass_finds_data_that_differs_under_equal_records() {
             lost,
             crcs,
             absent: 0,
+            crc_u: 0,
         },
         &mut scene.out,
     );

@@ -148,6 +148,7 @@ impl Scene {
                 lost: 0,
                 crcs: [0; 16],
                 absent: 0,
+                crc_u: 0,
             };
             self.mirror.replied(id, reply, &mut self.out);
         }

@@ -293,6 +293,7 @@ fn a_bad_block_found_just_before_a_comparison_is_repaired() {
         lost: 0,
         crcs: [0; 16],
         absent: 0,
+        crc_u: 0,
     };
     for (id, bad) in std::mem::take(&mut scene.stuck).into_iter().zip([0, 1]) {
         scene.mirror.replied(id, read(bad), &mut scene.out);

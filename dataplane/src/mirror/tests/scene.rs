@@ -244,6 +244,7 @@ impl Scene {
                                 lost: 0,
                                 crcs: [0; 16],
                                 absent: u16::from(self.config.history.has_base && !request.is_for_base()),
+                                crc_u: 0,
                             },
                             Request::CreateChunk(_) if self.full => Reply::Refused(Status::NoSpace),
                             Request::Confirm if self.sealed_by_another.contains(&disk) => {

@@ -114,7 +114,7 @@ impl Shard {
             offset: location.offset,
             len: cover(op.at, op.len.into()).1 as u32,
             data,
-            crcs: true,
+            crcs: Some(located.crc_u),
         };
         // SAFETY: the operation keeps the memory until the completion arrives, or detaches it until then (`submit_late_reads`).
         unsafe {

@@ -46,7 +46,7 @@ impl Shard {
                 let (now, rest) = crcs.split_at_mut(seg.len as usize / BLOCK);
                 // SAFETY: only this operation uses the segments, and each holds whole blocks. The guest's buffer covers
                 // the request's length, and the queue keeps it mapped until completion.
-                unsafe { checksum::copy_in(guest, seg.ptr, now) };
+                unsafe { checksum::copy_in(guest, seg.ptr, now, self.ops.crc) };
                 guest = guest.advance(seg.len as usize);
                 crcs = rest;
             }
@@ -60,7 +60,7 @@ impl Shard {
                 unsafe { checksum::gather(guest, take, seg.ptr.wrapping_add(skip)) };
                 let (now, rest) = crcs.split_at_mut(seg.len as usize / BLOCK);
                 // SAFETY: the segment is fully initialised, and only this operation uses it.
-                unsafe { checksum::sums(Payload::new(std::slice::from_ref(seg)), now) };
+                unsafe { checksum::sums(Payload::new(std::slice::from_ref(seg)), now, self.ops.crc.mask()) };
                 guest = guest.advance(take);
                 crcs = rest;
                 (skip, left) = (0, left - take);
@@ -169,7 +169,7 @@ impl Shard {
             }
         }
         // SAFETY: whole blocks of this operation's own memory, which no device uses now.
-        let crc = |block: *mut u8| checksum::crc32c(unsafe { std::slice::from_raw_parts(block, BLOCK) });
+        let crc = |block: *mut u8| op.crc.of(unsafe { std::slice::from_raw_parts(block, BLOCK) });
         (head.map(|_| crc(first)), tail.map(|_| crc(last)))
     }
 }

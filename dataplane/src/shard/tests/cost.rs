@@ -1,8 +1,8 @@
 //! Counts the instructions and system calls of a request, from the guest's queue to a memory disk and back. The processor traps
 //! after each instruction, so the count does not depend on other work or on the machine's speed.
 //!
-//! Loops with vector or checksum instructions and the C library are not counted: their length depends on the processor. The counts
-//! are those of the test build, with its assertions.
+//! Loops with vector, checksum or prefetch instructions and the C library are not counted: their length depends on the processor.
+//! The counts are those of the test build, with its assertions.
 
 use std::cell::Cell;
 
@@ -45,7 +45,11 @@ extern "C" fn on_trap(_: libc::c_int, _: *mut libc::siginfo_t, context: *mut lib
     let is_ours = (&raw const __executable_start..&raw const etext).contains(&next);
     let is_vector = matches!(
         bytes,
-        [0xc4 | 0xc5 | 0x62, ..] | [0xf2, _, 0x0f, 0x38] | [0xf3, 0xa4, ..]
+        [0xc4 | 0xc5 | 0x62, ..]
+            | [0xf2, _, 0x0f, 0x38]
+            | [0xf3, 0xa4, ..]
+            | [0x0f, 0x0d | 0x18, ..]
+            | [0x40..=0x4f, 0x0f, 0x0d | 0x18, _]
     );
     SINCE_VECTOR.set(if is_vector { 0 } else { SINCE_VECTOR.get() + 1 });
     let (instructions, calls) = SEEN.get();

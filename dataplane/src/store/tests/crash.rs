@@ -26,6 +26,7 @@ struct Block {
 }
 
 struct World {
+    seed: u64,
     rng: Rng,
     blocks: BTreeMap<Address, Block>,
     /// Requests in flight, with their span, version and buffer page.
@@ -45,11 +46,14 @@ struct World {
 }
 
 const EXTENTS: u64 = 40;
+/// Seeds from this one on use format 3. The odd ones raise the disk after its first boot.
+const UPGRADED: u64 = 1_000_000;
 
 impl World {
     fn new(seed: u64) -> Self {
         World {
             rng: Rng(seed),
+            seed,
             blocks: BTreeMap::new(),
             asked: BTreeMap::new(),
             flushes: BTreeMap::new(),
@@ -70,6 +74,7 @@ impl World {
         self.boot += 1;
         OpenOptions {
             recorded: self.recorded,
+            upgrade: self.seed >= UPGRADED && u64::from(self.generation) >= self.seed % 2,
             ..options(self.boot)
         }
     }
@@ -355,7 +360,7 @@ fn lives_of(mut disk: SimDisk, seed: u64, fuse: Option<u64>, lives: u64, steps: 
         let earlier = image.replace(disk.live.clone());
         // Opening is interrupted too.
         if fuse.is_none() && world.rng.below(3) == 0 {
-            disk.fuse = Some(world.rng.below(12));
+            disk.fuse = Some(world.rng.below(if seed < UPGRADED { 12 } else { 40 }));
             if Store::open(&mut disk, &boot).is_err() {
                 disk.crash(&mut world.rng, Vec::new());
             }
@@ -393,7 +398,7 @@ fn lives_of(mut disk: SimDisk, seed: u64, fuse: Option<u64>, lives: u64, steps: 
 
 #[test]
 fn crash_after_every_device_write() {
-    for seed in 0..6 {
+    for seed in (0..6).chain(UPGRADED..UPGRADED + 2) {
         for fuse in 0..120 {
             lives(seed, Some(fuse), 2, 400);
         }
@@ -402,7 +407,7 @@ fn crash_after_every_device_write() {
 
 #[test]
 fn crashes_and_closes_over_many_boots() {
-    for seed in 100..220 {
+    for seed in (100..160).chain(UPGRADED..UPGRADED + 100) {
         lives(seed, None, 8, 1500);
     }
 }
@@ -410,7 +415,7 @@ fn crashes_and_closes_over_many_boots() {
 /// Free slots with old data are zeroed before reuse, even across crashes.
 #[test]
 fn data_of_lost_records_never_reappears() {
-    for seed in 0..40 {
+    for seed in (0..40).chain(UPGRADED..UPGRADED + 10) {
         lives_of(littered(), seed, None, 5, 1000);
     }
     for fuse in 0..60 {
@@ -422,22 +427,52 @@ fn data_of_lost_records_never_reappears() {
 /// reopened.
 #[test]
 fn power_loss_while_reopening_after_a_kill() {
-    for seed in 0..150 {
+    for seed in (0..100).chain(UPGRADED..UPGRADED + 80) {
         let mut world = World::new(seed);
         let mut disk = formatted(6 << 20, 64 << 10);
         for life in 0..5 {
-            world.boot += 1;
-            let (mut rig, report) = Rig::open(disk, world.boot);
+            world.recorded = Position::default();
+            let (mut rig, report) = Rig::open_as(disk, &world.next_boot());
             assert!(report.damage.is_empty(), "seed {seed}: {:?}", report.damage);
             world.attach(&mut rig);
             world.compare(&mut rig, life > 0);
             let until = world.rng.below(400);
             world.run(&mut rig, 1500, until);
             disk = rig.disk;
-            world.boot += 1;
-            disk.fuse = Some(world.rng.below(16));
-            Store::open(&mut disk, &options(world.boot)).ok();
+            disk.fuse = Some(world.rng.below(if seed < UPGRADED { 16 } else { 40 }));
+            Store::open(&mut disk, &world.next_boot()).ok();
             disk.crash(&mut world.rng, Vec::new());
+        }
+    }
+}
+
+/// The opening that raises the format and makes the log is stopped at each of its writes, and so is the next one.
+#[test]
+fn power_loss_at_every_write_of_an_upgrade() {
+    for fuse in 0.. {
+        let mut world = World::new(UPGRADED + 1);
+        let mut disk = formatted(6 << 20, 64 << 10);
+        let mut has_opened = true;
+        for life in 0..3 {
+            if life > 0 {
+                disk.fuse = Some(fuse);
+                has_opened &= Store::open(&mut disk, &world.next_boot()).is_ok();
+                disk.crash(&mut Rng(fuse), Vec::new());
+                let report = check(&mut disk, &mut |_, _| {});
+                assert_eq!(report.verdict, Verdict::Clean, "{fuse}: {:?}", report.findings);
+            }
+            let (mut rig, report) = Rig::open_as(disk, &world.next_boot());
+            assert!(
+                report.damage.is_empty() && report.has_log == (life > 0),
+                "{fuse}: {report:?}"
+            );
+            world.attach(&mut rig);
+            world.compare(&mut rig, life > 0);
+            world.run(&mut rig, 600, 150);
+            disk = rig.crash(&mut world.rng);
+        }
+        if has_opened {
+            return assert!(fuse > 10);
         }
     }
 }
@@ -451,15 +486,32 @@ fn planted_bugs_are_found() {
     // These bugs show only with two disks. `idle_chunks_become_clean` and `tests/loss_mark.rs` test their rules
     // directly.
     let alone = |bug: &&Bug| !matches!(bug, Bug::CleanAboveStable | Bug::ForgetFailedFlush);
-    for &bug in Bug::STORE.iter().filter(alone) {
-        // ReuseEarly is rare, because zeroing waits for other operations on its extent. The others need only a few seeds.
-        let known = if bug == Bug::ReuseEarly { 656 } else { 0 };
-        let found = (known..1000).chain(0..known).find(|&seed| {
-            planted::set(Some(bug));
-            let run = std::panic::catch_unwind(|| lives(seed, None, 8, 1500));
-            planted::set(None);
-            run.is_err()
-        });
+    // The simulator of a node finds the other bugs of format 3.
+    let carried = [
+        Bug::HomeBeforeFlush,
+        Bug::ReleasedBeforeHomeFlushed,
+        Bug::TailPassesCarried,
+        Bug::CarriedUnchecked,
+    ];
+    for &bug in Bug::STORE.iter().filter(alone).chain(&carried) {
+        let base = if carried.contains(&bug) { UPGRADED } else { 0 };
+        // The search for a rare bug begins at its known seed.
+        let known = match bug {
+            Bug::ReuseEarly => 656,
+            Bug::ReleasedBeforeHomeFlushed => 74,
+            Bug::TailPassesCarried => 37,
+            Bug::CarriedUnchecked => 40,
+            _ => 0,
+        };
+        let found = (known..1000)
+            .chain(0..known)
+            .map(|seed| base + seed)
+            .find(|&seed| {
+                planted::set(Some(bug));
+                let run = std::panic::catch_unwind(|| lives(seed, None, 8, 1500));
+                planted::set(None);
+                run.is_err()
+            });
         match found {
             // The same seed must pass without the bug.
             Some(seed) => {

@@ -1,5 +1,6 @@
 //! A disk for tests with a volatile cache, and a store on it that is driven one step at a time.
 
+use crate::checksum::{Crc, sums_of};
 use crate::disk::{BlockIo, Completion, Io, IoError, Token};
 use crate::ids::*;
 use crate::memory::{Arena, Payload};
@@ -227,6 +228,8 @@ pub(super) struct Rig {
     pub(super) failed: bool,
     pub(super) closed: bool,
     pub(super) memory: Arena,
+    /// The checksum of its writes: CRC-32U if the disk has a log.
+    pub(super) crc: Crc,
     out: Vec<Effect>,
     tag: u64,
 }
@@ -292,6 +295,21 @@ pub(super) fn options(boot: u128) -> OpenOptions {
     }
 }
 
+/// Opens a disk in format 3, and seals it with the boot's number.
+pub(super) fn upgraded(disk: SimDisk, boot: u32, cache_bytes: usize) -> (Rig, OpenReport) {
+    let options = OpenOptions {
+        upgrade: true,
+        cache_bytes,
+        ..options(boot.into())
+    };
+    let (mut rig, report) = Rig::open_as(disk, &options);
+    assert!(matches!(
+        rig.ask(header(boot, 0), Request::Seal),
+        Reply::Sealed(_)
+    ));
+    (rig, report)
+}
+
 unsafe fn gather(data: Payload, len: usize) -> Vec<u8> {
     let mut bytes = Vec::new();
     // SAFETY: the memory belongs to an arena that lives as long as the rig, and no reference to it is alive here.
@@ -328,6 +346,7 @@ impl Rig {
 
     pub(super) fn with(disk: SimDisk, store: Store) -> Rig {
         Rig {
+            crc: if store.log.is_some() { Crc::U } else { Crc::C },
             disk,
             store,
             flying: Vec::new(),
@@ -428,19 +447,15 @@ impl Rig {
                     if result.is_ok() {
                         // SAFETY: see `gather`.
                         unsafe { scatter(data, &bytes) };
-                        if wanted {
-                            for (crc, block) in crcs.iter_mut().zip(bytes.chunks(BLOCK)) {
-                                *crc = crate::checksum::crc32c(block);
-                            }
+                        if let Some(crc_u) = wanted {
+                            sums_of(&bytes, &mut crcs, crc_u);
                         }
                     }
                 }
-                Io::Verify { offset, len } => {
+                Io::Verify { offset, len, crc_u } => {
                     let mut bytes = vec![0; len as usize];
                     result = self.disk.read(offset, &mut bytes);
-                    for (crc, block) in crcs.iter_mut().zip(bytes.chunks(BLOCK)) {
-                        *crc = crate::checksum::crc32c(block);
-                    }
+                    sums_of(&bytes, &mut crcs, crc_u);
                 }
                 Io::Write { offset, len, data } => {
                     // SAFETY: see `gather`.
@@ -529,10 +544,11 @@ impl Rig {
         for b in 0..span.count {
             let bytes = self.memory.bytes_mut(page + usize::from(b), 1);
             stamp(bytes, span.chunk.key.chunk, span.extent, span.first + b, version);
-            crcs[usize::from(span.first + b)] = crate::checksum::crc32c(bytes);
+            crcs[usize::from(span.first + b)] = self.crc.of(bytes);
         }
         Request::Write {
             span,
+            crc: self.crc,
             version: Version(version),
             crcs,
             data: self.memory.payload(page),

@@ -34,6 +34,7 @@ fn record() -> ExtentRecord {
             zero: 4,
             lost: 8,
             crcs,
+            crc_u: 0,
         },
         above: Default::default(),
         epoch: Default::default(),
@@ -99,6 +100,7 @@ fn the_bytes_of_each_structure_are_frozen() {
         tables: [8; 32],
         windows: [9, 10, 11, NO_WINDOW],
         zeroed: 12,
+        log: None,
     };
     let mut block = [0; BLOCK];
     header.encode(&seed, 1, &mut block);
@@ -157,6 +159,7 @@ fn the_bytes_of_each_structure_are_frozen() {
         flushed: 6,
         boot: 7,
         previous: [8; 32],
+        home: 0,
     };
     head.seal(&seed, &mut block);
     let (read, _) = BlockHeader::open(&seed, &block).unwrap();
@@ -575,11 +578,11 @@ fn open_and_format_refuse_unsuitable_disks() {
     assert_eq!(format(&mut disk, false), Err(FormatError::Formatted));
     assert_eq!(open(&mut disk), Ok(()));
     let mut newer = disk.live[..BLOCK].to_vec();
-    newer[8] = 3;
+    newer[8] = 4;
     let sum = blake3::hash(&newer[..BLOCK - 32]);
     newer[BLOCK - 32..].copy_from_slice(sum.as_bytes());
     disk.live[..BLOCK].copy_from_slice(&newer);
-    assert_eq!(open(&mut disk), Err(OpenError::Newer(3)));
+    assert_eq!(open(&mut disk), Err(OpenError::Newer(4)));
     assert_eq!(format(&mut disk, false), Err(FormatError::Formatted));
     disk.live[100] ^= 1;
     disk.live[layout.copy as usize + 100] ^= 1;

@@ -42,12 +42,13 @@ fn crcs_of(span: Span, seed: u32) -> Crcs {
 }
 
 fn image() -> impl Strategy<Value = ExtentImage> {
-    (any::<u64>(), any::<[u16; 3]>(), any::<Crcs>()).prop_map(|(version, masks, crcs)| ExtentImage {
+    (any::<u64>(), any::<[u16; 4]>(), any::<Crcs>()).prop_map(|(version, masks, crcs)| ExtentImage {
         version: Version(version),
         valid: masks[0],
         zero: masks[1],
         lost: masks[2],
         crcs,
+        crc_u: masks[3] * (masks[3] & 1),
     })
 }
 
@@ -65,6 +66,7 @@ fn request() -> impl Strategy<Value = Request> {
             crcs: crcs_of(span, seed),
             data,
             epoch: Default::default(),
+            crc: Crc::at(seed as u16, 0)
         }),
         (span(), any::<u64>()).prop_map(|(span, version)| Request::Zero {
             span,
@@ -130,6 +132,7 @@ fn reply() -> impl Strategy<Value = (Reply, Span, BlockMask)> {
     });
     let plain = prop_oneof![
         Just(Reply::Done),
+        Just(Reply::Durable),
         status.prop_map(Reply::Refused),
         (any::<[bool; 3]>(), prop::collection::vec(digest, 16)).prop_map(
             |([in_doubt, given_up, suspect], extents)| Reply::Digest {
@@ -161,6 +164,7 @@ fn reply() -> impl Strategy<Value = (Reply, Span, BlockMask)> {
             lost: bad & masks[2],
             crcs: crcs_of(span, seed),
             absent: 0,
+            crc_u: asked & seed as u16,
         };
         (reply, span, present >> span.first)
     });
@@ -326,6 +330,7 @@ fn frames_match_the_golden_bytes() {
         zero: 0x0f00,
         lost: 0xf000,
         crcs: crcs_of(span, 99),
+        crc_u: 0,
     };
     let header = Header {
         volume: VOLUME,
@@ -343,6 +348,7 @@ fn frames_match_the_golden_bytes() {
             crcs: crcs_of(span, 77),
             data,
             epoch: Default::default(),
+            crc: Default::default(),
         },
         Request::Zero {
             span,
@@ -406,6 +412,7 @@ fn frames_match_the_golden_bytes() {
                 lost: 0,
                 crcs: crcs_of(span, 33),
                 absent: 0,
+                crc_u: 0,
             },
             1,
         ),

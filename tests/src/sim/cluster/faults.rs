@@ -59,14 +59,16 @@ impl Cluster {
             cache_bytes: self.profile.base.cache_bytes,
             recorded,
             accepted,
+            upgrade: self.profile.base.upgrades_at_once(),
         };
-        let (store, report) = match Store::open(&mut entry.disk, &options) {
+        let (mut store, report) = match Store::open(&mut entry.disk, &options) {
             Err(OpenError::Older { found, recorded }) if entry.replaced => {
                 self.found_older(drive, found, recorded);
                 return Ok(());
             }
             opened => opened.map_err(|e| format!("disk {drive} does not open: {e}"))?,
         };
+        store.set_write_through(self.profile.base.is_write_through());
         entry.opened = store.position();
         entry.position = entry.position.max(entry.opened);
         if !report.damage.is_empty() && !entry.replaced {
@@ -304,7 +306,7 @@ impl Cluster {
         let Some(victim) = self.victim else { return };
         let data = self.data(victim);
         let mut used = self.drives[victim].disk.used();
-        used.retain(|block| data.contains(block));
+        used.retain(|&block| data.contains(&block) && !self.drives[victim].disk.is_in_log(block));
         if used.is_empty() {
             return;
         }

@@ -94,7 +94,7 @@ impl Cluster {
             .ops
             .get_mut(&slot)
             .expect("the slot should have an operation");
-        let submit = op.prepare(slot);
+        let submit = op.prepare(slot, &self.profile.base);
         self.mirror(owner, submit)
     }
 

@@ -3,7 +3,7 @@
 //! Real data is not random: file systems end blocks with their own CRC-32C, and guests write the same bytes again and again.
 //! So each seed draws a kind of content. The lowest byte of an id names the kind, and a sector follows from id and address.
 
-use unibody_dataplane::checksum::crc32c;
+use unibody_dataplane::checksum::{Crc, crc32c};
 use unibody_dataplane::ids::BLOCK;
 
 use super::SECTOR;
@@ -100,9 +100,12 @@ pub(crate) fn stamp(bytes: &mut [u8], id: u64, sector: u64) {
     bytes[SECTOR - CRC..].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Changes a block without changing its checksum.
+/// Changes a block without changing either of its checksums: it adds a multiple of both polynomials.
 pub(crate) fn collide(block: &mut [u8]) {
-    let change = [1].into_iter().chain(linear_crc(&[1]).to_le_bytes());
+    let [c, u] = [Crc::C, Crc::U].map(|crc| 1 | u128::from(crc.of(&[1]) ^ crc.of(&[0])) << 8);
+    let change = (0..40)
+        .fold(0, |product, bit| product ^ ((u >> bit & 1) * (c << bit)))
+        .to_le_bytes();
     (block[100..].iter_mut().zip(change)).for_each(|(byte, change)| *byte ^= change);
 }
 
@@ -174,6 +177,11 @@ mod tests {
         let first = block(Content::Distinct, [1; 8]);
         let mut other = first;
         collide(&mut other);
-        assert!(other != first && crc32c(&other) == crc32c(&first));
+        assert!(
+            other != first
+                && [Crc::C, Crc::U]
+                    .iter()
+                    .all(|crc| crc.of(&other) == crc.of(&first))
+        );
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A direct read takes effect at one instant, so this needs no event and draws no random number.
 
-use unibody_dataplane::checksum::crc32c;
+use unibody_dataplane::checksum::Crc;
 use unibody_dataplane::disk::{Completion, Token};
 use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::mirror::{Mirror, VolumeDisk};
@@ -27,7 +27,7 @@ pub(crate) fn read_directly<'a>(
         let located = store.locate(&read.header, &read.span, read.view)?;
         let bytes = disk.peek(located.location.offset);
         let mut completion = Completion::new(Token(0), Ok(()));
-        completion.crcs[0] = crc32c(bytes);
+        completion.crcs[0] = Crc::at(located.crc_u, 0).of(bytes);
         located.is_returned_by(&completion).then_some(bytes)
     };
     let mut reads = 0;

@@ -16,7 +16,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use unibody_dataplane::checksum::crc32c;
+use unibody_dataplane::checksum::Crc;
 use unibody_dataplane::disk::{BlockIo, Completion, Io, IoError, Token};
 use unibody_dataplane::ids::{BLOCK, DiskUuid};
 use unibody_dataplane::memory::Payload;
@@ -45,6 +45,7 @@ pub enum Mishap {
 pub(crate) enum Area {
     /// Superblock, checkpoints and journal.
     Head,
+    /// Record pages, and the log.
     Records,
     /// The extents, and what follows them.
     Data,
@@ -88,6 +89,8 @@ pub struct VirtualDisk {
     mark: u64,
     /// The bytes that have the records.
     records: std::ops::Range<u64>,
+    /// The bytes that a log takes unless the disk is nearly full when it gets one: the last slots.
+    log: std::ops::Range<u64>,
     /// Whether a flush has failed in this power cycle and the store has not marked that.
     unmarked_loss: bool,
     /// Number of further calls of [`BlockIo`] before the device disappears.
@@ -156,6 +159,7 @@ impl VirtualDisk {
             weak: BTreeSet::new(),
             mark: u64::MAX,
             records: 0..0,
+            log: 0..0,
             unmarked_loss: false,
             fuse: None,
             done: 0,
@@ -174,16 +178,25 @@ impl VirtualDisk {
         let layout = Layout::plan(uuid.0, self.size(), Some(journal_bytes));
         let layout = layout.expect("the disk should have been formatted with this layout");
         (self.mark, self.records) = (layout.mark / BLOCK as u64, layout.records..layout.data);
+        let end = layout.block_at(layout.superblock.slots as u32, 0);
+        self.log = end - 4 * u64::from(layout.log_window()) * BLOCK as u64..end;
+    }
+
+    /// Whether a block is where the log usually is.
+    pub(crate) fn is_in_log(&self, block: u64) -> bool {
+        self.log.contains(&(block * BLOCK as u64))
     }
 
     /// Where an I/O writes, if it does.
-    pub(crate) fn area(&self, io: &Io) -> Option<Area> {
+    pub(crate) fn area(&self, io: &Io, has_log: bool) -> Option<Area> {
         let Io::Write { offset, .. } = io else { return None };
-        Some(match self.records.contains(offset) {
-            true => Area::Records,
-            false if *offset < self.records.start => Area::Head,
-            false => Area::Data,
-        })
+        Some(
+            match self.records.contains(offset) || has_log && self.log.contains(offset) {
+                true => Area::Records,
+                false if *offset < self.records.start => Area::Head,
+                false => Area::Data,
+            },
+        )
     }
 
     /// Gives the block at a byte offset other bytes with the same checksum.
@@ -369,7 +382,7 @@ impl VirtualDisk {
                     self.put(block + away, data);
                 }
             }
-            Io::Read { offset, len, .. } | Io::Verify { offset, len } => {
+            Io::Read { offset, len, .. } | Io::Verify { offset, len, .. } => {
                 let first = offset / BLOCK as u64;
                 let blocks = (first..first + u64::from(len) / BLOCK as u64).map(|block| self.block(block));
                 if let Some(error) = blocks.clone().find_map(Result::err) {
@@ -383,11 +396,12 @@ impl VirtualDisk {
                         }
                         crcs
                     }
-                    _ => true,
+                    Io::Verify { crc_u, .. } => Some(crc_u),
+                    _ => None,
                 };
-                if sums {
-                    for (crc, block) in completion.crcs.iter_mut().zip(blocks.flatten()) {
-                        *crc = crc32c(block);
+                if let Some(crc_u) = sums {
+                    for (i, block) in blocks.flatten().enumerate() {
+                        completion.crcs[i] = Crc::at(crc_u, i).of(block);
                     }
                 }
             }

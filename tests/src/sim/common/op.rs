@@ -3,7 +3,7 @@
 //! `content` has the bytes that it writes. When the memory is released, it is overwritten. The simulators keep it until the end
 //! of the run, so that late accesses are detected.
 
-use unibody_dataplane::checksum::crc32c;
+use unibody_dataplane::checksum::Crc;
 use unibody_dataplane::ids::BLOCK;
 use unibody_dataplane::memory::Payload;
 use unibody_dataplane::mirror::{Effect, Mirror, OpError, OpId, OpKind};
@@ -24,6 +24,7 @@ pub(crate) struct Op {
     /// When it began, by the checker's clock.
     pub(crate) begun: u64,
     id: u64,
+    crc: Crc,
     memory: Buffer,
     pub(crate) answered: bool,
     /// On one node: the owner and configuration under which it was submitted, if each of its chunks had only one replica left.
@@ -51,6 +52,7 @@ impl Op {
             end,
             begun,
             id,
+            crc: Crc::C,
             memory,
             answered: false,
             last_replicas: None,
@@ -71,9 +73,15 @@ impl Op {
     }
 
     /// Fills the memory. Returns what submits the operation to a mirror.
-    pub(crate) fn prepare(&mut self, slot: u32) -> impl FnOnce(&mut Mirror, &mut Vec<Effect>) + use<> {
+    pub(crate) fn prepare(
+        &mut self,
+        slot: u32,
+        profile: &Profile,
+    ) -> impl FnOnce(&mut Mirror, &mut Vec<Effect>) + use<> {
         let (kind, first, end, pages) = (self.kind, self.first, self.end, self.memory.pages());
         let bytes = self.memory.bytes_mut(0, pages);
+        let crc = profile.crc(self.id);
+        self.crc = crc;
         let mut crcs = Vec::new();
         match kind {
             OpKind::Read => bytes.fill(0xee),
@@ -83,13 +91,16 @@ impl Op {
                     let at = (sector - first / SECTORS * SECTORS) as usize * SECTOR;
                     stamp(&mut bytes[at..at + SECTOR], self.id, sector);
                 }
-                crcs.extend(bytes.chunks(BLOCK).map(crc32c));
+                crcs.extend(bytes.chunks(BLOCK).map(|block| crc.of(block)));
             }
             OpKind::Zero { .. } | OpKind::Discard | OpKind::Flush => {}
         }
         let (offset, len) = (first * SECTOR as u64, (end - first) * SECTOR as u64);
         let data = self.memory.payload();
-        move |mirror, out| mirror.submit(OpId(slot), kind, offset, len, data, &crcs, out)
+        move |mirror, out| {
+            mirror.use_crc(crc);
+            mirror.submit(OpId(slot), kind, offset, len, data, &crcs, out)
+        }
     }
 
     /// Whether the faults of a profile explain an error in either simulator.
@@ -163,7 +174,7 @@ impl Op {
                     part.copy_from_slice(&old[i * SECTOR..(i + 1) * SECTOR]);
                 }
             }
-            crc32c(bytes)
+            self.crc.of(bytes)
         };
         [
             head.map(|page| complete(page, 0)),

@@ -1,5 +1,6 @@
 //! The parameters of a run that a seed draws: the configuration, the load and the faults.
 
+use unibody_dataplane::checksum::Crc;
 use unibody_dataplane::disk::{Io, IoError};
 use unibody_dataplane::ids::CHUNK;
 use unibody_dataplane::mirror::Limits;
@@ -7,6 +8,9 @@ use unibody_dataplane::mirror::Limits;
 use super::content::Content;
 use super::disk::{Area, Mishap};
 use super::random::Random;
+
+/// Seeds from this one on use disk format 3.
+pub const UPGRADED: u64 = 1_000_000;
 
 /// Which integrity faults a run has: damaged blocks, latent errors, lost and misdirected writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -278,6 +282,24 @@ impl Profile {
         }
     }
 
+    /// Whether openings raise the disks to format 3. In one of five upgraded runs only the writes do, in the middle of the run.
+    pub(crate) fn upgrades_at_once(&self) -> bool {
+        self.seed >= UPGRADED && !self.seed.is_multiple_of(5)
+    }
+
+    /// The checksum of the write with this id.
+    pub(crate) fn crc(&self, id: u64) -> Crc {
+        match self.upgrades_at_once() || self.seed >= UPGRADED && id > self.ops / 4 {
+            true => Crc::U,
+            false => Crc::C,
+        }
+    }
+
+    /// Whether the stores know that the disks need no flush.
+    pub(crate) fn is_write_through(&self) -> bool {
+        self.seed >= UPGRADED && !self.volatile
+    }
+
     pub(crate) fn versions(&self) -> u64 {
         match self.versions {
             0 => Limits::default().versions,
@@ -343,7 +365,8 @@ impl Profile {
         if random.one_in(self.device_full) {
             return Some(("device full", Mishap::Fails(IoError::NoSpace)));
         }
-        let area = strays.filter(|&area| area != Area::Data || !self.content.collides())?;
+        let area = strays
+            .filter(|&area| area != Area::Data || !self.content.collides() || self.upgrades_at_once())?;
         if area == Area::Records && random.one_in(self.lost_pages) {
             return Some(("lost write of records", Mishap::Lost));
         }

@@ -37,6 +37,7 @@ pub(crate) fn brief(reply: &Reply) -> String {
 pub(crate) fn digest(reply: &Reply) -> u64 {
     match reply {
         Reply::Done => 1,
+        Reply::Durable => 3,
         Reply::Sealed(sealed) => sealed
             .chunks
             .iter()

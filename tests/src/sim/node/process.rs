@@ -1,5 +1,6 @@
 //! The faults of a node: disks, the process of the data plane and the power fail and return. The agent moves replicas.
 
+use crate::sim::common::profile::UPGRADED;
 use std::collections::BTreeSet;
 
 use unibody_dataplane::config::{Change, Slot, SlotState, VolumeConfig};
@@ -115,13 +116,15 @@ impl World {
             power: entry.power,
             cache_bytes: self.profile.cache_bytes,
             recorded: entry.position,
+            upgrade: self.profile.upgrades_at_once(),
             accepted: self.control.disks[&Disk(entry.uuid)].older,
         };
         let opened = Store::open(&mut entry.disk, &options);
         let blown = entry.disk.blown();
         entry.disk.set_fuse(None);
         match opened {
-            Ok((store, report)) => {
+            Ok((mut store, report)) => {
+                store.set_write_through(self.profile.is_write_through());
                 let remembered = store.power() != entry.power;
                 entry.position = entry.position.max(store.position());
                 let stats = store.stats();
@@ -592,6 +595,11 @@ impl World {
             .used()
             .into_iter()
             .filter(|block| range.contains(block))
+            .filter(|&block| {
+                range.start == 0 && self.profile.weak == 0
+                    || !entry.disk.is_in_log(block)
+                    || self.profile.seed < UPGRADED
+            })
             .collect();
         if used.is_empty() {
             return;
@@ -642,6 +650,8 @@ impl World {
             self.add("chunks marked clean", stats.cleaned);
             self.add("slots freed", stats.freed);
             self.add("checksum mismatches", stats.mismatches);
+            self.add("carried writes", stats.carried);
+            self.add("log blocks", stats.log_blocks);
             self.add("record pages loaded", stats.cache_misses);
             self.add("device flushes", stats.device_flushes);
         }

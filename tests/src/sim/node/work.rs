@@ -83,7 +83,7 @@ impl World {
             .get_mut(&slot)
             .expect("the slot should have an operation");
         op.last_replicas = last_replicas;
-        let submit = op.prepare(slot);
+        let submit = op.prepare(slot, &self.profile);
         self.mirror(submit)
     }
 

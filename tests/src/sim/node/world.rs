@@ -3,6 +3,7 @@
 //! An event carries the number of the process or connection that it belongs to, and is dropped if that has ended. Messages
 //! between the mirror and one disk stay in order, in each direction. All others may overtake each other.
 
+use crate::sim::common::profile::UPGRADED;
 use std::collections::{BTreeMap, BTreeSet};
 
 use unibody_dataplane::config::{Outcome, VolumeConfig};
@@ -428,7 +429,13 @@ impl World {
             return None;
         }
         let strays = self.profile.damage == Damage::Within && node == self.victim;
-        let (profile, strays) = (self.profile, self.nodes[node].disk.area(io).filter(|_| strays));
+        let (profile, strays) = (
+            self.profile,
+            self.nodes[node]
+                .disk
+                .area(io, self.profile.seed >= UPGRADED)
+                .filter(|_| strays),
+        );
         let (name, mishap) = profile.mishap(io, strays, &mut self.random)?;
         self.count(name);
         Some(mishap)

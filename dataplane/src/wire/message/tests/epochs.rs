@@ -44,6 +44,7 @@ fn requests_with_epochs_are_frozen() {
         epoch,
         crcs: Crcs::default(),
         data,
+        crc: Default::default(),
     };
     assert_eq!(encoded(write, 12), (8, vec![2, 1]));
     for (cover, flags) in [(Cover::Data, 8), (Cover::Base, 9), (Cover::Nothing, 10)] {
@@ -123,6 +124,7 @@ fn answers_with_epochs_are_frozen() {
         bad: 0,
         lost: 0,
         crcs: Crcs::default(),
+        crc_u: 0,
     };
     let head = encode_reply(&read, Some(&SPAN), 0, &mut meta).unwrap();
     assert_eq!(

@@ -1,0 +1,79 @@
+//! What disk format 3 brings: a log with a larger chunk table, and no flushes for a device without a volatile cache.
+
+use std::time::Instant;
+
+use unibody_dataplane::ids::DiskUuid;
+use unibody_dataplane::plane::DiskIndex;
+use unibody_state::{Command, Disk, DiskRecord, FORMAT_WITH_LOGS, State};
+
+use super::Disks;
+use crate::agent::context::Context;
+use crate::agent::input::Record;
+use crate::disks::{NoLog, Opened, Phase};
+
+/// A smaller disk that has no room for a log is not worth a notice, bytes.
+const NOTICED_BYTES_MIN: u64 = 1 << 30;
+
+/// The command that records the size of a disk's chunk table, unless the state has it or cannot hold it.
+pub(super) fn table_to_record(
+    state: &State,
+    known: Option<&DiskRecord>,
+    disk: DiskUuid,
+    replicas_max: u64,
+) -> Option<Command> {
+    let is_recorded = known.is_some_and(|record| record.table == Some(replicas_max));
+    (state.format >= FORMAT_WITH_LOGS && !is_recorded).then_some(Command::DiskTable { disk, replicas_max })
+}
+
+impl Disks {
+    /// Proposes the next record of an opened disk whose place is recorded. After that of its table this is called again.
+    pub(super) fn record_table_then_boot(&mut self, context: &Context, index: DiskIndex, opened: Opened) {
+        let view = context.store.view();
+        let known = view.state.disks.get(&Disk(opened.uuid));
+        let table = table_to_record(&view.state, known, opened.uuid, opened.replicas_max);
+        let up = self.entry(index).opened.insert(opened).up(index);
+        match table {
+            Some(table) => self.record(context, index, Record::Place, table),
+            None => self.record_boot(context, up),
+        }
+    }
+
+    /// A notice for each disk in service that could have a log and has none.
+    pub(in crate::agent) fn without_log(&self, state: &State) -> Vec<String> {
+        let is_upgraded = state.format >= FORMAT_WITH_LOGS;
+        let online = self
+            .iter()
+            .filter(|disk| is_upgraded && disk.phase == Phase::Online);
+        let notices = online.filter_map(|disk| {
+            let remedy = match disk.no_log? {
+                NoLog::OpenedEarlier => "restarting its node gives it one",
+                NoLog::NoRoom if state.usable(disk.uuid?)?.bytes < NOTICED_BYTES_MIN => return None,
+                NoLog::NoRoom => "free a 512th of it, and restart its node",
+            };
+            Some(format!(
+                "disk {} has no log yet, so it writes more slowly and holds fewer thin volumes: {remedy}",
+                disk.name
+            ))
+        });
+        notices.collect()
+    }
+
+    /// Has flushes sent again to devices whose volatile cache was switched on.
+    pub(super) fn watch_caches(&mut self, context: &Context, now: Instant) {
+        let disks = self.entries.iter_mut().map(|entry| &mut entry.disk);
+        for disk in disks.filter(|disk| disk.up.is_some()) {
+            if disk
+                .write_cache
+                .take_if(|cache| cache.has_appeared(now))
+                .is_some()
+            {
+                context.plane.cache_appeared(disk.index);
+                tracing::warn!(
+                    disk = disk.name,
+                    "disk {} may have a volatile write cache now, so it gets flushes from now on",
+                    disk.name
+                );
+            }
+        }
+    }
+}

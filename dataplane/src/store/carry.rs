@@ -1,0 +1,275 @@
+//! Carried writes: a small write that would wait for a flush puts its data into the journal, and is answered after that one
+//! device write.
+//!
+//! The operation lives on with a copy of the data. Once its journal block is durable, and with it the dirty mark, the data
+//! goes home to its slot. After the next flush the operation is released. Until then an opening writes the data again, so
+//! the operation keeps its blocks: reads take them from the copy, further small writes are carried too, and all else waits.
+//!
+//! Operations go home in order and in batches, so that two writes of one block never overlap.
+
+use std::collections::VecDeque;
+
+use super::codec::{ExtentRecord, Record};
+use super::entries::{CARRIED_ENTRY, CHUNK_CHANGE, ENTRY_MAX, Entry, looks_like_header};
+use super::ops::{NIL, Step};
+use super::{Effect, Store, Tag};
+use crate::checksum;
+use crate::ids::{BLOCK, BlockMask, EXTENTS_PER_REGION, mask_runs};
+use crate::planted::{self, Bug};
+use crate::replica::{Reply, Request, Span};
+
+/// Most blocks of a carried write. For a larger one, writing it twice would cost more than the wait.
+pub(super) const BLOCKS_MAX: u8 = 4;
+/// Pages of the arena for the copies.
+pub(super) const PAGES: usize = 512;
+/// So many new blocks ask for a flush.
+const BATCH: usize = PAGES / 4;
+
+/// The carried writes that are not released.
+#[derive(Debug)]
+pub(super) struct Carry {
+    first_page: usize,
+    /// Oldest first: the operation, the journal sequence that it needs, and where its copy begins, as `next` counts.
+    queue: VecDeque<(u32, u64, usize)>,
+    /// Counts the pages that were taken.
+    next: usize,
+    /// How many of the queue were sent home, have arrived, and are covered by the flush in flight.
+    sent: usize,
+    home: usize,
+    covered: usize,
+    /// Operations on their way home.
+    writing: usize,
+    /// Blocks that were taken since the last flush was sent.
+    fresh: usize,
+    /// Something waits for the operations that need the journal up to here.
+    awaited: u64,
+}
+
+impl Carry {
+    pub(super) fn new(first_page: usize) -> Self {
+        Carry {
+            first_page,
+            queue: VecDeque::with_capacity(PAGES),
+            next: 0,
+            sent: 0,
+            home: 0,
+            covered: 0,
+            writing: 0,
+            fresh: 0,
+            awaited: 0,
+        }
+    }
+
+    #[inline]
+    pub(super) fn len(&self) -> usize {
+        self.queue.len()
+    }
+
+    /// The operations that are not on their way home.
+    pub(super) fn resting(&self) -> usize {
+        self.queue.len() - self.writing
+    }
+
+    /// The first journal block whose data may not be durable in its slots.
+    #[inline]
+    pub(super) fn oldest(&self) -> Option<u64> {
+        self.queue.front().map(|&(_, need, _)| need - 1)
+    }
+
+    /// Asks for the flushes that release all present operations.
+    pub(super) fn hurry(&mut self) {
+        self.awaited = self.queue.back().map_or(0, |&(_, need, _)| need);
+    }
+
+    /// Whether a flush should be sent, while the journal is complete up to `complete`.
+    #[inline]
+    pub(super) fn wants_flush(&self, complete: u64, is_free: bool) -> bool {
+        let Some(oldest) = self.oldest() else { return false };
+        let helps = self.home > 0
+            || self
+                .queue
+                .get(self.sent)
+                .is_some_and(|&(_, need, _)| need <= complete);
+        is_free && self.home > 0
+            || helps && self.writing == 0 && (is_free || oldest < self.awaited || self.fresh >= BATCH)
+    }
+
+    pub(super) fn flush_sent(&mut self) {
+        (self.covered, self.fresh) = (self.home, 0);
+    }
+
+    /// Where a copy of so many blocks would begin, if there is room. A copy does not wrap around.
+    fn room(&self, blocks: usize) -> Option<usize> {
+        let Some(&(.., first)) = self.queue.front() else {
+            return Some(0);
+        };
+        let at = match self.next % PAGES + blocks > PAGES {
+            true => self.next.next_multiple_of(PAGES),
+            false => self.next,
+        };
+        (at + blocks - first <= PAGES).then_some(at)
+    }
+}
+
+impl Store {
+    /// Carries a write, whose new record is given. If that is not possible, the write starts again without this option.
+    pub(super) fn carry(
+        &mut self,
+        i: u32,
+        (slot, frame): (u32, u32),
+        mut record: ExtentRecord,
+        out: &mut Vec<Effect>,
+    ) {
+        let Some(Request::Write { span, crcs, data, .. }) = self.ops[i].request else {
+            unreachable!()
+        };
+        let (place, count) = (self.ops[i].place, usize::from(span.count));
+        let Some(at) = self.carry.room(count) else {
+            return self.write_in_place(i, out);
+        };
+        if !self.make_room_with(
+            CHUNK_CHANGE + ENTRY_MAX + count * CARRIED_ENTRY,
+            count as u64,
+            out,
+        ) {
+            return self.ops.await_journal(i);
+        }
+        let page = self.carry.first_page + at % PAGES;
+        let copy = self.arena.bytes_mut(page, count);
+        // SAFETY: the sender keeps the payload until the reply, and no other operation has these pages.
+        unsafe { checksum::gather(data, copy.len(), copy.as_mut_ptr()) };
+        // An opening searches the whole ring for headers, so a guest must not be able to put one there.
+        if copy.chunks_exact(BLOCK).any(looks_like_header) && !planted::on(Bug::HeaderCarried) {
+            return self.write_in_place(i, out);
+        }
+        self.journal_mark(place, 1 << (usize::from(span.extent) / EXTENTS_PER_REGION));
+        // An opening finds the record together with the data, so no block is torn.
+        record.first &= !span.mask();
+        let need = self.change_record(i, frame, slot, Record::Extent(record));
+        for block in span.first..span.first + span.count {
+            let crc = crcs[usize::from(block)];
+            self.journal
+                .append(&mut self.arena, &Entry::Carried { slot, block, crc });
+        }
+        self.journal.attach(&self.arena, page, count);
+        (self.ops[i].slot, self.ops[i].copy) = (slot, page as u32);
+        self.carry.queue.push_back((i, need, at));
+        (self.carry.next, self.carry.fresh) = (at + count, self.carry.fresh + count);
+        self.counters.writes += 1;
+        self.counters.carried += 1;
+        (self.ops[i].step, self.ops[i].journaling) = (Step::Under, true);
+        self.ops.push(self.journal.waiters(), i);
+    }
+
+    /// Starts a write again, and has it wait for what carrying would have spared it.
+    #[cold]
+    pub(super) fn write_in_place(&mut self, i: u32, out: &mut Vec<Effect>) {
+        self.ops[i].may_carry = false;
+        if self.ops.blocked(i) {
+            self.ops[i].step = Step::Ordered;
+        } else {
+            self.begin_write(i, out);
+        }
+    }
+
+    /// Answers a carried write, whose journal block is written.
+    pub(super) fn answer_carried(&mut self, i: u32, reply: Reply, out: &mut Vec<Effect>) {
+        out.push(Effect::Reply {
+            tag: Tag(self.ops[i].tag),
+            reply,
+        });
+        self.ops.tell_seals(i);
+        self.ops[i].step = Step::Carried;
+        self.ops.wake_after(i);
+    }
+
+    fn span_of(&self, i: u32) -> Span {
+        match self.ops[i].request {
+            Some(Request::Write { span, .. } | Request::Read { span, .. }) => span,
+            _ => unreachable!("only writes are carried, and only reads use their copies"),
+        }
+    }
+
+    /// Writes the data of the operations whose journal blocks are durable, unless a batch is on its way.
+    pub(super) fn send_home(&mut self, out: &mut Vec<Effect>) {
+        if self.carry.writing > 0 {
+            return;
+        }
+        let durable = match planted::on(Bug::HomeBeforeFlush) {
+            true => self.journal.complete(),
+            false => self.journal.durable(),
+        };
+        let end = self.carry.queue.partition_point(|&(_, need, _)| need <= durable);
+        // Newest first: a block gets only its last write.
+        for n in (self.carry.sent..end).rev() {
+            let i = self.carry.queue[n].0;
+            let (span, slot, copy) = (self.span_of(i), self.ops[i].slot, self.ops[i].copy as usize);
+            let region = usize::from(span.extent) / EXTENTS_PER_REGION;
+            self.tables.chunks[self.ops[i].place as usize].marked |= 1 << region;
+            mask_runs(
+                span.mask() & !self.ops.being_written_to(i, slot),
+                |first, count| {
+                    let data = self.arena.payload(copy + usize::from(first - span.first));
+                    self.write_data(i, slot, first, count, data, out);
+                },
+            );
+            self.carry.writing += usize::from(self.ops[i].ios > 0);
+        }
+        self.carry.sent = self.carry.sent.max(end);
+    }
+
+    /// The data of an operation is in its slot.
+    pub(super) fn arrived_home(&mut self, out: &mut Vec<Effect>) {
+        self.carry.writing -= 1;
+        if self.carry.writing == 0 {
+            self.carry.home = self.carry.sent;
+            if planted::on(Bug::ReleasedBeforeHomeFlushed) {
+                self.carry.covered = self.carry.home;
+                return self.release_carried(out);
+            }
+            self.send_home(out);
+        }
+    }
+
+    /// Ends the operations that a flush has covered, and sends the next ones home.
+    pub(super) fn release_carried(&mut self, out: &mut Vec<Effect>) {
+        let covered = std::mem::take(&mut self.carry.covered);
+        for _ in 0..covered {
+            let (i, ..) = self.carry.queue.pop_front().expect("it was counted");
+            self.end(i, Reply::Done, out);
+        }
+        (self.carry.sent, self.carry.home) = (self.carry.sent - covered, self.carry.home - covered);
+        self.send_home(out);
+        self.resume_checkpoint(out);
+    }
+
+    /// Gives a read those of these blocks of a slot that carried writes hold. Returns the others.
+    pub(super) fn read_carried(&mut self, i: u32, slot: u32, mut blocks: BlockMask) -> BlockMask {
+        let Some(Request::Read { span, data, .. }) = self.ops[i].request else {
+            unreachable!()
+        };
+        let mut earlier = self.ops.carrier_before(i);
+        while earlier != NIL && !planted::on(Bug::ReadSkipsCarried) {
+            let (written, copy) = (self.span_of(earlier), self.ops[earlier].copy as usize);
+            let held = if self.ops[earlier].slot == slot {
+                written.mask() & blocks
+            } else {
+                0
+            };
+            mask_runs(held, |first, count| {
+                let from = self
+                    .arena
+                    .bytes(copy + usize::from(first - written.first), count.into());
+                let to = data.advance(usize::from(first - span.first) * BLOCK);
+                let op = &mut self.ops[i];
+                let run = usize::from(first)..usize::from(first + count);
+                // SAFETY: the sender keeps the payload until the reply, and the copy does not change before its release.
+                unsafe { checksum::copy_out(from.as_ptr(), to, &mut op.found[run.clone()], BlockMask::MAX) };
+                run.for_each(|b| op.bad |= BlockMask::from(op.found[b] != op.expected[b]) << b);
+            });
+            blocks &= !held;
+            earlier = self.ops.carrier_before(earlier);
+        }
+        blocks
+    }
+}

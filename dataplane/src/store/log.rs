@@ -1,0 +1,195 @@
+//! The log holds the changes that checkpoints have taken out of the journal, so that they need not write a page for each.
+//!
+//! It is a ring of blocks in ordinary slots, written twice. The last `window` blocks count. Each sequence has a fixed *share*
+//! of the disk's metadata, and the shares of a window cover all of it. A block begins with the table entries of its share,
+//! and the checkpoint that writes it also writes the dirty pages of its share. So nothing before the window is needed, and the
+//! tables have no other place.
+//!
+//! Every change goes through the log, even if its page is written at once: an older entry would be replayed over it.
+
+use std::ops::Range;
+
+use super::Store;
+use super::codec::{ChunkState, LOG_RUNS, LogPlace, RECORD, RECORDS_PER_PAGE};
+use super::entries::{BlockHeader, ENTRY_MAX, Entry, JOURNAL_HEADER, LOG_PREVIOUS};
+use super::layout::{LOG_CHUNKS, LOG_VOLUMES};
+use super::slots::Slots;
+use crate::ids::BLOCK;
+use crate::planted::{self, Bug};
+
+/// A checkpoint that is short of frames writes all dirty pages, if they are not more than this.
+const WHOLE_MAX: usize = 32_768;
+
+/// The log of a disk, and what the running checkpoint has left to append.
+#[derive(Debug)]
+pub(super) struct Log {
+    /// As the next header will name it.
+    pub(super) place: LogPlace,
+    /// The head when the checkpoint began.
+    begun: u64,
+    /// Changed frames, chunks and volumes, from the front of their queues.
+    left: [usize; 3],
+    /// The cache is short of frames, so pages are also written when their records are appended.
+    is_crowded: bool,
+}
+
+impl Log {
+    pub(super) fn new(place: LogPlace) -> Self {
+        Log {
+            place,
+            begun: place.head,
+            left: [0; 3],
+            is_crowded: false,
+        }
+    }
+
+    /// Whether the checkpoint has to append another block. After a whole window, the shares have covered all changes.
+    pub(super) fn has_more(&self) -> bool {
+        self.left != [0; 3] && self.place.head - self.begun < self.place.window.into()
+    }
+}
+
+/// Finds slots for a new log among the longest free runs, as far back as possible. As many slots must stay free.
+pub(super) fn find_place(slots: &Slots, window: u32) -> Option<LogPlace> {
+    let mut runs: Vec<Range<u32>> = Vec::new();
+    for (first, count) in (0..slots.windows()).flat_map(|window| slots.free_runs(window)) {
+        match runs.last_mut() {
+            Some(last) if last.end == first => last.end += count,
+            _ => runs.push(first..first + count),
+        }
+    }
+    let mut place = LogPlace {
+        window,
+        tail: 0,
+        head: 0,
+        runs: [(0, 0); LOG_RUNS],
+    };
+    let mut left = place.slots();
+    let has_room = slots.free() >= 2 * u64::from(left);
+    runs.sort_unstable_by_key(|run| std::cmp::Reverse((left.min(run.end - run.start), run.end)));
+    for (taken, run) in place.runs.iter_mut().zip(runs) {
+        let count = left.min(run.end - run.start);
+        *taken = if count == 0 {
+            (0, 0)
+        } else {
+            (run.end - count, count)
+        };
+        left -= count;
+    }
+    (has_room && left == 0).then_some(place)
+}
+
+impl Store {
+    /// Decides what a checkpoint appends. Returns true if it writes all dirty pages instead of appending records.
+    pub(super) fn begin_log(&mut self) -> bool {
+        let Some(log) = &mut self.log else { return true };
+        log.is_crowded = self.cache.is_dirty_over(2);
+        let is_whole = log.is_crowded && self.cache.dirty() <= WHOLE_MAX;
+        if is_whole {
+            log.place.tail = log.place.head;
+            self.cache.forget_changes();
+            self.tables.note_all();
+        }
+        log.begun = log.place.head;
+        log.left = [
+            self.cache.changed_frames(),
+            self.tables.changed_chunks.len(),
+            self.tables.changed_volumes.len(),
+        ];
+        is_whole
+    }
+
+    /// Fills a page of the arena with the next block of the log. Adds the frames that have to be written to `home`, and
+    /// returns the offsets of the block's two copies.
+    pub(super) fn append_log(&mut self, page: usize, home: &mut Vec<u32>) -> [u64; 2] {
+        let log = self.log.as_mut().expect("only a disk with a log appends");
+        let (sequence, window) = (log.place.head, u64::from(log.place.window));
+        let share = (sequence % window) as usize;
+        let (mut block, mut used, mut count) = ([0; BLOCK], JOURNAL_HEADER, 0);
+        // Returns whether there is room for any further entry.
+        let mut push = |entry: Entry<'_>| {
+            entry.encode(&mut block[used..]);
+            (used, count) = (used + entry.size(), count + 1);
+            used + ENTRY_MAX <= BLOCK
+        };
+        let tables = &mut self.tables;
+        let chunks = tables
+            .in_use()
+            .iter()
+            .zip(0..)
+            .skip(share * LOG_CHUNKS)
+            .take(LOG_CHUNKS);
+        for (chunk, index) in chunks.filter(|(chunk, _)| chunk.entry.state != ChunkState::Free) {
+            if !planted::on(Bug::ShareWithoutChunks) {
+                push(Entry::Chunk {
+                    index,
+                    entry: chunk.entry,
+                });
+            }
+        }
+        let volumes = tables
+            .volumes_in_use()
+            .iter()
+            .zip(0..)
+            .skip(share * LOG_VOLUMES)
+            .take(LOG_VOLUMES);
+        for (volume, index) in volumes {
+            push(Entry::Volume {
+                index,
+                entry: volume.entry,
+            });
+        }
+        let mut has_room = true;
+        while has_room && log.left[0] > 0 {
+            let (frame, record, is_last) = self.cache.next_change();
+            let bytes = &self.arena.bytes(frame as usize, 1)[record * RECORD..][..RECORD];
+            let slot = self.cache.page(frame) * RECORDS_PER_PAGE as u32 + record as u32;
+            has_room = push(Entry::Record {
+                slot,
+                chunk: 0,
+                extents: 0,
+                bytes: bytes.try_into().expect("a record"),
+            });
+            log.left[0] -= usize::from(is_last);
+            home.extend((is_last && log.is_crowded && self.cache.is_frame_dirty(frame)).then_some(frame));
+        }
+        while has_room && log.left[1] > 0 {
+            let index = tables.changed_chunks.pop();
+            has_room = push(Entry::Chunk {
+                index,
+                entry: tables.chunks[index as usize].entry,
+            });
+            log.left[1] -= 1;
+        }
+        while has_room && log.left[2] > 0 {
+            let index = tables.changed_volumes.pop();
+            has_room = push(Entry::Volume {
+                index,
+                entry: tables.volumes[index as usize].entry,
+            });
+            log.left[2] -= 1;
+        }
+        let header = BlockHeader {
+            used: used as u32,
+            count,
+            sequence,
+            previous: LOG_PREVIOUS,
+            ..BlockHeader::default()
+        };
+        header.seal(&self.seed, &mut block);
+        self.arena.bytes_mut(page, 1).copy_from_slice(&block);
+        let [first, end] =
+            [share, share + 1].map(|share| (share as u64 * self.layout.record_pages / window) as u32);
+        if !planted::on(Bug::ShareWithoutPages) {
+            home.extend(
+                (first..end)
+                    .filter_map(|page| self.cache.peek(page))
+                    .filter(|&frame| self.cache.is_frame_dirty(frame)),
+            );
+        }
+        log.place.head += 1;
+        log.place.tail = log.place.tail.max(log.place.head.saturating_sub(window));
+        self.counters.log_blocks += 1;
+        [0, 1].map(|copy| self.layout.log_at(&log.place, copy, sequence).0)
+    }
+}

@@ -1,0 +1,252 @@
+//! Replays log and journal over a disk's checkpoint, in memory. This module never writes.
+
+use super::codec::{ChunkEntry, VolumeEntry};
+use super::entries::{BlockHeader, Entry, LOG_PREVIOUS};
+use super::findings::{Finding, Findings};
+use super::load::{CarriedBlock, LoadError, Loaded, STRIDE, load_checkpoint, read_ahead, stride_for};
+use super::slots::WINDOW;
+use crate::checksum::Crc;
+use crate::disk::{BlockIo, IoError};
+use crate::ids::BLOCK;
+use crate::planted::{self, Bug};
+
+/// Reads superblock, checkpoint, log and journal.
+pub(super) fn load(io: &mut dyn BlockIo, findings: &mut Findings) -> Result<Loaded, LoadError> {
+    let mut loaded = load_checkpoint(io, findings)?;
+    replay_log(io, &mut loaded, findings)?;
+    replay_journal(io, &mut loaded, findings)?;
+    Ok(loaded)
+}
+
+/// Reads blocks. Those that cannot be read are zeros. Returns whether all could.
+fn read_blocks(io: &mut dyn BlockIo, offset: u64, bytes: &mut [u8]) -> Result<bool, IoError> {
+    match io.read(offset, bytes) {
+        Err(IoError::Media) => {}
+        read => return read.map(|()| true),
+    }
+    // Retry block by block, so that one bad block does not hide the others.
+    let mut all = true;
+    for (n, one) in bytes.chunks_exact_mut(BLOCK).enumerate() {
+        match io.read(offset + (n * BLOCK) as u64, one) {
+            Err(IoError::Media) => {
+                one.fill(0);
+                all = false;
+            }
+            read => read?,
+        }
+    }
+    Ok(all)
+}
+
+/// An entry of a table, which grows to at most `most` entries.
+fn entry_of<T: Clone>(table: &mut Vec<T>, index: u32, most: u64, free: T) -> Option<&mut T> {
+    if table.len() <= index as usize && u64::from(index) < most {
+        table.resize(index as usize + 1, free);
+    }
+    table.get_mut(index as usize)
+}
+
+impl Loaded {
+    fn chunk(&mut self, index: u32) -> Option<&mut ChunkEntry> {
+        let most = self.layout.replicas_max(self.header.log.is_some());
+        entry_of(&mut self.chunks, index, most, ChunkEntry::default())
+    }
+
+    /// Applies an entry that log and journal have in common. Returns `None` if it does not fit the disk.
+    fn apply(&mut self, entry: &Entry<'_>) -> Option<()> {
+        match *entry {
+            Entry::Record { slot, bytes, .. } if u64::from(slot) < self.layout.superblock.slots => {
+                self.overlay.insert(slot, bytes)
+            }
+            Entry::Chunk { index, entry } => *self.chunk(index)? = entry,
+            Entry::Volume { index, entry } => {
+                let most = self.layout.replicas_max(self.header.log.is_some()) + 1;
+                *entry_of(&mut self.volumes, index, most, VolumeEntry::FREE)? = entry;
+            }
+            _ => return None,
+        }
+        Some(())
+    }
+
+    /// Applies an entry of the journal.
+    fn apply_journaled(&mut self, entry: &Entry<'_>) -> Option<()> {
+        let slots = self.layout.superblock.slots;
+        let (list, index) = match *entry {
+            Entry::Record {
+                slot, chunk, extents, ..
+            } if u64::from(slot) < slots => {
+                self.chunk(chunk)?.extents = extents;
+                self.journaled[1].push(chunk);
+                (0, slot)
+            }
+            Entry::Chunk { index, .. } => (1, index),
+            Entry::Volume { index, .. } => (2, index),
+            // Accept only windows that exist on the disk, so that a bad journal cannot grow the set without bound.
+            Entry::Window { window, .. } if u64::from(window) * u64::from(WINDOW) < slots => {
+                self.windows.insert(window);
+                return Some(());
+            }
+            Entry::Carried { slot, .. } if u64::from(slot) < slots => return Some(()),
+            _ => return None,
+        };
+        self.apply(entry)?;
+        self.journaled[list].push(index);
+        Some(())
+    }
+
+    /// Applies a block of the log, if it is intact and has this sequence.
+    fn apply_log(&mut self, sequence: u64, block: &[u8]) -> bool {
+        let Some((head, _)) = BlockHeader::open(&self.seed, block) else {
+            return false;
+        };
+        let (is_it, mut fits) = ((head.sequence, head.previous) == (sequence, LOG_PREVIOUS), true);
+        is_it && head.entries(block, |entry| fits &= self.apply(&entry).is_some()) && fits
+    }
+}
+
+/// Replays the log. A block that is damaged in both copies is corruption, and replay goes on behind it.
+fn replay_log(io: &mut dyn BlockIo, loaded: &mut Loaded, findings: &mut Findings) -> Result<(), IoError> {
+    let Some(log) = loaded.header.log else {
+        return Ok(());
+    };
+    let layout = loaded.layout;
+    let run_at = |sequence: u64| {
+        let (offset, blocks) = layout.log_at(&log, 0, sequence);
+        (
+            offset,
+            (blocks.min(log.head - sequence) as usize).min(STRIDE / BLOCK) * BLOCK,
+        )
+    };
+    let (mut sequence, mut stride) = (log.tail, stride_for(log.head - log.tail));
+    while sequence < log.head {
+        let (offset, len) = run_at(sequence);
+        read_blocks(io, offset, &mut stride[..len])?;
+        let next = run_at(sequence + (len / BLOCK) as u64);
+        if next.1 > 0 {
+            io.read_ahead(next.0, next.1);
+        }
+        for block in stride[..len].chunks_exact_mut(BLOCK) {
+            if !loaded.apply_log(sequence, block) {
+                read_blocks(io, layout.log_at(&log, 1, sequence).0, block)?;
+                let is_lost = !loaded.apply_log(sequence, block);
+                findings.push(Finding::Log { sequence, is_lost });
+                (loaded.is_log_damaged, loaded.rot) = (true, loaded.rot || is_lost);
+            }
+            sequence += 1;
+        }
+    }
+    Ok(())
+}
+
+/// Reads the data that follows a journal block. Returns `None` unless all of it is there.
+fn carried_by(
+    io: &mut dyn BlockIo,
+    loaded: &Loaded,
+    head: &BlockHeader,
+    block: &[u8],
+) -> Result<Option<Vec<CarriedBlock>>, IoError> {
+    let (layout, mut carried) = (&loaded.layout, Vec::new());
+    head.entries(block, |entry| {
+        if let Entry::Carried { slot, block, crc } = entry {
+            let (sequence, offset) = (
+                head.sequence + 1 + carried.len() as u64,
+                layout.block_at(slot, block),
+            );
+            carried.push(CarriedBlock {
+                sequence,
+                offset,
+                crc,
+            });
+        }
+    });
+    let ring = layout.superblock.journal_blocks;
+    for run in carried.chunk_by(|_, next| !next.sequence.is_multiple_of(ring)) {
+        let mut data = vec![0; run.len() * BLOCK];
+        let is_read = read_blocks(io, layout.journal_at(run[0].sequence), &mut data)?;
+        let is_there = |(block, bytes): (&CarriedBlock, &[u8])| Crc::U.of(bytes) == block.crc;
+        if !(is_read && run.iter().zip(data.chunks_exact(BLOCK)).all(is_there)
+            || planted::on(Bug::CarriedUnchecked))
+        {
+            return Ok(None);
+        }
+    }
+    Ok(Some(carried))
+}
+
+/// Replays the journal from the tail up to the first block that does not continue the chain, or lacks its data. That is
+/// normally a torn end. It is corruption if an intact later block records that this block was flushed, or belongs to a
+/// later boot.
+fn replay_journal(
+    io: &mut dyn BlockIo,
+    loaded: &mut Loaded,
+    findings: &mut Findings,
+) -> Result<(), LoadError> {
+    let ring = loaded.layout.superblock.journal_blocks;
+    let header = loaded.header;
+    let (mut sequence, mut hash) = (header.tail, header.tail_hash);
+    let mut block = vec![0; BLOCK];
+    let (mut nonsense, mut lacks_data) = (false, false);
+    while sequence < header.tail.saturating_add(ring) {
+        match io.read(loaded.layout.journal_at(sequence), &mut block) {
+            Ok(()) => {}
+            Err(IoError::Media) => break,
+            Err(e) => return Err(e.into()),
+        }
+        let Some((head, own)) = BlockHeader::open(&loaded.seed, &block) else {
+            break;
+        };
+        if head.sequence != sequence || head.boot != header.boot || head.previous != hash {
+            break;
+        }
+        let Some(carried) = carried_by(io, loaded, &head, &block)? else {
+            lacks_data = true;
+            break;
+        };
+        let mut fits = true;
+        if !head.entries(&block, |entry| fits &= loaded.apply_journaled(&entry).is_some()) || !fits {
+            nonsense = true;
+            break;
+        }
+        (hash, sequence) = (own, sequence + 1 + carried.len() as u64);
+        loaded.replayed = sequence - header.tail;
+        loaded.carried.extend(carried);
+        let is_home = |block: &mut CarriedBlock| {
+            block.sequence < head.home && !planted::on(Bug::CarriedReplayedOverNewer)
+        };
+        while loaded.carried.pop_front_if(is_home).is_some() {}
+    }
+    let stopped = sequence;
+    let mut highest = stopped;
+    let mut rotten = nonsense;
+    let mut at = 0;
+    let mut stride = stride_for(ring);
+    while at < ring {
+        let count = (ring - at).min((STRIDE / BLOCK) as u64);
+        let bytes = &mut stride[..count as usize * BLOCK];
+        read_blocks(io, loaded.layout.journal + at * BLOCK as u64, bytes)?;
+        read_ahead(io, loaded.layout.journal, at + count, ring);
+        for one in bytes.chunks_exact(BLOCK) {
+            // Earlier blocks say nothing about the end of the chain, so they are not worth their hash.
+            if BlockHeader::claimed_sequence(one) >= stopped
+                && let Some((head, _)) = BlockHeader::open(&loaded.seed, one)
+            {
+                let next = (head.sequence, head.boot, head.previous) == (stopped, header.boot, hash);
+                if next && !nonsense && (!lacks_data || carried_by(io, loaded, &head, one)?.is_some()) {
+                    // This block continues the chain, but was unreadable a moment ago: the fault is transient.
+                    return Err(IoError::Media.into());
+                }
+                highest = highest.max(head.sequence);
+                // A later boot starts its chain above all earlier sequences, and only after its checkpoint is durable.
+                // A block of such a boot proves that a newer checkpoint and its changes are lost.
+                rotten |= head.sequence > stopped && (head.boot != header.boot || head.flushed > stopped);
+            }
+        }
+        at += count;
+    }
+    if rotten {
+        findings.push(Finding::JournalRot { sequence: stopped });
+        (loaded.rot, loaded.is_journal_cut) = (true, true);
+    }
+    loaded.next_sequence = highest.saturating_add(1);
+    Ok(())
+}

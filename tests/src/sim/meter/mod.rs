@@ -1,0 +1,365 @@
+//! Counts what requests cost on a full disk: the real mirror and store on one device without faults, in virtual time.
+//!
+//! The volume has one block in each of evenly spaced extents, so that it fills the records of its disk. With one extent for
+//! each region, a small disk meets clean regions as often as one that is 16 times as large.
+
+mod device;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+pub use device::{Device, Kind};
+use unibody_dataplane::checksum::Crc;
+use unibody_dataplane::config::{Change, Outcome, Slot, SlotState, VolumeConfig};
+use unibody_dataplane::disk::Completion;
+use unibody_dataplane::geometry::Geometry;
+use unibody_dataplane::ids::{
+    BLOCK, BootId, CHUNK, DiskUuid, EXTENT, Generation, LayerId, PowerId, VolumeId,
+};
+use unibody_dataplane::memory::Arena;
+use unibody_dataplane::mirror::{self, Limits, Mirror, OpId, OpKind, RequestId};
+use unibody_dataplane::store::{self, FormatOptions, OpenOptions, Store, Tag};
+
+use crate::sim::common::random::Random;
+
+const DISK: DiskUuid = DiskUuid(1);
+const TICK_US: u64 = 100_000;
+
+/// What a guest does with each block that it picks.
+#[derive(Clone, Copy, Debug)]
+pub struct Load {
+    /// Its requests, one after the other. They count as one.
+    pub steps: &'static [OpKind],
+    /// How many blocks it works on at once.
+    pub depth: u32,
+    /// The pause after each block, in microseconds.
+    pub pause: u64,
+}
+
+impl Load {
+    /// Reads at depth 1.
+    pub const READ: Load = Load {
+        steps: &[OpKind::Read],
+        depth: 1,
+        pause: 0,
+    };
+    /// Writes at depth 1.
+    pub const WRITE: Load = Load {
+        steps: &[OpKind::Write],
+        ..Load::READ
+    };
+    /// Writes at depth 32.
+    pub const DEEP: Load = Load {
+        depth: 32,
+        ..Load::WRITE
+    };
+    /// A hundred writes a second.
+    pub const SLOW: Load = Load {
+        pause: 10_000,
+        ..Load::WRITE
+    };
+    /// A write and a flush.
+    pub const COMMIT: Load = Load {
+        steps: &[OpKind::Write, OpKind::Flush],
+        ..Load::READ
+    };
+    /// Two writes of one block.
+    pub const TWICE: Load = Load {
+        steps: &[OpKind::Write, OpKind::Write],
+        ..Load::READ
+    };
+}
+
+/// The cost of one request, on average.
+#[derive(Clone, Copy, Debug)]
+pub struct Cost {
+    /// Messages from the owner to the replica.
+    pub messages: f64,
+    /// Device reads.
+    pub reads: f64,
+    /// Device writes.
+    pub writes: f64,
+    /// Blocks written.
+    pub blocks: f64,
+    /// Device flushes.
+    pub flushes: f64,
+    /// The latency in microseconds.
+    pub mean: f64,
+    /// The longest latency.
+    pub longest: u64,
+}
+
+enum Event {
+    Tick,
+    Completed(Completion),
+    Begin(u32),
+}
+
+/// A volume of one copy on a full disk.
+pub struct Meter {
+    /// The device.
+    pub device: Device,
+    store: Store,
+    mirror: Mirror,
+    config: VolumeConfig,
+    /// The number of blocks in use, and the bytes from one to the next.
+    places: u64,
+    spacing: u64,
+    crc: Crc,
+    memory: Arena,
+    random: Random,
+    now: u64,
+    /// By time and order of arrival.
+    events: BTreeMap<(u64, u64), Event>,
+    arrivals: u64,
+    messages: u64,
+    of_mirror: Vec<mirror::Effect>,
+    of_store: Vec<store::Effect>,
+    answered: Vec<u32>,
+}
+
+impl Meter {
+    /// Fills `places` extents that lie `spacing` bytes apart, on a disk with room for `spare` more. Without `upgrade` the disk
+    /// keeps format 1.
+    pub fn new(places: u64, spacing: u64, spare: u64, cache_bytes: usize, upgrade: bool) -> Self {
+        let mut device = Device::new((places + places / 128 + spare) * EXTENT as u64 + (128 << 20));
+        let format = FormatOptions {
+            uuid: DISK,
+            journal_bytes: None,
+            force: false,
+            already_zero: true,
+        };
+        Store::format(&mut device, &format).expect("a blank disk should be formatted");
+        let (boot, power) = (BootId(1), PowerId(1));
+        let options = OpenOptions {
+            boot,
+            power,
+            cache_bytes,
+            upgrade,
+            ..OpenOptions::default()
+        };
+        let (store, _) = Store::open(&mut device, &options).expect("a new disk should open");
+        let slot = Slot {
+            disk: DISK,
+            state: SlotState::InSync,
+            incarnation: 1,
+            boot: BootId::default(),
+            power: PowerId::default(),
+            lost: false,
+        };
+        let config = VolumeConfig {
+            id: VolumeId(1),
+            head: LayerId(1),
+            size: places * spacing,
+            geometry: Geometry::new(1 << 20, 1).expect("the stripe unit should be valid"),
+            generation: Generation(1),
+            config: 1,
+            chunks: (0..(places * spacing).div_ceil(CHUNK))
+                .map(|_| vec![slot])
+                .collect(),
+            history: Arc::default(),
+        };
+        let mut meter = Meter {
+            device,
+            store,
+            mirror: Mirror::new(config.clone(), Limits::default()),
+            config,
+            places,
+            spacing,
+            crc: if upgrade { Crc::U } else { Crc::C },
+            memory: Arena::new(2).expect("two pages should be allocated"),
+            random: Random::new(1),
+            now: 0,
+            events: BTreeMap::new(),
+            arrivals: 0,
+            messages: 0,
+            of_mirror: Vec::new(),
+            of_store: Vec::new(),
+            answered: Vec::new(),
+        };
+        meter.at(0, Event::Tick);
+        meter.mirror.use_crc(meter.crc);
+        meter.mirror.disk_up(DISK, true, &mut meter.of_mirror);
+        meter.mirror.attach(&mut meter.of_mirror);
+        let mut all = 0..places;
+        meter.drive(
+            Load {
+                depth: 256,
+                ..Load::WRITE
+            },
+            |_| all.next(),
+        );
+        meter
+    }
+
+    /// Measures `count` requests at random places, after a rest in which all chunks become clean.
+    pub fn measure(&mut self, kind: Kind, load: Load, count: u64) -> Cost {
+        self.rest();
+        self.device.set_kind(kind);
+        self.store.set_write_through(!kind.has_cache());
+        (self.device.counts, self.messages) = Default::default();
+        let (places, mut left) = (self.places, 0..count);
+        let (total, longest) = self.drive(load, |random| left.next().map(|_| random.below(places)));
+        let (counts, each) = (self.device.counts, |total: u64| total as f64 / count as f64);
+        Cost {
+            messages: each(self.messages),
+            reads: each(counts.reads),
+            writes: each(counts.writes),
+            blocks: each(counts.blocks),
+            flushes: each(counts.flushes),
+            mean: each(total),
+            longest,
+        }
+    }
+
+    /// Takes a snapshot.
+    pub fn snapshot(&mut self) {
+        self.rest();
+        let version = self
+            .mirror
+            .cut(false, &mut self.of_mirror)
+            .expect("an idle volume should be cut");
+        self.rest();
+        let history = Arc::make_mut(&mut self.config.history);
+        history.retained.push(version);
+        history.latest = version;
+        self.config.config += 1;
+        self.mirror.reconfigured(self.config.clone(), &mut self.of_mirror);
+    }
+
+    fn rest(&mut self) {
+        self.device.set_kind(Kind::EVEN);
+        let until = self.now + 3_000_000;
+        while self.now < until || self.store.stats().dirty_regions > 0 {
+            // Only a request tells the disk the stable version.
+            let mut once = Some(0);
+            self.drive(
+                Load {
+                    pause: 1_000_000,
+                    ..Load::READ
+                },
+                |_| once.take(),
+            );
+        }
+    }
+
+    /// Runs a load until `next` has no more places. Returns the sum of the latencies, and the longest.
+    fn drive(&mut self, load: Load, mut next: impl FnMut(&mut Random) -> Option<u64>) -> (u64, u64) {
+        // For each operation: its place, its next step, and when the first began.
+        let mut ops = vec![(0, 0, 0); load.depth as usize];
+        (0..load.depth).for_each(|op| self.at(self.now, Event::Begin(op)));
+        let (mut running, mut total, mut longest) = (load.depth, 0, 0);
+        let crcs = [self.crc.of(&[0; BLOCK])];
+        while running > 0 {
+            let ((now, _), event) = self.events.pop_first().expect("there is always a tick");
+            self.now = now;
+            match event {
+                Event::Tick => {
+                    self.mirror.tick(now / 1000, &mut self.of_mirror);
+                    self.store.tick(now / 1000, &mut self.of_store);
+                    self.at(now + TICK_US, Event::Tick);
+                }
+                Event::Completed(completion) => self.store.completed(&completion, &mut self.of_store),
+                Event::Begin(op) => match next(&mut self.random) {
+                    Some(place) => {
+                        ops[op as usize] = (place, 0, now);
+                        self.answered.push(op);
+                    }
+                    None => running -= 1,
+                },
+            }
+            loop {
+                self.carry_out();
+                let Some(op) = self.answered.pop() else { break };
+                let (place, step, begun) = &mut ops[op as usize];
+                if let Some(&kind) = load.steps.get(*step) {
+                    *step += 1;
+                    let (at, data) = (
+                        *place * self.spacing,
+                        self.memory.payload(usize::from(kind == OpKind::Read)),
+                    );
+                    let (at, len) = if kind == OpKind::Flush {
+                        (0, 0)
+                    } else {
+                        (at, BLOCK as u64)
+                    };
+                    self.mirror
+                        .submit(OpId(op), kind, at, len, data, &crcs, &mut self.of_mirror);
+                } else {
+                    (total, longest) = (total + now - *begun, longest.max(now - *begun));
+                    self.at(now + load.pause, Event::Begin(op));
+                }
+            }
+        }
+        (total, longest)
+    }
+
+    fn at(&mut self, time: u64, event: Event) {
+        self.arrivals += 1;
+        self.events.insert((time, self.arrivals), event);
+    }
+
+    /// Carries out all effects. All that happens at one time is one turn of a reactor, and shares a journal block.
+    fn carry_out(&mut self) {
+        loop {
+            if self.of_mirror.is_empty() && self.of_store.is_empty() {
+                let goes_on = self
+                    .events
+                    .first_key_value()
+                    .is_some_and(|((time, _), _)| *time == self.now);
+                if goes_on || !self.answered.is_empty() {
+                    return;
+                }
+                self.store.flush_batch(&mut self.of_store);
+                if self.of_store.is_empty() {
+                    return;
+                }
+            }
+            for effect in std::mem::take(&mut self.of_mirror) {
+                match effect {
+                    mirror::Effect::Send {
+                        id, header, request, ..
+                    } => {
+                        self.messages += 1;
+                        self.store
+                            .submit(Tag(id.0.into()), header, request, &mut self.of_store);
+                    }
+                    mirror::Effect::Done { op, result, .. } => {
+                        result.expect("no request should fail");
+                        self.answered.push(op.0);
+                    }
+                    mirror::Effect::Propose(proposal) => self.commit(proposal.change),
+                    _ => {}
+                }
+            }
+            for effect in std::mem::take(&mut self.of_store) {
+                match effect {
+                    store::Effect::Io { token, io } => {
+                        let (end, completion) = self.device.run(self.now, token, io);
+                        self.at(end, Event::Completed(completion));
+                    }
+                    store::Effect::Reply { tag, reply } => {
+                        self.mirror
+                            .replied(RequestId(tag.0 as u32), reply, &mut self.of_mirror)
+                    }
+                    other => unreachable!("a disk without faults has {other:?}"),
+                }
+            }
+        }
+    }
+
+    fn commit(&mut self, change: Change) {
+        let Change::MarkInSync {
+            chunks, boot, power, ..
+        } = change
+        else {
+            unreachable!("without faults, an owner does not propose {change:?}")
+        };
+        self.config.config += 1;
+        self.config
+            .chunks
+            .change(chunks, |_, slots| (slots[0].boot, slots[0].power) = (boot, power));
+        self.mirror
+            .decided(Outcome::Committed(self.config.clone()), &mut self.of_mirror);
+    }
+}
