@@ -112,7 +112,7 @@ fn main() -> Result<()> {
     );
     println!("\n{gib} GiB in format 3, with all records in memory\n");
     let mut meter = Meter::new(extents, EXTENT as u64, 0, usize::MAX, true);
-    // A whole window of the log makes nearly all pages dirty.
+    // A whole lap of the log makes nearly all pages dirty.
     meter.measure(Kind::EVEN, Load::DEEP, extents / 6);
     table(&mut meter, count);
     let file = tempfile::NamedTempFile::new_in(env!("CARGO_TARGET_TMPDIR"))?;

@@ -158,7 +158,6 @@ pub enum Bug {
     HeaderCarried,
     /// Store: a write is answered as durable although the device has a volatile cache.
     DurableWithCache,
-
     /// Link: a reply from an old session is matched to the request that now uses its slot.
     LateAnswer,
     /// Link: a restarted peer is treated as the same process.

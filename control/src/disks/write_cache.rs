@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use rustix::fs::{major, minor};
+use unibody_dataplane::disk::file::{has_volatile_cache, sysfs_dir};
 
 /// Pause between two readings.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -22,7 +22,7 @@ impl WriteCache {
         // There is no device 0:0, so an error counts as a cache.
         let device = std::fs::metadata(path).map_or(0, |file| file.rdev());
         WriteCache {
-            dir: format!("/sys/dev/block/{}:{}", major(device), minor(device)).into(),
+            dir: sysfs_dir(device),
             next: Instant::now(),
         }
     }
@@ -33,10 +33,7 @@ impl WriteCache {
             return false;
         }
         self.next = now + INTERVAL;
-        // A partition has no queue of its own.
-        let mut files = ["queue/write_cache", "../queue/write_cache"].iter();
-        let text = files.find_map(|file| std::fs::read_to_string(self.dir.join(file)).ok());
-        text.is_none_or(|text| text.trim() != "write through")
+        has_volatile_cache(&self.dir)
     }
 }
 

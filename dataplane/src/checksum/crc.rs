@@ -51,7 +51,7 @@ impl Crc {
     #[inline]
     pub fn of(self, bytes: &[u8]) -> u32 {
         match self {
-            Crc::C => crc_fast::crc32_iscsi(bytes),
+            Crc::C => super::crc32c(bytes),
             Crc::U => crc_fast::checksum_with_params(*PARAMS_U, bytes) as u32,
         }
     }

@@ -228,7 +228,7 @@ impl DiskFile {
             DiskKind::BlockDevice => meta.rdev(),
             _ => meta.dev(),
         });
-        device.is_ok_and(|device| queue(device, "io_poll").is_some_and(|polls| polls == "1"))
+        device.is_ok_and(|device| queue(&sysfs_dir(device), "io_poll").is_some_and(|polls| polls == "1"))
     }
 
     /// The file descriptor.
@@ -311,13 +311,21 @@ fn on_tmpfs(file: &File) -> bool {
 /// Whether a device has a volatile write cache. Assumes that it does if this is unknown.
 fn device_cache(file: &File) -> bool {
     let Ok(meta) = file.metadata() else { return true };
-    queue(meta.rdev(), "write_cache").is_none_or(|cache| cache != "write through")
+    has_volatile_cache(&sysfs_dir(meta.rdev()))
+}
+
+/// Whether the device with this directory in sysfs may have a volatile cache.
+pub fn has_volatile_cache(dir: &Path) -> bool {
+    queue(dir, "write_cache").is_none_or(|cache| cache != "write through")
+}
+
+/// The directory of a block device in sysfs.
+pub fn sysfs_dir(device: u64) -> PathBuf {
+    format!("/sys/dev/block/{}:{}", libc::major(device), libc::minor(device)).into()
 }
 
 /// Reads a sysfs attribute of a device's queue.
-fn queue(device: u64, attribute: &str) -> Option<String> {
-    let (major, minor) = (libc::major(device), libc::minor(device));
-    let dir = PathBuf::from(format!("/sys/dev/block/{major}:{minor}"));
+fn queue(dir: &Path, attribute: &str) -> Option<String> {
     // A partition has no queue of its own.
     let mut queues = ["queue", "../queue"].iter();
     let text = queues.find_map(|queue| std::fs::read_to_string(dir.join(queue).join(attribute)).ok());

@@ -2,7 +2,6 @@
 
 use crate::ids::BLOCK;
 use crate::memory::Payload;
-
 use crate::replica::{Reply, Span, Status};
 
 use super::piece::{PieceKind, Stage};

@@ -81,7 +81,8 @@ impl Carry {
         self.awaited = self.queue.back().map_or(0, |&(_, need, _)| need);
     }
 
-    /// Whether a flush should be sent, while the journal is complete up to `complete`.
+    /// Whether a flush should be sent, while the journal is complete up to `complete`. `is_free`: the device has no volatile
+    /// cache, so a flush costs nothing.
     #[inline]
     pub(super) fn wants_flush(&self, complete: u64, is_free: bool) -> bool {
         let Some(oldest) = self.oldest() else { return false };
@@ -157,8 +158,7 @@ impl Store {
         (self.carry.next, self.carry.fresh) = (at + count, self.carry.fresh + count);
         self.counters.writes += 1;
         self.counters.carried += 1;
-        (self.ops[i].step, self.ops[i].journaling) = (Step::Under, true);
-        self.ops.push(self.journal.waiters(), i);
+        self.wait_journal(i);
     }
 
     /// Starts a write again, and has it wait for what carrying would have spared it.
@@ -185,8 +185,8 @@ impl Store {
 
     fn span_of(&self, i: u32) -> Span {
         match self.ops[i].request {
-            Some(Request::Write { span, .. } | Request::Read { span, .. }) => span,
-            _ => unreachable!("only writes are carried, and only reads use their copies"),
+            Some(Request::Write { span, .. }) => span,
+            _ => unreachable!("only writes are carried"),
         }
     }
 

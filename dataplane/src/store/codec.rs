@@ -210,8 +210,8 @@ pub const LOG_RUNS: usize = 256;
 /// Where a disk's log is, and which of its blocks count (`log.rs`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogPlace {
-    /// Most blocks that count. The ring has twice as many, and is there twice.
-    pub window: u32,
+    /// The blocks of a lap. No more count. The ring holds two laps, and is there twice.
+    pub lap: u32,
     /// The sequence of the first block that counts.
     pub tail: u64,
     /// The sequence of the next block.
@@ -223,7 +223,7 @@ pub struct LogPlace {
 impl LogPlace {
     /// The number of its slots.
     pub fn slots(&self) -> u32 {
-        self.window / (BLOCKS_PER_EXTENT as u32 / 4)
+        self.lap / (BLOCKS_PER_EXTENT as u32 / 4)
     }
 
     /// The runs in use.
@@ -285,7 +285,7 @@ impl CheckpointHeader {
         }
         put(b, 160, &self.zeroed.to_le_bytes());
         if let Some(log) = &self.log {
-            put(b, 164, &log.window.to_le_bytes());
+            put(b, 164, &log.lap.to_le_bytes());
             put(b, 168, &log.tail.to_le_bytes());
             put(b, 176, &log.head.to_le_bytes());
             for (n, (first, count)) in log.runs.iter().enumerate() {
@@ -318,7 +318,7 @@ impl CheckpointHeader {
             windows: std::array::from_fn(|n| get_u32(b, 144 + 4 * n)),
             zeroed: get_u32(b, 160),
             log: (get_u32(b, 164) != 0).then(|| LogPlace {
-                window: get_u32(b, 164),
+                lap: get_u32(b, 164),
                 tail: get_u64(b, 168),
                 head: get_u64(b, 176),
                 runs: std::array::from_fn(|n| (get_u32(b, 192 + 8 * n), get_u32(b, 196 + 8 * n))),

@@ -2,7 +2,8 @@
 
 use super::codec::{CHUNK_ENTRY, CheckpointHeader, LogPlace, RECORDS_PER_PAGE, VOLUME_ENTRY};
 use super::layout::{CHUNKS_PER_BLOCK, Layout, VOLUMES_PER_BLOCK};
-use super::load::Loaded;
+use super::load::{Journaled, Loaded};
+use super::log::find_place;
 use super::slots::Slots;
 use super::tables::Tables;
 use super::{Effect, Store};
@@ -33,6 +34,25 @@ pub(super) fn reserve_log(io: &mut dyn BlockIo, layout: &Layout, log: &LogPlace)
         }
     }
     Ok(true)
+}
+
+/// Finds slots for a new log, and their space in a thin file.
+pub(super) fn place_log(
+    io: &mut dyn BlockIo,
+    layout: &Layout,
+    slots: &Slots,
+) -> Result<Option<LogPlace>, IoError> {
+    let Some(log) = find_place(slots, layout.log_lap()) else {
+        return Ok(None);
+    };
+    if reserve_log(io, layout, &log)? {
+        return Ok(Some(log));
+    }
+    // The slots are free, so zeroing them only gives back what was allocated.
+    for run in log.used_runs() {
+        io.write_zeroes(layout.block_at(run.start, 0), (run.len() * EXTENT) as u64)?;
+    }
+    Ok(None)
 }
 
 /// Zeroes the free slots of the windows: a write whose record was lost may have reached them. Durable with the commit.
@@ -93,7 +113,11 @@ impl Store {
         for &(first, _) in changed_pages {
             self.cache.mark_dirty(frame(self, first));
         }
-        let [slots, chunks, volumes] = &loaded.journaled;
+        let Journaled {
+            slots,
+            chunks,
+            volumes,
+        } = &loaded.journaled;
         for &slot in slots.iter().filter(|_| !planted::on(Bug::JournalSkipsLog)) {
             self.cache.note_change(frame(self, slot), slot);
         }

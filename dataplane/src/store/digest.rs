@@ -48,7 +48,7 @@ impl Store {
             let Some((digest, slot)) = self.digest_extent(i, &chunk, extent, epoch, out) else {
                 return;
             };
-            // The slot may not have carried data yet. Reads check that, and so did the write.
+            // Carried data may not be in the slot yet.
             let carried = self
                 .ops
                 .blocks_of(place, extent, |op| op.copy != NIL && op.slot == slot);

@@ -62,15 +62,15 @@ pub(super) const LOG_VOLUMES: usize = LOG_CHUNKS + 1;
 const REPLICAS_MAX: u64 = 1 << 23;
 
 impl Layout {
-    /// The window of this disk's log, in blocks: a quarter of its records.
-    pub fn log_window(&self) -> u32 {
+    /// A lap of this disk's log, in blocks: a quarter of its records.
+    pub fn log_lap(&self) -> u32 {
         (self.superblock.slots * EXTENT as u64).div_ceil(CHUNK) as u32 * 8
     }
 
     /// The size of the chunk table. A log makes it 64 times as large.
     pub fn replicas_max(&self, has_log: bool) -> u64 {
         match has_log {
-            true => REPLICAS_MAX.min(u64::from(self.log_window()) * LOG_CHUNKS as u64),
+            true => REPLICAS_MAX.min(u64::from(self.log_lap()) * LOG_CHUNKS as u64),
             false => self.superblock.chunk_capacity.into(),
         }
     }
@@ -79,12 +79,12 @@ impl Layout {
     pub(super) fn fits(&self, log: &LogPlace) -> bool {
         let mut runs: Vec<_> = log.used_runs().collect();
         runs.sort_unstable_by_key(|run| run.start);
-        log.window == self.log_window()
+        log.lap == self.log_lap()
             && log.head <= SEQUENCE_MAX
             && log
                 .head
                 .checked_sub(log.tail)
-                .is_some_and(|used| used <= log.window.into())
+                .is_some_and(|used| used <= log.lap.into())
             && runs.is_sorted_by(|a, b| a.end <= b.start)
             && runs.iter().all(|run| u64::from(run.end) <= self.superblock.slots)
             && runs.iter().map(ExactSizeIterator::len).sum::<usize>() == log.slots() as usize
@@ -92,7 +92,7 @@ impl Layout {
 
     /// The first byte of a copy of the log's block with this sequence, and how many blocks lie in a row from there.
     pub fn log_at(&self, log: &LogPlace, copy: u64, sequence: u64) -> (u64, u64) {
-        let ring = 2 * u64::from(log.window);
+        let ring = 2 * u64::from(log.lap);
         let mut block = copy * ring + sequence % ring;
         for run in log.used_runs() {
             let blocks = (run.len() * BLOCKS_PER_EXTENT) as u64;

@@ -9,12 +9,14 @@ use super::codec::{
 use super::findings::{Finding, Findings};
 use super::layout::{CHUNKS_PER_BLOCK, Layout, VOLUMES_PER_BLOCK};
 use super::overlay::Overlay;
-
 use crate::disk::{BlockIo, IoError};
 use crate::ids::BLOCK;
 
 /// Bytes read at once.
 pub(super) const STRIDE: usize = 1 << 20;
+
+/// Stands for each byte of a record page that cannot be read, so that all its records count as damaged.
+const NO_RECORD: u8 = 0xff;
 
 /// Why a disk's metadata cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +45,14 @@ pub(super) struct CarriedBlock {
     pub(super) crc: u32,
 }
 
+/// What the journal has changed, with repetitions: records by slot, and entries of the two tables.
+#[derive(Default)]
+pub(super) struct Journaled {
+    pub(super) slots: Vec<u32>,
+    pub(super) chunks: Vec<u32>,
+    pub(super) volumes: Vec<u32>,
+}
+
 /// A disk's metadata with log and journal replayed over it, in memory.
 pub(super) struct Loaded {
     pub(super) layout: Layout,
@@ -57,8 +67,7 @@ pub(super) struct Loaded {
     pub(super) volumes: Vec<VolumeEntry>,
     /// Records that log and journal have.
     pub(super) overlay: Overlay,
-    /// What the journal has changed, with repetitions: slots, and entries of the two tables.
-    pub(super) journaled: [Vec<u32>; 3],
+    pub(super) journaled: Journaled,
     /// The blocks in the journal that may not be in their slots, oldest first.
     pub(super) carried: VecDeque<CarriedBlock>,
     /// A block of the log is damaged, in one copy or both.
@@ -258,6 +267,31 @@ fn tables(
     Ok(intact.then_some((volumes, chunks)))
 }
 
+/// Reads blocks. Those that cannot be read are filled with `filler`. Returns whether all could.
+pub(super) fn read_blocks(
+    io: &mut dyn BlockIo,
+    offset: u64,
+    bytes: &mut [u8],
+    filler: u8,
+) -> Result<bool, IoError> {
+    match io.read(offset, bytes) {
+        Err(IoError::Media) => {}
+        read => return read.map(|()| true),
+    }
+    // Retry block by block, so that one bad block does not hide the others.
+    let mut all = true;
+    for (n, one) in bytes.chunks_exact_mut(BLOCK).enumerate() {
+        match io.read(offset + (n * BLOCK) as u64, one) {
+            Err(IoError::Media) => {
+                one.fill(filler);
+                all = false;
+            }
+            read => read?,
+        }
+    }
+    Ok(all)
+}
+
 /// A buffer for reading so many blocks, a stride at a time.
 pub(super) fn stride_for(blocks: u64) -> Vec<u8> {
     vec![0; blocks.min((STRIDE / BLOCK) as u64) as usize * BLOCK]
@@ -282,11 +316,11 @@ pub(super) enum Pages {
     Changed,
 }
 
-/// Reads a page of records. An unreadable page is filled with invalid bytes, so that all its records count as damaged.
+/// Reads a page of records.
 fn read_records(io: &mut dyn BlockIo, offset: u64, page: &mut [u8]) -> Result<(), IoError> {
     match io.read(offset, page) {
         Err(IoError::Media) => {
-            page.fill(0xff);
+            page.fill(NO_RECORD);
             Ok(())
         }
         read => read,
@@ -318,15 +352,7 @@ impl Loaded {
                 read_ahead(io, self.layout.page_at(0), page, pages);
                 continue;
             }
-            match io.read(offset, bytes) {
-                Ok(()) => {}
-                Err(IoError::Media) => {
-                    for (n, one) in bytes.chunks_exact_mut(BLOCK).enumerate() {
-                        read_records(io, offset + (n * BLOCK) as u64, one)?;
-                    }
-                }
-                Err(e) => return Err(e),
-            }
+            read_blocks(io, offset, bytes, NO_RECORD)?;
             if wanted != Pages::Changed {
                 read_ahead(io, self.layout.page_at(0), page + count as u64, pages);
             }

@@ -1,8 +1,8 @@
 //! The log holds the changes that checkpoints have taken out of the journal, so that they need not write a page for each.
 //!
-//! It is a ring of blocks in ordinary slots, written twice. The last `window` blocks count. Each sequence has a fixed *share*
-//! of the disk's metadata, and the shares of a window cover all of it. A block begins with the table entries of its share,
-//! and the checkpoint that writes it also writes the dirty pages of its share. So nothing before the window is needed, and the
+//! It is a ring of blocks in ordinary slots, written twice. Its last *lap* of blocks counts. Each sequence has a fixed *share*
+//! of the disk's metadata, and the shares of a lap cover all of it. A block begins with the table entries of its share,
+//! and the checkpoint that writes it also writes the dirty pages of its share. So nothing before the last lap is needed, and the
 //! tables have no other place.
 //!
 //! Every change goes through the log, even if its page is written at once: an older entry would be replayed over it.
@@ -27,8 +27,10 @@ pub(super) struct Log {
     pub(super) place: LogPlace,
     /// The head when the checkpoint began.
     begun: u64,
-    /// Changed frames, chunks and volumes, from the front of their queues.
-    left: [usize; 3],
+    /// How many changed frames, chunks and volumes are left, from the front of their queues.
+    frames: usize,
+    chunks: usize,
+    volumes: usize,
     /// The cache is short of frames, so pages are also written when their records are appended.
     is_crowded: bool,
 }
@@ -38,19 +40,21 @@ impl Log {
         Log {
             place,
             begun: place.head,
-            left: [0; 3],
+            frames: 0,
+            chunks: 0,
+            volumes: 0,
             is_crowded: false,
         }
     }
 
-    /// Whether the checkpoint has to append another block. After a whole window, the shares have covered all changes.
+    /// Whether the checkpoint has to append another block. After a whole lap, the shares have covered all changes.
     pub(super) fn has_more(&self) -> bool {
-        self.left != [0; 3] && self.place.head - self.begun < self.place.window.into()
+        self.frames + self.chunks + self.volumes > 0 && self.place.head - self.begun < self.place.lap.into()
     }
 }
 
 /// Finds slots for a new log among the longest free runs, as far back as possible. As many slots must stay free.
-pub(super) fn find_place(slots: &Slots, window: u32) -> Option<LogPlace> {
+pub(super) fn find_place(slots: &Slots, lap: u32) -> Option<LogPlace> {
     let mut runs: Vec<Range<u32>> = Vec::new();
     for (first, count) in (0..slots.windows()).flat_map(|window| slots.free_runs(window)) {
         match runs.last_mut() {
@@ -59,7 +63,7 @@ pub(super) fn find_place(slots: &Slots, window: u32) -> Option<LogPlace> {
         }
     }
     let mut place = LogPlace {
-        window,
+        lap,
         tail: 0,
         head: 0,
         runs: [(0, 0); LOG_RUNS],
@@ -79,6 +83,16 @@ pub(super) fn find_place(slots: &Slots, window: u32) -> Option<LogPlace> {
     (has_room && left == 0).then_some(place)
 }
 
+/// The entries of a table that belong to a share of `size` entries, each with its index.
+fn share_of<T>(table: &[T], share: usize, size: usize) -> impl Iterator<Item = (&T, u32)> {
+    table
+        .chunks(size)
+        .nth(share)
+        .unwrap_or_default()
+        .iter()
+        .zip((share * size) as u32..)
+}
+
 impl Store {
     /// Decides what a checkpoint appends. Returns true if it writes all dirty pages instead of appending records.
     pub(super) fn begin_log(&mut self) -> bool {
@@ -91,11 +105,9 @@ impl Store {
             self.tables.note_all();
         }
         log.begun = log.place.head;
-        log.left = [
-            self.cache.changed_frames(),
-            self.tables.changed_chunks.len(),
-            self.tables.changed_volumes.len(),
-        ];
+        log.frames = self.cache.changed_frames();
+        log.chunks = self.tables.changed_chunks.len();
+        log.volumes = self.tables.changed_volumes.len();
         is_whole
     }
 
@@ -103,8 +115,8 @@ impl Store {
     /// returns the offsets of the block's two copies.
     pub(super) fn append_log(&mut self, page: usize, home: &mut Vec<u32>) -> [u64; 2] {
         let log = self.log.as_mut().expect("only a disk with a log appends");
-        let (sequence, window) = (log.place.head, u64::from(log.place.window));
-        let share = (sequence % window) as usize;
+        let (sequence, lap) = (log.place.head, u64::from(log.place.lap));
+        let share = (sequence % lap) as usize;
         let (mut block, mut used, mut count) = ([0; BLOCK], JOURNAL_HEADER, 0);
         // Returns whether there is room for any further entry.
         let mut push = |entry: Entry<'_>| {
@@ -113,12 +125,7 @@ impl Store {
             used + ENTRY_MAX <= BLOCK
         };
         let tables = &mut self.tables;
-        let chunks = tables
-            .in_use()
-            .iter()
-            .zip(0..)
-            .skip(share * LOG_CHUNKS)
-            .take(LOG_CHUNKS);
+        let chunks = share_of(tables.in_use(), share, LOG_CHUNKS);
         for (chunk, index) in chunks.filter(|(chunk, _)| chunk.entry.state != ChunkState::Free) {
             if !planted::on(Bug::ShareWithoutChunks) {
                 push(Entry::Chunk {
@@ -127,20 +134,14 @@ impl Store {
                 });
             }
         }
-        let volumes = tables
-            .volumes_in_use()
-            .iter()
-            .zip(0..)
-            .skip(share * LOG_VOLUMES)
-            .take(LOG_VOLUMES);
-        for (volume, index) in volumes {
+        for (volume, index) in share_of(tables.volumes_in_use(), share, LOG_VOLUMES) {
             push(Entry::Volume {
                 index,
                 entry: volume.entry,
             });
         }
         let mut has_room = true;
-        while has_room && log.left[0] > 0 {
+        while has_room && log.frames > 0 {
             let (frame, record, is_last) = self.cache.next_change();
             let bytes = &self.arena.bytes(frame as usize, 1)[record * RECORD..][..RECORD];
             let slot = self.cache.page(frame) * RECORDS_PER_PAGE as u32 + record as u32;
@@ -150,24 +151,24 @@ impl Store {
                 extents: 0,
                 bytes: bytes.try_into().expect("a record"),
             });
-            log.left[0] -= usize::from(is_last);
+            log.frames -= usize::from(is_last);
             home.extend((is_last && log.is_crowded && self.cache.is_frame_dirty(frame)).then_some(frame));
         }
-        while has_room && log.left[1] > 0 {
+        while has_room && log.chunks > 0 {
             let index = tables.changed_chunks.pop();
             has_room = push(Entry::Chunk {
                 index,
                 entry: tables.chunks[index as usize].entry,
             });
-            log.left[1] -= 1;
+            log.chunks -= 1;
         }
-        while has_room && log.left[2] > 0 {
+        while has_room && log.volumes > 0 {
             let index = tables.changed_volumes.pop();
             has_room = push(Entry::Volume {
                 index,
                 entry: tables.volumes[index as usize].entry,
             });
-            log.left[2] -= 1;
+            log.volumes -= 1;
         }
         let header = BlockHeader {
             used: used as u32,
@@ -179,7 +180,7 @@ impl Store {
         header.seal(&self.seed, &mut block);
         self.arena.bytes_mut(page, 1).copy_from_slice(&block);
         let [first, end] =
-            [share, share + 1].map(|share| (share as u64 * self.layout.record_pages / window) as u32);
+            [share, share + 1].map(|share| (share as u64 * self.layout.record_pages / lap) as u32);
         if !planted::on(Bug::ShareWithoutPages) {
             home.extend(
                 (first..end)
@@ -188,7 +189,7 @@ impl Store {
             );
         }
         log.place.head += 1;
-        log.place.tail = log.place.tail.max(log.place.head.saturating_sub(window));
+        log.place.tail = log.place.tail.max(log.place.head.saturating_sub(lap));
         self.counters.log_blocks += 1;
         [0, 1].map(|copy| self.layout.log_at(&log.place, copy, sequence).0)
     }

@@ -1,7 +1,8 @@
 //! One disk: format, journal, recovery and the replica's obligations of [`crate::replica`].
 //!
 //! The store is a deterministic state machine without I/O, clock, randomness or hash order. It takes requests,
-//! completions and ticks, and emits effects. It touches only the data of carried writes; checksums arrive with writes and read completions.
+//! completions and ticks, and emits effects. It touches only the data of carried writes; checksums arrive with
+//! writes and read completions.
 //! `docs/formats/disk.md` specifies the format. The path of a write: [`submit`](Store::submit) in `admit.rs` ->
 //! `write.rs` -> `journal.rs` -> `complete.rs`.
 //!

@@ -15,27 +15,25 @@ use super::cache::{Cache, FRAMES_MIN};
 use super::carry::{self, Carry};
 use super::checkpoint::{self, Checkpoint};
 use super::codec::{CheckpointHeader, ChunkState, FORMAT_LOG, NO_WINDOW, WINDOWS};
-use super::commit::{commit, reserve_log, write_carried, zero_windows};
+use super::commit::{commit, place_log, reserve_log, write_carried, zero_windows};
 use super::findings::{Finding, Findings};
 use super::flush::Flusher;
 use super::journal::{self, Journal};
-use super::log::{Log, find_place};
-use super::replay::load;
-
 use super::load::{LoadError, Loaded, copy_is_intact};
+use super::log::Log;
 use super::loss_mark::Marker;
 use super::ops::Ops;
 use super::position::{Age, Position};
+use super::replay::load;
 use super::retry::RetryingDisk;
 use super::scan::{Scanned, read_back, scan};
 use super::slots::WINDOW;
 use super::standing::Standings;
 use super::stats::Counters;
-
 use super::window::Windows;
 use super::{Store, loss_mark};
 use crate::disk::{BlockIo, IoError};
-use crate::ids::{BLOCK, BootId, EXTENT, PowerId};
+use crate::ids::{BLOCK, BootId, PowerId};
 use crate::memory::Arena;
 use crate::planted::{self, Bug};
 
@@ -199,7 +197,9 @@ impl Store {
         let mut findings = Findings::default();
         let (mut loaded, mut scanned, mut memory) = read_metadata(io, options, &mut findings)?;
         let age = |loaded: &Loaded| loaded.age(options.recorded, options.accepted);
-        if loaded.rot || io.gave_up || scanned.damaged() || age(&loaded) != Age::Current {
+        // The second pass finds the same damage, or the opening ends.
+        let has_bad_records = scanned.damaged();
+        if loaded.rot || io.gave_up || has_bad_records || age(&loaded) != Age::Current {
             let seen = |loaded: &Loaded, scanned: &Scanned| {
                 let journal = (
                     loaded.rot,
@@ -256,7 +256,7 @@ impl Store {
         }
         let (mut cache, arena) = memory;
         let frames = cache.frames();
-        let is_damaged = loaded.rot || loaded.is_log_damaged || scanned.damaged();
+        let is_damaged = loaded.rot || loaded.is_log_damaged || has_bad_records;
         // The log goes on if its pages can stay in memory. Otherwise they are written, and it begins anew.
         let log_goes_on = loaded.header.log.is_some()
             && !is_damaged
@@ -265,7 +265,8 @@ impl Store {
             scanned.write_changed_pages(io, &loaded)?;
             read_back(io, &loaded)?;
         }
-        if scanned.damaged() {
+        if has_bad_records {
+            // Its pages would lack the quarantines.
             cache = Cache::new(frames, loaded.layout.record_pages);
         }
         let copy_lost = !copy_is_intact(io, &loaded.layout, &mut findings)?;
@@ -362,17 +363,8 @@ impl Store {
                 log.tail = log.head;
             }
         } else {
-            log = wants_log
-                .then(|| find_place(&scanned.slots, loaded.layout.log_window()))
-                .flatten();
-            if let Some(place) = &log
-                && !reserve_log(io, &loaded.layout, place)?
-            {
-                // The slots are free, so zeroing them only gives back what was allocated.
-                for run in place.used_runs() {
-                    io.write_zeroes(loaded.layout.block_at(run.start, 0), (run.len() * EXTENT) as u64)?;
-                }
-                log = None;
+            if wants_log {
+                log = place_log(io, &loaded.layout, &scanned.slots)?;
             }
             // Until a header lists the log, its slots are free, and not zero.
             let windows = log
@@ -406,7 +398,6 @@ impl Store {
             return Err(older);
         }
         // One after the other, since a loss of power may tear the one that is being written.
-        let is_raised = wants_log && loaded.layout.superblock.format < FORMAT_LOG;
         let write_superblock = |io: &mut dyn BlockIo, loaded: &Loaded, offset| {
             io.write(offset, &loaded.layout.superblock.encode())?;
             io.flush()
@@ -419,15 +410,13 @@ impl Store {
             quarantined,
             ..
         } = scanned;
-        if loaded.header.log.is_none() {
-            damage.quarantine(io, &loaded)?;
-        }
+
         for (lost, offset) in [(loaded.superblock_lost, 0), (copy_lost, loaded.layout.copy)] {
             if lost {
                 write_superblock(io, &loaded, offset)?;
             }
         }
-        if is_raised {
+        if wants_log && loaded.layout.superblock.format < FORMAT_LOG {
             loaded.layout.superblock.format = FORMAT_LOG;
             write_superblock(io, &loaded, loaded.layout.copy)?;
             write_superblock(io, &loaded, 0)?;
@@ -477,9 +466,7 @@ impl Store {
                 return Err(OpenError::ReadBack);
             }
         }
-        if loaded.header.log.is_some() {
-            damage.quarantine(io, &loaded)?;
-        }
+        damage.quarantine(io, &loaded)?;
         store.counters = Counters {
             missing,
             quarantined,

@@ -3,7 +3,9 @@
 use super::codec::{ChunkEntry, VolumeEntry};
 use super::entries::{BlockHeader, Entry, LOG_PREVIOUS};
 use super::findings::{Finding, Findings};
-use super::load::{CarriedBlock, LoadError, Loaded, STRIDE, load_checkpoint, read_ahead, stride_for};
+use super::load::{
+    CarriedBlock, LoadError, Loaded, STRIDE, load_checkpoint, read_ahead, read_blocks, stride_for,
+};
 use super::slots::WINDOW;
 use crate::checksum::Crc;
 use crate::disk::{BlockIo, IoError};
@@ -16,26 +18,6 @@ pub(super) fn load(io: &mut dyn BlockIo, findings: &mut Findings) -> Result<Load
     replay_log(io, &mut loaded, findings)?;
     replay_journal(io, &mut loaded, findings)?;
     Ok(loaded)
-}
-
-/// Reads blocks. Those that cannot be read are zeros. Returns whether all could.
-fn read_blocks(io: &mut dyn BlockIo, offset: u64, bytes: &mut [u8]) -> Result<bool, IoError> {
-    match io.read(offset, bytes) {
-        Err(IoError::Media) => {}
-        read => return read.map(|()| true),
-    }
-    // Retry block by block, so that one bad block does not hide the others.
-    let mut all = true;
-    for (n, one) in bytes.chunks_exact_mut(BLOCK).enumerate() {
-        match io.read(offset + (n * BLOCK) as u64, one) {
-            Err(IoError::Media) => {
-                one.fill(0);
-                all = false;
-            }
-            read => read?,
-        }
-    }
-    Ok(all)
 }
 
 /// An entry of a table, which grows to at most `most` entries.
@@ -71,26 +53,30 @@ impl Loaded {
     /// Applies an entry of the journal.
     fn apply_journaled(&mut self, entry: &Entry<'_>) -> Option<()> {
         let slots = self.layout.superblock.slots;
-        let (list, index) = match *entry {
+        match *entry {
             Entry::Record {
                 slot, chunk, extents, ..
             } if u64::from(slot) < slots => {
                 self.chunk(chunk)?.extents = extents;
-                self.journaled[1].push(chunk);
-                (0, slot)
+                self.apply(entry)?;
+                self.journaled.chunks.push(chunk);
+                self.journaled.slots.push(slot);
             }
-            Entry::Chunk { index, .. } => (1, index),
-            Entry::Volume { index, .. } => (2, index),
+            Entry::Chunk { index, .. } => {
+                self.apply(entry)?;
+                self.journaled.chunks.push(index);
+            }
+            Entry::Volume { index, .. } => {
+                self.apply(entry)?;
+                self.journaled.volumes.push(index);
+            }
             // Accept only windows that exist on the disk, so that a bad journal cannot grow the set without bound.
             Entry::Window { window, .. } if u64::from(window) * u64::from(WINDOW) < slots => {
                 self.windows.insert(window);
-                return Some(());
             }
-            Entry::Carried { slot, .. } if u64::from(slot) < slots => return Some(()),
+            Entry::Carried { slot, .. } if u64::from(slot) < slots => {}
             _ => return None,
-        };
-        self.apply(entry)?;
-        self.journaled[list].push(index);
+        }
         Some(())
     }
 
@@ -120,14 +106,14 @@ fn replay_log(io: &mut dyn BlockIo, loaded: &mut Loaded, findings: &mut Findings
     let (mut sequence, mut stride) = (log.tail, stride_for(log.head - log.tail));
     while sequence < log.head {
         let (offset, len) = run_at(sequence);
-        read_blocks(io, offset, &mut stride[..len])?;
+        read_blocks(io, offset, &mut stride[..len], 0)?;
         let next = run_at(sequence + (len / BLOCK) as u64);
         if next.1 > 0 {
             io.read_ahead(next.0, next.1);
         }
         for block in stride[..len].chunks_exact_mut(BLOCK) {
             if !loaded.apply_log(sequence, block) {
-                read_blocks(io, layout.log_at(&log, 1, sequence).0, block)?;
+                read_blocks(io, layout.log_at(&log, 1, sequence).0, block, 0)?;
                 let is_lost = !loaded.apply_log(sequence, block);
                 findings.push(Finding::Log { sequence, is_lost });
                 (loaded.is_log_damaged, loaded.rot) = (true, loaded.rot || is_lost);
@@ -162,7 +148,7 @@ fn carried_by(
     let ring = layout.superblock.journal_blocks;
     for run in carried.chunk_by(|_, next| !next.sequence.is_multiple_of(ring)) {
         let mut data = vec![0; run.len() * BLOCK];
-        let is_read = read_blocks(io, layout.journal_at(run[0].sequence), &mut data)?;
+        let is_read = read_blocks(io, layout.journal_at(run[0].sequence), &mut data, 0)?;
         let is_there = |(block, bytes): (&CarriedBlock, &[u8])| Crc::U.of(bytes) == block.crc;
         if !(is_read && run.iter().zip(data.chunks_exact(BLOCK)).all(is_there)
             || planted::on(Bug::CarriedUnchecked))
@@ -223,7 +209,7 @@ fn replay_journal(
     while at < ring {
         let count = (ring - at).min((STRIDE / BLOCK) as u64);
         let bytes = &mut stride[..count as usize * BLOCK];
-        read_blocks(io, loaded.layout.journal + at * BLOCK as u64, bytes)?;
+        read_blocks(io, loaded.layout.journal + at * BLOCK as u64, bytes, 0)?;
         read_ahead(io, loaded.layout.journal, at + count, ring);
         for one in bytes.chunks_exact(BLOCK) {
             // Earlier blocks say nothing about the end of the chain, so they are not worth their hash.

@@ -1,8 +1,8 @@
 //! The in-memory chunk and volume tables of a disk, their indexes, and each chunk's map from extents to slots.
 //!
 //! The tables are sized when the disk is opened, and those of a disk with a log double when they are full.
-//! Memory is allocated when a chunk is created or dropped, and for its
-//! map when it gets its first extent. No iteration depends on hash order. Separate lists track the chunks of each
+//! Memory is allocated when a chunk is created or dropped, and for its map when it gets its first extent.
+//! No iteration depends on hash order. Separate lists track the chunks of each
 //! volume, the chunks with pending background work, and the dropped chunks.
 
 use std::collections::{BTreeSet, VecDeque};

@@ -6,7 +6,7 @@ use unibody_tests::sim::meter::{Kind, Load, Meter};
 #[test]
 fn a_request_takes_few_device_operations_on_a_full_disk() {
     let mut meter = Meter::new(1 << 19, 1 << 20, 80_000, usize::MAX, true);
-    // After a whole window of the log, nearly every page that a checkpoint passes is dirty.
+    // After a whole lap of the log, nearly every page that a checkpoint passes is dirty.
     meter.measure(Kind::EVEN, Load::DEEP, 100_000);
     let mut missed = Vec::new();
     // The limits are of reads, writes, blocks written, flushes, and operations in a row: on average, and at most.

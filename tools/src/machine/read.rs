@@ -5,8 +5,8 @@ use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{major, minor};
 use unibody_dataplane::disk::driver::device_name;
+use unibody_dataplane::disk::file::sysfs_dir;
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
 use unibody_dataplane::reactor::pin::allowed_cores;
 
@@ -71,7 +71,7 @@ fn size_and_device(path: &Path) -> Option<(u64, Option<PathBuf>)> {
     let file = fs::metadata(path).ok()?;
     let is_device = file.file_type().is_block_device();
     let id = if is_device { file.rdev() } else { file.dev() };
-    let mut dir = fs::canonicalize(format!("/sys/dev/block/{}:{}", major(id), minor(id))).ok();
+    let mut dir = fs::canonicalize(sysfs_dir(id)).ok();
     let bytes = match is_device {
         true => number::<u64>(dir.as_ref()?.join("size"))? * SECTOR,
         false => file.len(),

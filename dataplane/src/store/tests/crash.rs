@@ -407,7 +407,7 @@ fn crash_after_every_device_write() {
 
 #[test]
 fn crashes_and_closes_over_many_boots() {
-    for seed in (100..160).chain(UPGRADED..UPGRADED + 100) {
+    for seed in (100..220).chain(UPGRADED..UPGRADED + 100) {
         lives(seed, None, 8, 1500);
     }
 }
@@ -427,7 +427,7 @@ fn data_of_lost_records_never_reappears() {
 /// reopened.
 #[test]
 fn power_loss_while_reopening_after_a_kill() {
-    for seed in (0..100).chain(UPGRADED..UPGRADED + 80) {
+    for seed in (0..150).chain(UPGRADED..UPGRADED + 80) {
         let mut world = World::new(seed);
         let mut disk = formatted(6 << 20, 64 << 10);
         for life in 0..5 {

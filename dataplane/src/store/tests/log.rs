@@ -54,7 +54,7 @@ fn records_survive_crashes_while_the_cache_changes_its_size() {
         let stats = rig.store.stats();
         assert!(
             frames < 64 || stats.log_blocks > 16,
-            "the window should have moved: {stats:?}"
+            "the log should have passed a lap: {stats:?}"
         );
         // A page that has records is never read while all fit.
         assert!(frames < 64 || boot == 1 || stats.cache_misses < 20, "{stats:?}");

@@ -306,7 +306,8 @@ impl Cluster {
         let Some(victim) = self.victim else { return };
         let data = self.data(victim);
         let mut used = self.drives[victim].disk.used();
-        used.retain(|&block| data.contains(&block) && !self.drives[victim].disk.is_in_log(block));
+        let is_log = |block| self.profile.base.is_upgraded() && self.drives[victim].disk.is_in_log(block);
+        used.retain(|&block| data.contains(&block) && !is_log(block));
         if used.is_empty() {
             return;
         }

@@ -179,7 +179,7 @@ impl VirtualDisk {
         let layout = layout.expect("the disk should have been formatted with this layout");
         (self.mark, self.records) = (layout.mark / BLOCK as u64, layout.records..layout.data);
         let end = layout.block_at(layout.superblock.slots as u32, 0);
-        self.log = end - 4 * u64::from(layout.log_window()) * BLOCK as u64..end;
+        self.log = end - 4 * u64::from(layout.log_lap()) * BLOCK as u64..end;
     }
 
     /// Whether a block is where the log usually is.

@@ -282,14 +282,19 @@ impl Profile {
         }
     }
 
+    /// Whether the disks get format 3.
+    pub(crate) fn is_upgraded(&self) -> bool {
+        self.seed >= UPGRADED
+    }
+
     /// Whether openings raise the disks to format 3. In one of five upgraded runs only the writes do, in the middle of the run.
     pub(crate) fn upgrades_at_once(&self) -> bool {
-        self.seed >= UPGRADED && !self.seed.is_multiple_of(5)
+        self.is_upgraded() && !self.seed.is_multiple_of(5)
     }
 
     /// The checksum of the write with this id.
     pub(crate) fn crc(&self, id: u64) -> Crc {
-        match self.upgrades_at_once() || self.seed >= UPGRADED && id > self.ops / 4 {
+        match self.upgrades_at_once() || self.is_upgraded() && id > self.ops / 4 {
             true => Crc::U,
             false => Crc::C,
         }
@@ -297,7 +302,7 @@ impl Profile {
 
     /// Whether the stores know that the disks need no flush.
     pub(crate) fn is_write_through(&self) -> bool {
-        self.seed >= UPGRADED && !self.volatile
+        self.is_upgraded() && !self.volatile
     }
 
     pub(crate) fn versions(&self) -> u64 {

@@ -1,6 +1,5 @@
 //! The faults of a node: disks, the process of the data plane and the power fail and return. The agent moves replicas.
 
-use crate::sim::common::profile::UPGRADED;
 use std::collections::BTreeSet;
 
 use unibody_dataplane::config::{Change, Slot, SlotState, VolumeConfig};
@@ -590,16 +589,14 @@ impl World {
             true => layout.records / 4096..data.end,
             false => data.clone(),
         };
+        // The log is damaged only where all metadata is, and not for good.
+        let spares_log = self.profile.is_upgraded() && (range.start > 0 || self.profile.weak > 0);
         let used: Vec<u64> = entry
             .disk
             .used()
             .into_iter()
             .filter(|block| range.contains(block))
-            .filter(|&block| {
-                range.start == 0 && self.profile.weak == 0
-                    || !entry.disk.is_in_log(block)
-                    || self.profile.seed < UPGRADED
-            })
+            .filter(|&block| !(spares_log && entry.disk.is_in_log(block)))
             .collect();
         if used.is_empty() {
             return;

@@ -3,7 +3,6 @@
 //! An event carries the number of the process or connection that it belongs to, and is dropped if that has ended. Messages
 //! between the mirror and one disk stay in order, in each direction. All others may overtake each other.
 
-use crate::sim::common::profile::UPGRADED;
 use std::collections::{BTreeMap, BTreeSet};
 
 use unibody_dataplane::config::{Outcome, VolumeConfig};
@@ -433,7 +432,7 @@ impl World {
             self.profile,
             self.nodes[node]
                 .disk
-                .area(io, self.profile.seed >= UPGRADED)
+                .area(io, self.profile.is_upgraded())
                 .filter(|_| strays),
         );
         let (name, mishap) = profile.mishap(io, strays, &mut self.random)?;
