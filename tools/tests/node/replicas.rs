@@ -6,16 +6,21 @@ use std::path::Path;
 
 use serde_json::Value;
 use unibody_dataplane::checksum::crc32c;
+use unibody_dataplane::store::codec::Superblock;
+use unibody_dataplane::store::layout::Layout;
+use unibody_tests::sim::common::content::collide;
 
 use super::common::{Node, Scene, output};
 use crate::client::Client;
 
 const BLOCK: usize = 4096;
 
-/// A block that ends with its own CRC-32C, as ext4's superblock does. All of these have the same checksum.
+/// A block for each byte. All of these have the same checksum, of either kind.
 fn block(byte: u8) -> Vec<u8> {
-    let mut block = vec![byte; BLOCK - 4];
-    block.extend(crc32c(&block).to_le_bytes());
+    let mut block = vec![0x5a; BLOCK];
+    (0..8)
+        .filter(|bit| byte >> bit & 1 == 1)
+        .for_each(|bit| collide(&mut block[16 * bit..]));
     block
 }
 
@@ -29,19 +34,29 @@ fn write(scene: &Scene, number: usize, byte: u8) {
     client.finish(1).unwrap();
 }
 
-/// The bytes that the first blocks of a volume or snapshot are made of.
+/// The bytes that the first blocks of a volume or snapshot stand for. Any other block gives its first byte.
 fn read(scene: &Scene, node: &Node, more: &[&str]) -> Vec<u8> {
     let file = scene.place.str("out.raw");
     node.run(&[&["volume", "export", "v", &file, "--force"], more].concat());
     let bytes = fs::read(file).unwrap();
-    bytes.chunks(BLOCK).take(3).map(|block| block[0]).collect()
+    let byte_of = |found: &[u8]| {
+        (1..=u8::MAX)
+            .find(|&byte| block(byte) == found)
+            .unwrap_or(found[0])
+    };
+    bytes.chunks(BLOCK).take(3).map(byte_of).collect()
 }
 
-/// Where a disk has the block of this byte.
+/// Where a disk has the block of this byte in a slot. The journal may have it too.
 fn find(disk: &str, byte: u8) -> Option<u64> {
     let (bytes, wanted) = (fs::read(disk).unwrap(), block(byte));
-    let at = bytes.chunks(BLOCK).position(|block| block == wanted)?;
-    Some((at * BLOCK) as u64)
+    let data = Layout::new(Superblock::decode(&bytes[..BLOCK]).unwrap())
+        .unwrap()
+        .data;
+    let at = bytes[data as usize..]
+        .chunks(BLOCK)
+        .position(|block| block == wanted)?;
+    Some(data + (at * BLOCK) as u64)
 }
 
 /// Replaces a block on a disk of a stopped node.
@@ -76,6 +91,36 @@ fn a_disk_that_returns_gets_a_block_that_has_changed_under_the_same_checksum() {
     assert_eq!(read(&scene, &node, &[]), [2, 0, 0]);
 }
 
+#[test]
+fn a_lost_write_of_a_block_that_ends_with_its_crc_32c_is_noticed_with_one_copy() {
+    let [old, new] = [1, 2].map(|byte| {
+        let mut block = vec![byte; BLOCK - 4];
+        block.extend(crc32c(&block).to_le_bytes());
+        block
+    });
+    let scene = Scene::new();
+    let flag = scene.place.volume("v", "size=1M,mirror=1");
+    let start = || scene.start_with(&[0], &["--volume", &flag]);
+    let connect = || Client::connect(Path::new(&scene.socket), 1, BLOCK).unwrap();
+    let (node, mut client) = (start(), connect());
+    client.memory(0, BLOCK).copy_from_slice(&new);
+    client.write(0, 0, BLOCK, 0);
+    client.finish(1).unwrap();
+    drop(client);
+    assert_eq!(node.terminate(), Some(0));
+    // The journal has the block too. Its slot comes later on the disk.
+    let at = fs::read(&scene.disks[0])
+        .unwrap()
+        .chunks(BLOCK)
+        .rposition(|block| block == new)
+        .unwrap();
+    let file = fs::OpenOptions::new().write(true).open(&scene.disks[0]).unwrap();
+    file.write_all_at(&old, (at * BLOCK) as u64).unwrap();
+    let (_node, mut client) = (start(), connect());
+    client.read(0, 0, BLOCK, 0);
+    assert!(client.finish(1).is_err(), "the old block was returned");
+}
+
 /// A volume whose first two blocks are 1 and 2 on the first disk, and 11 and 12 on the second. `v@old` shows them.
 fn diverged(scene: &Scene) -> Node {
     let node = scene.begin(&[0, 1]);
@@ -103,7 +148,9 @@ fn copies_that_have_diverged_are_saved_made_equal_and_reported_and_the_choice_ca
     let saved: Vec<_> = saved.map(|file| file.unwrap().path()).collect();
     let mut copies: Vec<_> = saved.iter().map(|file| fs::read(file).unwrap()).collect();
     copies.sort();
-    assert_eq!(copies, [1, 2, 11, 12].map(block));
+    let mut expected = [1, 2, 11, 12].map(block);
+    expected.sort();
+    assert_eq!(copies, expected);
     assert_eq!(
         fs::metadata(&saved[0]).unwrap().permissions().mode() & 0o777,
         0o600

@@ -98,13 +98,13 @@ fn a_snapshot_keeps_its_content_over_writes_a_crash_and_a_rebuild_and_its_deleti
     assert_eq!(used(&node.status()), 8 << 20, "nothing is copied");
     assert_eq!(
         disk_format(&scene.disks[0]),
-        1,
-        "the format is raised by the first write after it"
+        3,
+        "a node by itself raises the format at its start"
     );
     let one = model.clone();
     paint(&scene.socket, &mut model, 512, MIB - 1024, 2);
     paint(&scene.socket, &mut model, 2 * MIB + 4096, 4096, 0);
-    assert_eq!(disk_format(&scene.disks[0]), 2);
+    assert_eq!(disk_format(&scene.disks[0]), 3);
     node.run(&["snapshot", "take", "v", "two"]);
     let two = model.clone();
     paint(&scene.socket, &mut model, 4096, 4096, 3);
@@ -327,6 +327,9 @@ fn older_data_does_not_show_when_records_on_two_branches_are_lost() {
     paint(&socket, &mut model, 0, 4096, 3);
     assert_eq!(node.terminate(), Some(0));
 
+    // The log would restore the records. Each start appends to it, and a lap has 8 blocks on this disk.
+    (0..8).for_each(|_| assert_eq!(start().terminate(), Some(0)));
+
     // A record with one valid block, of an epoch above zero (`docs/formats/disk.md`).
     let is_upper = |record: &&mut [u8]| record[..8] == [1, 0, 1, 0, 0, 0, 0, 0] && record[40..48] != [0; 8];
     let mut bytes = std::fs::read(&disk).unwrap();
@@ -395,12 +398,12 @@ fn the_first_disks_with_snapshots_are_read() {
         check(&place, &node, &[volume], &model(&[0, 3]));
     }
     // The disks now have format 3. A write in it and a crash leave everything else as it was.
-    let fill = |mode| unibody_harness::stamps(&place.str("v.sock"), mode, "9", "16K");
+    let fill = |mode| unibody_harness::stamps(&place.str("v.sock"), mode, "9", "64K");
     fill("--fill");
     let written = place.str("written.raw");
     node.run(&["volume", "export", "v", &written]);
     let written = std::fs::read(written).unwrap();
-    assert!(written[16 << 10..] == model(&[0, 3])[16 << 10..]);
+    assert!(written[64 << 10..] == model(&[0, 3])[64 << 10..]);
     node.kill();
     let node = start_fixture(&place);
     fill("--verify-only");

@@ -150,3 +150,19 @@ fn one_wrong_read_of_carried_data_loses_nothing() {
     assert!(Store::open(&mut disk, &options(2)).is_err());
     assert_eq!(read(&mut upgraded(disk, 3, 0).0, 3, 20), Ok(2));
 }
+
+#[test]
+fn before_the_upgrade_a_snapshot_raises_the_format_only_to_2() {
+    let (mut rig, _) = Rig::open(formatted(16 << 20, 256 << 10), 1);
+    rig.ask(header(1, 0), Request::Seal);
+    rig.ask(header(1, 0), Request::CreateChunk(chunk(0, 1)));
+    write(&mut rig, 0, 1);
+    assert_eq!(rig.disk.durable[8], 1);
+    let mut upper = rig.stamped(0, span(chunk(0, 1), 0, 3, 1), 3);
+    let Request::Write { epoch, .. } = &mut upper else {
+        unreachable!()
+    };
+    epoch.0 = 2;
+    assert_eq!(rig.ask(header(1, 0), upper), Reply::Done);
+    assert_eq!(rig.disk.durable[8], 2);
+}

@@ -101,7 +101,7 @@ pub(crate) fn stamp(bytes: &mut [u8], id: u64, sector: u64) {
 }
 
 /// Changes a block without changing either of its checksums: it adds a multiple of both polynomials.
-pub(crate) fn collide(block: &mut [u8]) {
+pub fn collide(block: &mut [u8]) {
     let [c, u] = [Crc::C, Crc::U].map(|crc| 1 | u128::from(crc.of(&[1]) ^ crc.of(&[0])) << 8);
     let change = (0..40)
         .fold(0, |product, bit| product ^ ((u >> bit & 1) * (c << bit)))
