@@ -39,3 +39,13 @@ pub fn range(values: &mut [f64], digits: usize) -> String {
     let (median, min, max) = (median(values), values[0], values[values.len() - 1]);
     format!("{median:.digits$} [{min:.digits$} - {max:.digits$}]")
 }
+
+/// The [`range`] of the ratios of runs that were made in pairs.
+pub fn ratio(ours: &[f64], theirs: &[f64]) -> String {
+    let mut ratios: Vec<f64> = ours
+        .iter()
+        .zip(theirs)
+        .map(|(ours, theirs)| ours / theirs)
+        .collect();
+    range(&mut ratios, 2)
+}

@@ -6,7 +6,10 @@
 
 mod cluster;
 pub mod figures;
+mod full;
 pub mod guest;
+mod job;
+mod loop_device;
 mod machine;
 pub mod net;
 mod node;
@@ -16,6 +19,9 @@ mod vms;
 mod wait;
 
 pub use cluster::{Cluster, Plan};
+pub use full::{FullDisk, parse_data_size};
+pub use job::{Job, JobReport, yielding_on_core_1};
+pub use loop_device::{DeviceCounts, LoopDevice};
 pub use machine::{can_run, free_address, skip, tool};
 pub use node::Node;
 pub use process::{Owned, run};

@@ -301,7 +301,10 @@ fn initramfs_bytes(kernel: &kernel::Kernel) -> Result<Vec<u8>> {
 }
 
 /// Paths of the shared libraries and the loader that a program needs.
-fn shared_libraries(program: &Path) -> Result<Vec<String>> {
+///
+/// # Errors
+/// One of them is missing.
+pub fn shared_libraries(program: &Path) -> Result<Vec<String>> {
     let output = run(Command::new(tool("ldd", "libc-bin")?).arg(program))?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     if text.contains("not found") {
