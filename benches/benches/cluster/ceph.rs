@@ -1,4 +1,4 @@
-//! A Ceph cluster from Debian's packages: one monitor, one manager, and three OSDs with BlueStore on files on tmpfs. The pool
+//! A Ceph cluster from Debian's packages: one monitor, one manager, and three OSDs with BlueStore on files. The pool
 //! keeps two copies. fio's engine rbd is the client. Authentication is off. So is the client's cache, which would answer
 //! writes before any daemon has got them.
 
@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use unibody_harness::stdout;
+use unibody_harness::{Job, JobReport, stdout, words};
 
-use super::{Contender, Outcome, SPAN, Work, run_fio};
+use super::Contender;
 
 pub(crate) struct Ceph {
     dir: PathBuf,
@@ -21,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Ceph {
     /// Starts the cluster and fills an image. `None` if Ceph is not installed.
-    pub(crate) fn start(dir: &Path) -> Option<Self> {
+    pub(crate) fn start(dir: &Path, image_bytes: u64) -> Option<Self> {
         let fio = Command::new("fio").arg("--enghelp").output().ok()?;
         let has = |program: &str| Command::new(program).arg("--version").output().is_ok();
         if !String::from_utf8_lossy(&fio.stdout).contains("rbd")
@@ -36,10 +36,11 @@ impl Ceph {
         fs::create_dir(&ceph.dir).expect("the directory should be writable");
         let (fsid, dir) = (uuid(), ceph.dir.display());
         let monitor = "[v2:127.0.0.1:43300,v1:127.0.0.1:46789]";
+        let osd_bytes = image_bytes + (2 << 30);
         let conf = format!(
             "[global]\nfsid = {fsid}\nmon host = {monitor}\nauth cluster required = none\nauth service required = none\n\
              auth client required = none\nosd pool default size = 2\nosd crush chooseleaf type = 0\n\
-             osd objectstore = bluestore\nbluestore block size = 3221225472\nrun dir = {dir}\npid file = {dir}/$name.pid\n\
+             osd objectstore = bluestore\nbluestore block size = {osd_bytes}\nrun dir = {dir}\npid file = {dir}/$name.pid\n\
              log file = {dir}/$name.log\nadmin socket = {dir}/$name.asok\nmon data = {dir}/mon\nosd data = {dir}/osd$id\n\
              mgr data = {dir}/mgr\n[client]\nrbd cache = false\nadmin socket =\nlog file =\n"
         );
@@ -64,9 +65,9 @@ impl Ceph {
         ceph.wait_for("osd stat", "3 up");
         ceph.run_program("ceph", &["osd", "pool", "create", "rbd", "32"]);
         ceph.wait_for("pg stat", "33 active+clean");
-        let size = format!("{}B", 2 * SPAN);
+        let size = format!("{image_bytes}B");
         ceph.run_program("rbd", &["create", "v", "--size", &size]);
-        ceph.fio(&["--rw=write", "--bs=128k", "--iodepth=8"]);
+        ceph.run(&Job::fill(image_bytes));
         Some(ceph)
     }
 
@@ -87,18 +88,6 @@ impl Ceph {
             self.run_program("ceph", &words).contains(answer).then_some(())
         });
     }
-
-    fn fio(&self, args: &[&str]) -> String {
-        let fixed = [
-            "--name=v",
-            "--ioengine=rbd",
-            "--pool=rbd",
-            "--rbdname=v",
-            "--output-format=json",
-            &format!("--size={SPAN}"),
-        ];
-        self.run_program("fio", &[&fixed, args].concat())
-    }
 }
 
 fn uuid() -> String {
@@ -107,8 +96,9 @@ fn uuid() -> String {
 }
 
 impl Contender for Ceph {
-    fn run(&mut self, work: Work) -> Outcome {
-        run_fio(work, &self.daemons(), |args| self.fio(args))
+    fn run(&self, job: &Job) -> JobReport {
+        let flags = words("--ioengine=rbd --pool=rbd --rbdname=v");
+        job.with_fio(|fio| fio.args(flags).env("CEPH_CONF", self.dir.join("ceph.conf")))
     }
 
     fn daemons(&self) -> Vec<u32> {

@@ -1,17 +1,38 @@
 //! Measures how long the control plane takes to create and attach volumes, and to react to failures.
 
+use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use blkio::{Blkio, Completion, ReqFlags};
-use unibody_harness::{Cluster, retry};
-
-use super::median_and_range;
-use super::unibody::longest_write;
+use serde_json::Value;
+use unibody_harness::figures::range;
+use unibody_harness::{Cluster, Place, Plan, bench, retry};
 
 /// Time for a volume to be attached, and the pause between two attempts.
 const TIMEOUT: Duration = Duration::from_secs(90);
 const PAUSE: Duration = Duration::from_millis(10);
+
+/// Starts three nodes with room on their disk files, and a volume that is half written.
+fn start(dir: &Path) -> Cluster {
+    let plan = Plan {
+        place: Place::within(dir),
+        disk: "3G",
+        ..Plan::with(&["--cores", "0"])
+    };
+    let nodes = plan.start(3, 3);
+    nodes.run(1, &["volume", "create", "v", "--size", "1G", "--near", "n1"]);
+    bench(&nodes.attach(1, "v"), "--fill --bs 128K --size 512M");
+    nodes
+}
+
+/// Writes for some seconds. Returns how long the slowest write took, seconds.
+fn longest_write(socket: &str, seconds: u32) -> f64 {
+    let load = format!("--rw randwrite --bs 4K --iodepth 1 --runtime {seconds} --ramp 0 --json");
+    let result: Value = serde_json::from_str(&bench(socket, &load)).expect("the load should print JSON");
+    let slowest = &result["jobs"][0]["write"]["clat_ns"]["max"];
+    slowest.as_f64().expect("the latency should be a number") / 1e9
+}
 
 /// Reads the first block of a volume.
 fn read_block(socket: &str) -> blkio::Result<()> {
@@ -49,7 +70,8 @@ fn seconds(action: impl FnOnce()) -> f64 {
 }
 
 /// Prints one row for each measurement. The times are those that a user sees, so they include the start of the command.
-pub(crate) fn measure(nodes: &mut Cluster, runs: usize) {
+pub(crate) fn measure(dir: &Path, runs: usize) {
+    let nodes = &mut start(dir);
     let (mut created, mut attached, mut longest_writes) = (Vec::new(), Vec::new(), Vec::new());
     let (mut owner_killed, mut owner_and_leader_killed) = (Vec::new(), Vec::new());
     for _ in 0..runs {
@@ -84,7 +106,7 @@ pub(crate) fn measure(nodes: &mut Cluster, runs: usize) {
         created.push(1e3 * seconds(|| drop(nodes.run(1, &["volume", "create", "big", "--size", "1T"]))));
         nodes.run(1, &["volume", "delete", "big"]);
     }
-    for (name, unit, times, target) in [
+    for (name, unit, mut times, target) in [
         ("volume of 1 TiB created", "ms", created, "100"),
         (
             "attached elsewhere after a clean detach, to the first read",
@@ -113,7 +135,7 @@ pub(crate) fn measure(nodes: &mut Cluster, runs: usize) {
     ] {
         println!(
             "| {name} | {unit} | {} | | | aim: {target} |",
-            median_and_range(times).1
+            range(&mut times, 1)
         );
     }
 }

@@ -1,14 +1,14 @@
 //! A Vitastor cluster that is running on this machine already. `VITASTOR_CONF` is the path of its configuration. fio is the
 //! client, with the engine `libfio_vitastor.so`, or the one at `VITASTOR_ENGINE`.
 //!
-//! The cluster needs an image with the name [`IMAGE`], which is overwritten. Only the OSDs count as its daemons.
+//! The cluster needs an image with the name [`IMAGE`] and the size of our volume, which is overwritten.
+//! Only the OSDs count as its daemons.
 
 use std::fs;
-use std::process::Command;
 
-use unibody_harness::{stdout, words};
+use unibody_harness::{Job, JobReport};
 
-use super::{Contender, Outcome, SPAN, Work, run_fio};
+use super::Contender;
 
 const IMAGE: &str = "unibody-bench";
 
@@ -19,7 +19,7 @@ pub(crate) struct Vitastor {
 
 impl Vitastor {
     /// Fills the image. `None` if no cluster is named.
-    pub(crate) fn find() -> Option<Self> {
+    pub(crate) fn find(image_bytes: u64) -> Option<Self> {
         let vitastor = Vitastor {
             conf: std::env::var("VITASTOR_CONF").ok()?,
             engine: std::env::var("VITASTOR_ENGINE").unwrap_or("libfio_vitastor.so".into()),
@@ -28,26 +28,24 @@ impl Vitastor {
             !vitastor.daemons().is_empty(),
             "VITASTOR_CONF is set, but no vitastor-osd runs on this machine"
         );
-        vitastor.fio(&["--rw=write", "--bs=128k", "--iodepth=8", "--end_fsync=1"]);
+        let filled = vitastor.run(&Job::fill(image_bytes)).requests as u64;
+        assert_eq!(
+            filled,
+            image_bytes / Job::FILL_BYTES,
+            "the image should have {image_bytes} bytes"
+        );
         Some(vitastor)
-    }
-
-    fn fio(&self, args: &[&str]) -> String {
-        let mut fio = Command::new("fio");
-        fio.args(words(
-            "--name=v --thread --direct=1 --cpus_allowed=1 --output-format=json",
-        ))
-        .arg(format!("--ioengine={}", self.engine))
-        .arg(format!("--conf={}", self.conf))
-        .arg(format!("--image={IMAGE}"))
-        .arg(format!("--size={SPAN}"));
-        stdout(fio.args(args))
     }
 }
 
 impl Contender for Vitastor {
-    fn run(&mut self, work: Work) -> Outcome {
-        run_fio(work, &self.daemons(), |args| self.fio(args))
+    fn run(&self, job: &Job) -> JobReport {
+        job.with_fio(|fio| {
+            fio.arg("--cpus_allowed=1")
+                .arg(format!("--ioengine={}", self.engine))
+                .arg(format!("--conf={}", self.conf))
+                .arg(format!("--image={IMAGE}"))
+        })
     }
 
     fn daemons(&self) -> Vec<u32> {
