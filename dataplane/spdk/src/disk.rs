@@ -69,7 +69,8 @@ impl SpdkDisk {
                 path: None,
                 bytes: device.bytes / BLOCK as u64 * BLOCK as u64,
                 memory_align: 1,
-                volatile_cache: device.has_cache,
+                // The bdevs of iSCSI, RBD and virtio report no cache, whatever is behind them.
+                volatile_cache: device.has_cache || device.can_flush,
                 direct: false,
                 iopoll: true,
             },

@@ -60,6 +60,19 @@ fn the_double_matches_the_model_whether_it_can_zero_or_not() {
 }
 
 #[test]
+fn a_device_that_takes_flushes_gets_them_although_it_reports_no_cache() {
+    for can_flush in [true, false] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut double = double(dir.path());
+        (double.info.has_cache, double.info.can_flush) = (false, can_flush);
+        assert_eq!(
+            SpdkDisk::new(Box::new(double)).info().is_write_through(),
+            !can_flush
+        );
+    }
+}
+
+#[test]
 fn only_what_was_flushed_outlives_the_queue() {
     let dir = tempfile::tempdir().unwrap();
     let mut rig = Rig::new(Box::new(faulty(dir.path()).0));
