@@ -98,16 +98,17 @@ impl Payload {
     /// As for [`Payload::pieces`].
     #[inline]
     pub unsafe fn contiguous(self, len: usize) -> Option<NonNull<u8>> {
-        let mut found = None;
-        // SAFETY: passed on to the caller.
-        unsafe {
-            self.pieces(len, |ptr, n| {
-                if n == len {
-                    found = NonNull::new(ptr);
-                }
-            });
+        let mut skip = self.skip as usize;
+        for i in 0..self.count as usize {
+            // SAFETY: `i` is below the list's length and the caller keeps the list alive.
+            let seg = unsafe { *self.segs.add(i) };
+            if skip < seg.len as usize {
+                let fits = len > 0 && len <= seg.len as usize - skip;
+                return NonNull::new(seg.ptr.wrapping_add(skip)).filter(|_| fits);
+            }
+            skip -= seg.len as usize;
         }
-        found
+        None
     }
 }
 
@@ -171,6 +172,34 @@ impl Arena {
             })
             .collect();
         Ok(Arena { base, segs })
+    }
+
+    /// Runs `fill`, which is going to write the first `pages` in order. Meanwhile another thread has the kernel provide them, as
+    /// huge pages if it can. That takes about as long as reading them from an SSD.
+    pub fn filling<T>(&mut self, pages: usize, fill: impl FnOnce(&mut Arena) -> T) -> T {
+        /// Less is not worth a thread. The kernel holds a lock of the whole process for each step.
+        const STEP: usize = 8 << 20;
+        let (base, len) = (
+            self.base.as_ptr().expose_provenance(),
+            pages.min(self.pages()) * BLOCK / STEP * STEP,
+        );
+        let advise = |at: usize, len, advice| {
+            // SAFETY: the range is in our mapping, which outlives the scope. Neither advice changes a byte, and a failure only
+            // affects speed.
+            unsafe { libc::madvise(std::ptr::with_exposed_provenance_mut(base + at), len, advice) };
+        };
+        std::thread::scope(|scope| {
+            if len > 0 {
+                advise(0, len, libc::MADV_HUGEPAGE);
+                let provide = || {
+                    (0..len)
+                        .step_by(STEP)
+                        .for_each(|at| advise(at, STEP, libc::MADV_POPULATE_WRITE))
+                };
+                std::thread::Builder::new().spawn_scoped(scope, provide).ok();
+            }
+            fill(self)
+        })
     }
 
     /// Pages of the arena.

@@ -490,6 +490,16 @@ impl BlockIo for FileBlocks {
         }
     }
 
+    fn can_spare(&self, bytes: u64) -> bool {
+        let (Ok(file), Ok(system)) = (self.disk.file.metadata(), rustix::fs::fstatvfs(&self.disk.file))
+        else {
+            return true;
+        };
+        // A block device has no length here, and so no holes. A file system without a limit has no blocks.
+        let holes = file.len().saturating_sub(file.blocks() * 512);
+        system.f_blocks == 0 || bytes.min(holes) <= system.f_bavail.saturating_mul(system.f_frsize) / 2
+    }
+
     fn flush(&mut self) -> Result<(), IoError> {
         self.disk.file.sync_data().map_err(|e| from_system(&e))
     }

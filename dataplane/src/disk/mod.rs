@@ -284,6 +284,10 @@ pub trait BlockIo {
     fn allocate(&mut self, _offset: u64, _len: u64) -> Result<(), IoError> {
         Ok(())
     }
+    /// Whether allocating so many bytes would take at most half of what the file system of a thin disk has free.
+    fn can_spare(&self, _bytes: u64) -> bool {
+        true
+    }
     /// Makes all earlier writes durable.
     fn flush(&mut self) -> Result<(), IoError>;
     /// Whether the range is known to be zero without reading it (never written, or deallocated). False means unknown.

@@ -55,7 +55,12 @@ pub(super) struct Cache {
     of_page: Vec<u32>,
     /// The frames with changed records, oldest first.
     changed: VecDeque<u32>,
+    /// The clean frames that a disk with a log keeps for the pages without one. Uniform writes make most pages dirty, so a cache
+    /// that holds nearly all keeps few.
+    reserve: usize,
     hand: usize,
+    /// The clock has found no frame, and none was released since.
+    is_exhausted: bool,
     dirty: usize,
     loading: usize,
     hits: u64,
@@ -77,7 +82,12 @@ impl Cache {
             frames: (0..frames).map(|_| frame()).collect(),
             of_page: vec![NO_FRAME; pages as usize],
             changed: VecDeque::with_capacity(frames),
+            reserve: match (pages as usize).saturating_sub(frames) {
+                0 => 0,
+                uncached => uncached.clamp(frames / 32, frames / 4),
+            },
             hand: 0,
+            is_exhausted: false,
             dirty: 0,
             loading: 0,
             hits: 0,
@@ -116,7 +126,8 @@ impl Cache {
 
     /// Assigns a frame to a page that is to be loaded. `None`: all frames are dirty or loading.
     pub(super) fn assign(&mut self, page: u32) -> Option<u32> {
-        for _ in 0..2 * self.frames.len() + 1 {
+        let rounds = if self.is_exhausted { 0 } else { 2 };
+        for _ in 0..rounds * self.frames.len() + 1 {
             let f = self.hand;
             self.hand = (self.hand + 1) % self.frames.len();
             let frame = &mut self.frames[f];
@@ -138,6 +149,7 @@ impl Cache {
             self.misses += 1;
             return Some(f as u32);
         }
+        self.is_exhausted = true;
         None
     }
 
@@ -150,7 +162,7 @@ impl Cache {
     /// The read of a frame's page has ended. Returns the page and the operations that waited for it. If the read failed
     /// or the page's checksums are wrong, the caller fails the disk, and the frame is not used any more.
     pub(super) fn loaded(&mut self, f: u32) -> (u32, List) {
-        self.loading -= 1;
+        (self.loading, self.is_exhausted) = (self.loading - 1, false);
         let frame = &mut self.frames[f as usize];
         frame.held = Held::Page;
         (frame.page, std::mem::replace(&mut frame.waiters, List::EMPTY))
@@ -182,7 +194,7 @@ impl Cache {
 
     /// Records that the copy was written and read back.
     pub(super) fn end_write(&mut self, f: u32) {
-        self.frames[f as usize].writing = false;
+        (self.frames[f as usize].writing, self.is_exhausted) = (false, false);
     }
 
     /// The page that a frame holds.
@@ -205,16 +217,10 @@ impl Cache {
         self.frames[f as usize].dirty
     }
 
-    /// Whether every page can have a frame.
+    /// How many frames must become clean to have so many times the reserve.
     #[inline]
-    pub(super) fn holds_all(&self) -> bool {
-        self.frames.len() >= self.of_page.len()
-    }
-
-    /// Whether pages compete for frames, and more than so many quarters of these are dirty.
-    #[inline]
-    pub(super) fn is_dirty_over(&self, quarters: usize) -> bool {
-        !self.holds_all() && self.dirty * 4 > self.frames.len() * quarters
+    pub(super) fn lacks(&self, reserves: usize) -> usize {
+        (self.dirty + reserves * self.reserve).saturating_sub(self.frames.len())
     }
 
     /// Notes that the log has to get the record of a slot.
@@ -241,12 +247,14 @@ impl Cache {
         let is_last = *changed == 0;
         if is_last {
             self.changed.pop_front();
+            self.is_exhausted = false;
         }
         (f, record, is_last)
     }
 
     /// Forgets the changed records: all dirty pages are about to be written.
     pub(super) fn forget_changes(&mut self) {
+        self.is_exhausted = false;
         self.changed
             .drain(..)
             .for_each(|f| self.frames[f as usize].changed = 0);
@@ -264,9 +272,8 @@ impl Cache {
         Some(f as u32)
     }
 
-    /// Lists the dirty frames.
-    pub(super) fn list_dirty(&self, frames: &mut Vec<u32>) {
-        frames.extend((0..self.frames.len() as u32).filter(|&f| self.frames[f as usize].dirty));
+    pub(super) fn dirty_frames(&self) -> impl Iterator<Item = u32> {
+        (0..self.frames.len() as u32).filter(|&f| self.is_frame_dirty(f))
     }
 
     /// How often a page was in memory, and how often it was read.

@@ -8,7 +8,7 @@ use super::findings::Findings;
 pub use super::findings::{FINDINGS_MAX, Finding};
 use super::layout::Layout;
 use super::load::{LoadError, copy_is_intact};
-use super::replay::load;
+use super::replay::{Logged, load};
 use super::slots::WINDOW;
 use crate::disk::{BlockIo, IoError};
 use crate::ids::{BLOCK, DiskUuid, EXTENT, EXTENTS_PER_REGION};
@@ -94,7 +94,7 @@ fn walk(
     findings: &mut Findings,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<(), LoadError> {
-    let loaded = load(io, findings)?;
+    let loaded = load(io, Logged::All, findings)?;
     report.uuid = Some(DiskUuid(loaded.layout.superblock.uuid));
     report.closed = loaded.header.clean;
     report.journal_blocks = loaded.replayed;

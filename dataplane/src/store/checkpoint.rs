@@ -92,7 +92,7 @@ impl Checkpoint {
             tail_hash: [0; 32],
             windows: [NO_WINDOW; WINDOWS],
             zeroed: 0,
-            frames: Vec::with_capacity(2 * frames),
+            frames: Vec::with_capacity(3 * frames),
             done: 0,
             round: Vec::with_capacity(ROUND),
             ios: 0,
@@ -129,19 +129,20 @@ impl Store {
     #[inline]
     pub(super) fn pace_checkpoint(&mut self, out: &mut Vec<Effect>) {
         let is_scarce = match self.log {
-            Some(_) => self.cache.is_dirty_over(3),
+            Some(_) => self.cache.lacks(1) > 0,
             None => self.cache.dirty() * 2 > self.cache.frames(),
         };
         let due = self.journal.ring_used() * 2 > self.journal.ring()
             || is_scarce
             || self.ops.is_frame_awaited() && self.cache.dirty() + self.cache.changed_frames() > 0;
         if due && self.checkpoint.idle() {
-            self.begin_checkpoint(out);
+            self.begin_checkpoint(self.cache.lacks(2) > 0, out);
         }
     }
 
+    /// `is_crowded`: the cache is short of frames, so a disk with a log writes more pages than its shares.
     #[cold]
-    pub(super) fn begin_checkpoint(&mut self, out: &mut Vec<Effect>) {
+    pub(super) fn begin_checkpoint(&mut self, is_crowded: bool, out: &mut Vec<Effect>) {
         if self.journal.pending() {
             self.close_batch(out);
         }
@@ -151,8 +152,11 @@ impl Store {
         cp.frames.clear();
         cp.done = 0;
         self.carry.hurry();
-        if self.begin_log() && !planted::on(Bug::FreeJournalEarly) {
-            self.cache.list_dirty(&mut self.checkpoint.frames);
+        let pages = self.begin_log(is_crowded);
+        if !planted::on(Bug::FreeJournalEarly) {
+            self.checkpoint
+                .frames
+                .extend(self.cache.dirty_frames().take(pages));
         }
         self.next_round(out);
     }
@@ -474,7 +478,7 @@ impl Store {
         // Free slots are durably zero then, too.
         self.windows.withdraw();
         self.checkpoint.last = true;
-        self.begin_checkpoint(out);
+        self.begin_checkpoint(self.cache.lacks(2) > 0, out);
         self.flush_batch(out);
     }
 }

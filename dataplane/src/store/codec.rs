@@ -76,16 +76,16 @@ impl Seed {
         }
     }
 
-    /// Keyed hash of `bytes`, in which the 32 bytes at `hole` count as zero.
+    /// Keyed hash of at most a block, in which the 32 bytes at `hole` count as zero.
     pub(super) fn hash(&self, bytes: &[u8], hole: usize) -> [u8; 32] {
-        let mut hasher = blake3::Hasher::new_keyed(&self.key);
-        hasher.update(&bytes[..hole]);
-        hasher.update(&[0; 32]);
-        hasher.update(&bytes[hole + 32..]);
-        *hasher.finalize().as_bytes()
+        // A copy costs less than hashing in three parts.
+        let copy = &mut [0; BLOCK][..bytes.len()];
+        copy.copy_from_slice(bytes);
+        copy[hole..hole + 32].fill(0);
+        self.hash_whole(copy)
     }
 
-    /// Like `hash`, for bytes whose hole is already zero. Hashing in a single call is four times as fast.
+    /// Like `hash`, for bytes whose hole is already zero.
     pub(super) fn hash_whole(&self, bytes: &[u8]) -> [u8; 32] {
         *blake3::keyed_hash(&self.key, bytes).as_bytes()
     }

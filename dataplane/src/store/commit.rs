@@ -42,7 +42,8 @@ pub(super) fn place_log(
     layout: &Layout,
     slots: &Slots,
 ) -> Result<Option<LogPlace>, IoError> {
-    let Some(log) = find_place(slots, layout.log_lap()) else {
+    let place = find_place(slots, layout.log_lap());
+    let Some(log) = place.filter(|log| io.can_spare(u64::from(log.slots()) * EXTENT as u64)) else {
         return Ok(None);
     };
     if reserve_log(io, layout, &log)? {
@@ -108,7 +109,7 @@ impl Store {
             store
                 .cache
                 .peek(slot / RECORDS_PER_PAGE as u32)
-                .expect("pages of the overlay have frames")
+                .expect("the scan has given it a frame")
         };
         for &(first, _) in changed_pages {
             self.cache.mark_dirty(frame(self, first));
@@ -130,7 +131,8 @@ impl Store {
     /// Runs a whole checkpoint before the disk is served. Returns false if something read back differently.
     pub(super) fn checkpoint_now(&mut self, io: &mut dyn BlockIo) -> Result<bool, IoError> {
         let (mut out, mut bytes) = (Vec::new(), Vec::new());
-        self.begin_checkpoint(&mut out);
+        // This does one I/O at a time, so a crowded cache is left to the next checkpoint.
+        self.begin_checkpoint(false, &mut out);
         while !self.checkpoint.idle() {
             self.send_flush(&mut out);
             for effect in std::mem::take(&mut out) {

@@ -3,6 +3,8 @@
 //! `superblock | checkpoint A | checkpoint B | journal | records | data | mark | superblock copy`, in blocks of 4 KiB,
 //! the data aligned to extents. Computed from the superblock alone, and checked before anything is sized by it.
 
+use std::ops::Range;
+
 use super::codec::{CHUNK_ENTRY, LogPlace, RECORDS_PER_PAGE, SEQUENCE_MAX, Superblock, VOLUME_ENTRY};
 use crate::disk::{BlockIo, IoError};
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, CHUNK, EXTENT};
@@ -65,6 +67,15 @@ impl Layout {
     /// A lap of this disk's log, in blocks: a quarter of its records.
     pub fn log_lap(&self) -> u32 {
         (self.superblock.slots * EXTENT as u64).div_ceil(CHUNK) as u32 * 8
+    }
+
+    /// The record pages in the shares of at most a lap of log blocks: those before the end of the lap, and those after it.
+    pub(super) fn pages_of_shares(&self, log: &LogPlace, blocks: Range<u64>) -> [Range<u32>; 2] {
+        let lap = u64::from(log.lap);
+        let first = blocks.start % lap;
+        let end = first + (blocks.end - blocks.start);
+        let page = |share: u64| (share * self.record_pages / lap) as u32;
+        [page(first)..page(end.min(lap)), 0..page(end.saturating_sub(lap))]
     }
 
     /// The size of the chunk table. A log makes it 64 times as large.
@@ -198,7 +209,7 @@ impl Layout {
     }
 
     /// The slots of the record page that starts at slot `first`. The last page may have fewer; its rest is ignored.
-    pub fn slots_of(&self, first: u32) -> std::ops::Range<u32> {
+    pub fn slots_of(&self, first: u32) -> Range<u32> {
         first..(u64::from(first) + RECORDS_PER_PAGE as u64).min(self.superblock.slots) as u32
     }
 

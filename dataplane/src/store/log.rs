@@ -11,14 +11,11 @@ use std::ops::Range;
 
 use super::Store;
 use super::codec::{ChunkState, LOG_RUNS, LogPlace, RECORD, RECORDS_PER_PAGE};
-use super::entries::{BlockHeader, ENTRY_MAX, Entry, JOURNAL_HEADER, LOG_PREVIOUS};
+use super::entries::{BlockHeader, CHUNK_CHANGE, ENTRY_MAX, Entry, JOURNAL_HEADER, LOG_PREVIOUS};
 use super::layout::{LOG_CHUNKS, LOG_VOLUMES};
 use super::slots::Slots;
 use crate::ids::BLOCK;
 use crate::planted::{self, Bug};
-
-/// A checkpoint that is short of frames writes all dirty pages, if they are not more than this.
-const WHOLE_MAX: usize = 32_768;
 
 /// The log of a disk, and what the running checkpoint has left to append.
 #[derive(Debug)]
@@ -94,21 +91,30 @@ fn share_of<T>(table: &[T], share: usize, size: usize) -> impl Iterator<Item = (
 }
 
 impl Store {
-    /// Decides what a checkpoint appends. Returns true if it writes all dirty pages instead of appending records.
-    pub(super) fn begin_log(&mut self) -> bool {
-        let Some(log) = &mut self.log else { return true };
-        log.is_crowded = self.cache.is_dirty_over(2);
-        let is_whole = log.is_crowded && self.cache.dirty() <= WHOLE_MAX;
+    /// Decides what a checkpoint appends. Returns how many dirty pages it writes besides those that the blocks ask for.
+    pub(super) fn begin_log(&mut self, is_crowded: bool) -> usize {
+        let dirty = self.cache.dirty();
+        let Some(log) = &mut self.log else { return dirty };
+        // With more pages than this, the journal would fill up before the checkpoint ends.
+        let most = 2 * self.journal.ring() as usize;
+        // Beginning anew keeps the log short for the next opening, but appends the whole tables.
+        let tables = (self.tables.in_use().len() * CHUNK_CHANGE).div_ceil(BLOCK) as u64;
+        let is_whole = is_crowded && dirty <= most && log.place.head - log.place.tail >= 4 * tables;
         if is_whole {
             log.place.tail = log.place.head;
             self.cache.forget_changes();
             self.tables.note_all();
         }
-        log.begun = log.place.head;
+        (log.begun, log.is_crowded) = (log.place.head, is_crowded);
         log.frames = self.cache.changed_frames();
         log.chunks = self.tables.changed_chunks.len();
         log.volumes = self.tables.changed_volumes.len();
-        is_whole
+        match (is_whole, is_crowded) {
+            (true, _) => dirty,
+            // After an opening, the log may already have the records of most dirty pages.
+            (_, true) => self.cache.lacks(2).saturating_sub(log.frames).min(most),
+            _ => 0,
+        }
     }
 
     /// Fills a page of the arena with the next block of the log. Adds the frames that have to be written to `home`, and
@@ -179,14 +185,23 @@ impl Store {
         };
         header.seal(&self.seed, &mut block);
         self.arena.bytes_mut(page, 1).copy_from_slice(&block);
-        let [first, end] =
-            [share, share + 1].map(|share| (share as u64 * self.layout.record_pages / lap) as u32);
-        if !planted::on(Bug::ShareWithoutPages) {
-            home.extend(
-                (first..end)
-                    .filter_map(|page| self.cache.peek(page))
-                    .filter(|&frame| self.cache.is_frame_dirty(frame)),
-            );
+        let [pages, _] = self.layout.pages_of_shares(&log.place, sequence..sequence + 1);
+        let is_dirty = |page| {
+            self.cache
+                .peek(page)
+                .is_some_and(|frame| self.cache.is_frame_dirty(frame))
+        };
+        if pages.clone().any(is_dirty) && !planted::on(Bug::ShareWithoutPages) {
+            // With the clean pages, the runs are longer. But one without records may have no room in a thin file.
+            for page in pages {
+                if let Some(frame) = self.cache.peek_loaded(page)
+                    && (self.cache.is_frame_dirty(frame)
+                        || self.cache.lacks(2) == 0 && *self.arena.bytes(frame as usize, 1) != [0; BLOCK])
+                {
+                    self.cache.mark_dirty(frame);
+                    home.push(frame);
+                }
+            }
         }
         log.place.head += 1;
         log.place.tail = log.place.tail.max(log.place.head.saturating_sub(lap));

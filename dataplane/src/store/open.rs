@@ -14,7 +14,7 @@ use super::background::Background;
 use super::cache::{Cache, FRAMES_MIN};
 use super::carry::{self, Carry};
 use super::checkpoint::{self, Checkpoint};
-use super::codec::{CheckpointHeader, ChunkState, FORMAT_LOG, NO_WINDOW, WINDOWS};
+use super::codec::{CheckpointHeader, ChunkState, FORMAT_LOG, NO_WINDOW, RECORDS_PER_PAGE, WINDOWS};
 use super::commit::{commit, place_log, reserve_log, write_carried, zero_windows};
 use super::findings::{Finding, Findings};
 use super::flush::Flusher;
@@ -24,7 +24,7 @@ use super::log::Log;
 use super::loss_mark::Marker;
 use super::ops::Ops;
 use super::position::{Age, Position};
-use super::replay::load;
+use super::replay::{Logged, load};
 use super::retry::RetryingDisk;
 use super::scan::{Scanned, read_back, scan};
 use super::slots::WINDOW;
@@ -195,7 +195,13 @@ impl Store {
         options: &OpenOptions,
     ) -> Result<(Store, OpenReport), OpenError> {
         let mut findings = Findings::default();
-        let (mut loaded, mut scanned, mut memory) = read_metadata(io, options, &mut findings)?;
+        let mut logged = Logged::Unwritten;
+        let (mut loaded, mut scanned, mut memory) = read_metadata(io, options, logged, &mut findings)?;
+        if loaded.header.log.is_some() && scanned.damaged() {
+            drop((loaded, scanned, memory));
+            (logged, findings) = (Logged::All, Findings::default());
+            (loaded, scanned, memory) = read_metadata(io, options, logged, &mut findings)?;
+        }
         let age = |loaded: &Loaded| loaded.age(options.recorded, options.accepted);
         // The second pass finds the same damage, or the opening ends.
         let has_bad_records = scanned.damaged();
@@ -212,7 +218,7 @@ impl Store {
             let first = seen(&loaded, &scanned);
             drop((loaded, scanned, memory));
             io.restart();
-            (loaded, scanned, memory) = read_metadata(io, options, &mut Findings::default())?;
+            (loaded, scanned, memory) = read_metadata(io, options, logged, &mut Findings::default())?;
             if seen(&loaded, &scanned) != first {
                 // The two passes differ, so the fault is transient. Another attempt may read more.
                 return Err(OpenError::Io(IoError::Media));
@@ -256,11 +262,9 @@ impl Store {
         }
         let (mut cache, arena) = memory;
         let frames = cache.frames();
-        let is_damaged = loaded.rot || loaded.is_log_damaged || has_bad_records;
+        let is_damaged = loaded.rot || loaded.is_log_damaged || has_bad_records || logged == Logged::All;
         // The log goes on if its pages can stay in memory. Otherwise they are written, and it begins anew.
-        let log_goes_on = loaded.header.log.is_some()
-            && !is_damaged
-            && (cache.holds_all() || loaded.overlay.pages() * 2 <= frames);
+        let log_goes_on = loaded.header.log.is_some() && !is_damaged && scanned.has_frames;
         if !log_goes_on {
             scanned.write_changed_pages(io, &loaded)?;
             read_back(io, &loaded)?;
@@ -480,9 +484,10 @@ impl Store {
 fn read_metadata(
     io: &mut dyn BlockIo,
     options: &OpenOptions,
+    logged: Logged,
     findings: &mut Findings,
 ) -> Result<(Loaded, Scanned, (Cache, Arena)), OpenError> {
-    let loaded = load(io, findings)?;
+    let loaded = load(io, logged, findings)?;
     let frames = (options.cache_bytes / BLOCK)
         .min(loaded.layout.record_pages as usize)
         .max(FRAMES_MIN);
@@ -490,6 +495,12 @@ fn read_metadata(
         .map_err(|_| OpenError::Memory)?;
     let mut cache = Cache::new(frames, loaded.layout.record_pages);
     let fills = options.upgrade || loaded.layout.superblock.format >= FORMAT_LOG;
-    let scanned = scan(io, &loaded, fills.then_some((&mut cache, &mut arena)), findings)?;
+    let records: usize = loaded.chunks.iter().map(|chunk| chunk.extents as usize).sum();
+    let scanned = match fills {
+        true => arena.filling(frames.min(records / RECORDS_PER_PAGE), |arena| {
+            scan(io, &loaded, Some((&mut cache, arena)), findings)
+        }),
+        false => scan(io, &loaded, None, findings),
+    }?;
     Ok((loaded, scanned, (cache, arena)))
 }

@@ -3,12 +3,19 @@
 use std::ops::Range;
 
 use super::codec::{RECORD, RECORDS_PER_PAGE};
+use crate::memory::prefetch;
 
 /// Numbers in the indexes count from one; zero stands for none.
 pub(super) struct Overlay {
     of_page: Vec<u32>,
     pages: Vec<[u32; RECORDS_PER_PAGE]>,
     records: Vec<[u8; RECORD]>,
+}
+
+fn fetch<T>(item: &T) {
+    for at in (0..=size_of::<T>()).step_by(64) {
+        prefetch::<false>(std::ptr::from_ref(item).cast::<u8>().wrapping_add(at));
+    }
 }
 
 impl Overlay {
@@ -58,6 +65,13 @@ impl Overlay {
 
     /// Lays the records over the bytes of a page. Returns whether that changed them.
     pub(super) fn apply(&self, page: u32, bytes: &mut [u8]) -> bool {
+        // Pages come in order, and their records lie all over the memory.
+        if let Some(&later @ 1..) = self.of_page.get(page as usize + 2) {
+            fetch(&self.pages[later as usize - 1]);
+        }
+        if (page as usize) < self.of_page.len() - 1 {
+            self.of(page + 1).for_each(|(_, record)| fetch(record));
+        }
         let mut changed = false;
         for (index, record) in self.of(page) {
             let there = &mut bytes[index * RECORD..][..RECORD];

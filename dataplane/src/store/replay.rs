@@ -1,8 +1,11 @@
 //! Replays log and journal over a disk's checkpoint, in memory. This module never writes.
 
-use super::codec::{ChunkEntry, VolumeEntry};
+use std::ops::Range;
+
+use super::codec::{ChunkEntry, RECORDS_PER_PAGE, VolumeEntry};
 use super::entries::{BlockHeader, Entry, LOG_PREVIOUS};
 use super::findings::{Finding, Findings};
+use super::layout::Layout;
 use super::load::{
     CarriedBlock, LoadError, Loaded, STRIDE, load_checkpoint, read_ahead, read_blocks, stride_for,
 };
@@ -12,10 +15,23 @@ use crate::disk::{BlockIo, IoError};
 use crate::ids::BLOCK;
 use crate::planted::{self, Bug};
 
+/// Which records of the log are replayed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Logged {
+    /// Those that their pages may lack, which is half of them.
+    Unwritten,
+    /// Also those that can only mend a damaged page.
+    All,
+}
+
 /// Reads superblock, checkpoint, log and journal.
-pub(super) fn load(io: &mut dyn BlockIo, findings: &mut Findings) -> Result<Loaded, LoadError> {
+pub(super) fn load(
+    io: &mut dyn BlockIo,
+    logged: Logged,
+    findings: &mut Findings,
+) -> Result<Loaded, LoadError> {
     let mut loaded = load_checkpoint(io, findings)?;
-    replay_log(io, &mut loaded, findings)?;
+    replay_log(io, &mut loaded, logged, findings)?;
     replay_journal(io, &mut loaded, findings)?;
     Ok(loaded)
 }
@@ -80,18 +96,30 @@ impl Loaded {
         Some(())
     }
 
-    /// Applies a block of the log, if it is intact and has this sequence.
-    fn apply_log(&mut self, sequence: u64, block: &[u8]) -> bool {
+    /// Applies a block of the log, if it is intact and has this sequence. Records of the `written` pages are left out.
+    fn apply_log(&mut self, written: &[Range<u32>], sequence: u64, block: &[u8]) -> bool {
         let Some((head, _)) = BlockHeader::open(&self.seed, block) else {
             return false;
         };
         let (is_it, mut fits) = ((head.sequence, head.previous) == (sequence, LOG_PREVIOUS), true);
-        is_it && head.entries(block, |entry| fits &= self.apply(&entry).is_some()) && fits
+        let apply = |entry| match entry {
+            Entry::Record { slot, .. }
+                if written
+                    .iter()
+                    .any(|pages| pages.contains(&(slot / RECORDS_PER_PAGE as u32))) => {}
+            _ => fits &= self.apply(&entry).is_some(),
+        };
+        is_it && head.entries(block, apply) && fits
     }
 }
 
 /// Replays the log. A block that is damaged in both copies is corruption, and replay goes on behind it.
-fn replay_log(io: &mut dyn BlockIo, loaded: &mut Loaded, findings: &mut Findings) -> Result<(), IoError> {
+fn replay_log(
+    io: &mut dyn BlockIo,
+    loaded: &mut Loaded,
+    logged: Logged,
+    findings: &mut Findings,
+) -> Result<(), IoError> {
     let Some(log) = loaded.header.log else {
         return Ok(());
     };
@@ -107,14 +135,19 @@ fn replay_log(io: &mut dyn BlockIo, loaded: &mut Loaded, findings: &mut Findings
     while sequence < log.head {
         let (offset, len) = run_at(sequence);
         read_blocks(io, offset, &mut stride[..len], 0)?;
-        let next = run_at(sequence + (len / BLOCK) as u64);
-        if next.1 > 0 {
-            io.read_ahead(next.0, next.1);
+        let second = run_at(sequence + (len / BLOCK) as u64);
+        let third = run_at(sequence + ((len + second.1) / BLOCK) as u64);
+        for (offset, len) in [second, third].into_iter().filter(|&(_, len)| len > 0) {
+            io.read_ahead(offset, len);
         }
         for block in stride[..len].chunks_exact_mut(BLOCK) {
-            if !loaded.apply_log(sequence, block) {
+            let written = match logged {
+                Logged::Unwritten => layout.pages_of_shares(&log, sequence + 1..log.head),
+                Logged::All => Default::default(),
+            };
+            if !loaded.apply_log(&written, sequence, block) {
                 read_blocks(io, layout.log_at(&log, 1, sequence).0, block, 0)?;
-                let is_lost = !loaded.apply_log(sequence, block);
+                let is_lost = !loaded.apply_log(&written, sequence, block);
                 findings.push(Finding::Log { sequence, is_lost });
                 (loaded.is_log_damaged, loaded.rot) = (true, loaded.rot || is_lost);
             }
@@ -124,39 +157,68 @@ fn replay_log(io: &mut dyn BlockIo, loaded: &mut Loaded, findings: &mut Findings
     Ok(())
 }
 
-/// Reads the data that follows a journal block. Returns `None` unless all of it is there.
-fn carried_by(
-    io: &mut dyn BlockIo,
-    loaded: &Loaded,
-    head: &BlockHeader,
-    block: &[u8],
-) -> Result<Option<Vec<CarriedBlock>>, IoError> {
-    let (layout, mut carried) = (&loaded.layout, Vec::new());
-    head.entries(block, |entry| {
-        if let Entry::Carried { slot, block, crc } = entry {
-            let (sequence, offset) = (
-                head.sequence + 1 + carried.len() as u64,
-                layout.block_at(slot, block),
-            );
-            carried.push(CarriedBlock {
-                sequence,
-                offset,
-                crc,
-            });
-        }
-    });
-    let ring = layout.superblock.journal_blocks;
-    for run in carried.chunk_by(|_, next| !next.sequence.is_multiple_of(ring)) {
-        let mut data = vec![0; run.len() * BLOCK];
-        let is_read = read_blocks(io, layout.journal_at(run[0].sequence), &mut data, 0)?;
-        let is_there = |(block, bytes): (&CarriedBlock, &[u8])| Crc::U.of(bytes) == block.crc;
-        if !(is_read && run.iter().zip(data.chunks_exact(BLOCK)).all(is_there)
-            || planted::on(Bug::CarriedUnchecked))
-        {
-            return Ok(None);
+/// Reads the blocks of the journal in order, a stride at a time.
+struct JournalReader {
+    layout: Layout,
+    bytes: Vec<u8>,
+    /// The sequences in `bytes`.
+    held: Range<u64>,
+}
+
+impl JournalReader {
+    fn new(layout: Layout) -> Self {
+        let bytes = stride_for(layout.superblock.journal_blocks);
+        JournalReader {
+            layout,
+            bytes,
+            held: 0..0,
         }
     }
-    Ok(Some(carried))
+
+    /// The block with this sequence; `None` if it cannot be read.
+    fn block(&mut self, io: &mut dyn BlockIo, sequence: u64) -> Result<Option<&[u8]>, IoError> {
+        while !self.held.contains(&sequence) {
+            let ring = self.layout.superblock.journal_blocks;
+            let len = self.bytes.len().min((ring - sequence % ring) as usize * BLOCK);
+            self.held = 0..0;
+            match io.read(self.layout.journal_at(sequence), &mut self.bytes[..len]) {
+                Ok(()) => self.held = sequence..sequence + (len / BLOCK) as u64,
+                // The bad block may lie behind the end of the chain, so go on block by block.
+                Err(IoError::Media) if len > BLOCK => self.bytes.truncate(BLOCK),
+                Err(IoError::Media) => return Ok(None),
+                Err(e) => return Err(e),
+            }
+        }
+        Ok(Some(
+            &self.bytes[(sequence - self.held.start) as usize * BLOCK..][..BLOCK],
+        ))
+    }
+
+    /// Reads the data that follows a journal block. Returns `None` unless all of it is there.
+    fn carried_by(
+        &mut self,
+        io: &mut dyn BlockIo,
+        head: &BlockHeader,
+        block: &[u8],
+    ) -> Result<Option<Vec<CarriedBlock>>, IoError> {
+        let mut carried = Vec::new();
+        head.entries(block, |entry| {
+            if let Entry::Carried { slot, block, crc } = entry {
+                carried.push(CarriedBlock {
+                    sequence: head.sequence + 1 + carried.len() as u64,
+                    offset: self.layout.block_at(slot, block),
+                    crc,
+                });
+            }
+        });
+        for block in &carried {
+            let crc = self.block(io, block.sequence)?.map(|bytes| Crc::U.of(bytes));
+            if crc != Some(block.crc) && !planted::on(Bug::CarriedUnchecked) {
+                return Ok(None);
+            }
+        }
+        Ok(Some(carried))
+    }
 }
 
 /// Replays the journal from the tail up to the first block that does not continue the chain, or lacks its data. That is
@@ -170,21 +232,20 @@ fn replay_journal(
     let ring = loaded.layout.superblock.journal_blocks;
     let header = loaded.header;
     let (mut sequence, mut hash) = (header.tail, header.tail_hash);
-    let mut block = vec![0; BLOCK];
+    let (mut reader, mut block) = (JournalReader::new(loaded.layout), vec![0; BLOCK]);
     let (mut nonsense, mut lacks_data) = (false, false);
     while sequence < header.tail.saturating_add(ring) {
-        match io.read(loaded.layout.journal_at(sequence), &mut block) {
-            Ok(()) => {}
-            Err(IoError::Media) => break,
-            Err(e) => return Err(e.into()),
-        }
+        let Some(bytes) = reader.block(io, sequence)? else {
+            break;
+        };
+        block.copy_from_slice(bytes);
         let Some((head, own)) = BlockHeader::open(&loaded.seed, &block) else {
             break;
         };
         if head.sequence != sequence || head.boot != header.boot || head.previous != hash {
             break;
         }
-        let Some(carried) = carried_by(io, loaded, &head, &block)? else {
+        let Some(carried) = reader.carried_by(io, &head, &block)? else {
             lacks_data = true;
             break;
         };
@@ -217,7 +278,8 @@ fn replay_journal(
                 && let Some((head, _)) = BlockHeader::open(&loaded.seed, one)
             {
                 let next = (head.sequence, head.boot, head.previous) == (stopped, header.boot, hash);
-                if next && !nonsense && (!lacks_data || carried_by(io, loaded, &head, one)?.is_some()) {
+                let mut read_again = || JournalReader::new(loaded.layout).carried_by(io, &head, one);
+                if next && !nonsense && (!lacks_data || read_again()?.is_some()) {
                     // This block continues the chain, but was unreadable a moment ago: the fault is transient.
                     return Err(IoError::Media.into());
                 }

@@ -36,6 +36,7 @@ impl<'a> RetryingDisk<'a> {
     }
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl BlockIo for RetryingDisk<'_> {
     fn size(&self) -> u64 {
         self.io.size()
@@ -77,6 +78,18 @@ impl BlockIo for RetryingDisk<'_> {
 
     fn read_ahead(&mut self, offset: u64, len: usize) {
         self.io.read_ahead(offset, len);
+    }
+
+    fn skip_zeros(&mut self, offset: u64, len: usize) -> bool {
+        self.io.skip_zeros(offset, len)
+    }
+
+    fn can_spare(&self, bytes: u64) -> bool {
+        self.io.can_spare(bytes)
+    }
+
+    fn pause(&mut self) {
+        self.io.pause();
     }
 
     fn known_zero(&mut self, offset: u64, len: u64) -> bool {

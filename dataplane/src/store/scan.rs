@@ -11,7 +11,7 @@ use super::cache::Cache;
 use super::codec::{ChunkState, RECORD, RECORDS_PER_PAGE, Record};
 use super::epochs::Upper;
 use super::findings::{Finding, Findings};
-use super::load::{Loaded, Pages};
+use super::load::{Loaded, Pages, STRIDE, read_blocks};
 use super::slots::Slots;
 use super::tables::{ABSENT, Chunk, EMPTY, Tables};
 use crate::checksum::Crc;
@@ -38,12 +38,14 @@ pub(super) struct Scanned {
     pub(super) damage: Damage,
     /// Pages that log and journal change, in order: each page's first slot, and the checksum of its new contents.
     pub(super) changed_pages: Vec<(u32, u32)>,
+    /// The cache has all these pages, and all with a record in the journal.
+    pub(super) has_frames: bool,
     pub(super) quarantined: u64,
     pub(super) extents: u64,
 }
 
-/// Reads all records and finds out where every extent lies. Fills the cache, if it is given one: pages of the overlay have
-/// precedence.
+/// Reads all records and finds out where every extent lies. Fills the cache, if it is given one: pages that are changed or
+/// have a record in the journal come first.
 pub(super) fn scan(
     io: &mut dyn BlockIo,
     loaded: &Loaded,
@@ -55,6 +57,7 @@ pub(super) fn scan(
         slots: Slots::new(loaded.layout.superblock.slots),
         damage: Damage::default(),
         changed_pages: Vec::new(),
+        has_frames: cache.is_some(),
         quarantined: 0,
         extents: 0,
     };
@@ -65,20 +68,27 @@ pub(super) fn scan(
         }
     }
     let mut spare = loaded.overlay.pages();
+    let mut is_journaled = vec![false; loaded.layout.record_pages as usize];
+    for slot in &loaded.journaled.slots {
+        is_journaled[(slot / PER_PAGE) as usize] = true;
+    }
     // Cache the last lookup: adjacent slots mostly belong to the same chunk.
     let mut last = None;
+    let mut damaged_of_log = 0;
     loaded.scan(io, Pages::Used, |io, first, page, changed| {
         if changed {
             s.changed_pages.push((first, Crc::U.of(page)));
         }
         if let Some((cache, arena)) = &mut cache {
             let number = first / PER_PAGE;
-            let is_overlaid = loaded.overlay.touches(number..number + 1);
-            spare -= usize::from(is_overlaid);
-            if (is_overlaid || *page != [0; BLOCK])
-                && let Some(frame) = cache.fill(number, spare)
+            spare -= usize::from(loaded.overlay.touches(number..number + 1));
+            let is_needed = changed || is_journaled[number as usize];
+            if (is_needed || *page != [0; BLOCK])
+                && let Some(frame) = cache.fill(number, if is_needed { 0 } else { spare })
             {
                 arena.bytes_mut(frame as usize, 1).copy_from_slice(page);
+            } else if is_needed {
+                s.has_frames = false;
             }
         }
         for (slot, bytes) in loaded.layout.slots_of(first).zip(page.chunks_exact(RECORD)) {
@@ -106,6 +116,7 @@ pub(super) fn scan(
             });
             let Some((record, place)) = placed else {
                 let stray = record.is_some();
+                damaged_of_log += usize::from(is_log);
                 findings.push(Finding::Record { slot, stray });
                 if stray {
                     &mut s.damage.strays
@@ -164,7 +175,8 @@ pub(super) fn scan(
         }
     }
     scanned.damage.strays.sort_unstable();
-    scanned.quarantined += (scanned.damage.rotten.len() + scanned.damage.strays.len()) as u64;
+    scanned.quarantined +=
+        (scanned.damage.rotten.len() + scanned.damage.strays.len() - damaged_of_log) as u64;
     Ok(scanned)
 }
 
@@ -202,7 +214,7 @@ impl Scanned {
 
     /// Writes the pages that the journal changes. Fails if a page reads differently than during the scan.
     pub(super) fn write_changed_pages(&self, io: &mut dyn BlockIo, loaded: &Loaded) -> Result<(), OpenError> {
-        let mut pages = self.changed_pages.iter();
+        let (mut pages, mut run) = (self.changed_pages.iter().peekable(), Vec::new());
         loaded.scan(io, Pages::Changed, |io, first, page, changed| {
             if !changed {
                 return Ok(());
@@ -210,7 +222,13 @@ impl Scanned {
             if pages.next() != Some(&(first, Crc::U.of(page))) {
                 return Err(IoError::Media);
             }
-            io.write(loaded.layout.page_at(first / PER_PAGE), page)
+            run.extend_from_slice(page);
+            if run.len() == STRIDE || pages.peek().is_none_or(|(next, _)| *next != first + PER_PAGE) {
+                let last = loaded.layout.page_at(first / PER_PAGE);
+                io.write(last - (run.len() - BLOCK) as u64, &run)?;
+                run.clear();
+            }
+            Ok(())
         })?;
         if pages.next().is_some() {
             return Err(OpenError::Io(IoError::Media));
@@ -263,12 +281,21 @@ fn pages(slots: &[u32]) -> impl Iterator<Item = &[u32]> {
 
 /// Reads back the pages that the journal changed, and verifies the changed records.
 pub(super) fn read_back(io: &mut dyn BlockIo, loaded: &Loaded) -> Result<(), OpenError> {
-    let mut page = vec![0; BLOCK];
-    for number in
-        (0..loaded.layout.record_pages as u32).filter(|&number| loaded.overlay.touches(number..number + 1))
+    let all = 0..loaded.layout.record_pages as u32;
+    let pages: Vec<u32> = all
+        .filter(|&number| loaded.overlay.touches(number..number + 1))
+        .collect();
+    let mut bytes = Vec::new();
+    for run in pages
+        .chunk_by(|a, b| a + 1 == *b)
+        .flat_map(|run| run.chunks(STRIDE / BLOCK))
     {
-        io.read(loaded.layout.page_at(number), &mut page)?;
-        if loaded.overlay.apply(number, &mut page) {
+        bytes.resize(run.len() * BLOCK, 0);
+        if !read_blocks(io, loaded.layout.page_at(run[0]), &mut bytes, 0)? {
+            return Err(OpenError::Io(IoError::Media));
+        }
+        let mut read = run.iter().zip(bytes.chunks_exact_mut(BLOCK));
+        if read.any(|(&number, page)| loaded.overlay.apply(number, page)) {
             return Err(OpenError::ReadBack);
         }
     }

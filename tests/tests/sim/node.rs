@@ -73,6 +73,10 @@ const REGRESSIONS: &[(u64, &str)] = &[
         61508,
         "writes waited for ever for a flush of their only replica, which had been away when the flush was due",
     ),
+    (
+        1_003_914,
+        "slots of the log counted as quarantined if their records were damaged",
+    ),
 ];
 
 /// Faults and rare events that the default run must reach.

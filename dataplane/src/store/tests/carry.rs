@@ -166,3 +166,18 @@ fn before_the_upgrade_a_snapshot_raises_the_format_only_to_2() {
     assert_eq!(rig.ask(header(1, 0), upper), Reply::Done);
     assert_eq!(rig.disk.durable[8], 2);
 }
+
+#[test]
+fn without_a_cache_steady_load_does_not_delay_the_release() {
+    let mut rig = rig(true);
+    for n in 0..60 {
+        let write = rig.stamped(n.into(), span(chunk(0, 1), 16 * n, 3, 1), 2);
+        rig.submit(header(1, 0), write);
+        rig.batch();
+        // The newest first, so that the next write is ready to go home when the last one arrives.
+        for newest in (0..rig.flying.len()).rev() {
+            rig.complete(newest);
+        }
+        assert!(rig.store.carry.len() < 5, "after {n} writes");
+    }
+}

@@ -38,6 +38,7 @@ pub(super) struct SimDisk {
     pub(super) heals: Option<u32>,
     /// One stale read: the number of correct reads before it, the block's offset, and the bytes to return.
     pub(super) stale: Option<(u32, u64, [u8; BLOCK])>,
+    pub(super) reads: u64,
     pub(super) writes: u64,
     /// Flushes remaining until one fails and discards the unflushed writes.
     pub(super) forgetful: Option<u64>,
@@ -56,6 +57,7 @@ impl SimDisk {
             unreadable: Vec::new(),
             heals: None,
             stale: None,
+            reads: 0,
             writes: 0,
             forgetful: None,
             room: None,
@@ -152,6 +154,7 @@ impl BlockIo for SimDisk {
         self.live.len() as u64
     }
     fn read(&mut self, offset: u64, buf: &mut [u8]) -> Result<(), IoError> {
+        self.reads += 1;
         let range = offset..offset + buf.len() as u64;
         if self.unreadable.iter().any(|block| range.contains(block)) {
             match &mut self.heals {
@@ -188,6 +191,11 @@ impl BlockIo for SimDisk {
     }
     fn allocate(&mut self, offset: u64, len: u64) -> Result<(), IoError> {
         self.take_room(offset, len as usize)
+    }
+    fn can_spare(&self, bytes: u64) -> bool {
+        self.room
+            .as_ref()
+            .is_none_or(|(left, _)| bytes as usize <= left * BLOCK / 2)
     }
     fn flush(&mut self) -> Result<(), IoError> {
         self.burn()?;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::disk::*;
 use crate::ids::{BLOCK, EXTENT};
 use crate::replica::{Reply, Request, Status};
+use crate::store::OpenOptions;
 use crate::store::check::{Verdict, check};
 
 /// The last version of a block in each extent of two chunks.
@@ -149,4 +150,115 @@ fn a_full_disk_gets_its_log_in_scattered_slots_once_there_are_some() {
     rig.close();
     assert_eq!(check(&mut rig.disk, &mut |_, _| {}).verdict, Verdict::Clean);
     assert_has(&mut upgraded(rig.disk, 4, 0).0, 4, &versions);
+}
+
+/// With a journal of 16 blocks, more than 32 dirty pages are too many to begin the log anew.
+#[test]
+fn a_crowded_cache_is_relieved_after_the_opening_and_loses_nothing() {
+    let (mut disk, mut versions) = (formatted(256 << 20, 64 << 10), Versions::new());
+    let mut crowded_openings = 0;
+    for (boot, frames) in (1..).zip([128, 128, 64, 68, 128, 70, 64, 128]) {
+        let options = OpenOptions {
+            upgrade: true,
+            cache_bytes: frames * BLOCK,
+            ..options(boot.into())
+        };
+        let (mut rig, report) = Rig::open_as(disk, &options);
+        assert!(report.damage.is_empty(), "{:?}", report.damage);
+        crowded_openings += u32::from(rig.store.cache.lacks(1) > 0);
+        rig.ask(header(boot, 0), Request::Seal);
+        assert_eq!(rig.store.cache.lacks(1), 0);
+        assert_has(&mut rig, boot, &versions);
+        write_some(&mut rig, boot, 2_500, 1024, &mut versions);
+        disk = rig.crash(&mut Rng(boot.into()));
+    }
+    assert!(crowded_openings > 0);
+    assert_eq!(check(&mut disk, &mut |_, _| {}).verdict, Verdict::Clean);
+}
+
+#[test]
+fn an_opening_reads_the_journal_and_writes_pages_in_runs() {
+    let (mut rig, mut versions) = (
+        upgraded(formatted(128 << 20, 8 << 20), 1, 1 << 20).0,
+        Versions::new(),
+    );
+    write_some(&mut rig, 1, 2_000, 800, &mut versions);
+    // The next journal block then says that all carried data is home.
+    rig.tick(2_000);
+    rig.drain();
+    rig.ask(header(1, 0), Request::CreateChunk(chunk(2, 1)));
+    let mut disk = rig.crash(&mut Rng(1));
+    (disk.reads, disk.writes) = (0, 0);
+    let (mut rig, report) = Rig::open(disk, 2);
+    assert!(
+        report.replayed_blocks > 200 && report.pages_home > 30,
+        "{report:?}"
+    );
+    let (reads, writes) = (rig.disk.reads, rig.disk.writes);
+    assert!(reads < 30 && writes < 30, "{reads} reads, {writes} writes");
+    rig.ask(header(2, 0), Request::Seal);
+    assert_has(&mut rig, 2, &versions);
+}
+
+#[test]
+fn a_log_takes_at_most_half_of_the_room_under_a_thin_file() {
+    for (room, left) in [(63, 63), (64, 32)] {
+        let mut rig = Rig::open(formatted(16 << 20, 256 << 10), 1).0;
+        rig.close();
+        let layout = rig.store.layout;
+        let blocks = (0..rig.disk.live.len() as u64).step_by(BLOCK);
+        rig.disk.room = Some((
+            room,
+            blocks.map(|at| at < layout.data || at >= layout.mark).collect(),
+        ));
+        let (rig, report) = upgraded(rig.disk, 2, 0);
+        assert_eq!((report.has_log, rig.disk.room.unwrap().0), (left < room, left));
+    }
+}
+
+#[test]
+fn a_small_cache_does_not_append_the_tables_at_each_checkpoint() {
+    let mut rig = upgraded(formatted(128 << 20, 256 << 10), 1, 0).0;
+    for c in 0..500 {
+        rig.ask(header(1, 0), Request::CreateChunk(chunk(c, 1)));
+    }
+    write_some(&mut rig, 1, 2_000, 800, &mut Versions::new());
+    let stats = rig.store.stats();
+    assert!(stats.log_blocks < 4 * stats.checkpoints, "{stats:?}");
+}
+
+#[test]
+fn a_cache_that_holds_nearly_all_pages_writes_hardly_more_of_them() {
+    let [all, nearly_all] = [64, 62].map(|frames| {
+        let mut rig = upgraded(formatted(128 << 20, 256 << 10), 1, frames * BLOCK).0;
+        write_some(&mut rig, 1, 5_000, 800, &mut Versions::new());
+        rig.store.stats().pages_home
+    });
+    assert!(nearly_all * 10 <= all * 11, "{nearly_all} against {all}");
+}
+
+#[test]
+fn the_log_mends_a_record_that_has_rotted_in_its_page() {
+    // Each new seal gives the log a block. The first ones have the page in their share, and so has one of the next lap.
+    let mut rig = upgraded(formatted(16 << 20, 256 << 10), 1, 0).0;
+    for boot in 2..=4 {
+        rig.close();
+        rig = upgraded(rig.disk, boot, 0).0;
+    }
+    rig.ask(header(4, 0), Request::CreateChunk(chunk(0, 1)));
+    let write = rig.stamped(0, span(chunk(0, 1), 0, 3, 1), 1);
+    rig.ask(header(4, 0), write);
+    let (versions, page, mut boot) = (Versions::from([((0, 0), 1)]), rig.store.layout.page_at(0), 5);
+    rig.close();
+    while rig.disk.live[page as usize] == 0 {
+        (rig, boot) = (upgraded(rig.disk, boot, 0).0, boot + 1);
+        rig.close();
+    }
+    rig.disk.apply(page, &[7; 128]);
+    let (mut rig, report) = upgraded(rig.disk, boot, 0);
+    assert!(
+        !report.suspect && rig.disk.durable[page as usize] == 1,
+        "{report:?}"
+    );
+    assert_has(&mut rig, boot, &versions);
 }

@@ -32,3 +32,16 @@ fn standings_are_durable_before_the_next_seal_is_answered() {
     );
     assert_eq!(rig.store.seals().collect::<Vec<_>>(), [(VOLUME, Generation(2))]);
 }
+
+#[test]
+fn a_standing_that_is_not_journaled_survives_the_close_of_a_disk_with_a_log() {
+    // The disk is so large that the last checkpoint does not pass the share of the chunk.
+    let mut rig = upgraded(formatted(128 << 20, 64 << 10), 1, 0).0;
+    rig.ask(header(1, 0), Request::CreateChunk(chunk(0, 1)));
+    rig.close();
+    let mut rig = upgraded(rig.disk, 2, 0).0;
+    rig.store.tell_standing([(chunk(0, 1), 7)]);
+    rig.close();
+    let replicas: Vec<_> = upgraded(rig.disk, 3, 0).0.store.replicas().collect();
+    assert_eq!(replicas, [(chunk(0, 1), Some(7))]);
+}
