@@ -9,6 +9,10 @@ use super::piece::Stage;
 use super::requests::Purpose;
 use super::{Effect, Mirror};
 
+/// How long new replicas wait for their rebuild if they replace one on a full or bad disk while the chunk has unsettled regions.
+/// Each move starts the resync of these again, so moves from one such disk to the next would keep guests waiting for good.
+const SETTLING_MS: u64 = 5_000;
+
 impl Mirror {
     /// Follows a committed configuration.
     pub(super) fn take_config(&mut self, config: VolumeConfig, out: &mut Vec<Effect>) {
@@ -64,9 +68,14 @@ impl Mirror {
                 None => new.push((disk, slot)),
             }
         }
+        let mut not_before = 0;
         for i in 0..SLOTS_MAX {
             let there = self.chunks[c_].slots[i];
             if there.used && kept >> i & 1 == 0 {
+                let had_to_move = there.lost.elsewhere() || there.not_before > self.now;
+                if had_to_move && self.chunks[c_].unsettled != 0 {
+                    not_before = self.now + SETTLING_MS;
+                }
                 if there.present && self.disks[usize::from(there.disk)].sealed {
                     let request = Request::DropChunk(self.chunk_ref(c, i as u8));
                     self.send_slot(c, i as u8, Purpose::Drop, request, out);
@@ -99,7 +108,10 @@ impl Mirror {
                 }
             }
             self.disks[usize::from(disk)].replicas.insert(c);
-            self.chunks[c_].slots[i] = Slot::of(slot, disk);
+            self.chunks[c_].slots[i] = Slot {
+                not_before,
+                ..Slot::of(slot, disk)
+            };
         }
         self.refresh(c);
     }

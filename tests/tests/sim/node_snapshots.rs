@@ -18,6 +18,10 @@ const REGRESSIONS: &[(u64, &str)] = &[
         5_774,
         "a disk without room for a lost record was recognised only if it refused in the last second",
     ),
+    (
+        1_001_126,
+        "a replica moved between two full disks, and each move ended the resync that guests waited for",
+    ),
 ];
 
 /// Rare events that the default run must reach.
@@ -64,7 +68,7 @@ fn each_planted_bug_is_found() {
         (Bug::CutKeepsEpoch, 100, 4),
         (Bug::DiscardBelowCut, 100, 6),
         (Bug::DoorLeaks, 100, 15),
-        (Bug::FirstWriteUnmarked, 800, 71),
+        (Bug::FirstWriteUnmarked, 800, 133),
         (Bug::GivenUpUndoneEarly, 300, 9),
         (Bug::HeadShowsAbandoned, 100, 4),
         (Bug::MergeUnordered, 2_000, 911),
