@@ -1,7 +1,8 @@
 //! Measures a full disk of 2 TiB: the device operations and the latency of requests in virtual time, the memory, and the time
 //! to open it from a file.
 //!
-//! `--gib N` sets another size, and `--quick` a tiny one. `benches/README.md` says what the figures mean.
+//! `--gib N` sets another size, and `--quick` a tiny one. `--cache-mib N` limits the cache, which otherwise holds all records.
+//! `benches/README.md` says what the figures mean.
 
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -48,7 +49,7 @@ fn table(meter: &mut Meter, count: u64) {
 }
 
 /// Opens the disk in a file, in turns with reading its records, and prints the ratio of the times.
-fn opening(path: &Path, gib: u64) -> Result<()> {
+fn opening(path: &Path, gib: u64, cache_bytes: usize) -> Result<()> {
     let mut io = FileBlocks::new(DiskFile::open(path)?)?;
     let layout = Layout::plan(0, io.size(), None).context("the disk has no layout")?;
     let (mut ratios, mut stride) = (Vec::new(), vec![0; MIB as usize]);
@@ -61,7 +62,7 @@ fn opening(path: &Path, gib: u64) -> Result<()> {
         let (reading, before) = (begun.elapsed(), resident(std::process::id()));
         let options = OpenOptions {
             boot: BootId(boot),
-            cache_bytes: usize::MAX,
+            cache_bytes,
             ..OpenOptions::default()
         };
         let begun = Instant::now();
@@ -92,28 +93,23 @@ fn opening(path: &Path, gib: u64) -> Result<()> {
 fn main() -> Result<()> {
     let args: Vec<String> = std::env::args().collect();
     let quick = args.iter().any(|arg| arg == "--quick");
-    let gib = match args.iter().position(|arg| arg == "--gib") {
+    let number = |flag: &str, default: u64| match args.iter().position(|arg| arg == flag) {
         Some(at) => args
             .get(at + 1)
-            .and_then(|gib| gib.parse().ok())
-            .filter(|&gib| gib > 0)
-            .context("--gib needs a number above zero")?,
-        None if quick => 1,
-        None => 2048,
+            .and_then(|number| number.parse().ok())
+            .filter(|&number| number > 0)
+            .with_context(|| format!("{flag} needs a number above zero")),
+        None => Ok(default),
     };
+    let gib = number("--gib", if quick { 1 } else { 2048 })?;
+    let cache_bytes = number("--cache-mib", u64::MAX)?.saturating_mul(MIB) as usize;
     let (extents, count) = (
         gib * 1024 * MIB / EXTENT as u64,
         if quick { 1_000 } else { 100_000 },
     );
-    println!("{gib} GiB in format 1, with a cache of 64 MiB\n");
-    table(
-        &mut Meter::new(extents, EXTENT as u64, 0, 64 * MIB as usize, false),
-        count,
-    );
-    println!("\n{gib} GiB in format 3, with all records in memory\n");
-    let mut meter = Meter::new(extents, EXTENT as u64, 0, usize::MAX, true);
+    let mut meter = Meter::new(extents, EXTENT as u64, 0, cache_bytes);
     // A whole lap of the log makes nearly all pages dirty.
-    meter.measure(Kind::EVEN, Load::DEEP, extents / 6);
+    meter.measure(Kind::EVEN, Load::DEEP, extents / 5);
     table(&mut meter, count);
     let file = tempfile::NamedTempFile::new_in(env!("CARGO_TARGET_TMPDIR"))?;
     file.as_file().set_len(meter.device.size())?;
@@ -125,5 +121,5 @@ fn main() -> Result<()> {
     file.as_file().sync_all()?;
     drop(meter);
     println!();
-    opening(file.path(), gib)
+    opening(file.path(), gib, cache_bytes)
 }

@@ -5,7 +5,7 @@ use unibody_tests::sim::meter::{Kind, Load, Meter};
 
 #[test]
 fn a_request_takes_few_device_operations_on_a_full_disk() {
-    let mut meter = Meter::new(1 << 19, 1 << 20, 80_000, usize::MAX, true);
+    let mut meter = Meter::new(1 << 19, 1 << 20, 130_000, usize::MAX);
     // After a whole lap of the log, nearly every page that a checkpoint passes is dirty.
     meter.measure(Kind::EVEN, Load::DEEP, 100_000);
     let mut missed = Vec::new();
@@ -17,7 +17,7 @@ fn a_request_takes_few_device_operations_on_a_full_disk() {
         println!("{name}: {found:.3?}");
         // Without a cache, a commit takes one round trip.
         assert!(
-            name != "commit without a cache" || cost.messages < 1.01,
+            !name.starts_with("commit without a cache") || cost.messages < 1.01,
             "{cost:?}"
         );
         missed.extend(
@@ -74,5 +74,34 @@ fn a_request_takes_few_device_operations_on_a_full_disk() {
         Load::TWICE,
         [0.04, 4.2, 6.7, 0.06, 2.01, 3.0],
     );
+    meter.clone_volume();
+    for (name, kind, load, limits) in [
+        (
+            "write in a clone",
+            cache,
+            Load::WRITE,
+            [0.02, 2.1, 3.7, 0.03, 1.01, 2.0],
+        ),
+        (
+            "read in a clone",
+            cache,
+            Load::READ,
+            [1.0, 0.0, 0.0, 0.0, 1.0, 1.0],
+        ),
+        (
+            "commit in a clone",
+            cache,
+            Load::COMMIT,
+            [0.02, 2.1, 3.7, 1.02, 2.01, 3.0],
+        ),
+        (
+            "commit without a cache in a clone",
+            none,
+            Load::COMMIT,
+            [0.02, 2.1, 3.7, 0.0, 1.01, 2.0],
+        ),
+    ] {
+        check(&mut meter, name, kind, load, limits);
+    }
     assert!(missed.is_empty(), "above their limits: {missed:?}");
 }

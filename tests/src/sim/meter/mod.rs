@@ -10,14 +10,16 @@ use std::sync::Arc;
 
 pub use device::{Device, Kind};
 use unibody_dataplane::checksum::Crc;
-use unibody_dataplane::config::{Change, Outcome, Slot, SlotState, VolumeConfig};
+use unibody_dataplane::config::{Base, Change, Outcome, Slot, SlotState, VolumeConfig};
 use unibody_dataplane::disk::Completion;
 use unibody_dataplane::geometry::Geometry;
+use unibody_dataplane::history::{Epochs, History};
 use unibody_dataplane::ids::{
     BLOCK, BootId, CHUNK, DiskUuid, EXTENT, Generation, LayerId, PowerId, VolumeId,
 };
 use unibody_dataplane::memory::Arena;
 use unibody_dataplane::mirror::{self, Limits, Mirror, OpId, OpKind, RequestId};
+use unibody_dataplane::placement::Placement;
 use unibody_dataplane::store::{self, FormatOptions, OpenOptions, Store, Tag};
 
 use crate::sim::common::random::Random;
@@ -95,6 +97,19 @@ enum Event {
     Begin(u32),
 }
 
+/// The chunks of a new volume.
+fn new_chunks(bytes: u64) -> Placement<Slot> {
+    let slot = Slot {
+        disk: DISK,
+        state: SlotState::InSync,
+        incarnation: 1,
+        boot: BootId::default(),
+        power: PowerId::default(),
+        lost: false,
+    };
+    (0..bytes.div_ceil(CHUNK)).map(|_| vec![slot]).collect()
+}
+
 /// A volume of one copy on a full disk.
 pub struct Meter {
     /// The device.
@@ -105,7 +120,6 @@ pub struct Meter {
     /// The number of blocks in use, and the bytes from one to the next.
     places: u64,
     spacing: u64,
-    crc: Crc,
     memory: Arena,
     random: Random,
     now: u64,
@@ -119,9 +133,8 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// Fills `places` extents that lie `spacing` bytes apart, on a disk with room for `spare` more. Without `upgrade` the disk
-    /// keeps format 1.
-    pub fn new(places: u64, spacing: u64, spare: u64, cache_bytes: usize, upgrade: bool) -> Self {
+    /// Fills `places` extents that lie `spacing` bytes apart, on a disk with room for `spare` more.
+    pub fn new(places: u64, spacing: u64, spare: u64, cache_bytes: usize) -> Self {
         let mut device = Device::new((places + places / 128 + spare) * EXTENT as u64 + (128 << 20));
         let format = FormatOptions {
             uuid: DISK,
@@ -135,18 +148,10 @@ impl Meter {
             boot,
             power,
             cache_bytes,
-            upgrade,
+            upgrade: true,
             ..OpenOptions::default()
         };
         let (store, _) = Store::open(&mut device, &options).expect("a new disk should open");
-        let slot = Slot {
-            disk: DISK,
-            state: SlotState::InSync,
-            incarnation: 1,
-            boot: BootId::default(),
-            power: PowerId::default(),
-            lost: false,
-        };
         let config = VolumeConfig {
             id: VolumeId(1),
             head: LayerId(1),
@@ -154,9 +159,7 @@ impl Meter {
             geometry: Geometry::new(1 << 20, 1).expect("the stripe unit should be valid"),
             generation: Generation(1),
             config: 1,
-            chunks: (0..(places * spacing).div_ceil(CHUNK))
-                .map(|_| vec![slot])
-                .collect(),
+            chunks: new_chunks(places * spacing),
             history: Arc::default(),
         };
         let mut meter = Meter {
@@ -166,7 +169,6 @@ impl Meter {
             config,
             places,
             spacing,
-            crc: if upgrade { Crc::U } else { Crc::C },
             memory: Arena::new(2).expect("two pages should be allocated"),
             random: Random::new(1),
             now: 0,
@@ -178,9 +180,7 @@ impl Meter {
             answered: Vec::new(),
         };
         meter.at(0, Event::Tick);
-        meter.mirror.use_crc(meter.crc);
-        meter.mirror.disk_up(DISK, true, &mut meter.of_mirror);
-        meter.mirror.attach(&mut meter.of_mirror);
+        meter.attach();
         let mut all = 0..places;
         meter.drive(
             Load {
@@ -227,6 +227,34 @@ impl Meter {
         self.mirror.reconfigured(self.config.clone(), &mut self.of_mirror);
     }
 
+    /// Takes a snapshot, and goes on with a clone of it.
+    pub fn clone_volume(&mut self) {
+        self.snapshot();
+        let config = &mut self.config;
+        let base = Base {
+            id: config.id,
+            layer: config.head,
+            epochs: Epochs::new(config.history.latest, []).expect("there is no branch"),
+            shown: config.chunks.len() as u32,
+            chunks: config.chunks.clone(),
+        };
+        (config.id.0, config.chunks) = (config.id.0 + 1, new_chunks(config.size));
+        config.history = Arc::new(History {
+            has_base: true,
+            ..History::default()
+        });
+        self.mirror = Mirror::new(config.clone(), Limits::default());
+        self.mirror.tick(self.now / 1000, &mut self.of_mirror);
+        self.mirror.set_bases(vec![base], &mut self.of_mirror);
+        self.attach();
+    }
+
+    fn attach(&mut self) {
+        self.mirror.use_crc(Crc::U);
+        self.mirror.disk_up(DISK, true, &mut self.of_mirror);
+        self.mirror.attach(&mut self.of_mirror);
+    }
+
     fn rest(&mut self) {
         self.device.set_kind(Kind::EVEN);
         let until = self.now + 3_000_000;
@@ -249,7 +277,7 @@ impl Meter {
         let mut ops = vec![(0, 0, 0); load.depth as usize];
         (0..load.depth).for_each(|op| self.at(self.now, Event::Begin(op)));
         let (mut running, mut total, mut longest) = (load.depth, 0, 0);
-        let crcs = [self.crc.of(&[0; BLOCK])];
+        let crcs = [Crc::U.of(&[0; BLOCK])];
         while running > 0 {
             let ((now, _), event) = self.events.pop_first().expect("there is always a tick");
             self.now = now;
