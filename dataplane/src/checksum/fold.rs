@@ -87,6 +87,16 @@ fn reduce<const CRC: usize>(lanes: [__m128i; STRIDE / 16]) -> u32 {
 /// Copies a block and returns its checksum. The last argument: whether the source goes on behind the block.
 pub(super) type Kernel = unsafe fn(*const u8, *mut u8, bool) -> u32;
 
+/// Repeats a block with each value of a constant, which an instruction can then hold.
+macro_rules! unrolled {
+    ($name:ident in [$($value:literal)*] $body:block) => {
+        $({
+            const $name: usize = $value;
+            $body
+        })*
+    };
+}
+
 /// Defines a kernel for a type of vector.
 macro_rules! kernel {
     ($name:ident, $features:literal, $vector:ty, $class:ident, $multiply:ident, $xor:ident, $widen:expr) => {
@@ -95,44 +105,43 @@ macro_rules! kernel {
         #[target_feature(enable = $features)]
         unsafe fn $name<const CRC: usize>(from: *const u8, to: *mut u8, goes_on: bool) -> u32 {
             const WIDTH: usize = size_of::<$vector>();
-            let moved = |at: usize| {
-                let vector: $vector;
-                // SAFETY: `at` is a multiple of the width below `BLOCK`, so both accesses are in the caller's ranges.
-                unsafe {
-                    asm!(
-                        "vmovdqu {vector}, [{from}]",
-                        "vmovdqu [{to}], {vector}",
-                        from = in(reg) from.wrapping_add(at),
-                        to = in(reg) to.wrapping_add(at),
-                        vector = out($class) vector,
-                        options(nostack, preserves_flags),
-                    );
+            const STEP: usize = 16 * WIDTH;
+            let prefetch = |first: usize, len: usize| {
+                for line in 0..len / 64 {
+                    _mm_prefetch::<_MM_HINT_T0>(from.wrapping_add(first + line * 64).cast());
                 }
-                vector
             };
-            // The loop prefetches only what lies behind these lines.
-            for at in (0..STRIDE + AHEAD).step_by(64) {
-                _mm_prefetch::<_MM_HINT_T0>(from.wrapping_add(at).cast());
-            }
+            prefetch(0, AHEAD);
             let [low, high] = const { factors(STRIDE, CRC) };
-            let factors: $vector = $widen(_mm_set_epi64x(high, low), true);
-            let mut sums = [$widen(_mm_cvtsi32_si128(!0), false); STRIDE / WIDTH];
-            for (i, sum) in sums.iter_mut().enumerate() {
-                // The checksum begins with all bits set, which is the same as inverting the first four bytes.
-                *sum = if i == 0 { $xor(*sum, moved(0)) } else { moved(i * WIDTH) };
-            }
-            let last = if goes_on { BLOCK + AHEAD } else { BLOCK - STRIDE };
-            for at in (STRIDE..BLOCK).step_by(STRIDE) {
-                let ahead = from.wrapping_add((at + AHEAD).min(last));
-                _mm_prefetch::<_MM_HINT_T0>(ahead.cast());
-                _mm_prefetch::<_MM_HINT_T0>(ahead.wrapping_add(64).cast());
-                for (i, sum) in sums.iter_mut().enumerate() {
-                    let folded = $xor($multiply::<0x00>(*sum, factors), $multiply::<0x11>(*sum, factors));
-                    *sum = $xor(folded, moved(at + i * WIDTH));
+            let factors: $vector = $widen(_mm_set_epi64x(high, low));
+            let mut sums = [$widen(_mm_setzero_si128()); STRIDE / WIDTH];
+            for at in (0..BLOCK / STEP).map(|step| step * STEP) {
+                if goes_on || at + AHEAD < BLOCK {
+                    prefetch(at + AHEAD, STEP);
                 }
+                unrolled!(N in [0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15] {
+                    let vector: $vector;
+                    // SAFETY: the offset is a multiple of the width below `BLOCK`, so both accesses are in the caller's ranges.
+                    unsafe {
+                        asm!(
+                            "vmovdqu {vector}, [{from} + {offset}]",
+                            "vmovdqu [{to} + {offset}], {vector}",
+                            from = in(reg) from.wrapping_add(at),
+                            to = in(reg) to.wrapping_add(at),
+                            offset = const N * WIDTH,
+                            vector = out($class) vector,
+                            options(nostack, preserves_flags),
+                        );
+                    }
+                    let sum = &mut sums[N % (STRIDE / WIDTH)];
+                    let low = $xor($multiply::<0x00>(*sum, factors), vector);
+                    *sum = $xor(low, $multiply::<0x11>(*sum, factors));
+                });
             }
+            // The checksum begins with all bits set, which adds a constant.
+            let start = const { shifted(!0, 8 * BLOCK, CRC) };
             // SAFETY: both types are `STRIDE` bytes, and every value is valid for both.
-            reduce::<CRC>(unsafe { std::mem::transmute_copy(&sums) })
+            start ^ reduce::<CRC>(unsafe { std::mem::transmute_copy(&sums) })
         }
     };
 }
@@ -144,7 +153,7 @@ kernel!(
     xmm_reg,
     _mm_clmulepi64_si128,
     _mm_xor_si128,
-    |lane, _| lane
+    std::convert::identity
 );
 kernel!(
     wide,
@@ -153,7 +162,7 @@ kernel!(
     ymm_reg,
     _mm256_clmulepi64_epi128,
     _mm256_xor_si256,
-    |lane, both| _mm256_set_m128i(if both { lane } else { _mm_setzero_si128() }, lane)
+    _mm256_broadcastsi128_si256
 );
 
 /// [`super::crc32c_append`] by the `crc32` instruction.
