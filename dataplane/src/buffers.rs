@@ -33,6 +33,8 @@ struct Loan {
     segs: [Seg; PIECES_MAX],
     pages: [u32; PIECES_MAX],
     count: usize,
+    /// How many of the buffers are large ones.
+    large: u32,
 }
 
 /// A fixed pool of block-sized and extent-sized buffers.
@@ -59,6 +61,7 @@ impl BufferPool {
             segs: [NO_SEG; PIECES_MAX],
             pages: [0; PIECES_MAX],
             count: 0,
+            large: 0,
         };
         Ok(BufferPool {
             arena,
@@ -86,12 +89,12 @@ impl BufferPool {
 
     /// Borrows buffers for `len` bytes (at most [`REQUEST_MAX`]) at byte `offset` of a volume. Returns `None` if the
     /// pool is exhausted; the caller must wait.
-    #[inline]
+    #[inline(always)]
     pub fn take(&mut self, offset: u64, len: u32) -> Option<Lent> {
         assert!(len > 0 && len as usize <= REQUEST_MAX, "a request of {len} bytes");
         let id = self.free.pop()?;
         let (mut at, mut left) = ((offset % EXTENT as u64) as usize, len as usize);
-        let mut count = 0;
+        let (mut count, mut large) = (0, 0);
         while left > 0 {
             let piece = left.min(EXTENT - at);
             let small = if piece <= BLOCK { self.blocks.pop() } else { None };
@@ -108,10 +111,12 @@ impl BufferPool {
             };
             loan.pages[count] = page;
             count += 1;
+            large += u32::from(page >= self.extents_from);
             left -= piece;
             at = 0;
         }
-        self.loans[usize::from(id)].count = count;
+        let loan = &mut self.loans[usize::from(id)];
+        (loan.count, loan.large) = (count, large);
         Some(Lent(id))
     }
 
@@ -131,15 +136,11 @@ impl BufferPool {
     /// How many of the lent buffers are large ones.
     #[inline]
     pub fn large(&self, lent: &Lent) -> u32 {
-        let loan = &self.loans[usize::from(lent.0)];
-        let large = loan.pages[..loan.count]
-            .iter()
-            .filter(|&&page| page >= self.extents_from);
-        large.count() as u32
+        self.loans[usize::from(lent.0)].large
     }
 
     /// Takes buffers back. No I/O may be using them.
-    #[inline]
+    #[inline(always)]
     pub fn give(&mut self, lent: Lent) {
         let loan = &mut self.loans[usize::from(lent.0)];
         for &page in loan.pages[..loan.count].iter().rev() {

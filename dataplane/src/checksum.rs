@@ -329,7 +329,7 @@ pub unsafe fn scatter(from: *const u8, to: Payload, len: usize) {
 ///
 /// # Safety
 /// As [`gather`]; nobody else changes `to`.
-#[inline]
+#[inline(always)]
 pub unsafe fn copy_in(from: Payload, to: *mut u8, crcs: &mut [u32], kind: Crc) {
     let blocks = crcs.len();
     for (i, crc) in crcs.iter_mut().enumerate() {

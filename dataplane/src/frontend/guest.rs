@@ -306,11 +306,16 @@ impl MemoryTable {
 
     /// Translates guest address `addr` to a pointer and the number of bytes left in its region. `hint` caches the last
     /// region used.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn lookup(&self, hint: &mut usize, addr: u64) -> Option<(*mut u8, u64)> {
         if let Some(found) = self.regions.get(*hint).and_then(|r| Self::inside(r, addr)) {
             return Some(found);
         }
+        self.search(hint, addr)
+    }
+
+    #[inline(never)]
+    fn search(&self, hint: &mut usize, addr: u64) -> Option<(*mut u8, u64)> {
         let at = self.regions.partition_point(|r| r.guest <= addr).checked_sub(1)?;
         let found = Self::inside(&self.regions[at], addr)?;
         *hint = at;

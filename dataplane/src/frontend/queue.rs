@@ -239,7 +239,7 @@ impl Queue {
         taken
     }
 
-    #[inline]
+    #[inline(always)]
     fn parse_one(&mut self, head: u16, first: Desc, sink: &mut impl FnMut(Request)) {
         let shared = &*self.shared;
         let limits = Limits {
@@ -297,7 +297,7 @@ impl Queue {
         self.outstanding -= 1;
     }
 
-    #[inline]
+    #[inline(always)]
     fn finish(&mut self, head: u16, status: u8, written: u32) {
         let slot = self.slots.get(head);
         assert!(

@@ -209,7 +209,7 @@ const T_WRITE_ZEROES: u32 = 13;
 
 /// The fast path for the common read or write: one descriptor each for header, data and status, none crossing a region
 /// boundary. Returns `None` for any other chain, including invalid ones.
-#[inline]
+#[inline(always)]
 fn parse_plain(
     limits: &Limits<'_>,
     hint: &mut usize,
@@ -276,7 +276,7 @@ fn parse_plain(
 
 /// Parses the chain of `head`, whose first descriptor is `first`. Fills the slot except for its state, which the queue
 /// manages.
-#[inline]
+#[inline(always)]
 pub(crate) fn parse(
     limits: &Limits<'_>,
     hint: &mut usize,
@@ -284,9 +284,14 @@ pub(crate) fn parse(
     head: u16,
     first: Desc,
 ) -> Parsed {
-    if let Some(request) = parse_plain(limits, hint, slots, head, &first) {
-        return Parsed::Request(request);
+    match parse_plain(limits, hint, slots, head, &first) {
+        Some(request) => Parsed::Request(request),
+        None => parse_any(limits, hint, slots, head, first),
     }
+}
+
+#[inline(never)]
+fn parse_any(limits: &Limits<'_>, hint: &mut usize, slots: &mut Slots, head: u16, first: Desc) -> Parsed {
     slots.get(head).count = 0;
     let mut walk = Walk::default();
     let complete = walk_chain(limits, hint, slots, head, first, &mut walk);

@@ -110,7 +110,7 @@ impl Slots {
     }
 
     /// Appends a segment to the list of `head`; false if it is full.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn push(&mut self, head: u16, seg: Seg) -> bool {
         let count = self.get(head).count as usize;
         if count >= SEGS_MAX {
@@ -128,7 +128,7 @@ impl Slots {
     }
 
     /// The segments of `head`.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn segs(&self, head: u16) -> &[Seg] {
         // SAFETY: `push` wrote `count` entries there, and the borrow of `self` prevents another `push` while the slice
         // lives.

@@ -27,6 +27,7 @@ impl Mirror {
     }
 
     /// Handles the end of a piece's request. `reply` is `None` if the disk is gone.
+    #[inline(always)]
     pub(super) fn piece_reply(&mut self, pending: Pending, reply: Option<Reply>, out: &mut Vec<Effect>) {
         let (p, slot) = match pending.purpose {
             Purpose::Piece { piece, slot } | Purpose::Edge { piece, slot, .. } => (piece, slot),

@@ -71,7 +71,7 @@ impl Chunks {
 
 impl std::ops::Index<usize> for Chunks {
     type Output = Chunk;
-    #[inline]
+    #[inline(always)]
     fn index(&self, c: usize) -> &Chunk {
         self.count();
         &self.loaded[self.places[c]]

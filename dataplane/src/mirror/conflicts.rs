@@ -189,6 +189,7 @@ impl Conflicts {
     }
 
     /// Locks the piece's blocks and makes it runnable, or queues it if it must wait.
+    #[inline(always)]
     pub(super) fn enter(&mut self, pieces: &mut Pieces, p: u32, held: bool) {
         let piece = &pieces[p];
         let (kind, mask) = (piece.kind, blocks(piece));
@@ -225,6 +226,7 @@ impl Conflicts {
     }
 
     /// Unlocks the piece's blocks and wakes waiting pieces.
+    #[inline(always)]
     pub(super) fn leave(&mut self, pieces: &mut Pieces, p: u32, held: bool) {
         let (i, _) = self.drop_blocks(pieces, p);
         self.wake_entry(pieces, i, held);
@@ -232,7 +234,7 @@ impl Conflicts {
 
     /// Removes the piece from the lock holders of its extent and recomputes the masks of held blocks. Returns the index
     /// of the entry, and whether the piece was a holder.
-    #[inline]
+    #[inline(always)]
     fn drop_blocks(&mut self, pieces: &mut Pieces, p: u32) -> (usize, bool) {
         let i = self
             .table
@@ -269,33 +271,39 @@ impl Conflicts {
     }
 
     /// The same for the extent of entry `i`, which is removed if no piece is left in it.
-    #[inline]
+    #[inline(always)]
     fn wake_entry(&mut self, pieces: &mut Pieces, i: usize, held: bool) {
         let entry = &self.table.entries[i];
         if entry.wait_head != NIL && !held {
-            let (mut writes, mut reads) = (entry.writes, entry.reads);
-            let (mut at, mut before) = (entry.wait_head, NIL);
-            while at != NIL {
-                let next = pieces[at].next;
-                let (kind, mask) = (pieces[at].kind, blocks(&pieces[at]));
-                let stays = conflicts(writes, reads, kind, mask);
-                if kind == PieceKind::Read {
-                    reads |= mask;
-                } else {
-                    writes |= mask;
-                }
-                if stays {
-                    before = at;
-                } else {
-                    self.unlink_waiting(pieces, i, before, at);
-                    self.take_blocks(pieces, i, at);
-                }
-                at = next;
-            }
+            self.wake_waiting(pieces, i);
         }
         let entry = &self.table.entries[i];
         if entry.active == NIL && entry.wait_head == NIL {
             self.table.remove(i);
+        }
+    }
+
+    #[inline(never)]
+    fn wake_waiting(&mut self, pieces: &mut Pieces, i: usize) {
+        let entry = &self.table.entries[i];
+        let (mut writes, mut reads) = (entry.writes, entry.reads);
+        let (mut at, mut before) = (entry.wait_head, NIL);
+        while at != NIL {
+            let next = pieces[at].next;
+            let (kind, mask) = (pieces[at].kind, blocks(&pieces[at]));
+            let stays = conflicts(writes, reads, kind, mask);
+            if kind == PieceKind::Read {
+                reads |= mask;
+            } else {
+                writes |= mask;
+            }
+            if stays {
+                before = at;
+            } else {
+                self.unlink_waiting(pieces, i, before, at);
+                self.take_blocks(pieces, i, at);
+            }
+            at = next;
         }
     }
 

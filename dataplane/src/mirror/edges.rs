@@ -10,6 +10,7 @@ use super::{Effect, Mirror, OpError, OpId};
 
 impl Mirror {
     #[cold]
+    #[inline(never)]
     pub(super) fn read_edges(&mut self, p: u32, out: &mut Vec<Effect>) {
         let Some(pair) = self.edges.take(self.limits.edges) else {
             self.pieces[p].stage = Stage::EdgeWait;

@@ -15,7 +15,7 @@ impl Mirror {
         self.ended(p, error, out);
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn ended(&mut self, p: u32, error: Option<OpError>, out: &mut Vec<Effect>) {
         let (op, busy) = (self.pieces[p].op, self.pieces[p].out > 0);
         self.pieces[p].stage = Stage::Ended;
@@ -35,7 +35,7 @@ impl Mirror {
         self.maybe_done(op, out);
     }
 
-    #[inline]
+    #[inline(always)]
     fn give_piece(&mut self, p: u32) {
         let c = self.pieces[p].chunk;
         let chunk = &mut self.chunks[c as usize];
@@ -47,7 +47,7 @@ impl Mirror {
     }
 
     /// Answers the operation if none of its pieces is in flight.
-    #[inline]
+    #[inline(always)]
     pub(super) fn maybe_done(&mut self, id: u32, out: &mut Vec<Effect>) {
         let op = &mut self.ops[id as usize];
         if op.left > 0 || op.next < op.end || op.answered {

@@ -135,7 +135,7 @@ impl Mirror {
     }
 
     /// Assigns the next `seq` to a write that a replica has answered.
-    #[inline]
+    #[inline(always)]
     pub(super) fn count_write(&mut self, pending: &Pending, c: u32, slot: u8) {
         let seq = self.flushes.count_answer();
         self.disks[usize::from(pending.disk)].last_write = seq;
@@ -145,7 +145,7 @@ impl Mirror {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn count_unstable(&mut self, bytes: u64, out: &mut Vec<Effect>) {
         if self
             .flushes

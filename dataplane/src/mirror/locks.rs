@@ -8,7 +8,7 @@ use super::{Mirror, Phase};
 
 impl Mirror {
     /// Locks the piece's blocks and makes it runnable, or queues it if it must wait.
-    #[inline]
+    #[inline(always)]
     pub(super) fn enter(&mut self, p: u32) {
         let (chunk, region) = self.pieces[p].place();
         let held = self.is_held(chunk, region);
@@ -32,7 +32,7 @@ impl Mirror {
     }
 
     /// Unlocks the piece's blocks and wakes waiting pieces.
-    #[inline]
+    #[inline(always)]
     pub(super) fn leave(&mut self, p: u32) {
         let (c, region) = self.pieces[p].place();
         let chunk = &self.chunks[c as usize];

@@ -387,10 +387,40 @@ impl Mirror {
 
     /// Runs all pending work until no more progress is possible.
     fn pump(&mut self, out: &mut Vec<Effect>) {
+        self.run_pieces(out);
+        if self.has_chores() {
+            self.do_chores(out);
+        }
+        #[cfg(debug_assertions)]
+        self.audit();
+        if self.phase == Phase::Draining {
+            self.drain(out);
+        }
+    }
+
+    #[inline(always)]
+    fn run_pieces(&mut self, out: &mut Vec<Effect>) {
+        while let Some(p) = self.conflicts.next_runnable() {
+            self.run(p, out);
+        }
+    }
+
+    /// Whether any step of [`Mirror::do_chores`] has work. After most requests none has.
+    #[inline]
+    fn has_chores(&self) -> bool {
+        self.has_due()
+            || self.agenda.changed
+            || self.sync_idle_work()
+            || self.has_proposal()
+            || self.cuts.is_awaited()
+            || self.versions.quiescing
+            || !self.versions.held.is_empty()
+    }
+
+    #[inline(never)]
+    fn do_chores(&mut self, out: &mut Vec<Effect>) {
         loop {
-            while let Some(p) = self.conflicts.next_runnable() {
-                self.run(p, out);
-            }
+            self.run_pieces(out);
             self.attend(out);
             if self.agenda.changed {
                 self.agenda.changed = false;
@@ -414,11 +444,6 @@ impl Mirror {
             if !self.conflicts.has_runnable() && !self.agenda.changed && !due {
                 break;
             }
-        }
-        #[cfg(debug_assertions)]
-        self.audit();
-        if self.phase == Phase::Draining {
-            self.drain(out);
         }
     }
 

@@ -22,9 +22,14 @@ impl Mirror {
     /// continues.
     #[inline]
     pub(super) fn propose(&mut self, out: &mut Vec<Effect>) {
-        if !self.agenda.changes.is_empty() || self.sweeps.complete().is_some() {
+        if self.has_proposal() {
             self.propose_next(out);
         }
+    }
+
+    #[inline]
+    pub(super) fn has_proposal(&self) -> bool {
+        !self.agenda.changes.is_empty() || self.sweeps.complete().is_some()
     }
 
     #[cold]

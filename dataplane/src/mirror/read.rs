@@ -14,6 +14,7 @@ use super::{Effect, Mirror, OpError};
 pub(super) const FAR: u32 = 32;
 
 impl Mirror {
+    #[inline(never)]
     pub(super) fn send_read(&mut self, p: u32, out: &mut Vec<Effect>) {
         if self.pieces[p].out > 0 {
             return;

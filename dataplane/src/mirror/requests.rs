@@ -142,7 +142,7 @@ fn place(id: RequestId) -> u32 {
 
 impl Requests {
     /// Adds a request and increments the reuse counter of its entry.
-    #[inline]
+    #[inline(always)]
     pub(super) fn add(&mut self, pending: Pending) -> RequestId {
         let i = self.0.take();
         assert!(i < 1 << PLACE_BITS, "requests are bounded by the pieces");

@@ -129,6 +129,9 @@ impl Mirror {
                 self.lose_disk(usize::from(pending.disk));
                 self.over(pending, None, out);
             }
+            reply if matches!(pending.purpose, Purpose::Piece { .. }) => {
+                self.piece_reply(pending, Some(reply), out)
+            }
             reply => self.over(pending, Some(reply), out),
         }
     }

@@ -94,6 +94,7 @@ impl Mirror {
     }
 
     /// Splits further pieces off the operation, until `WINDOW` are in flight.
+    #[inline(always)]
     pub(super) fn feed(&mut self, id: u32, crcs: &[u32]) {
         let first = self.ops[id as usize].next;
         while self.ops[id as usize].left < WINDOW {
@@ -102,56 +103,63 @@ impl Mirror {
                 op.next = op.end;
                 return;
             }
-            let place: Place = self.config.geometry.piece(op.next, op.end - op.next);
-            let from = (op.next - first) as usize;
-            let begins = op.next == first;
-            op.next += u64::from(place.count);
-            op.left += 1;
-            let ends = op.next == op.end;
-            // One unaligned block is its own head and tail: the driver completes both sides from the head.
-            let single = begins && ends && place.count == 1;
-            let mut edges = 0;
-            if op.kind == OpKind::Write {
-                edges |= if begins && (op.head || single && op.tail) {
-                    HEAD
-                } else {
-                    0
-                };
-                edges |= if ends && op.tail && !single { TAIL } else { 0 };
-            }
-            let kind = match op.kind {
-                OpKind::Read => PieceKind::Read,
-                OpKind::Write => PieceKind::Write,
-                OpKind::Zero { .. } | OpKind::Discard | OpKind::Flush => PieceKind::Zero,
-            };
-            let p = self.pieces.take();
-            self.load(place.chunk);
-            let chunk = &mut self.chunks[place.chunk as usize];
-            chunk.pieces += 1;
-            if !chunk.ready {
-                // An operation now waits for the chunk, which raises its priority.
-                self.touch(place.chunk);
-            }
-            let piece = &mut self.pieces[p];
-            *piece = Piece {
-                op: id,
-                chunk: place.chunk,
-                extent: place.extent,
-                first: place.first,
-                count: place.count,
-                kind,
-                skip: (from * BLOCK) as u32,
-                edges,
-                bad: block_mask(place.first, place.count),
-                ..Piece::default()
-            };
-            if kind == PieceKind::Write {
-                let (at, n) = (usize::from(place.first), usize::from(place.count));
-                copy_crcs(&mut piece.crcs[at..at + n], &crcs[from..from + n]);
-                piece.crc = self.crc;
-            }
-            self.enter(p);
+            self.split_off(id, first, crcs);
         }
+    }
+
+    /// Starts the next piece of an operation. `crcs` begin with the block `first`.
+    #[inline(never)]
+    fn split_off(&mut self, id: u32, first: u64, crcs: &[u32]) {
+        let op = &mut self.ops[id as usize];
+        let place: Place = self.config.geometry.piece(op.next, op.end - op.next);
+        let from = (op.next - first) as usize;
+        let begins = op.next == first;
+        op.next += u64::from(place.count);
+        op.left += 1;
+        let ends = op.next == op.end;
+        // One unaligned block is its own head and tail: the driver completes both sides from the head.
+        let single = begins && ends && place.count == 1;
+        let mut edges = 0;
+        if op.kind == OpKind::Write {
+            edges |= if begins && (op.head || single && op.tail) {
+                HEAD
+            } else {
+                0
+            };
+            edges |= if ends && op.tail && !single { TAIL } else { 0 };
+        }
+        let kind = match op.kind {
+            OpKind::Read => PieceKind::Read,
+            OpKind::Write => PieceKind::Write,
+            OpKind::Zero { .. } | OpKind::Discard | OpKind::Flush => PieceKind::Zero,
+        };
+        let p = self.pieces.take();
+        self.load(place.chunk);
+        let chunk = &mut self.chunks[place.chunk as usize];
+        chunk.pieces += 1;
+        if !chunk.ready {
+            // An operation now waits for the chunk, which raises its priority.
+            self.touch(place.chunk);
+        }
+        let piece = &mut self.pieces[p];
+        *piece = Piece {
+            op: id,
+            chunk: place.chunk,
+            extent: place.extent,
+            first: place.first,
+            count: place.count,
+            kind,
+            skip: (from * BLOCK) as u32,
+            edges,
+            bad: block_mask(place.first, place.count),
+            ..Piece::default()
+        };
+        if kind == PieceKind::Write {
+            let (at, n) = (usize::from(place.first), usize::from(place.count));
+            copy_crcs(&mut piece.crcs[at..at + n], &crcs[from..from + n]);
+            piece.crc = self.crc;
+        }
+        self.enter(p);
     }
 
     /// Starts the I/O of a piece that holds its blocks.

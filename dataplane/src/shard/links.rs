@@ -220,6 +220,7 @@ impl Shard {
     }
 
     /// Sends a request to a remote disk. Returns false if no reply will follow.
+    #[inline(never)]
     pub(super) fn send_far(
         &mut self,
         tag: u64,

@@ -51,7 +51,7 @@ impl Mailboxes {
     }
 
     /// Sends a message with the next [`Mailboxes::flush`].
-    #[inline]
+    #[inline(never)]
     pub(super) fn post(&mut self, reactor: usize, message: Message) {
         self.outboxes[reactor].push_back(message);
     }

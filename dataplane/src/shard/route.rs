@@ -120,13 +120,14 @@ impl Shard {
     }
 
     /// Applies the effects of the volume's mirror, in order.
-    #[inline]
+    #[inline(always)]
     pub(super) fn apply_mirror(&mut self, index: VolumeIndex) {
         if !self.work.mirror_effects.is_empty() {
             self.apply_mirror_effects(index);
         }
     }
 
+    #[inline(never)]
     fn apply_mirror_effects(&mut self, index: VolumeIndex) {
         let mut effects = take(&mut self.work.mirror_effects);
         // Effects are large, so they are not moved.
@@ -143,33 +144,51 @@ impl Shard {
                         .finished
                         .push_back((index, op, Finish::Done { result, released }));
                 }
-                mirror::Effect::Release { op } => self.work.finished.push_back((index, op, Finish::Released)),
-                mirror::Effect::ZeroFill { data, len } => {
-                    // SAFETY: the payload is private or guest memory of an operation, which keeps it at least until its
-                    // `Done` effect. No device writes these bytes, because they are holes.
-                    let missing = unsafe { data.pieces(len as usize, |ptr, n| ptr.write_bytes(0, n)) };
-                    assert_eq!(missing, 0, "a read's memory is as long as the read");
-                }
-                mirror::Effect::Merge { op, head, tail } => self.work.merges.push((op, head, tail)),
-                mirror::Effect::Propose(ref proposal) => {
-                    let volume = self.volumes.get(index).expect("a volume with effects exists").id;
-                    self.tell(Event::Proposal(index, volume, proposal.clone()));
-                }
-                mirror::Effect::Attached { power_lost } => self.tell(Event::Attached {
-                    volume: index,
-                    power_lost,
-                }),
-                mirror::Effect::Abandon { disk } => self.abandon(index, disk),
-                mirror::Effect::NewGeneration => self.tell(Event::NewGeneration(index)),
-                mirror::Effect::Cut(version) => self.report_cut(index, version),
-                mirror::Effect::Fenced => self.tell(Event::Fenced(index)),
-                mirror::Effect::Failed => self.tell(Event::Failed(index)),
-                // `forget_volumes` sees the new phase at the next tick.
-                mirror::Effect::Detached => {}
+                _ => self.apply_rare(index, effect),
             }
         }
         effects.clear();
         self.work.mirror_effects = effects;
+        if !self.work.merges.is_empty() {
+            self.merge_edges(index);
+        }
+    }
+
+    /// Applies an effect that a plain read or write does not have.
+    #[inline(never)]
+    fn apply_rare(&mut self, index: VolumeIndex, effect: &mirror::Effect) {
+        match *effect {
+            mirror::Effect::Send { .. } | mirror::Effect::Done { .. } => {
+                unreachable!("the caller applies it")
+            }
+            mirror::Effect::Release { op } => self.work.finished.push_back((index, op, Finish::Released)),
+            mirror::Effect::ZeroFill { data, len } => {
+                // SAFETY: the payload is private or guest memory of an operation, which keeps it at least until its
+                // `Done` effect. No device writes these bytes, because they are holes.
+                let missing = unsafe { data.pieces(len as usize, |ptr, n| ptr.write_bytes(0, n)) };
+                assert_eq!(missing, 0, "a read's memory is as long as the read");
+            }
+            mirror::Effect::Merge { op, head, tail } => self.work.merges.push((op, head, tail)),
+            mirror::Effect::Propose(ref proposal) => {
+                let volume = self.volumes.get(index).expect("a volume with effects exists").id;
+                self.tell(Event::Proposal(index, volume, proposal.clone()));
+            }
+            mirror::Effect::Attached { power_lost } => self.tell(Event::Attached {
+                volume: index,
+                power_lost,
+            }),
+            mirror::Effect::Abandon { disk } => self.abandon(index, disk),
+            mirror::Effect::NewGeneration => self.tell(Event::NewGeneration(index)),
+            mirror::Effect::Cut(version) => self.report_cut(index, version),
+            mirror::Effect::Fenced => self.tell(Event::Fenced(index)),
+            mirror::Effect::Failed => self.tell(Event::Failed(index)),
+            // `forget_volumes` sees the new phase at the next tick.
+            mirror::Effect::Detached => {}
+        }
+    }
+
+    #[inline(never)]
+    fn merge_edges(&mut self, index: VolumeIndex) {
         while let Some((name, head, tail)) = self.work.merges.pop() {
             let Some(volume) = self.volumes.get_mut(index) else {
                 return;
@@ -238,6 +257,7 @@ impl Shard {
             });
     }
 
+    #[inline(never)]
     fn send(
         &mut self,
         index: VolumeIndex,
@@ -268,6 +288,7 @@ impl Shard {
     }
 
     /// Routes a request to a specific boot of a disk of this node.
+    #[inline(always)]
     pub(super) fn route(
         &mut self,
         tag: u64,
@@ -293,6 +314,7 @@ impl Shard {
     }
 
     /// Serves a request for a replica on this reactor.
+    #[inline(always)]
     pub(super) fn serve(
         &mut self,
         tag: u64,
@@ -317,7 +339,7 @@ impl Shard {
     }
 
     /// Applies the effects of a store, in order.
-    #[inline]
+    #[inline(always)]
     pub(super) fn apply_store(&mut self, disk: DiskIndex) {
         if !self.work.store_effects.is_empty() {
             self.apply_store_effects(disk);
@@ -352,24 +374,33 @@ impl Shard {
                     tag: Address::NOBODY, ..
                 } => {}
                 store::Effect::Reply { tag, ref mut reply } => self.reply(tag.0, replace(reply, Reply::Done)),
-                store::Effect::Forgot => self.tell(Event::Distrusted(disk)),
-                store::Effect::Failed(reason) => {
-                    if let Some(served) = self.local_disks.store_mut(disk) {
-                        served.fail(|| reason.to_string());
-                    }
-                }
-                store::Effect::Closed => {
-                    if let Some(served) = self.local_disks.store_mut(disk) {
-                        served.closed();
-                    }
-                }
+                _ => self.store_ended(disk, effect),
             }
         }
         effects.clear();
         self.work.store_effects = effects;
     }
 
-    #[inline]
+    #[cold]
+    #[inline(never)]
+    fn store_ended(&mut self, disk: DiskIndex, effect: &store::Effect) {
+        match *effect {
+            store::Effect::Io { .. } | store::Effect::Reply { .. } => unreachable!("the caller applies it"),
+            store::Effect::Forgot => self.tell(Event::Distrusted(disk)),
+            store::Effect::Failed(reason) => {
+                if let Some(served) = self.local_disks.store_mut(disk) {
+                    served.fail(|| reason.to_string());
+                }
+            }
+            store::Effect::Closed => {
+                if let Some(served) = self.local_disks.store_mut(disk) {
+                    served.closed();
+                }
+            }
+        }
+    }
+
+    #[inline(always)]
     pub(super) fn reply(&mut self, tag: u64, reply: Reply) {
         let address = Address::unpack(tag);
         if address.shard == self.number {
@@ -391,6 +422,7 @@ impl Shard {
 }
 
 /// The reply of a null disk.
+#[inline(never)]
 fn null_reply(up: &DiskUp, request: &Request) -> Reply {
     match request {
         Request::Seal => Reply::Sealed(Box::new(Sealed {

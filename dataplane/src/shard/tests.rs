@@ -164,6 +164,7 @@ fn store(up: &DiskUp) -> (Box<Store>, MemoryDisk) {
         boot: up.boot,
         power: up.power,
         cache_bytes: 1 << 20,
+        upgrade: true,
         ..OpenOptions::default()
     };
     let (store, _) = Store::open(&mut device, &options).unwrap();

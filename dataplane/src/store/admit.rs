@@ -54,7 +54,7 @@ impl Store {
     }
 
     /// Starts or refuses a request. Returns false if no operation is free.
-    #[inline]
+    #[inline(always)]
     pub(super) fn admit(
         &mut self,
         tag: Tag,
@@ -92,7 +92,7 @@ impl Store {
     }
 
     /// Validates a request, and returns what it works on.
-    #[inline]
+    #[inline(always)]
     fn judge(&mut self, header: &Header, request: &Request) -> Result<Claim, Status> {
         let volume = self.tables.volume(header.volume);
         let sealed = volume.map(|v| self.tables.volumes[v as usize].entry.sealed);

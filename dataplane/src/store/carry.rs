@@ -114,6 +114,7 @@ impl Carry {
 
 impl Store {
     /// Carries a write, whose new record is given. If that is not possible, the write starts again without this option.
+    #[inline(never)]
     pub(super) fn carry(
         &mut self,
         i: u32,

@@ -76,7 +76,7 @@ impl Store {
 
     /// Handles the completion of one part of a change. The change is answered when all its data and its journal block
     /// are written.
-    #[inline]
+    #[inline(always)]
     fn changed(&mut self, i: u32, out: &mut Vec<Effect>) {
         let op = &self.ops[i];
         if op.ios > 0 || op.journaling {
@@ -103,7 +103,7 @@ impl Store {
         }
     }
 
-    #[inline]
+    #[inline(never)]
     fn journal_completed(&mut self, number: u64, ok: bool, out: &mut Vec<Effect>) {
         if !ok || self.failed.is_some() {
             self.journal.failed();

@@ -76,7 +76,7 @@ pub enum Entry<'a> {
 
 impl Entry<'_> {
     /// The encoded size, in bytes.
-    #[inline]
+    #[inline(always)]
     pub fn size(&self) -> usize {
         match self {
             Entry::Record { .. } => ENTRY_HEADER + RECORD,
@@ -87,7 +87,7 @@ impl Entry<'_> {
     }
 
     /// Encodes the entry at the start of `b`.
-    #[inline]
+    #[inline(always)]
     pub fn encode(&self, b: &mut [u8]) {
         let (kind, index, chunk, extents) = match *self {
             Entry::Record {

@@ -163,7 +163,7 @@ impl Journal {
 
     /// Adds an entry to the open batch; call [`Store::make_room`] first. The entry is written once `complete` reaches
     /// the returned sequence.
-    #[inline]
+    #[inline(always)]
     pub(super) fn append(&mut self, arena: &mut Arena, entry: &Entry<'_>) -> u64 {
         let size = entry.size();
         assert!(self.used + size <= BLOCK, "the caller should have made room");

@@ -323,13 +323,21 @@ impl Store {
     }
 
     /// Starts an operation, or resumes it after a wait.
-    #[inline]
+    #[inline(always)]
     fn advance(&mut self, i: u32, out: &mut Vec<Effect>) {
+        match self.ops[i].request {
+            Some(Request::Write { .. }) => self.begin_write(i, out),
+            Some(Request::Read { .. }) => self.begin_read(i, out),
+            _ => self.advance_rare(i, out),
+        }
+    }
+
+    #[inline(never)]
+    fn advance_rare(&mut self, i: u32, out: &mut Vec<Effect>) {
         // Match in place to avoid copying the large request. Each step extracts the fields that it needs.
         match self.ops[i].request {
             None => self.advance_free(i, out),
-            Some(Request::Write { .. }) => self.begin_write(i, out),
-            Some(Request::Read { .. }) => self.begin_read(i, out),
+            Some(Request::Write { .. } | Request::Read { .. }) => unreachable!("`advance` begins it"),
             Some(Request::Zero { .. }) => self.begin_zero(i, out),
             Some(Request::Flush) => self.begin_flush(i),
             Some(Request::Confirm) => self.end(i, Reply::Done, out),
@@ -373,6 +381,13 @@ impl Store {
     /// Continues every operation that is ready, and admits requests of the backlog.
     #[inline]
     fn pump(&mut self, out: &mut Vec<Effect>) {
+        if self.ops.has_ready() || !self.backlog.is_empty() {
+            self.resume(out);
+        }
+    }
+
+    #[inline(never)]
+    fn resume(&mut self, out: &mut Vec<Effect>) {
         loop {
             if let Some(i) = self.ops.next_ready() {
                 self.advance(i, out);

@@ -503,6 +503,11 @@ impl Ops {
         self.ready = ready;
     }
 
+    #[inline]
+    pub(super) fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
     /// Takes the next ready operation.
     #[inline]
     pub(super) fn next_ready(&mut self) -> Option<u32> {

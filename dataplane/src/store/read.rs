@@ -10,7 +10,7 @@ use crate::planted::{self, Bug};
 use crate::replica::{ExtentImage, Reply, Request, Status, View};
 
 impl Store {
-    #[inline]
+    #[inline(never)]
     pub(super) fn begin_read(&mut self, i: u32, out: &mut Vec<Effect>) {
         let Some(Request::Read { span, ref view, .. }) = self.ops[i].request else {
             unreachable!()

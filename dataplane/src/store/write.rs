@@ -27,7 +27,7 @@ pub(super) enum Found<T> {
 }
 
 impl Store {
-    #[inline]
+    #[inline(never)]
     pub(super) fn begin_write(&mut self, i: u32, out: &mut Vec<Effect>) {
         let Some(Request::Write {
             span,
@@ -96,7 +96,7 @@ impl Store {
         self.write_data(i, slot, span.first, span.count, data, out);
     }
 
-    #[inline]
+    #[inline(never)]
     pub(super) fn begin_zero(&mut self, i: u32, out: &mut Vec<Effect>) {
         let Some(Request::Zero {
             span,
@@ -274,7 +274,7 @@ impl Store {
     }
 
     /// The frame of a slot's record page. Returns `None` and parks the operation if the page is not loaded yet.
-    #[inline]
+    #[inline(always)]
     pub(super) fn find_page(&mut self, i: u32, slot: u32, out: &mut Vec<Effect>) -> Option<u32> {
         let page = slot / RECORDS_PER_PAGE as u32;
         match self.cache.find(page) {

@@ -86,7 +86,7 @@ impl Lending {
     /// Borrows buffers for a window whose volume already has `used` large buffers. Returns the loan and its number of
     /// large buffers. Returns `None` if the window must wait: the pool is empty, the per-volume or total limit is
     /// reached, or other windows have waited longer.
-    #[inline]
+    #[inline(always)]
     fn take(&mut self, used: u32, from: u64, len: u32) -> Option<(Lent, u32)> {
         let left = self.pool.left().1 as u32;
         let share = ((left + self.large) / 2 / VOLUMES).max(1);
@@ -143,7 +143,7 @@ impl Lending {
 
 impl Shard {
     /// Borrows buffers for a window. Returns `None` if the window must wait.
-    #[inline]
+    #[inline(always)]
     pub(super) fn borrow(&mut self, id: u32, from: u64, len: u32) -> Option<Lent> {
         let volume = self.volumes.get_mut(self.ops.slots[id as usize].volume);
         let used = volume.as_ref().map_or(0, |volume| volume.large);
@@ -154,7 +154,7 @@ impl Shard {
         Some(lent)
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn give_back(&mut self, volume: VolumeIndex, lent: Lent) {
         let large = self.lending.uncount(&lent);
         if let Some(volume) = self.volumes.get_mut(volume) {

@@ -1,5 +1,6 @@
 //! The windows of a read, a write or a write of zeros: which memory they use, and where their bytes are copied.
 
+use crate::buffers::Lent;
 use crate::checksum;
 use crate::frontend::{Kind, Range};
 use crate::ids::BLOCK;
@@ -10,6 +11,7 @@ use super::{cover, pad};
 use crate::shard::Shard;
 
 impl Shard {
+    #[inline(never)]
     pub(super) fn read_window(&mut self, id: u32) {
         let op = &mut self.ops.slots[id as usize];
         let (at, len) = (op.at, u64::from(op.len));
@@ -27,6 +29,7 @@ impl Shard {
         self.read_blocks(id, data);
     }
 
+    #[inline(never)]
     pub(super) fn write_window(&mut self, id: u32) {
         let op = &mut self.ops.slots[id as usize];
         let (at, len) = (op.at, u64::from(op.len));
@@ -39,9 +42,8 @@ impl Shard {
         let Some(lent) = self.borrow(id, from, cover as u32) else {
             return self.wait_for_buffers(id);
         };
-        let mut guest = self.ops.slots[id as usize].guest;
-        let mut crcs = &mut self.ops.crcs[..];
         if aligned {
+            let (mut guest, mut crcs) = (self.ops.slots[id as usize].guest, &mut self.ops.crcs[..]);
             for seg in self.lending.pool.segs(&lent) {
                 let (now, rest) = crcs.split_at_mut(seg.len as usize / BLOCK);
                 // SAFETY: only this operation uses the segments, and each holds whole blocks. The guest's buffer covers
@@ -51,20 +53,7 @@ impl Shard {
                 crcs = rest;
             }
         } else {
-            // The edge blocks are completed by `merge`, so their checksums mean nothing yet.
-            let (mut skip, mut left) = (pad(at), len as usize);
-            for seg in self.lending.pool.segs(&lent) {
-                let take = left.min(seg.len as usize - skip);
-                // SAFETY: as above; `skip + take` stays inside the segment. The untouched edge bytes are old bytes of the
-                // pool, overwritten by `merge` before anybody else sees them.
-                unsafe { checksum::gather(guest, take, seg.ptr.wrapping_add(skip)) };
-                let (now, rest) = crcs.split_at_mut(seg.len as usize / BLOCK);
-                // SAFETY: the segment is fully initialised, and only this operation uses it.
-                unsafe { checksum::sums(Payload::new(std::slice::from_ref(seg)), now, self.ops.crc.mask()) };
-                guest = guest.advance(take);
-                crcs = rest;
-                (skip, left) = (0, left - take);
-            }
+            self.copy_unaligned(id, &lent);
         }
         if self.queues.poisoned(self.ops.slots[id as usize].queue) {
             // The guest's memory was truncated, and zeros were copied in its place: they must not be written.
@@ -81,8 +70,29 @@ impl Shard {
         self.submit_window(id, OpKind::Write, at, len, data, cover as usize / BLOCK);
     }
 
+    /// Copies a window that begins or ends inside a block. `merge` completes its edge blocks, so their checksums mean nothing yet.
+    #[inline(never)]
+    fn copy_unaligned(&mut self, id: u32, lent: &Lent) {
+        let op = &self.ops.slots[id as usize];
+        let (mut guest, mut crcs) = (op.guest, &mut self.ops.crcs[..]);
+        let (mut skip, mut left) = (pad(op.at), op.len as usize);
+        for seg in self.lending.pool.segs(lent) {
+            let take = left.min(seg.len as usize - skip);
+            // SAFETY: as in `write_window`; `skip + take` stays inside the segment. The untouched edge bytes are old bytes of the
+            // pool, overwritten by `merge` before anybody else sees them.
+            unsafe { checksum::gather(guest, take, seg.ptr.wrapping_add(skip)) };
+            let (now, rest) = crcs.split_at_mut(seg.len as usize / BLOCK);
+            // SAFETY: the segment is fully initialised, and only this operation uses it.
+            unsafe { checksum::sums(Payload::new(std::slice::from_ref(seg)), now, self.ops.crc.mask()) };
+            guest = guest.advance(take);
+            crcs = rest;
+            (skip, left) = (0, left - take);
+        }
+    }
+
     /// Zeroes whole blocks of a range. The parts of blocks at its ends are written with zeros, or left as they are for
     /// a discard.
+    #[inline(never)]
     pub(super) fn zero_window(&mut self, id: u32) {
         let block = BLOCK as u64;
         loop {

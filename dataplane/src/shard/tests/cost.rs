@@ -2,13 +2,15 @@
 //! after each instruction, so the count does not depend on other work or on the machine's speed.
 //!
 //! Loops with vector, checksum or prefetch instructions and the C library are not counted: their length depends on the processor.
-//! The counts are those of the test build, with its assertions.
+//! The counts are those of the test build, with its assertions. With `--release` the test only prints them, and the counts of all
+//! instructions.
 
 use std::cell::Cell;
 
-use super::served::{BATCH, Served};
+use super::served::Served;
+use crate::messages::Command;
 
-/// For each kind of request its instructions: `kind copies bytes instructions`.
+/// For each kind of request its instructions: `kind copies bytes depth instructions`.
 const COUNTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/shard/tests/cost.txt");
 /// The kinds of request, with their virtio types.
 const KINDS: [(&str, u32); 5] = [
@@ -24,8 +26,8 @@ const LOOP: u32 = 16;
 const TOLERANCE: f64 = 0.15;
 
 thread_local! {
-    /// Instructions and system calls.
-    static SEEN: Cell<(u64, u64)> = const { Cell::new((0, 0)) };
+    /// The instructions that count, system calls, and all instructions.
+    static SEEN: Cell<(u64, u64, u64)> = const { Cell::new((0, 0, 0)) };
     static SINCE_VECTOR: Cell<u32> = const { Cell::new(0) };
 }
 
@@ -46,21 +48,25 @@ extern "C" fn on_trap(_: libc::c_int, _: *mut libc::siginfo_t, context: *mut lib
     let is_vector = matches!(
         bytes,
         [0xc4 | 0xc5 | 0x62, ..]
+            // BLAKE3 uses SSE where there is no AVX-512.
+            | [0x66, 0x0f, 0x3a | 0x70 | 0xfe, _]
+            | [0x66, 0x40..=0x4f, 0x0f, 0x3a | 0x70 | 0xfe]
             | [0xf2, _, 0x0f, 0x38]
             | [0xf3, 0xa4, ..]
             | [0x0f, 0x0d | 0x18, ..]
             | [0x40..=0x4f, 0x0f, 0x0d | 0x18, _]
     );
     SINCE_VECTOR.set(if is_vector { 0 } else { SINCE_VECTOR.get() + 1 });
-    let (instructions, calls) = SEEN.get();
+    let (instructions, calls, all) = SEEN.get();
     SEEN.set((
         instructions + u64::from(is_ours && SINCE_VECTOR.get() > LOOP),
         calls + u64::from(bytes[..2] == [0x0f, 0x05]),
+        all + 1,
     ));
 }
 
-fn count(work: impl FnOnce()) -> (u64, u64) {
-    SEEN.set((0, 0));
+fn count(work: impl FnOnce()) -> (u64, u64, u64) {
+    SEEN.set((0, 0, 0));
     // SAFETY: the handler only touches cells of the trapping thread. The trap flag is set and cleared around the work.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
@@ -81,14 +87,17 @@ fn a_request_takes_its_usual_instructions_and_no_system_call() {
         let (name, numbers) = line.split_once(' ').unwrap();
         let (_, kind) = KINDS.into_iter().find(|kind| kind.0 == name).unwrap();
         let numbers: Vec<u64> = numbers.split(' ').map(|number| number.parse().unwrap()).collect();
-        let [copies, len, usual] = numbers[..] else {
+        let [copies, len, depth, usual] = numbers[..] else {
             panic!("{line}")
         };
         let mut served = Served::new(copies as u16);
+        served.scene.shard.command(Command::Upgrade);
+        served.batch = depth as u16;
         served.guest.shared.set_write_through(false);
         let mut batch = || {
             // Extents are allocated, regions marked and tables grown before the count. A flush gets something to flush.
-            for kind in [1, kind, 1] {
+            // The first writes are too large to be carried.
+            for (kind, len) in [(1, len.max(32 << 10)), (kind, len), (1, len)] {
                 served.offer_kind(kind, len as usize);
                 served.until(Served::is_answered);
             }
@@ -104,11 +113,15 @@ fn a_request_takes_its_usual_instructions_and_no_system_call() {
             assert!(served.is_answered());
             counted
         };
-        let (instructions, calls) = batch().min(batch());
-        let each = instructions / u64::from(BATCH);
+        let (instructions, calls, all) = batch().min(batch());
+        let each = instructions / depth;
+        println!(
+            "{name} {copies} {len} {depth}: {each} of {} instructions",
+            all / depth
+        );
         assert_eq!(calls, 0, "{line}");
-        is_usual &= (each as f64 / usual as f64 - 1.0).abs() <= TOLERANCE;
-        found += &format!("{name} {copies} {len} {each}\n");
+        is_usual &= !cfg!(debug_assertions) || (each as f64 / usual as f64 - 1.0).abs() <= TOLERANCE;
+        found += &format!("{name} {copies} {len} {depth} {each}\n");
     }
     assert!(
         is_usual && !found.is_empty(),

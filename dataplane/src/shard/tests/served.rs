@@ -5,13 +5,15 @@ use crate::config::Change;
 use crate::frontend::tests::BUFFER_AT;
 
 pub(super) const VOLUME: VolumeIndex = VolumeIndex(0);
-/// Requests that the guest sends at once.
+/// The usual [`Served::batch`].
 pub(super) const BATCH: u16 = 4;
 
 pub(super) struct Served {
     pub(super) scene: Scene,
     pub(super) config: VolumeConfig,
     pub(super) guest: Guest,
+    /// Requests that the guest sends at once.
+    pub(super) batch: u16,
     sent: u16,
 }
 
@@ -44,7 +46,8 @@ impl Served {
         scene
             .shard
             .command(Command::AddVolume(VOLUME, config.clone(), ups));
-        let guest = Guest::new(16, false).unwrap();
+        let guest = Guest::new(128, false).unwrap();
+        guest.shared.set_capacity(config.size);
         let queue = Box::new(guest.queue(0, false, None));
         scene.shard.command(Command::StartQueue(
             QueueKey { device: 0, index: 0 },
@@ -55,6 +58,7 @@ impl Served {
             scene,
             config,
             guest,
+            batch: BATCH,
             sent: 0,
         };
         served.offer(true, BLOCK);
@@ -69,7 +73,7 @@ impl Served {
 
     /// The same for requests of any virtio type.
     pub(super) fn offer_kind(&mut self, kind: u32, len: usize) {
-        for n in 0..BATCH {
+        for n in 0..self.batch {
             let (head, sector) = (3 * n, u64::from(n) * len.max(EXTENT) as u64 / 512);
             match kind {
                 0 | 1 => simple(&self.guest, head, kind, sector, len as u32),
@@ -83,7 +87,7 @@ impl Served {
             }
             self.guest.offer(self.sent.wrapping_add(n), head);
         }
-        self.sent += BATCH;
+        self.sent += self.batch;
         self.guest.set_avail_idx(self.sent);
     }
 
