@@ -463,3 +463,14 @@ fn polling_is_checked_before_a_disk_is_attached() {
         eprintln!("SKIPPED: no file here can be polled");
     }
 }
+
+#[test]
+fn a_thin_file_cannot_spare_all_the_room_of_its_file_system() {
+    let dir = on_disk();
+    let system = rustix::fs::statvfs(dir.path()).unwrap();
+    let room = (system.f_bavail * system.f_frsize).next_multiple_of(DISK);
+    let open = |name, size| FileBlocks::new(DiskFile::create(&dir.path().join(name), size).unwrap()).unwrap();
+    let large = open("large", room);
+    assert!(large.can_spare(DISK) && !large.can_spare(room));
+    assert!(open("small", DISK).can_spare(room), "only holes take room");
+}

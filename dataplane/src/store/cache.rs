@@ -126,6 +126,7 @@ impl Cache {
 
     /// Assigns a frame to a page that is to be loaded. `None`: all frames are dirty or loading.
     pub(super) fn assign(&mut self, page: u32) -> Option<u32> {
+        // An exhausted clock skips two rounds that would find nothing. Its hand ends where they would have left it.
         let rounds = if self.is_exhausted { 0 } else { 2 };
         for _ in 0..rounds * self.frames.len() + 1 {
             let f = self.hand;
@@ -217,10 +218,16 @@ impl Cache {
         self.frames[f as usize].dirty
     }
 
-    /// How many frames must become clean to have so many times the reserve.
+    /// Whether fewer frames are clean than the reserve.
     #[inline]
-    pub(super) fn lacks(&self, reserves: usize) -> usize {
-        (self.dirty + reserves * self.reserve).saturating_sub(self.frames.len())
+    pub(super) fn is_scarce(&self) -> bool {
+        self.dirty + self.reserve > self.frames.len()
+    }
+
+    /// How many frames a checkpoint should clean. It aims at twice the reserve, so that the next one is not due at once.
+    #[inline]
+    pub(super) fn excess(&self) -> usize {
+        (self.dirty + 2 * self.reserve).saturating_sub(self.frames.len())
     }
 
     /// Notes that the log has to get the record of a slot.

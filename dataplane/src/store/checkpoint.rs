@@ -129,14 +129,14 @@ impl Store {
     #[inline]
     pub(super) fn pace_checkpoint(&mut self, out: &mut Vec<Effect>) {
         let is_scarce = match self.log {
-            Some(_) => self.cache.lacks(1) > 0,
+            Some(_) => self.cache.is_scarce(),
             None => self.cache.dirty() * 2 > self.cache.frames(),
         };
         let due = self.journal.ring_used() * 2 > self.journal.ring()
             || is_scarce
             || self.ops.is_frame_awaited() && self.cache.dirty() + self.cache.changed_frames() > 0;
         if due && self.checkpoint.idle() {
-            self.begin_checkpoint(self.cache.lacks(2) > 0, out);
+            self.begin_checkpoint(self.cache.excess() > 0, out);
         }
     }
 
@@ -478,7 +478,7 @@ impl Store {
         // Free slots are durably zero then, too.
         self.windows.withdraw();
         self.checkpoint.last = true;
-        self.begin_checkpoint(self.cache.lacks(2) > 0, out);
+        self.begin_checkpoint(self.cache.excess() > 0, out);
         self.flush_batch(out);
     }
 }

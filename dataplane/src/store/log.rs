@@ -112,7 +112,7 @@ impl Store {
         match (is_whole, is_crowded) {
             (true, _) => dirty,
             // After an opening, the log may already have the records of most dirty pages.
-            (_, true) => self.cache.lacks(2).saturating_sub(log.frames).min(most),
+            (_, true) => self.cache.excess().saturating_sub(log.frames).min(most),
             _ => 0,
         }
     }
@@ -196,7 +196,7 @@ impl Store {
             for page in pages {
                 if let Some(frame) = self.cache.peek_loaded(page)
                     && (self.cache.is_frame_dirty(frame)
-                        || self.cache.lacks(2) == 0 && *self.arena.bytes(frame as usize, 1) != [0; BLOCK])
+                        || self.cache.excess() == 0 && *self.arena.bytes(frame as usize, 1) != [0; BLOCK])
                 {
                     self.cache.mark_dirty(frame);
                     home.push(frame);

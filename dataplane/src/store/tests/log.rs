@@ -165,9 +165,9 @@ fn a_crowded_cache_is_relieved_after_the_opening_and_loses_nothing() {
         };
         let (mut rig, report) = Rig::open_as(disk, &options);
         assert!(report.damage.is_empty(), "{:?}", report.damage);
-        crowded_openings += u32::from(rig.store.cache.lacks(1) > 0);
+        crowded_openings += u32::from(rig.store.cache.is_scarce());
         rig.ask(header(boot, 0), Request::Seal);
-        assert_eq!(rig.store.cache.lacks(1), 0);
+        assert!(!rig.store.cache.is_scarce());
         assert_has(&mut rig, boot, &versions);
         write_some(&mut rig, boot, 2_500, 1024, &mut versions);
         disk = rig.crash(&mut Rng(boot.into()));
