@@ -71,6 +71,7 @@ pub(crate) enum Command {
     Correct(VolumeIndex, VolumeId, Vec<Correction>),
     Disowned(VolumeIndex, VolumeConfig),
     Rehearse(VolumeIndex, Rehearsal),
+    Hurry(VolumeIndex),
     /// To every reactor: until when the node has its lease.
     Lease(BootTime),
     /// Finish the operations in flight, flush, and remove the volume.

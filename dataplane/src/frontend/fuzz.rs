@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use super::device::session::shared_memory;
 use super::guest::{Mapping, Region};
 use super::inflight::Log;
+use super::page_log::PageLog;
 use super::queue::{Completion, Queue, Setup};
 use super::ring::Ring;
 use super::{DeviceConfig, MemoryTable, Shared};
@@ -33,6 +34,8 @@ pub(crate) struct Guest {
     pub(crate) file: File,
     pub(crate) table: Arc<MemoryTable>,
     pub(crate) shared: Arc<Shared>,
+    /// The page log of the next queue.
+    pub(crate) pages: Option<Arc<PageLog>>,
     size: u16,
 }
 
@@ -56,6 +59,7 @@ impl Guest {
             file,
             table: Arc::new(table),
             shared: Arc::new(Shared::new(config)),
+            pages: None,
             size,
         })
     }
@@ -88,6 +92,7 @@ impl Guest {
             call,
             error: None,
             log,
+            pages: self.pages.clone(),
         })
         .expect("memory for a small queue")
     }

@@ -345,6 +345,22 @@ impl MemoryTable {
         })
     }
 
+    /// The guest address of a mapped byte.
+    pub(crate) fn guest_address(&self, byte: *const u8) -> Option<u64> {
+        self.regions.iter().find_map(|r| {
+            let offset = byte.addr().checked_sub(r.host)? as u64;
+            (offset < r.len).then(|| r.guest + offset)
+        })
+    }
+
+    /// Frees this process's page tables for the memory, so that unmapping it takes little time.
+    pub(crate) fn shed_page_tables(&self) {
+        for Region { mapping, .. } in &self.regions {
+            // SAFETY: our own mapping. It is shared, so its content stays, and the next access maps the page again.
+            unsafe { libc::madvise(mapping.base.cast(), mapping.map_len, libc::MADV_DONTNEED) };
+        }
+    }
+
     /// The file of some region was truncated while it was mapped.
     pub(crate) fn poisoned(&self) -> bool {
         self.regions.iter().any(|r| r.mapping.poisoned())

@@ -179,15 +179,6 @@ pub(crate) struct Log {
     counter: u64,
 }
 
-/// The result of recovering a queue's log.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Recovered {
-    /// The heads to resubmit, in the order in which they were taken.
-    pub(crate) heads: Vec<u16>,
-    /// The log was used before, so it determines the position in the available ring.
-    pub(crate) used_before: bool,
-}
-
 impl Log {
     /// The log of queue `index`, of `size` descriptors; `None` if the region has no room for it.
     pub(crate) fn new(region: Arc<Region>, index: u16, size: u16) -> Option<Self> {
@@ -212,8 +203,9 @@ impl Log {
         self.base + QUEUE_HEADER + ENTRY * usize::from(head)
     }
 
-    /// Brings the log up to date with `used_idx`, the used index in the ring, and lists what was in flight.
-    pub(crate) fn recover(&mut self, used_idx: u16) -> Recovered {
+    /// Brings the log up to date with `used_idx`, the used index in the ring, and lists the heads that were in flight, in
+    /// the order in which they were taken.
+    pub(crate) fn recover(&mut self, used_idx: u16) -> Vec<u16> {
         let region = &self.region;
         let logged = region.u16_at(self.base + 14);
         if region.u16_at(self.base + 8).load(Ordering::Acquire) == 0 {
@@ -224,7 +216,7 @@ impl Log {
             region
                 .u16_at(self.base + 8)
                 .store(VERSION.to_le(), Ordering::Release);
-            return Recovered::default();
+            return Vec::new();
         }
         // The last batch was published to the driver, but its entries may not have been cleared.
         let batch = used_idx.wrapping_sub(u16::from_le(logged.load(Ordering::Relaxed)));
@@ -250,10 +242,7 @@ impl Log {
             .collect();
         heads.sort_unstable();
         self.counter = heads.last().map_or(0, |&(counter, _)| counter.wrapping_add(1));
-        Recovered {
-            heads: heads.into_iter().map(|(_, head)| head).collect(),
-            used_before: true,
-        }
+        heads.into_iter().map(|(_, head)| head).collect()
     }
 
     /// Logs that `head` was taken from the available ring.

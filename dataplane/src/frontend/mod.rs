@@ -9,7 +9,7 @@
 //! Nothing that a front end sends or writes is trusted: it is copied once, then checked, then used. Errors are counted
 //! in [`Counters`] and affect only the front end's own device.
 //!
-//! Deliberately absent: packed rings, live-migration logging, postcopy, in-band notifications, virtio-blk zones, and
+//! Deliberately absent: packed rings, postcopy, in-band notifications, virtio-blk zones, and
 //! any I/O: the reactor executes each [`Request`].
 
 mod device;
@@ -17,6 +17,7 @@ mod fuzz;
 mod guest;
 mod inflight;
 mod last;
+mod page_log;
 mod queue;
 mod request;
 mod ring;
@@ -30,7 +31,7 @@ mod traffic;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-pub use device::Return;
+pub use device::{Handle, Return, SavedExport};
 #[cfg(test)]
 pub(crate) use fuzz::Guest;
 pub use fuzz::fuzz_chain;
@@ -61,7 +62,7 @@ pub const QUEUES_MAX: u16 = 64;
 pub struct DeviceId(pub u32);
 
 /// The properties that a device presents to its front end.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub struct DeviceConfig {
     /// Size, bytes; a multiple of 512. [`Export::resize`] changes it later.
     pub capacity_bytes: u64,
@@ -150,6 +151,12 @@ pub struct Shared {
     capacity: AtomicU64,
     write_back: AtomicBool,
     write_through: AtomicBool,
+    /// See [`Handle::hold`].
+    is_held: AtomicBool,
+    /// See [`Handle::set_moving`].
+    is_moving: AtomicBool,
+    /// See [`Handle::disturbances`].
+    disturbances: AtomicU64,
     /// See [`Counters`].
     pub counters: Counters,
     /// See [`Traffic`].
@@ -162,6 +169,9 @@ impl Shared {
             capacity: AtomicU64::new(config.capacity_bytes),
             write_back: AtomicBool::new(false),
             write_through: AtomicBool::new(true),
+            is_held: AtomicBool::new(false),
+            is_moving: AtomicBool::new(false),
+            disturbances: AtomicU64::new(0),
             counters: Counters::default(),
             traffic: Traffic::default(),
             serial: serial(&config.name),
@@ -192,6 +202,15 @@ impl Shared {
         self.write_back.load(Ordering::Relaxed)
     }
 
+    fn is_held(&self) -> bool {
+        self.is_held.load(Ordering::Relaxed)
+    }
+
+    /// Whether the guest goes on after its queues have stopped, so that its requests must not fail any sooner.
+    pub(crate) fn is_only_pausing(&self) -> bool {
+        self.is_held() || self.is_moving.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn set_write_back(&self, on: bool) {
         self.write_back.store(on, Ordering::Relaxed);
     }
@@ -216,4 +235,10 @@ pub trait Plane: Send + Sync {
 
     /// Reports something about the device called `name` to the operator. At most once a second for each device.
     fn report(&self, name: &str, message: &str);
+
+    /// Whether every later process that serves the devices has a page log. Cloud Hypervisor is offered one only then: it
+    /// repeats its features when it reconnects, and loses its disk if they are refused.
+    fn keeps_page_log(&self) -> bool {
+        false
+    }
 }

@@ -19,6 +19,7 @@ use std::sync::atomic::{Ordering, fence};
 
 use super::guest::MemoryTable;
 use super::inflight::{Log, Resumed, crash_point};
+use super::page_log::PageLog;
 use super::request::{IOERR, Limits, OK, Parsed, Range, Request, UNSUPP, parse};
 use super::ring::{DESC_INDIRECT, DESC_NEXT, Desc, Ring};
 use super::slots::{Slots, State};
@@ -48,7 +49,7 @@ pub(crate) struct Setup {
     pub(crate) shared: Arc<Shared>,
     pub(crate) memory: Arc<MemoryTable>,
     pub(crate) ring: Ring,
-    /// Next position in the available ring. A previously used log overrides it.
+    /// Next position in the available ring. It counts only without a log.
     pub(crate) base: u16,
     pub(crate) event_idx: bool,
     pub(crate) kick: Option<OwnedFd>,
@@ -56,6 +57,7 @@ pub(crate) struct Setup {
     /// Signalled if the queue breaks.
     pub(crate) error: Option<OwnedFd>,
     pub(crate) log: Option<Log>,
+    pub(crate) pages: Option<Arc<PageLog>>,
 }
 
 /// One virtqueue. Driven by one thread at a time.
@@ -86,6 +88,7 @@ pub struct Queue {
     /// Heads to resubmit after a reconnect, in reverse order.
     resubmit: Vec<u16>,
     log: Option<Log>,
+    pages: Option<Arc<PageLog>>,
     shared: Arc<Shared>,
     kick: Option<OwnedFd>,
     call: Option<OwnedFd>,
@@ -111,19 +114,17 @@ impl Queue {
             call,
             error,
             mut log,
+            pages,
         } = setup;
         let size = ring.size();
         let used = ring.used_idx();
         let mut slots = Slots::new(size)?;
         let (mut next_avail, mut resubmit) = (base, Vec::new());
-        if let Some(recovered) = log
-            .as_mut()
-            .map(|log| log.recover(used))
-            .filter(|r| r.used_before)
-        {
-            // Every head taken was either returned or is in the log.
-            next_avail = used.wrapping_add(recovered.heads.len() as u16);
-            resubmit = recovered.heads;
+        if let Some(log) = &mut log {
+            // Every head taken was either returned or is in the log. After a move, Cloud Hypervisor names the available
+            // index as the base, which would skip the requests that the source has not taken.
+            resubmit = log.recover(used);
+            next_avail = used.wrapping_add(resubmit.len() as u16);
             resubmit.reverse();
             shared
                 .counters
@@ -151,6 +152,7 @@ impl Queue {
             hint: 0,
             resubmit,
             log,
+            pages,
             shared,
             kick,
             call,
@@ -329,6 +331,9 @@ impl Queue {
         if self.batch.is_empty() && !self.call_owed {
             return None;
         }
+        if self.pages.is_some() {
+            self.mark_batch();
+        }
         let owed = std::mem::take(&mut self.call_owed);
         let old = self.published;
         crash_point();
@@ -357,6 +362,27 @@ impl Queue {
                 !self.ring.no_interrupt()
             };
         wanted.then(|| call.as_raw_fd())
+    }
+
+    /// Marks what the completed requests may have written. A failed read reports no bytes, so the segments count.
+    #[cold]
+    fn mark_batch(&mut self) {
+        for &head in &self.batch {
+            let slot = self.slots.get(head);
+            let (status, has_data) = (slot.status, slot.written > 1);
+            self.mark(status, 1);
+            for seg in self.slots.segs(head).iter().filter(|_| has_data) {
+                self.mark(seg.ptr, seg.len.into());
+            }
+        }
+    }
+
+    fn mark(&self, first: *const u8, len: u64) {
+        if let Some(pages) = &self.pages
+            && !pages.mark(&self.memory, first, len)
+        {
+            count(&self.shared.disturbances);
+        }
     }
 
     /// Whether a call or an error notification is pending. If so, call [`Queue::publish`], even right after a previous
@@ -494,8 +520,10 @@ impl Queue {
         self.next_avail
     }
 
-    /// Gives the eventfds back to the session.
+    /// Ends the queue, and gives the eventfds back to the session.
     pub(crate) fn into_fds(self) -> (Option<OwnedFd>, Option<OwnedFd>, Option<OwnedFd>) {
+        let (used, len) = self.ring.used_part();
+        self.mark(used, len);
         (self.kick, self.call, self.error)
     }
 }

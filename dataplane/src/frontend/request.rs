@@ -442,6 +442,7 @@ fn decide(limits: &Limits<'_>, slots: &mut Slots, head: u16, walk: &Walk) -> Par
         T_GET_ID => {
             slots.pop_byte(head);
             let written = write_id(limits.serial, slots.segs(head));
+            slots.get(head).written = written + 1;
             Parsed::Answer { status: OK, written }
         }
         kind @ (T_DISCARD | T_WRITE_ZEROES) => match copy_ranges(limits, slots, head, walk.data, kind) {

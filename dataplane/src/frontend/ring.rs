@@ -95,6 +95,11 @@ impl Ring {
         })
     }
 
+    /// The first byte and the length of the part that the device writes.
+    pub(crate) fn used_part(&self) -> (*const u8, u64) {
+        (self.used, u64::from(self.size()) * 8 + 6)
+    }
+
     /// Entries of the queue.
     #[inline]
     pub(crate) fn size(&self) -> u16 {

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 
-use super::device::Device;
+use super::device::{Device, Handle, SavedExport};
 use super::{DeviceConfig, DeviceId, Plane, QUEUE_SIZE_MAX, QUEUES_MAX, SECTOR, Shared};
 
 /// Why a device cannot be served.
@@ -57,19 +57,84 @@ impl Export {
         path: &Path,
         plane: Arc<dyn Plane>,
     ) -> Result<Self, ServeError> {
+        Export::listening(device, config, path, plane, false)
+    }
+
+    fn listening(
+        device: DeviceId,
+        config: DeviceConfig,
+        path: &Path,
+        plane: Arc<dyn Plane>,
+        is_held: bool,
+    ) -> Result<Self, ServeError> {
         check(&config)?;
-        let listener = listen(path)?;
+        let export = Export::unopened(device, config, plane, (listen(path)?, path.to_owned()), is_held);
+        let opened = export.and_then(|export| export.device.open().map(|()| export));
+        opened.map_err(|source| ServeError::Io {
+            path: path.to_owned(),
+            source,
+        })
+    }
+
+    /// Like [`Export::new`], but [held](Handle::hold) from the start.
+    ///
+    /// # Errors
+    /// The same.
+    pub fn held(
+        device: DeviceId,
+        config: DeviceConfig,
+        path: &Path,
+        plane: Arc<dyn Plane>,
+    ) -> Result<Self, ServeError> {
+        Export::listening(device, config, path, plane, true)
+    }
+
+    fn unopened(
+        device: DeviceId,
+        config: DeviceConfig,
+        plane: Arc<dyn Plane>,
+        socket: (UnixListener, PathBuf),
+        is_held: bool,
+    ) -> io::Result<Self> {
         let shared = Arc::new(Shared::new(config));
-        let device = Device::new(device, Arc::clone(&shared), plane, (listener, path.to_owned()));
+        shared.is_held.store(is_held, Ordering::Relaxed);
         Ok(Export {
+            device: Device::new(device, Arc::clone(&shared), plane, socket)?,
             shared,
-            device: device.map_err(|source| ServeError::Io {
-                path: path.to_owned(),
-                source,
-            })?,
             broken_told: AtomicU64::new(0),
             ended: false,
         })
+    }
+
+    /// Gives up the sockets of a held export for the next process, and adds its descriptors to `fds`. The front end stays
+    /// connected for as long as these are open.
+    ///
+    /// # Errors
+    /// A request is in flight, or there are too many open files. The export and `fds` are unchanged then.
+    pub fn save(&self, fds: &mut Vec<OwnedFd>) -> io::Result<SavedExport> {
+        let before = fds.len();
+        self.device.save(fds).inspect_err(|_| fds.truncate(before))
+    }
+
+    /// Continues a saved export, held.
+    ///
+    /// # Errors
+    /// A descriptor is missing, or the guest's memory cannot be mapped.
+    pub fn restore(
+        device: DeviceId,
+        saved: &SavedExport,
+        fds: &[OwnedFd],
+        plane: Arc<dyn Plane>,
+    ) -> io::Result<Self> {
+        let export = Export::unopened(device, saved.config.clone(), plane, saved.listener(fds)?, true)?;
+        export.device.restore(saved, fds)?;
+        export.device.open()?;
+        Ok(export)
+    }
+
+    /// A handle with which other threads hold and watch the export.
+    pub fn handle(&self) -> Handle {
+        Handle(Arc::clone(&self.device))
     }
 
     /// Stops serving, and does `then` when nothing is in flight any more and the socket is removed. `then` runs on a

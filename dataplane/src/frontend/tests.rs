@@ -2,6 +2,7 @@
 
 mod differential;
 mod hostile;
+mod page_log;
 mod recovery;
 mod wakeup;
 

@@ -362,6 +362,11 @@ impl Mirror {
         self.timeouts.short = short_timeouts;
     }
 
+    /// Makes the attach wait only a tenth as long for missing replicas.
+    pub fn hurry(&mut self) {
+        self.limits.attach_wait_ms /= 10;
+    }
+
     /// Detaches the volume: finishes the operations in flight, flushes the disks, then emits [`Effect::Detached`]. A
     /// hung disk may use memory even after that, until [`Mirror::is_quiet`].
     pub fn detach(&mut self, out: &mut Vec<Effect>) {

@@ -24,6 +24,11 @@ impl Plane {
         self.send(self.owner(index.0), Command::AddVolume(index, config, disks));
     }
 
+    /// Shortens the wait of a volume that was just added for replicas that it can do without, since its guest stands still.
+    pub fn hurry(&self, index: VolumeIndex) {
+        self.send(self.owner(index.0), Command::Hurry(index));
+    }
+
     /// Replaces what a drill does to a volume.
     pub fn rehearse(&self, index: VolumeIndex, rehearsal: super::Rehearsal) {
         self.send(self.owner(index.0), Command::Rehearse(index, rehearsal));

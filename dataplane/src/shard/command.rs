@@ -67,6 +67,7 @@ impl Shard {
             }),
             Command::Disowned(index, config) => self.disown(index, config),
             Command::Rehearse(index, rehearsal) => self.rehearse(index, &rehearsal),
+            Command::Hurry(index) => self.with_mirror(index, |mirror, _| mirror.hurry()),
             Command::Lease(until) => self.set_lease(until),
             Command::RemoveVolume(index, reply) => self.remove_volume(index, reply),
             Command::StartQueue(key, volume, queue) => {

@@ -48,6 +48,8 @@ struct Slot {
     /// Cancellation of the call was requested.
     cancelled: bool,
     stopping: Option<Return>,
+    /// The queue counts in [`Queues::ending`].
+    is_ending: bool,
 }
 
 /// All queues of a reactor.
@@ -64,7 +66,7 @@ pub(super) struct Queues {
     /// Slots whose watch the ring had no room for.
     unwatched: Vec<u32>,
     stopping: Vec<u32>,
-    /// How many of the stopping queues each volume has.
+    /// How many of the stopping queues each volume has, apart from those that only pause.
     ending: BTreeMap<VolumeIndex, u32>,
     taken: Vec<Request>,
 }
@@ -147,6 +149,7 @@ impl Queues {
             call_again: false,
             cancelled: false,
             stopping: None,
+            is_ending: false,
         };
         let id = self.free.pop().unwrap_or_else(|| {
             self.slots.push(None);
@@ -170,12 +173,15 @@ impl Queues {
         let slot = self.slot(id);
         let polled = std::mem::take(&mut slot.polled);
         slot.stopping = Some(back);
-        let volume = slot.volume;
+        slot.is_ending = !slot.queue.shared().is_only_pausing();
+        let (volume, is_ending) = (slot.volume, slot.is_ending);
         if polled {
             self.polled.retain(|&other| other != id);
         }
         self.stopping.push(id);
-        *self.ending.entry(volume).or_default() += 1;
+        if is_ending {
+            *self.ending.entry(volume).or_default() += 1;
+        }
     }
 
     fn tag(&self, id: u32) -> Tag {
@@ -255,7 +261,7 @@ impl Queues {
             let slot = self.slots[id as usize].take().expect("the slot holds a queue");
             self.by_key.remove(&slot.key);
             self.free.push(id);
-            if let Some(left) = self.ending.get_mut(&slot.volume) {
+            if let Some(left) = self.ending.get_mut(&slot.volume).filter(|_| slot.is_ending) {
                 *left -= 1;
                 if *left == 0 {
                     self.ending.remove(&slot.volume);

@@ -6,14 +6,15 @@
 use std::io::{self, Write};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use vhost::vhost_user::{BackendReqHandler, Error};
 
 use super::Device;
 use super::session::Session;
+use super::session::saved::{SavedSession, keep};
 use crate::frontend::last::ClosesLast;
-use crate::frontend::{Queue, count, lock};
+use crate::frontend::{count, lock};
 
 const GET_FEATURES: u32 = 1;
 const SET_FEATURES: u32 = 2;
@@ -77,14 +78,29 @@ impl Connection {
         self.over = true;
     }
 
-    /// A queue came back from its reactor.
-    pub(super) fn returned(&self, index: u16, queue: Option<Queue>) {
-        lock(&self.session).returned(index, queue);
+    pub(super) fn session(&self) -> MutexGuard<'_, Session> {
+        lock(&self.session)
     }
 
-    /// Requests all queues back from their reactors. Returns true once all have been returned.
-    pub(super) fn stop_all(&self) -> bool {
-        lock(&self.session).take_back(None)
+    /// The socket and, once a message has come, the session. `None` if the connection is about to end.
+    pub(super) fn save(&self, fds: &mut Vec<OwnedFd>) -> io::Result<Option<(usize, Option<SavedSession>)>> {
+        Ok(match &self.socket {
+            Socket::New(stream) if !self.over => Some((keep(fds, stream)?, None)),
+            Socket::Open(handler) if !self.over => Some((
+                keep(fds, handler.try_clone_connection()?)?,
+                Some(self.session().save(fds)?),
+            )),
+            _ => None,
+        })
+    }
+
+    /// Makes a new connection continue a saved session.
+    pub(super) fn restore(&mut self, saved: &SavedSession, fds: &[OwnedFd]) -> io::Result<()> {
+        if let Socket::New(stream) = std::mem::replace(&mut self.socket, Socket::Closed) {
+            self.session().restore(saved, fds)?;
+            self.socket = Socket::Open(negotiated(stream, &self.session, saved.protocol, saved.features)?);
+        }
+        Ok(())
     }
 
     /// Handles the next message if it is complete. Returns true if another one may be waiting.
@@ -207,15 +223,25 @@ fn next(fd: RawFd) -> Result<Option<Next>, Error> {
 ///
 /// A front end that starts with SET_FEATURES has already negotiated with an earlier process. QEMU does not notice a
 /// disconnect while it is not using the device (its guest is paused or has no driver), and continues as if on the old
-/// connection. All offered features therefore count as acknowledged. The vhost crate tracks only messages that it has
-/// handled, so the negotiation is replayed to it first.
+/// connection. All offered features therefore count as acknowledged.
 fn handler(stream: UnixStream, first: u32, session: &Arc<Mutex<Session>>) -> io::Result<Handler> {
     if first != SET_FEATURES {
         return Ok(BackendReqHandler::from_stream(stream, Arc::clone(session)));
     }
+    let offered = lock(session).offered_protocol().bits();
+    negotiated(stream, session, offered, 0)
+}
+
+/// The handler of a connection whose features an earlier process has negotiated. The vhost crate tracks only messages that
+/// it has handled, so the negotiation is replayed to it.
+fn negotiated(
+    stream: UnixStream,
+    session: &Arc<Mutex<Session>>,
+    protocol: u64,
+    features: u64,
+) -> io::Result<Handler> {
     let (mut ours, theirs) = UnixStream::pair()?;
     let mut handler = BackendReqHandler::from_stream(theirs, Arc::clone(session));
-    let offered = lock(session).offered_protocol().bits();
     let mut acknowledge = |code: u32, payload: &[u8]| {
         let header = [code, FLAG_VERSION, payload.len() as u32];
         ours.write_all(&header.map(u32::to_le_bytes).concat())?;
@@ -223,7 +249,8 @@ fn handler(stream: UnixStream, first: u32, session: &Arc<Mutex<Session>>) -> io:
         handler.handle_request().map_err(io::Error::other)
     };
     acknowledge(GET_FEATURES, &[])?;
-    acknowledge(SET_PROTOCOL_FEATURES, &offered.to_le_bytes())?;
+    acknowledge(SET_PROTOCOL_FEATURES, &protocol.to_le_bytes())?;
+    acknowledge(SET_FEATURES, &features.to_le_bytes())?;
     // SAFETY: both descriptors are open. The handler still owns its descriptor, which now refers to the front end's
     // connection. Nothing else holds that descriptor number.
     if unsafe { libc::dup3(stream.as_raw_fd(), handler.as_raw_fd(), libc::O_CLOEXEC) } < 0 {

@@ -4,6 +4,8 @@
 //! repeated after the queue has been returned.
 
 mod connection;
+mod handle;
+mod saved;
 pub(super) mod session;
 mod threads;
 
@@ -17,6 +19,8 @@ use std::time::{Duration, Instant};
 
 use connection::{Connection, notice};
 use crossbeam_queue::SegQueue;
+pub use handle::Handle;
+pub use saved::SavedExport;
 use threads::{Threads, Turn};
 
 use super::{DeviceId, Plane, Queue, Shared, count, lock};
@@ -68,6 +72,8 @@ struct Work {
     listener: Option<UnixListener>,
     connection: Option<Connection>,
     then: Vec<Then>,
+    /// A hold has ended, and the queues go back to their reactors once all are here.
+    is_released: bool,
 }
 
 impl Work {
@@ -100,7 +106,7 @@ pub(crate) struct Device {
 }
 
 impl Device {
-    /// Begins to serve at a listening socket.
+    /// A device that does nothing before [`Device::open`].
     pub(super) fn new(
         id: DeviceId,
         shared: Arc<Shared>,
@@ -109,8 +115,7 @@ impl Device {
     ) -> io::Result<Arc<Self>> {
         let threads = Threads::get()?;
         listener.set_nonblocking(true)?;
-        let fd = listener.as_raw_fd();
-        let device = threads.add(|number| {
+        Ok(threads.add(|number| {
             Arc::new(Device {
                 id,
                 shared,
@@ -123,6 +128,7 @@ impl Device {
                     listener: Some(listener),
                     connection: None,
                     then: Vec::new(),
+                    is_released: false,
                 }),
                 returned: SegQueue::new(),
                 connected: AtomicBool::new(false),
@@ -130,11 +136,14 @@ impl Device {
                 last_report: Mutex::new(None),
                 stopping: AtomicBool::new(false),
             })
-        });
-        threads
-            .watch(fd, device.number)
-            .inspect_err(|_| threads.forget(device.number))?;
-        Ok(device)
+        }))
+    }
+
+    /// Begins to accept front ends.
+    pub(super) fn open(&self) -> io::Result<()> {
+        let work = lock(&self.work);
+        let watch = |listener: &UnixListener| self.threads.watch(listener.as_raw_fd(), self.number);
+        work.listener.as_ref().map_or(Ok(()), watch)
     }
 
     /// Ends the device, then calls `then` on a device worker thread. `then` must not block.
@@ -143,6 +152,7 @@ impl Device {
             // Set the flag under the lock, so that a concurrent step cannot miss it.
             let mut work = lock(&self.work);
             self.stopping.store(true, Ordering::Release);
+            self.shared.is_moving.store(false, Ordering::Relaxed);
             work.then.push(then);
         }
         self.threads.due(self);
@@ -191,6 +201,12 @@ impl Device {
         }
     }
 
+    pub(crate) fn keeps_page_log(&self) -> bool {
+        lock(&self.plane)
+            .as_ref()
+            .is_some_and(|plane| plane.keeps_page_log())
+    }
+
     pub(crate) fn start_queue(&self, index: u16, queue: Queue) {
         self.with_plane(|plane| plane.start_queue(self.id, index, queue));
     }
@@ -236,8 +252,19 @@ impl Device {
         while let Some((index, queue)) = self.returned.pop() {
             // A connection stays until all its queues are back.
             if let Some(connection) = &work.connection {
-                connection.returned(index, queue);
+                connection.session().returned(index, queue);
             }
+        }
+        if work.is_released {
+            let open = work.connection.as_ref().filter(|connection| !connection.over());
+            work.is_released = open.is_some_and(|connection| {
+                let mut session = connection.session();
+                let waits = session.awaits_queue();
+                if !waits {
+                    session.go_on();
+                }
+                waits
+            });
         }
         if let Some(connection) = &mut work.connection {
             if self.stopping() {
@@ -248,9 +275,15 @@ impl Device {
             }
             // Stop the queues before closing the connection. Once the front end sees it closed, the guest may reuse its
             // memory.
-            if !connection.stop_all() {
+            let mut session = connection.session();
+            // A VMM stops reading the page log when its connection breaks.
+            if session.runs() {
+                session.disturb();
+            }
+            if !session.take_back(None) {
                 return false;
             }
+            drop(session);
             *lock(&self.back) = BackChannel::default();
             if self.stopping() {
                 // A front end that reconnects at once must be refused, or it may not try again.

@@ -4,14 +4,16 @@
 //!
 //! Invariant: when the connection ends, all queues are stopped before anything is unmapped.
 //!
-//! Deliberately absent: logging for live migration, postcopy, shared objects, device state.
+//! Deliberately absent: postcopy, shared objects, device state.
 
+pub(super) mod saved;
 mod vrings;
 
 use std::fs::File;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
 use std::sync::Arc;
 
+use saved::{LogFile, MemoryFile};
 use vhost::vhost_user::message::{
     VHOST_USER_CONFIG_OFFSET, VhostTransferStateDirection, VhostTransferStatePhase, VhostUserConfigFlags,
     VhostUserInflight, VhostUserLog, VhostUserMemoryRegion, VhostUserProtocolFeatures, VhostUserShMemConfig,
@@ -23,6 +25,7 @@ use vrings::Vring;
 use super::Device;
 use crate::frontend::guest::{Mapping, Region, is_eventfd};
 use crate::frontend::inflight::{self, Resumed};
+use crate::frontend::page_log::PageLog;
 use crate::frontend::{MemoryTable, RANGE_SECTORS_MAX, RANGES_MAX, REGIONS_MAX, SECTOR, Shared, count};
 
 const F_SEG_MAX: u64 = 1 << 2;
@@ -34,6 +37,7 @@ const F_CONFIG_WCE: u64 = 1 << 11;
 const F_MQ: u64 = 1 << 12;
 const F_DISCARD: u64 = 1 << 13;
 const F_WRITE_ZEROES: u64 = 1 << 14;
+const F_LOG_ALL: u64 = 1 << 26;
 const F_INDIRECT: u64 = 1 << 28;
 const F_EVENT_IDX: u64 = 1 << 29;
 const F_PROTOCOL: u64 = 1 << 30;
@@ -57,6 +61,12 @@ pub(crate) struct Session {
     memory: Arc<MemoryTable>,
     vrings: Vec<Vring>,
     log: Option<Arc<inflight::Region>>,
+    /// The files behind `memory` and `log`, for the next process.
+    memory_files: Vec<(MemoryFile, File)>,
+    log_file: Option<(LogFile, File)>,
+    pages: Option<Arc<PageLog>>,
+    /// The page log is offered. It is accepted in any case.
+    offers_pages: bool,
     /// The front end has used the device, so it may show its guest a configuration that it read before.
     begun: bool,
     /// The last error affects only one message, and the connection stays open.
@@ -76,6 +86,10 @@ impl Session {
             memory: Arc::default(),
             vrings: std::iter::repeat_with(Vring::default).take(queues).collect(),
             log: None,
+            memory_files: Vec::new(),
+            log_file: None,
+            pages: None,
+            offers_pages: device.keeps_page_log(),
             begun: false,
             tolerable: false,
         }
@@ -99,7 +113,13 @@ impl Session {
     /// SET_OWNER, so withholding this one until then makes it send its whole memory table.
     pub(crate) fn offered_protocol(&self) -> VhostUserProtocolFeatures {
         use VhostUserProtocolFeatures as P;
-        let always = P::MQ | P::CONFIG | P::REPLY_ACK | P::INFLIGHT_SHMFD | P::RESET_DEVICE | P::BACKEND_REQ;
+        let always = P::MQ
+            | P::CONFIG
+            | P::REPLY_ACK
+            | P::INFLIGHT_SHMFD
+            | P::RESET_DEVICE
+            | P::BACKEND_REQ
+            | P::LOG_SHMFD;
         match self.owned {
             true => always | P::CONFIGURE_MEM_SLOTS,
             false => always,
@@ -114,7 +134,7 @@ impl Session {
         } else {
             F_DISCARD | F_WRITE_ZEROES
         };
-        always | writes | F_INDIRECT | F_EVENT_IDX | F_PROTOCOL | F_VERSION_1
+        always | writes | F_LOG_ALL | F_INDIRECT | F_EVENT_IDX | F_PROTOCOL | F_VERSION_1
     }
 
     /// The device's configuration space (virtio 1.2, 5.2.4).
@@ -144,9 +164,9 @@ impl Session {
     }
 
     /// Maps `region`, and returns a copy of `table` that includes it.
-    fn map(&self, table: &MemoryTable, region: &VhostUserMemoryRegion, file: &File) -> Result<MemoryTable> {
-        let (offset, len) = (region.mmap_offset, region.memory_size);
-        let mapping = Mapping::new(file, offset, len, table.mapped_bytes());
+    fn map(&mut self, table: &MemoryTable, region: MemoryFile, file: File) -> Result<MemoryTable> {
+        let mapping = Mapping::new(&file, region.offset, region.len, table.mapped_bytes());
+        self.memory_files.push((region, file));
         if mapping.as_ref().is_ok_and(Mapping::on_disk) {
             self.device.report(
                 "its guest's memory is a file on a disk: when a page of it has to be read, other volumes may wait, too. \
@@ -154,7 +174,7 @@ impl Session {
             );
         }
         mapping
-            .and_then(|mapping| table.with(Region::new(region.guest_phys_addr, region.user_addr, mapping)))
+            .and_then(|mapping| table.with(Region::new(region.guest, region.user, mapping)))
             .map_err(|why| self.refuse(why))
     }
 
@@ -171,11 +191,33 @@ impl Session {
     fn reset(&mut self) {
         self.stop_all();
         self.vrings.fill_with(Vring::default);
-        self.log = None;
+        (self.log, self.log_file) = (None, None);
         self.features = 0;
         // Keep the cache mode: after a reset, a front end may still show the guest the mode that it chose. A guest that
         // does not flush needs every write to be durable, while an unneeded flush only costs time.
         self.update_write_through();
+    }
+
+    /// Spoils the move that may be in progress. A client that cannot log, such as that of a CD-ROM, has no guest memory.
+    pub(crate) fn disturb(&self) {
+        if self.protocol & VhostUserProtocolFeatures::LOG_SHMFD.bits() != 0 {
+            count(&self.shared.disturbances);
+        }
+    }
+
+    /// Whether the guest was attached to other contents, so that its requests fail.
+    pub(crate) fn is_foreign(&self) -> bool {
+        self.log
+            .as_ref()
+            .is_some_and(|log| log.resumed() == Resumed::Foreign)
+    }
+
+    pub(crate) fn has_begun(&self) -> bool {
+        self.begun
+    }
+
+    pub(crate) fn memory(&self) -> Arc<MemoryTable> {
+        Arc::clone(&self.memory)
     }
 
     fn update_write_through(&self) {
@@ -201,7 +243,7 @@ impl VhostUserBackendReqHandlerMut for Session {
     }
 
     fn get_features(&mut self) -> Result<u64> {
-        Ok(self.offered())
+        Ok(self.offered() & !if self.offers_pages { 0 } else { F_LOG_ALL })
     }
 
     fn set_features(&mut self, features: u64) -> Result<()> {
@@ -224,9 +266,10 @@ impl VhostUserBackendReqHandlerMut for Session {
         // refused, the connection ends anyway.
         self.stop_all();
         self.memory = Arc::default();
+        self.memory_files.clear();
         let mut table = MemoryTable::default();
-        for (region, file) in regions.iter().zip(&files) {
-            table = self.map(&table, region, file)?;
+        for (region, file) in regions.iter().zip(files) {
+            table = self.map(&table, region.into(), file)?;
         }
         self.swap_memory(table);
         Ok(None)
@@ -256,8 +299,9 @@ impl VhostUserBackendReqHandlerMut for Session {
         available: u64,
         _log: u64,
     ) -> Result<()> {
-        if !flags.is_empty() {
-            return Err(self.refuse("dirty logging is not supported"));
+        // Both VMMs end the logging with this message for each queue. Cloud Hypervisor may leave the feature on.
+        if flags.is_empty() {
+            self.pages = None;
         }
         self.vring(index)?;
         let at = index as usize;
@@ -294,6 +338,8 @@ impl VhostUserBackendReqHandlerMut for Session {
         let vring = &mut self.vrings[usize::from(index)];
         vring.kick = fd;
         vring.kicked = true;
+        // QEMU starts a queue before it sends the page log for it.
+        self.disturb();
         self.start(index.into())
     }
 
@@ -312,7 +358,11 @@ impl VhostUserBackendReqHandlerMut for Session {
     }
 
     fn get_protocol_features(&mut self) -> Result<VhostUserProtocolFeatures> {
-        Ok(self.offered_protocol())
+        // Only QEMU asks this early, and it negotiates anew with each process.
+        self.offers_pages |= !self.owned;
+        let mut offered = self.offered_protocol();
+        offered.set(VhostUserProtocolFeatures::LOG_SHMFD, self.offers_pages);
+        Ok(offered)
     }
 
     fn set_protocol_features(&mut self, features: u64) -> Result<()> {
@@ -343,7 +393,8 @@ impl VhostUserBackendReqHandlerMut for Session {
             true => ((offset - VHOST_USER_CONFIG_OFFSET) as usize, size as usize),
             false => (offset as usize, size as usize),
         };
-        if !self.begun && (from..from.saturating_add(len)).contains(&CONFIG_WCE_AT) {
+        if !self.begun && !self.shared.is_held() && (from..from.saturating_add(len)).contains(&CONFIG_WCE_AT)
+        {
             // A newly started VMM reads the cache mode before its guest runs, and gets write-back, as after power-on. A
             // reconnecting VMM does not read it: its guest keeps the mode that it chose, perhaps with an earlier
             // process. Unless the log records that mode, every write is flushed.
@@ -374,6 +425,7 @@ impl VhostUserBackendReqHandlerMut for Session {
             return Err(self.refuse("only the cache mode (0 or 1) of the configuration can be changed"));
         }
         self.shared.set_write_back(wce == 1);
+        self.disturb();
         if let Some(log) = &self.log {
             log.set_write_through(wce == 0);
         }
@@ -406,7 +458,7 @@ impl VhostUserBackendReqHandlerMut for Session {
         if queues == 0 || queues > config.queues_max || size == 0 || size > config.queue_size_max {
             return Err(self.refuse(format_args!("an in-flight region for {queues} queues of {size}")));
         }
-        if self.vrings.iter().any(|vring| vring.running) {
+        if self.runs() {
             return Err(self.refuse("an in-flight region while a queue is running"));
         }
         // Map only the bytes that the log needs, whatever size the front end claims.
@@ -432,6 +484,7 @@ impl VhostUserBackendReqHandlerMut for Session {
         }
         self.begun = true;
         self.log = Some(Arc::new(region));
+        self.log_file = Some((given.into(), file));
         Ok(())
     }
 
@@ -445,7 +498,7 @@ impl VhostUserBackendReqHandlerMut for Session {
         file: File,
         _postcopy: Option<bool>,
     ) -> Result<Option<u64>> {
-        let table = self.map(&self.memory, region, &file)?;
+        let table = self.map(&Arc::clone(&self.memory), (&**region).into(), file)?;
         self.swap_memory(table);
         Ok(None)
     }
@@ -455,6 +508,8 @@ impl VhostUserBackendReqHandlerMut for Session {
             .memory
             .without(region.guest_phys_addr, region.memory_size)
             .map_err(|why| self.refuse(why))?;
+        let guest = region.guest_phys_addr;
+        self.memory_files.retain(|(kept, _)| kept.guest != guest);
         self.swap_memory(table);
         Ok(())
     }
@@ -476,8 +531,14 @@ impl VhostUserBackendReqHandlerMut for Session {
         Err(Error::InvalidOperation("no shared memory regions"))
     }
 
-    fn set_log_base(&mut self, _log: &VhostUserLog, _file: File) -> Result<()> {
-        Err(Error::InvalidOperation("dirty logging is not supported"))
+    fn set_log_base(&mut self, log: &VhostUserLog, file: File) -> Result<()> {
+        // QEMU aborts if this is refused.
+        let mapping = Mapping::new(&file, log.mmap_offset, log.mmap_size, self.memory.mapped_bytes());
+        self.pages = mapping.ok().map(|mapping| Arc::new(PageLog(mapping)));
+        if self.pages.is_none() {
+            self.disturb();
+        }
+        Ok(())
     }
 }
 

@@ -4,7 +4,7 @@
 //! requests the queue back; afterwards it is handed to the reactor again. This module therefore never blocks on I/O.
 //!
 //! Invariants: a queue runs only while its rings resolve in the present memory table; memory and eventfds change only
-//! while the queue is stopped.
+//! while the queue is stopped; no reactor gets a queue of a held device.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -19,6 +19,7 @@ use crate::frontend::ring::Ring;
 
 // Messages that affect running queues.
 const SET_MEM_TABLE: u32 = 5;
+const SET_LOG_BASE: u32 = 6;
 const SET_VRING_ADDR: u32 = 9;
 const GET_VRING_BASE: u32 = 11;
 const SET_VRING_KICK: u32 = 12;
@@ -88,6 +89,21 @@ impl Session {
         here
     }
 
+    /// Whether the front end has started a queue, and not stopped it.
+    pub(crate) fn runs(&self) -> bool {
+        self.vrings.iter().any(|vring| vring.running)
+    }
+
+    /// Whether a queue is on its way back.
+    pub(crate) fn awaits_queue(&self) -> bool {
+        self.vrings.iter().any(|vring| vring.at == Place::Returning)
+    }
+
+    /// Whether no reactor has a queue.
+    pub(crate) fn is_still(&self) -> bool {
+        self.vrings.iter().all(|vring| vring.at == Place::Here)
+    }
+
     /// Accepts a queue that a reactor has returned. `None` means that the reactor has ended.
     pub(crate) fn returned(&mut self, index: u16, queue: Option<Queue>) {
         let vring = &mut self.vrings[usize::from(index)];
@@ -105,7 +121,7 @@ impl Session {
             SET_VRING_ADDR | GET_VRING_BASE | SET_VRING_ENABLE => queue,
             // Only the low 8 bits are the queue's index.
             SET_VRING_KICK | SET_VRING_CALL | SET_VRING_ERR => queue.map(|queue| queue & 0xff),
-            SET_MEM_TABLE | ADD_MEM_REG | REM_MEM_REG | RESET_DEVICE => None,
+            SET_MEM_TABLE | SET_LOG_BASE | ADD_MEM_REG | REM_MEM_REG | RESET_DEVICE => None,
             _ => return true,
         };
         self.take_back(one.map(|index| index as usize))
@@ -161,7 +177,7 @@ impl Session {
         Ok(())
     }
 
-    /// Gives the queue to its reactor.
+    /// Gives the queue to its reactor, unless the device is held.
     fn hand_over(&mut self, index: usize, [desc, avail, used]: [u64; 3]) -> Result<()> {
         let vring = &self.vrings[index];
         let Some(ring) = Ring::new(&self.memory, vring.size, desc, avail, used) else {
@@ -180,6 +196,9 @@ impl Session {
                 log => log,
             },
         };
+        if self.shared.is_held() {
+            return Ok(());
+        }
         let vring = &mut self.vrings[index];
         let queue = Queue::new(Setup {
             shared: Arc::clone(&self.shared),
@@ -191,6 +210,7 @@ impl Session {
             call: vring.call.take(),
             error: vring.error.take(),
             log,
+            pages: self.pages.clone(),
         })
         .map_err(Error::ReqHandlerError)?;
         vring.at = Place::Away;
@@ -204,6 +224,10 @@ impl Session {
         self.memory = Arc::new(memory);
         // Try all queues, including those whose rings were unmapped earlier. A front end may remove a region and add it
         // again in two messages, without restarting the queues.
+        self.start_all();
+    }
+
+    pub(super) fn start_all(&mut self) {
         for index in 0..self.vrings.len() {
             // Refusals are reported; the front end may give the queue new rings.
             let _ = self.start(index);
