@@ -49,6 +49,7 @@ fn cluster(volumes: usize) -> State {
             domain: format!("n{node}"),
             memory: 0,
             incarnation: 1,
+            witness: false,
         };
         apply(&mut state, &add);
     }

@@ -31,6 +31,7 @@ pub(crate) fn node_setup(name: &str, listen: &str, disks: &[&str]) -> NodeSetup 
         disks: disks.iter().map(|&disk| disk.into()).collect(),
         faults: false,
         out_after: Duration::from_secs(600),
+        witness: false,
     }
 }
 
@@ -58,6 +59,7 @@ pub(crate) fn raft_options(dir: PathBuf, name: &str, addresses: Vec<String>, tok
         knows: unibody_state::FORMAT,
         gate: None,
         pace: None,
+        witness: false,
     }
 }
 

@@ -5,7 +5,7 @@
 //! * `alone`: the flags and the control socket of a node by itself
 //! * `cluster`: a node of a cluster, and the leader; `api`: its HTTP API; `network`: the taps, bridges and fencing of its VMs
 //! * `snapshots`, `backups`, `verify`, `copies`: requests and background work that both kinds of node have
-//! * `address`: addresses as people write them; `durable`, `envelope`: files
+//! * `address`: addresses as people write them; `durable`, `envelope`: files; `stream`: opens a stream at a node
 
 pub mod address;
 mod agent;
@@ -27,6 +27,7 @@ mod size;
 pub mod snapshots;
 mod spawn;
 pub mod state_store;
+mod stream;
 pub mod verify;
 
 #[cfg(test)]

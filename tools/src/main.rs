@@ -59,7 +59,7 @@ enum Command {
     Top(top::TopArgs),
     /// List what happened in the cluster: lost nodes, failed disks, moved VMs, requests.
     Events(events::EventsArgs),
-    /// Show and change the settings of the cluster.
+    /// Show and change the settings of the cluster, ask its balancer, or upgrade it.
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
     /// Format, check, list, add, fail, return and replace disks.

@@ -10,7 +10,7 @@ use std::future::Future;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cloud_hypervisor_client::apis::{DefaultApi, Error as ApiError};
 use cloud_hypervisor_client::models::{
@@ -22,7 +22,7 @@ use cloud_hypervisor_client::{SocketBasedApiClient, socket_based_api_client};
 use crate::accel::{KvmSigns, open_kvm};
 use crate::binary::Binary;
 use crate::lifecycle::{self, Launch};
-use crate::process::{POLL, Process};
+use crate::process::Process;
 use crate::runtime::{RuntimeRoot, VmDir};
 use crate::spec::{Accelerator, Layout, Slot};
 use crate::{
@@ -104,6 +104,11 @@ impl Vmm for CloudHypervisor {
                 "accelerator = \"tcg\" asks for emulation, which it does not have; run this VM under qemu, or use \"auto\"",
             ));
         }
+        if spec.cpu_model().is_some() {
+            return Err(unsupported(
+                "it has no processor models; run this VM under qemu, or remove its `cpu`",
+            ));
+        }
         if !spec.cdroms.is_empty() {
             return Err(unsupported(
                 "it has no CD-ROM drive; run this VM under qemu, or remove its `cdroms`",
@@ -120,18 +125,7 @@ impl Vmm for CloudHypervisor {
         let signs = KvmSigns::read();
         let dir = self.root.vm(&spec.name);
         let config = config(spec, firmware(spec)?, &dir);
-        let mut command = command(&BINARY.find()?, spec.serial_log.as_deref());
-        command
-            .arg("--api-socket")
-            .arg(format!("path={}", dir.api_socket().display()));
-        let launch = Launch {
-            dir: &dir,
-            kind: KIND,
-            spec,
-            accel: Accel::Kvm,
-        };
-        let process = launch.run(&mut command, |process| {
-            wait_for_api(&dir, process)?;
+        let process = launch(&dir, spec, None, |_| {
             let api = Api::new(&dir)?;
             api.call("vm.create", |client| client.create_vm(config))?;
             api.call("vm.boot", |client| client.boot_vm())
@@ -209,15 +203,15 @@ impl Vmm for CloudHypervisor {
 }
 
 /// The API of one running VMM.
-struct Api<'a> {
+pub(crate) struct Api<'a> {
     dir: &'a VmDir,
     client: SocketBasedApiClient,
     runtime: tokio::runtime::Runtime,
-    timeout: Duration,
+    pub(crate) timeout: Duration,
 }
 
 impl<'a> Api<'a> {
-    fn new(dir: &'a VmDir) -> Result<Self, VmmError> {
+    pub(crate) fn new(dir: &'a VmDir) -> Result<Self, VmmError> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -230,7 +224,7 @@ impl<'a> Api<'a> {
         })
     }
 
-    fn call<T, F>(
+    pub(crate) fn call<T, F>(
         &self,
         request: &'static str,
         make: impl FnOnce(&SocketBasedApiClient) -> F,
@@ -260,7 +254,7 @@ impl<'a> Api<'a> {
         }
     }
 
-    fn phase(&self) -> Result<Phase, VmmError> {
+    pub(crate) fn phase(&self) -> Result<Phase, VmmError> {
         match self.call("vm.info", |client| client.vm_info_get()) {
             Ok(info) => Ok(match info.state {
                 VmState::Created => Phase::Starting,
@@ -361,15 +355,29 @@ fn slow(signs: &KvmSigns) -> Option<String> {
     (!signs.processor).then(|| text.to_owned())
 }
 
-fn wait_for_api(dir: &VmDir, process: &Process) -> Result<(), VmmError> {
-    let deadline = Instant::now() + START_TIMEOUT;
-    loop {
-        match UnixStream::connect(dir.api_socket()) {
-            Ok(_) => return Ok(()),
-            Err(_) if process.is_alive() && Instant::now() < deadline => std::thread::sleep(POLL),
-            Err(error) => return Err(VmmError::io("connecting to the API", dir.api_socket())(error)),
-        }
-    }
+/// Starts a VMM, and calls `bring_up` when its API answers.
+pub(crate) fn launch(
+    dir: &VmDir,
+    spec: &VmSpec,
+    seed: Option<&[u8]>,
+    bring_up: impl FnOnce(&Process) -> Result<(), VmmError>,
+) -> Result<Process, VmmError> {
+    let mut command = command(&BINARY.find()?, spec.serial_log.as_deref());
+    command
+        .arg("--api-socket")
+        .arg(format!("path={}", dir.api_socket().display()));
+    let launch = Launch {
+        dir,
+        kind: KIND,
+        spec,
+        accel: Accel::Kvm,
+        seed,
+    };
+    launch.run(&mut command, |process| {
+        let connected = process.retry(START_TIMEOUT, || UnixStream::connect(dir.api_socket()));
+        connected.map_err(VmmError::io("connecting to the API", dir.api_socket()))?;
+        bring_up(process)
+    })
 }
 
 fn device_id(volume: &str) -> String {
@@ -400,7 +408,7 @@ fn disk(volume: &VolumeSpec, pci_device_id: Option<u8>) -> DiskConfig {
 }
 
 /// The firmware that boots the VM, if the VM has no kernel.
-fn firmware(spec: &VmSpec) -> Result<Option<&Path>, VmmError> {
+pub(crate) fn firmware(spec: &VmSpec) -> Result<Option<&Path>, VmmError> {
     match &spec.boot.firmware {
         Some(firmware) => Ok(firmware.cloud_hypervisor.as_deref()),
         None if spec.boot.kernel.is_some() => Ok(None),
@@ -415,7 +423,7 @@ fn firmware(spec: &VmSpec) -> Result<Option<&Path>, VmmError> {
     }
 }
 
-fn config(spec: &VmSpec, firmware: Option<&Path>, dir: &VmDir) -> VmConfig {
+pub(crate) fn config(spec: &VmSpec, firmware: Option<&Path>, dir: &VmDir) -> VmConfig {
     let vcpus = i32::try_from(spec.vcpus).unwrap_or(i32::MAX);
     let mut memory = MemoryConfig::new(i64::try_from(spec.memory.0).unwrap_or(i64::MAX));
     memory.shared = Some(true);

@@ -103,6 +103,9 @@ pub enum VmmError {
         /// The timeout.
         seconds: u64,
     },
+    /// A move has failed, or is not possible.
+    #[error("{0}")]
+    Move(String),
     /// The wait for a guest was cancelled.
     #[error("cancelled, because the VM is being ended")]
     Cancelled,

@@ -7,8 +7,8 @@
 //! Invariants: under one runtime root, at most one process runs a VM. If the machine lacks something that the VM needs, the
 //! start is refused with the reason. If there is a slower way, it is used, and the user is told ([`Started::notices`]).
 //!
-//! Not done here: supervision and restart, which are the control plane's work, and live migration. The adapters know
-//! only the sockets of volumes.
+//! Not done here: supervision and restart, which are the control plane's work, and the decision where a guest goes on after its [`migration`].
+//! The adapters know only the sockets of volumes.
 
 mod accel;
 mod backend;
@@ -19,6 +19,7 @@ pub mod guest;
 mod lifecycle;
 mod lines;
 mod lost;
+pub mod migration;
 mod process;
 mod qemu;
 mod qemu_arguments;

@@ -24,6 +24,8 @@ pub(crate) struct Launch<'a> {
     pub(crate) kind: VmmKind,
     pub(crate) spec: &'a VmSpec,
     pub(crate) accel: Accel,
+    /// The disk for cloud-init of a guest that has been running.
+    pub(crate) seed: Option<&'a [u8]>,
 }
 
 impl Launch<'_> {
@@ -58,7 +60,8 @@ impl Launch<'_> {
             Err(error) => {
                 let died = !process.is_alive();
                 let killed = kill_and_wait(&self.spec.name, &process);
-                if died {
+                // Cloud Hypervisor is killed after a failed copy, whose error says more.
+                if died && !(self.kind == VmmKind::CloudHypervisor && matches!(error, VmmError::Move(_))) {
                     return Err(VmmError::StartFailed {
                         kind: self.kind,
                         log: self.dir.log(),
@@ -75,7 +78,8 @@ impl Launch<'_> {
     fn write_files(&self) -> Result<(), VmmError> {
         let (seed, variables) = (self.dir.seed(), self.dir.uefi_variables());
         if let Some(cloud_init) = &self.spec.cloud_init {
-            let disk = cloud_init.disk(&self.spec.name, &self.spec.networks);
+            let made = || cloud_init.disk(&self.spec.name, &self.spec.networks);
+            let disk = self.seed.map_or_else(made, |seed| Ok(seed.to_vec()));
             let written = disk.and_then(|disk| write_private(&seed, &disk));
             written.map_err(VmmError::io("writing the disk for cloud-init", seed))?;
         }
@@ -320,6 +324,7 @@ mod tests {
             kind: VmmKind::Qemu,
             spec: &VmSpec::parse(&spec).unwrap(),
             accel: Accel::Tcg,
+            seed: None,
         };
         launch.run(command, bring_up)
     }

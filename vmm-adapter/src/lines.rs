@@ -3,7 +3,8 @@
 use toml::de::{DeTable, DeValue};
 
 /// The only keys of a specification whose values are lists.
-const LISTS: [&str; 6] = [
+const LISTS: [&str; 7] = [
+    "nodes",
     "volumes",
     "cdroms",
     "publish",

@@ -74,6 +74,21 @@ impl Process {
         }
     }
 
+    /// Repeats a call until it succeeds, the process has ended, or the time is over.
+    pub(crate) fn retry<T, E>(
+        &self,
+        timeout: Duration,
+        mut call: impl FnMut() -> Result<T, E>,
+    ) -> Result<T, E> {
+        let deadline = Instant::now() + timeout;
+        loop {
+            match call() {
+                Err(_) if self.is_alive() && Instant::now() < deadline => std::thread::sleep(POLL),
+                outcome => return outcome,
+            }
+        }
+    }
+
     /// Waits until the process has ended. Returns false if the timeout ends first.
     pub(crate) fn wait(&self, timeout: Timeout<'_>) -> bool {
         let deadline = timeout.deadline();

@@ -21,13 +21,13 @@ use crate::binary::Binary;
 use crate::lifecycle::{self, Launch};
 use crate::process::{POLL, Process};
 use crate::qemu_arguments::{
-    SPARE_PORTS, arguments, cdrom_id, chardev_id, device_id, last_port, parse_version, reconnect,
+    Hardware, SPARE_PORTS, arguments, cdrom_id, chardev_id, device_id, last_port, parse_version, reconnect,
 };
 use crate::runtime::{RuntimeRoot, VmDir};
 use crate::spec::Accelerator;
 use crate::{
-    Phase, Probe, Started, Stopped, Timeout, VmSpec, VmStatus, Vmm, VmmError, VmmKind, VolumeSpec, backend,
-    uefi,
+    Accel, Phase, Probe, Started, Stopped, Timeout, VmSpec, VmStatus, Vmm, VmmError, VmmKind, VolumeSpec,
+    backend, uefi,
 };
 
 const KIND: VmmKind = VmmKind::Qemu;
@@ -55,10 +55,10 @@ pub struct Qemu {
 type Stream = qapi::Stream<std::io::BufReader<UnixStream>, UnixStream>;
 
 /// One connection to a running QEMU.
-struct Monitor<'a> {
+pub(crate) struct Monitor<'a> {
     dir: &'a VmDir,
-    qmp: qapi::Qmp<Stream>,
-    version: (i64, i64),
+    pub(crate) qmp: qapi::Qmp<Stream>,
+    pub(crate) version: (i64, i64),
 }
 
 impl Qemu {
@@ -108,20 +108,18 @@ impl Vmm for Qemu {
 
     fn start(&self, spec: &VmSpec) -> Result<Started, VmmError> {
         spec.check()?;
-        let binary = BINARY.find()?;
-        let version = parse_version(&BINARY.version(&binary)?);
+        BINARY.find()?;
         let (accel, notice) = KvmSigns::read()
             .choose(spec.accelerator)
             .map_err(|problem| VmmError::Unsupported { kind: KIND, problem })?;
         let dir = self.root.vm(&spec.name);
-        let mut command = Command::new(&binary);
-        let firmware = spec.boot.uefi.then(uefi::find).transpose()?;
-        command.args(arguments(spec, accel, &dir, firmware.as_ref(), version));
+        let (mut command, _) = command(spec, accel, &dir, None)?;
         let launch = Launch {
             dir: &dir,
             kind: KIND,
             spec,
             accel,
+            seed: None,
         };
         let process = launch.run(&mut command, |process| wait_until_running(&dir, process))?;
         Ok(Started {
@@ -191,8 +189,23 @@ impl Vmm for Qemu {
     }
 }
 
+/// The command that runs a VM, and QEMU's version.
+pub(crate) fn command(
+    spec: &VmSpec,
+    accel: Accel,
+    dir: &VmDir,
+    running: Option<&Hardware>,
+) -> Result<(Command, (i64, i64)), VmmError> {
+    let binary = BINARY.find()?;
+    let version = parse_version(&BINARY.version(&binary)?);
+    let firmware = spec.boot.uefi.then(uefi::find).transpose()?;
+    let mut command = Command::new(&binary);
+    command.args(arguments(spec, accel, dir, firmware.as_ref(), version, running));
+    Ok((command, version))
+}
+
 impl<'a> Monitor<'a> {
-    fn connect(dir: &'a VmDir) -> Result<Self, VmmError> {
+    pub(crate) fn connect(dir: &'a VmDir) -> Result<Self, VmmError> {
         let socket = dir.api_socket();
         let stream = backend::connect(&socket, ANSWER_TIMEOUT)
             .map_err(|error| failure(dir, "the connection", error.into()))?;
@@ -236,7 +249,7 @@ impl<'a> Monitor<'a> {
 
     /// Resumes a paused guest after all its volumes are connected. If one is not, QEMU fails to start its device and never tries
     /// again.
-    fn resume(&mut self) -> Result<(), VmmError> {
+    pub(crate) fn resume(&mut self) -> Result<(), VmmError> {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         while let Some(volume) = self.disconnected()? {
             if Instant::now() >= deadline {
@@ -250,7 +263,7 @@ impl<'a> Monitor<'a> {
     }
 
     /// The name of a volume that is not connected to its data plane, if there is one.
-    fn disconnected(&mut self) -> Result<Option<String>, VmmError> {
+    pub(crate) fn disconnected(&mut self) -> Result<Option<String>, VmmError> {
         let chardevs = self.execute("query-chardev", &qmp::query_chardev {})?;
         let mut disconnected = chardevs
             .iter()
@@ -259,7 +272,7 @@ impl<'a> Monitor<'a> {
     }
 
     /// The ids of all devices that have one: volumes, root ports and the disk for cloud-init.
-    fn devices(&mut self) -> Result<Vec<String>, VmmError> {
+    pub(crate) fn devices(&mut self) -> Result<Vec<String>, VmmError> {
         let list = self.execute(
             "qom-list",
             &qmp::qom_list {

@@ -1,9 +1,12 @@
 //! Builds QEMU's command line from a specification, and the ids of devices, which later QMP requests use, too.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
+use serde::{Deserialize, Serialize};
+
 use crate::runtime::VmDir;
-use crate::spec::{Layout, Slot, VOLUMES_MAX};
+use crate::spec::{Layout, Slot, SpecError, VOLUMES_MAX, check_name};
 use crate::uefi::Flash;
 use crate::{Accel, VmSpec};
 
@@ -18,6 +21,37 @@ const HYPER_V: &str =
 const RECONNECT_SECONDS: u32 = 1;
 /// Seconds for which reads of a CD-ROM wait for its server to return. Then they fail until it does.
 const CDROM_WAIT_SECONDS: u32 = 3600;
+
+/// What a running guest has that its specification does not say: devices were added and ejected since its start, and `q35`
+/// has stood for the newest machine of that QEMU.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Hardware {
+    pub(crate) machine: String,
+    pub(crate) version: (i64, i64),
+    /// The bus of each device that has an id.
+    pub(crate) buses: BTreeMap<String, String>,
+}
+
+impl Hardware {
+    /// Refuses what would be more than one value in a command line.
+    pub(crate) fn check(&self) -> Result<(), SpecError> {
+        let drives = self.drives().map(|(volume, _)| volume);
+        let mut names = self
+            .buses
+            .values()
+            .chain([&self.machine])
+            .map(String::as_str)
+            .chain(drives);
+        names.try_for_each(|name| check_name("device", name))
+    }
+
+    /// The CD-ROM drives: the volume that each was started with, and its bus.
+    fn drives(&self) -> impl Iterator<Item = (&str, &String)> {
+        self.buses
+            .iter()
+            .filter_map(|(id, bus)| Some((id.strip_prefix(&cdrom_id(""))?, bus)))
+    }
+}
 
 pub(crate) fn cdrom_id(volume: &str) -> String {
     format!("cd-{volume}")
@@ -86,7 +120,7 @@ pub(crate) fn last_port(spec: &VmSpec) -> Option<String> {
 }
 
 /// The root ports, by their PCI slots. The firmware numbers their buses in this order, so no slot is left out.
-fn root_ports(layout: &Layout) -> Vec<String> {
+fn root_ports(layout: &Layout, running: Option<&Hardware>) -> Vec<String> {
     let (disks, spare) = first_ports(layout);
     let seed = layout.seed.map(|index| address(layout, index));
     let is_nic = |at: usize| {
@@ -101,9 +135,15 @@ fn root_ports(layout: &Layout) -> Vec<String> {
             _ => (port_id(at), VOLUMES_MAX + at),
         };
         // Root ports reserve no I/O ports: virtio does not need them, and there are too few for many root ports.
-        format!("pcie-root-port,id={id},chassis={number},slot={number},io-reserve=0,addr={at:x}")
+        let port = format!("pcie-root-port,id={id},chassis={number},slot={number},io-reserve=0,addr={at:x}");
+        running
+            .map_or(at <= end, |running| running.buses.contains_key(&id))
+            .then_some(port)
     };
-    (1..=end).filter(|&at| !is_nic(at)).map(port).collect()
+    (1..=ADDRESS_MAX)
+        .filter(|&at| !is_nic(at))
+        .filter_map(port)
+        .collect()
 }
 
 pub(crate) fn arguments(
@@ -112,16 +152,23 @@ pub(crate) fn arguments(
     dir: &VmDir,
     firmware: Option<&Flash>,
     version: (i64, i64),
+    running: Option<&Hardware>,
 ) -> Vec<String> {
     let mut args: Vec<String> = Vec::new();
     let mut option = |name: &str, value: String| args.extend([format!("-{name}"), value]);
+    // Without `enforce`, QEMU leaves out the features of a model that this processor lacks.
+    let model = spec
+        .cpu_model()
+        .map_or("host".to_owned(), |model| format!("{model},enforce"));
     let (accel, cpu) = match accel {
-        Accel::Kvm if spec.machine.windows => ("kvm", format!("host,{HYPER_V}")),
-        Accel::Kvm => ("kvm", "host".to_owned()),
-        Accel::Tcg => ("tcg", "max".to_owned()),
+        Accel::Kvm if spec.machine.windows => ("kvm", format!("{model},{HYPER_V}")),
+        Accel::Kvm => ("kvm", model),
+        Accel::Tcg => ("tcg", spec.cpu_model().unwrap_or("max").to_owned()),
     };
+    let machine = running.map_or("q35", |running| &running.machine);
+    let bus_of = |id: &str| running.and_then(|running| running.buses.get(id)).cloned();
     option("name", spec.name.clone());
-    option("machine", format!("q35,accel={accel},memory-backend=mem0"));
+    option("machine", format!("{machine},accel={accel},memory-backend=mem0"));
     option("cpu", cpu);
     if let Some(uuid) = &spec.machine.uuid {
         option("uuid", uuid.clone());
@@ -173,13 +220,13 @@ pub(crate) fn arguments(
         option("drive", flash(1, &dir.uefi_variables()));
     }
     let layout = spec.layout();
-    for port in root_ports(&layout) {
+    for port in root_ports(&layout, running) {
         option("device", port);
     }
     let (key, value) = reconnect(version);
     for (index, volume) in spec.volumes.iter().enumerate() {
-        let port = port_id(address(&layout, layout.disks[index]));
         let (id, chardev) = (device_id(&volume.name), chardev_id(&volume.name));
+        let port = bus_of(&id).unwrap_or_else(|| port_id(address(&layout, layout.disks[index])));
         option(
             "chardev",
             format!(
@@ -239,10 +286,16 @@ pub(crate) fn arguments(
         );
         // After the disks: the firmware skips an empty disk, and boots it once a system is installed.
         let (id, order) = (cdrom_id(volume), VOLUMES_MAX + 1 + index);
+        let bus = bus_of(&id).unwrap_or_else(|| format!("ide.{index}"));
         option(
             "device",
-            format!("ide-cd,id={id},drive=cd{index},bus=ide.{index},bootindex={order}"),
+            format!("ide-cd,id={id},drive=cd{index},bus={bus},bootindex={order}"),
         );
+    }
+    for (volume, bus) in running.into_iter().flat_map(Hardware::drives) {
+        if !spec.cdroms.iter().any(|cdrom| cdrom == volume) {
+            option("device", format!("ide-cd,id={},bus={bus}", cdrom_id(volume)));
+        }
     }
     if spec.display {
         option("vnc", format!("unix:{},share=ignore", escaped(&dir.vnc_socket())));
@@ -272,7 +325,7 @@ mod tests {
     #[test]
     fn the_command_line_has_all_values_of_the_specification() {
         let dir = RuntimeRoot::new("/run,1").vm("v");
-        let line = arguments(&spec(), Accel::Tcg, &dir, None, (7, 2)).join(" ");
+        let line = arguments(&spec(), Accel::Tcg, &dir, None, (7, 2), None).join(" ");
         for part in [
             "-machine q35,accel=tcg,memory-backend=mem0",
             "-cpu max",
@@ -291,7 +344,7 @@ mod tests {
             assert!(line.contains(part), "{part} is missing in {line}");
         }
         assert_eq!(line.matches("pcie-root-port").count(), 1 + 2 * SPARE_PORTS);
-        let line = arguments(&spec(), Accel::Kvm, &dir, None, (9, 2)).join(" ");
+        let line = arguments(&spec(), Accel::Kvm, &dir, None, (9, 2), None).join(" ");
         assert!(
             line.contains("accel=kvm") && line.contains("-cpu host") && line.contains(",reconnect-ms=1000"),
             "{line}"
@@ -307,7 +360,7 @@ mod tests {
             variables: "/template".into(),
         };
         let dir = RuntimeRoot::new("/r").vm("v");
-        let line = arguments(&spec, Accel::Tcg, &dir, Some(&flash), (7, 2)).join(" ");
+        let line = arguments(&spec, Accel::Tcg, &dir, Some(&flash), (7, 2), None).join(" ");
         for part in [
             "-drive if=pflash,format=raw,unit=0,file=/code,readonly=on",
             "-drive if=pflash,format=raw,unit=1,file=/r/v/uefi.vars ",
@@ -322,7 +375,15 @@ mod tests {
     fn windows_gets_local_time_and_hyper_v() {
         let mut spec = spec();
         let line = |spec: &VmSpec| {
-            arguments(spec, Accel::Kvm, &RuntimeRoot::new("/r").vm("v"), None, (7, 2)).join(" ")
+            arguments(
+                spec,
+                Accel::Kvm,
+                &RuntimeRoot::new("/r").vm("v"),
+                None,
+                (7, 2),
+                None,
+            )
+            .join(" ")
         };
         assert!(
             ["-uuid", "-rtc", "hv-"]
@@ -350,7 +411,7 @@ mod tests {
             };
             for number in first..VOLUMES_MAX {
                 let before = places(&spec);
-                let ports = root_ports(&spec.layout()).join(" ");
+                let ports = root_ports(&spec.layout(), None).join(" ");
                 spec = spec.changed(|spec| spec.volumes.push(volume(number)));
                 assert!(places(&spec).starts_with(&before));
                 assert!(ports.contains(&format!("id={},", last_port(&spec).unwrap())));

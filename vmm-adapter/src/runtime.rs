@@ -14,6 +14,7 @@
 //! <root>/<name>/uefi.vars   the guest's UEFI variables
 //! <root>/<name>/vnc.sock    the guest's display
 //! <root>/<name>/cdN.sock    where QEMU reads CD-ROM number N by NBD; the caller of the start serves it
+//! <root>/<name>/mem.sock    where the VMM sends or gets the guest in a move
 //! <root>/<name>/killed      the last process of the VM that was killed
 //! ```
 //!
@@ -279,6 +280,10 @@ impl VmDir {
 
     pub(crate) fn cdrom_socket(&self, index: usize) -> PathBuf {
         self.path.join(format!("cd{index}.sock"))
+    }
+
+    pub(crate) fn move_socket(&self) -> PathBuf {
+        self.path.join("mem.sock")
     }
 
     pub(crate) fn killed(&self) -> PathBuf {

@@ -113,6 +113,10 @@ pub struct VmSpec {
     /// Virtual CPUs.
     #[serde(default = "one")]
     pub vcpus: u32,
+    /// The processor model of QEMU that the guest sees. Without it, or with `host`, the guest sees the machine's own, and
+    /// moves only between equal processors.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu: Option<String>,
     /// Memory: a number of bytes with an optional suffix K, M, G or T (powers of 1024), as in `"512M"`.
     pub memory: Memory,
     /// How the guest is executed.
@@ -128,6 +132,18 @@ pub struct VmSpec {
     /// Whether another node of the cluster starts the VM when its node is lost.
     #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
     pub ha: bool,
+    /// The only nodes of the cluster on which the VM runs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<String>,
+    /// VMs with the same word run in different failure domains.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub apart: Option<String>,
+    /// VMs with a lower number get room first, and start first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub order: Option<u32>,
+    /// Whether the cluster's balancer may move the VM.
+    #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
+    pub balance: bool,
     /// Whether the VM has a screen, a keyboard and a tablet, which are served by VNC. Cloud Hypervisor runs it without them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub display: bool,
@@ -366,6 +382,15 @@ impl VmSpec {
                 format!("{} is out of range; give whole MiB from 1M to 16T", self.memory),
             ));
         }
+        for (field, names) in [
+            ("cpu", self.cpu.as_slice()),
+            ("apart", self.apart.as_slice()),
+            ("nodes", &self.nodes),
+        ] {
+            for (number, name) in names.iter().enumerate() {
+                check_name(field, name).map_err(|error| error.at_index(number))?;
+            }
+        }
         if let Some(path) = &self.serial_log {
             check_path("serial_log", path)?;
         }
@@ -417,6 +442,13 @@ impl VmSpec {
             }
         }
         network::check(&self.networks, &self.publish)
+    }
+
+    /// The processor model, unless the guest sees the machine's own. Under KVM `max` means that, too.
+    pub fn cpu_model(&self) -> Option<&str> {
+        self.cpu
+            .as_deref()
+            .filter(|model| !matches!(*model, "host" | "max"))
     }
 
     /// The names of all volumes: the disks, the CD-ROMs, and the volume with the UEFI variables.

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::moves::MoveStatus;
 use crate::status::{DiskStatus, VolumeStatus};
 
 /// The status of the cluster.
@@ -43,6 +44,9 @@ pub struct ClusterStatus {
     /// What concerns the whole cluster: backups that fail or are overdue, and failures that it would not survive.
     #[serde(default)]
     pub warnings: Vec<String>,
+    /// Why a failure domain may not fail, for each that may not. Empty if any one may. Null for a single node.
+    #[serde(default)]
+    pub risks: Option<BTreeMap<String, Vec<String>>>,
 }
 
 /// The space of all disks, bytes.
@@ -90,6 +94,9 @@ pub struct NodeSummary {
     /// Whether the node is in maintenance: its VMs leave, and its data stays.
     #[serde(default)]
     pub maintenance: bool,
+    /// Whether the node only votes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub witness: bool,
     /// Memory for VMs, bytes.
     pub memory: u64,
     /// The part of `memory` that no VM has reserved, bytes.
@@ -165,6 +172,13 @@ pub struct VmSummary {
     /// Whether the VM stays on its silent node until an operator asks for a failover. Only in the status.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_operator: bool,
+    /// The move of the VM, while it lasts. Its progress is only in the status.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moving: Option<MoveStatus>,
+    /// Whether the VM stays on a vacated node, because its moves fail and it may not be shut down.
+    /// `error` says why. Only in the status.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unmovable: bool,
     /// The NICs of the VM.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nics: Vec<NicSummary>,
@@ -278,6 +292,9 @@ pub struct Settings {
 pub struct Maintenance {
     /// True starts it, false ends it.
     pub on: bool,
+    /// VMs that cannot be moved alive stay on the node. Otherwise they are shut down, and started on another.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub live_only: bool,
 }
 
 /// The memory for VMs on a node.
@@ -307,7 +324,7 @@ pub struct EventRecord {
     /// The node that recorded the event.
     pub node: String,
     /// `node-lost`, `node-back`, `disk-failed`, `disk-back`, `vm-moved`, `vm`, `cut-off`, `reconnected`, `network`,
-    /// `snapshot`, `diverged`, `link`, `request` or `dropped`. Later versions may add kinds.
+    /// `balance`, `snapshot`, `diverged`, `link`, `request` or `dropped`. Later versions may add kinds.
     pub kind: String,
     /// The node, disk, VM or network that the event is about, or the address from which a request came.
     pub subject: String,
@@ -479,6 +496,9 @@ fn minute() -> u64 {
 pub struct Drain {
     /// True starts it, false ends it.
     pub on: bool,
+    /// VMs that cannot be moved alive stay on the node. Otherwise they are shut down, and started on another.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub live_only: bool,
 }
 
 /// A line of the stream of changes: the nodes, disks, volumes and VMs that have changed since the line before. The

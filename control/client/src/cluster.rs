@@ -16,6 +16,7 @@ use crate::api::{
 use crate::connection::{Credentials, Security, Untrusted};
 use crate::drills::{DrillStatus, NewDrill, Renewal, Step};
 use crate::local_request::LocalRequest;
+use crate::moves::{Advice, MoveStatus, NewMove};
 use crate::text::size;
 use crate::usage::Usage;
 use crate::vm_host::VmVolume;
@@ -194,13 +195,16 @@ impl Client {
     }
 
     /// Starts or ends the draining of a node.
-    pub fn drain_node(&self, node: &str, on: bool) -> Result<()> {
-        self.post(&path("nodes", node, "/drain"), &Drain { on })
+    pub fn drain_node(&self, node: &str, on: bool, live_only: bool) -> Result<()> {
+        self.post(&path("nodes", node, "/drain"), &Drain { on, live_only })
     }
 
     /// Starts or ends the maintenance of a node.
-    pub fn set_maintenance(&self, node: &str, on: bool) -> Result<()> {
-        self.post(&path("nodes", node, "/maintenance"), &Maintenance { on })
+    pub fn set_maintenance(&self, node: &str, on: bool, live_only: bool) -> Result<()> {
+        self.post(
+            &path("nodes", node, "/maintenance"),
+            &Maintenance { on, live_only },
+        )
     }
 
     /// Sets the memory for VMs on a node. With `None` its configuration applies again.
@@ -298,6 +302,31 @@ impl Client {
     pub fn swap_vm(&self, name: &str, to: String, seconds: u64) -> Result<()> {
         self.for_guest(seconds)
             .post(&path("vms", name, "/swap"), &Swap { to, seconds })
+    }
+
+    /// Begins to move a running VM.
+    pub fn move_vm(&self, name: &str, new: &NewMove) -> Result<MoveStatus> {
+        self.post(&path("vms", name, "/move"), new)
+    }
+
+    /// The present or last move of a VM.
+    pub fn last_move(&self, name: &str) -> Result<MoveStatus> {
+        self.get(&path("vms", name, "/move"))
+    }
+
+    /// Ends the move of a VM, which stays on its node.
+    pub fn cancel_move(&self, name: &str) -> Result<()> {
+        self.delete(&path("vms", name, "/move"))
+    }
+
+    /// What the balancer would do now.
+    pub fn advice(&self) -> Result<Advice> {
+        self.get("/v1/balance")
+    }
+
+    /// Sets what the balancer does.
+    pub fn set_balancing(&self, balance: unibody_state::Balancing) -> Result<()> {
+        self.put("/v1/balance", &crate::moves::BalanceSetting { balance })
     }
 
     /// Has a VM ended at once.

@@ -1,11 +1,11 @@
 //! What a program needs to talk to a node: the JSON of the API and of the control socket, and the connections.
 //!
 //! * [`Target`]: the client for both kinds of node; [`Client`]: what only a cluster can do
-//! * `api`, `drills`, `local_request`: requests and answers of a cluster's API
+//! * `api`, `drills`, `moves`, `local_request`: requests and answers of a cluster's API
 //! * `socket`: the protocol of the control socket of a node by itself
 //! * `status` (with `counters`), `usage`, `snapshots`, `backups`, `replicas`: what both kinds of node share
 //! * `connection`, `tls`: the token, the certificates, and connections to the API
-//! * `vm_host`: the interface through which a node runs VMs
+//! * `vm_host`: the interface through which a node runs and moves VMs
 //! * `text`: input that people write, and sizes as they read them
 
 pub mod api;
@@ -15,6 +15,7 @@ pub mod connection;
 pub mod counters;
 pub mod drills;
 pub mod local_request;
+pub mod moves;
 pub mod replicas;
 pub mod snapshots;
 pub mod socket;

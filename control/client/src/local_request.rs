@@ -79,6 +79,12 @@ pub enum LocalRequest {
         /// What to look for.
         survey: crate::snapshots::Survey,
     },
+    /// Report the hashes of the `running` and the `installed` program. Refused if the node could not go on with that one.
+    Programs,
+    /// Begin to replace the node's process by the installed program, while its guests stay connected.
+    Restart,
+    /// Report the node's `process`, why its last restart was `refused`, and the guests' `pause_ms`.
+    RestartStatus,
     /// List the VMMs that the node has.
     Vmms,
     /// The number of its guests' requests, and of those that were slow while replicas were copied. Nodes that copy ask this.

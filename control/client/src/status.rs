@@ -187,6 +187,9 @@ pub struct NodeStatus {
     /// The errors of VMs that recently could not be started, by VM.
     #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
     pub vm_errors: std::collections::BTreeMap<String, String>,
+    /// The present or last move off the node, by the name of its VM.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub departures: std::collections::BTreeMap<String, crate::moves::MoveProgress>,
     /// Those of `vms` that are paused.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub paused: Vec<String>,

@@ -32,6 +32,68 @@ pub struct NodeUsage {
     pub volumes: BTreeMap<String, BTreeMap<String, u64>>,
     /// The running VMs, by name.
     pub vms: BTreeMap<String, VmUsage>,
+    /// The whole machine. Null for an older node, and a node by itself.
+    #[serde(default)]
+    pub machine: Option<MachineUsage>,
+}
+
+/// What all programs of a machine use.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct MachineUsage {
+    /// Its cores, without those of reactors if it has others.
+    pub cores: u64,
+    /// Their idle time since the boot, microseconds.
+    pub idle_us: u64,
+    /// The time in which some task has stalled on memory, microseconds. Zero if the kernel does not count it.
+    pub stalled_us: u64,
+    /// Its memory, bytes.
+    pub memory: u64,
+    /// The part that is available to new programs, bytes.
+    pub memory_available: u64,
+}
+
+impl MachineUsage {
+    /// Reads the values of this machine, whose reactors run on these cores.
+    pub fn read(reactors: &[usize]) -> Option<Self> {
+        let read = |file: &str| std::fs::read_to_string(format!("/proc/{file}")).ok();
+        MachineUsage::parse(
+            &read("stat")?,
+            &read("meminfo")?,
+            &read("pressure/memory").unwrap_or_default(),
+            reactors,
+        )
+    }
+
+    fn parse(stat: &str, memory: &str, pressure: &str, reactors: &[usize]) -> Option<Self> {
+        let idle = |line: &str| {
+            let (core, times) = line.strip_prefix("cpu")?.split_once(' ')?;
+            // A core that waits for I/O is idle, too.
+            Some((core.parse::<usize>().ok()?, field(times, 3)? + field(times, 4)?))
+        };
+        let mut cores: Vec<_> = stat.lines().filter_map(idle).collect();
+        if cores.iter().any(|(core, _)| !reactors.contains(core)) {
+            cores.retain(|(core, _)| !reactors.contains(core));
+        }
+        Some(MachineUsage {
+            cores: cores.len() as u64,
+            idle_us: cores.iter().map(|(_, ticks)| ticks * TICK_US).sum(),
+            stalled_us: pressure
+                .split_once("total=")
+                .and_then(|(_, rest)| field(rest, 0))
+                .unwrap_or(0),
+            memory: bytes(memory, "MemTotal:")?,
+            memory_available: bytes(memory, "MemAvailable:")?,
+        })
+    }
+}
+
+fn field(text: &str, index: usize) -> Option<u64> {
+    text.split_whitespace().nth(index)?.parse().ok()
+}
+
+/// The value of a line such as `VmRSS: 4 kB`.
+fn bytes(text: &str, key: &str) -> Option<u64> {
+    Some(field(text.lines().find_map(|line| line.strip_prefix(key))?, 0)? << 10)
 }
 
 /// What the process of a VM uses.
@@ -39,6 +101,12 @@ pub struct NodeUsage {
 pub struct VmUsage {
     /// CPU time of the guest and its VMM since the start, microseconds.
     pub cpu_us: u64,
+    /// The time for which its present threads have waited for a core, microseconds.
+    #[serde(default)]
+    pub waited_us: u64,
+    /// Seconds since its process was started.
+    #[serde(default)]
+    pub age_s: u64,
     /// Resident memory of the guest and its VMM, bytes.
     pub memory: u64,
     /// The VM's volumes.
@@ -66,6 +134,7 @@ impl NodeUsage {
             clock_us: START.elapsed().as_micros() as u64,
             volumes: volumes.into_iter().map(traffic).collect(),
             vms,
+            machine: None,
         }
     }
 }
@@ -74,8 +143,15 @@ impl VmUsage {
     /// Reads the values of a process. `None` if it has ended.
     pub fn read(pid: u32, volumes: Vec<String>) -> Option<Self> {
         let read = |file: &str| std::fs::read_to_string(format!("/proc/{pid}/{file}")).ok();
+        let threads = std::fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
+        let waited = threads
+            .filter_map(|thread| field(&std::fs::read_to_string(thread.path().join("schedstat")).ok()?, 1));
+        let (stat, uptime) = (read("stat")?, std::fs::read_to_string("/proc/uptime").ok()?);
+        let started_s = field(stat.rsplit_once(')')?.1, 19)? * TICK_US / 1_000_000;
         Some(VmUsage {
-            cpu_us: cpu_us(&read("stat")?)?,
+            cpu_us: cpu_us(&stat)?,
+            waited_us: waited.sum::<u64>() / 1000,
+            age_s: field(uptime.split('.').next()?, 0)?.saturating_sub(started_s),
             memory: resident(&read("status")?)?,
             volumes,
         })
@@ -91,16 +167,32 @@ fn cpu_us(stat: &str) -> Option<u64> {
 
 /// `VmRSS` does not include huge pages.
 fn resident(status: &str) -> Option<u64> {
-    let kib = |key: &str| {
-        let value = status.lines().find_map(|line| line.strip_prefix(key))?;
-        value.split_whitespace().next()?.parse::<u64>().ok()
-    };
-    Some((kib("VmRSS:")? + kib("HugetlbPages:").unwrap_or(0)) << 10)
+    Some(bytes(status, "VmRSS:")? + bytes(status, "HugetlbPages:").unwrap_or(0))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_cores_of_reactors_do_not_count() {
+        let stat = "cpu  9 9 9 9 9\ncpu0 1 1 1 10 1 0\ncpu1 1 1 1 20 2 0\nintr 5\n";
+        let pressure = "some avg10=0.00 total=77\nfull avg10=0.00 total=5\n";
+        let read = |reactors| {
+            MachineUsage::parse(stat, "MemTotal: 8 kB\nMemAvailable: 2 kB\n", pressure, reactors).unwrap()
+        };
+        assert_eq!(
+            read(&[0]),
+            MachineUsage {
+                cores: 1,
+                idle_us: 220_000,
+                stalled_us: 77,
+                memory: 8192,
+                memory_available: 2048
+            }
+        );
+        assert_eq!(read(&[0, 1]).cores, 2);
+    }
 
     #[test]
     fn cpu_time_and_memory_are_read_from_proc() {

@@ -15,6 +15,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+mod mover;
+
+pub use mover::{Progress, VmMover};
+
 /// The resources that the definition of a VM asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VmNeeds {
@@ -33,6 +37,10 @@ pub struct VmNeeds {
     pub ha: bool,
     /// Whether the definition has keys that only nodes with control format 9 or later can read.
     pub needs_format_9: bool,
+    /// Where it may run.
+    pub rules: unibody_state::VmRules,
+    /// Whether it names a processor model. Only nodes with control format 15 or later can read that.
+    pub has_cpu: bool,
 }
 
 /// A network interface that the definition of a VM asks for.
@@ -294,6 +302,11 @@ pub trait VmHost: Send + Sync {
     /// If some are left.
     fn forget(&self, _name: &str) -> Result<(), String> {
         Ok(())
+    }
+
+    /// What moves running VMs, if this host can.
+    fn mover(&self) -> Option<&dyn VmMover> {
+        None
     }
 
     /// The VMMs on this machine. For those that cannot be used, the reason is included.

@@ -30,9 +30,9 @@ pub enum Event {
     },
     /// That stage has ended.
     StageEnded,
-    /// A step of a drill.
+    /// A step of a drill or an upgrade.
     Step {
-        /// Seconds since the drill began.
+        /// Seconds since it began.
         at: f64,
         /// What has happened.
         what: String,

@@ -11,8 +11,10 @@ use crate::caller::Caller;
 use crate::clones::Clones;
 use crate::drill::Drill;
 use crate::image::{ExportVolume, ServeNbd};
+use crate::upgrade::Upgrade;
 use crate::vm::create::CreateVm;
 use crate::vm::delete::DeleteVm;
+use crate::vm::moves::MoveVm;
 use crate::volumes::{CreateImage, CreateVolume};
 
 /// A job. In JSON it is an object with one key, as in `{"create-volume": {"name": "v", "size": 4096, "mirror": 2}}`. Those of
@@ -36,6 +38,10 @@ pub enum Job {
     CloneVm(Clones),
     /// `unibody vm delete`.
     DeleteVm(DeleteVm),
+    /// `unibody vm move`.
+    MoveVm(MoveVm),
+    /// `unibody cluster upgrade` and `unibody node upgrade`.
+    Upgrade(Upgrade),
     /// `unibody backup run`.
     MakeBackup(MakeBackup),
     /// `unibody backup scheduled`.
@@ -66,6 +72,8 @@ impl Job {
             Job::CreateVm(job) => to_value(job.run(target, caller)?),
             Job::CloneVm(job) => to_value(job.of_vm(target, caller)?),
             Job::DeleteVm(job) => to_value(job.run(target)?),
+            Job::MoveVm(job) => to_value(job.run(target.cluster()?, caller)?),
+            Job::Upgrade(job) => to_value(job.run(target.cluster()?, caller)?),
             Job::MakeBackup(job) => to_value(job.run(target, caller)?),
             Job::ScheduledBackup(job) => to_value(backup::run_scheduled(job, target, caller)?),
             Job::ListBackups(job) => to_value(job.run(target, caller)?),

@@ -4,7 +4,7 @@
 //! gets its [`Event`]s and can cancel it. No job prints or handles signals. A job that reads or writes volumes must run on the
 //! machine of its node.
 //!
-//! * jobs: `volumes`, `clones`, `image`, `backup`, `vm`, `drill`
+//! * jobs: `volumes`, `clones`, `image`, `backup`, `vm`, `drill`, `upgrade`
 //! * what they are made of: `volume_io` (a volume without a VM), `nbd`, `allocation`, `snapshot_reader`, `load`
 //! * `host`: runs the VMs of a node
 
@@ -19,6 +19,7 @@ mod job;
 pub mod load;
 mod nbd;
 mod snapshot_reader;
+pub mod upgrade;
 pub mod vm;
 pub mod volume_io;
 pub mod volumes;

@@ -15,6 +15,7 @@ use unibody_client::vm_host::VmAct;
 use unibody_state::{NodeId, State};
 
 use super::Api;
+pub(super) use crate::stream::PASSED_ON;
 
 /// How long another node may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -26,9 +27,6 @@ pub(super) const ACTION_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const FORMAT_WITH_VOLUME_REQUEST: u32 = 7;
 /// From this format of the control state on, every node speaks TLS.
 const FORMAT_WITH_TLS: u32 = 9;
-/// The header that marks a request as forwarded by a node. Such a request is never forwarded again, because a wrong
-/// address could lead it back to its sender.
-pub(super) const PASSED_ON: &str = "x-unibody-passed-on";
 
 /// The reports of the nodes that have answered.
 pub(super) type Reported = BTreeMap<NodeId, NodeStatus>;

@@ -18,8 +18,8 @@ use utoipa::openapi::{ContentBuilder, Ref, RefOr, ResponseBuilder};
 use utoipa::{Number, OpenApi};
 
 use super::{
-    backups, disks, drills, events, metrics, networks, nodes, relay, replicas, settings, snapshots, status,
-    usage, vm_process, vms, volumes, watch,
+    backups, balancer, disks, drills, events, metrics, moves, networks, nodes, relay, replicas, settings,
+    snapshots, status, usage, vm_process, vms, volumes, watch,
 };
 
 #[derive(OpenApi)]
@@ -35,6 +35,7 @@ use super::{
         nodes::drain_node, nodes::remove_node, disks::remove_disk, disks::give_up_disk, disks::accept_older_disk, nodes::command,
         vm_process::vm, vm_process::kill_vm, vm_process::pause_vm, vm_process::resume_vm, vm_process::swap_vm,
         vm_process::reboot_vm,
+        moves::move_vm, moves::last_move, moves::cancel_move, moves::arrival, balancer::advice, balancer::set_balancing,
         vm_process::add_volume, vm_process::remove_volume,
         relay::console, relay::vnc, relay::port, usage::usage,
         snapshots::list_snapshots, snapshots::take_snapshot, snapshots::delete_snapshot, snapshots::restore_snapshot,

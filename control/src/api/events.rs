@@ -38,7 +38,9 @@ const RECORDED_KEYS: [&str; 14] = [
     "vm_timeout",
 ];
 /// Commands to nodes that change nothing.
-const READING_COMMANDS: [&str; 8] = [
+const READING_COMMANDS: [&str; 10] = [
+    "programs",
+    "restart-status",
     "survey",
     "pressure",
     "status",
@@ -190,7 +192,7 @@ fn wording(method: &str, path: &str) -> String {
         _ => format!("{} {name}", kind.trim_end_matches('s')),
     };
     match (method, &parts[..]) {
-        (_, ["settings"]) => "change the cluster's settings".into(),
+        (_, ["settings" | "balance"]) => "change the cluster's settings".into(),
         ("PUT", ["backups", "repositories"]) => "set up a backup repository".into(),
         ("DELETE", ["backups", "repositories", name]) => format!("remove the backup repository {name}"),
         (_, ["backups", "schedules"]) => "schedule backups".into(),
@@ -203,6 +205,7 @@ fn wording(method: &str, path: &str) -> String {
             format!("restore {} to {snapshot}", subject(kind, name))
         }
         ("PUT", ["vms", name]) => format!("define VM {name}"),
+        ("DELETE", ["vms", name, "move"]) => format!("cancel the move of VM {name}"),
         (_, ["vms", name, "volumes"]) => format!("add a volume to VM {name}"),
         (_, ["vms", name, "volumes", "remove"]) => format!("remove a volume from VM {name}"),
         (_, ["vms", name, "console"]) => format!("open the console of VM {name}"),

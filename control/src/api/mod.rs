@@ -15,7 +15,7 @@
 //!   `backups`, `replicas`
 //! * `placement`: what nodes lack for VMs; `pressure`: how much copying slows their guests down
 //! * `relay`: streams to VMs, with `console` and `publish` (published ports)
-//! * `stream`: opens such a stream at another node
+//! * `moves`: moves of running VMs; `balancer`: measures the load, and moves VMs by it
 //!
 //! Every request carries the cluster's API token (`authorization: Bearer TOKEN`). Without it only the head of the
 //! request is read. The size of heads and bodies, the number of connections and the time for a request are limited.
@@ -23,6 +23,7 @@
 
 mod ask;
 mod backups;
+mod balancer;
 mod connections;
 mod console;
 mod disks;
@@ -33,6 +34,7 @@ mod extract;
 mod failure;
 mod metric_names;
 mod metrics;
+mod moves;
 mod names;
 mod networks;
 mod nodes;
@@ -48,7 +50,6 @@ mod settings;
 mod site;
 mod snapshots;
 mod status;
-mod stream;
 #[cfg(test)]
 mod tests;
 mod usage;
@@ -67,7 +68,6 @@ use axum::middleware::from_fn_with_state;
 use axum::routing::{delete, get, post, put};
 pub use document::document;
 use failure::Failure;
-pub use stream::Stream;
 use unibody_client::local_request::LocalRequest;
 use unibody_client::tls;
 use unibody_client::vm_host::VmHost;
@@ -75,6 +75,7 @@ use unibody_state::NodeId;
 
 use crate::cluster::{Member, MemberHandle, Reports};
 use crate::raft::Cluster;
+pub use crate::stream::Stream;
 
 /// How often the leader asks the nodes about their disks.
 const DISK_REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -88,6 +89,10 @@ struct Inner {
     me: NodeId,
     relay: Arc<relay::Relay>,
     pressure: Arc<unibody_dataplane::pace::Pressure>,
+    /// The cores of the reactors.
+    cores: Vec<usize>,
+    /// The balancer's last measurements.
+    minutes: tokio::sync::watch::Sender<Vec<unibody_state::planner::load::Minute>>,
 }
 
 /// The API of one node.
@@ -135,6 +140,8 @@ pub fn fuzz_body(bytes: &[u8]) {
     body::<unibody_client::backups::NewBackupSchedule>(bytes);
     body::<unibody_client::replicas::Copies>(bytes);
     body::<unibody_client::replicas::VerifyRequest>(bytes);
+    body::<unibody_client::moves::NewMove>(bytes);
+    body::<unibody_client::moves::BalanceSetting>(bytes);
     body::<LocalRequest>(bytes);
 }
 
@@ -150,6 +157,8 @@ pub fn serve(agent: &mut Member, host: Arc<dyn VmHost>) {
     let api = Api(Arc::new(Inner {
         agent: agent.handle(),
         pressure: agent.pressure(),
+        cores: agent.config().cores.clone(),
+        minutes: Default::default(),
         relay: relay::Relay::new(me, cluster.views(), Arc::clone(&host), &token),
         me,
         token,
@@ -159,6 +168,12 @@ pub fn serve(agent: &mut Member, host: Arc<dyn VmHost>) {
     let runtime = agent.runtime();
     runtime.spawn(collect_disk_reports(api.clone(), agent.reports()));
     runtime.spawn(placement::survey_for_leader(api.clone(), agent.reports()));
+    runtime.spawn(server::run(users, router(api.clone()), tls.into()));
+    // A witness leads only for as long as a failover takes.
+    if agent.config().witness {
+        return;
+    }
+    runtime.spawn(balancer::run(api.clone(), agent.reports()));
     runtime.spawn(pressure::run(api.clone()));
     runtime.spawn(site::do_chores(api.clone()));
     let own_address = agent.config().address.clone();
@@ -167,7 +182,6 @@ pub fn serve(agent: &mut Member, host: Arc<dyn VmHost>) {
     runtime.spawn(console::keep(api.clone()));
     let address = publish::address(&agent.config().listen);
     runtime.spawn(publish::run(Arc::clone(&api.0.relay), address));
-    runtime.spawn(server::run(users, router(api), tls.into()));
 }
 
 /// While this node leads, asks all nodes about their disks at regular intervals. The leader uses these reports to
@@ -213,6 +227,14 @@ fn router(api: Api) -> Router {
         .route("/v1/vms/{name}/resume", post(vm_process::resume_vm))
         .route("/v1/vms/{name}/reboot", post(vm_process::reboot_vm))
         .route("/v1/vms/{name}/swap", post(vm_process::swap_vm))
+        .route(
+            "/v1/vms/{name}/move",
+            get(moves::last_move)
+                .post(moves::move_vm)
+                .delete(moves::cancel_move),
+        )
+        .route("/v1/vms/{name}/arrival", get(moves::arrival))
+        .route("/v1/balance", get(balancer::advice).put(balancer::set_balancing))
         .route("/v1/vms/{name}/console", get(relay::console))
         .route("/v1/vms/{name}/vnc", get(relay::vnc))
         .route("/v1/vms/{name}/port/{port}", get(relay::port))

@@ -12,39 +12,60 @@ use unibody_client::local_request::LocalRequest;
 use unibody_client::socket::Answer;
 use unibody_client::status::NodeStatus;
 use unibody_dataplane::disk::spec::{DiskSpec, SpecError};
-use unibody_state::{BATCH_MAX, Command, NodeId, State as Control};
+use unibody_state::{BATCH_MAX, Command, MigrationCommand, NodeId, State as Control};
 
 use super::ask::{ACTION_TIMEOUT, PASSED_ON};
 use super::extract::{JsonBody, Path};
 use super::failure::{Failure, conflict, unavailable};
 use super::names::{find_node, name_of};
+use super::propose::check_has_moves;
 use super::{Api, Done, disks};
 use crate::disks::file_path;
 
 /// Pause between two checks of whether a new disk is in service.
 const PAUSE: Duration = Duration::from_millis(100);
 
+/// Proposes a command that starts or ends the vacating of a node. A start first says what becomes of VMs that cannot move.
+async fn vacate(api: &Api, node: NodeId, on: bool, live_only: bool, command: Command) -> Done {
+    let view = api.0.cluster.view();
+    if on
+        && view
+            .state
+            .nodes
+            .get(&node)
+            .is_some_and(|node| node.live_only != live_only)
+    {
+        check_has_moves(&view.state)?;
+        api.propose(Command::Migration(MigrationCommand::LiveOnly {
+            node,
+            on: live_only,
+        }))
+        .await?;
+    }
+    api.propose_no_content(command).await
+}
+
 /// Starts or ends the draining of a node. While a node is being drained, its data and its VMs move to other nodes.
 #[utoipa::path(post, path = "/v1/nodes/{node}/drain", params(("node" = String, Path)), request_body = Drain, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn drain_node(
     State(api): State<Api>,
     Path(node): Path<String>,
-    JsonBody(Drain { on }): JsonBody<Drain>,
+    JsonBody(Drain { on, live_only }): JsonBody<Drain>,
 ) -> Done {
     let (view, _) = api.view().await;
     let node = find_node(&view.state, &node)?;
-    api.propose_no_content(Command::Drain { node, on }).await
+    vacate(&api, node, on, live_only, Command::Drain { node, on }).await
 }
 
-/// Starts or ends the maintenance of a node. Its VMs are shut down and started on other nodes, and its data stays.
+/// Starts or ends the maintenance of a node. Its VMs move to other nodes, and its data stays.
 #[utoipa::path(post, path = "/v1/nodes/{node}/maintenance", params(("node" = String, Path)), request_body = Maintenance, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn maintain_node(
     State(api): State<Api>,
     Path(node): Path<String>,
-    JsonBody(Maintenance { on }): JsonBody<Maintenance>,
+    JsonBody(Maintenance { on, live_only }): JsonBody<Maintenance>,
 ) -> Done {
     let node = find_node(&api.view().await.0.state, &node)?;
-    api.propose_no_content(Command::Maintenance { node, on }).await
+    vacate(&api, node, on, live_only, Command::Maintenance { node, on }).await
 }
 
 /// Sets the memory that VMs may reserve on a node. VMs that run there keep theirs.
@@ -71,7 +92,7 @@ pub(super) async fn fail_over(
     let id = find_node(state, &node)?;
     if id == api.0.me || api.ask(state, id, LocalRequest::Status).await.is_ok() {
         return Err(conflict(format!(
-            "node {node} answers: `unibody node maintenance {node}` shuts its VMs down and moves them"
+            "node {node} answers: `unibody node maintenance {node}` moves its VMs"
         )));
     }
     let placed = state.vms.counts().nodes.get(&id).cloned().unwrap_or_default().vms;

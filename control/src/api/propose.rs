@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use unibody_state::{Applied, Command, FORMAT_WITH_NETWORKS, Refused, State};
+use unibody_state::{Applied, Command, FORMAT_WITH_MIGRATION, FORMAT_WITH_NETWORKS, Refused, State};
 
 use super::failure::{Failure, bad_request, conflict, explain, explain_timeout, unavailable};
 use super::{Api, Done};
@@ -23,7 +23,16 @@ const UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Refuses a request that needs format 9 while the cluster has an older one.
 pub(super) fn check_upgraded(state: &State) -> Result<(), Failure> {
-    match state.format >= FORMAT_WITH_NETWORKS {
+    check_format(state, FORMAT_WITH_NETWORKS)
+}
+
+/// The same for format 15.
+pub(super) fn check_has_moves(state: &State) -> Result<(), Failure> {
+    check_format(state, FORMAT_WITH_MIGRATION)
+}
+
+fn check_format(state: &State, format: u32) -> Result<(), Failure> {
+    match state.format >= format {
         true => Ok(()),
         false => Err(conflict(
             "some nodes run an older version of the program, which does not support this: upgrade and start all nodes first",

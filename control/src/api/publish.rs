@@ -13,9 +13,9 @@ use tokio::task::JoinHandle;
 use unibody_state::State;
 
 use super::relay::Relay;
-use super::stream;
 use crate::address::Address;
 use crate::state_store::Follower;
+use crate::stream;
 
 /// Pause before another attempt to open a port.
 const RETRY: Duration = Duration::from_secs(2);

@@ -31,9 +31,9 @@ use super::console::Consoles;
 use super::extract::Path;
 use super::failure::{Failure, conflict, unavailable};
 use super::names::name_of;
-use super::stream::{self, Duplex};
 use super::vm_process::find;
 use crate::state_store::View;
+use crate::stream::{self, Duplex};
 
 /// Most streams of users with the token, at each node.
 const STREAMS_MAX: usize = 256;
@@ -130,14 +130,7 @@ impl Relay {
         endpoint: Endpoint,
         request: Request,
     ) -> Result<Response, Failure> {
-        if request
-            .headers()
-            .get(header::UPGRADE)
-            .is_none_or(|protocol| protocol != "tcp")
-        {
-            let why = "this is a stream: ask with `connection: upgrade` and `upgrade: tcp`";
-            return Err(Failure(StatusCode::UPGRADE_REQUIRED, why.into()));
-        }
+        check_upgrade(&request)?;
         let node = self.node_of(&name)?;
         let passed_on = request.headers().get(PASSED_ON).cloned();
         if passed_on.is_some() && node != self.me {
@@ -176,8 +169,7 @@ impl Relay {
                 drop(place);
             });
         }
-        let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, "tcp")];
-        Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
+        Ok(self::upgraded())
     }
 
     /// Takes one of the places for connections of published ports.
@@ -252,7 +244,7 @@ impl Relay {
         for address in addresses.unwrap_or_default() {
             let opening = stream::open(&self.credentials, &address, Security::Tls, path, Some(passed_on));
             match timeout(NODE_TIMEOUT, opening).await {
-                Ok(Ok(answer)) => return answer,
+                Ok(Ok(answer)) => return answer.map_err(|(status, why)| Failure(status, why)),
                 Ok(Err(error)) => why = describe(&error),
                 Err(_) => why = "it does not answer".into(),
             }
@@ -278,6 +270,23 @@ impl Relay {
             () = left => {}
         }
     }
+}
+
+/// Refuses a request that does not ask for a stream.
+pub(super) fn check_upgrade(request: &Request) -> Result<(), Failure> {
+    let why = "this is a stream: ask with `connection: upgrade` and `upgrade: tcp`";
+    let asks = request
+        .headers()
+        .get(header::UPGRADE)
+        .is_some_and(|protocol| protocol == "tcp");
+    asks.then_some(())
+        .ok_or_else(|| Failure(StatusCode::UPGRADE_REQUIRED, why.into()))
+}
+
+/// The answer after which a connection is a stream.
+pub(super) fn upgraded() -> Response {
+    let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, "tcp")];
+    (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
 }
 
 /// Copies until both directions have ended, or one has ended and the other gets no data for `idle_max`.

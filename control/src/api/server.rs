@@ -22,9 +22,9 @@ use unibody_client::tls;
 use super::Api;
 use super::connections::{Connection, Connections, Place};
 use super::failure::Failure;
-use super::stream::{Duplex, tune};
 use crate::address::Address;
 use crate::cluster::NodeConfig;
+use crate::stream::{Duplex, tune};
 
 /// Longest body of a request, bytes.
 pub(super) const BODY_MAX: usize = 256 << 10;

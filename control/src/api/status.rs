@@ -10,19 +10,21 @@ use axum::extract::State;
 use unibody_client::api::{
     Balance, ClusterStatus, DiskSummary, NicSummary, NodeSummary, VmSummary, VolumeSummary,
 };
+use unibody_client::moves::MoveStatus;
 use unibody_client::status::{DiskStatus, NodeStatus, VolumeStatus};
 use unibody_state::planner::balance::{self, DiskUsage};
 use unibody_state::planner::evacuate::can_evacuate;
+use unibody_state::planner::headroom;
 use unibody_state::{
-    Disk, DiskRecord, Fence, HA_NODES_MIN, Link, Nic, Node, NodeId, ReplicaState, State as Control, Vm,
-    Volume,
+    Disk, DiskRecord, Fence, HA_NODES_MIN, Link, MoveOutcome, Nic, Node, NodeId, ReplicaState,
+    State as Control, Vm, VmMove, Volume,
 };
 
 use super::ask::Reported;
 use super::names::name_of;
 use super::{Api, networks, placement, room};
 use crate::cluster::DiskReport;
-use crate::cluster::leader::fit;
+use crate::cluster::leader::{fit, vacate};
 use crate::raft;
 
 /// Nodes, disks, volumes and VMs of the cluster, and the progress of healing and balancing.
@@ -52,6 +54,11 @@ pub(super) async fn status(State(api): State<Api>) -> Json<ClusterStatus> {
         networks: networks::summaries(state, &reported),
         format: state.format,
         warnings: warnings::all(state, &raft),
+        risks: (state.nodes.len() > 1).then(|| {
+            headroom::risks(state, &Vec::from_iter(raft.voters.iter().copied()), |node| {
+                reported.contains_key(&node)
+            })
+        }),
     })
 }
 
@@ -71,6 +78,7 @@ pub(super) fn nodes(state: &Control, raft: &raft::Status, reported: &Reported) -
         alive: reported.contains_key(id),
         draining: node.drain,
         maintenance: node.maintenance,
+        witness: node.witness,
         memory: node.memory_for_vms(),
         memory_free: state.memory_free(*id),
         notices: reported
@@ -251,7 +259,7 @@ pub(super) fn vms(state: &Control, reported: Option<&Reported>) -> Vec<VmSummary
             .zip(record.node)
             .map(|(reported, node)| (node, reported.get(&node)))
         {
-            Some((_, Some(status))) => {
+            Some((node, Some(status))) => {
                 if summary.state == "running" && status.paused.contains(name) {
                     summary.state = "paused".into();
                 }
@@ -259,6 +267,16 @@ pub(super) fn vms(state: &Control, reported: Option<&Reported>) -> Vec<VmSummary
                     summary.error = status.vm_errors.get(name).cloned();
                 }
                 summary.cut_off = status.cut_off.get(name).cloned();
+                summary.moving = record
+                    .moving()
+                    .map(|open| of_move(state, name, open, Some(status)));
+                if state.nodes[&node].is_vacating()
+                    && let Some(last) = record.failed_to_vacate(crate::snapshots::now())
+                    && let MoveOutcome::Kept(why) = &last.outcome
+                {
+                    summary.error = Some(format!("it could not be moved alive: {why}"));
+                    summary.unmovable = state.nodes[&node].live_only && last.repeats + 1 >= vacate::ATTEMPTS;
+                }
             }
             Some((node, None)) => {
                 summary.needs_operator = record.failover_wait().is_none();
@@ -306,7 +324,7 @@ pub(super) async fn explain_waiting(api: &Api, state: &Control, reported: &Repor
         .vms
         .retain(|name, _| vms.binary_search_by(|vm| vm.name.cmp(name)).is_ok());
     let survey = api.survey(state, question).await;
-    for vm in vms {
+    for vm in vms.iter_mut().filter(|vm| vm.moving.is_none()) {
         vm.waits_for = placement::waits_for(state, &survey, &vm.name);
         if !vm.waits_for.is_empty() {
             let other = if vm.node.is_some() { "other " } else { "" };
@@ -343,7 +361,28 @@ pub(super) fn vm(state: &Control, name: &str, vm: &Vm, runs: Option<bool>) -> Vm
         nics: vm.nics.iter().map(nic).collect(),
         publish: vm.publish.iter().map(ToString::to_string).collect(),
         ha: vm.ha,
+        moving: vm.moving().map(|open| of_move(state, name, open, None)),
         ..VmSummary::default()
+    }
+}
+
+/// Summarises a move, with the progress in the report of its source.
+pub(super) fn of_move(state: &Control, name: &str, last: &VmMove, source: Option<&NodeStatus>) -> MoveStatus {
+    let (phase, error) = match &last.outcome {
+        MoveOutcome::Open => ("moving", None),
+        MoveOutcome::Switched => ("moved", None),
+        MoveOutcome::Kept(why) => ("failed", Some(why.clone())),
+    };
+    let progress = source.and_then(|source| source.departures.get(name));
+    MoveStatus {
+        number: last.number,
+        from: name_of(state, last.from),
+        to: name_of(state, last.order.to),
+        state: phase.into(),
+        error,
+        progress: progress
+            .filter(|progress| progress.number == last.number)
+            .cloned(),
     }
 }
 

@@ -367,6 +367,8 @@ fn api(node: &Node) -> Api {
             node.vms.clone(),
             "",
         ),
+        cores: Vec::new(),
+        minutes: Default::default(),
     }))
 }
 

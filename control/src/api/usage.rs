@@ -7,7 +7,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use tokio::task::JoinSet;
-use unibody_client::usage::{NodeUsage, Usage, VmUsage};
+use unibody_client::usage::{MachineUsage, NodeUsage, Usage, VmUsage};
 
 use super::Api;
 use super::ask::PASSED_ON;
@@ -17,13 +17,18 @@ use super::names::name_of;
 /// answers.
 #[utoipa::path(get, path = "/v1/usage", responses((status = 200, body = Usage)))]
 pub(super) async fn usage(State(api): State<Api>, headers: HeaderMap) -> Json<Usage> {
+    Json(read(&api, !headers.contains_key(PASSED_ON)).await)
+}
+
+/// The reading of this node, and with `of_all` those of the others.
+pub(super) async fn read(api: &Api, of_all: bool) -> Usage {
     let view = api.0.cluster.view();
     let mut asking = JoinSet::new();
     for &node in view.state.nodes.keys() {
         let (api, state) = (api.clone(), Arc::clone(&view.state));
         if node == api.0.me {
             asking.spawn(async move { (node, own(api).await) });
-        } else if !headers.contains_key(PASSED_ON) {
+        } else if of_all {
             asking.spawn(async move {
                 let answer = api.call::<Usage>(&state, node, "/v1/usage".into(), None).await;
                 let reading = |mut usage: Usage| usage.nodes.remove(&name_of(&state, node)).ok_or_else(busy);
@@ -39,7 +44,7 @@ pub(super) async fn usage(State(api): State<Api>, headers: HeaderMap) -> Json<Us
             Err(why) => drop(usage.errors.insert(name, why)),
         }
     }
-    Json(usage)
+    usage
 }
 
 fn busy() -> String {
@@ -48,7 +53,10 @@ fn busy() -> String {
 
 async fn own(api: Api) -> Result<NodeUsage, String> {
     let status = api.own_status().await.ok_or_else(busy)?;
-    let reading = tokio::task::spawn_blocking(move || NodeUsage::new(status.volumes, vms(&api, &status.vms)));
+    let reading = tokio::task::spawn_blocking(move || NodeUsage {
+        machine: MachineUsage::read(&api.0.cores),
+        ..NodeUsage::new(status.volumes, vms(&api, &status.vms))
+    });
     reading.await.map_err(|error| error.to_string())
 }
 

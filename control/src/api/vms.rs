@@ -13,7 +13,7 @@ use unibody_state::{
 use super::extract::{JsonBody, OptionalBody, Path};
 use super::failure::{Failure, bad_request, conflict, explain};
 use super::names::{find_optional, name_of};
-use super::propose::check_upgraded;
+use super::propose::{check_has_moves, check_upgraded};
 use super::{Api, Done};
 
 /// Longest name in a VM's definition that every released version accepts, bytes.
@@ -48,6 +48,7 @@ pub(super) fn check_names(state: &Control, needs: &VmNeeds) -> Result<(), Failur
 fn options(needs: &VmNeeds) -> Result<VmOptions, Failure> {
     let mut options = VmOptions {
         ha: needs.ha,
+        rules: needs.rules.clone(),
         ..VmOptions::default()
     };
     for nic in &needs.nics {
@@ -200,6 +201,9 @@ async fn define(
     replaces: Replaces,
 ) -> Done {
     let name = needs.name.clone();
+    if needs.has_cpu || needs.rules != Default::default() {
+        check_has_moves(state)?;
+    }
     if state.format >= FORMAT_WITH_NETWORKS {
         let define = DefineVm {
             name,

@@ -197,6 +197,7 @@ pub(super) async fn attach(api: &Api, name: &str, node_name: Option<&str>) -> Re
         let target = find_optional(state, node_name)?
             .or(volume.owner)
             .unwrap_or(api.0.me);
+        state.check_serves(target)?;
         match volume.owner {
             Some(owner) if owner == target => {
                 let status = status_at(api, state, owner, name).await;

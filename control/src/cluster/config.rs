@@ -92,6 +92,9 @@ pub struct NodeConfig {
     /// new node. Empty in a cluster of one node.
     #[serde(default)]
     pub seeds: Vec<String>,
+    /// Whether the node only votes. It has no cores and disks then.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub witness: bool,
     /// Why these values are not in the file yet. `None` if they are.
     #[serde(skip)]
     unsaved: Option<String>,
@@ -120,6 +123,8 @@ pub struct NodeSetup {
     pub faults: bool,
     /// Time after which the disks of a dead node are given up.
     pub out_after: Duration,
+    /// Whether the node only votes.
+    pub witness: bool,
 }
 
 /// The token with which a new node joins: the cluster's secret, and the addresses of some nodes.
@@ -209,6 +214,7 @@ impl NodeConfig {
             cache_bytes: setup.cache_bytes,
             disks: setup.disks,
             faults: setup.faults,
+            witness: setup.witness,
             out_after_s: setup.out_after.as_secs(),
             seeds: token.map(|token| token.seeds.clone()).unwrap_or_default(),
             unsaved: None,
@@ -278,6 +284,21 @@ impl NodeConfig {
         Ok(config)
     }
 
+    /// Refuses a configuration by which the node is not what it has joined as.
+    pub(super) fn check_role(&self, dir: &Path, is_witness: bool) -> Result<(), ConfigError> {
+        let why = format!(
+            "the node has joined with {is_witness}: set that again, or remove the node and let it join anew"
+        );
+        let path = dir.join(FILE);
+        (self.witness == is_witness)
+            .then_some(())
+            .ok_or(ConfigError::Wrong {
+                path,
+                key: "witness",
+                why,
+            })
+    }
+
     /// Checks the values. This is done before every start, because an operator may have edited the file.
     ///
     /// # Errors
@@ -308,7 +329,13 @@ impl NodeConfig {
                 Ok(_) => {}
             }
         }
-        if self.cores.is_empty() {
+        if self.witness && !(self.cores.is_empty() && self.disks.is_empty()) {
+            return wrong(
+                "witness",
+                "a witness has no `cores` and `disks`: leave both lists empty".into(),
+            );
+        }
+        if self.cores.is_empty() && !self.witness {
             return wrong(
                 "cores",
                 "the list is empty: a node needs at least one core".into(),

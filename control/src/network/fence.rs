@@ -17,7 +17,7 @@ use std::sync::{Weak, mpsc};
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
-use unibody_state::{Command, EventKind, NodeId, State};
+use unibody_state::{Command, EventKind, MoveOutcome, NodeId, State, Vm};
 
 use super::records::Records;
 use super::report::SharedReport;
@@ -77,13 +77,26 @@ impl Fenced {
         let mut fenced = Fenced::default();
         for (name, record) in records {
             let vm = state.vms.get(name);
-            let placed = vm.filter(|vm| vm.node == Some(me) && vm.epoch == record.epoch);
+            // The guest of a VM that arrives stands still until the switch, so its taps can be open already.
+            let arrives = |vm: &Vm| {
+                vm.moving()
+                    .is_some_and(|open| (open.order.to, open.number) == (me, record.epoch))
+            };
+            let placed = vm.filter(|vm| vm.node == Some(me) && vm.epoch == record.epoch || arrives(vm));
+            // What a move leaves behind is fenced, but no guest is cut off by that.
+            let is_left_over = |vm: &Vm| {
+                vm.last_move.as_ref().is_some_and(|last| match last.outcome {
+                    MoveOutcome::Switched => last.from == me && last.number == vm.epoch,
+                    _ => last.order.to == me,
+                })
+            };
             match placed.map(|vm| state.tap_timeout(vm)) {
                 Some(None) => continue,
                 Some(Some(seconds)) => {
                     fenced.timeout = Duration::from_secs(seconds.into());
                     fenced.timed.insert(name.clone())
                 }
+                None if vm.is_some_and(|vm| is_left_over(vm)) => false,
                 None => fenced.moved.insert(name.clone()),
             };
             for tap in &record.taps {

@@ -160,6 +160,15 @@ impl Networks {
         lacks
     }
 
+    /// The speed of the interface with this node's address, bytes a second, if the kernel knows it. Blocks.
+    pub(crate) fn speed(&self, state: &State) -> Option<u64> {
+        let own = tunnel::resolve(state.nodes.get(&self.owner.node)?.addresses.first()?)?;
+        let links = Links::read().ok()?;
+        let link = own.into_iter().find_map(|local| links.with_address(local))?;
+        let megabits = std::fs::read_to_string(format!("/sys/class/net/{}/speed", link.name)).ok()?;
+        Some(megabits.trim().parse::<u64>().ok().filter(|speed| *speed > 0)? * 125_000)
+    }
+
     /// Checks that a bridged network can use an interface of this machine. Blocks.
     pub(crate) fn check_interface(&self, interface: &str, vlan: Option<u16>) -> Result<(), String> {
         devices::check_interface(&self.owner, &Links::read()?, interface, vlan).map(drop)

@@ -122,7 +122,9 @@ impl Provider {
         }
         disable_ipv6(&key.bridge());
         switch_on("/proc/sys/net/ipv4/ip_forward")?;
-        let ends = Ends::new(round.owner.node, &round.addresses, round.links);
+        let mut servers = round.addresses.clone();
+        servers.retain(|node, _| !round.state.is_witness(*node));
+        let ends = Ends::new(round.owner.node, &servers, round.links);
         self.tunnel(round, nat, &ends)?;
         if self.guests.is_none() || !server.is_running() {
             let guests = plan::guests(round.state, &self.name);

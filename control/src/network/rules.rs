@@ -113,7 +113,8 @@ table inet {table} {{
 }}
 table bridge {table} {{
     chain from_port {{
-        ether type != {{ ip, arp }} drop
+        # A VMM announces a guest that has moved by RARP.
+        ether type != {{ ip, arp, 0x8035 }} drop
         ether saddr {mac} drop
         arp saddr ip {gateway} drop
         ip saddr {gateway} drop

@@ -31,6 +31,8 @@ use crate::state_store::View;
 
 /// Limit on simultaneous connections that are not authenticated yet.
 const UNAUTHENTICATED_MAX: usize = 64;
+/// How long a leader that resigns waits for another one.
+const RESIGN_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A node's part in the cluster, from its start until [`Cluster::stop`] or drop.
 pub struct Cluster {
@@ -278,6 +280,19 @@ impl Cluster {
     /// Whether this node leads, as far as it knows.
     pub fn is_leader(&self) -> bool {
         self.core.term_led().is_some()
+    }
+
+    /// Stops leading, and waits until another node leads. Returns false if none does in time: this node then leads again.
+    /// Leases outlast that.
+    pub fn resign(&self) -> bool {
+        let (me, mut metrics) = (self.core.identity.node, self.core.raft.metrics());
+        self.core.resigns.send_replace(true);
+        let has_resigned = self.block_on(async {
+            let other = metrics.wait_for(|now| now.current_leader.is_some_and(|leader| leader != me));
+            tokio::time::timeout(RESIGN_TIMEOUT, other).await.is_ok()
+        });
+        self.core.resigns.send_replace(false);
+        has_resigned
     }
 
     /// When a node last answered a call of this one.

@@ -55,8 +55,9 @@ pub(super) struct Core {
     pub(super) views: watch::Receiver<Arc<View>>,
     pub(super) leases: Mutex<Leases>,
     pub(super) links: Mutex<Links>,
-    /// Whether this node leaves the lead to others because of its links.
+    /// Whether this node leaves the lead to others because of its links, or because it resigns.
     pub(super) steps_back: watch::Sender<bool>,
+    pub(super) resigns: watch::Sender<bool>,
     /// By node, as learnt from its requests for a lease: its process, and the newest format that its program supports.
     formats: Mutex<BTreeMap<NodeId, (u128, u32)>>,
     /// Why this node cannot become or stay a member, once that is final.
@@ -131,6 +132,7 @@ impl Core {
             me,
             links: Mutex::new(Links::new(identity.node)),
             steps_back: watch::Sender::default(),
+            resigns: watch::Sender::default(),
             identity,
             options,
             views,

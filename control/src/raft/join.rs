@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use unibody_state::{Command, FORMAT_OLDEST, Node};
+use unibody_state::{Command, Node};
 
 use super::core::{Core, PAUSE};
 use super::error::{ClusterError, ProposeError};
@@ -31,6 +31,7 @@ impl Core {
             domain: self.options.domain.clone(),
             memory: self.options.memory,
             incarnation: self.options.incarnation,
+            witness: self.options.witness,
         }
     }
 
@@ -41,7 +42,7 @@ impl Core {
         let mut wrong_cluster = None;
         while tried < addresses_to_try.len() && tried < 2 * NODES_ASKED {
             let call = Call::Join {
-                format: FORMAT_OLDEST,
+                format: self.add_this_node().format(),
                 command: self.add_this_node(),
                 knows: self.options.knows,
             };

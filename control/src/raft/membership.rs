@@ -2,7 +2,7 @@
 //!
 //! Every node of the control state is a member. An odd number of them, at most five, are voters, spread over as many
 //! failure domains as possible; the rest are learners. A node that is no longer in the control state leaves. A voter
-//! that has been silent for long is replaced by a learner that answers and has caught up.
+//! that has been silent for long is replaced by a learner that answers and has caught up. A witness votes only if no server can.
 //!
 //! Invariants: the number of voters is always odd. If a voter leaves and no learner can replace it, another voter
 //! becomes a learner too: with an even number, a commit could need a node that may have just died. A node that does not
@@ -22,6 +22,7 @@ pub(super) const VOTERS_MAX: usize = 5;
 #[derive(Clone, Debug)]
 pub(super) struct NodeHealth {
     pub(super) domain: String,
+    pub(super) is_witness: bool,
     /// The time since its last answer.
     pub(super) silent: Duration,
     /// It answered recently.
@@ -113,6 +114,13 @@ fn voters(view: &MembershipView) -> Option<BTreeSet<NodeId>> {
     if view.voters.len() > wanted || even {
         return remove_voters(view, None);
     }
+    // A witness gives its vote to a server, unless that is in the domain of another voter.
+    if let Some(&witness) = others().find(|node| is_witness(view, **node))
+        && let Some(new) = candidate(view, Some(witness))
+        && voters_in_domain(view, new, Some(witness)) == 0
+    {
+        return swap(witness, new);
+    }
     // Replace a voter in a domain with several by a learner in a domain with none.
     let surplus = others()
         .filter(|node| voters_in_domain(view, **node, None) > 1)
@@ -166,6 +174,10 @@ fn remove_voters(view: &MembershipView, out: Option<NodeId>) -> Option<BTreeSet<
     (answering * 2 > next.voters.len()).then_some(next.voters)
 }
 
+fn is_witness(view: &MembershipView, node: NodeId) -> bool {
+    view.nodes.get(&node).is_some_and(|health| health.is_witness)
+}
+
 fn counts_as_answering(view: &MembershipView, node: NodeId) -> bool {
     // A node that is no longer in the control state is not monitored. It counts as answering until it has left.
     view.nodes.get(&node).is_none_or(|health| health.is_answering)
@@ -189,7 +201,13 @@ fn candidate(view: &MembershipView, without: Option<NodeId>) -> Option<NodeId> {
     };
     let learners = view.learners.iter().filter(is_suitable);
     learners
-        .min_by_key(|node| (voters_in_domain(view, **node, without), **node))
+        .min_by_key(|node| {
+            (
+                voters_in_domain(view, **node, without),
+                is_witness(view, **node),
+                **node,
+            )
+        })
         .copied()
 }
 
@@ -201,6 +219,7 @@ mod tests {
 
     fn health(domain: u8, state: u8) -> NodeHealth {
         NodeHealth {
+            is_witness: false,
             domain: format!("d{domain}"),
             silent: Duration::from_secs(if state == 1 { 60 } else { 0 }),
             is_answering: state != 1,

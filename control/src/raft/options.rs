@@ -54,6 +54,8 @@ pub struct Options {
     pub domain: String,
     /// Memory for VMs, in bytes.
     pub memory: u64,
+    /// Whether the node joins as a witness.
+    pub witness: bool,
     /// The cluster's secret.
     pub token: Token,
     /// Identifies this process: a random number, drawn when it starts and used in all its handshakes.

@@ -114,7 +114,7 @@ impl Core {
                 (tasks.entry(node)).or_insert_with(|| tokio::spawn(Arc::clone(&self).watch_link(node)));
             }
             let voters = self.voters();
-            let steps_back = self.links().steps_back(&voters, Instant::now());
+            let steps_back = self.links().steps_back(&voters, Instant::now()) || *self.resigns.borrow();
             (self.steps_back).send_if_modified(|known| std::mem::replace(known, steps_back) != steps_back);
             told.retain(|node| nodes.contains(node));
             self.record_changes(&state, &mut told);

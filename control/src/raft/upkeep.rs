@@ -105,6 +105,7 @@ impl Core {
             let matched = replication.and_then(|all| all.get(node).copied().flatten());
             NodeHealth {
                 domain: String::new(),
+                is_witness: false,
                 silent: if is_self { Duration::ZERO } else { silent },
                 is_answering: is_self || (last_answer.is_some() && silent < dead_after / 3),
                 is_dead: !is_self && silent >= dead_after,
@@ -124,6 +125,7 @@ impl Core {
                         *node,
                         NodeHealth {
                             domain,
+                            is_witness: record.witness,
                             ..health(node)
                         },
                     )

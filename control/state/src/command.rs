@@ -58,7 +58,7 @@ pub struct DefineVm {
     pub memory: u64,
     /// As in [`VmSpec`].
     pub volumes: Vec<String>,
-    /// NICs, published ports and `ha`.
+    /// NICs, published ports, `ha` and the rules of placement.
     pub options: VmOptions,
     /// A random number, for new MACs and the number of the first placement.
     #[serde(with = "hex_u128")]
@@ -93,6 +93,9 @@ pub enum Command {
         /// Identifies the running process: a random number, drawn when it starts.
         #[serde(with = "hex_u128")]
         incarnation: u128,
+        /// Whether it only votes. Since format 15.
+        #[serde(default, skip_serializing_if = "super::is_default")]
+        witness: bool,
     },
     /// Reports that a node of the cluster has started. Refused for a node that was removed.
     NodeUp {
@@ -566,6 +569,8 @@ pub enum Command {
         #[serde(with = "placement")]
         chunks: Vec<Vec<DiskUuid>>,
     },
+    /// Moves a running VM, or says when VMs are moved. Since format 15.
+    Migration(super::MigrationCommand),
     /// Several commands in one log entry. Each gets its own answer, and a refusal does not stop the others.
     Batch(Vec<Command>),
 }
@@ -574,6 +579,10 @@ impl Command {
     /// The oldest format that has this command. Programs that support only older formats cannot read it.
     pub fn format(&self) -> u32 {
         match self {
+            Command::Migration(_) | Command::AddNode { witness: true, .. } => super::FORMAT_WITH_MIGRATION,
+            Command::DefineVm(define) if !super::is_default(&define.options.rules) => {
+                super::FORMAT_WITH_MIGRATION
+            }
             Command::Snapshots(_) | Command::Backups(_) => super::FORMAT_WITH_SNAPSHOTS,
             Command::Propose { proposal, .. } if matches!(proposal.change, Change::Swept { .. }) => {
                 super::FORMAT_WITH_SNAPSHOTS

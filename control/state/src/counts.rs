@@ -64,7 +64,7 @@ pub struct VolumeCounts {
 pub struct Placed {
     /// Their names.
     pub vms: BTreeSet<String>,
-    /// Bytes of memory that are reserved for them.
+    /// Bytes of memory that are reserved for them, and for a VM that is moving there.
     pub memory: u128,
 }
 
@@ -79,6 +79,10 @@ pub struct VmCounts {
     pub waiting: BTreeSet<String>,
     /// The VMs that should move to another node but have not been stopped yet.
     pub leaving: BTreeSet<String>,
+    /// The VMs with an open move.
+    pub moving: BTreeSet<String>,
+    /// The placed VMs with each word for `apart`.
+    pub apart: BTreeMap<String, BTreeSet<String>>,
     /// The VM that publishes each port of the nodes.
     pub ports: BTreeMap<u16, String>,
 }
@@ -188,6 +192,17 @@ impl Row for Arc<Vm> {
             for publish in &vm.publish {
                 counts.ports.remove(&publish.node_port);
             }
+            if let Some(open) = vm.moving() {
+                update(&mut counts.nodes, &open.order.to, |placed| {
+                    placed.memory -= u128::from(vm.memory())
+                });
+                counts.moving.remove(name);
+            }
+            if let Some(word) = &vm.rules.apart {
+                update(&mut counts.apart, word, |vms| {
+                    vms.remove(name);
+                });
+            }
             counts.waiting.remove(name);
             counts.leaving.remove(name);
         }
@@ -203,6 +218,15 @@ impl Row for Arc<Vm> {
             }
             for publish in &vm.publish {
                 counts.ports.insert(publish.node_port, name.clone());
+            }
+            if let Some(open) = vm.moving() {
+                update(&mut counts.nodes, &open.order.to, |placed| {
+                    placed.memory += u128::from(vm.memory())
+                });
+                counts.moving.insert(name.clone());
+            }
+            if let Some(word) = vm.rules.apart.as_ref().filter(|_| vm.node.is_some()) {
+                counts.apart.entry(word.clone()).or_default().insert(name.clone());
             }
             if is_waiting(vm) {
                 counts.waiting.insert(name.clone());

@@ -94,9 +94,7 @@ impl State {
         domain: &str,
         bytes: u64,
     ) -> Result<Applied, Refused> {
-        if !self.has_node(node) {
-            return Err(Refused::NoNode(node));
-        }
+        self.check_serves(node)?;
         super::nodes::check_text(domain, 0, "a failure domain has at most 64 printable characters")?;
         let known = self.disks.get(&Disk(disk));
         if known.is_none() {

@@ -23,6 +23,8 @@ pub enum EventKind {
     DiskBack,
     /// A VM that had to leave its node was placed on another.
     VmMoved,
+    /// The balancer has begun a move, advises one, or finds none.
+    Balance,
     /// Anything else about a VM.
     Vm,
     /// The kernel drops what a VM sends.
@@ -52,6 +54,7 @@ impl EventKind {
             EventKind::DiskFailed => "disk-failed",
             EventKind::DiskBack => "disk-back",
             EventKind::VmMoved => "vm-moved",
+            EventKind::Balance => "balance",
             EventKind::Vm => "vm",
             EventKind::CutOff => "cut-off",
             EventKind::Reconnected => "reconnected",

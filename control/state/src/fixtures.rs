@@ -51,6 +51,7 @@ pub fn numbered_node(number: u64, memory: u64) -> Command {
         domain: format!("d{number}"),
         memory,
         incarnation: 1,
+        witness: false,
     }
 }
 
@@ -64,6 +65,7 @@ pub fn add_node(node: NodeId, name: &str, address: &str) -> Command {
         domain: name.into(),
         memory: 0,
         incarnation: 1,
+        witness: false,
     }
 }
 
@@ -121,6 +123,43 @@ pub fn run_vm(name: &str, run: bool, seconds: Option<u32>) -> Command {
         run,
         seconds,
     }
+}
+
+/// A command that begins the next move of a VM.
+pub fn begin_move(state: &State, name: &str, order: MoveOrder) -> Command {
+    let (name, number) = (name.to_owned(), state.vms[name].next_epoch());
+    Command::Migration(MigrationCommand::Begin { name, number, order })
+}
+
+/// A command that ends the last move of a VM with the switch.
+pub fn switch(state: &State, name: &str) -> Command {
+    let vm = &state.vms[name];
+    let volumes = vm.spec.volumes.iter();
+    Command::Migration(MigrationCommand::Switch {
+        name: name.into(),
+        number: vm.last_move.as_ref().map_or(0, |last| last.number),
+        generations: volumes
+            .map(|name| (name.clone(), state.volumes[name].generation))
+            .collect(),
+    })
+}
+
+/// A command that ends it without a switch.
+pub fn keep(state: &State, name: &str) -> Command {
+    Command::Migration(MigrationCommand::Keep {
+        name: name.into(),
+        number: state.vms[name].last_move.as_ref().map_or(0, |last| last.number),
+        why: "it has failed".into(),
+    })
+}
+
+/// A command that adds a witness. Its names are those of [`numbered_node`].
+pub fn add_witness(number: u64) -> Command {
+    let mut command = numbered_node(number, 0);
+    if let Command::AddNode { witness, .. } = &mut command {
+        *witness = true;
+    }
+    command
 }
 
 /// Changes that must not be refused.

@@ -91,7 +91,8 @@ impl State {
     fn unconfirmed(&self, node: NodeId) -> Vec<String> {
         let counts = self.vms.counts();
         let placed = counts.nodes.get(&node).into_iter().flat_map(|placed| &placed.vms);
-        let is_higher = |vm: &Vm| vm.fence > vm.wanted_fence(self.ha_timeout());
+        // The target of a move has taps too, and may still have the longer timeout.
+        let is_higher = |vm: &Vm| vm.fence > vm.wanted_fence(self.ha_timeout()) && vm.moving().is_none();
         placed
             .filter(|name| is_higher(&self.vms[*name]))
             .cloned()
@@ -160,6 +161,7 @@ impl State {
             return Err(Refused::overtaken(name));
         }
         vm.stranded = true;
+        vm.keep("its node does not answer");
         Ok(Applied::Done)
     }
 

@@ -6,10 +6,10 @@
 //!
 //! * `command` has the commands, `refused` the reasons for refusing them, `ids` the JSON form of identities.
 //! * Each rule is listed in the module that enforces it: `volumes`, `owners`, `replicas`, `moves`, `copies`, `verification`, `nodes`, `disks`,
-//!   `vms`, `nics`, `networks`, `ha` (when a VM may be taken from its node), `events`, `drill`, `snapshots` (with `past`), `older` (a disk was
+//!   `vms` (with `vm_rules`), `migration`, `nics`, `networks`, `ha` (when a VM may be taken from its node), `events`, `drill`, `snapshots` (with `past`), `older` (a disk was
 //!   replaced by an older copy), `restored` and `later_volumes` (the state itself was restored from a backup).
 //! * `backups`: the repositories and schedules of backups.
-//! * `planner` chooses the disks of new replicas, and plans how replicas move.
+//! * `planner` chooses the disks of new replicas and the nodes of VMs, and plans how both move.
 //! * `rows` and `shared` implement the tables, `counts` the sums over their rows, `changed` the lists of changed rows.
 //!
 //! Not used here: clocks, randomness, hash maps, I/O. The planner chooses disks, and the leader decides which nodes are
@@ -29,6 +29,7 @@ pub mod fixtures;
 mod ha;
 mod ids;
 mod later_volumes;
+mod migration;
 mod moves;
 mod networks;
 mod nics;
@@ -47,6 +48,7 @@ mod snapshots;
 #[cfg(test)]
 mod tests;
 mod verification;
+mod vm_rules;
 mod vms;
 mod volume;
 mod volumes;
@@ -67,6 +69,10 @@ pub use drill::{Cut, DRILL_VOLUMES_MAX, Drill, DrillCommand, DrillStep, FORMAT_W
 pub use events::{EVENT_BYTES_MAX, EVENTS_KEPT, Event, EventKind};
 pub use ha::{Fence, HA_NODES_MIN, VM_TIMEOUT, VM_TIMEOUTS};
 pub use ids::{DefinitionDigest, Disk, NodeId, hex_u128};
+pub use migration::{
+    BANDWIDTHS, Balancing, FORMAT_WITH_MIGRATION, MigrationCommand, MoveCause, MoveOrder, MoveOutcome,
+    NO_RETURN_S, PAUSE_LIMITS_MS, PAUSE_MAX_MS, Verdict, VmMove,
+};
 pub use networks::{DEFAULT_NETWORK, MTUS, NAT_MTU, NETWORKS_MAX, Network, NetworkKind, TUNNEL_PORT, VLANS};
 pub use nics::{Link, NICS_MAX, Nic, NicSpec, PUBLISH_MAX, Publish, VmOptions, legacy_nics};
 pub use nodes::{ADDRESSES_MAX, NODES_MAX, Node, check_domain};
@@ -85,6 +91,7 @@ pub use snapshots::{
 };
 use unibody_dataplane::ids::VolumeId;
 pub use verification::{FORMAT_WITH_VERIFICATION, Finding, Verification, VerifyCommand};
+pub use vm_rules::VmRules;
 pub use vms::{DEFINITION_MAX, VM_VOLUMES_MAX, VMS_MAX, Vm};
 pub use volume::{Replica, ReplicaState, Volume};
 pub use volumes::{MIRROR_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX};
@@ -95,7 +102,7 @@ pub use volumes::{MIRROR_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX};
 /// A state follows the rules of its own format, [`State::format`]. [`Command::UseFormat`] raises that once every node
 /// of the cluster supports the newer one. Until then nothing is written that needs the newer format, so that nodes of
 /// both versions can follow one log.
-pub const FORMAT: u32 = 14;
+pub const FORMAT: u32 = 15;
 
 /// The first format with networks, NICs, `ha`, maintenance and events.
 pub const FORMAT_WITH_NETWORKS: u32 = 9;
@@ -141,6 +148,9 @@ pub struct State {
     /// Grows whenever [`State::tap_timeout`] changes for any VM.
     #[serde(default, skip_serializing_if = "is_default")]
     timeouts_version: u64,
+    /// What the balancer does about load.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub balancing: Balancing,
 }
 
 impl Default for State {
@@ -160,6 +170,7 @@ impl Default for State {
             backups: Arc::default(),
             vm_timeout: None,
             timeouts_version: 0,
+            balancing: Balancing::default(),
         }
     }
 }
@@ -361,6 +372,7 @@ impl State {
             Command::Backups(command) => self.apply_backups(command),
             Command::Verify(volume, command) => self.apply_verify(volume, command),
             Command::SetMirror { name, mirror, chunks } => self.set_mirror(name, *mirror, chunks),
+            Command::Migration(command) => self.apply_migration(command),
             Command::Batch(commands) => self.batch(commands),
         }
     }
@@ -379,6 +391,14 @@ impl State {
             }
             if before < FORMAT_WITH_VERIFICATION && format >= FORMAT_WITH_VERIFICATION {
                 self.verify_all();
+            }
+            // A cluster that was just founded balances by itself. An upgraded one waits to be told.
+            let is_new = before == FORMAT_OLDEST
+                && self.nodes.len() == 1
+                && self.volumes.is_empty()
+                && self.vms.is_empty();
+            if is_new && format >= FORMAT_WITH_MIGRATION {
+                self.balancing = Balancing::On;
             }
             let is_other = |volume: &Arc<Volume>| !volume.chunks.matches_format(format);
             self.volumes.change_each(is_other, |volume| {
@@ -429,6 +449,7 @@ impl State {
         self.check_pasts()?;
         self.check_backups()?;
         self.check_vms()?;
+        self.check_migrations()?;
         self.check_networks()?;
         self.check_nics()?;
         self.check_fences()

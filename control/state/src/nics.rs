@@ -9,7 +9,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Mac, Refused, State, Vm};
+use super::{Mac, Refused, State, Vm, VmRules};
 
 /// Limit on the NICs of a VM.
 pub const NICS_MAX: usize = 4;
@@ -86,6 +86,9 @@ pub struct VmOptions {
     pub publish: Vec<Publish>,
     /// Whether the VM is restarted on another node when its own is lost.
     pub ha: bool,
+    /// Where it may run. Since format 15.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub rules: VmRules,
 }
 
 impl Default for VmOptions {
@@ -94,6 +97,7 @@ impl Default for VmOptions {
             nics: Vec::new(),
             publish: Vec::new(),
             ha: true,
+            rules: VmRules::default(),
         }
     }
 }

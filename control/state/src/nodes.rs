@@ -44,6 +44,12 @@ pub struct Node {
     /// Memory for VMs that an operator has set since the configuration last changed, in bytes.
     #[serde(default, skip_serializing_if = "super::is_default")]
     pub memory_override: Option<u64>,
+    /// While the node is vacated, VMs that cannot leave alive stay there.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub live_only: bool,
+    /// The node only votes: it has no disks, volumes or VMs.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub witness: bool,
 }
 
 impl Node {
@@ -67,6 +73,41 @@ impl State {
         }
     }
 
+    /// The nodes that are no witnesses.
+    pub fn servers(&self) -> impl Iterator<Item = (&NodeId, &Node)> {
+        self.nodes.iter().filter(|(_, node)| !node.witness)
+    }
+
+    /// Whether a node is a witness.
+    pub fn is_witness(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|node| node.witness)
+    }
+
+    /// Refuses a node that cannot have disks, volumes and VMs.
+    pub fn check_serves(&self, node: NodeId) -> Result<(), Refused> {
+        match self.has_node(node) {
+            false => Err(Refused::NoNode(node)),
+            true if self.is_witness(node) => Err(Refused::Conflict(format!(
+                "node {} is a witness, which has no disks, volumes or VMs: use another node",
+                self.nodes[&node].name
+            ))),
+            true => Ok(()),
+        }
+    }
+
+    fn check_witness(&self, domain: &str) -> Result<(), Refused> {
+        let why = if self.servers().count() < 2 {
+            "a witness decides between two servers: let the second one join first"
+        } else if self.nodes.values().any(|node| node.witness) {
+            "the cluster has a witness already: remove it first"
+        } else if self.nodes.values().any(|node| node.domain == domain) {
+            "a witness needs a failure domain of its own: choose another with --domain"
+        } else {
+            return Ok(());
+        };
+        Err(Refused::Conflict(why.into()))
+    }
+
     pub(super) fn add_node(&mut self, command: &Command) -> Result<Applied, Refused> {
         let Command::AddNode {
             node,
@@ -76,6 +117,7 @@ impl State {
             domain,
             memory,
             incarnation,
+            witness,
         } = command
         else {
             unreachable!("the caller has matched the command");
@@ -98,6 +140,9 @@ impl State {
         self.check_node_name(*node, name)?;
         check_addresses(addresses)?;
         check_domain(domain)?;
+        if *witness && known.is_none() {
+            self.check_witness(domain)?;
+        }
         let record = Node {
             name: name.clone(),
             store: *store,
@@ -108,6 +153,8 @@ impl State {
             drain: known.is_some_and(|known| known.drain),
             maintenance: known.is_some_and(|known| known.maintenance),
             memory_override: known.and_then(|known| known.memory_override),
+            live_only: known.is_some_and(|known| known.live_only),
+            witness: known.map_or(*witness, |known| known.witness),
         };
         if known.is_some_and(|known| known.domain != *domain) {
             self.check_node_domain(*node, domain)?;
@@ -200,6 +247,11 @@ impl State {
         if self.nodes.len() == 1 {
             return refuse("it is the last one".into());
         }
+        if self.nodes.len() == 3 && self.servers().count() == 2 && !self.is_witness(node) {
+            return refuse(
+                "the witness needs two servers: add another server first, or remove the witness".into(),
+            );
+        }
         let disks: Vec<DiskUuid> = self
             .disks
             .iter()
@@ -220,6 +272,9 @@ impl State {
         disks.iter().for_each(|disk| {
             self.disks.remove(&Disk(*disk));
         });
+        if let Some(name) = self.moving_on(node).cloned() {
+            self.vm_mut(&name)?.keep("the target was removed");
+        }
         self.nodes.remove(&node);
         self.forget_interfaces(node);
         Ok(Applied::Done)
@@ -229,6 +284,7 @@ impl State {
         self.nodes.get_mut(&node).ok_or(Refused::NoNode(node))?.drain = on;
         if !on {
             self.end_drain(node);
+            self.forget_attempts(node);
         }
         Ok(Applied::Done)
     }
@@ -238,6 +294,9 @@ impl State {
             .get_mut(&node)
             .ok_or(Refused::NoNode(node))?
             .maintenance = on;
+        if !on {
+            self.forget_attempts(node);
+        }
         Ok(Applied::Done)
     }
 

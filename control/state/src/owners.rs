@@ -15,9 +15,7 @@ impl State {
     /// Makes a node the owner of a volume that has none, or again of a volume that it owns, after its process has
     /// restarted.
     pub(super) fn attach(&mut self, name: &str, node: NodeId, generation: u32) -> Result<Applied, Refused> {
-        if !self.has_node(node) {
-            return Err(Refused::NoNode(node));
-        }
+        self.check_serves(node)?;
         let volume = self.volume(name)?;
         if let Some(owner) = volume.owner.filter(|owner| *owner != node) {
             return Err(Refused::Owned {
@@ -33,9 +31,7 @@ impl State {
 
     /// Makes another node the owner, at the request of the present owner.
     pub(super) fn hand_over(&mut self, name: &str, generation: u32, to: NodeId) -> Result<Applied, Refused> {
-        if !self.has_node(to) {
-            return Err(Refused::NoNode(to));
-        }
+        self.check_serves(to)?;
         self.owner_in(name, generation)?;
         self.set_owner(name, to)
     }

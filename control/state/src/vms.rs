@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::nics::legacy_nics;
 use super::{
     Applied, DefineVm, DefinitionDigest, FORMAT_WITH_NETWORKS, Fence, Nic, Node, NodeId, Publish, Refused,
-    Replaces, State, VmSpec, is_name,
+    Replaces, State, VmMove, VmRules, VmSpec, is_name,
 };
 
 /// Limit on the number of VMs.
@@ -65,6 +65,15 @@ pub struct Vm {
     /// placement.
     #[serde(default, skip_serializing_if = "super::is_default")]
     pub stranded: bool,
+    /// Where it may run.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub rules: VmRules,
+    /// Its present or last move.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub last_move: Option<VmMove>,
+    /// How many numbers after `epoch` moves have drawn.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub drawn: u32,
 }
 
 fn default_ha() -> bool {
@@ -103,7 +112,10 @@ impl State {
             .nodes
             .get(&node)
             .map_or(0, |placed| placed.memory);
-        let own = self.vms.get(name).filter(|vm| vm.node == Some(node));
+        let own = self
+            .vms
+            .get(name)
+            .filter(|vm| vm.node == Some(node) || vm.moving().is_some_and(|open| open.order.to == node));
         let used = all - own.map_or(0, |vm| u128::from(vm.memory()));
         let total = self.nodes.get(&node).map_or(0, Node::memory_for_vms);
         u64::try_from(u128::from(total).saturating_sub(used)).unwrap_or(total)
@@ -135,6 +147,9 @@ impl State {
             fence: Fence::NoNics,
             abandoned: false,
             stranded: false,
+            rules: VmRules::default(),
+            last_move: None,
+            drawn: 0,
         };
         self.vms.insert(name.to_owned(), Arc::new(vm));
         Ok(Applied::Done)
@@ -157,6 +172,7 @@ impl State {
 
     pub(super) fn define_vm(&mut self, define: &DefineVm) -> Result<Applied, Refused> {
         let DefineVm { name, options, .. } = define;
+        options.rules.check()?;
         let assigned = self.assign_nics(name, &options.nics, define.random)?;
         self.check_publish(name, &options.publish, &assigned.nics)?;
         self.check_node_ports(&options.publish)?;
@@ -188,6 +204,7 @@ impl State {
         let vm = self.vm_mut(name)?;
         (vm.nics, vm.retired) = (assigned.nics, assigned.retired);
         (vm.publish, vm.ha) = (options.publish.clone(), options.ha);
+        vm.rules = options.rules.clone();
         vm.raise_fence(timeout);
         Ok(Applied::Done)
     }
@@ -231,6 +248,7 @@ impl State {
             self.check_memory(node, name, spec.memory)?;
         }
         if let Some(vm) = self.vms.get_mut(name).map(Arc::make_mut) {
+            vm.keep("its definition was changed");
             vm.spec = spec;
             vm.held = vm.node.map_or(0, |_| held(vm));
         }
@@ -239,6 +257,9 @@ impl State {
 
     pub(super) fn run_vm(&mut self, name: &str, run: bool, seconds: Option<u32>) -> Result<Applied, Refused> {
         let vm = self.vm_mut(name)?;
+        if !run {
+            vm.keep("it is being stopped");
+        }
         vm.spec.run = run;
         vm.seconds = seconds.filter(|_| !run);
         Ok(Applied::Done)
@@ -266,17 +287,7 @@ impl State {
             });
         }
         if let Some(id) = node.filter(|_| node != vm.node) {
-            let record = self.nodes.get(&id).ok_or(Refused::NoNode(id))?;
-            if record.drain {
-                return Err(Refused::Draining(id));
-            }
-            if record.maintenance {
-                return Err(Refused::Conflict(format!(
-                    "node {} is in maintenance: choose another, or end the maintenance",
-                    record.name
-                )));
-            }
-            self.check_memory(id, name, vm.spec.memory)?;
+            self.check_takes_vm(id, name, vm.spec.memory)?;
         }
         let timeout = self.ha_timeout();
         if let Some(vm) = self.vms.get_mut(name).map(Arc::make_mut) {
@@ -295,7 +306,8 @@ impl State {
             vm.abandoned = false;
             vm.stranded = false;
             vm.leaves = false;
-            vm.epoch = vm.epoch.wrapping_add(1);
+            (vm.epoch, vm.drawn) = (vm.next_epoch(), 0);
+            vm.keep("it was placed anew");
         }
         Ok(Applied::Done)
     }
@@ -308,7 +320,24 @@ impl State {
             });
         }
         vm.leaves = true;
+        vm.keep("it is being stopped");
         Ok(Applied::Done)
+    }
+
+    /// Refuses a node that cannot get a VM with so much memory.
+    pub(super) fn check_takes_vm(&self, node: NodeId, name: &str, memory: u64) -> Result<(), Refused> {
+        let record = self.nodes.get(&node).ok_or(Refused::NoNode(node))?;
+        self.check_serves(node)?;
+        if record.drain {
+            return Err(Refused::Draining(node));
+        }
+        if record.maintenance {
+            return Err(Refused::Conflict(format!(
+                "node {} is in maintenance: choose another, or end the maintenance",
+                record.name
+            )));
+        }
+        self.check_memory(node, name, memory)
     }
 
     fn check_memory(&self, node: NodeId, name: &str, wanted: u64) -> Result<(), Refused> {

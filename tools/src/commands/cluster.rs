@@ -1,8 +1,13 @@
-//! `unibody cluster`: shows and changes the settings of the cluster.
+//! `unibody cluster`: settings, balance by load, and upgrades.
 
 use anyhow::Result;
-use clap::Subcommand;
+use clap::{ArgGroup, Subcommand};
+use serde_json::json;
+use unibody_client::Client;
 use unibody_client::api::Settings;
+use unibody_client::moves::Advice;
+use unibody_jobs::upgrade::Upgrade;
+use unibody_state::Balancing;
 
 use crate::flags::node::NodeArgs;
 use crate::output::Out;
@@ -15,25 +20,100 @@ pub(crate) enum ClusterCommand {
         node: NodeArgs,
     },
     /// Change the settings.
+    #[command(group(ArgGroup::new("setting").required(true).multiple(true)))]
     Set {
         /// Seconds after which the VMs of a node that has lost the cluster are cut off from the network, 6 to 600. One
         /// second later other nodes start them. Choose more than a restart of a node's daemon takes.
-        #[arg(long, value_name = "SECONDS")]
-        vm_timeout: u32,
+        #[arg(long, value_name = "SECONDS", group = "setting")]
+        vm_timeout: Option<u32>,
+        /// Whether the cluster moves VMs off contended nodes, only advises that in its events, or does neither.
+        #[arg(long, value_parser = ["on", "advise", "off"], group = "setting")]
+        balance: Option<String>,
+        #[command(flatten)]
+        node: NodeArgs,
+    },
+    /// Show which VM the balancer would move now, and why. Nothing is changed.
+    Balance {
+        #[command(flatten)]
+        node: NodeArgs,
+    },
+    /// Restart one node after the other with the program that is installed there, while the guests keep running.
+    Upgrade {
+        /// Stop after a node whose guests have waited for more than so many milliseconds.
+        #[arg(long, value_name = "MS", default_value_t = 1000)]
+        pause_max: u64,
         #[command(flatten)]
         node: NodeArgs,
     },
 }
 
 pub(crate) fn run(command: ClusterCommand, out: Out) -> Result<()> {
-    let settings = match command {
-        ClusterCommand::Show { node } => node.cluster()?.settings()?,
-        ClusterCommand::Set { vm_timeout, node } => {
-            let settings = Settings { vm_timeout };
-            node.cluster()?.set_settings(&settings)?;
-            settings
+    match command {
+        ClusterCommand::Show { node } => show(&node.cluster()?, out),
+        ClusterCommand::Set {
+            vm_timeout,
+            balance,
+            node,
+        } => {
+            let client = node.cluster()?;
+            if let Some(vm_timeout) = vm_timeout {
+                client.set_settings(&Settings { vm_timeout })?;
+            }
+            if let Some(balance) = balance {
+                client.set_balancing(serde_json::from_value(balance.into())?)?;
+            }
+            show(&client, out)
         }
+        ClusterCommand::Balance { node } => {
+            let advice = node.cluster()?.advice()?;
+            out.done(&advice_text(&advice), &json!(advice))
+        }
+        ClusterCommand::Upgrade { pause_max, node } => upgrade(&node.cluster()?, None, pause_max, out),
+    }
+}
+
+fn show(client: &Client, out: Out) -> Result<()> {
+    let mut settings = json!(client.settings()?);
+    let mut text = format!("vm-timeout: {} s", settings["vm_timeout"]);
+    // An older node has no balancer.
+    if let Ok(advice) = client.advice() {
+        settings["balance"] = json!(advice.balance);
+        text += &format!("\nbalance: {}", settings["balance"].as_str().unwrap_or_default());
+    }
+    out.done(&text, &settings)
+}
+
+fn advice_text(advice: &Advice) -> String {
+    if let Some(why) = &advice.waits {
+        return format!("Nothing moves at present: {why}");
+    }
+    if advice.troubles.is_empty() {
+        return "Nothing to move: no node is hot, and all rules hold".into();
+    }
+    let chosen = advice.next.as_ref().map(|next| &next.text);
+    let line = |trouble| {
+        chosen
+            .filter(|text| text.starts_with(&format!("{trouble}.")))
+            .unwrap_or(trouble)
+            .clone()
     };
-    let text = format!("vm-timeout: {} s", settings.vm_timeout);
-    out.done(&text, &serde_json::to_value(settings)?)
+    let mut lines: Vec<_> = advice.troubles.iter().map(line).collect();
+    lines.extend(advice.rejected.iter().map(|why| format!("  {why}")));
+    if let Some(next) = advice.next.as_ref().filter(|_| advice.balance != Balancing::On) {
+        lines.push(format!(
+            "`unibody vm move {} --to {}` makes this move, and `unibody cluster set --balance on` all such moves",
+            next.vm, next.to
+        ));
+    }
+    lines.join("\n")
+}
+
+/// Restarts one node in place, or all that have another program installed.
+pub(super) fn upgrade(client: &Client, node: Option<String>, pause_max_ms: u64, out: Out) -> Result<()> {
+    let pauses = Upgrade { node, pause_max_ms }.run(client, &out.caller())?;
+    let text = match pauses.values().max() {
+        Some(longest) => format!("upgraded; the longest pause was {longest} ms"),
+        None => "all nodes run the program that is installed on them".to_owned(),
+    };
+    out.done(&text, &json!({ "pauses_ms": pauses }))
 }

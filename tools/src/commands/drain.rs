@@ -59,8 +59,9 @@ fn vms_on<'a>(status: &'a ClusterStatus, node: &'a str) -> impl Iterator<Item = 
 /// What cannot leave a node, and what would help. `None` as long as anything can leave it.
 fn stuck(status: &ClusterStatus, name: &str) -> Option<String> {
     let others = || {
-        let other =
-            |node: &&NodeSummary| node.name != name && !node.draining && !node.maintenance && node.alive;
+        let other = |node: &&NodeSummary| {
+            node.name != name && !node.draining && !node.maintenance && node.alive && !node.witness
+        };
         status.nodes.iter().filter(other)
     };
     let mut stays = Vec::new();
@@ -85,7 +86,10 @@ fn stuck(status: &ClusterStatus, name: &str) -> Option<String> {
     }
     for vm in vms_on(status, name) {
         let has_room = vm.waits_for.is_empty() && others().any(|node| node.memory_free >= vm.memory);
-        if !vm.needs_operator && (has_room || matches!(vm.state.as_str(), "stopping" | "unknown")) {
+        if !vm.needs_operator
+            && !vm.unmovable
+            && (has_room || vm.moving.is_some() || matches!(vm.state.as_str(), "stopping" | "unknown"))
+        {
             return None;
         }
         stays.push(match &vm.error {

@@ -10,7 +10,7 @@ use serde_json::json;
 use unibody_client::text;
 use unibody_client::text::whole_path;
 use unibody_control::address::Address;
-use unibody_control::cluster::{JoinToken, NodeConfig, NodeSetup};
+use unibody_control::cluster::{Formats, JoinToken, NodeConfig, NodeSetup};
 use unibody_control::raft::Start;
 use unibody_dataplane::disk::open::OpenDisk;
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
@@ -46,6 +46,9 @@ pub(crate) enum NodeCommand {
         /// The token that `node init` and `node token` print, a file with it, or `-` to read it from the standard
         /// input. Every user of the machine can see the command line.
         token: String,
+        /// The node only votes, so that two servers are highly available. It has no disks and VMs, and needs little.
+        #[arg(long, conflicts_with_all = ["disks", "memory", "cores", "cache", "faults"])]
+        witness: bool,
         #[command(flatten)]
         setup: SetupArgs,
     },
@@ -58,9 +61,22 @@ pub(crate) enum NodeCommand {
         #[arg(long, value_name = "SECONDS", env = "UNIBODY_SHUTDOWN_TIMEOUT", default_value_t = SHUTDOWN_SECONDS)]
         #[arg(value_parser = clap::value_parser!(u64).range(..=SECONDS_MAX))]
         shutdown_timeout: u64,
+        /// Take over from the last process, which has left its exports in the standard input.
+        #[arg(long, hide = true)]
+        in_place: bool,
         #[command(flatten)]
         log: LogArgs,
     },
+    /// Restart one node with its installed program, while its guests stay connected. `cluster upgrade` does it for all.
+    Upgrade {
+        /// Its name [default: the node that is asked].
+        name: Option<String>,
+        #[command(flatten)]
+        node: NodeArgs,
+    },
+    /// Print the formats that this program reads, for the node that is about to run it.
+    #[command(hide = true)]
+    Formats,
     /// Print the token for new nodes. It gives full access to the cluster.
     Token {
         /// Print the API token instead, which is for users and programs.
@@ -90,6 +106,9 @@ pub(crate) enum NodeCommand {
         /// Wait until the node is empty. If something cannot leave it, an error says what.
         #[arg(long)]
         wait: bool,
+        /// Leave VMs on the node that cannot be moved alive, instead of shutting them down.
+        #[arg(long, conflicts_with = "off")]
+        live_only: bool,
         #[command(flatten)]
         node: NodeArgs,
     },
@@ -260,7 +279,7 @@ pub(crate) fn host_name() -> String {
 }
 
 impl SetupArgs {
-    fn make(self, token: Option<&JoinToken>) -> Result<PathBuf> {
+    fn make(self, token: Option<&JoinToken>, witness: bool) -> Result<PathBuf> {
         let for_service = self.setup_only && Path::new(PACKAGED_UNIT).exists();
         if for_service && self.dir.is_none() && !rustix::process::geteuid().is_root() {
             bail!(
@@ -305,8 +324,9 @@ impl SetupArgs {
             domain: self.domain,
             memory: self
                 .memory
+                .or(witness.then_some(0))
                 .map_or_else(|| node_vms::default_memory(&machine, cache), Ok)?,
-            cores: if self.cores.is_empty() {
+            cores: if self.cores.is_empty() && !witness {
                 machine.cores()
             } else {
                 self.cores
@@ -314,6 +334,7 @@ impl SetupArgs {
             cache_bytes: cache as usize,
             disks,
             faults: self.faults,
+            witness,
             out_after: Duration::from_secs(self.out_after),
         };
         if self.setup_only {
@@ -325,7 +346,7 @@ impl SetupArgs {
             }
         }
         NodeConfig::make(&dir, setup, token)?;
-        if self.disks.is_empty() {
+        if self.disks.is_empty() && !witness {
             eprintln!(
                 "unibody: no --disk was given, so this node stores no data. To add a disk: `unibody disk format DISK`, then `unibody disk add DISK`"
             );
@@ -338,7 +359,7 @@ pub(crate) fn run(command: NodeCommand, out: Out) -> Result<()> {
     match command {
         NodeCommand::Init(setup) => {
             let setup_only = setup.setup_only;
-            let dir = setup.make(None)?;
+            let dir = setup.make(None, false)?;
             let token = join_token(&dir)?;
             if !out.json {
                 let config = NodeConfig::load(&dir)?;
@@ -357,22 +378,47 @@ pub(crate) fn run(command: NodeCommand, out: Out) -> Result<()> {
                     "unibody: add `--disk DISK` to that line, after `unibody disk format DISK`: a node without a disk stores no data"
                 );
             }
-            run_node(&dir, &Start::Init, setup_only, SHUTDOWN_SECONDS, out)
+            run_node(&dir, &Start::Init, setup_only, SHUTDOWN_SECONDS, false, out)
         }
-        NodeCommand::Join { token, setup } => {
+        NodeCommand::Join {
+            token,
+            witness,
+            setup,
+        } => {
             let token = read_token(&token)?;
             let setup_only = setup.setup_only;
-            let dir = setup.make(Some(&token))?;
-            run_node(&dir, &Start::Join(token.seeds), setup_only, SHUTDOWN_SECONDS, out)
+            let dir = setup.make(Some(&token), witness)?;
+            run_node(
+                &dir,
+                &Start::Join(token.seeds),
+                setup_only,
+                SHUTDOWN_SECONDS,
+                false,
+                out,
+            )
         }
         NodeCommand::Run {
             dir,
             shutdown_timeout,
+            in_place,
             ..
         } => {
             let config = NodeConfig::load(&dir)?;
-            run_node(&dir, &Start::Resume(config.seeds), false, shutdown_timeout, out)
+            run_node(
+                &dir,
+                &Start::Resume(config.seeds),
+                false,
+                shutdown_timeout,
+                in_place,
+                out,
+            )
         }
+        NodeCommand::Upgrade { name, node } => {
+            let client = node.cluster()?;
+            let name = name.map_or_else(|| client.status().map(|status| status.node), Ok)?;
+            super::cluster::upgrade(&client, Some(name), u64::MAX, out)
+        }
+        NodeCommand::Formats => Out { json: true }.done("", &json!(Formats::own())),
         NodeCommand::Token { api, dir } => {
             let token = match api {
                 true => NodeConfig::load(&dir)?.api_token(),
@@ -390,10 +436,11 @@ pub(crate) fn run(command: NodeCommand, out: Out) -> Result<()> {
             name,
             off,
             wait,
+            live_only,
             node,
         } => {
             let client = node.cluster()?;
-            client.drain_node(&name, !off)?;
+            client.drain_node(&name, !off, live_only)?;
             if wait {
                 wait_empty(&client, &name, false, out)?;
             }

@@ -18,7 +18,9 @@ const RESERVE_PERCENT: u64 = 5;
 
 #[derive(Subcommand)]
 pub(crate) enum HostingCommand {
-    /// Prepare a node for a reboot: its VMs are shut down and started on other nodes, and its data stays.
+    /// Prepare a node for a reboot: its VMs move to other nodes, and its data stays.
+    ///
+    /// A VM that cannot be moved alive is shut down, and started on another node.
     Maintenance {
         /// Its name.
         name: String,
@@ -28,6 +30,9 @@ pub(crate) enum HostingCommand {
         /// Wait until all VMs have left. If one cannot leave, an error says why.
         #[arg(long)]
         wait: bool,
+        /// Leave VMs on the node that cannot be moved alive, instead of shutting them down.
+        #[arg(long, conflicts_with = "off")]
+        live_only: bool,
         #[command(flatten)]
         node: NodeArgs,
     },
@@ -64,10 +69,11 @@ pub(crate) fn run(command: HostingCommand, out: Out) -> Result<()> {
             name,
             off,
             wait,
+            live_only,
             node,
         } => {
             let client = node.cluster()?;
-            client.set_maintenance(&name, !off)?;
+            client.set_maintenance(&name, !off, live_only)?;
             let warnings = match off {
                 true => Vec::new(),
                 false => reboot_warnings(&client.status()?, &name)?,

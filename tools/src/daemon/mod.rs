@@ -1,5 +1,6 @@
 //! The process of a node: its start and stop, its log, and its ties to systemd and SPDK.
 
+mod in_place;
 pub(crate) mod log;
 pub(crate) mod node;
 mod ready;

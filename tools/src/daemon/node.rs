@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use unibody_control::raft::Start;
 use unibody_jobs::host::Host;
 use unibody_vmm_adapter::RuntimeRoot;
 
-use super::{ready, systemd};
+use super::{in_place, ready, systemd};
 use crate::flags::node::runtime;
 use crate::output::{self, Out};
 
@@ -79,12 +80,15 @@ pub(crate) fn run_node(
     start: &Start,
     setup_only: bool,
     shutdown_seconds: u64,
+    is_in_place: bool,
     out: Out,
 ) -> Result<()> {
+    static IS_STOPPING: AtomicBool = AtomicBool::new(false);
     let config = NodeConfig::load(dir)?;
     let dir = whole_path(dir)?;
     let stop = unibody_control::stop_on_signals().context("signals can not be caught")?;
     super::serve::raise_file_limit();
+    let handover = is_in_place.then(in_place::inherit).flatten();
     let resumes = matches!(start, Start::Resume(_));
     if resumes {
         warn_if_unreachable(&config);
@@ -97,6 +101,7 @@ pub(crate) fn run_node(
         .spawn(move || {
             // The channel stays open as long as the process runs.
             while stop.recv().is_ok() {
+                IS_STOPPING.store(true, Ordering::Relaxed);
                 match started.get() {
                     Some(agent) => {
                         systemd::before_stop(&vms, Duration::from_secs(shutdown_seconds));
@@ -119,6 +124,9 @@ pub(crate) fn run_node(
             return Err(error.into());
         }
     };
+    if let Some(handover) = handover {
+        agent.inherit(handover);
+    }
     api::serve(&mut agent, host);
     tracing::info!("node {} listens at {}", agent.config().name, agent.address());
     running.get_or_init(|| agent.handle());
@@ -148,7 +156,11 @@ pub(crate) fn run_node(
             handle.stop();
         }
     })?;
-    agent.run()?;
+    let program = agent.program();
+    // A signal to stop that has come during the handover would be forgotten by the `exec`.
+    if let Some(handover) = agent.run()?.filter(|_| !IS_STOPPING.load(Ordering::Relaxed)) {
+        return Err(in_place::exec(&program, &dir, shutdown_seconds, handover, out));
+    }
     if let Ok(why) = failure.try_recv() {
         bail!(
             "the node is set up, but {why}. Start the node, and give it another disk with `unibody disk add`"

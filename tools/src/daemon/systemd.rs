@@ -100,6 +100,8 @@ pub(crate) fn before_stop(host: &Host, timeout: Duration) {
     static DONE: Once = Once::new();
     if std::env::var_os(UNIT_ENV).is_some() && (Path::new(STOP_VMS).exists() || machine_shuts_down()) {
         DONE.call_once(|| stop_vms(host, timeout));
+    } else {
+        host.end_moves();
     }
 }
 

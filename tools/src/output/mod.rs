@@ -8,7 +8,7 @@ mod status;
 use std::io::{ErrorKind, Write};
 
 use anyhow::Result;
-pub(crate) use status::{disks, networks, nodes, status, table, vms, volumes};
+pub(crate) use status::{disks, moving, networks, nodes, status, table, vms, volumes};
 
 /// Prints a line of an answer, for the macro `println` of this crate.
 pub(crate) fn say(text: std::fmt::Arguments<'_>) {

@@ -6,6 +6,7 @@ use anyhow::Result;
 use unibody_client::api::{
     Balance, ClusterStatus, DiskSummary, NetworkSummary, NicSummary, NodeSummary, VmSummary, VolumeSummary,
 };
+use unibody_client::moves::MoveStatus;
 use unibody_client::status::{DiskStatus, NodeStatus, VolumeStatus};
 use unibody_client::text::size;
 use unibody_client::{Client, Target, socket};
@@ -118,6 +119,7 @@ fn cluster_status(text: &mut Text, status: &ClusterStatus) {
         text.line(format_args!("\n{line}"));
     }
     text.line(format_args!("\n{}", space(status)));
+    headroom(text, status);
     for warning in &status.warnings {
         text.line(format_args!("Warning: {warning}"));
     }
@@ -223,7 +225,10 @@ fn nodes_table(text: &mut Text, nodes: &[NodeSummary]) {
             node.addresses.join(" "),
             node.domain.clone(),
             node.role.clone(),
-            format!("{} of {}", size(node.memory_free), size(node.memory)),
+            match node.witness {
+                true => "(witness)".into(),
+                false => format!("{} of {}", size(node.memory_free), size(node.memory)),
+            },
             state.into(),
         ]
     };
@@ -266,6 +271,41 @@ fn networks_table(text: &mut Text, networks: &[NetworkSummary]) {
     }));
 }
 
+/// How far a move has come.
+pub(crate) fn moving(status: &MoveStatus) -> String {
+    match &status.progress {
+        Some(progress) => format!(
+            "moving to {}: {} sent, {} to go",
+            status.to,
+            size(progress.sent),
+            size(progress.left)
+        ),
+        None => format!("moving to {}", status.to),
+    }
+}
+
+fn headroom(text: &mut Text, status: &ClusterStatus) {
+    let Some(risks) = &status.risks else { return };
+    if risks.is_empty() {
+        text.line("Headroom: any one node may fail");
+    }
+    for (domain, reasons) in risks {
+        let nodes: Vec<_> = status
+            .nodes
+            .iter()
+            .filter(|node| node.domain == *domain)
+            .collect();
+        let what = match nodes[..] {
+            [node] => node.name.clone(),
+            _ => format!("failure domain {domain}"),
+        };
+        text.line(format_args!(
+            "Headroom: {what} may not fail: {}",
+            reasons.join("; ")
+        ));
+    }
+}
+
 fn vms_table(text: &mut Text, vms: &[VmSummary]) {
     let nic = |nic: &NicSummary| nic.address.clone().or(nic.network.clone()).or(nic.tap.clone());
     let row = |vm: &VmSummary| {
@@ -286,6 +326,10 @@ fn vms_table(text: &mut Text, vms: &[VmSummary]) {
     text.table(&headings, vms.iter().map(row));
     let error = |vm: &VmSummary| Some(format!("{}: {}", vm.name, vm.error.as_ref()?));
     text.notes(vms.iter().filter_map(error));
+    text.notes(
+        vms.iter()
+            .filter_map(|vm| Some(format!("{} is {}", vm.name, moving(vm.moving.as_ref()?)))),
+    );
     let cut_off = |vm: &VmSummary| Some(format!("{} is cut off: {}", vm.name, vm.cut_off.as_ref()?));
     text.notes(vms.iter().filter_map(cut_off));
 }

@@ -67,6 +67,13 @@ impl Definition {
             nics: spec.networks.iter().map(nic).collect(),
             publish: spec.publish.iter().map(|port| (port.node, port.guest)).collect(),
             ha: spec.ha,
+            rules: unibody_state::VmRules {
+                nodes: spec.nodes.clone(),
+                apart: spec.apart.clone(),
+                order: spec.order,
+                stays: !spec.balance,
+            },
+            has_cpu: spec.cpu.is_some(),
             needs_format_9: spec.cluster_key().is_some()
                 || !spec.ha
                 || spec.display

@@ -5,6 +5,7 @@
 
 mod boot;
 mod definition;
+mod moves;
 mod services;
 mod variables;
 pub mod worker;
@@ -12,7 +13,7 @@ pub mod worker;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
@@ -20,18 +21,21 @@ use anyhow::Context;
 use definition::Definition;
 pub(crate) use definition::check;
 pub use definition::{definition, spec_of};
-use services::Services;
+use services::{Services, note_file};
 use unibody_client::text::chain;
-use unibody_client::vm_host::{VmAct, VmChange, VmConsole, VmHost, VmNeeds, VmNic, not_served};
+use unibody_client::vm_host::{VmAct, VmChange, VmConsole, VmHost, VmMover, VmNeeds, VmNic, not_served};
+use unibody_vmm_adapter::migration::Frozen;
 use unibody_vmm_adapter::spec::Machine;
 use unibody_vmm_adapter::{
-    Phase, RuntimeRoot, Timeout, VmSpec, Vmm, VmmError, VmmKind, VolumeSpec, choose, find,
+    Phase, RuntimeRoot, Timeout, VmSpec, VmStatus, Vmm, VmmError, VmmKind, VolumeSpec, choose, find,
 };
 pub(crate) use variables::VOLUME_BYTES as VARIABLES_BYTES;
 
 /// How long the stop of a VM waits until its UEFI variables are saved, and the pause between two checks.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 const SAVE_PAUSE: Duration = Duration::from_millis(20);
+/// How long a machine that shuts down waits for the end of its moves.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs VMs in a runtime directory.
 pub struct Host {
@@ -47,6 +51,9 @@ pub struct Host {
     events: Mutex<BTreeMap<String, String>>,
     /// Each start holds this for reading; see [`Host::block_starts`].
     starts: RwLock<()>,
+    is_shutting_down: AtomicBool,
+    /// The guests that have lost their VMM in a move.
+    frozen: Mutex<BTreeMap<String, Frozen>>,
     on_start: fn(&str, u32),
 }
 
@@ -65,6 +72,8 @@ impl Host {
             troubles: Mutex::default(),
             events: Mutex::default(),
             starts: RwLock::default(),
+            is_shutting_down: AtomicBool::new(false),
+            frozen: Mutex::default(),
             on_start: |_, _| {},
         }
     }
@@ -76,9 +85,43 @@ impl Host {
     }
 
     /// Waits for the starts in progress, and makes later ones block for good, as the machine shuts down. An error would count
-    /// as a fault of the VM, and move it to another node.
+    /// as a fault of the VM, and move it to another node. Moves end, too.
     pub fn block_starts(&self) {
+        self.is_shutting_down.store(true, Ordering::Relaxed);
         std::mem::forget(self.starts.write());
+        self.end_moves();
+    }
+
+    /// Breaks off the moves of this node before it stops, and waits for that. The process may hold a guest without a VMM.
+    pub fn end_moves(&self) {
+        let end = Instant::now() + MOVE_TIMEOUT;
+        while self
+            .root
+            .names()
+            .is_ok_and(|names| names.iter().any(|name| self.is_moving(name)))
+            && Instant::now() < end
+        {
+            self.is_shutting_down.store(true, Ordering::Relaxed);
+            std::thread::sleep(SAVE_PAUSE);
+        }
+    }
+
+    fn is_moving(&self, name: &str) -> bool {
+        note_file(&self.root, name).exists()
+    }
+
+    /// The state of a VM's process. The VMM of a VM that moves is not asked, since it would not answer.
+    fn process(&self, vmm: &dyn Vmm, name: &str) -> Result<serde_json::Value, VmmError> {
+        let Some(state) = self.root.running(name)?.filter(|_| self.is_moving(name)) else {
+            return process(vmm, name);
+        };
+        let status = VmStatus {
+            name: name.to_owned(),
+            phase: Phase::Running,
+            process: Some(state.process),
+            accel: Some(state.accel),
+        };
+        Ok(serde_json::json!({ "vmm": state.vmm, "status": status }))
     }
 
     /// The file with the notices of a VM's last start, one in each line.
@@ -109,7 +152,7 @@ impl Host {
         let pid = self.pid(name);
         let lost = lost_disks(vmm, name)?;
         // The search takes time, in which the VM may have been restarted.
-        if self.services.is_starting(name) || self.pid(name) != pid {
+        if self.services.is_starting(name) || self.is_moving(name) || self.pid(name) != pid {
             return None;
         }
         let is_killed = !is_paused && self.spec(name).is_ok_and(|spec| spec.ha) && vmm.kill(name).is_ok();
@@ -163,6 +206,25 @@ fn is_read_only(spec: &VmSpec, volume: &str) -> Option<bool> {
 pub fn queues(asked: Option<u16>, spec: &VmSpec) -> u16 {
     let most = spec.volumes.iter().map(|volume| volume.queues).max();
     asked.or(most).unwrap_or(1)
+}
+
+fn socket_of(volumes: &[(String, PathBuf)], volume: &String) -> anyhow::Result<PathBuf> {
+    let found = volumes.iter().find(|(name, _)| name == volume);
+    let (_, socket) = found.with_context(|| not_served(volume))?;
+    Ok(std::path::absolute(socket)?)
+}
+
+/// Gives a specification the sockets and taps of this machine.
+fn place(spec: &mut VmSpec, volumes: &[(String, PathBuf)], nics: &[VmNic]) -> Result<(), String> {
+    for volume in &mut spec.volumes {
+        volume.socket = socket_of(volumes, &volume.name).map_err(|error| chain(&*error))?;
+    }
+    for (network, nic) in spec.networks.iter_mut().zip(nics) {
+        network.tap.clone_from(&nic.tap);
+        network.mac = nic.mac.clone().or(network.mac.take());
+        network.mtu = nic.mtu.or(network.mtu);
+    }
+    spec.check().map_err(|error| chain(&error))
 }
 
 impl VmHost for Host {
@@ -227,20 +289,9 @@ impl VmHost for Host {
     fn start(&self, definition: &str, volumes: &[(String, PathBuf)], nics: &[VmNic]) -> Result<(), String> {
         let Definition { vmm, mut spec } = Definition::parse(definition)?;
         let _permit = self.starts.read().unwrap_or_else(PoisonError::into_inner);
-        let socket = |volume: &String| {
-            let found = volumes.iter().find(|(name, _)| name == volume);
-            let (_, socket) = found.with_context(|| not_served(volume))?;
-            anyhow::Ok(std::path::absolute(socket)?)
-        };
-        for volume in &mut spec.volumes {
-            volume.socket = socket(&volume.name).map_err(|error| chain(&*error))?;
-        }
-        for (network, nic) in spec.networks.iter_mut().zip(nics) {
-            network.tap.clone_from(&nic.tap);
-            network.mac = nic.mac.clone().or(network.mac.take());
-            network.mtu = nic.mtu.or(network.mtu);
-        }
-        spec.check().map_err(|error| chain(&error))?;
+        place(&mut spec, volumes, nics)?;
+        // A move may have left its note before the VM was listed on this machine.
+        self.end(&spec.name, !self.is_moving(&spec.name))?;
         // The guest of an earlier run has ended, but its VMM may still be there.
         self.try_stop(&spec.name, Duration::ZERO, &AtomicBool::new(false))
             .map_err(|error| chain(&error))?;
@@ -262,7 +313,7 @@ impl VmHost for Host {
             Ok(())
         };
         self.services
-            .start(&spec, socket, start)
+            .start(&spec, |volume| socket_of(volumes, volume), None, start)
             .map_err(|error| chain(&*error))
     }
 
@@ -314,7 +365,7 @@ impl VmHost for Host {
             VmAct::Status => {
                 // Until the start has ended it may still fail, and the notices are those of the last one.
                 let is_starting = self.services.is_starting(name);
-                let mut process = process(&*vmm, name).map_err(|error| chain(&error))?;
+                let mut process = self.process(&*vmm, name).map_err(|error| chain(&error))?;
                 if is_starting {
                     process["status"]["phase"] = serde_json::json!(Phase::Starting);
                 }
@@ -439,6 +490,10 @@ impl VmHost for Host {
         self.root.remove(name).map_err(|error| chain(&error))
     }
 
+    fn mover(&self) -> Option<&dyn VmMover> {
+        Some(self)
+    }
+
     fn vmms(&self) -> serde_json::Value {
         vmms(&self.root)
     }
@@ -448,6 +503,11 @@ impl VmHost for Host {
         let names = self.root.names().map_err(|error| chain(&error))?;
         lock(&self.kept).clone_from(&names);
         for name in names {
+            if self.is_moving(&name) {
+                self.services.resume(&name);
+                running.push(name);
+                continue;
+            }
             let vmm = match self.find(&name) {
                 Ok(Some(vmm)) => vmm,
                 Ok(None) if self.services.end(&name) => continue,

@@ -22,6 +22,11 @@ use super::worker;
 /// Pause between two looks at the UEFI variables, and after a failure.
 const PAUSE: Duration = Duration::from_secs(1);
 
+/// The file that exists while a VM moves from or to this machine.
+pub(super) fn note_file(root: &RuntimeRoot, name: &str) -> PathBuf {
+    root.path().join(name).join("move.json")
+}
+
 /// The content of `services.json`.
 #[derive(Default, Serialize, Deserialize)]
 struct Plan {
@@ -74,10 +79,12 @@ impl Services {
     }
 
     /// Starts the services of a VM that does not run, and then the VM by `start`. `socket` finds the socket of a volume.
+    /// `run` is that of a guest that comes from another machine.
     pub(super) fn start<T>(
         &self,
         spec: &VmSpec,
         socket: impl Fn(&String) -> Result<PathBuf>,
+        run: Option<u64>,
         start: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
         let name = &spec.name;
@@ -89,7 +96,7 @@ impl Services {
         if let Some(saver) = former.and_then(|former| former.saver) {
             saver.join().ok();
         }
-        let threads = self.prepare(spec, socket).and_then(|()| self.spawn(name));
+        let threads = self.prepare(spec, socket, run).and_then(|()| self.spawn(name));
         let outcome = threads.and_then(|threads| Ok((start()?, threads)));
         let mut vms = self.vms();
         vms.remove(name);
@@ -98,13 +105,23 @@ impl Services {
         Ok(started)
     }
 
+    /// The run of a VM's UEFI variables.
+    pub(super) fn run(&self, name: &str) -> Result<u64> {
+        Ok(self.plan(name)?.variables.map_or(NO_RUN, |(_, run)| run))
+    }
+
     /// Whether [`Services::start`] is in progress for a VM.
     pub(super) fn is_starting(&self, name: &str) -> bool {
         self.vms().get(name).is_some_and(|threads| threads.is_starting)
     }
 
     /// Fetches the UEFI variables and writes the plan.
-    fn prepare(&self, spec: &VmSpec, socket: impl Fn(&String) -> Result<PathBuf>) -> Result<()> {
+    fn prepare(
+        &self,
+        spec: &VmSpec,
+        socket: impl Fn(&String) -> Result<PathBuf>,
+        run: Option<u64>,
+    ) -> Result<()> {
         let name = &spec.name;
         self.root.create(name)?;
         let mut plan = Plan {
@@ -112,7 +129,9 @@ impl Services {
             cdroms: spec.cdroms.iter().map(&socket).collect::<Result<_>>()?,
             variables: None,
         };
-        if let Some(volume) = &spec.boot.variables {
+        if let Some((volume, run)) = spec.boot.variables.as_ref().zip(run) {
+            plan.variables = Some((socket(volume)?, run));
+        } else if let Some(volume) = &spec.boot.variables {
             let file_run = self.plan(name).ok().and_then(|last| match last.variables {
                 Some((_, run)) => (last.boot == plan.boot).then_some(run),
                 None => Some(NO_RUN),
@@ -148,12 +167,12 @@ impl Services {
                 run,
                 step: Step::Save,
             };
-            let name = name.to_owned();
+            let (name, note) = (name.to_owned(), note_file(&self.root, name));
             let (sender, receiver) = mpsc::channel();
             threads.saver = Some(
                 Builder::new()
                     .name("uefi".into())
-                    .spawn(move || save_changes(&name, &job, &receiver))?,
+                    .spawn(move || save_changes(&name, &job, &note, &receiver))?,
             );
             threads.keeps_saving = Some(sender);
         }
@@ -193,13 +212,13 @@ impl Services {
     }
 }
 
-/// Saves the variables whenever their file has changed, until the sender of `end` is dropped.
-fn save_changes(name: &str, job: &Job, end: &mpsc::Receiver<()>) {
+/// Saves the variables whenever their file has changed and there is no `note` of a move, until the sender of `end` is dropped.
+fn save_changes(name: &str, job: &Job, note: &Path, end: &mpsc::Receiver<()>) {
     let (mut saved, mut seen, mut has_failed) = (None, None, false);
     loop {
         let is_last = end.recv_timeout(PAUSE) != Err(RecvTimeoutError::Timeout);
         let modified = job.file.metadata().and_then(|meta| meta.modified()).ok();
-        if modified != saved {
+        if modified != saved && !note.exists() {
             let outcome = worker::copy_variables(job);
             match &outcome {
                 // Time stamps are coarse: a write right after the first look may have left the same one.

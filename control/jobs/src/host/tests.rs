@@ -48,6 +48,11 @@ fn the_documented_example_is_a_vm_and_has_every_field() {
         accelerator: _,
         vmm: _,
         serial_log: _,
+        cpu,
+        nodes,
+        apart,
+        order,
+        balance,
         ha,
         display,
         cdroms,
@@ -59,6 +64,7 @@ fn the_documented_example_is_a_vm_and_has_every_field() {
         networks: _,
     } = one;
     assert!(!ha && display && !cdroms.is_empty() && !publish.is_empty());
+    assert!(cpu.is_some() && !nodes.is_empty() && apart.is_some() && order.is_some() && !balance);
     let cloud_init = cloud_init.unwrap();
     assert!(cloud_init.password.is_some() && cloud_init.user_data.is_some());
 }

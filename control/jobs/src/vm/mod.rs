@@ -3,4 +3,5 @@
 pub mod create;
 pub mod delete;
 pub mod keys;
+pub mod moves;
 pub mod user_data;

@@ -174,7 +174,7 @@ impl Attachment {
         &mut self,
         record: &Volume,
         served: &Served,
-        sessions: &Arc<Sessions>,
+        sessions: &Sessions,
     ) -> Result<(), NodeError> {
         let device = DeviceConfig {
             capacity_bytes: record.size,
@@ -184,8 +184,11 @@ impl Attachment {
             name: self.name.clone(),
             instance: self.instance.unwrap_or(record.instance),
         };
-        let sessions = Arc::clone(sessions);
-        let export = Export::new(exports::device(self.index), device, &served.socket, sessions);
+        let sessions = Arc::new(Sessions {
+            volume: self.index.into(),
+            ..sessions.clone()
+        });
+        let export = Export::new(exports::DEVICE, device, &served.socket, sessions);
         let name = self.name.clone();
         self.export = Some(export.map_err(|source| NodeError::Serve { name, source })?);
         self.failure = None;

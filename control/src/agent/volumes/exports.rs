@@ -1,46 +1,57 @@
-//! Connects vhost-user sessions to the data plane. Each volume is a device with the same number.
+//! Connects vhost-user sessions to the data plane.
 
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use unibody_dataplane::frontend::{self, DeviceId, Queue, Return};
 use unibody_dataplane::plane::{Plane, QueueKey, VolumeIndex};
 
 /// The number of requests that a queue can hold.
 pub(super) const QUEUE_SIZE: u16 = 1024;
+/// Each export has [`Sessions`] of its own, so it needs no number.
+pub(super) const DEVICE: DeviceId = DeviceId(0);
 
-/// Passes the queues of vhost-user sessions to the data plane.
-pub(super) struct Sessions(pub(crate) Arc<Plane>);
-
-/// The device of a volume.
-pub(super) fn device(volume: VolumeIndex) -> DeviceId {
-    DeviceId(u32::from(volume.0))
+/// Passes the queues of one export to the data plane.
+#[derive(Clone)]
+pub(super) struct Sessions {
+    pub(super) plane: Arc<Plane>,
+    /// The cluster's format has moves, so that no node goes back to a program without them.
+    pub(super) has_moves: Arc<AtomicBool>,
+    /// Unset while the export stands by. It is held then.
+    pub(super) volume: OnceLock<VolumeIndex>,
 }
 
-fn volume(device: DeviceId) -> VolumeIndex {
-    VolumeIndex(device.0 as u16)
+impl Sessions {
+    fn queue(&self, index: u16) -> Option<(QueueKey, VolumeIndex)> {
+        let volume = *self.volume.get()?;
+        Some((
+            QueueKey {
+                device: volume.0.into(),
+                index,
+            },
+            volume,
+        ))
+    }
 }
 
 impl frontend::Plane for Sessions {
-    fn start_queue(&self, device: DeviceId, index: u16, queue: Queue) {
-        self.0.start_queue(
-            QueueKey {
-                device: device.0,
-                index,
-            },
-            volume(device),
-            Box::new(queue),
-        );
+    fn start_queue(&self, _: DeviceId, index: u16, queue: Queue) {
+        if let Some((key, volume)) = self.queue(index) {
+            self.plane.start_queue(key, volume, Box::new(queue));
+        }
     }
 
-    fn stop_queue(&self, device: DeviceId, index: u16, back: Return) {
-        let key = QueueKey {
-            device: device.0,
-            index,
-        };
-        self.0.stop_queue(key, volume(device), back);
+    fn stop_queue(&self, _: DeviceId, index: u16, back: Return) {
+        if let Some((key, volume)) = self.queue(index) {
+            self.plane.stop_queue(key, volume, back);
+        }
     }
 
     fn report(&self, name: &str, message: &str) {
         tracing::warn!(volume = name, "volume {name}: {message}");
+    }
+
+    fn keeps_page_log(&self) -> bool {
+        self.has_moves.load(Ordering::Relaxed)
     }
 }

@@ -9,6 +9,7 @@
 //!
 //! * `attachment`: one volume; `slots`: the table of all; `exports`: their sessions in the data plane
 //! * `owner`: the events and proposals of their owners in the data plane; `instance`: when guests must not continue
+//! * `standby`: exports that are there before their volumes, for a VM that arrives or after a restart in place
 //! * `avoid`: does without disks behind a bad link; `queries`: what others ask about the volumes
 
 mod attachment;
@@ -18,6 +19,7 @@ mod instance;
 mod owner;
 mod queries;
 mod slots;
+mod standby;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -27,6 +29,7 @@ use std::time::{Duration, Instant};
 use attachment::{Access, Attachment, DetachAction, Renewal, Stage, is_newer, next_detachment};
 use exports::Sessions;
 use slots::Slots;
+use standby::Standby;
 use unibody_client::text::chain;
 use unibody_dataplane::frontend::Export;
 use unibody_dataplane::ids::VolumeId;
@@ -47,7 +50,10 @@ const KEEP_WHILE_DRAINED: Duration = Duration::from_secs(60);
 
 /// The volumes that are attached to this node, and those that are being attached or detached.
 pub(crate) struct Volumes {
-    sessions: Arc<Sessions>,
+    /// The pattern for those of each export.
+    sessions: Sessions,
+    /// Exports that wait for their volumes.
+    standby: BTreeMap<String, Standby>,
     /// The directory of all sockets, in a cluster.
     dir: Option<PathBuf>,
     /// How the volumes of a node by itself are served.
@@ -83,7 +89,12 @@ pub(crate) const TICKS_PER_ROUND: usize = 64;
 impl Volumes {
     pub(crate) fn new(plane: Arc<Plane>, dir: Option<PathBuf>) -> Self {
         Volumes {
-            sessions: Arc::new(Sessions(plane)),
+            sessions: Sessions {
+                plane,
+                has_moves: Arc::default(),
+                volume: Default::default(),
+            },
+            standby: BTreeMap::new(),
             dir,
             chosen: BTreeMap::new(),
             attachments: Slots::default(),
@@ -162,6 +173,7 @@ impl Volumes {
         changes: Option<&Changed>,
         tick: bool,
     ) -> bool {
+        self.follow_format(context, state);
         if tick {
             let exports = self
                 .attachments
@@ -390,6 +402,13 @@ impl Volumes {
             return false;
         }
         let name = attachment.name.clone();
+        if self
+            .standby
+            .remove(&name)
+            .is_some_and(|standby| standby.join(attachment, record))
+        {
+            return true;
+        }
         let (Some(served), Some(attachment)) = (self.served(&name), self.attachments.get_mut(index)) else {
             return false;
         };
@@ -477,6 +496,9 @@ impl Volumes {
             "volume {name} is attached"
         );
         context.plane.add_volume(index, *config, ups);
+        if self.standby.get(name).is_some_and(Standby::has_waiting_guest) {
+            context.plane.hurry(index);
+        }
     }
 
     /// Detaches a volume on request of an operator or of another node. `to`: the next owner, or `None` for any node.

@@ -85,6 +85,8 @@ fn needs(definition: &Value) -> VmNeeds {
         publish: Vec::new(),
         ha: true,
         needs_format_9: false,
+        rules: Default::default(),
+        has_cpu: false,
     };
     for word in definition["keys"].as_array().into_iter().flatten() {
         let (key, value) = word.as_str().unwrap().split_once('=').unwrap();

@@ -42,7 +42,7 @@ impl Node {
             handle: agent.handle(),
             cluster: agent.cluster(),
             vms,
-            running: Some(std::thread::spawn(move || agent.run())),
+            running: Some(std::thread::spawn(move || agent.run().map(drop))),
         };
         node.wait_for_disks("the disks are in service", |disks| {
             disks.len() == 2 && disks.iter().all(|disk| disk["state"] == "online")

@@ -98,6 +98,8 @@ fn long_names_are_refused_until_all_nodes_accept_them() {
         publish: Vec::new(),
         ha: true,
         needs_format_9: false,
+        rules: Default::default(),
+        has_cpu: false,
     };
     let mut state = Control::default();
     assert!(check_names(&state, &needs(48, 48)).is_ok());
@@ -405,6 +407,7 @@ fn a_request_for_a_vm_on_a_node_that_hangs_fails_soon() {
         domain: "n2".into(),
         memory: 1 << 30,
         incarnation: 1,
+        witness: false,
     };
     state.apply(&add).unwrap();
     state.place("m", Some(other));

@@ -6,6 +6,8 @@
 //! emptied, and every chunk has all its replicas. A move that has begun is completed in any case. Under the same
 //! conditions, a disk that is much slower than the others is emptied, if everything on it has room elsewhere. So never
 //! more than one slow disk is emptied at a time.
+//!
+//! When nothing else is to do, data follows the VMs that have moved.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -15,6 +17,8 @@ use unibody_state::{Command, Disk, Replica, ReplicaState, State};
 
 /// Most chunks that move at a time.
 const MOVES_MAX: usize = 8;
+/// Most chunks for which one plan tries whether they can follow their owner.
+const FOLLOW_ATTEMPTS: usize = 32;
 
 /// Plans the next commands. The result depends only on the arguments.
 pub(crate) fn plan(state: &State, observed: &ObservedState) -> Vec<Command> {
@@ -45,15 +49,41 @@ pub(crate) fn plan(state: &State, observed: &ObservedState) -> Vec<Command> {
     }
     let room = MOVES_MAX.saturating_sub(balance::moving(&planned.after));
     for shift in balance::plan(&planned.after, &observed.usage, room) {
-        planned.add(shift.volume, |name, generation, config| Command::AddReplicas {
-            name,
-            generation,
-            config,
-            from: shift.from.0,
-            to: vec![(shift.chunk, shift.to.0)],
-        });
+        planned.shift(shift);
+    }
+    if room == MOVES_MAX && planned.commands.is_empty() && !observed.followers.is_empty() {
+        return follow(state, observed);
     }
     planned.commands
+}
+
+/// Brings a chunk to its owner's node, together with the moves that keep the disks equally full. None of those may take a
+/// replica from its own owner's node, so rebalancing has nothing to undo.
+fn follow(state: &State, observed: &ObservedState) -> Vec<Command> {
+    let attempt = |shift| {
+        let mut planned = Planned {
+            after: Cow::Borrowed(state),
+            commands: Vec::new(),
+        };
+        planned.shift(shift);
+        for shift in balance::plan(&planned.after, &observed.usage, MOVES_MAX - 1) {
+            planned.shift(shift);
+        }
+        let after = &*planned.after;
+        let takes_local =
+            |(name, _, disk): (String, u32, Disk)| balance::is_local(after, &after.volumes[&name], disk);
+        let is_stable = balance::plan(after, &observed.usage, 1).is_empty()
+            && !balance::finished(after, &observed.usage, |_| true)
+                .into_iter()
+                .any(takes_local);
+        Some(planned.commands).filter(|commands| is_stable && !commands.is_empty())
+    };
+    let shifts = balance::homeward(state, &observed.usage, &observed.followers);
+    shifts
+        .into_iter()
+        .take(FOLLOW_ATTEMPTS)
+        .find_map(attempt)
+        .unwrap_or_default()
 }
 
 /// Planned commands, and the state after they have been applied, from which the next one is planned.
@@ -63,6 +93,16 @@ struct Planned<'a> {
 }
 
 impl Planned<'_> {
+    fn shift(&mut self, shift: balance::Shift) {
+        self.add(shift.volume, |name, generation, config| Command::AddReplicas {
+            name,
+            generation,
+            config,
+            from: shift.from.0,
+            to: vec![(shift.chunk, shift.to.0)],
+        });
+    }
+
     /// Adds a command for a volume, unless the state would refuse it.
     fn add(&mut self, name: String, command: impl FnOnce(String, u32, u32) -> Command) {
         let volume = &self.after.volumes[&name];
@@ -104,7 +144,7 @@ fn can_be_emptied(state: &State, observed: &ObservedState, disk: Disk) -> bool {
 
 /// Whether every node and disk is in service, every chunk has all its replicas, and no disk is being emptied.
 fn is_healthy(state: &State, observed: &ObservedState) -> bool {
-    let mut nodes = state.nodes.iter();
+    let mut nodes = state.servers();
     let mut disks = state.disks.iter();
     // All other volumes have all their replicas.
     let counts = state.volumes.counts();

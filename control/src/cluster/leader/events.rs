@@ -144,9 +144,11 @@ impl Recorded {
             match before {
                 None => add(EventKind::Vm, format!("was placed on node {to}")),
                 Some((from, _)) if from != node => {
+                    let is_live = vm.last_move.as_ref().is_some_and(|last| last.number == vm.epoch);
+                    let how = if is_live { " without a restart" } else { "" };
                     add(
                         EventKind::VmMoved,
-                        format!("moved from node {} to node {to}", name_of(state, from)),
+                        format!("moved from node {} to node {to}{how}", name_of(state, from)),
                     );
                 }
                 Some(_) => {}

@@ -12,9 +12,11 @@ use std::sync::Arc;
 
 use unibody_dataplane::plane::VOLUMES_MAX;
 use unibody_state::planner::NodeHealth;
+use unibody_state::planner::hosts::{by_precedence, vms_on};
 use unibody_state::{Command, FORMAT_WITH_NETWORKS, NodeId, ReplicaState, State, Vm, Volume};
 
-use super::fit::{Candidate, Survey, fits};
+use super::fit::{Survey, VmPlacer};
+use super::vacate;
 use crate::cluster::COMMANDS_PER_ENTRY;
 
 /// A planned command, with the condition under which it may be proposed.
@@ -32,13 +34,16 @@ pub(crate) struct VmFacts {
     /// For each silent node, the whole seconds for which it has certainly had no lease.
     pub(super) waited: BTreeMap<NodeId, u64>,
     pub(super) survey: Arc<Survey>,
+    /// Seconds since 1970.
+    pub(super) now: u64,
 }
 
 /// Plans the next actions.
 pub(crate) fn plan(state: &State, health: &BTreeMap<NodeId, NodeHealth>, facts: &VmFacts) -> Vec<Action> {
     let health = |node: NodeId| health.get(&node).copied().unwrap_or(NodeHealth::Suspect);
-    let mut placer = VmPlacer::new(state, &facts.survey, &health);
-    let mut actions = Vec::new();
+    let mut placer = VmPlacer::new(state, &facts.survey, |node| health(node) == NodeHealth::Up);
+    let mut actions =
+        Vec::from_iter(vacate::end_orphaned(state, |node| health(node) == NodeHealth::Up).map(Action::Do));
     let is_down = |node: &&NodeId| matches!(health(**node), NodeHealth::Down | NodeHealth::Out);
     for &node in state.nodes.keys().filter(is_down) {
         let mut commands = take_volumes(state, node);
@@ -51,15 +56,27 @@ pub(crate) fn plan(state: &State, health: &BTreeMap<NodeId, NodeHealth>, facts: 
         actions.extend(batches.map(|batch| Action::Take(node, Command::Batch(batch.to_vec()))));
     }
     actions.extend(assign_owners(state, &health).into_iter().map(Action::Do));
-    actions.extend(place_vms(state, &health, &mut placer).into_iter().map(Action::Do));
+    actions.extend(
+        place_vms(state, &health, &mut placer, facts.now)
+            .into_iter()
+            .map(Action::Do),
+    );
     actions
 }
 
-/// The VMs that are placed on a node.
-fn vms_on(state: &State, node: NodeId) -> Vec<(&String, &Arc<Vm>)> {
-    let counts = state.vms.counts();
-    let names = counts.nodes.get(&node).into_iter().flat_map(|placed| &placed.vms);
-    names.filter_map(|name| state.vms.get_key_value(name)).collect()
+/// Whether a server answers, and nothing is left to take from the others. A new leader would begin its waits anew.
+pub(super) fn is_over(state: &State, health: &BTreeMap<NodeId, NodeHealth>) -> bool {
+    let is_settled = |(&node, health): (&NodeId, &NodeHealth)| match health {
+        NodeHealth::Up => true,
+        NodeHealth::Suspect => false,
+        NodeHealth::Down | NodeHealth::Out => vms_on(state, [node])
+            .iter()
+            .all(|(_, vm)| vm.failover_wait().is_none()),
+    };
+    health.iter().all(is_settled)
+        && state
+            .servers()
+            .any(|(node, _)| health.get(node) == Some(&NodeHealth::Up))
 }
 
 /// Takes the volumes from a node that is down, except those that [`Command::TakeVm`] takes with their VMs.
@@ -68,7 +85,7 @@ fn take_volumes(state: &State, node: NodeId) -> Vec<Command> {
     let goes_with_vm =
         |name: &str| state.format >= FORMAT_WITH_NETWORKS && state.node_using(name) == Some(node);
     // VMs can stay on a lost node for long. Counting their volumes avoids a loop over all volumes in each round.
-    let of_vms = vms_on(state, node)
+    let of_vms = vms_on(state, [node])
         .into_iter()
         .flat_map(|(_, vm)| &vm.spec.volumes);
     let kept = of_vms
@@ -95,7 +112,7 @@ fn take_volumes(state: &State, node: NodeId) -> Vec<Command> {
 
 /// Takes the VMs that can no longer send from a node that has had no lease for `seconds`.
 fn take_vms(state: &State, node: NodeId, seconds: u64, placer: &mut VmPlacer<'_>) -> Vec<Command> {
-    let take = |(name, vm): (&String, &Arc<Vm>)| {
+    let take = |(name, vm): (&String, &Vm)| {
         let waited = vm.failover_wait().filter(|wait| u64::from(*wait) <= seconds)?;
         // If a VM should stop, or fits on no other node, it gets no node at all. If it kept the dead node, its volumes
         // would be handed to that node. Each round looks for room again.
@@ -115,12 +132,12 @@ fn take_vms(state: &State, node: NodeId, seconds: u64, placer: &mut VmPlacer<'_>
             },
         })
     };
-    vms_on(state, node).into_iter().filter_map(take).collect()
+    vms_on(state, [node]).into_iter().filter_map(take).collect()
 }
 
 /// Strands the VMs that stay on a node that is out. The next round takes their volumes, which need an owner to heal.
 fn strand_vms(state: &State, node: NodeId) -> impl Iterator<Item = Command> {
-    vms_on(state, node)
+    vms_on(state, [node])
         .into_iter()
         .filter(|(_, vm)| vm.failover_wait().is_none() && !vm.stranded && !vm.spec.volumes.is_empty())
         .map(|(name, vm)| Command::StrandVm {
@@ -153,9 +170,8 @@ fn assign_owners(state: &State, health: &impl Fn(NodeId) -> NodeHealth) -> Vec<C
         let nearest = || {
             let local_replicas = replicas_by_node(state, volume);
             state
-                .nodes
-                .keys()
-                .copied()
+                .servers()
+                .map(|(node, _)| *node)
                 .filter(|node| health(*node) == NodeHealth::Up)
                 .filter(|node| load.get(node).is_none_or(|&owned| owned < owned_max(state)))
                 .max_by_key(|node| {
@@ -193,55 +209,13 @@ fn replicas_by_node(state: &State, volume: &Volume) -> BTreeMap<NodeId, usize> {
     found
 }
 
-/// Chooses nodes for the VMs of one round, and counts the memory that they will need.
-struct VmPlacer<'a> {
-    state: &'a State,
-    survey: &'a Survey,
-    nodes: Vec<Candidate>,
-}
-
-impl<'a> VmPlacer<'a> {
-    fn new(state: &'a State, survey: &'a Survey, health: &impl Fn(NodeId) -> NodeHealth) -> Self {
-        let candidate = |&node| Candidate {
-            node,
-            is_up: health(node) == NodeHealth::Up,
-            free: state.memory_free(node),
-        };
-        let nodes = state.nodes.keys().map(candidate).collect();
-        VmPlacer { state, survey, nodes }
-    }
-
-    /// Reserves memory on a node on which the VM fits, and returns that node. Nodes on which the VM has recently failed
-    /// to start come last. Among the rest, `preferred` comes first, then the node with the most free memory.
-    fn reserve(&mut self, name: &str, vm: &Vm, preferred: Option<NodeId>) -> Option<NodeId> {
-        let (state, survey) = (self.state, self.survey);
-        let has_failed = |node| {
-            survey
-                .lacks(name, vm, node)
-                .is_some_and(|lacks| lacks.failed.is_some())
-        };
-        let nodes = self.nodes.iter_mut();
-        let best = nodes
-            .filter(|on| fits(state, survey, name, vm, **on).is_ok())
-            .max_by_key(|on| {
-                (
-                    !has_failed(on.node),
-                    Some(on.node) == preferred,
-                    on.free,
-                    std::cmp::Reverse(on.node),
-                )
-            })?;
-        best.free -= vm.spec.memory;
-        Some(best.node)
-    }
-}
-
-/// Gives a node to every VM that should run and has none. Of the VMs on nodes that are drained or in maintenance, one
-/// at a time is told to leave, if it fits on another node.
+/// Gives a node to every VM that should run and has none. Then the next VM leaves a node that is drained or in
+/// maintenance.
 fn place_vms(
     state: &State,
     health: &impl Fn(NodeId) -> NodeHealth,
     placer: &mut VmPlacer<'_>,
+    now: u64,
 ) -> Vec<Command> {
     let is_up = |node| health(node) == NodeHealth::Up;
     let mut commands = Vec::new();
@@ -257,8 +231,7 @@ fn place_vms(
         placer.reserve(name, vm, None);
         is_one_leaving = true;
     }
-    let waiting = counts.waiting.iter();
-    for (name, vm) in waiting.filter_map(|name| state.vms.get_key_value(name)) {
+    for (name, vm) in by_precedence(state, &counts.waiting) {
         let owner = |volume: &String| state.volumes.get(volume)?.owner;
         let preferred = vm.spec.volumes.first().and_then(owner);
         if let Some(node) = placer.reserve(name, vm, preferred) {
@@ -269,19 +242,8 @@ fn place_vms(
             });
         }
     }
-    let vacating = state
-        .nodes
-        .iter()
-        .filter(|(id, node)| node.is_vacating() && is_up(**id));
-    let mut vms = vacating.flat_map(|(id, _)| vms_on(state, *id));
-    if !is_one_leaving
-        && let Some((name, vm)) =
-            vms.find(|(name, vm)| vm.spec.run && placer.reserve(name, vm, None).is_some())
-    {
-        commands.push(Command::LeaveVm {
-            name: name.clone(),
-            epoch: vm.epoch,
-        });
+    if !is_one_leaving {
+        commands.extend(vacate::next(state, is_up, placer, now));
     }
     commands
 }

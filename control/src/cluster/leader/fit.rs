@@ -1,4 +1,4 @@
-//! Whether a VM fits on a node. The leader, `vm start --on` and the status all use [`fits`], so they agree.
+//! Whether a VM fits on a node. The leader, `vm start --on` and the status all go by the same obstacles and lacks, so they agree.
 //!
 //! Only a node knows whether it has the networks, the VMM, the firmware and the files of a VM. The nodes are asked when
 //! a VM needs a node, so an idle cluster checks nothing.
@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use unibody_client::status::Lacks;
+use unibody_state::planner::hosts::{Hosts, obstacles};
 use unibody_state::{FORMAT_WITH_NETWORKS, NodeId, State, Vm};
 
 /// VMs that need a node, and the nodes to ask about them.
@@ -25,6 +26,16 @@ pub(crate) struct Survey {
 }
 
 impl Survey {
+    /// What a node lacks for a VM.
+    pub(crate) fn missing(&self, state: &State, name: &str, vm: &Vm, node: NodeId) -> Vec<String> {
+        match self.lacks(name, vm, node) {
+            Some(lacks) => lacks.missing.clone(),
+            // Older programs cannot be asked. They pass on a VM that does not start.
+            None if state.format < FORMAT_WITH_NETWORKS => Vec::new(),
+            None => vec!["it has not answered whether it can run the VM".into()],
+        }
+    }
+
     /// A node's answer about a VM, unless the VM has another definition by now.
     pub(super) fn lacks(&self, name: &str, vm: &Vm, node: NodeId) -> Option<&Lacks> {
         let asked = self.question.vms.get(name)?;
@@ -54,33 +65,55 @@ pub(crate) fn fits(
     let Some(node) = state.nodes.get(&on.node).filter(|_| on.is_up) else {
         return Err(vec!["it does not answer".into()]);
     };
-    let mut reasons = Vec::new();
-    if node.drain {
-        reasons.push(format!(
-            "it is being drained (`unibody node drain {} --off` ends that)",
-            node.name
-        ));
-    }
-    if node.maintenance {
-        reasons.push(format!(
-            "it is in maintenance (`unibody node maintenance {} --off` ends that)",
-            node.name
-        ));
-    }
-    if on.free < vm.spec.memory {
-        reasons.push(format!(
-            "it has {} MiB of memory left for VMs, {} MiB are needed (stop a VM there, or use `unibody node memory`)",
-            on.free >> 20,
-            vm.spec.memory.div_ceil(1 << 20)
-        ));
-    }
-    match survey.lacks(name, vm, on.node) {
-        Some(lacks) => reasons.extend(lacks.missing.iter().cloned()),
-        // Older programs cannot be asked. They pass on a VM that does not start.
-        None if state.format < FORMAT_WITH_NETWORKS => {}
-        None => reasons.push("it has not answered whether it can run the VM".into()),
+    let mut reasons = obstacles(node, on.free, vm, vm.spec.memory);
+    if !node.witness {
+        reasons.extend(survey.missing(state, name, vm, on.node));
     }
     reasons.is_empty().then_some(()).ok_or(reasons)
+}
+
+/// Chooses nodes for the VMs of one round, and counts the memory that they will need.
+pub(crate) struct VmPlacer<'a> {
+    state: &'a State,
+    survey: &'a Survey,
+    hosts: Hosts<'a>,
+}
+
+impl<'a> VmPlacer<'a> {
+    pub(crate) fn new(state: &'a State, survey: &'a Survey, is_up: impl Fn(NodeId) -> bool) -> Self {
+        let hosts = Hosts::new(state, is_up);
+        VmPlacer { state, survey, hosts }
+    }
+
+    /// Reserves a node for the start of a VM. Nodes on which it has recently failed to start come last.
+    pub(super) fn reserve(&mut self, name: &str, vm: &Vm, preferred: Option<NodeId>) -> Option<NodeId> {
+        let VmPlacer { state, survey, hosts } = self;
+        hosts.reserve(name, vm, vm.spec.memory, |node| {
+            let has_failed = survey
+                .lacks(name, vm, node)
+                .is_some_and(|lacks| lacks.failed.is_some());
+            survey
+                .missing(state, name, vm, node)
+                .is_empty()
+                .then_some((!has_failed, Some(node) == preferred))
+        })
+    }
+
+    /// Reserves a target for the move of a VM. After a failed move the nodes take turns, by their numbers.
+    pub(crate) fn reserve_target(&mut self, name: &str, vm: &Vm) -> Option<NodeId> {
+        let VmPlacer { state, survey, hosts } = self;
+        let can = |node| Some(node) != vm.node && survey.missing(state, name, vm, node).is_empty();
+        let Some(failed) = vm.last_move.as_ref().filter(|_| vm.drawn > 0) else {
+            return hosts.reserve(name, vm, vm.memory(), |node| can(node).then_some((true, false)));
+        };
+        let mut nodes: Vec<_> = state.nodes.keys().copied().filter(|node| can(*node)).collect();
+        nodes.sort_by_key(|node| (hosts.rival(name, vm, *node).is_some(), *node <= failed.order.to));
+        nodes.into_iter().find_map(|next| {
+            hosts.reserve(name, vm, vm.memory(), |node| {
+                (node == next).then_some((true, false))
+            })
+        })
+    }
 }
 
 /// The VMs that should run and need a node: those that have none, those that are to leave theirs, and those that may be

@@ -2,6 +2,7 @@
 //! leads.
 //!
 //! * `failover`: moves volumes and VMs off dead nodes, and gives an owner to every volume and a node to every VM
+//! * `vacate`: moves VMs off nodes that are drained or in maintenance
 //! * [`evacuate`]: moves replicas off disks that are removed, drained or lost
 //! * `balancing`: moves replicas so that all disks are equally full; `slow`: finds disks that are much slower than the
 //!   others
@@ -17,6 +18,7 @@ pub(super) mod failover;
 pub(crate) mod fit;
 mod reports;
 mod slow;
+pub(crate) mod vacate;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -42,6 +44,9 @@ const SUSPECT_AFTER: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(50);
 /// Pause between two checks of the balance of disks.
 const BALANCE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How long a witness leads with nothing to do before it lets a server lead, which also runs backups and schedules.
+const WITNESS_LEADS: Duration = Duration::from_secs(20);
 
 /// Starts the thread. It ends when the last other handle of `cluster` is dropped.
 pub(crate) fn start(
@@ -99,6 +104,8 @@ struct Memory {
     recorded: Option<Recorded>,
     follower: Follower,
     drill: drill::Watch,
+    /// Since when a witness could have given up leading.
+    spare_since: Option<Instant>,
 }
 
 impl Memory {
@@ -131,6 +138,7 @@ impl Memory {
             usage: report.usage,
             slow: report.slow,
             older: report.older,
+            followers: report.followers,
             nodes,
         }
     }
@@ -234,8 +242,27 @@ fn run_round(
     let mut commands = Vec::new();
     reports.ask(fit::question(state, |node| health[&node] == NodeHealth::Up));
     let survey = Arc::clone(&reports.survey.borrow());
-    let actions = failover::plan(state, &health, &VmFacts { waited, survey });
+    let actions = failover::plan(
+        state,
+        &health,
+        &VmFacts {
+            waited,
+            survey,
+            now: crate::snapshots::now(),
+        },
+    );
     let mut count = actions.len();
+    let is_spare = state.is_witness(me) && count == 0 && failover::is_over(state, &health);
+    memory.spare_since = is_spare.then(|| memory.spare_since.unwrap_or(now));
+    if memory
+        .spare_since
+        .take_if(|since| since.elapsed() >= WITNESS_LEADS)
+        .is_some()
+    {
+        // If no other node wins, the witness goes on.
+        cluster.resign();
+        return Ok(0);
+    }
     for action in actions {
         match action {
             Action::Take(node, command) => drop(cluster.propose_after_lease(node, &state.bind(command))?),

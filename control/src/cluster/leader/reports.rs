@@ -34,6 +34,8 @@ pub(crate) struct DiskReport {
     pub(crate) slow: Option<Disk>,
     /// Older copies of disks that are not in service: see [`older_copies`].
     pub(crate) older: Vec<OlderDisk>,
+    /// The volumes whose data should follow their owners.
+    pub(crate) followers: BTreeSet<String>,
 }
 
 impl DiskReport {
@@ -128,6 +130,15 @@ impl Reports {
         report.update(state, reported);
         report.slow = speeds.update(now, state, reported);
         *at = Some(now);
+    }
+
+    /// Sets the volumes whose data should follow their owners.
+    pub(crate) fn set_followers(&self, volumes: BTreeSet<String>) {
+        self.last
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .1
+            .followers = volumes;
     }
 
     /// Has the API ask the nodes about these VMs, until the question changes.

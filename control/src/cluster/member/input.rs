@@ -7,6 +7,8 @@ use unibody_client::local_request::{LocalAnswer, LocalRequest};
 use unibody_client::status::NodeStatus;
 
 use crate::agent::Mailbox;
+use crate::agent::volumes::Volumes;
+use crate::stream::Duplex;
 
 /// The VMs that run on this node. Each has the number of the placement for which it was started, if that is known.
 pub(crate) type Running = BTreeMap<String, Option<u32>>;
@@ -17,12 +19,18 @@ pub(super) enum Input {
     Done,
     /// The result of work on a VM.
     VmWorkDone(String, Result<(), String>),
-    /// The VMs that run on this machine.
-    VmsListed(Result<Running, String>),
+    /// The VMs that run on this machine, and those of them that have the note of a move.
+    VmsListed(Result<(Running, Vec<String>), String>),
     /// A request of a user or of another node.
     Request(LocalRequest, oneshot::Sender<LocalAnswer>),
     /// Like [`LocalRequest::Status`], for callers in this process.
     Status(oneshot::Sender<NodeStatus>),
+    /// Another thread looks at the volumes, or at their exports.
+    Volumes(Box<dyn FnOnce(&mut Volumes) + Send>),
+    /// The source of a VM's move with this number has opened its stream.
+    Arrival(String, u32, Box<dyn Duplex>),
+    /// The outcome of the preparation of a restart in place.
+    RestartPrepared(Result<(), String>),
     /// End the node cleanly.
     Stop,
 }
@@ -57,6 +65,11 @@ impl MemberHandle {
     /// The status of the node. `None` if the node is shutting down.
     pub async fn status(&self) -> Option<NodeStatus> {
         self.send(Input::Status).await.ok()
+    }
+
+    /// Passes on the stream of a VM's move.
+    pub(crate) fn arrive(&self, name: String, number: u32, stream: Box<dyn Duplex>) {
+        self.0.send(Input::Arrival(name, number, stream));
     }
 
     /// Ends the node cleanly.

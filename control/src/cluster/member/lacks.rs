@@ -40,11 +40,20 @@ impl Checker {
         networks: Networks,
     ) -> std::io::Result<Self> {
         let ((sender, checks), views) = (mpsc::sync_channel(WAITING_MAX), cluster.views());
+        let me = cluster.identity().node;
         spawn("lacks", move || {
             let mut surveyed = (Instant::now(), State::default().networks);
             for check in checks {
                 let state = Arc::clone(&views.borrow().state);
                 match check {
+                    // A witness needs no networks, and is refused VMs for another reason.
+                    Check::Networks if state.is_witness(me) => {}
+                    Check::Interface(.., reply) if state.is_witness(me) => drop(reply.send(Ok(().into()))),
+                    Check::Vms(vms, reply) if state.is_witness(me) => {
+                        let all =
+                            BTreeMap::from_iter(vms.into_iter().map(|(name, _)| (name, Lacks::default())));
+                        reply.send(Ok(serde_json::json!(all))).ok();
+                    }
                     Check::Vms(vms, reply) => drop(reply.send(of_vms(&*host, &networks, &state, vms))),
                     Check::Interface(name, vlan, reply) => {
                         reply

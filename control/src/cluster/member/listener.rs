@@ -84,6 +84,8 @@ pub(crate) struct Services {
     pub(crate) me: Local,
     pub(crate) http: tokio::sync::mpsc::Sender<TcpStream>,
     pub(crate) counts: Counts,
+    /// False for a witness, which takes no links.
+    pub(crate) has_reactors: bool,
 }
 
 /// This node's identity with a new nonce.
@@ -129,7 +131,10 @@ fn identify(mut stream: TcpStream, services: &Services, place: &Place) -> io::Re
     let serves = [(Purpose::Control, [0; PARAMS]), (Purpose::Data, [0; PARAMS])];
     let shaken = handshake::run(
         &mut stream,
-        Handshake::listen(local(&services.me), &serves),
+        Handshake::listen(
+            local(&services.me),
+            &serves[..1 + usize::from(services.has_reactors)],
+        ),
         IDENTIFY_TIMEOUT,
     );
     services.counts.count(&shaken);

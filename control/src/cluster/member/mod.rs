@@ -6,7 +6,8 @@
 //! * `listener`: the node's port; `reach`: checks that the node can be reached at its address; `peers`: links to the
 //!   disks of other nodes
 //! * `vm_controller`: starts and ends VMs; `vm_nics`: their taps; `lacks`: what the node lacks for them
-//! * `shut_down`: the clean shutdown
+//! * `placed`: the placements of the VMs that run; `start_order`: which start first; `migration`: moves them
+//! * `shut_down`: the clean shutdown; `restart`: the restart in place
 //!
 //! Invariants:
 //! * The data plane's lease is set only after the agent has reconciled with everything that was committed when the
@@ -19,12 +20,16 @@ mod input;
 mod lacks;
 mod lease;
 mod listener;
+mod migration;
 mod peers;
+mod placed;
 mod raft_store;
 mod reach;
 mod requests;
+mod restart;
 mod shut_down;
 mod snapshots;
+mod start_order;
 mod vm_controller;
 mod vm_nics;
 
@@ -41,6 +46,8 @@ use lacks::{Check, Checker};
 use listener::Services;
 use peers::Peers;
 use raft_store::RaftStore;
+use restart::Restart;
+use unibody_client::Client;
 use unibody_client::vm_host::VmHost;
 use unibody_dataplane::boot_time::BootTime;
 use unibody_dataplane::disk::spec::SpecError;
@@ -50,7 +57,7 @@ use unibody_state::State;
 use vm_controller::VmController;
 
 use super::leader::{self, Reports};
-use super::{AgentError, NodeConfig};
+use super::{AgentError, Handover, NodeConfig};
 use crate::agent::{Agent, Cause, Setup, Turn};
 use crate::error::NodeError;
 use crate::network::Networks;
@@ -80,6 +87,7 @@ pub struct Member {
     address: SocketAddr,
     users: Option<tokio::sync::mpsc::Receiver<TcpStream>>,
     reports: Arc<Reports>,
+    restart: Restart,
 }
 
 impl Member {
@@ -104,6 +112,7 @@ impl Member {
             .collect::<Result<Vec<_>, SpecError>>()
             .map_err(NodeError::from)?;
         let incarnation = random();
+        let restart = Restart::new(incarnation);
         let cluster = Arc::new(Cluster::start(
             Options {
                 dir: dir.to_path_buf(),
@@ -111,6 +120,7 @@ impl Member {
                 addresses: vec![config.address.clone()],
                 domain: config.domain.clone(),
                 memory: config.memory,
+                witness: config.witness,
                 token: config.wire_token(),
                 incarnation,
                 timing: crate::raft::Timing::default(),
@@ -140,12 +150,14 @@ impl Member {
             me: me.clone(),
             http,
             counts: Counts::default(),
+            has_reactors: !config.witness,
         };
         let address = listener::open(listener, Arc::new(services))?;
         let notices = crate::agent::Notices::default();
         reach::watch_address(&me, &config.address, &config.listen, &notices)?;
         let member = cluster.wait_member(JOIN_TIMEOUT);
         member.map_err(|error| config.explain_refusal(dir, start, error))?;
+        config.check_role(dir, cluster.view().state.is_witness(node))?;
         cluster.watch_links();
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
@@ -185,6 +197,9 @@ impl Member {
                 store: Arc::clone(&agent.context.store),
                 networks,
                 inputs: mailbox,
+                client: Client::new(&config.address, &config.api_token()),
+                runtime: runtime.handle().clone(),
+                faults: config.faults,
             },
             agent,
             config,
@@ -198,6 +213,7 @@ impl Member {
             address,
             users: Some(users),
             reports,
+            restart,
         };
         member.reconcile(Cause::Tick);
         Ok(member)
@@ -258,11 +274,11 @@ impl Member {
     }
 
     /// Runs the node until it is told to stop. It then detaches its volumes, flushes its disks and marks them clean.
-    /// VMs keep running.
+    /// VMs keep running. For a restart in place it returns what the next process needs.
     ///
     /// # Errors
     /// If a disk could not be closed cleanly, or if the node was removed from the cluster.
-    pub fn run(mut self) -> Result<(), AgentError> {
+    pub fn run(mut self) -> Result<Option<Handover>, AgentError> {
         while !self.context.cluster.is_removed() {
             if let Some(lease) = self.leases.try_iter().last() {
                 self.renew_lease(lease);
@@ -276,7 +292,18 @@ impl Member {
                 }
                 Turn::Mail => {
                     match self.inputs.try_recv() {
-                        Ok(Input::Stop) => return self.shut_down(),
+                        Ok(Input::Stop) => return self.shut_down().map(|()| None),
+                        Ok(Input::RestartPrepared(prepared)) => {
+                            if let Some(handover) = self.hand_over(prepared) {
+                                self.shut_down_for_restart();
+                                return Ok(Some(handover));
+                            }
+                        }
+                        Ok(Input::Volumes(ask)) => {
+                            ask(&mut self.agent.volumes);
+                            continue;
+                        }
+                        Ok(Input::Arrival(name, number, stream)) => self.vms.arrive(name, number, stream),
                         Ok(Input::VmWorkDone(name, outcome)) => self.vms.work_done(&name, outcome),
                         Ok(Input::VmsListed(running)) => self.vms.listed(running),
                         Ok(Input::Request(request, reply)) => self.request(request, reply),
@@ -320,6 +347,7 @@ impl Member {
         }
         self.peers.reconcile(&self.agent.context, &view.state);
         let served = self.agent.reconcile(Arc::clone(&view), cause);
+        self.measure_pause();
         let Agent {
             disks,
             volumes,

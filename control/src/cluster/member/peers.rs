@@ -60,7 +60,7 @@ impl Peers {
 
     /// Brings the address book and the data plane up to date with the nodes in the control state.
     pub(crate) fn reconcile(&mut self, context: &Context, state: &State) {
-        let others = state.nodes.iter().filter(|(node, _)| **node != context.me);
+        let others = state.servers().filter(|(node, _)| **node != context.me);
         let others = others.map(|(node, record)| (*node, &record.addresses[..]));
         let plane = &context.plane;
         self.update(

@@ -8,9 +8,9 @@ use unibody_client::text::chain;
 use unibody_client::vm_host::VmAct;
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
 
-use super::Member;
 use super::lacks::Check;
 use super::vm_controller::UserRequest;
+use super::{Member, restart};
 use crate::agent::{Agent, Cause};
 use crate::disks::wait_until_released;
 use crate::error::NodeError;
@@ -66,6 +66,16 @@ impl Member {
             }
             LocalRequest::Cut { volumes, purpose } => return self.cut(volumes, purpose, reply),
             LocalRequest::Survey { survey } => return self.survey(survey, reply),
+            LocalRequest::Restart => self.prepare_restart().map(null).map_err(NodeError::Wrong),
+            LocalRequest::RestartStatus => value(&self.restart.status),
+            LocalRequest::Programs => {
+                let (program, format) = (self.restart.program.clone(), view.state.format);
+                return spawn_or_abort("programs", move || {
+                    drop(reply.send(
+                        restart::programs(&program, format).map(|programs| serde_json::json!(programs)),
+                    ))
+                });
+            }
             LocalRequest::Vmms => return self.vms.vmms(&self.context, reply),
             LocalRequest::Lacks { vms } => {
                 let vms = vms
@@ -83,6 +93,11 @@ impl Member {
 
     /// Adds a disk and begins to open it.
     fn add_disk(&mut self, text: &str) -> Result<(), NodeError> {
+        if self.config.witness {
+            return Err(NodeError::Wrong(
+                "this node is a witness, which has no disks: add the disk to a server".into(),
+            ));
+        }
         let spec: DiskSpec = text.parse()?;
         if let Backend::Path(path) = &spec.backend
             && !path.is_absolute()
@@ -110,6 +125,7 @@ impl Member {
         (status.vms, status.paused, status.vm_errors) =
             (self.vms.running(), self.vms.paused(), self.vms.errors());
         status.notices.extend(self.context.cluster.notices());
+        status.departures = self.vms.departures();
         status.gone = self.reports.nodes_down();
         self.context.networks.report(&mut status);
         status

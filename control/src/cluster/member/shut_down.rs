@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::{Member, TICK};
 use crate::cluster::AgentError;
@@ -13,6 +13,19 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 const MAJORITY_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl Member {
+    /// Closes the disks for an `exec`, and waits for nothing else. If that takes long, the next process finds them as after
+    /// a crash.
+    pub(super) fn shut_down_for_restart(mut self) {
+        self.context.fault_point("held");
+        let began = Instant::now();
+        if let Err(error) = self.agent.shut_down(|| began.elapsed() > MAJORITY_TIMEOUT) {
+            tracing::warn!("{error}");
+        }
+        self.context.fault_point("exec");
+        // The `exec` frees all at once.
+        std::mem::forget(self);
+    }
+
     /// Shuts the node down cleanly, or as if it had crashed if that is not possible in time.
     pub(super) fn shut_down(mut self) -> Result<(), AgentError> {
         // Volumes may wait for the outcomes of proposals, which need a majority. This task detects that there is none.

@@ -11,26 +11,32 @@
 //! finished. A change of the control state does not wait for a guest: if the VM has to end, a request that waits for
 //! its guest is cancelled.
 //!
+//! A move is work on its VM, on both nodes. Until it has ended there, nothing else starts, ends or resumes that VM.
+//!
 //! The taps of a VM are connected before each start, and disconnected once a listing shows that the VM has ended.
 //!
 //! A VM that does not start here gives up its placement after some attempts. The leader then looks for a node that has
 //! everything that the VM needs.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use unibody_client::local_request::LocalAnswer;
+use unibody_client::moves::MoveProgress;
 use unibody_client::vm_host::{VmAct, VmHost};
-use unibody_state::{Command, EventKind, FORMAT_WITH_NETWORKS, NodeId, State};
+use unibody_state::{Command, EventKind, FORMAT_WITH_NETWORKS, NodeId, State, Vm};
 
 use super::context::Context;
 use super::input::{Input, Running};
-use super::vm_nics;
+use super::migration::{Departure, Move};
+use super::placed::{forget_placement, placement, record_placement};
+use super::{start_order, vm_nics};
 use crate::agent::volumes::Volumes;
 use crate::random::random;
+use crate::stream::Duplex;
 
 /// How long a guest may take to shut down by default.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -66,6 +72,8 @@ struct Work {
     kills_at: Option<Instant>,
     /// Set to cancel waiting for the guest.
     cancelled: Arc<AtomicBool>,
+    /// The work is a move, which a user's request cancels.
+    is_move: bool,
 }
 
 #[derive(Default)]
@@ -85,12 +93,18 @@ struct ManagedVm {
     last_failure: Option<(Instant, String)>,
     /// The VM has failed so often that it should move to another node.
     should_move: bool,
+    /// The VM has waited for those with a lower `order` since it last ran.
+    has_waited: bool,
 }
 
 impl ManagedVm {
     /// Whether no work is in progress, and the pause after a failure has ended.
     fn is_ready(&self) -> bool {
         self.work.is_none() && self.not_before.is_none_or(|at| Instant::now() >= at)
+    }
+
+    fn is_moving(&self) -> bool {
+        self.work.as_ref().is_some_and(|work| work.is_move)
     }
 
     /// Forgets earlier failures, because the VM is in its desired state.
@@ -101,7 +115,7 @@ impl ManagedVm {
             self.last_failure,
             self.should_move,
         ) = (0, None, None, false);
-        self.kills_at = None;
+        (self.kills_at, self.has_waited) = (None, false);
     }
 }
 
@@ -123,6 +137,12 @@ pub(super) struct VmController {
     connected: BTreeSet<String>,
     /// The networks know the VMs that earlier processes have started.
     has_adopted: bool,
+    /// The VMs that had the note of a move at the last listing.
+    noted: Vec<String>,
+    /// The stream of a move that waits for the end of other work on its VM.
+    arrival: Option<(String, u32, Box<dyn Duplex>)>,
+    /// The present or last move off this node.
+    departure: Option<(String, Arc<Departure>)>,
 }
 
 impl VmController {
@@ -138,6 +158,9 @@ impl VmController {
             next_listing: None,
             connected,
             has_adopted: false,
+            noted: Vec::new(),
+            arrival: None,
+            departure: None,
         }
     }
 
@@ -156,14 +179,17 @@ impl VmController {
                         let placement = placement(&dir, &name);
                         (name, placement)
                     };
-                    names.into_iter().map(with_placement).collect()
+                    let has_note =
+                        |name: &&String| host.mover().is_some_and(|mover| mover.note(name).is_some());
+                    let noted = names.iter().filter(has_note).cloned().collect();
+                    (names.into_iter().map(with_placement).collect(), noted)
                 }))
             });
         }
     }
 
     /// Handles the result of a listing.
-    pub(super) fn listed(&mut self, running: Result<Running, String>) {
+    pub(super) fn listed(&mut self, running: Result<(Running, Vec<String>), String>) {
         self.is_listing = false;
         if std::mem::take(&mut self.is_listing_outdated) {
             // A VM that has just been started may be missing in this result, and would then be started twice.
@@ -171,7 +197,8 @@ impl VmController {
         }
         self.next_listing = Some(Instant::now() + LISTING_INTERVAL);
         match running {
-            Ok(running) => {
+            Ok((running, noted)) => {
+                self.noted = noted;
                 self.names = running.keys().cloned().collect();
                 self.running = Some(running);
             }
@@ -244,7 +271,11 @@ impl VmController {
             self.adopt(context, state, &running);
         }
         self.disconnect_ended(context, &running);
+        self.follow_moves(context, state, &running);
         for (name, &placement) in &running {
+            if self.noted.contains(name) || self.vms.get(name).is_some_and(ManagedVm::is_moving) {
+                continue;
+            }
             match time_to_end(state, context.me, name, placement) {
                 Some(timeout) => self.end_vm(context, name, timeout),
                 None => self.vms.entry(name.clone()).or_default().clear_failures(),
@@ -254,7 +285,7 @@ impl VmController {
         let placed = counts.nodes.get(&context.me).map(|placed| &placed.vms);
         let placed = placed.into_iter().flatten();
         for (name, vm) in placed.filter_map(|name| state.vms.get_key_value(name)) {
-            if running.contains_key(name) {
+            if running.contains_key(name) || vm.moving().is_some() {
                 continue;
             }
             if vm.stranded && vm.spec.run && !vm.leaves {
@@ -283,6 +314,16 @@ impl VmController {
                 .map(|volume| Some((volume.clone(), volumes.socket(volume)?)))
                 .collect();
             if let Some(sockets) = sockets.filter(|_| self.vms.get(name).is_none_or(ManagedVm::is_ready)) {
+                if vm.rules.order.is_some()
+                    && !std::mem::replace(&mut self.vms.entry(name.clone()).or_default().has_waited, true)
+                {
+                    let waiting = context.clone();
+                    self.work(context, name, None, move |_, name, _| {
+                        start_order::wait(&waiting, name);
+                        Ok(())
+                    });
+                    continue;
+                }
                 let (networks, dir) = (context.networks.clone(), context.state_dir.clone());
                 let (state, vm) = (Arc::clone(state), Arc::clone(vm));
                 if networks.has_taps(name, &vm) {
@@ -321,6 +362,76 @@ impl VmController {
             self.start_next_request(context, volumes, &name);
         }
         self.running = Some(running);
+    }
+
+    /// Ends the moves that an earlier process has left, and begins this node's part in an open one.
+    fn follow_moves(&mut self, context: &Context, state: &State, running: &Running) {
+        for name in self.noted.clone() {
+            self.work_on_move(context, &name, |part| part.recover());
+        }
+        for (name, open) in state.open_moves() {
+            let open = open.clone();
+            if self.noted.contains(name) || !self.vms.get(name).is_none_or(ManagedVm::is_ready) {
+                continue;
+            }
+            if open.from == context.me {
+                let departure = Arc::new(Departure::new(open.number));
+                self.departure = Some((name.clone(), Arc::clone(&departure)));
+                self.work_on_move(context, name, move |part| part.depart(&open, &departure));
+            } else if !running.contains_key(name)
+                && let Some((.., stream)) = self
+                    .arrival
+                    .take_if(|(vm, number, _)| vm == name && *number == open.number)
+            {
+                if state.vms[name].all_nics().next().is_some() {
+                    self.connected.insert(name.clone());
+                }
+                self.work_on_move(context, name, move |part| part.arrive(&open, stream));
+            }
+        }
+        self.arrival
+            .take_if(|(name, ..)| state.moving_on(context.me) != Some(name));
+    }
+
+    fn work_on_move(
+        &mut self,
+        context: &Context,
+        name: &str,
+        work: impl FnOnce(&Move<'_>) -> Result<(), String> + Send + 'static,
+    ) {
+        if !self.vms.get(name).is_none_or(ManagedVm::is_ready) {
+            return;
+        }
+        let theirs = context.clone();
+        self.work(context, name, None, move |host, name, cancelled| {
+            work(&Move {
+                context: &theirs,
+                host,
+                name,
+                cancelled,
+            })
+        });
+        if let Some(work) = self.vms.get_mut(name).and_then(|vm| vm.work.as_mut()) {
+            work.is_move = true;
+        }
+    }
+
+    /// Takes the stream of a move to this node.
+    pub(super) fn arrive(&mut self, name: String, number: u32, stream: Box<dyn Duplex>) {
+        self.arrival = Some((name, number, stream));
+    }
+
+    /// The progress of the present or last move off this node.
+    pub(super) fn departures(&self) -> BTreeMap<String, MoveProgress> {
+        self.departure
+            .iter()
+            .map(|(name, departure)| (name.clone(), departure.report()))
+            .collect()
+    }
+
+    /// A VM that is being started, stopped or moved.
+    pub(super) fn busy(&self) -> Option<&String> {
+        Some(self.vms.iter().find(|(_, vm)| vm.work.is_some())?.0)
     }
 
     /// Tells the networks about the VMs that an older version has started, so that their taps are fenced too.
@@ -368,8 +479,10 @@ impl VmController {
             return request.answer(Err(why));
         }
         vm.requests.push_back(request);
-        if vm.work.is_none() {
-            self.start_next_request(context, volumes, name);
+        match &vm.work {
+            Some(work) => _ = work.cancelled.fetch_or(work.is_move, Ordering::Relaxed),
+            None if self.noted.iter().any(|noted| noted == name) => {}
+            None => self.start_next_request(context, volumes, name),
         }
     }
 
@@ -381,6 +494,17 @@ impl VmController {
         let Some(request) = vm.requests.pop_front() else {
             return;
         };
+        let view = context.cluster.view();
+        let has_left = |vm: &Arc<Vm>| {
+            vm.last_move
+                .as_ref()
+                .is_some_and(|last| last.from == context.me && last.number == vm.epoch)
+        };
+        if view.state.vms.get(name).is_some_and(has_left) {
+            return request.answer(Err(format!(
+                "VM {name} has just moved to another node: try again"
+            )));
+        }
         let socket = match &request.act {
             VmAct::AddVolume(volume) => volumes.socket(&volume.volume),
             _ => None,
@@ -390,6 +514,7 @@ impl VmController {
         vm.work = Some(Work {
             kills_at: stops.then(|| Instant::now() + request.act.guest_timeout()),
             cancelled: Arc::clone(&cancelled),
+            is_move: false,
         });
         let (host, inputs, name) = (Arc::clone(&self.host), context.inputs.clone(), name.to_owned());
         context.spawn_or_abort("vm", move || {
@@ -474,6 +599,7 @@ impl VmController {
         vm.work = Some(Work {
             kills_at,
             cancelled: Arc::clone(&cancelled),
+            is_move: false,
         });
         let (host, name) = (Arc::clone(&self.host), name.to_owned());
         context.spawn_or_abort("vm", move || {
@@ -514,33 +640,6 @@ fn choose_other_node(state: &State, me: NodeId, memory: u64, random_number: u128
         .collect();
     let at = random_number.checked_rem(fit.len() as u128)?;
     Some(fit[at as usize])
-}
-
-fn placement_file(dir: &Path, name: &str) -> PathBuf {
-    dir.join("placed").join(name)
-}
-
-/// The placement for which a VM was started. `None` if the node's process ended while it started the VM.
-fn placement(dir: &Path, name: &str) -> Option<u32> {
-    let text = std::fs::read_to_string(placement_file(dir, name)).ok()?;
-    text.parse().ok()
-}
-
-fn forget_placement(dir: &Path, name: &str) -> Result<(), String> {
-    let path = placement_file(dir, name);
-    match std::fs::remove_file(&path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(format!("{} can not be removed: {error}", path.display()))
-        }
-        _ => Ok(()),
-    }
-}
-
-fn record_placement(dir: &Path, name: &str, epoch: u32) -> Result<(), String> {
-    let path = placement_file(dir, name);
-    let written =
-        std::fs::create_dir_all(dir.join("placed")).and_then(|()| std::fs::write(&path, epoch.to_string()));
-    written.map_err(|error| format!("{} can not be written: {error}", path.display()))
 }
 
 #[cfg(test)]

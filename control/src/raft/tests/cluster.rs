@@ -89,6 +89,7 @@ impl Member {
         let (disk, token) = (Arc::clone(&faults), Token::new(b"a secret of this cluster"));
         let options = Options {
             memory: 1 << 30,
+            witness: false,
             timing: TIMING,
             pace: Some(Arc::new(move |part| {
                 std::thread::sleep(Duration::from_millis(disk.slow.load(Ordering::Relaxed)));

@@ -5,6 +5,7 @@ mod format_11;
 mod format_12;
 mod format_13;
 mod format_14;
+mod format_15;
 mod format_9;
 
 use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Membership};
@@ -34,6 +35,7 @@ fn add_node(node: u64) -> Command {
         domain: format!("rack{node}"),
         memory: 1 << 34,
         incarnation: 7,
+        witness: false,
     }
 }
 

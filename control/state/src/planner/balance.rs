@@ -295,6 +295,51 @@ pub fn plan(state: &State, fills: &DiskUsage, limit: usize) -> Vec<Shift> {
     shifts
 }
 
+/// The moves that would each give a chunk of these volumes a replica on its owner's node. Chunks on the same disks have
+/// the same effect on the balance, so only one of them is named.
+pub fn homeward(state: &State, fills: &DiskUsage, volumes: &BTreeSet<String>) -> Vec<Shift> {
+    let mut table = PlacementTable::new(state);
+    table.end_all_moves(state, fills);
+    let (space, order) = (fills.space_for_chunks(state), table.by_use());
+    let (mut shifts, mut seen) = (Vec::new(), BTreeSet::new());
+    let volumes = volumes
+        .iter()
+        .filter_map(|name| state.volumes.get_key_value(name));
+    for (name, volume) in volumes.filter(|(_, volume)| volume.mirror > 1) {
+        for (chunk, slots) in (0u32..).zip(&volume.chunks) {
+            let is_settled =
+                |slot: &Replica| slot.state == ReplicaState::InSync && !is_local(state, volume, slot.disk);
+            if volume.has_spare(slots)
+                || !slots.iter().all(is_settled)
+                || !seen.insert((volume.owner, Vec::from_iter(slots.iter().map(|slot| slot.disk))))
+            {
+                continue;
+            }
+            let mut disks = order.iter().map(|&disk| Disk(table.disks[disk].uuid));
+            let to = disks.find(|to| {
+                is_local(state, volume, *to) && !fills.full.contains(to) && space.get(to) != Some(&0)
+            });
+            shifts.extend(to.map(|to| {
+                let beside = slots
+                    .iter()
+                    .find(|slot| state.domain_of(slot.disk) == state.domain_of(to));
+                Shift {
+                    volume: name.clone(),
+                    chunk,
+                    from: beside.unwrap_or(&slots[0]).disk,
+                    to,
+                }
+            }));
+        }
+    }
+    shifts
+}
+
+/// Whether a disk is on the node that owns a volume.
+pub fn is_local(state: &State, volume: &Volume, disk: Disk) -> bool {
+    state.disks.get(&disk).map(|record| record.node) == volume.owner
+}
+
 /// The index of the chunk that is best moved from one disk to another.
 fn choose(
     state: &State,
@@ -315,7 +360,7 @@ fn choose(
         if volume.mirror == 1 && !volume.has_replica(is_on_target) {
             return None;
         }
-        let is_near = |disk: Disk| state.disks.get(&disk).map(|record| record.node) == volume.owner;
+        let is_near = |disk: Disk| is_local(state, volume, disk);
         let is_near_disk = |disk: usize| is_near(Disk(table.disks[disk].uuid));
         let distance = match others().any(|slot| is_near(slot.disk)) {
             true => 0,

@@ -9,6 +9,9 @@
 pub mod balance;
 pub mod copies;
 pub mod evacuate;
+pub mod headroom;
+pub mod hosts;
+pub mod load;
 mod observed;
 mod older;
 

@@ -36,6 +36,8 @@ pub struct ObservedState {
     pub slow: Option<Disk>,
     /// Older copies of disks that are not in service.
     pub older: Vec<OlderDisk>,
+    /// The volumes whose data should follow their owners.
+    pub followers: BTreeSet<String>,
 }
 
 /// Returns a placer that finds places for replicas on disks that are in service and not nearly full. Only the last

@@ -106,6 +106,7 @@ impl Cluster {
             domain: format!("n{node}"),
             memory: 1,
             incarnation: 1,
+            witness: false,
         });
         self.sites.push(Site {
             id,

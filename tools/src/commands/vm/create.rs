@@ -205,6 +205,11 @@ impl CreateArgs {
                 .then_some(cloud_init),
             volumes: vec![volume],
             networks,
+            cpu: None,
+            nodes: Vec::new(),
+            apart: None,
+            order: None,
+            balance: true,
         })
     }
 }

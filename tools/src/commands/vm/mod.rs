@@ -4,6 +4,7 @@
 mod console;
 mod create;
 mod definition;
+mod moves;
 mod remote;
 mod state;
 
@@ -59,6 +60,9 @@ enum VmCommand {
         #[arg(long)]
         start: bool,
     },
+    /// Move a running VM to another node. Its guest goes on there after a short pause, or where it is if that fails.
+    #[command(visible_alias = "migrate")]
+    Move(moves::MoveArgs),
     /// Log in to a guest with ssh, by way of any node.
     Ssh(remote::SshArgs),
     /// Serve the screen of a VM at a local port, for a VNC viewer.
@@ -272,6 +276,7 @@ fn here(root: &RuntimeRoot, command: VmCommand, out: Out) -> Result<()> {
         | VmCommand::Create(_)
         | VmCommand::Clone { .. }
         | VmCommand::Ssh(_)
+        | VmCommand::Move(_)
         | VmCommand::Connect(_)
         | VmCommand::Define { .. }
         | VmCommand::Edit { .. }
@@ -399,6 +404,7 @@ fn in_cluster(client: Client, node: &NodeArgs, command: VmCommand, out: Out) -> 
             out.done("", &json!({ "of": clones.name, "vms": vms }))?;
         }
         VmCommand::Show { name, toml } => definition::show(&definition::fetch(&client, &name)?.0, toml, out)?,
+        VmCommand::Move(args) => moves::run(&client, args, out)?,
         VmCommand::Edit { name } => definition::edit(&client, &name, out)?,
         VmCommand::Set(args) => definition::set(&client, &args, out)?,
         VmCommand::Define { spec, vmm, force } => {

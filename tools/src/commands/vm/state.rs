@@ -164,6 +164,9 @@ pub(super) fn text(detail: &VmDetail) -> String {
     if let Some(node) = &vm.node {
         text += &format!(" on {node}");
     }
+    if let Some(moving) = &vm.moving {
+        text += &format!(", {}", crate::output::moving(moving));
+    }
     if let Some(error) = &vm.error {
         text += &format!("; {error}");
     }

@@ -78,8 +78,9 @@ fn run(state: &mut State, commands: &[Command]) {
 
 /// Brings all replicas in sync.
 fn heal(state: &mut State) {
-    for n in 1..=4 {
-        let numbered = (0u32..).zip(&state.volumes["v"].chunks);
+    let names: Vec<_> = state.volumes.keys().cloned().collect();
+    for (name, n) in names.iter().flat_map(|name| (1..=4).map(move |n| (name, n))) {
+        let numbered = (0u32..).zip(&state.volumes[name].chunks);
         let stale = |slots: &[Replica]| {
             slots
                 .iter()
@@ -89,7 +90,7 @@ fn heal(state: &mut State) {
             .filter(|(_, slots)| stale(slots))
             .map(|(n, _)| n)
             .collect();
-        state.rebuild("v", DiskUuid(n), chunks);
+        state.rebuild(name, DiskUuid(n), chunks);
     }
 }
 
@@ -202,4 +203,34 @@ fn replicas_leave_a_crowded_disk_and_do_not_return() {
         run(&mut state, &commands);
         heal(&mut state);
     }
+}
+
+#[test]
+fn data_follows_its_owner_and_rebalancing_does_not_undo_that() {
+    let mut state = State::default();
+    for n in 1..=4 {
+        state.apply_all([
+            numbered_node(n, 0),
+            add_disk_of(DiskUuid(n.into()), NodeId(n), "", 64 << 30),
+        ]);
+    }
+    for (name, chunks, owner) in [("v", 12, 1), ("w", 60, 2)] {
+        let chunks = planner::plan_chunks(&state, chunks, 2).unwrap();
+        state.apply_all([create_striped(name, 3, chunks), attach(name, NodeId(owner), 0)]);
+    }
+    let mut observed = observed(&report(&[]));
+    assert_eq!((plan(&state, &observed), replicas_on(&state, 1)), (vec![], 6));
+    observed.followers.insert("v".into());
+    for _ in 0..30 {
+        let commands = plan(&state, &observed);
+        run(&mut state, &commands);
+        heal(&mut state);
+    }
+    assert_eq!((plan(&state, &observed), replicas_on(&state, 1)), (vec![], 12));
+    assert!(
+        state.volumes["v"]
+            .chunks
+            .iter()
+            .all(|replicas| replicas.len() == 2)
+    );
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use unibody_client::status::Lacks;
-use unibody_state::fixtures::{add_node, define_vm, event, nic, place_vm, run_vm};
+use unibody_state::fixtures::{add_node, define_vm, event, keep, nic, place_vm, run_vm, switch};
 use unibody_state::planner::NodeHealth;
-use unibody_state::{Command, EventKind, FORMAT, NodeId, ROWS_VISITED, State, VmOptions};
+use unibody_state::{Command, EventKind, FORMAT, MigrationCommand, NodeId, ROWS_VISITED, State, VmOptions};
 
 use super::super::events::Recorded;
 use super::super::failover::tests::{cluster, until_done, volume};
@@ -14,6 +14,7 @@ use super::super::failover::{self, VmFacts};
 use super::super::fit::{self, Survey};
 
 const FIRST: NodeId = NodeId(1);
+const NOW: u64 = 1_800_000_000;
 
 /// A cluster whose first node runs three VMs, each with a volume of its name, and owns the volume `plain`.
 fn cluster_with_vms(nodes: u64) -> State {
@@ -57,6 +58,10 @@ fn health(state: &State, seconds: u64) -> BTreeMap<NodeId, NodeHealth> {
 
 /// Runs the leader while each node gives one answer about all VMs.
 fn settle_with(state: &mut State, seconds: u64, lacks: impl Fn(u64) -> Option<Lacks>) {
+    settle_at(state, seconds, NOW, lacks);
+}
+
+fn settle_at(state: &mut State, seconds: u64, now: u64, lacks: impl Fn(u64) -> Option<Lacks>) {
     let health = health(state, seconds);
     until_done(state, |state| {
         let question = fit::question(state, |node| health[&node] == NodeHealth::Up);
@@ -71,6 +76,7 @@ fn settle_with(state: &mut State, seconds: u64, lacks: impl Fn(u64) -> Option<La
         let facts = VmFacts {
             waited: [(FIRST, seconds)].into(),
             survey: Arc::new(Survey { question, answers }),
+            now,
         };
         failover::plan(state, &health, &facts)
     });
@@ -228,8 +234,8 @@ fn in_maintenance_vms_leave_if_they_fit_elsewhere_and_data_stays() {
     assert!(state.vms.counts().leaving.is_empty());
     for name in ["fenced", "isolated", "pinned"] {
         settle_with(&mut state, 0, |_| Some(Lacks::default()));
-        assert_eq!(state.vms.counts().leaving, [name.to_owned()].into());
-        state.apply_all([place_vm(name, None, 1)]);
+        assert_eq!(state.moving_on(FIRST).unwrap(), name);
+        state.apply_all([switch(&state, name)]);
     }
     settle_with(&mut state, 0, |_| Some(Lacks::default()));
     assert!(
@@ -274,4 +280,42 @@ fn a_failover_is_recorded_once_also_if_the_leader_changes() {
     assert_eq!(texts, expected);
     assert_eq!(recorded.vms(&state, None), []);
     assert_eq!(recorded.nodes(&state, &up)[0].0, EventKind::NodeBack);
+}
+
+#[test]
+fn a_vm_is_shut_down_after_three_failed_moves_unless_the_maintenance_is_live_only() {
+    let (mut state, node) = (cluster_with_vms(3), FIRST);
+    state.apply_all(["isolated", "pinned"].map(|name| run_vm(name, false, None)));
+    // The second maintenance begins with all attempts again.
+    for (on, began, expected) in [(true, NOW, &[0, 5, 25, 325][..]), (false, NOW + 400, &[0, 5, 25])] {
+        state.apply_all([false, true].map(|on| Command::Maintenance { node, on }));
+        state.apply_all([Command::Migration(MigrationCommand::LiveOnly { node, on })]);
+        let attempts: Vec<_> = (0..400)
+            .filter(|second| {
+                settle_at(&mut state, 0, began + second, |_| Some(Lacks::default()));
+                state.apply(&keep(&state, "fenced")).is_ok()
+            })
+            .collect();
+        assert_eq!((&*attempts, state.vms["fenced"].leaves), (expected, !on));
+    }
+}
+
+#[test]
+fn the_headroom_names_the_vms_for_which_a_failover_finds_no_room() {
+    for memory in 0..4 {
+        let mut state = cluster_with_vms(3);
+        state.apply_all(
+            [(2, memory / 2), (3, memory % 2)].map(|(node, bytes)| Command::SetMemory {
+                node: NodeId(node),
+                memory: Some(bytes),
+            }),
+        );
+        let foreseen = unibody_state::planner::headroom::homeless(&state, |_| true)
+            .into_values()
+            .flatten()
+            .cloned()
+            .collect();
+        settle_with(&mut state, 20, |_| Some(Lacks::default()));
+        assert_eq!(state.vms.counts().waiting, foreseen, "{memory}");
+    }
 }

@@ -155,7 +155,13 @@ impl VmHost for Nothing {
         Err("there is none".into())
     }
 
-    fn act(&self, _: &str, _: &VmAct, _: Option<&Path>, _: &AtomicBool) -> Result<serde_json::Value, String> {
+    fn act(
+        &self,
+        _: &str,
+        _: &VmAct,
+        _: Option<&std::path::Path>,
+        _: &AtomicBool,
+    ) -> Result<serde_json::Value, String> {
         Err("there is none".into())
     }
 
@@ -173,10 +179,10 @@ fn a_listing_that_began_before_a_change_is_discarded() {
     let mut vms = VmController::new(Arc::new(Nothing), BTreeSet::new());
     vms.is_listing = true;
     vms.work_done("m", Ok(()));
-    vms.listed(Ok(Running::new()));
+    vms.listed(Ok((Running::new(), Vec::new())));
     assert!(vms.running.is_none(), "the VM would be started a second time");
     vms.is_listing = true;
-    vms.listed(Ok(Running::from([("m".to_owned(), None)])));
+    vms.listed(Ok((Running::from([("m".to_owned(), None)]), Vec::new())));
     assert_eq!(vms.running(), ["m"]);
     vms.work_done("m", Ok(()));
     assert_eq!(vms.running(), ["m"], "the names are kept until the next listing");

@@ -18,6 +18,7 @@ fn commands() -> Vec<Command> {
             guest_port: 22,
         }],
         ha,
+        rules: Default::default(),
     };
     let define = |replaces, options| {
         Command::DefineVm(DefineVm {

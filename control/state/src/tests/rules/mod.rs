@@ -143,6 +143,7 @@ fn add_node(n: u8, domain: u8) -> Command {
         domain: format!("d{domain}"),
         memory: 8,
         incarnation: 1,
+        witness: false,
     }
 }
 

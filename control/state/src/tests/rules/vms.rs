@@ -55,7 +55,12 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
             })
             .into_iter()
             .collect();
-        VmOptions { nics, publish, ha }
+        VmOptions {
+            nics,
+            publish,
+            ha,
+            rules: Default::default(),
+        }
     });
     prop_oneof![
         1 => Just(Step::Upgrade),

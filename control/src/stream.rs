@@ -15,10 +15,11 @@ use unibody_client::api::Problem;
 use unibody_client::connection::{Credentials, Security, describe};
 use unibody_client::tls;
 
-use super::ask::PASSED_ON;
-use super::failure::Failure;
 use crate::spawn::spawn;
 
+/// The header that marks a request as forwarded by a node. Such a request is never forwarded again, because a wrong
+/// address could lead it back to its sender.
+pub(crate) const PASSED_ON: &str = "x-unibody-passed-on";
 /// Time after which an idle connection ends if the other machine answers no probes.
 const LOST: Duration = Duration::from_secs(60);
 /// Time for a node to open a stream for the program. It may have to ask another node, which asks the guest.
@@ -27,13 +28,13 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 const ANSWER_MAX: u64 = 16 << 10;
 
 /// Bytes in both directions.
-pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(crate) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
 /// Makes a TCP connection send without delay, and end when the other machine is lost. `TCP_USER_TIMEOUT` is not set,
 /// because it also ends a connection whose reader only pauses.
-pub(super) fn tune(stream: &impl AsFd) -> io::Result<()> {
+pub(crate) fn tune(stream: &impl AsFd) -> io::Result<()> {
     sockopt::set_tcp_nodelay(stream, true)?;
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, LOST / 4)?;
@@ -44,13 +45,13 @@ pub(super) fn tune(stream: &impl AsFd) -> io::Result<()> {
 
 /// Opens the stream at `path`. The inner error is the node's refusal. Nodes without TLS have no streams, so there is no
 /// fallback to plain HTTP. `passed_on` is the value of [`PASSED_ON`].
-pub(super) async fn open(
+pub(crate) async fn open(
     credentials: &Credentials,
     address: &str,
     security: Security,
     path: &str,
     passed_on: Option<&str>,
-) -> io::Result<Result<Box<dyn Duplex>, Failure>> {
+) -> io::Result<Result<Box<dyn Duplex>, (StatusCode, String)>> {
     let tcp = TcpStream::connect(address).await?;
     tune(&tcp)?;
     let mut stream: Box<dyn Duplex> = if security == Security::Plain {
@@ -70,7 +71,7 @@ pub(super) async fn open(
     read_answer(stream).await
 }
 
-async fn read_answer(stream: Box<dyn Duplex>) -> io::Result<Result<Box<dyn Duplex>, Failure>> {
+async fn read_answer(stream: Box<dyn Duplex>) -> io::Result<Result<Box<dyn Duplex>, (StatusCode, String)>> {
     let mut answer = BufReader::new(stream).take(ANSWER_MAX);
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
@@ -94,7 +95,7 @@ async fn read_answer(stream: Box<dyn Duplex>) -> io::Result<Result<Box<dyn Duple
         Ok(Problem { error }) => error,
         Err(_) => format!("the node answered {status}"),
     };
-    Ok(Err(Failure(status, why)))
+    Ok(Err((status, why)))
 }
 
 /// A stream to a VM, for a program that blocks. A thread copies between a local socket and the node.

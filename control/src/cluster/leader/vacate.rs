@@ -1,0 +1,83 @@
+//! Takes VMs off nodes that are drained or in maintenance, one at a time and the smallest first. A VM is moved alive, and
+//! shut down only if that keeps failing.
+
+use unibody_state::planner::hosts::vms_on;
+use unibody_state::{
+    Command, FORMAT_WITH_MIGRATION, MigrationCommand, MoveCause, MoveOrder, NodeId, State, Vm,
+};
+
+use super::fit::VmPlacer;
+
+/// Moves that are tried before a VM is shut down. Each may pause the guest twice as long as the one before.
+pub(crate) const ATTEMPTS: u32 = 3;
+/// Seconds from the beginning of each to that of the next. They outlast a guest's boot or a VMM's reconnection. The last
+/// is for a VM that may not be shut down.
+const RETRY_S: [u64; ATTEMPTS as usize] = [5, 20, 300];
+
+/// The next step, if a VM fits on another node.
+pub(super) fn next(
+    state: &State,
+    is_up: impl Fn(NodeId) -> bool,
+    placer: &mut VmPlacer<'_>,
+    now: u64,
+) -> Option<Command> {
+    let vacating = state
+        .nodes
+        .iter()
+        .filter(|(id, node)| node.is_vacating() && is_up(**id));
+    let mut vms = vms_on(state, vacating.map(|(id, _)| *id));
+    vms.retain(|(_, vm)| vm.spec.run && vm.node.is_some_and(|node| state.moving_on(node).is_none()));
+    vms.sort_by_key(|(_, vm)| vm.memory());
+    if state
+        .open_moves()
+        .iter()
+        .any(|(_, open)| open.order.cause == MoveCause::Vacate)
+    {
+        return None;
+    }
+    vms.into_iter()
+        .find_map(|(name, vm)| step(state, placer, name, vm, now))
+}
+
+fn step(state: &State, placer: &mut VmPlacer<'_>, name: &str, vm: &Vm, now: u64) -> Option<Command> {
+    let (failed, is_live_only) = (vm.failed_to_vacate(now), state.nodes[&vm.node?].live_only);
+    let attempts = failed.map_or(0, |last| last.repeats + 1);
+    if state.format >= FORMAT_WITH_MIGRATION && !vm.stranded && (attempts < ATTEMPTS || is_live_only) {
+        let pause = RETRY_S[attempts.clamp(1, ATTEMPTS) as usize - 1];
+        if failed.is_some_and(|last| now.abs_diff(last.order.at) < pause) || state.running_drill().is_some() {
+            return None;
+        }
+        if let Some(to) = placer.reserve_target(name, vm) {
+            let mut order = MoveOrder::new(to, MoveCause::Vacate, now);
+            order.pause_max_ms <<= attempts.min(ATTEMPTS - 1);
+            let (name, number) = (name.to_owned(), vm.next_epoch());
+            return state
+                .moving_on(to)
+                .is_none()
+                .then_some(Command::Migration(MigrationCommand::Begin {
+                    name,
+                    number,
+                    order,
+                }));
+        }
+    }
+    // A new definition may need less memory than the running guest has.
+    (!is_live_only && placer.reserve(name, vm, None).is_some()).then(|| Command::LeaveVm {
+        name: name.to_owned(),
+        epoch: vm.epoch,
+    })
+}
+
+/// Ends the moves of which a node is silent. They would keep the other node's memory and its one move.
+pub(super) fn end_orphaned(state: &State, is_up: impl Fn(NodeId) -> bool) -> impl Iterator<Item = Command> {
+    state.open_moves().into_iter().filter_map(move |(name, open)| {
+        let silent = [open.from, open.order.to]
+            .into_iter()
+            .find(|node| !is_up(*node))?;
+        Some(Command::Migration(MigrationCommand::Keep {
+            name: name.clone(),
+            number: open.number,
+            why: format!("node {} does not answer", state.nodes[&silent].name),
+        }))
+    })
+}

@@ -1,0 +1,391 @@
+//! Moves under Cloud Hypervisor. Each node speaks the migration protocol with its own VMM, and only the requests travel.
+//!
+//! The source's VMM closes its volumes before it sends the state of the devices, and resumes the guest without them after
+//! any error. So once the guest has stopped, the node takes the rest whatever the target does, and kills the VMM. The guest is
+//! then [`Frozen`], and a new VMM on the same machine can revive it.
+
+use std::io::{self, Read, Write};
+use std::os::unix::net::UnixStream;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use cloud_hypervisor_client::apis::DefaultApi;
+use cloud_hypervisor_client::models::{ReceiveMigrationData, SendMigrationData};
+use serde_json::{Value, json};
+
+use super::messages::{
+    COMPLETE_PAUSED, CONFIG, MEMORY, MEMORY_FD, Message, START, STATE, answer_ok, await_ok,
+};
+use super::{
+    BUFFER, Copying, DOWNTIME_MS, Offer, STEP_TIMEOUT, accept, free_socket, pump, seed, unmovable,
+    with_timeouts,
+};
+use crate::cloud_hypervisor::{Api, config, firmware, launch};
+use crate::runtime::VmDir;
+use crate::{Phase, Process, RuntimeRoot, VmSpec, VmmError, VmmKind};
+
+/// The first version that can leave a guest paused after a move.
+const VERSION_MIN: u32 = 53;
+/// The features with which a disk logs pages: one of virtio, and one of vhost-user.
+const LOG_FEATURES: [(&str, u64); 2] = [("acked_features", 1 << 26), ("acked_protocol_features", 1 << 1)];
+/// Time for the VMM to clean up after a copy that was broken off, and to show that it is not about to end.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+/// The caller ends a copy that takes too long, so the VMM need not.
+const COPY_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 3600);
+/// Attempts to revive a guest. The last threads of the old VMM may still have the taps.
+const REVIVALS: u32 = 3;
+
+/// A guest without a VMM: the files of its memory, its configuration and the state of its devices.
+pub struct Frozen {
+    messages: Vec<Message>,
+    /// The VMM that was killed, and its connection. Without that it would resume the guest while it ends.
+    vmm: (Process, UnixStream),
+}
+
+fn broken_off(error: io::Error) -> VmmError {
+    unmovable(format!(
+        "Cloud Hypervisor has broken off the copy ({error}): see its log"
+    ))
+}
+
+fn unexpected(code: impl std::fmt::Display) -> VmmError {
+    unmovable(format!(
+        "Cloud Hypervisor has sent the unexpected message {code}: see its log"
+    ))
+}
+
+fn check_version(api: &Api<'_>) -> Result<(), VmmError> {
+    let version = api.call("vmm.ping", |client| client.vmm_ping_get())?.version;
+    let major = version
+        .trim_start_matches('v')
+        .split('.')
+        .next()
+        .and_then(|major| major.parse().ok());
+    match major >= Some(VERSION_MIN) {
+        true => Ok(()),
+        false => Err(unmovable(format!(
+            "Cloud Hypervisor {version} can not move guests safely: use version {VERSION_MIN} or later"
+        ))),
+    }
+}
+
+/// In glibc 2.33 to 2.38, `fstat` makes a system call that the seccomp filter of the VMM's migration thread does not allow.
+/// The kernel would kill the VMM at the end of the copy.
+fn check_libc(pid: u32) -> Result<(), VmmError> {
+    let text = |path: &str| String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned();
+    let maps = text(&format!("/proc/{pid}/maps"));
+    let libc = maps
+        .split_whitespace()
+        .find(|word| word.ends_with("/libc.so.6"))
+        .map(text);
+    let is_affected = libc.is_some_and(|libc| libc.contains("GLIBC_2.33") && !libc.contains("GLIBC_2.39"));
+    match is_affected && !text(&format!("/proc/{pid}/cmdline")).contains("--seccomp\0false") {
+        true => Err(unmovable(
+            "this Cloud Hypervisor uses glibc 2.33 to 2.38, and would crash in a move: install its static build, and reboot the VM",
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Begins a copy, and takes the messages up to the configuration, which is not answered yet. A local copy passes the
+/// files of the memory in place of its content. Closing the connection now does the guest no harm.
+fn begin(dir: &VmDir, is_local: bool) -> Result<(UnixStream, Vec<Message>), VmmError> {
+    let (api, process) = (Api::new(dir)?, dir.require(VmmKind::CloudHypervisor)?.process);
+    let vmm = accept(dir, |url| {
+        let request = SendMigrationData {
+            local: Some(is_local),
+            downtime_ms: Some(DOWNTIME_MS.into()),
+            timeout_s: Some(COPY_TIMEOUT.as_secs() as i64),
+            ..SendMigrationData::new(url)
+        };
+        process.retry(ANSWER_TIMEOUT, || {
+            api.call("vm.send-migration", |client| {
+                client.vm_send_migration_put(request.clone())
+            })
+        })
+    })?;
+    let mut messages = Vec::new();
+    loop {
+        let message = Message::receive(&vmm).map_err(broken_off)?;
+        let code = message.code;
+        messages.push(message);
+        match code {
+            CONFIG => return Ok((vmm, messages)),
+            START | MEMORY_FD => answer_ok(&vmm).map_err(broken_off)?,
+            _ => return Err(unexpected(code)),
+        }
+    }
+}
+
+fn next(vmm: &UnixStream) -> io::Result<Message> {
+    answer_ok(vmm).and_then(|()| Message::receive(vmm))
+}
+
+/// Kills a VMM that has sent all.
+fn freeze(
+    dir: &VmDir,
+    vmm: UnixStream,
+    mut messages: Vec<Message>,
+    state: Message,
+) -> Result<Frozen, VmmError> {
+    if state.code != STATE {
+        return Err(unexpected(state.code));
+    }
+    let (mut api, process) = (Api::new(dir)?, dir.require(VmmKind::CloudHypervisor)?.process);
+    api.timeout = ANSWER_TIMEOUT;
+    // If the guest has rebooted or powered off meanwhile, the VMM finishes the copy all the same, but answers nothing.
+    let answer = api.call("vmm.ping", |client| client.vmm_ping_get());
+    process.kill().map_err(unmovable)?;
+    answer.map_err(|_| unmovable("the guest has rebooted or powered off during the copy"))?;
+    messages.push(state);
+    Ok(Frozen {
+        messages,
+        vmm: (process, vmm),
+    })
+}
+
+/// Makes sure that the VMM uses the page log. It forgets that when it reconnects, and learns it again only by a revival.
+pub(super) fn prepare(
+    root: &RuntimeRoot,
+    spec: &VmSpec,
+    frozen: &mut Option<Frozen>,
+) -> Result<(), VmmError> {
+    let dir = root.vm(&spec.name);
+    check_version(&Api::new(&dir)?)?;
+    check_libc(dir.require(VmmKind::CloudHypervisor)?.process.pid)?;
+    // A revival needs the program and the files of the VM, which may have gone since its start.
+    VmmKind::CloudHypervisor.adapter(root.clone()).check(spec)?;
+    if next(&begin(&dir, false)?.0).is_ok() {
+        return Ok(());
+    }
+    let (vmm, messages) = begin(&dir, true)?;
+    let state = next(&vmm).map_err(broken_off)?;
+    revive(root, spec, frozen.insert(freeze(&dir, vmm, messages, state)?))?;
+    *frozen = None;
+    go_on(&dir)
+}
+
+pub(super) fn send(
+    dir: &VmDir,
+    to: &mut dyn Write,
+    copying: &Copying<'_>,
+    frozen: &mut Option<Frozen>,
+) -> Result<(), VmmError> {
+    let (_, local) = begin(dir, true)?;
+    let (vmm, first) = begin(dir, false)?;
+    first
+        .iter()
+        .try_for_each(|message| message.write(to))
+        .map_err(unmovable)?;
+    let (state, sent) = pass_memory(&vmm, to, copying)?;
+    copying.stopped.get_or_init(Instant::now);
+    let last = Message::new(STATE, state.payload.clone());
+    *frozen = Some(freeze(dir, vmm, local, state)?);
+    sent.and_then(|()| last.write(to)).map_err(unmovable)
+}
+
+/// Passes the memory on. Returns the state of the devices, and whether `to` has taken all before it.
+///
+/// The copy is broken off only while the VMM waits for an answer to memory, so its volumes are open.
+fn pass_memory(
+    mut vmm: &UnixStream,
+    to: &mut dyn Write,
+    copying: &Copying<'_>,
+) -> Result<(Message, io::Result<()>), VmmError> {
+    let (mut buffer, mut sent) = (vec![0; BUFFER], Ok(()));
+    loop {
+        let message = next(vmm).map_err(broken_off)?;
+        if message.code != MEMORY {
+            return Ok((message, sent));
+        }
+        sent = sent.and_then(|()| message.write(to));
+        let mut left = message.memory_bytes();
+        while left > 0 {
+            let part = &mut buffer[..left.min(BUFFER as u64) as usize];
+            vmm.read_exact(part).map_err(broken_off)?;
+            left -= part.len() as u64;
+            copying.left.store(left, Ordering::Relaxed);
+            sent = sent.and_then(|()| to.write_all(part));
+            // A guest that has only reset a disk looks stopped too, and its copy may never end.
+            if let Err(error) = &sent
+                && copying
+                    .stopped
+                    .get()
+                    .is_none_or(|since| since.elapsed() > ANSWER_TIMEOUT)
+            {
+                return Err(unmovable(error));
+            }
+        }
+    }
+}
+
+/// Gives the configuration the files, sockets and taps of this machine, and lets the disks keep the page log.
+fn adapt(message: &Message, here: &Value) -> io::Result<Message> {
+    let mut value: Value = serde_json::from_slice(&message.payload)?;
+    let invalid = || io::Error::other("the guest's devices are not those of its specification");
+    if message.code == CONFIG {
+        let config = value
+            .get_mut("vm_config")
+            .and_then(Value::as_object_mut)
+            .ok_or_else(invalid)?;
+        config.insert("payload".into(), here["payload"].clone());
+        let ours = || here["disks"].as_array().into_iter().flatten();
+        for disk in config
+            .get_mut("disks")
+            .and_then(Value::as_array_mut)
+            .into_iter()
+            .flatten()
+        {
+            let key = if disk["vhost_user"] == true {
+                "vhost_socket"
+            } else {
+                "path"
+            };
+            let same =
+                ours().find(|ours| ours[key].is_string() && (key == "path" || ours["id"] == disk["id"]));
+            *disk.get_mut(key).ok_or_else(invalid)? = same.ok_or_else(invalid)?[key].clone();
+        }
+        for (index, nic) in config
+            .get_mut("net")
+            .and_then(Value::as_array_mut)
+            .into_iter()
+            .flatten()
+            .enumerate()
+        {
+            let nic = nic.as_object_mut().ok_or_else(invalid)?;
+            nic.insert(
+                "tap".into(),
+                here["net"][index].get("tap").ok_or_else(invalid)?.clone(),
+            );
+            // That is the address of the source's tap.
+            nic.remove("host_mac");
+        }
+    } else {
+        let ids = here["disks"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|disk| disk["id"].as_str());
+        for id in ids {
+            let pointer = format!("/snapshots/device-manager/snapshots/{id}/snapshot_data/state");
+            let text = value.pointer_mut(&pointer).ok_or_else(invalid)?;
+            let mut state: Value = serde_json::from_str(text.as_str().unwrap_or_default())?;
+            for (key, feature) in LOG_FEATURES {
+                state[key] = json!(state[key].as_u64().ok_or_else(invalid)? | feature);
+            }
+            *text = state.to_string().into();
+        }
+    }
+    Ok(Message::new(message.code, serde_json::to_vec(&value)?))
+}
+
+/// Passes a message to a VMM that loads a guest. `memory` has the bytes that follow it.
+fn feed(mut vmm: &UnixStream, message: &Message, memory: &mut dyn Read, here: &Value) -> io::Result<()> {
+    match message.code {
+        CONFIG | STATE => adapt(message, here)?.call(vmm),
+        START | MEMORY_FD => message.call(vmm),
+        MEMORY => {
+            message.write(&mut vmm)?;
+            let len = message.memory_bytes();
+            match pump(memory.take(len), &mut vmm)? == len {
+                true => await_ok(vmm),
+                false => Err(io::ErrorKind::UnexpectedEof.into()),
+            }
+        }
+        // Any other could start the guest.
+        _ => Err(io::ErrorKind::InvalidData.into()),
+    }
+}
+
+/// Starts a VMM, has `play` feed it all up to the state of the devices, and leaves the guest paused.
+fn load(
+    dir: &VmDir,
+    spec: &VmSpec,
+    seed: &[u8],
+    play: impl FnOnce(&Process, &UnixStream, &Value) -> io::Result<()>,
+) -> Result<(), VmmError> {
+    let here = json!(config(spec, firmware(spec)?, dir));
+    let loaded = launch(dir, spec, Some(seed), |process| {
+        check_version(&Api::new(dir)?)?;
+        let path = free_socket(dir);
+        let wait = || {
+            let mut api = Api::new(dir)?;
+            api.timeout = COPY_TIMEOUT;
+            let request = ReceiveMigrationData::new(format!("unix:{}", path.display()));
+            api.call("vm.receive-migration", |client| {
+                client.vm_receive_migration_put(request)
+            })
+        };
+        std::thread::scope(|scope| {
+            let waiting = std::thread::Builder::new().name("move".into());
+            let waiting = waiting.spawn_scoped(scope, wait).map_err(unmovable)?;
+            let vmm = process.retry(ANSWER_TIMEOUT, || {
+                UnixStream::connect(&path).and_then(with_timeouts)
+            });
+            let played = vmm.and_then(|vmm| {
+                play(process, &vmm, &here)?;
+                Message::new(COMPLETE_PAUSED, Vec::new()).call(&vmm)
+            });
+            if played.is_err() {
+                // It would wait for the rest for ever.
+                process.kill().ok();
+            }
+            let answer = waiting.join().expect("a request does not panic");
+            played
+                .map_err(|error| unmovable(format!("{error}: see {}", dir.log().display())))
+                .and(answer)
+        })
+    });
+    loaded.map(drop)
+}
+
+pub(super) fn receive(
+    dir: &VmDir,
+    offer: &Offer,
+    from: &mut dyn Read,
+    on_start: &dyn Fn(u32),
+) -> Result<(), VmmError> {
+    load(dir, &offer.spec, &offer.seed, |process, vmm, here| {
+        on_start(process.pid);
+        loop {
+            let message = Message::read(from)?;
+            feed(vmm, &message, from, here)?;
+            if message.code == STATE {
+                return Ok(());
+            }
+        }
+    })
+}
+
+/// Gives a frozen guest a new VMM, and leaves it paused.
+pub(super) fn revive(root: &RuntimeRoot, spec: &VmSpec, frozen: &Frozen) -> Result<(), VmmError> {
+    let dir = root.vm(&spec.name);
+    let seed = seed(&dir, spec)?;
+    frozen.vmm.0.wait(STEP_TIMEOUT.into());
+    let attempt = || {
+        load(&dir, spec, &seed, |_, vmm, here| {
+            frozen
+                .messages
+                .iter()
+                .try_for_each(|message| feed(vmm, message, &mut io::empty(), here))
+        })
+    };
+    (1..REVIVALS).fold(attempt(), |outcome, number| {
+        outcome.or_else(|_| {
+            std::thread::sleep(Duration::from_millis(200) * number * number);
+            attempt()
+        })
+    })
+}
+
+pub(super) fn go_on(dir: &VmDir) -> Result<(), VmmError> {
+    let api = Api::new(dir)?;
+    match api.phase()? {
+        Phase::Running => Ok(()),
+        _ => api.call("vm.resume", |client| client.resume_vm()),
+    }
+}
+
+#[cfg(test)]
+#[path = "tests/cloud_hypervisor.rs"]
+mod tests;

@@ -1,0 +1,231 @@
+//! Moves under QEMU. It resumes the source by itself after an error, but never after it has completed the copy.
+
+use std::io::{BufRead, ErrorKind, Read, Write};
+use std::net::Shutdown;
+use std::os::unix::net::UnixStream;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+use super::{
+    Copying, DOWNTIME_MS, Offer, POLL, STEP_TIMEOUT, accept, free_socket, pump, unmovable, with_timeouts,
+};
+use crate::lifecycle::Launch;
+use crate::qemu::{Monitor, command};
+use crate::qemu_arguments::Hardware;
+use crate::runtime::VmDir;
+use crate::{Accel, VmmError, VmmKind};
+
+/// Pause between two questions about the progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+/// The most by which a guest is slowed down, percent.
+const THROTTLE_MAX: u32 = 90;
+
+/// The commands of a move differ between versions of QEMU, and its events must be seen when they come. So they are plain JSON.
+impl Monitor<'_> {
+    fn tell(&mut self, command: &str, arguments: &Value) -> Result<(), VmmError> {
+        let line = format!("{}\n", json!({ "execute": command, "arguments": arguments }));
+        self.qmp.inner_mut().write_all(line.as_bytes()).map_err(ended)
+    }
+
+    fn ask(&mut self, request: &'static str, arguments: Value) -> Result<Value, VmmError> {
+        self.tell(request, &arguments)?;
+        loop {
+            let mut line = Vec::new();
+            self.qmp.inner_mut().read_until(b'\n', &mut line).map_err(ended)?;
+            let mut message: Value = serde_json::from_slice(&line).map_err(ended)?;
+            if let Some(answer) = message["error"]["desc"].as_str().map(str::to_owned) {
+                return Err(VmmError::Refused {
+                    kind: VmmKind::Qemu,
+                    request,
+                    answer,
+                });
+            }
+            if let Some(answer) = message.get_mut("return") {
+                return Ok(answer.take());
+            }
+        }
+    }
+
+    /// Waits until the `status` in the answer to a query is none of these, and returns it.
+    fn status_after(&mut self, query: &'static str, passing: &[&str]) -> Result<String, VmmError> {
+        let end = Instant::now() + STEP_TIMEOUT;
+        loop {
+            let answer = self.ask(query, json!({}))?;
+            let status = answer["status"].as_str().unwrap_or_default();
+            if !passing.contains(&status) || Instant::now() >= end {
+                return Ok(status.to_owned());
+            }
+            std::thread::sleep(POLL);
+        }
+    }
+
+    fn property(&mut self, path: &str, property: &str) -> Result<String, VmmError> {
+        let value = self.ask("qom-get", json!({ "path": path, "property": property }))?;
+        Ok(value.as_str().unwrap_or_default().to_owned())
+    }
+
+    /// Follows a copy to its end. QEMU answers nothing while it sends the last memory, but tells when the guest stops.
+    fn follow(&mut self, copying: &Copying<'_>) -> Result<(), VmmError> {
+        self.qmp
+            .inner()
+            .get_ref_write()
+            .set_read_timeout(Some(PROGRESS_INTERVAL))
+            .map_err(ended)?;
+        let (mut line, mut asked) = (Vec::new(), None::<Instant>);
+        loop {
+            match self.qmp.inner_mut().read_until(b'\n', &mut line) {
+                Err(error)
+                    if error.kind() == ErrorKind::WouldBlock
+                        && asked.is_none_or(|at| at.elapsed() < STEP_TIMEOUT) =>
+                {
+                    if asked.is_none() {
+                        self.tell("query-migrate", &json!({}))?;
+                        asked = Some(Instant::now());
+                    }
+                    continue;
+                }
+                read => read.map_err(ended)?,
+            };
+            let message: Value = serde_json::from_slice(&std::mem::take(&mut line)).map_err(ended)?;
+            let answer = &message["return"];
+            asked = asked.filter(|_| answer.is_null());
+            if let Some(left) = answer["ram"]["remaining"].as_u64() {
+                copying.left.store(left, Ordering::Relaxed);
+            }
+            let is_complete = message["data"]["status"] == "completed" || answer["status"] == "completed";
+            if is_complete || message["event"] == "STOP" {
+                copying.stopped.get_or_init(Instant::now);
+            }
+            if is_complete {
+                return Ok(());
+            }
+            if answer["status"] == "failed" || answer["status"] == "cancelled" {
+                let why = answer["error-desc"].as_str().unwrap_or("see its log");
+                return Err(unmovable(format!("QEMU has given up the copy: {why}")));
+            }
+        }
+    }
+}
+
+fn ended(_: impl std::error::Error) -> VmmError {
+    unmovable("QEMU has ended, or does not answer")
+}
+
+pub(super) fn hardware(dir: &VmDir) -> Result<Hardware, VmmError> {
+    let mut monitor = Monitor::connect(dir)?;
+    if let Some(volume) = monitor.disconnected()? {
+        return Err(unmovable(format!(
+            "QEMU is not connected to volume {volume} yet: try again"
+        )));
+    }
+    let mut hardware = Hardware {
+        machine: monitor.property("/machine", "type")?.replace("-machine", ""),
+        version: monitor.version,
+        buses: Default::default(),
+    };
+    for device in monitor.devices()?.into_iter().filter(|device| device != "type") {
+        let bus = monitor.property(&format!("/machine/peripheral/{device}"), "parent_bus")?;
+        hardware
+            .buses
+            .insert(device, bus.rsplit('/').next().unwrap_or_default().to_owned());
+    }
+    Ok(hardware)
+}
+
+pub(super) fn send(dir: &VmDir, to: &mut dyn Write, copying: &Copying<'_>) -> Result<(), VmmError> {
+    let mut monitor = Monitor::connect(dir)?;
+    let capabilities = [("events", true), ("auto-converge", copying.may_slow)];
+    let capabilities = capabilities.map(|(name, state)| json!({ "capability": name, "state": state }));
+    monitor.ask(
+        "migrate-set-capabilities",
+        json!({ "capabilities": capabilities }),
+    )?;
+    // `to` limits the rate.
+    let parameters = json!({ "max-bandwidth": 1u64 << 40, "downtime-limit": DOWNTIME_MS, "max-cpu-throttle": THROTTLE_MAX });
+    monitor.ask("migrate-set-parameters", parameters)?;
+    let stream = accept(dir, |uri| monitor.ask("migrate", json!({ "uri": uri })).map(drop))?;
+    std::thread::scope(|scope| {
+        let follower = std::thread::Builder::new().name("move".into());
+        let follower = follower
+            .spawn_scoped(scope, || monitor.follow(copying))
+            .map_err(unmovable)?;
+        let sent = pump(&stream, to).map_err(unmovable);
+        drop(stream);
+        sent.and(follower.join().expect("the follower does not panic"))
+    })
+}
+
+pub(super) fn receive(
+    dir: &VmDir,
+    offer: &Offer,
+    hardware: &Hardware,
+    from: &mut dyn Read,
+    on_start: &dyn Fn(u32),
+) -> Result<(), VmmError> {
+    hardware.check()?;
+    let (mut command, version) = command(&offer.spec, offer.accel, dir, Some(hardware))?;
+    // The emulated processor has more features in each version.
+    if version < hardware.version || version > hardware.version && offer.accel == Accel::Tcg {
+        let ((a, b), (c, d)) = (version, hardware.version);
+        return Err(unmovable(format!(
+            "it has QEMU {a}.{b}, and the guest runs under {c}.{d}: install that version"
+        )));
+    }
+    let launch = Launch {
+        dir,
+        kind: VmmKind::Qemu,
+        spec: &offer.spec,
+        accel: offer.accel,
+        seed: Some(&offer.seed),
+    };
+    let loaded = launch.run(command.args(["-S", "-incoming", "defer"]), |process| {
+        on_start(process.pid);
+        let mut monitor = process.retry(STEP_TIMEOUT, || Monitor::connect(dir))?;
+        // QEMU would announce the guest as soon as it is loaded, while the source may still resume it.
+        monitor.ask("migrate-set-parameters", json!({ "announce-rounds": 0 }))?;
+        let path = free_socket(dir);
+        monitor.ask(
+            "migrate-incoming",
+            json!({ "uri": format!("unix:{}", path.display()) }),
+        )?;
+        let mut stream = UnixStream::connect(path).and_then(with_timeouts).map_err(ended)?;
+        let copied = pump(from, &mut stream).map_err(unmovable);
+        let status = copied.and_then(|_| {
+            stream.shutdown(Shutdown::Write).ok();
+            monitor.status_after("query-status", &["inmigrate"])
+        });
+        match status
+            .inspect_err(|_| _ = process.wait(PROGRESS_INTERVAL.into()))?
+            .as_str()
+        {
+            "paused" => Ok(()),
+            other => Err(unmovable(format!("the guest has arrived in the state {other}"))),
+        }
+    });
+    loaded.map(drop)
+}
+
+pub(super) fn go_on(dir: &VmDir) -> Result<(), VmmError> {
+    let mut monitor = Monitor::connect(dir)?;
+    // A copy that is still under way could stop the guest later.
+    monitor.ask("migrate_cancel", json!({}))?;
+    monitor.status_after("query-migrate", &["setup", "active", "device", "cancelling"])?;
+    match monitor
+        .status_after("query-status", &["finish-migrate"])?
+        .as_str()
+    {
+        "paused" | "postmigrate" => monitor.resume()?,
+        "running" | "suspended" => {}
+        other => return Err(unmovable(format!("the guest is in the state {other}"))),
+    }
+    // The guest runs. Without this, bridges learn where it is from its next frame.
+    monitor
+        .ask(
+            "announce-self",
+            json!({ "initial": 50, "max": 550, "rounds": 5, "step": 100 }),
+        )
+        .ok();
+    Ok(())
+}
