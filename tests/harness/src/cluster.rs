@@ -154,7 +154,8 @@ impl Cluster {
         fs::read_to_string(self.str(&format!("n{node}.log"))).unwrap_or_default()
     }
 
-    pub(crate) fn runtime(&self, node: usize) -> RuntimeRoot {
+    /// The directory of a node's VMs.
+    pub fn runtime(&self, node: usize) -> RuntimeRoot {
         RuntimeRoot::new(format!("{}/vms", self.home(node)))
     }
 
@@ -366,13 +367,27 @@ impl Cluster {
         self.nodes[node - 1] = Some(Owned::ready(command.args(&flags).args(core_flag(node, &flags))));
     }
 
+    /// Lets the next node join as a witness, on loopback.
+    pub fn join_witness(&mut self) {
+        let node = self.nodes.len() + 1;
+        let mut command = self.daemon(node, &program_path());
+        command.args(["join", &self.token(&[]), "--witness", "--listen", &free_address()]);
+        command.args(["--dir", &self.home(node), "--name", &format!("n{node}")]);
+        self.nodes.push(Some(Owned::ready(&mut command)));
+    }
+
     /// Starts a node again that has ended, and waits until it is ready.
     pub fn restart(&mut self, node: usize) {
-        let mut command = self.daemon(node, &program_path());
+        self.restart_with(node, &program_path());
+    }
+
+    /// The same with another program.
+    pub fn restart_with(&mut self, node: usize, program: &std::path::Path) {
+        let mut command = self.daemon(node, program);
         self.nodes[node - 1] = Some(Owned::ready(command.args(["run", "--dir", &self.home(node)])));
     }
 
-    /// The same without waiting, for a node that may be cut off or refused.
+    /// Starts a node again without waiting, for a node that may be cut off or refused.
     pub fn launch(&mut self, node: usize) {
         let mut command = self.daemon(node, &program_path());
         command

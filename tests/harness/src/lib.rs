@@ -11,6 +11,7 @@ pub mod guest;
 mod job;
 mod loop_device;
 mod machine;
+pub mod moves;
 pub mod net;
 mod node;
 mod process;

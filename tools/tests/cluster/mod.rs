@@ -6,6 +6,7 @@ mod fake_guest;
 mod fencing;
 mod guest;
 mod load;
+mod moves;
 mod networks;
 mod sick;
 mod upgrade;

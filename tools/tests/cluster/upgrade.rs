@@ -1,6 +1,7 @@
 //! A cluster of a released version is upgraded node by node. `cargo xtask test --full` builds the releases.
 
-use unibody_harness::{Plan, Signal, stamps};
+use unibody_harness::{Plan, Signal, can_run, program_path, stamps};
+use unibody_vmm_adapter::{VmmKind, guest};
 
 #[test]
 fn a_cluster_of_each_release_keeps_its_data_while_it_is_upgraded() {
@@ -37,4 +38,35 @@ fn a_cluster_of_each_release_keeps_its_data_while_it_is_upgraded() {
         stamps(&cluster.attach(1, "v"), "--verify-only", "4", "16M");
         cluster.end();
     }
+}
+
+#[test]
+fn a_guest_works_through_an_upgrade_and_the_way_back_and_then_moves() {
+    let releases = std::env::var_os("UNIBODY_RELEASES").unwrap_or_default();
+    let release = std::env::split_paths(&releases).find(|path| path.to_string_lossy().contains("382bbf0"));
+    let Some(old) = release.filter(|_| can_run(VmmKind::Qemu)) else {
+        return eprintln!(
+            "SKIPPED the upgrade under a guest: it needs QEMU, and 382bbf0 in UNIBODY_RELEASES"
+        );
+    };
+    let (mut plan, new) = (Plan::with(&["--memory", "256M"]), program_path());
+    std::fs::write(plan.place.path("guest"), guest::KERNEL).unwrap();
+    plan.program = Some(old.clone());
+    let mut cluster = plan.start(3, 3);
+    cluster.start_worker(1, "web", VmmKind::Qemu);
+    let format = cluster.status(1)["format"].clone();
+    for (node, program) in [(1, &new), (2, &new), (1, &old), (3, &new), (1, &new)] {
+        assert_eq!(cluster.status(1)["format"], format);
+        cluster.process(node).signal(Signal::TERM);
+        assert!(cluster.wait_end(node).success());
+        cluster.restart_with(node, program);
+        cluster.wait_whole(node);
+        assert_eq!(cluster.boots_after_work("web"), 1);
+    }
+    cluster.wait(1, "the format is raised", |status| {
+        status["format"] == unibody_state::FORMAT
+    });
+    cluster.move_vm("web", 2);
+    assert_eq!(cluster.boots_after_work("web"), 1);
+    assert!(cluster.run(1, &["cluster", "show"]).contains("advise"));
 }

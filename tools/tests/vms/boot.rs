@@ -147,6 +147,9 @@ fn the_bios_boots_a_cdrom_unless_the_disk_has_a_system() {
     crate::vms::common::wait("the volume is deleted", || {
         cluster.try_run(1, &["volume", "delete", "a.iso1"]).ok()
     });
+    // It moves with one empty drive, and one whose worker runs on the target.
+    cluster.move_vm("a", 1);
+    cluster.move_vm("a", 2);
 
     cluster.run(1, &create("b", "64M", &["--iso", &iso, "--image", &disk]));
     cluster.run(1, &["vm", "start", "b"]);
@@ -166,12 +169,23 @@ fn uefi_variables_follow_the_vm_to_another_node() {
     }
     let cluster = Cluster::start(2, "256M");
     cluster.run(1, &create("a", "256M", &["--uefi"]));
-    let (set, get) = (format!("{VARIABLE} -bs -nv =c0ffee\r"), format!("{VARIABLE}\r"));
+    let (set, get) = (
+        |value| format!("{VARIABLE} -bs -nv ={value}\r"),
+        format!("{VARIABLE}\r"),
+    );
     // With nothing to boot, the firmware starts its shell.
-    for (node, keys) in [("n1", set + &get), ("n2", get)] {
-        cluster.run(1, &["vm", "start", "a", "--on", node]);
-        cluster.console_dialog(1, "a", &[("Shell>", &keys), ("C0 FF EE", "")]);
-        cluster.run(1, &["vm", "kill", "a"]);
-    }
+    cluster.run(1, &["vm", "start", "a", "--on", "n1"]);
+    cluster.console_dialog(1, "a", &[("Shell>", &(set("dead") + &get)), ("DE AD", "")]);
+    cluster.move_vm("a", 2);
+    cluster.console_dialog(
+        1,
+        "a",
+        &[("", &get), ("DE AD", &(set("c0ffee") + &get)), ("C0 FF EE", "")],
+    );
+    cluster.run(1, &["vm", "kill", "a"]);
+    // The first node must not trust the file that it had before the move.
+    cluster.run(1, &["vm", "start", "a", "--on", "n1"]);
+    cluster.console_dialog(1, "a", &[("Shell>", &get), ("C0 FF EE", "")]);
+    cluster.run(1, &["vm", "kill", "a"]);
     cluster.refuses(1, &["vm", "remove-volume", "a", "a.uefi"], "UEFI variables");
 }

@@ -96,11 +96,16 @@ fn a_vm_without_ha_moves_only_for_maintenance_or_on_request() {
 
     assert_eq!(cluster.json(2, &["cluster", "show"])["vm_timeout"], 20);
     cluster.run(2, &["cluster", "set", "--vm-timeout", "45"]);
-    assert_eq!(cluster.run(2, &["cluster", "show"]), "vm-timeout: 45 s\n");
+    assert_eq!(
+        cluster.run(2, &["cluster", "show"]),
+        "vm-timeout: 45 s\nbalance: on\n"
+    );
     printed("change the cluster's settings (vm_timeout 45), asked from 127.0.0.1: done");
 
     start_without_ha(&cluster, "n1");
 
+    // A paused VM does not move alive, so it is shut down.
+    cluster.run(2, &["vm", "pause", "web"]);
     cluster.run(2, &["node", "maintenance", "n1", "--wait"]);
     assert_eq!(cluster.next_guest_says("web"), "verified");
     let status = cluster.wait(1, "the VM runs", |status| vm(status, "web")["state"] == "running");

@@ -7,11 +7,14 @@ mod create;
 mod files;
 mod hosting;
 mod machine;
+mod moves;
 mod operator;
 mod remote;
 mod snapshots;
 mod terminal;
+mod upgrade;
 mod viewer;
+mod witness;
 
 use common::{Cluster, can_run, vm, volume, wait};
 use unibody_harness::each;
@@ -271,8 +274,6 @@ fn a_drained_node_is_left_by_everything_and_can_be_removed() {
     cluster.refuses(1, &["node", "remove", "n2"], "drain");
 
     cluster.run(3, &["node", "drain", "n2"]);
-    let said = cluster.next_guest_says("web");
-    assert_eq!(said, "verified", "it runs elsewhere");
     let empty = cluster.wait(3, "nothing is left on the node", |status| {
         let disks = status["disks"].as_array().unwrap();
         let volumes = ["web", "data"].map(|name| &volume(status, name)["owner"]);
@@ -282,6 +283,7 @@ fn a_drained_node_is_left_by_everything_and_can_be_removed() {
             && volumes.iter().all(|owner| owner.is_string() && **owner != "n2")
     });
     assert_ne!(vm(&empty, "web")["node"], "n2");
+    assert!(cluster.guest_is_silent("web"), "its guest has not noticed");
     cluster.wait_whole(1);
     cluster.run(1, &["node", "remove", "n2"]);
     assert!(!cluster.run(3, &["node", "list"]).contains("n2"));

@@ -10,6 +10,7 @@ use crate::step::output;
 
 /// The tests that only `--full` runs.
 pub(crate) const FULL_ONLY: &[&str] = &[
+    "unibody-tools::program cluster::moves::",
     "unibody-tools::program cluster::upgrade::",
     "unibody-tools::program debian::",
     "unibody-tools::program vms::boot::the_debian_installer",

@@ -3,7 +3,7 @@
 # commands that it reads there. Each line is one shell command. The answer is a line `exit CODE LENGTH`, followed by LENGTH
 # bytes of output. Errors before `ready` are on the first serial port. The power button powers the guest off.
 # With `watch` on the kernel's command line the second port is not used, and the guest prints its disks on the first port
-# whenever they change.
+# whenever they change. With `script=HEX` it runs that text in a shell, whose output is on the first port.
 export PATH=/bin:/sbin:/usr/bin:/usr/sbin HOME=/root
 /bin/busybox mkdir -p /proc /sys /dev /tmp /mnt /root /run
 /bin/busybox --install -s /bin
@@ -17,6 +17,11 @@ done </modules/order
 for button in /dev/input/event*; do
     (dd if="$button" bs=24 count=1 of=/dev/null 2>/dev/null && sync && poweroff -f) &
 done
+if [ -n "$script" ]; then
+    sh -c "$(echo "$script" | xxd -r -p)"
+    echo "UNIBODY-GUEST FAIL the script has ended"
+    sleep 1000000
+fi
 if grep -qw watch /proc/cmdline; then
     while true; do
         disks=$(echo /sys/block/vd*)

@@ -19,6 +19,7 @@ const META_PACKAGE: &str = "linux-image-cloud-amd64";
 const MODULES: &[&str] = &[
     "virtio_pci",
     "virtio_blk",
+    "virtio_net",
     "crc32c_generic",
     "ext4",
     "button",

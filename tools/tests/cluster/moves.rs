@@ -1,0 +1,71 @@
+//! A Linux guest moves from machine to machine while it verifies its disk and talks to another guest.
+//! `UNIBODY_MOVES` sets the number of moves.
+
+use unibody_harness::guest::boot_files;
+use unibody_harness::net::Net;
+use unibody_harness::{Cluster, Plan, can_run, skip};
+use unibody_vmm_adapter::VmmKind;
+
+use crate::guest::cache;
+
+/// Accepts one connection, and then reads and writes without a cache. It sends only when it is asked, so the bridges learn
+/// its new place only from the VMM's announcement.
+const MOVER: &str = r#"nc -l -p 7 -e cat &
+while dd if=/dev/vda of=/dev/null bs=1M count=64 iflag=direct 2>/dev/null; do :; done &
+while dd if=/dev/urandom of=/tmp/a bs=64k count=4 2>/dev/null && at=$((n * 4 % 1024)) &&
+    dd if=/tmp/a of=/dev/vda bs=64k seek=$at oflag=direct 2>/dev/null &&
+    dd if=/dev/vda bs=64k skip=$at count=4 iflag=direct 2>/dev/null | cmp - /tmp/a
+do n=$((n + 1)); printf 'UNIBODY-GUEST OK round %x\n' $n; done"#;
+/// Sends numbers over that connection, and prints what comes back.
+const TALKER: &str = r#"until ping -c 1 192.0.2.1; do :; done; sleep 2
+while usleep 100000; do n=$((n + 1)); printf 'UNIBODY-GUEST OK round %x\n' $n; done | nc 192.0.2.1 7"#;
+
+fn start(cluster: &Cluster, name: &str, node: usize, boot: &str, script: &str) {
+    let script = format!("ip link set eth0 up; ip address add 192.0.2.{node}/24 dev eth0\n{script}");
+    let hex: String = script.bytes().map(|byte| format!("{byte:02x}")).collect();
+    let (path, serial) = (cluster.str("vm.toml"), cluster.str(&format!("{name}.serial")));
+    let text = format!(
+        "name = '{name}'\nmemory = '512M'\nvmm = 'qemu'\nha = false\nserial_log = '{serial}'\n[cloud_init]\ninstance = 'i'\n\
+         [boot]\n{boot}\ncmdline = 'console=ttyS0 quiet loglevel=0 script={hex}'\n\
+         [[volumes]]\nname = '{name}'\n[[networks]]\nnetwork = 'default'\n"
+    );
+    std::fs::write(&path, text).unwrap();
+    cluster.create_volume(name);
+    cluster.run(1, &["vm", "define", &path]);
+    cluster.start_vm(node, name).unwrap();
+}
+
+#[test]
+fn a_linux_guest_keeps_its_memory_its_disk_and_a_connection_while_it_moves() {
+    let dir = tempfile::tempdir().unwrap();
+    let boot = match boot_files(&cache(), dir.path()) {
+        Ok((kernel, initramfs)) => format!("kernel = {kernel:?}\ninitramfs = {initramfs:?}"),
+        Err(error) => return skip(format!("{error:#}")),
+    };
+    let Some(net) = can_run(VmmKind::Qemu).then(|| Net::new(3)).flatten() else {
+        return;
+    };
+    let mut plan = Plan::on(net);
+    plan.flags.extend(["--faults", "--memory=2G"].map(String::from));
+    let cluster = plan.start(3, 3);
+    start(&cluster, "mover", 1, &boot, MOVER);
+    start(&cluster, "talker", 3, &boot, TALKER);
+    let boots = || ["mover", "talker"].map(|name| cluster.boots_after_work(name));
+    assert_eq!(boots(), [1, 1]);
+    let moves = std::env::var("UNIBODY_MOVES").map_or(3, |text| text.parse().unwrap());
+    for from in (1..=3).cycle().take(moves) {
+        cluster.move_and_compare("mover", from, from % 3 + 1);
+        assert_eq!(boots(), [1, 1]);
+    }
+    // The target's VMM gets the ports that the guest has booted with, and the disk that was added since.
+    cluster.create_volume("added");
+    cluster.run(1, &["vm", "add-volume", "talker", "added"]);
+    cluster.run(1, &["snapshot", "take", "talker"]);
+    cluster.wait(1, "the guest uses the disk", |status| {
+        status["volumes"][0]["counters"]["reads"].as_u64() > Some(0)
+    });
+    cluster.move_vm("talker", 2);
+    assert_eq!(boots(), [1, 1]);
+    let events = cluster.run(1, &["events"]);
+    assert!(!events.contains("cut off"), "{events}");
+}
