@@ -34,6 +34,33 @@ impl Drop for FaultPoint {
     }
 }
 
+/// Whether a serial log may show `printed` as `logged`. QEMU logs a byte again if the console's socket was full.
+fn may_show(printed: &str, logged: &str) -> bool {
+    let mut runs = logged.as_bytes().chunk_by(u8::eq);
+    let mut wanted = printed.as_bytes().chunk_by(u8::eq);
+    wanted.all(|wanted| runs.next().is_some_and(|run| run.starts_with(wanted))) && runs.next().is_none()
+}
+
+/// The numbers of the rounds in a serial log. Each must follow the last one, or be the first of a boot.
+fn rounds(log: &str) -> Result<Vec<u32>, String> {
+    let mut all = Vec::new();
+    for line in log.rsplit_once('\n').unwrap_or_default().0.lines() {
+        if let [.., word, number] = Vec::from_iter(line.split_whitespace())[..]
+            && may_show("round", word)
+        {
+            let next = all.last().map_or(1, |last| last + 1);
+            let fits = |round: &u32| may_show(&format!("{round:x}"), number.trim_start_matches('0'));
+            all.push(
+                [next, 1]
+                    .into_iter()
+                    .find(fits)
+                    .ok_or_else(|| format!("{line:?} is not round {next:x}"))?,
+            );
+        }
+    }
+    Ok(all)
+}
+
 impl Cluster {
     /// Has a node stop when it next comes to a step of a move or of a restart in place.
     pub fn stop_at(&self, node: usize, step: &str) -> FaultPoint {
@@ -61,20 +88,12 @@ impl Cluster {
         let rounds = || {
             let text = String::from_utf8_lossy(&fs::read(&serial).unwrap_or_default()).into_owned();
             assert!(!text.contains("GUEST FAIL"), "{:?}", guest::verdict(&serial));
-            let lines = text.rsplit_once('\n').unwrap_or_default().0.lines();
-            let numbers = lines.filter_map(|line| Some(line.rsplit_once("OK round ")?.1.trim()));
-            numbers
-                .map(|number| u32::from_str_radix(number, 16).unwrap())
-                .collect::<Vec<_>>()
+            rounds(&text).unwrap()
         };
         let before = rounds().len();
         let all = wait_within(TIMEOUT, "the guest works", || {
             Some(rounds()).filter(|all| all.len() >= before + 3)
         });
-        assert_eq!(
-            all.windows(2).find(|pair| pair[1] != pair[0] + 1 && pair[1] != 1),
-            None
-        );
         all.iter().filter(|round| **round == 1).count()
     }
 
@@ -129,5 +148,18 @@ impl Cluster {
         drop(point);
         assert!(moving.wait().unwrap().success(), "{}", self.run(to, &["events"]));
         assert!(self.vmm(from, name).is_none());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_byte_may_come_twice_but_no_round() {
+        assert_eq!(
+            super::rounds("round 01\nrouund 22\nround 1\nround 7"),
+            Ok(vec![1, 2, 1])
+        );
+        assert!(super::rounds("round 1\nround 2\nround 2\n").is_err());
+        assert!(super::rounds("round 1\nround 3\n").is_err());
     }
 }

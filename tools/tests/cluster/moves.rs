@@ -16,9 +16,10 @@ while dd if=/dev/urandom of=/tmp/a bs=64k count=4 2>/dev/null && at=$((n * 4 % 1
     dd if=/tmp/a of=/dev/vda bs=64k seek=$at oflag=direct 2>/dev/null &&
     dd if=/dev/vda bs=64k skip=$at count=4 iflag=direct 2>/dev/null | cmp - /tmp/a
 do n=$((n + 1)); printf 'UNIBODY-GUEST OK round %x\n' $n; done"#;
-/// Sends numbers over that connection, and prints what comes back.
+/// Sends numbers over that connection, and checks what comes back.
 const TALKER: &str = r#"until ping -c 1 192.0.2.1; do :; done; sleep 2
-while usleep 100000; do n=$((n + 1)); printf 'UNIBODY-GUEST OK round %x\n' $n; done | nc 192.0.2.1 7"#;
+while usleep 100000; do n=$((n + 1)); echo "this is number $n"; done | nc 192.0.2.1 7 |
+while read line && n=$((n + 1)) && [ "$line" = "this is number $n" ]; do printf 'UNIBODY-GUEST OK round %x\n' $n; done"#;
 
 fn start(cluster: &Cluster, name: &str, node: usize, boot: &str, script: &str) {
     let script = format!("ip link set eth0 up; ip address add 192.0.2.{node}/24 dev eth0\n{script}");
