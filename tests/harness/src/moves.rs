@@ -110,6 +110,14 @@ impl Cluster {
         )
     }
 
+    /// Begins a move of a worker that takes minutes. Zeros would not be sent, so it fills memory that the guest does not use.
+    pub fn begin_slow_move(&self, name: &str, from: usize, to: usize) -> Child {
+        self.memory(from, name)
+            .write_all_at(&vec![0x5a; 12 << 20], 16 << 20)
+            .unwrap();
+        self.begin_move(name, to, &["--bandwidth=64K"])
+    }
+
     /// The file with the memory of a VM on a node.
     fn memory(&self, node: usize, name: &str) -> File {
         let files = fs::read_dir(format!("/proc/{}/fd", self.vmm(node, name).unwrap().pid)).unwrap();
@@ -119,7 +127,11 @@ impl Cluster {
                 .iter()
                 .any(|name| target.to_string_lossy().starts_with(name))
         };
-        File::open(files.map(|file| file.unwrap().path()).find(is_memory).unwrap()).unwrap()
+        File::options()
+            .read(true)
+            .write(true)
+            .open(files.map(|file| file.unwrap().path()).find(is_memory).unwrap())
+            .unwrap()
     }
 
     /// Moves a VM, and checks that both nodes have the same memory before the switch.

@@ -5,9 +5,6 @@ use unibody_vmm_adapter::VmmKind;
 use super::common::{Cluster, can_run, vm, volume, wait};
 use super::number;
 
-/// At this rate a copy does not end while a test looks at it.
-const SLOWLY: &str = "--bandwidth=64K";
-
 fn begin(vmm: VmmKind) -> Option<Cluster> {
     let cluster = can_run(vmm).then(|| Cluster::start(3, "256M"))?;
     cluster.start_worker(1, "web", vmm);
@@ -44,7 +41,7 @@ fn moves_with_equal_memory(vmm: VmmKind) {
     cluster.run(1, &["node", "memory", "n3", "16M"]);
     cluster.refuses(2, &["vm", "migrate", "web", "--to", "n3"], "32 MiB are needed");
 
-    let mut moving = cluster.begin_move("web", 2, &[SLOWLY]);
+    let mut moving = cluster.begin_slow_move("web", 1, 2);
     wait_for_copy(&cluster);
     assert!(
         cluster
@@ -56,7 +53,7 @@ fn moves_with_equal_memory(vmm: VmmKind) {
     assert_eq!((settled(&cluster), cluster.boots_after_work("web")), (1, 1));
 
     // A request to the VM ends its move. A paused VM stays where it is.
-    let mut moving = cluster.begin_move("web", 2, &[SLOWLY]);
+    let mut moving = cluster.begin_slow_move("web", 1, 2);
     wait_for_copy(&cluster);
     cluster.run(3, &["vm", "pause", "web"]);
     assert!(!moving.wait().unwrap().success());
@@ -140,7 +137,10 @@ fn kill_at_each_step(vmm: VmmKind) {
             let to = from % 3 + 1;
             let point = (step != "copy")
                 .then(|| cluster.stop_at(if step.starts_with("resume") { to } else { from }, step));
-            let mut moving = cluster.begin_move("web", to, point.is_none().then_some(SLOWLY).as_slice());
+            let mut moving = match point {
+                Some(_) => cluster.begin_move("web", to, &[]),
+                None => cluster.begin_slow_move("web", from, to),
+            };
             point
                 .as_ref()
                 .map_or_else(|| wait_for_copy(&cluster), |point| point.wait());
