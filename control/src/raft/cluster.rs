@@ -31,8 +31,9 @@ use crate::state_store::View;
 
 /// Limit on simultaneous connections that are not authenticated yet.
 const UNAUTHENTICATED_MAX: usize = 64;
-/// How long a leader that resigns waits for another one.
-const RESIGN_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a leader that resigns waits for another one. A node that has lost its last election for its shorter log begins
+/// the next one only after up to 5.5 s.
+const RESIGN_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A node's part in the cluster, from its start until [`Cluster::stop`] or drop.
 pub struct Cluster {
@@ -283,7 +284,6 @@ impl Cluster {
     }
 
     /// Stops leading, and waits until another node leads. Returns false if none does in time: this node then leads again.
-    /// Leases outlast that.
     pub fn resign(&self) -> bool {
         let (me, mut metrics) = (self.core.identity.node, self.core.raft.metrics());
         self.core.resigns.send_replace(true);
