@@ -41,6 +41,14 @@ fn drill(cluster: Arc<Mutex<Cluster>>, rule: &str, cause: &str) {
     assert!(!each(&status["nodes"]).any(|node| node["role"] == "leader" && node["name"] == *name));
 
     all().net().reconnect();
+    // Each failure of a link doubles the time for which it must work before it is used again, up to ten minutes.
+    let patience = std::time::Duration::from_secs(660);
+    unibody_harness::wait_within(patience, "the links are used again", || {
+        pause(1.0);
+        all().try_status(healthy).filter(|status| {
+            status["volumes"][0]["state"] == "healthy" && !status.to_string().contains(cause)
+        })
+    });
     all().wait_until_healthy();
     wait_until("the link is reported as good", || {
         let status = all().try_status(healthy);
