@@ -47,7 +47,8 @@ impl Mirror {
     fn is_doubtful(&self, task: &Task, e: usize) -> bool {
         let chunk = &self.chunks[task.chunk as usize];
         let heard = |slot: u8| self.disks[usize::from(chunk.slots[usize::from(slot)].disk)].stable;
-        let stable = || slots(task.in_sync).map(heard).min().unwrap_or_default();
+        // What one replica has heard holds for all. A disk forgets it when it is closed.
+        let stable = || slots(task.in_sync).map(heard).max().unwrap_or_default();
         task.in_doubt & task.in_sync != 0
             || chunk.unsettled >> task.region & 1 != 0
                 && record(task, e).version > stable().max(self.flushes.stable())

@@ -258,3 +258,17 @@ fn each_owner_starts_comparing_at_a_different_chunk() {
     }
     assert_eq!(places.len(), 4, "{places:?}");
 }
+
+/// After a restart in place, the node's own disk has forgotten the stable version, and the other has its regions dirty.
+#[test]
+fn a_new_owner_compares_bytes_only_above_what_any_disk_knows_as_stable() {
+    for (known, reads) in [(Version::new(Generation(1), 1), 0), (Version::ZERO, 2)] {
+        let mut scene = Scene::attached_anew(&[&[1, 2]], &[], Limits::default());
+        (scene.heard, scene.dirty) = ([Version::ZERO, known, Version::ZERO], 1);
+        scene.reads_lost = vec![VolumeDisk(0), VolumeDisk(1)];
+        scene.disk_comes(1);
+        scene.disk_comes(2);
+        scene.play();
+        assert_eq!(scene.stuck.len(), reads);
+    }
+}
