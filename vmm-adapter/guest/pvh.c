@@ -8,6 +8,8 @@
    live TOKEN    verifies if the disk has blocks of this token, writes them otherwise, and stays; it obeys QEMU's power button
    save TOKEN    is `live`, and writes, flushes and reads once more after the power button
    work TOKEN    writes, flushes and reads back without end, with new content in each round, and prints each round's number
+   roam TOKEN    is a silent `work` that also checks its memory, answers `call`, and fails if it boots a second time
+   call MAC      needs no disk: it sends frames to a roaming guest, and prints a dot for each answer
 
    The guest does as little as possible, because it also has to run where every instruction of the processor is emulated. It
    polls the used ring and takes no interrupt except that of the power button. It uses one queue, one request at a time, and 4
@@ -90,8 +92,10 @@ static u8 pci_read8(u32 device, u32 offset)
     return pci_read(device, offset) >> (offset & 3) * 8;
 }
 
-/* The first virtio-blk device on this bus or behind its bridges; 0 if there is none (the host bridge is device 0). */
-static u32 find_disk(u32 bus, u32 depth)
+enum { NET = 1, DISK = 2 };
+
+/* The first virtio device of a kind on this bus or behind its bridges; 0 if there is none (the host bridge is device 0). */
+static u32 find_device(u32 kind, u32 bus, u32 depth)
 {
     for (u32 slot = 0; slot < 32; slot++) {
         for (u32 function = 0; function < 8; function++) {
@@ -101,12 +105,12 @@ static u32 find_disk(u32 bus, u32 depth)
                 if (function == 0) break;
                 continue;
             }
-            /* 0x1042: modern; 0x1001: transitional, with the modern interface beside the old one */
-            if (id == 0x10421af4 || id == 0x10011af4) return device;
+            /* Modern, or transitional with the modern interface beside the old one. */
+            if (id == ((0x1040 + kind) << 16 | 0x1af4) || id == ((0xfff + kind) << 16 | 0x1af4)) return device;
             u8 header = pci_read8(device, 0x0e);
             if ((header & 0x7f) == 1 && depth < 3) {
                 u32 below = pci_read8(device, 0x19);
-                u32 found = below > bus ? find_disk(below, depth + 1) : 0;
+                u32 found = below > bus ? find_device(kind, below, depth + 1) : 0;
                 if (found) return found;
             }
             if (function == 0 && !(header & 0x80)) break;
@@ -117,6 +121,25 @@ static u32 find_disk(u32 bus, u32 depth)
     return 0;
 }
 
+/* ---- addresses above 4 GiB, which this 32-bit guest can reach only with paging ---- */
+
+static u64 directory[2][512] __attribute__((aligned(4096)));
+static u64 directories[4] __attribute__((aligned(32)));
+
+/* Maps one such page of 2 MiB at the end of the first GiB. The rest of that and the last GiB stay as they are. */
+static u8 *map_high(u64 address)
+{
+    for (u32 i = 0; i < 512; i++) {
+        directory[0][i] = i < 511 ? i << 21 | 0x83 : (address & ~0x1fffffull) | 0x93;
+        directory[1][i] = 0xc0000000u | i << 21 | 0x93;
+    }
+    directories[0] = (u32)directory[0] | 1;
+    directories[3] = (u32)directory[1] | 1;
+    __asm__ volatile("mov %%cr4, %%eax; or $0x20, %%eax; mov %%eax, %%cr4; mov %0, %%cr3;"
+                     "mov %%cr0, %%eax; or $0x80000000, %%eax; mov %%eax, %%cr0" : : "r"(directories) : "eax", "memory");
+    return (u8 *)(511 << 21 | ((u32)address & 0x1fffff));
+}
+
 /* ---- virtio ---- */
 
 enum { QUEUE_SIZE = 8, BLOCK = 4096, BLOCKS = 4, TYPE_IN = 0, TYPE_OUT = 1, TYPE_FLUSH = 4 };
@@ -124,13 +147,20 @@ enum { ACKNOWLEDGE = 1, DRIVER = 2, DRIVER_OK = 4, FEATURES_OK = 8, FLUSH_FEATUR
 
 struct descriptor { u64 address; u32 length; u16 flags; u16 next; };
 
-static struct descriptor table[QUEUE_SIZE] __attribute__((aligned(4096)));
-static volatile u16 available[3 + QUEUE_SIZE] __attribute__((aligned(4096)));          /* flags, index, ring, event */
-static volatile u32 used[1 + 2 * QUEUE_SIZE + 1] __attribute__((aligned(4096)));       /* flags and index, ring, event */
+struct queue {
+    struct descriptor table[QUEUE_SIZE] __attribute__((aligned(4096)));
+    volatile u16 available[3 + QUEUE_SIZE] __attribute__((aligned(4096)));          /* flags, index, ring, event */
+    volatile u32 used[1 + 2 * QUEUE_SIZE + 1] __attribute__((aligned(4096)));       /* flags and index, ring, event */
+    volatile u16 *notify;
+    u16 number;
+};
+
+static struct queue disk;
 static u32 block[BLOCK / 4] __attribute__((aligned(4096)));
 static struct { u32 type; u32 reserved; u64 sector; } head __attribute__((aligned(64)));
 static volatile u8 status __attribute__((aligned(64)));
-static volatile u8 *common, *notify, *config;
+/* The registers of the device that was opened last. */
+static volatile u8 *common, *config;
 
 #define COMMON8(offset) (*(volatile u8 *)(common + (offset)))
 #define COMMON16(offset) (*(volatile u16 *)(common + (offset)))
@@ -140,12 +170,14 @@ static u8 *bar(u32 device, u32 index)
 {
     u32 low = pci_read(device, 0x10 + index * 4);
     if (low & 1) fail("the device has no memory registers", low);
-    if ((low & 6) == 4 && pci_read(device, 0x14 + index * 4)) fail("registers above 4 GiB", low);
+    u32 high = (low & 6) == 4 ? pci_read(device, 0x14 + index * 4) : 0;
+    if (high) return map_high((u64)high << 32 | (low & ~15u));
     if (!(low & ~15u)) fail("registers have no address", index);
     return (u8 *)(low & ~15u);
 }
 
-static void find_registers(u32 device)
+/* Starts a device with one feature, and with one or two queues. */
+static void open_device(u32 device, u32 feature, struct queue *first, struct queue *second)
 {
     u32 multiplier = 0;
     u8 *notify_base = 0;
@@ -172,44 +204,57 @@ static void find_registers(u32 device)
     u32 offered = COMMON32(4);
     COMMON32(0) = 1;
     if (!(COMMON32(4) & 1)) fail("not a virtio 1 device", COMMON32(4));
-    /* Without FLUSH this guest could not check durability, so it fails. */
-    if (!(offered & FLUSH_FEATURE)) fail("no flush", offered);
+    if (!(offered & feature)) fail("the device lacks the feature", feature);
     COMMON32(8) = 0;
-    COMMON32(12) = FLUSH_FEATURE;
+    COMMON32(12) = feature;
     COMMON32(8) = 1;
     COMMON32(12) = 1;
     COMMON8(20) = ACKNOWLEDGE | DRIVER | FEATURES_OK;
     if (!(COMMON8(20) & FEATURES_OK)) fail("features", COMMON8(20));
-    COMMON16(22) = 0;
-    if (COMMON16(24) < QUEUE_SIZE) fail("queue size", COMMON16(24));
-    COMMON16(24) = QUEUE_SIZE;
-    notify = notify_base + COMMON16(30) * multiplier;
-    u32 places[3] = { (u32)table, (u32)available, (u32)used };
-    for (u32 i = 0; i < 3; i++) {
-        COMMON32(32 + i * 8) = places[i];
-        COMMON32(36 + i * 8) = 0;
+    for (u16 number = 0; number < (second ? 2 : 1); number++) {
+        struct queue *queue = number ? second : first;
+        COMMON16(22) = queue->number = number;
+        if (COMMON16(24) < QUEUE_SIZE) fail("queue size", COMMON16(24));
+        COMMON16(24) = QUEUE_SIZE;
+        queue->notify = (u16 *)(notify_base + COMMON16(30) * multiplier);
+        u32 places[3] = { (u32)queue->table, (u32)queue->available, (u32)queue->used };
+        for (u32 i = 0; i < 3; i++) {
+            COMMON32(32 + i * 8) = places[i];
+            COMMON32(36 + i * 8) = 0;
+        }
+        queue->available[0] = 1; /* no interrupts */
+        COMMON16(28) = 1;
     }
-    available[0] = 1; /* no interrupts */
-    COMMON16(28) = 1;
     COMMON8(20) = ACKNOWLEDGE | DRIVER | FEATURES_OK | DRIVER_OK;
 }
 
-static void request(u32 type, u32 sector)
+static u16 used_index(const struct queue *queue)
+{
+    return queue->used[0] >> 16;
+}
+
+/* Gives the device the chain that begins with this descriptor. */
+static void offer(struct queue *queue, u16 first)
+{
+    u16 index = queue->available[1];
+    queue->available[2 + index % QUEUE_SIZE] = first;
+    barrier();
+    queue->available[1] = index + 1;
+    barrier();
+    *queue->notify = queue->number;
+}
+
+static void request_with(u32 type, u32 sector, u32 *buffer)
 {
     head.type = type;
     head.sector = sector;
     status = 0xff;
     u32 data = type == TYPE_FLUSH ? 0 : 1;
-    table[0] = (struct descriptor){ (u32)&head, sizeof head, 1, data ? 1 : 2 };
-    table[1] = (struct descriptor){ (u32)block, BLOCK, type == TYPE_IN ? 3 : 1, 2 };
-    table[2] = (struct descriptor){ (u32)&status, 1, 2, 0 };
-    u16 index = available[1];
-    available[2 + index % QUEUE_SIZE] = 0;
-    barrier();
-    available[1] = index + 1;
-    barrier();
-    *(volatile u16 *)notify = 0;
-    for (u32 spin = 1; (u16)(used[0] >> 16) != (u16)(index + 1); spin++) {
+    disk.table[0] = (struct descriptor){ (u32)&head, sizeof head, 1, data ? 1 : 2 };
+    disk.table[1] = (struct descriptor){ (u32)buffer, BLOCK, type == TYPE_IN ? 3 : 1, 2 };
+    disk.table[2] = (struct descriptor){ (u32)&status, 1, 2, 0 };
+    offer(&disk, 0);
+    for (u32 spin = 1; used_index(&disk) != disk.available[1]; spin++) {
         /* The data plane may be restarting, so the guest has to wait for about half a minute. Reading the device's status exits
            to the host, which lets the host work, and is slow enough that counting takes that long even on a fast host. */
         if (!(spin & 127)) (void)COMMON8(20);
@@ -217,6 +262,11 @@ static void request(u32 type, u32 sector)
     }
     barrier();
     if (status) fail("the device refused request", type << 8 | status);
+}
+
+static void request(u32 type, u32 sector)
+{
+    request_with(type, sector, block);
 }
 
 /* ---- writing and verifying blocks ---- */
@@ -295,11 +345,7 @@ static const char *after(const char *text, const char *prefix)
 
 /* ---- releasing PCI devices that Cloud Hypervisor wants to remove ----
    One register has a bit for each wanted device, and the guest writes the bits of released devices to the next register. The
-   registers are near the end of the physical address space, which this 32-bit guest can reach only with paging. Their address is
-   in the ACPI tables, in the region PCST. */
-
-static u64 directory[512] __attribute__((aligned(4096)));
-static u64 directories[4] __attribute__((aligned(32)));
+   registers are near the end of the physical address space. Their address is in the ACPI tables, in the region PCST. */
 
 static void __attribute__((noreturn)) release_devices(const char *tables)
 {
@@ -309,43 +355,41 @@ static void __attribute__((noreturn)) release_devices(const char *tables)
         if (n > 0x10000) fail("no registers to give devices back", n);
         at = after(tables + n, "PCST");
     }
-    u64 address = *(const u64 *)(at + 2);
-    /* Pages of 2 MiB: the first now leads to the registers, because its old content is no longer needed. The second, with this
-       code, stays as it is. */
-    directory[0] = (address & ~0x1fffffull) | 0x93;
-    directory[1] = 0x200000 | 0x83;
-    directories[0] = (u32)directory | 1;
-    __asm__ volatile("mov %%cr4, %%eax; or $0x20, %%eax; mov %%eax, %%cr4; mov %0, %%cr3;"
-                     "mov %%cr0, %%eax; or $0x80000000, %%eax; mov %%eax, %%cr0" : : "r"(directories) : "eax", "memory");
-    volatile u32 *registers = (volatile u32 *)((u32)address & 0x1fffff);
+    volatile u32 *registers = (volatile u32 *)map_high(*(const u64 *)(at + 2));
     for (;;) {
         u32 wanted = registers[1];
         if (wanted) registers[2] = wanted;
     }
 }
 
+#include "moves.h"
+
 void guest_main(const u32 *info)
 {
     const char *line = (const char *)info[6]; /* cmdline_paddr; its upper half is zero below 4 GiB */
     if (info[0] != 0x336ec578) fail("no start info", info[0]);
     while (*line == ' ') line++;
-    enum { WRITE, HOLD, LIVE, SAVE, WORK, YIELD, VERIFY, MODES };
-    static const char *const modes[MODES] = { "write ", "hold ", "live ", "save ", "work ", "yield ", "verify " };
+    enum { WRITE, HOLD, LIVE, SAVE, WORK, YIELD, VERIFY, ROAM, CALL, MODES };
+    static const char *const modes[MODES] = { "write ", "hold ", "live ", "save ", "work ", "yield ", "verify ", "roam ", "call " };
     const char *token = 0;
     u32 mode = 0;
     while (mode < MODES && !(token = after(line, modes[mode]))) mode++;
-    if (!token) fail("the command line must be `write`, `hold`, `live`, `save`, `work`, `yield` or `verify` and a token", 0);
+    if (!token) fail("the command line must be a mode, such as `write`, and a token", 0);
+    if (mode == CALL) call(token);
     u32 seed = 2166136261u;
     for (const char *c = token; *c && *c != ' '; c++) seed = (seed ^ (u8)*c) * 16777619u;
 
-    u32 device = find_disk(0, 0);
+    u32 has_nic = mode == ROAM && open_nic();
+    u32 device = find_device(DISK, 0, 0);
     if (!device) fail("no virtio-blk device", 0);
-    find_registers(device);
+    /* Without FLUSH this guest could not check durability. */
+    open_device(device, FLUSH_FEATURE, &disk, 0);
     u32 sectors = *(volatile u32 *)config;
     if (*(volatile u32 *)(config + 4)) sectors = 0xfffff000u;
     /* Spread over the disk, so that different stripes and chunks are touched. */
     u32 stride = sectors / BLOCKS & ~7u;
     if (!stride) fail("the disk is too small", sectors);
+    if (mode == ROAM) roam(seed, stride, has_nic);
     for (u32 round = 1; mode == WORK; round++) {
         write_blocks(seed + round, stride);
         verify_blocks(seed + round, stride);

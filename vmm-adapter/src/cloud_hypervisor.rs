@@ -429,7 +429,7 @@ pub(crate) fn config(spec: &VmSpec, firmware: Option<&Path>, dir: &VmDir) -> VmC
     memory.shared = Some(true);
     let payload = PayloadConfig {
         firmware: firmware.map(text),
-        kernel: spec.boot.kernel.as_deref().map(text),
+        kernel: dir.kernel(spec).as_deref().map(text),
         initramfs: spec.boot.initramfs.as_deref().map(text),
         cmdline: spec.boot.cmdline.clone(),
         ..PayloadConfig::new()

@@ -9,6 +9,7 @@
 //! * `yield TOKEN` is `hold`, and releases disks that Cloud Hypervisor wants to remove.
 //! * `live TOKEN` verifies the blocks if they are there, writes them otherwise, and stays. It obeys QEMU's power button.
 //! * `work TOKEN` writes and reads back without end. After each round it prints `round` and the round's hexadecimal number.
+//! * `roam TOKEN` and `call MAC` are the two guests of the drill of a move (`guest/moves.h`).
 //!
 //! The guest prints its result on the serial port, in one line that [`verdict`] reads.
 
@@ -16,6 +17,8 @@ use std::path::Path;
 
 /// The kernel image. It is empty if gcc or ld was missing when this crate was built.
 pub const KERNEL: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/guest"));
+/// As `boot.kernel` of a specification, this stands for [`KERNEL`] on any machine.
+pub const BUILT_IN: &str = "/dev/unibody-guest";
 /// The number of blocks that the guest uses. They divide the volume into equal parts.
 pub const BLOCKS: u64 = 4;
 /// The beginning of the line with the guest's result.

@@ -74,9 +74,17 @@ impl Launch<'_> {
         }
     }
 
-    /// Writes the files that the guest needs to boot: the disk for cloud-init, and QEMU's UEFI variables.
+    /// Writes the files that the guest needs to boot: the built-in kernel, the disk for cloud-init, and QEMU's UEFI variables.
     fn write_files(&self) -> Result<(), VmmError> {
         let (seed, variables) = (self.dir.seed(), self.dir.uefi_variables());
+        if let Some(kernel) = self
+            .dir
+            .kernel(self.spec)
+            .filter(|_| self.spec.boot.is_built_in())
+        {
+            write_private(&kernel, crate::guest::KERNEL)
+                .map_err(VmmError::io("writing the built-in guest", &kernel))?;
+        }
         if let Some(cloud_init) = &self.spec.cloud_init {
             let made = || cloud_init.disk(&self.spec.name, &self.spec.networks);
             let disk = self.seed.map_or_else(made, |seed| Ok(seed.to_vec()));
@@ -138,10 +146,8 @@ fn check_files(kind: VmmKind, spec: &VmSpec) -> Result<(), VmmError> {
             problem: format!("boot.firmware has no image for it; give `{kind}`"),
         });
     }
-    for path in [boot.kernel.as_ref(), boot.initramfs.as_ref(), firmware]
-        .into_iter()
-        .flatten()
-    {
+    let kernel = boot.kernel.as_ref().filter(|_| !boot.is_built_in());
+    for path in [kernel, boot.initramfs.as_ref(), firmware].into_iter().flatten() {
         std::fs::File::open(path).map_err(VmmError::io("opening a boot file of the VM", path))?;
     }
     Ok(())

@@ -74,6 +74,16 @@ pub(crate) fn reconnect(version: (i64, i64)) -> (&'static str, u32) {
     }
 }
 
+/// The bytes that a guest gets beyond its memory. Before QEMU 9.0, a move of an emulated guest loses writes to a memory whose size
+/// is a multiple of 256 KiB: QEMU then clears dirty bits 64 at a time, and does not tell the processor's TLB.
+pub(crate) fn extra_memory(accel: Accel, version: (i64, i64)) -> u64 {
+    if accel == Accel::Tcg && version < (9, 0) {
+        64 << 10
+    } else {
+        0
+    }
+}
+
 /// Parses the major and minor version in the first line of `--version`. If there is none, (0, 0) selects the oldest syntax.
 pub(crate) fn parse_version(line: &str) -> (i64, i64) {
     let number = line.split_once("version ").map_or("", |(_, rest)| rest);
@@ -156,6 +166,7 @@ pub(crate) fn arguments(
 ) -> Vec<String> {
     let mut args: Vec<String> = Vec::new();
     let mut option = |name: &str, value: String| args.extend([format!("-{name}"), value]);
+    let memory = spec.memory.0 + extra_memory(accel, version);
     // Without `enforce`, QEMU leaves out the features of a model that this processor lacks.
     let model = spec
         .cpu_model()
@@ -177,10 +188,10 @@ pub(crate) fn arguments(
         option("rtc", "base=localtime,driftfix=slew".to_owned());
     }
     option("smp", spec.vcpus.to_string());
-    option("m", format!("{}M", spec.memory.0 >> 20));
+    option("m", format!("{}K", memory >> 10));
     option(
         "object",
-        format!("memory-backend-memfd,id=mem0,size={},share=on", spec.memory.0),
+        format!("memory-backend-memfd,id=mem0,size={memory},share=on"),
     );
     option("display", "none".to_owned());
     option(
@@ -197,7 +208,7 @@ pub(crate) fn arguments(
         ),
     );
     option("serial", "chardev:serial0".to_owned());
-    for (flag, path) in [("kernel", &spec.boot.kernel), ("initrd", &spec.boot.initramfs)] {
+    for (flag, path) in [("kernel", &dir.kernel(spec)), ("initrd", &spec.boot.initramfs)] {
         if let Some(path) = path {
             option(flag, path.to_string_lossy().into_owned());
         }
@@ -330,8 +341,8 @@ mod tests {
             "-machine q35,accel=tcg,memory-backend=mem0",
             "-cpu max",
             "-smp 3",
-            "-m 1024M",
-            "memory-backend-memfd,id=mem0,size=1073741824,share=on",
+            "-m 1048640K",
+            "memory-backend-memfd,id=mem0,size=1073807360,share=on",
             "-qmp unix:/run,,1/v/api.sock,server=on,wait=off",
             "socket,id=serial0,path=/run,,1/v/tty.sock,server=on,wait=off,logfile=/a,,b,logappend=on",
             "-kernel /k",
@@ -345,6 +356,7 @@ mod tests {
         }
         assert_eq!(line.matches("pcie-root-port").count(), 1 + 2 * SPARE_PORTS);
         let line = arguments(&spec(), Accel::Kvm, &dir, None, (9, 2), None).join(" ");
+        assert!(line.contains("-m 1048576K"), "{line}");
         assert!(
             line.contains("accel=kvm") && line.contains("-cpu host") && line.contains(",reconnect-ms=1000"),
             "{line}"

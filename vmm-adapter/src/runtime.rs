@@ -11,6 +11,7 @@
 //! <root>/<name>/tty.sock    the guest's first serial port, under QEMU
 //! <root>/<name>/tty.log     what the guest has written there, without `serial_log` under QEMU
 //! <root>/<name>/seed.img    the disk from which cloud-init reads
+//! <root>/<name>/guest       the built-in guest, if the VM boots that
 //! <root>/<name>/uefi.vars   the guest's UEFI variables
 //! <root>/<name>/vnc.sock    the guest's display
 //! <root>/<name>/cdN.sock    where QEMU reads CD-ROM number N by NBD; the caller of the start serves it
@@ -288,6 +289,14 @@ impl VmDir {
 
     pub(crate) fn killed(&self) -> PathBuf {
         self.path.join("killed")
+    }
+
+    /// The file with the kernel that a specification names.
+    pub(crate) fn kernel(&self, spec: &VmSpec) -> Option<PathBuf> {
+        match spec.boot.is_built_in() {
+            true => Some(self.path.join("guest")),
+            false => spec.boot.kernel.clone(),
+        }
     }
 
     pub(crate) fn seed(&self) -> PathBuf {

@@ -480,6 +480,11 @@ fn check_count(field: &str, count: usize, most: usize) -> Result<(), SpecError> 
 }
 
 impl Boot {
+    /// Whether the kernel is the program's own small guest.
+    pub(crate) fn is_built_in(&self) -> bool {
+        self.kernel.as_deref() == Some(Path::new(crate::guest::BUILT_IN))
+    }
+
     fn check(&self, has_volume: bool) -> Result<(), SpecError> {
         if self.variables.is_some() && !self.uefi {
             return Err(invalid("boot.variables", "needs `uefi = true`; add it"));

@@ -66,7 +66,22 @@ fn a_guest_works_through_an_upgrade_and_the_way_back_and_then_moves() {
     cluster.wait(1, "the format is raised", |status| {
         status["format"] == unibody_state::FORMAT
     });
+    // An emulated guest of an old QEMU has to boot under the new program first.
+    let refusal = cluster
+        .try_run(1, &["vm", "move", "web", "--to=n3", "--pause-max=240000"])
+        .err();
+    if let Some(refusal) = &refusal {
+        assert!(
+            refusal.to_string().contains("would damage its emulated memory"),
+            "{refusal}"
+        );
+        cluster.run(1, &["vm", "reboot", "web", "--timeout=0"]);
+        assert_eq!(cluster.boots_after_work("web"), 2);
+    }
     cluster.move_vm("web", 2);
-    assert_eq!(cluster.boots_after_work("web"), 1);
+    assert_eq!(
+        cluster.boots_after_work("web"),
+        1 + usize::from(refusal.is_some())
+    );
     assert!(cluster.run(1, &["cluster", "show"]).contains("advise"));
 }

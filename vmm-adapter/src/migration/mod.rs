@@ -88,7 +88,7 @@ impl Processor {
             None => return None,
         };
         Some(format!(
-            "{why}; set `cpu` to a model that both nodes have, and start the VM again"
+            "{why}; set `cpu` to a model that both nodes have, and start the VM again under QEMU"
         ))
     }
 }
@@ -121,7 +121,7 @@ fn unmovable(why: impl ToString) -> VmmError {
 pub fn offer(root: &RuntimeRoot, name: &str, frozen: &mut Option<Frozen>) -> Result<Offer, VmmError> {
     let (VmState { vmm, accel, .. }, spec, dir) = (running(root, name)?, root.spec(name)?, root.vm(name));
     let hardware = match vmm {
-        VmmKind::Qemu => Some(qemu::hardware(&dir)?),
+        VmmKind::Qemu => Some(qemu::hardware(&dir, &spec, accel)?),
         VmmKind::CloudHypervisor => cloud_hypervisor::prepare(root, &spec, frozen).map(|()| None)?,
     };
     let processor = (accel == Accel::Kvm && spec.cpu_model().is_none()).then(Processor::here);

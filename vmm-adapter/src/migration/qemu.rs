@@ -13,9 +13,9 @@ use super::{
 };
 use crate::lifecycle::Launch;
 use crate::qemu::{Monitor, command};
-use crate::qemu_arguments::Hardware;
+use crate::qemu_arguments::{Hardware, extra_memory};
 use crate::runtime::VmDir;
-use crate::{Accel, VmmError, VmmKind};
+use crate::{Accel, VmSpec, VmmError, VmmKind};
 
 /// Pause between two questions about the progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
@@ -113,11 +113,20 @@ fn ended(_: impl std::error::Error) -> VmmError {
     unmovable("QEMU has ended, or does not answer")
 }
 
-pub(super) fn hardware(dir: &VmDir) -> Result<Hardware, VmmError> {
+pub(super) fn hardware(dir: &VmDir, spec: &VmSpec, accel: Accel) -> Result<Hardware, VmmError> {
     let mut monitor = Monitor::connect(dir)?;
     if let Some(volume) = monitor.disconnected()? {
         return Err(unmovable(format!(
             "QEMU is not connected to volume {volume} yet: try again"
+        )));
+    }
+    let extra = extra_memory(accel, monitor.version);
+    if extra > 0
+        && monitor.ask("query-memory-size-summary", json!({}))?["base-memory"] != spec.memory.0 + extra
+    {
+        return Err(unmovable(format!(
+            "it was started by an older version, and this QEMU would damage its emulated memory: `unibody vm reboot {}` mends that",
+            spec.name
         )));
     }
     let mut hardware = Hardware {
