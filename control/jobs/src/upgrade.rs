@@ -1,13 +1,13 @@
 //! Restarts nodes in place with the programs that are installed on them, one after the other and the leader last.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use unibody_client::Client;
-use unibody_client::api::ClusterStatus;
+use unibody_client::api::{ClusterStatus, DiskSummary};
 use unibody_client::local_request::LocalRequest;
 use unibody_client::moves::{Programs, RestartStatus};
 
@@ -18,6 +18,9 @@ const PAUSE: Duration = Duration::from_millis(200);
 const RETURN_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// How long a node is asked again that is busy, and how long a cluster may be unhealthy before the first restart.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The bytes of a disk that are opened in a millisecond, by `benches/README.md`: used ones, and free ones.
+const OPENED_PER_MS: (u64, u64) = (256 << 20, 2 << 30);
 
 /// A request to restart nodes in place.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -78,6 +81,42 @@ fn healthy(client: &Client) -> Result<ClusterStatus> {
     Ok(status)
 }
 
+/// Refuses a node whose guests would have to wait longer than allowed while it opens its disks. Only those do that have no
+/// copy on another node.
+fn check_opening(status: &ClusterStatus, node: &str, pause_max_ms: u64) -> Result<()> {
+    let (own, others): (Vec<_>, Vec<_>) = status.disks.iter().partition(|disk| disk.node == node);
+    let opening = |disk: &&DiskSummary| {
+        let free = disk.disk.free.unwrap_or(0);
+        disk.disk.capacity.saturating_sub(free) / OPENED_PER_MS.0 + free / OPENED_PER_MS.1
+    };
+    let pause = own
+        .iter()
+        .filter(|disk| disk.replicas > 0)
+        .map(opening)
+        .max()
+        .unwrap_or(0);
+    let running: BTreeSet<_> = status
+        .vms
+        .iter()
+        .filter(|vm| vm.node.is_some())
+        .flat_map(|vm| &vm.volumes)
+        .collect();
+    let mut volumes = status
+        .volumes
+        .iter()
+        .map(|volume| &volume.volume)
+        .filter(|volume| running.contains(&volume.name));
+    match volumes.find(|volume| volume.mirror == 1 || others.is_empty()) {
+        Some(volume) if pause > pause_max_ms => bail!(
+            "no node was restarted: node {node} takes about {pause} ms to open its disks, and a guest of volume {} may wait \
+             for that. Give the volume a copy on another node, or accept the pause with --pause-max {}",
+            volume.name,
+            2 * pause
+        ),
+        _ => Ok(()),
+    }
+}
+
 /// Restarts a node, and returns the pause of its guests.
 fn restart(client: &Client, caller: &Caller, node: &str) -> Result<u64> {
     let status = || ask::<RestartStatus>(client, node, &LocalRequest::RestartStatus);
@@ -127,6 +166,7 @@ impl Upgrade {
                 "nodes {other} and {node} have different programs installed: install the same package on all"
             );
             if self.node.is_some() || programs.running != programs.installed {
+                check_opening(status, &node, self.pause_max_ms)?;
                 due.insert(node, programs.version);
             }
         }
@@ -161,5 +201,53 @@ impl Upgrade {
             pauses.insert(node, pause);
         }
         Ok(pauses)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use unibody_client::api::{VmSummary, VolumeSummary};
+
+    use super::*;
+
+    #[test]
+    fn a_long_opening_is_refused_only_if_guests_would_wait_for_it() {
+        let mut disk = DiskSummary::default();
+        (disk.replicas, disk.disk.capacity, disk.disk.free) = (1, 1 << 40, Some(0));
+        let mut volume = VolumeSummary::default();
+        volume.volume.mirror = 2;
+        let vm = VmSummary {
+            node: Some(String::new()),
+            volumes: vec![String::new()],
+            ..Default::default()
+        };
+        let alone = ClusterStatus {
+            disks: vec![disk],
+            volumes: vec![volume],
+            vms: vec![vm],
+            ..Default::default()
+        };
+        let is_refused = |change: &dyn Fn(&mut ClusterStatus)| {
+            let mut status = alone.clone();
+            change(&mut status);
+            check_opening(&status, "", 1_000).is_err()
+        };
+        let add_node = |status: &mut ClusterStatus| {
+            status.disks.push(DiskSummary {
+                node: "b".into(),
+                ..Default::default()
+            })
+        };
+        assert!(is_refused(&|_| ()) && check_opening(&alone, "", 5_000).is_ok());
+        assert!(!is_refused(&add_node) && !is_refused(&|status| status.vms[0].node = None));
+        assert!(!is_refused(&|status| status.disks[0].disk.free = Some(1 << 40)));
+        assert!(is_refused(&|status| (
+            status.disks[0].disk.capacity,
+            status.disks[0].disk.free
+        ) = (9 << 40, Some(9 << 40))));
+        assert!(is_refused(&|status| {
+            add_node(status);
+            status.volumes[0].volume.mirror = 1;
+        }));
     }
 }

@@ -341,8 +341,12 @@ impl Agent {
     ///
     /// # Errors
     /// If that is not possible in time. The disks are then left as after a crash.
-    pub(crate) fn shut_down(&mut self, is_hopeless: impl Fn() -> bool) -> Result<(), NodeError> {
-        let end = Instant::now() + IO_TIMEOUT;
+    pub(crate) fn shut_down(
+        &mut self,
+        timeout: Duration,
+        is_hopeless: impl Fn() -> bool,
+    ) -> Result<(), NodeError> {
+        let end = Instant::now() + timeout;
         self.volumes.detach_all(&self.context);
         while self.volumes.has_attachments() && Instant::now() < end && !is_hopeless() {
             self.is_tick_due();

@@ -177,7 +177,7 @@ impl Alone {
                 next_retry = Instant::now() + RETRY;
             }
         }
-        let closed = self.agent.shut_down(|| false);
+        let closed = self.agent.shut_down(crate::agent::IO_TIMEOUT, || false);
         if let Err(error) = self.store.write_all() {
             tracing::warn!("{}; no change is lost", chain(&error));
         }

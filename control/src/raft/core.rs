@@ -218,6 +218,10 @@ impl Core {
             let raft = self.raft.runtime_config();
             raft.heartbeat(is_able);
             raft.elect(is_able);
+            if is_able && self.is_only_voter_and_follows().await {
+                // It need not wait for a timeout, in which its guests would wait too. An error means that Raft has stopped.
+                self.raft.trigger().elect().await.ok();
+            }
             let changed = tokio::select! {
                 changed = troubles.changed() => changed,
                 changed = steps_back.changed() => changed,
@@ -226,6 +230,14 @@ impl Core {
                 return;
             }
         }
+    }
+
+    async fn is_only_voter_and_follows(&self) -> bool {
+        let me = self.identity.node;
+        let answer = self.raft.with_raft_state(move |state| {
+            state.server_state.is_follower() && state.membership_state.effective().voter_ids().eq([me])
+        });
+        answer.await.unwrap_or(false)
     }
 
     /// Checks regularly whether the file system has free space. A disk that hangs blocks only this task, not the

@@ -388,6 +388,8 @@ impl Shard {
     /// Arms all wake-ups, checks for work once more, and blocks.
     fn sleep(&mut self) {
         debug_assert!(self.work.is_done() && !self.direct.has_answers());
+        // A detach does not wait for the next tick.
+        self.forget_volumes();
         self.mailboxes.waker().arm();
         let found = self.arm_queues();
         if found || !self.mailboxes.is_empty() {

@@ -9,7 +9,7 @@ use crate::spawn::spawn;
 
 /// Pause between two renewals of the lease.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(1500);
-/// Pause after a failed renewal, and the shortest pause after a successful one.
+/// Longest pause after a failed renewal, and the shortest pause after a successful one.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Starts the thread that renews the lease. Leases have a channel of their own, so that they do not wait behind the
@@ -24,17 +24,20 @@ pub(super) fn start(
     let (leases, receiver) = mpsc::channel();
     spawn("lease", move || {
         raise_priority();
+        let begun = Instant::now();
         while let Some(cluster) = renewing.upgrade() {
             let (started, asked) = (Instant::now(), Uptime::now());
             let renewed = cluster.renew_lease().inspect(|_| networks.leased(asked));
             drop(cluster);
             let pause = match renewed {
                 Ok(lease) if leases.send(lease).is_err() || !wake() => return,
-                Ok(_) => RENEWAL_INTERVAL.saturating_sub(started.elapsed()),
-                // The pause is short, because a node that has just started waits for its first lease.
-                Err(_) => RETRY_PAUSE,
+                Ok(_) => RENEWAL_INTERVAL
+                    .saturating_sub(started.elapsed())
+                    .max(RETRY_PAUSE),
+                // The guests of a node that has just started wait for its first lease.
+                Err(_) => (begun.elapsed() / 10).clamp(RETRY_PAUSE / 20, RETRY_PAUSE),
             };
-            std::thread::sleep(pause.max(RETRY_PAUSE));
+            std::thread::sleep(pause);
         }
     })?;
     Ok(receiver)

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::{Member, TICK};
+use crate::agent::IO_TIMEOUT;
 use crate::cluster::AgentError;
 
 /// How long the shutdown waits for a majority to commit the last proposals. The other nodes may have stopped already.
@@ -17,8 +18,7 @@ impl Member {
     /// a crash.
     pub(super) fn shut_down_for_restart(mut self) {
         self.context.fault_point("held");
-        let began = Instant::now();
-        if let Err(error) = self.agent.shut_down(|| began.elapsed() > MAJORITY_TIMEOUT) {
+        if let Err(error) = self.agent.shut_down(MAJORITY_TIMEOUT, || false) {
             tracing::warn!("{error}");
         }
         self.context.fault_point("exec");
@@ -37,7 +37,9 @@ impl Member {
             }
             found.store(true, Ordering::Relaxed);
         });
-        let closed = self.agent.shut_down(|| no_majority.load(Ordering::Relaxed));
+        let closed = self
+            .agent
+            .shut_down(IO_TIMEOUT, || no_majority.load(Ordering::Relaxed));
         let mut has_majority = false;
         if let Some(runtime) = self.runtime.take() {
             // Waits until the last proposals are committed, so that other nodes need not wait for this one's lease to
