@@ -179,7 +179,8 @@ impl Provider {
             .flatten();
         let expected = addresses
             .copied()
-            .filter(|peer| ends.peers.contains(peer))
+            // The others send no probes to a node whose only guest is still arriving.
+            .filter(|peer| users.contains(&round.owner.node) && ends.peers.contains(peer))
             .collect();
         for peer in self
             .probe

@@ -56,5 +56,5 @@ pub trait VmMover: Send + Sync {
     fn end(&self, name: &str, ran_here_last: bool) -> Result<(), String>;
 
     /// Whether the machine shuts down, so that moves have to end.
-    fn is_shutting_down(&self) -> bool;
+    fn is_stopping(&self) -> bool;
 }

@@ -34,7 +34,7 @@ pub(crate) use variables::VOLUME_BYTES as VARIABLES_BYTES;
 /// How long the stop of a VM waits until its UEFI variables are saved, and the pause between two checks.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 const SAVE_PAUSE: Duration = Duration::from_millis(20);
-/// How long a machine that shuts down waits for the end of its moves.
+/// How long a node that stops waits for the end of its moves.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs VMs in a runtime directory.
@@ -51,7 +51,7 @@ pub struct Host {
     events: Mutex<BTreeMap<String, String>>,
     /// Each start holds this for reading; see [`Host::block_starts`].
     starts: RwLock<()>,
-    is_shutting_down: AtomicBool,
+    is_stopping: AtomicBool,
     /// The guests that have lost their VMM in a move.
     frozen: Mutex<BTreeMap<String, Frozen>>,
     on_start: fn(&str, u32),
@@ -72,7 +72,7 @@ impl Host {
             troubles: Mutex::default(),
             events: Mutex::default(),
             starts: RwLock::default(),
-            is_shutting_down: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
             frozen: Mutex::default(),
             on_start: |_, _| {},
         }
@@ -87,7 +87,7 @@ impl Host {
     /// Waits for the starts in progress, and makes later ones block for good, as the machine shuts down. An error would count
     /// as a fault of the VM, and move it to another node. Moves end, too.
     pub fn block_starts(&self) {
-        self.is_shutting_down.store(true, Ordering::Relaxed);
+        self.is_stopping.store(true, Ordering::Relaxed);
         std::mem::forget(self.starts.write());
         self.end_moves();
     }
@@ -101,7 +101,7 @@ impl Host {
             .is_ok_and(|names| names.iter().any(|name| self.is_moving(name)))
             && Instant::now() < end
         {
-            self.is_shutting_down.store(true, Ordering::Relaxed);
+            self.is_stopping.store(true, Ordering::Relaxed);
             std::thread::sleep(SAVE_PAUSE);
         }
     }

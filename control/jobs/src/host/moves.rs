@@ -139,7 +139,7 @@ impl VmMover for Host {
         remove(&note_file(&self.root, name))
     }
 
-    fn is_shutting_down(&self) -> bool {
-        self.is_shutting_down.load(Ordering::Relaxed)
+    fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Relaxed)
     }
 }

@@ -95,9 +95,16 @@ pub(super) struct Attachment {
     pub(super) bases: Vec<(u32, u32)>,
     /// Why the last attempt to serve the volume has failed.
     pub(super) failure: Option<String>,
+    /// Its guest is leaving, and may be without a VMM for a moment.
+    pub(super) is_moving: bool,
 }
 
 impl Attachment {
+    /// Whether a guest has the volume.
+    pub(super) fn is_in_use(&self) -> bool {
+        self.is_moving || self.export.as_ref().is_some_and(Export::connected)
+    }
+
     pub(super) fn is_detaching(&self) -> bool {
         matches!(self.stage, Stage::Detaching(_))
     }

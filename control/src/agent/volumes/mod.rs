@@ -370,7 +370,7 @@ impl Volumes {
         if let Some(after) = next_detachment(user, context.me, drained) {
             let is_kept = attachment.kept_until.is_some_and(|until| Instant::now() < until);
             let waits = is_kept && after == DetachAction::Release;
-            if !waits && !attachment.export.as_ref().is_some_and(Export::connected) {
+            if !waits && !attachment.is_in_use() {
                 self.begin_detach(context, index, after);
                 return false;
             }
@@ -488,6 +488,7 @@ impl Volumes {
             lacking: 0,
             bases: Vec::new(),
             failure: None,
+            is_moving: false,
         };
         self.attachments.insert(index, name.to_owned(), attachment);
         tracing::debug!(
@@ -496,6 +497,7 @@ impl Volumes {
             "volume {name} is attached"
         );
         context.plane.add_volume(index, *config, ups);
+        // Not after a move: its source has not flushed, so the seal of a healthy disk may take long.
         if self.standby.get(name).is_some_and(Standby::has_waiting_guest) {
             context.plane.hurry(index);
         }
@@ -512,7 +514,7 @@ impl Volumes {
         let Some(attachment) = self.attachments.find(name) else {
             return Ok(false);
         };
-        if attachment.export.as_ref().is_some_and(Export::connected) {
+        if attachment.is_in_use() {
             return Err(NodeError::Wrong(format!(
                 "volume {name} is in use by a VM on this node: stop the VM first"
             )));

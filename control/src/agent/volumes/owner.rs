@@ -177,6 +177,12 @@ impl Volumes {
 
     /// Handles the event that the replicas of a volume refuse its owner.
     pub(in crate::agent) fn owner_fenced(&mut self, context: &Context, index: VolumeIndex) {
+        if self
+            .attachment_to_change(index)
+            .is_some_and(|attachment| attachment.is_moving)
+        {
+            return self.begin_detach(context, index, DetachAction::Nothing);
+        }
         let alone = "it has another owner now: all its I/O fails here";
         let cluster = "another node is the owner now, or a snapshot was restored";
         self.owner_stopped(context, index, alone, cluster);

@@ -116,9 +116,23 @@ impl Volumes {
         Ok(Some(served.socket))
     }
 
+    /// Keeps a volume here for a guest that is about to leave, until [`Volumes::stand_down`].
+    pub(crate) fn keep_for_move(&mut self, name: &str) {
+        if let Some(attachment) = self.attachments.find_mut(name) {
+            attachment.is_moving = true;
+            attachment
+                .export
+                .iter()
+                .for_each(|export| export.handle().set_moving(true));
+        }
+    }
+
     /// Ends what a move has done to the export of a volume. The caller has killed a VMM that must not use it.
     pub(crate) fn stand_down(&mut self, state: &State, me: NodeId, name: &str) {
         self.standby.remove(name);
+        if let Some(attachment) = self.attachments.find_mut(name) {
+            attachment.is_moving = false;
+        }
         // The lease would let a client read old data from a volume that has left.
         let is_here = |generation| {
             state

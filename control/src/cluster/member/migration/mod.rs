@@ -65,6 +65,13 @@ impl Note {
         self.placement == self.number
     }
 
+    fn volume_names(&self) -> Vec<String> {
+        self.volumes
+            .iter()
+            .map(|volume| volume.config.name.clone())
+            .collect()
+    }
+
     fn to_json(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("a note has string keys only")
     }
@@ -101,7 +108,7 @@ impl Move<'_> {
     /// Fails if the move is not to go on.
     fn check_open(&self, number: u32) -> Result<(), String> {
         match self.verdict(number, number) {
-            Verdict::Wait if self.mover()?.is_shutting_down() => Err("it is being stopped".into()),
+            Verdict::Wait if self.mover()?.is_stopping() => Err("it is being stopped".into()),
             Verdict::Wait => Ok(()),
             _ => Err("the move has ended".into()),
         }
@@ -229,11 +236,7 @@ impl Move<'_> {
         if !runs {
             self.kill()?;
         }
-        let names: Vec<_> = note
-            .volumes
-            .iter()
-            .map(|volume| volume.config.name.clone())
-            .collect();
+        let names = note.volume_names();
         let (view, me) = (self.context.cluster.view(), self.context.me);
         self.context.with_volumes(move |volumes| {
             names

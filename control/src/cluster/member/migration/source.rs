@@ -13,7 +13,7 @@ use unibody_dataplane::frontend::Handle;
 use unibody_state::{Command, MigrationCommand, MoveCause, Verdict, VmMove};
 
 use super::link::{FRAME_MAX, Link, Word, within};
-use super::{CONNECT_TIMEOUT, Move, Note, NotedVolume, STEP_TIMEOUT, poll};
+use super::{CONNECT_TIMEOUT, Context, Move, Note, NotedVolume, STEP_TIMEOUT, poll};
 use crate::cluster::member::placed::placement;
 
 /// A copy is given up when it has sent so many times the guest's memory, and has lasted so long.
@@ -80,6 +80,19 @@ struct Source<'a> {
     exports: Vec<Watched>,
 }
 
+/// The exports and generations of these volumes, if all their data is available. Otherwise the target could not attach them.
+fn available(context: &Context, names: Vec<String>) -> Result<Vec<(Handle, u32)>, String> {
+    context.with_volumes(move |volumes| match volumes.unavailable(&names) {
+        Some(name) => Err(format!(
+            "a part of volume {name} is not available: see `unibody status`"
+        )),
+        None => names
+            .iter()
+            .map(|name| volumes.handle(name).ok_or_else(|| not_served(name)))
+            .collect(),
+    })
+}
+
 impl Move<'_> {
     /// Does the part of the source.
     pub(in crate::cluster::member) fn depart(
@@ -113,16 +126,7 @@ impl<'a> Source<'a> {
                 "it runs with other volumes than its definition has: `unibody vm reboot {name}` gives it those"
             ));
         }
-        let names = needs.volumes.clone();
-        let handles: Vec<_> = context.with_volumes(move |volumes| match volumes.unavailable(&names) {
-            Some(name) => Err(format!(
-                "a part of volume {name} is not available: see `unibody status`"
-            )),
-            None => names
-                .iter()
-                .map(|name| volumes.handle(name).ok_or_else(|| not_served(name)))
-                .collect(),
-        })?;
+        let handles = available(context, needs.volumes.clone())?;
         let link = |link| match link {
             NicLink::Network(name) => unibody_state::Link::Network(name),
             NicLink::Tap(name) => unibody_state::Link::Tap(name),
@@ -210,9 +214,8 @@ impl<'a> Source<'a> {
     /// Does all before the switch. Afterwards the guest stands still, no request of it is in flight, and the target has it.
     fn copy(&mut self, link: &mut Option<Link>) -> Result<(), String> {
         let (Move { context, name, .. }, order) = (self.part, self.open.order);
-        self.exports
-            .iter()
-            .for_each(|export| export.handle.set_moving(true));
+        let names = self.note.volume_names();
+        context.with_volumes(move |volumes| names.iter().for_each(|name| volumes.keep_for_move(name)));
         let offer = self.part.mover()?.offer(name)?;
         // The offer may have given the guest a new VMM.
         for (export, volume) in self.exports.iter_mut().zip(&mut self.note.volumes) {
@@ -260,6 +263,7 @@ impl<'a> Source<'a> {
         context
             .runtime
             .spawn(async move { reply.send(confirmed.await.is_ok()).ok() });
+        available(context, self.note.volume_names())?;
         link.hear(Word::Loaded, &check)?;
         poll(|_| {
             self.check().map(|()| {
