@@ -69,3 +69,8 @@ pub struct DrillVolume {
     /// What its owner says, if that answers.
     pub status: Option<VolumeStatus>,
 }
+
+/// The name of a drill's second VM, which has no volumes. The leader deletes it with the drill.
+pub fn caller_of(drill: &str) -> String {
+    format!("{drill}-caller")
+}

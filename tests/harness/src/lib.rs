@@ -27,7 +27,7 @@ pub use machine::{can_run, free_address, skip, tool};
 pub use node::Node;
 pub use process::{Owned, run};
 pub use program::{
-    Place, bench, each, fails, output, program, program_path, runs, runs_in, stamps, stdout, words,
+    Place, bench, each, fails, install, output, program, program_path, runs, runs_in, stamps, stdout, words,
 };
 pub use rustix::process::Signal;
 pub use wait::{retry, wait, wait_until, wait_within};

@@ -61,6 +61,22 @@ fn rounds(log: &str) -> Result<Vec<u32>, String> {
     Ok(all)
 }
 
+/// The file in which a VMM has the memory of its guest.
+pub fn guest_memory(pid: u32) -> File {
+    let files = fs::read_dir(format!("/proc/{pid}/fd")).unwrap();
+    let is_memory = |path: &PathBuf| {
+        let target = fs::read_link(path).unwrap_or_default();
+        ["/memfd:memory-backend", "/memfd:ch_ram"]
+            .iter()
+            .any(|name| target.to_string_lossy().starts_with(name))
+    };
+    File::options()
+        .read(true)
+        .write(true)
+        .open(files.map(|file| file.unwrap().path()).find(is_memory).unwrap())
+        .unwrap()
+}
+
 impl Cluster {
     /// Has a node stop when it next comes to a step of a move or of a restart in place.
     pub fn stop_at(&self, node: usize, step: &str) -> FaultPoint {
@@ -71,8 +87,13 @@ impl Cluster {
 
     /// Starts a VM whose guest writes, flushes and verifies its new volume in rounds.
     pub fn start_worker(&self, node: usize, name: &str, vmm: VmmKind) {
+        self.start_worker_with(node, name, vmm, "32M");
+    }
+
+    /// The same with so much memory.
+    pub fn start_worker_with(&self, node: usize, name: &str, vmm: VmmKind, memory: &str) {
         self.create_volume(name);
-        let path = self.definition(name, "32M");
+        let path = self.definition(name, memory);
         let text = fs::read_to_string(&path).unwrap().replace("'live ", "'work ");
         // A slow restart of its node must not become a failover.
         fs::write(&path, format!("ha = false\n{text}")).unwrap();
@@ -120,18 +141,7 @@ impl Cluster {
 
     /// The file with the memory of a VM on a node.
     fn memory(&self, node: usize, name: &str) -> File {
-        let files = fs::read_dir(format!("/proc/{}/fd", self.vmm(node, name).unwrap().pid)).unwrap();
-        let is_memory = |path: &PathBuf| {
-            let target = fs::read_link(path).unwrap_or_default();
-            ["/memfd:memory-backend", "/memfd:ch_ram"]
-                .iter()
-                .any(|name| target.to_string_lossy().starts_with(name))
-        };
-        File::options()
-            .read(true)
-            .write(true)
-            .open(files.map(|file| file.unwrap().path()).find(is_memory).unwrap())
-            .unwrap()
+        guest_memory(self.vmm(node, name).unwrap().pid)
     }
 
     /// Moves a VM, and checks that both nodes have the same memory before the switch.

@@ -22,6 +22,15 @@ pub fn program() -> Command {
     Command::new(program_path())
 }
 
+/// Installs a program that differs from all earlier ones, as a package manager does.
+pub fn install(path: &Path, release: u8) {
+    let new = path.with_extension("new");
+    std::fs::copy(program_path(), &new).unwrap();
+    let mut file = std::fs::File::options().append(true).open(&new).unwrap();
+    file.write_all(&[release]).and_then(|()| file.sync_all()).unwrap();
+    std::fs::rename(new, path).unwrap();
+}
+
 /// A directory that is removed at the end.
 pub struct Place(tempfile::TempDir);
 

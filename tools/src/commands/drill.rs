@@ -25,6 +25,7 @@ fn kind() -> impl TypedValueParser<Value = Kind> {
         ),
         ("network", "A node stops answering"),
         ("vmm", "A VM is swapped from QEMU to Cloud Hypervisor and back"),
+        ("move", "A running VM moves to each other node and back"),
     ])
 }
 
@@ -53,6 +54,15 @@ pub(crate) struct DrillArgs {
     /// The disk or node that fails [default: the fullest one that is not on this node].
     #[arg(long, value_name = "NAME")]
     victim: Option<String>,
+    /// With `move`: the only node that the VM visits.
+    #[arg(long, value_name = "NODE")]
+    to: Option<String>,
+    /// With `move`: the network in which a second guest calls the first, or `none` [default: default; none with --demo].
+    #[arg(long, conflicts_with = "demo")]
+    network: Option<String>,
+    /// With `move`: the VMM [default: the node chooses].
+    #[arg(long, value_parser = ["cloud-hypervisor", "qemu"])]
+    vmm: Option<String>,
     /// A volume that takes part too, with its own guest as its load. It gets its disks back at the end.
     #[arg(long = "volume", value_name = "VOLUME")]
     volumes: Vec<String>,
@@ -108,6 +118,7 @@ fn work(path: &Path) -> Result<Work> {
 }
 
 pub(crate) fn run(args: DrillArgs, out: Out) -> Result<ExitCode> {
+    let default = (args.kind == Kind::Move && !args.demo).then(|| "default".to_owned());
     let drill = Drill {
         kind: args.kind,
         victim: args.victim,
@@ -121,6 +132,9 @@ pub(crate) fn run(args: DrillArgs, out: Out) -> Result<ExitCode> {
         idle: args.idle,
         judges_times: args.timing.map(|timing| timing == Timing::Judge),
         via: args.via,
+        to: args.to,
+        vmm: args.vmm,
+        network: args.network.or(default).filter(|name| name != "none"),
     };
     drill.check(args.demo)?;
     if let Some(path) = &args.html {

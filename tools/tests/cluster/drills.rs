@@ -5,7 +5,8 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
 use unibody_harness::net::Net;
-use unibody_harness::{Cluster, Plan, each, program, stamps};
+use unibody_harness::{Cluster, Plan, can_run, each, program, stamps};
+use unibody_vmm_adapter::VmmKind;
 
 use crate::cluster::wait_until;
 
@@ -287,4 +288,57 @@ fn the_guest_finds_its_data_after_each_swap() {
         certificate["interrupted"]
     );
     assert_eq!(status, 0);
+}
+
+pub(crate) fn drill_moves(vmm: VmmKind) {
+    let Some(net) = can_run(vmm).then(|| Net::new(2)).flatten() else {
+        return;
+    };
+    let cluster = Plan::on(net).start(2, 2);
+    cluster.refuses(1, &["drill", "move", "--to", "n1"], "to another one");
+    cluster.refuses(1, &["drill", "move", "--network", "x"], "there is no network x");
+    let run = |status, connections| {
+        let (found, certificate) = certify(drill(&cluster, &["move", "--vmm", &vmm.to_string()]));
+        let expected = [
+            "acknowledged writes holds",
+            "replicas holds",
+            "guest holds",
+            connections,
+        ];
+        assert_eq!(verdicts(&certificate), expected, "{}", certificate["interrupted"]);
+        assert!(found == status && each(&certificate["moves"]).map(|one| &one["to"]).eq(["n2", "n1"]));
+        cluster.wait(1, "the VMs are deleted", |status| each(&status["vms"]).len() == 0);
+    };
+    run(0, "connections holds");
+    if std::env::var_os("UNIBODY_FULL").is_some() {
+        cluster.net().filter(2, "udp dport 7400 drop");
+        run(1, "connections fails");
+    }
+}
+
+#[test]
+fn moves_under_qemu_are_certified_unless_the_tunnel_is_blocked() {
+    drill_moves(VmmKind::Qemu);
+}
+
+#[test]
+fn a_guest_whose_memory_changes_in_a_move_fails_the_drill() {
+    use std::os::unix::fs::FileExt;
+    if !can_run(VmmKind::Qemu) {
+        return;
+    }
+    let cluster = Cluster::start(2, "256M");
+    let point = cluster.stop_at(1, "switch");
+    let command = drill(&cluster, &["move", "--vmm=qemu", "--network=none"]);
+    let drill = std::thread::spawn(|| certify(command));
+    point.wait();
+    let vmm = cluster.vmm(2, &cluster.runtime(2).names().unwrap()[0]).unwrap();
+    // The guest may be between the check and the change of one page.
+    unibody_harness::moves::guest_memory(vmm.pid)
+        .write_all_at(&[1; 8192], 32 << 20)
+        .unwrap();
+    drop(point);
+    let (status, certificate) = drill.join().unwrap();
+    let rows = certificate["rows"].to_string();
+    assert!(status == 1 && rows.contains("its memory was wrong"), "{rows}");
 }

@@ -1,26 +1,11 @@
 //! Restarts in place. The verifying load cannot connect again, so it ends if its connection does.
 
 use std::fs;
-use std::io::Write;
-use std::path::Path;
 
-use unibody_harness::{Owned, Plan, program, program_path, stamps};
+use unibody_harness::{Owned, Plan, install, program, stamps};
 use unibody_vmm_adapter::{VmmKind, guest};
 
 use super::common::{Cluster, can_run, volume};
-
-/// Installs a program that differs from all earlier ones, as a package manager does.
-fn install(path: &Path, release: u8) {
-    let new = path.with_extension("new");
-    fs::copy(program_path(), &new).unwrap();
-    fs::File::options()
-        .append(true)
-        .open(&new)
-        .unwrap()
-        .write_all(&[release])
-        .unwrap();
-    fs::rename(new, path).unwrap();
-}
 
 fn reads_on(cluster: &Cluster, name: &str) {
     let reads = |status: &serde_json::Value| volume(status, name)["counters"]["reads"].as_u64().unwrap_or(0);

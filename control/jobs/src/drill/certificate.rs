@@ -10,6 +10,7 @@ use unibody_client::text::size;
 use super::Kind;
 use super::bound::Bound;
 use super::plan::Plan;
+use super::trips::{self, Trip};
 use crate::load::{Ledger, Tally};
 
 /// The exit status if the drill did not get to its end, or something could not be judged.
@@ -221,6 +222,7 @@ pub struct Certificate {
     pub(super) hashes: Vec<Hashed>,
     pub(super) rebuild: Option<Rebuild>,
     pub(super) outages: Vec<Outage>,
+    pub(super) moves: Vec<Trip>,
     longest_pause_s: f64,
     pub(super) exposure_byte_seconds: f64,
     pub(super) steps: Vec<Mark>,
@@ -235,11 +237,13 @@ impl Certificate {
             Kind::Power => format!("{victim} loses power"),
             Kind::Network => format!("{victim} stops answering"),
             Kind::Vmm => "a VM of its own is swapped between VMMs".into(),
+            Kind::Move => "a VM of its own moves".into(),
         };
         let volumes = [&[name.to_owned()], &plan.new.volumes[..]].concat().join(", ");
         let scope = match (plan.is_demo, plan.kind) {
             (true, _) => "on three nodes of one machine".into(),
             (false, Kind::Vmm) => format!("on node {}", plan.here),
+            (false, Kind::Move) => format!("from node {} and back", plan.here),
             (false, _) => format!("only for {volumes}"),
         };
         let order = if work.is_random { "random" } else { "sequential" };
@@ -430,6 +434,13 @@ impl Certificate {
                     .clone()
                     .map(|broken| ("swap", true, (Some(false), broken))),
             );
+        } else if plan.kind == Kind::Move {
+            found.extend(trips::rows(
+                &self.moves,
+                self.broken.as_ref(),
+                self.is_restored,
+                plan.judges_times,
+            ));
         } else {
             let limit = if plan.kind == Kind::Disk { 10.0 } else { 15.0 };
             let is_short = pause < limit;

@@ -3,16 +3,18 @@
 //!
 //! * `plan`: chooses what fails, and refuses a drill that cannot be done; `session`: the drill's record in the cluster, and the
 //!   measurements over time
-//! * `failure`: the drills of a disk, a node, the network and the power; `swap`: that of the VMM
+//! * `failure`: the drills of a disk, a node, the network and the power; `swap`: that of the VMM; `moves`, `trips`: that of a move
 //! * `bound`: the least time that a rebuild can take; `certificate`: the verdict; `page`: the same as HTML
 
 mod bound;
 mod certificate;
 mod failure;
+mod moves;
 mod page;
 mod plan;
 mod session;
 mod swap;
+mod trips;
 
 use anyhow::{Result, ensure};
 pub use certificate::{Certificate, INTERRUPTED};
@@ -39,6 +41,15 @@ pub enum Kind {
     Network,
     /// A VM is swapped from QEMU to Cloud Hypervisor and back.
     Vmm,
+    /// A running VM moves to each other node and back.
+    Move,
+}
+
+impl Kind {
+    /// Whether the drill has a VM, and no disk fails.
+    fn has_guest(self) -> bool {
+        matches!(self, Kind::Vmm | Kind::Move)
+    }
 }
 
 /// Rehearses a failure in a cluster.
@@ -72,6 +83,12 @@ pub struct Drill {
     pub judges_times: Option<bool>,
     /// For [`Kind::Vmm`]: the VMM to swap to.
     pub via: String,
+    /// For [`Kind::Move`]: the only node that the VM visits.
+    pub to: Option<String>,
+    /// For [`Kind::Move`]: the VMM, unless the node is to choose.
+    pub vmm: Option<String>,
+    /// For [`Kind::Move`]: the network in which a second guest calls the first.
+    pub network: Option<String>,
 }
 
 /// Nodes that exist only for a drill, so that it can make them fail for real.
@@ -89,10 +106,18 @@ impl Drill {
             self.kind != Kind::Power || is_demo,
             "a power failure can not be rehearsed for one volume alone: add --demo, or use `unibody drill node`"
         );
+        ensure!(
+            self.kind == Kind::Move || self.to.is_none() && self.vmm.is_none() && self.network.is_none(),
+            "only `drill move` takes --to, --vmm and --network"
+        );
+        ensure!(
+            !self.kind.has_guest() || !unibody_vmm_adapter::guest::KERNEL.is_empty(),
+            "the drill's guest was not built, because gcc or ld was missing: install them, and build the program again"
+        );
         let has_failure =
             self.victim.is_some() || self.back.is_some() || self.idle || !self.volumes.is_empty();
         ensure!(
-            self.kind != Kind::Vmm || !has_failure,
+            !self.kind.has_guest() || !has_failure,
             "no disk fails in this drill: leave out --victim, --back, --idle and --volume"
         );
         ensure!(
@@ -112,13 +137,18 @@ impl Drill {
         caller: &Caller,
     ) -> Result<Certificate> {
         self.check(machines.is_some())?;
-        let plan = plan::plan(self, machines.is_some(), &client.status()?)?;
+        let (status, mut targets) = (client.status()?, Vec::new());
+        if self.kind == Kind::Move {
+            targets = moves::targets(self, client, &status)?;
+        }
+        let plan = plan::plan(self, machines.is_some(), &status)?;
         if self.kind == Kind::Vmm {
             swap::check(client, &plan.here, &self.via)?;
         }
         let mut session = Session::begin(client.clone(), plan, caller.clone())?;
         let result = match self.kind {
             Kind::Vmm => swap::run(&mut session, &self.via),
+            Kind::Move => moves::run(&mut session, self, &targets),
             _ => failure::run(&mut session, machines),
         };
         Ok(session.end(result))

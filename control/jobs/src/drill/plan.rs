@@ -54,7 +54,7 @@ pub fn check_work(work: &Work, path: &str) -> Result<()> {
 
 /// The disks that fail.
 fn victims<'a>(args: &Drill, status: &'a ClusterStatus) -> Result<Vec<&'a DiskSummary>> {
-    if args.kind == Kind::Vmm {
+    if args.kind.has_guest() {
         return Ok(Vec::new());
     }
     let is_named = |disk: &&DiskSummary| match (&args.victim, args.kind) {
@@ -96,7 +96,7 @@ pub(super) fn plan(args: &Drill, is_demo: bool, status: &ClusterStatus) -> Resul
     let tenth = status.disks.iter().map(free).sum::<u64>() / 10 / u64::from(args.mirror);
     let size = match (args.size, args.kind) {
         (Some(size), _) => size.checked_next_multiple_of(CHUNK).unwrap_or(size),
-        (None, Kind::Vmm) => CHUNK,
+        (None, Kind::Vmm | Kind::Move) => CHUNK,
         (None, _) if is_demo => 1 << 30,
         (None, _) => (tenth / CHUNK * CHUNK).clamp(CHUNK, SIZE_MAX),
     };

@@ -13,6 +13,7 @@ use unibody_client::Client;
 use unibody_client::drills::{DrillStatus, DrillVolume, Step};
 use unibody_client::status::VolumeStatus;
 use unibody_dataplane::ids::CHUNK;
+use unibody_vmm_adapter::guest;
 
 use super::certificate::{Certificate, Hashed, Mark, Phase, Point};
 use super::plan::Plan;
@@ -51,7 +52,7 @@ pub(super) struct Session {
     point: (Instant, Tally, Duration),
     started: Instant,
     polled: Instant,
-    caller: Caller,
+    pub(super) caller: Caller,
     _renewing: mpsc::Sender<()>,
 }
 
@@ -377,6 +378,31 @@ impl Session {
         self.mark("every block was read and checked");
         self.measure("after")?;
         self.sweep(Pattern::Read)
+    }
+
+    /// Runs the first phase of a drill with a guest, and leaves that its blocks. Returns a directory that the node can use.
+    pub(super) fn prepare_guest(&mut self) -> Result<tempfile::TempDir> {
+        // The node may have a temporary directory of its own, so the files go where it serves the volume.
+        let sockets = self.socket.parent().context("the socket has no directory")?;
+        let (dir, size) = (
+            tempfile::Builder::new().prefix(&self.name).tempdir_in(sockets)?,
+            self.plan.new.size,
+        );
+        self.sweep(Pattern::Write)?;
+        self.hash("before", 1)?;
+        self.measure("before")?;
+        (0..guest::BLOCKS).for_each(|n| self.ledger().forget(n * size / guest::BLOCKS));
+        Ok(dir)
+    }
+
+    /// Stops the guest within so many seconds, and concludes.
+    pub(super) fn conclude_guest(&mut self, seconds: u64) -> Result<()> {
+        self.client.stop_vm(&self.name, seconds)?;
+        self.wait("the VM's stop", |session| {
+            Ok(session.client.vm(&session.name)?.summary.state == "stopped")
+        })?;
+        self.attach()?;
+        self.conclude()
     }
 
     /// Ends the drill in the cluster, and gives the verdict. `result`: why it has ended early, if it has.

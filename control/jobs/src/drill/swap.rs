@@ -3,24 +3,19 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail};
 use unibody_client::Client;
 use unibody_client::local_request::LocalRequest;
 use unibody_vmm_adapter::guest;
 
 use super::certificate::Outage;
 use super::session::Session;
-use crate::load::work::Pattern;
 
 /// The guest ignores Cloud Hypervisor's power button, so there it is killed after this time, seconds.
 const SHUTDOWN: u64 = 1;
 
-/// Refuses the drill if its guest is missing, or if the node cannot run one of the VMMs.
+/// Refuses the drill if the node cannot run one of the VMMs.
 pub(super) fn check(client: &Client, node: &str, via: &str) -> Result<()> {
-    ensure!(
-        !guest::KERNEL.is_empty(),
-        "the drill's guest was not built, because gcc or ld was missing: install them, and build the program again"
-    );
     let vmms = client.command(Some(node), &LocalRequest::Vmms)?;
     for vmm in vmms.as_array().into_iter().flatten() {
         if let Some(why) = vmm["error"]
@@ -47,18 +42,10 @@ fn guest_says(session: &mut Session, serial: &Path) -> Result<String> {
 }
 
 pub(super) fn run(session: &mut Session, via: &str) -> Result<()> {
-    let (socket, name) = (session.socket.clone(), session.name.clone());
-    let size = session.plan.new.size;
-    // The node may have a temporary directory of its own, so the files go where it serves the volume.
-    let dir = tempfile::Builder::new()
-        .prefix(&name)
-        .tempdir_in(socket.parent().context("the socket has no directory")?)?;
+    let (dir, name) = (session.prepare_guest()?, session.name.clone());
+    // The node may still run a version without the built-in guest.
     let (kernel, serial) = (dir.path().join("guest"), dir.path().join("serial"));
     std::fs::write(&kernel, guest::KERNEL)?;
-    session.sweep(Pattern::Write)?;
-    session.hash("before", 1)?;
-    session.measure("before")?;
-
     let text = |path: &Path| toml::Value::String(path.display().to_string());
     let definition = format!(
         "name = '{name}'\nmemory = '64M'\nvmm = 'qemu'\nserial_log = {}\n[boot]\nkernel = {}\ncmdline = 'live {name}'\n\
@@ -67,7 +54,6 @@ pub(super) fn run(session: &mut Session, via: &str) -> Result<()> {
         text(&kernel),
     );
     session.client.define_new_vm(&name, definition)?;
-    (0..guest::BLOCKS).for_each(|n| session.ledger().forget(n * size / guest::BLOCKS));
     session.client.start_vm(&name, Some(session.plan.here.clone()))?;
     let said = guest_says(session, &serial)?;
     session.mark(format!("the VM runs under qemu: its guest {said}"));
@@ -91,15 +77,5 @@ pub(super) fn run(session: &mut Session, via: &str) -> Result<()> {
             has_found_its_data: said.starts_with("verified"),
         });
     }
-    session.client.stop_vm(&name, SHUTDOWN)?;
-    session.wait("the VM's stop", |session| {
-        Ok(session
-            .client
-            .status()?
-            .vms
-            .iter()
-            .any(|vm| vm.name == name && vm.state == "stopped"))
-    })?;
-    session.attach()?;
-    session.conclude()
+    session.conclude_guest(SHUTDOWN)
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
 use unibody_client::Client;
-use unibody_client::moves::NewMove;
+use unibody_client::moves::{MoveStatus, NewMove};
 
 use crate::caller::Caller;
 
@@ -25,7 +25,7 @@ pub struct MoveVm {
 }
 
 /// A move that has succeeded.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Moved {
     /// The VM.
     pub vm: String,
@@ -46,11 +46,17 @@ impl MoveVm {
     pub fn run(&self, client: &Client, caller: &Caller) -> Result<Moved> {
         let (name, vm) = (&self.name, client.vm(&self.name)?.summary);
         caller.needs_cleanup();
-        let (began, mut ended) = (Instant::now(), None);
-        let mut status = client.move_vm(name, &self.how)?;
+        let status = client.move_vm(name, &self.how)?;
         if vm.nics.iter().any(|nic| nic.address.is_some()) {
             caller.warn(format!("the move ends the connections of VM {name} through NAT and published ports; those to other guests stay"));
         }
+        self.follow(client, caller, status)
+    }
+
+    /// Waits for the outcome of a move that has just begun.
+    pub(crate) fn follow(&self, client: &Client, caller: &Caller, mut status: MoveStatus) -> Result<Moved> {
+        let (began, mut ended) = (Instant::now(), None);
+        let (name, vm) = (&self.name, client.vm(&self.name)?.summary);
         loop {
             let progress = status.progress.as_ref();
             if status.state == "moving" {

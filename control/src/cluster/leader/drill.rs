@@ -104,13 +104,19 @@ fn rebuild(state: &State, drill: &Drill, observed: &ObservedState) -> Option<Com
     None
 }
 
-/// The next step to delete the VM and the volume of a drill. Its VM has its name, and its volume alone.
+/// The next step to delete the VMs and the volume of a drill. Its first VM has its name, and its volume alone.
 fn clean_up(state: &State, drill: &Drill) -> Option<Command> {
-    let name = drill.name.clone();
-    let vm = state
-        .vms
-        .get(&name)
-        .filter(|vm| state.drill_volume().is_some() && vm.spec.volumes == [&*name]);
+    let caller = unibody_client::drills::caller_of(&drill.name);
+    let (name, vm) = match state.vms.get(&caller).filter(|vm| vm.spec.volumes.is_empty()) {
+        Some(vm) => (caller, Some(vm)),
+        None => {
+            let vm = state
+                .vms
+                .get(&drill.name)
+                .filter(|vm| state.drill_volume().is_some() && vm.spec.volumes == [&*drill.name]);
+            (drill.name.clone(), vm)
+        }
+    };
     match vm {
         None => Some(Command::Drill(DrillCommand::CleanUp { name })),
         Some(vm) if vm.spec.run => Some(Command::RunVm {

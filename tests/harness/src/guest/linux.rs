@@ -252,9 +252,26 @@ impl LinuxGuest {
 /// # Errors
 /// A program or package is missing. The message names it.
 pub fn boot_files(cache: &Path, workdir: &Path) -> Result<(PathBuf, PathBuf)> {
-    let kernel = kernel::get(cache)?;
+    write_boot_files(kernel::get(cache)?, PROGRAMS, workdir)
+}
+
+/// The same with only BusyBox, for a guest of 128 MiB.
+///
+/// # Errors
+/// As for [`boot_files`].
+pub fn small_boot_files(cache: &Path, workdir: &Path) -> Result<(PathBuf, PathBuf)> {
+    let mut kernel = kernel::get(cache)?;
+    kernel.file_systems.clear();
+    write_boot_files(kernel, &[], workdir)
+}
+
+fn write_boot_files(
+    kernel: kernel::Kernel,
+    programs: &[(&str, &str)],
+    workdir: &Path,
+) -> Result<(PathBuf, PathBuf)> {
     let initramfs = workdir.join("initramfs");
-    fs::write(&initramfs, initramfs_bytes(&kernel)?)?;
+    fs::write(&initramfs, initramfs_bytes(&kernel, programs)?)?;
     Ok((kernel.image, initramfs))
 }
 
@@ -271,7 +288,7 @@ fn connect(socket: &Path, qemu: &mut Owned) -> Result<UnixStream> {
 }
 
 /// The archive with the guest's root file system.
-fn initramfs_bytes(kernel: &kernel::Kernel) -> Result<Vec<u8>> {
+fn initramfs_bytes(kernel: &kernel::Kernel, programs: &[(&str, &str)]) -> Result<Vec<u8>> {
     let mut archive = Archive::default();
     archive.device("dev/console", 5, 1);
     archive.file("init", include_bytes!("init.sh"));
@@ -289,7 +306,7 @@ fn initramfs_bytes(kernel: &kernel::Kernel) -> Result<Vec<u8>> {
         archive.file(&format!("modules/{list}"), order.as_bytes());
     }
     let mut libraries = std::collections::BTreeSet::new();
-    for (program, package) in PROGRAMS {
+    for (program, package) in programs {
         let path = tool(program, package)?;
         libraries.extend(shared_libraries(&path)?);
         archive.file(&format!("usr/bin/{program}"), &fs::read(&path)?);

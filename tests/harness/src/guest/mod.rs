@@ -17,7 +17,7 @@ pub mod pvh;
 
 use std::path::Path;
 
-pub use linux::{LinuxGuest, boot_files, shared_libraries};
+pub use linux::{LinuxGuest, boot_files, shared_libraries, small_boot_files};
 
 /// The last lines of a log, for an error message.
 fn tail(path: &Path) -> String {
