@@ -28,6 +28,9 @@ pub(crate) struct WizardArgs {
     /// Directory for the node's configuration and state.
     #[arg(long, default_value = SYSTEM_DIR)]
     dir: String,
+    /// The node only votes, so that two servers are highly available. It has no disks and VMs.
+    #[arg(long)]
+    witness: bool,
 }
 
 struct Disk {
@@ -197,6 +200,9 @@ pub(crate) fn run(args: &WizardArgs, out: Out) -> Result<()> {
     }
     let question = "Token of the cluster to join, or nothing to create a cluster";
     let token = ask(question, "", |answer| match answer {
+        "" if args.witness => {
+            bail!("a witness joins a cluster: `unibody node token` on a server prints the token")
+        }
         "" => Ok(None),
         _ => answer.parse::<JoinToken>().map(Some).map_err(anyhow::Error::msg),
     })?;
@@ -205,7 +211,7 @@ pub(crate) fn run(args: &WizardArgs, out: Out) -> Result<()> {
         Ok(answer.to_owned())
     })?;
     let address = ask_address(token.as_ref())?;
-    let disks = ask_disks()?;
+    let disks = if args.witness { Vec::new() } else { ask_disks()? };
     let has_unit = is_system && !look("systemctl", &["cat", "unibody.service"]).is_empty();
     let start = has_unit && confirm("Run the node now and at every boot?", "yes")?;
 
@@ -223,6 +229,7 @@ pub(crate) fn run(args: &WizardArgs, out: Out) -> Result<()> {
         &address,
     ]);
     create.extend(disks.iter().flat_map(|disk| ["--disk", &disk.path]));
+    create.extend(args.witness.then_some("--witness"));
     let erased = disks.iter().filter(|disk| disk.erase);
     let mut steps: Vec<_> = erased
         .map(|disk| vec!["unibody", "disk", "format", &disk.path])

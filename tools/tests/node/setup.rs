@@ -10,8 +10,14 @@ use super::common::{Node, Place, bench, fails, output, program, runs, serve};
 
 /// Runs the wizard. Returns its JSON and its questions.
 fn setup(place: &Place, answers: &str) -> (serde_json::Value, String) {
+    setup_with(place, &[], answers)
+}
+
+fn setup_with(place: &Place, flags: &[&str], answers: &str) -> (serde_json::Value, String) {
     let mut command = program();
-    command.args(["setup", "--json", "--dir", &place.str("node")]);
+    command
+        .args(["setup", "--json", "--dir", &place.str("node")])
+        .args(flags);
     let (input, mut keys) = std::io::pipe().unwrap();
     keys.write_all(answers.as_bytes()).unwrap();
     drop(keys);
@@ -73,6 +79,20 @@ fn the_wizard_changes_nothing_without_consent_and_never_erases_a_file_system() {
     let (_, asked) = setup(&place, &format!("{answers}\nyes\n"));
     assert!(asked.contains("was not formatted"), "{asked}");
     assert!(fs::read(&disk).unwrap() == before && !place.path("node").exists());
+}
+
+#[test]
+fn the_wizard_sets_up_a_witness_only_with_a_token() {
+    let (cluster, place) = (unibody_harness::Plan::with(&[]).start(2, 0), Place::new());
+    let answers = format!("\n{}\nw\n{}\nyes\n", cluster.token(&[]), free_address());
+    let (result, asked) = setup_with(&place, &["--witness"], &answers);
+    assert!(
+        result["node"] == "w" && asked.contains("a witness joins a cluster"),
+        "{asked}"
+    );
+    cluster.wait(1, "it is a witness", |status| {
+        unibody_harness::each(&status["nodes"]).any(|node| node["witness"] == true)
+    });
 }
 
 #[test]
