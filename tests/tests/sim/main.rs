@@ -2,6 +2,7 @@
 
 mod cluster;
 mod cluster_clones;
+mod cluster_moves;
 #[cfg(feature = "planted")]
 mod cluster_planted;
 mod cluster_snapshots;

@@ -1,12 +1,12 @@
 //! Nodes of a cluster are killed, stopped, disconnected and replaced under a load that checks every read. The nodes are
 //! real processes, each in a network namespace of its own. `UNIBODY_DRILL_SECONDS` makes the first test longer.
 
-mod drills;
+pub(crate) mod drills;
 mod fake_guest;
 mod fencing;
 mod guest;
 mod load;
-mod moves;
+pub(crate) mod moves;
 mod networks;
 mod sick;
 mod upgrade;

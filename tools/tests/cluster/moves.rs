@@ -1,7 +1,9 @@
 //! A Linux guest moves from machine to machine while it verifies its disk and talks to another guest.
 //! `UNIBODY_MOVES` sets the number of moves.
 
-use unibody_harness::guest::boot_files;
+use std::path::Path;
+
+use unibody_harness::guest::small_boot_files;
 use unibody_harness::net::Net;
 use unibody_harness::{Cluster, Plan, can_run, skip};
 use unibody_vmm_adapter::VmmKind;
@@ -21,13 +23,15 @@ const TALKER: &str = r#"until ping -c 1 192.0.2.1; do :; done; sleep 2
 while usleep 100000; do n=$((n + 1)); echo "this is number $n"; done | nc 192.0.2.1 7 |
 while read line && n=$((n + 1)) && [ "$line" = "this is number $n" ]; do printf 'UNIBODY-GUEST OK round %x\n' $n; done"#;
 
+const CMDLINE: &str = "console=ttyS0 quiet loglevel=0 mitigations=off no_timer_check cryptomgr.notests";
+
 fn start(cluster: &Cluster, name: &str, node: usize, boot: &str, script: &str) {
     let script = format!("ip link set eth0 up; ip address add 192.0.2.{node}/24 dev eth0\n{script}");
     let hex: String = script.bytes().map(|byte| format!("{byte:02x}")).collect();
     let (path, serial) = (cluster.str("vm.toml"), cluster.str(&format!("{name}.serial")));
     let text = format!(
-        "name = '{name}'\nmemory = '512M'\nvmm = 'qemu'\nha = false\nserial_log = '{serial}'\n[cloud_init]\ninstance = 'i'\n\
-         [boot]\n{boot}\ncmdline = 'console=ttyS0 quiet loglevel=0 script={hex}'\n\
+        "name = '{name}'\nmemory = '128M'\nha = false\nserial_log = '{serial}'\n\
+         {boot}\ncmdline = '{CMDLINE} script={hex}'\n[cloud_init]\ninstance = 'i'\n\
          [[volumes]]\nname = '{name}'\n[[networks]]\nnetwork = 'default'\n"
     );
     std::fs::write(&path, text).unwrap();
@@ -39,11 +43,15 @@ fn start(cluster: &Cluster, name: &str, node: usize, boot: &str, script: &str) {
 #[test]
 fn a_linux_guest_keeps_its_memory_its_disk_and_a_connection_while_it_moves() {
     let dir = tempfile::tempdir().unwrap();
-    let boot = match boot_files(&cache(), dir.path()) {
-        Ok((kernel, initramfs)) => format!("kernel = {kernel:?}\ninitramfs = {initramfs:?}"),
-        Err(error) => return skip(format!("{error:#}")),
-    };
-    let Some(net) = can_run(VmmKind::Qemu).then(|| Net::new(3)).flatten() else {
+    match small_boot_files(&cache(), dir.path()) {
+        Ok((kernel, initramfs)) => move_around(VmmKind::Qemu, &kernel, &initramfs),
+        Err(error) => skip(format!("{error:#}")),
+    }
+}
+
+pub(crate) fn move_around(vmm: VmmKind, kernel: &Path, initramfs: &Path) {
+    let boot = format!("vmm = '{vmm}'\n[boot]\nkernel = {kernel:?}\ninitramfs = {initramfs:?}");
+    let Some(net) = can_run(vmm).then(|| Net::new(3)).flatten() else {
         return;
     };
     let mut plan = Plan::on(net);
@@ -54,9 +62,10 @@ fn a_linux_guest_keeps_its_memory_its_disk_and_a_connection_while_it_moves() {
     let boots = || ["mover", "talker"].map(|name| cluster.boots_after_work(name));
     assert_eq!(boots(), [1, 1]);
     let moves = std::env::var("UNIBODY_MOVES").map_or(3, |text| text.parse().unwrap());
-    for from in (1..=3).cycle().take(moves) {
+    for (number, from) in (1..=moves).zip((1..=3).cycle()) {
         cluster.move_and_compare("mover", from, from % 3 + 1);
         assert_eq!(boots(), [1, 1]);
+        println!("move {number} is verified");
     }
     // The target's VMM gets the ports that the guest has booted with, and the disk that was added since.
     cluster.create_volume("added");

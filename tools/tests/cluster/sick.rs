@@ -49,11 +49,8 @@ fn drill(cluster: Arc<Mutex<Cluster>>, rule: &str, cause: &str) {
             status["volumes"][0]["state"] == "healthy" && !status.to_string().contains(cause)
         })
     });
-    all().wait_until_healthy();
     wait_until("the link is reported as good", || {
-        let status = all().try_status(healthy);
-        status.is_some_and(|status| !status.to_string().contains(cause))
-            && all().run(healthy, &["events"]).contains("works again")
+        all().run(healthy, &["events"]).contains("works again")
     });
     load.answers(1000);
     assert_eq!(load.end().moves, 1);

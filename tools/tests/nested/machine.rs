@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use unibody_harness::guest::debian::Debian;
+use unibody_harness::guest::small_boot_files;
 use unibody_harness::{Owned, tool};
 
 use crate::nested::node::{TIMEOUT, output, tail};
@@ -32,8 +33,40 @@ fn named(variable: &str, default: Option<&Path>, what: &str) -> Result<PathBuf> 
         .with_context(|| format!("{}: set {variable} to {what}", path.display()))
 }
 
+/// Adds the files of a test to `files` in the first directory, and makes the third disk there. It also gets Debian's image.
+type Prepare = fn(&Path, &Path) -> Result<()>;
+
+/// A node that has Debian's image, and the firmware.
+pub(crate) fn prepare_debian(dir: &Path, image: &Path) -> Result<()> {
+    let firmware = named(
+        "UNIBODY_FIRMWARE",
+        Some(Path::new(FIRMWARE[1])),
+        "the path of CLOUDHV.fd; docs/using/vms.md says where to get it",
+    )?;
+    fs::copy(firmware, dir.join("files/CLOUDHV.fd"))?;
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "--net", "--pid", "--fork", "--mount-proc"]);
+    command.args(["sh", "-c", include_str!("prepare.sh"), "prepare.sh", "files"]);
+    output(command.arg(image).current_dir(dir)).map(drop)
+}
+
+/// A small Linux. With the machine's glibc, Cloud Hypervisor moves guests only without its seccomp filter.
+pub(crate) fn prepare_moves(dir: &Path, _: &Path) -> Result<()> {
+    let (files, vmm) = (dir.join("files"), dir.join("files/bin/cloud-hypervisor"));
+    fs::copy(
+        small_boot_files(&crate::guest::cache(), &files)?.0,
+        files.join("kernel"),
+    )?;
+    fs::copy(&vmm, files.join("cloud-hypervisor"))?;
+    fs::write(
+        vmm,
+        "#!/bin/sh\nexec /srv/cloud-hypervisor \"$@\" --seccomp false\n",
+    )?;
+    Ok(fs::write(dir.join("disk"), [0; 4096])?)
+}
+
 /// Makes the disks `system.qcow2`, `files.raw` and `disk` in `dir`.
-fn prepare(dir: &Path, image: &Path, programs: &[(&str, &Path)], firmware: &Path) -> Result<()> {
+fn prepare(dir: &Path, image: &Path, programs: &[(&str, &Path)], more: Prepare) -> Result<()> {
     let (files, command) = (dir.join("files"), |program: &str| {
         let mut command = Command::new(program);
         command.current_dir(dir);
@@ -44,15 +77,9 @@ fn prepare(dir: &Path, image: &Path, programs: &[(&str, &Path)], firmware: &Path
         let copy = files.join("bin").join(name);
         output(command("strip").arg("-o").arg(copy).arg(program))?;
     }
-    fs::copy(firmware, files.join("CLOUDHV.fd"))?;
     fs::write(files.join("init.sh"), include_str!("init.sh"))?;
-    output(
-        command("unshare")
-            .args(["--mount", "--net", "--pid", "--fork", "--mount-proc"])
-            .args(["sh", "-c", include_str!("prepare.sh"), "prepare.sh", "files"])
-            .arg(image),
-    )?;
-    output(command("mke2fs").args(["-q", "-t", "ext4", "-d", "files", "files.raw", "1G"]))?;
+    more(dir, image)?;
+    output(command("mke2fs").args(["-q", "-t", "ext4", "-d", "files", "files.raw", "6G"]))?;
     output(
         command("qemu-img")
             .args(["create", "-f", "qcow2", "-F", "qcow2", "-b"])
@@ -62,13 +89,16 @@ fn prepare(dir: &Path, image: &Path, programs: &[(&str, &Path)], firmware: &Path
     Ok(fs::remove_dir_all(files)?)
 }
 
-fn boot(qemu: &Path, dir: &Path, image: &Path) -> Result<Owned> {
+fn boot(qemu: &Path, dir: &Path, image: &Path, test: &str) -> Result<Owned> {
+    let moves = std::env::var("UNIBODY_MOVES").map_or(Ok(3u32), |text| text.parse())?;
+    // The kernel passes these on as environment variables.
+    let cmdline = format!("TEST={test} UNIBODY_MOVES={moves} {CMDLINE}");
     let mut command = Command::new(qemu);
     command.args(["-machine", "q35,accel=tcg", "-cpu", "max,-la57", "-m", "3G"]);
     command.env("LD_PRELOAD", FAKETIME);
     command.env("FAKETIME", format!("+0 x{}", 1.0 / f64::from(SLOWDOWN)));
     command.args(["-nodefaults", "-no-user-config", "-no-reboot", "-display", "none"]);
-    command.args(["-device", "virtio-rng-pci", "-append", CMDLINE]);
+    command.args(["-device", "virtio-rng-pci", "-append", &cmdline]);
     command.arg("-kernel").arg(image.with_file_name("vmlinuz"));
     command.arg("-initrd").arg(image.with_file_name("initrd.img"));
     for (format, file) in [("qcow2", "system.qcow2"), ("raw", "files.raw"), ("raw", "disk")] {
@@ -111,16 +141,12 @@ fn follow(mut qemu: Owned, log: File) -> Result<()> {
     }
 }
 
-pub(crate) fn run() -> Result<()> {
+/// Runs the test in the machine whose name begins so.
+pub(crate) fn run(test: &str, more: Prepare) -> Result<()> {
     let vmm = named(
         "UNIBODY_CLOUD_HYPERVISOR",
         None,
         "the path of Cloud Hypervisor; docs/using/vms.md says where to get it",
-    )?;
-    let firmware = named(
-        "UNIBODY_FIRMWARE",
-        Some(Path::new(FIRMWARE[1])),
-        "the path of CLOUDHV.fd; docs/using/vms.md says where to get it",
     )?;
     let qemu = tool("qemu-system-x86_64", "qemu-system-x86")?;
     let program = unibody_harness::program_path();
@@ -134,7 +160,7 @@ pub(crate) fn run() -> Result<()> {
     );
     Debian::check_machine()?;
     let cache = Path::new(env!("CARGO_TARGET_TMPDIR"));
-    let (image, dir) = (Debian::get(cache)?.image(), cache.join("nested"));
+    let (image, dir) = (Debian::get(cache)?.image(), cache.join("nested").join(test));
     if dir.exists() {
         fs::remove_dir_all(&dir)?;
     }
@@ -143,9 +169,9 @@ pub(crate) fn run() -> Result<()> {
         ("cloud-hypervisor", &vmm),
         ("nested", &std::env::current_exe()?),
     ];
-    prepare(&dir, &image, &programs, &firmware)?;
+    prepare(&dir, &image, &programs, more)?;
     let log = File::create_new(dir.join("test.log"))?;
-    follow(boot(&qemu, &dir, &image)?, log).with_context(|| {
+    follow(boot(&qemu, &dir, &image, test)?, log).with_context(|| {
         let console = tail(&dir.join("console.log"));
         format!(
             "the machine's disks are in {}; its console:\n{console}",

@@ -7,11 +7,39 @@ mod machine;
 mod node;
 mod steps;
 
+use unibody_vmm_adapter::VmmKind;
+
 #[test]
 #[ignore = "it needs Cloud Hypervisor and takes long: run `cargo xtask test --nested`"]
 fn debian_runs_under_cloud_hypervisor() -> anyhow::Result<()> {
     match std::env::var_os("UNIBODY_IN_MACHINE") {
-        None => machine::run(),
+        None => machine::run("debian_runs", machine::prepare_debian),
         Some(_) => steps::run().inspect_err(|_| node::print_logs()),
     }
+}
+
+/// Runs a test of moves in the machine, which then has several nodes.
+fn with_moves(name: &str, test: fn(VmmKind)) -> anyhow::Result<()> {
+    if std::env::var_os("UNIBODY_IN_MACHINE").is_none() {
+        return machine::run(name, machine::prepare_moves);
+    }
+    let has_all =
+        unibody_harness::can_run(VmmKind::CloudHypervisor) && unibody_harness::net::Net::new(1).is_some();
+    anyhow::ensure!(has_all, "the test would be skipped");
+    test(VmmKind::CloudHypervisor);
+    Ok(())
+}
+
+#[test]
+#[ignore = "it needs Cloud Hypervisor and takes long: run `cargo xtask test --nested`"]
+fn linux_moves_under_cloud_hypervisor() -> anyhow::Result<()> {
+    with_moves("linux_moves", |vmm| {
+        crate::cluster::moves::move_around(vmm, "/srv/kernel".as_ref(), "/srv/initramfs".as_ref())
+    })
+}
+
+#[test]
+#[ignore = "it needs Cloud Hypervisor and takes long: run `cargo xtask test --nested`"]
+fn a_drill_certifies_moves_under_cloud_hypervisor() -> anyhow::Result<()> {
+    with_moves("a_drill", crate::cluster::drills::drill_moves)
 }

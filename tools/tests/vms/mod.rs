@@ -1,5 +1,6 @@
 //! VMs of a cluster, with real nodes and VMMs. Our own guest reports whether it finds its data.
 
+mod balance;
 mod boot;
 mod commands;
 mod common;

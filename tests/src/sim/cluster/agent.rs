@@ -160,7 +160,11 @@ impl Cluster {
         }
         let generation = config.generation.0;
         let size = config.size;
-        let mirror = Mirror::new(config, limits);
+        let mut mirror = Mirror::new(config, limits);
+        // As after a restart in place.
+        if self.moves.is_some() && self.seats[seat].guest && self.random.one_in(2) {
+            mirror.hurry();
+        }
         let up = BTreeSet::new();
         self.owners.insert(
             id,

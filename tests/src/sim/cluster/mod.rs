@@ -10,7 +10,7 @@
 //! * `consensus`: the log, its leader, and leases. `agent`: how a node follows the committed state, and the owner's mirror.
 //!   `renew`: the next generation of the same owner.
 //! * `work`: guests. `faults`: failures and returns. `older`: disks that are replaced by older copies. `operator`: changes by an
-//!   operator. `snapshots`: cuts and their checks. `oracle`: the checks at the end.
+//!   operator. `snapshots`: cuts and their checks. `moves`: a guest that moves. `oracle`: the checks at the end.
 //!
 //! The agent, the link and the consensus are small models that follow the rules of the real ones.
 //!
@@ -21,6 +21,7 @@ mod connect;
 mod consensus;
 mod faults;
 mod link;
+mod moves;
 mod network;
 mod older;
 mod operator;
@@ -37,6 +38,7 @@ mod world;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+pub use moves::MoveBug;
 pub use profile::Profile;
 use unibody_dataplane::ids::{BootId, DiskUuid, PowerId};
 use unibody_dataplane::memory::Payload;
@@ -270,6 +272,8 @@ struct Cluster {
     tenants: Vec<Tenant>,
     /// For each volume, one for each node.
     seats: Vec<Seat>,
+    /// Only in runs with moves.
+    moves: Option<moves::Moves>,
     /// Whether faults happen.
     faulty: bool,
     /// A node was destroyed, and its disks have not been declared lost yet. Until then no other fault may happen.
@@ -320,6 +324,20 @@ pub fn run_with_clones(seed: u64, trace: bool) -> Run {
         if cluster.random.one_in(2) {
             cluster.create_volume("w");
         }
+        finish(cluster)
+    })
+}
+
+/// Runs a seed in which the guest moves. Every other one also has snapshots.
+pub fn run_with_moves(seed: u64, bug: Option<MoveBug>, trace: bool) -> Run {
+    guarded(move || {
+        let profile = if seed.is_multiple_of(2) {
+            Profile::draw(seed)
+        } else {
+            snapshots::profile(seed, 1)
+        };
+        let mut cluster = Cluster::new(profile, trace);
+        cluster.create_vm(bug);
         finish(cluster)
     })
 }

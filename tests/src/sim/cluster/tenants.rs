@@ -10,6 +10,7 @@ use unibody_dataplane::ids::{CHUNK, DiskUuid, Version};
 use unibody_state::{Command, Disk, Named, SnapshotCommand, Volume, planner};
 
 use super::Cluster;
+use super::moves::{Memory, Part};
 use crate::checker::Checker;
 use crate::sim::common::op::Op;
 use crate::sim::common::run::{Checked, note};
@@ -42,6 +43,8 @@ pub(super) struct Seat {
     /// Counts guests.
     pub(super) guest_life: u64,
     pub(super) ops: BTreeMap<u32, Op>,
+    pub(super) memory: Memory,
+    pub(super) part: Option<Part>,
 }
 
 impl Cluster {

@@ -27,12 +27,14 @@ impl Cluster {
             .owner
             .is_none_or(|id| self.owners[&id].detaching.is_some());
         if not_serving
+            || self.is_held(seat)
             || !self.sites[self.seats[seat].node].running()
             || self.seats[seat].ops.contains_key(&slot)
         {
             return Ok(());
         }
         self.load.left -= 1;
+        self.check_memory(seat)?;
         if let Some(id) = self.seats[seat].owner {
             self.load.resized(self.owners[&id].size);
         }
@@ -112,7 +114,7 @@ impl Cluster {
     /// Starts a guest.
     pub(super) fn guest_starts(&mut self, seat: usize) {
         let at = &mut self.seats[seat];
-        at.guest = true;
+        (at.guest, at.memory) = (true, Default::default());
         at.guest_life += 1;
         let life = at.guest_life;
         for slot in 0..self.profile.base.depth {
@@ -126,7 +128,7 @@ impl Cluster {
         self.clock += 1;
         let (now, tenant) = (self.clock, self.seats[seat].tenant);
         let at = &mut self.seats[seat];
-        at.guest = false;
+        (at.guest, at.part) = (false, None);
         at.guest_life += 1;
         for (_, op) in std::mem::take(&mut at.ops) {
             if let (Some(id), false) = (op.new_id(), op.answered) {

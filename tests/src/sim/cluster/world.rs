@@ -72,6 +72,7 @@ impl Cluster {
             old_mirrors: Vec::new(),
             tenants: Vec::new(),
             seats: Vec::new(),
+            moves: None,
             faulty: true,
             loss_pending: false,
             victim: None,
@@ -343,6 +344,7 @@ impl Cluster {
         for seat in self.seats_of(node) {
             self.operate_snapshots(seat)?;
         }
+        self.follow_moves(node)?;
         self.reconcile(node)
     }
 }
