@@ -7,6 +7,7 @@
 //!   while one is deleted; `--only backup`: backups, beside restic
 //! * `--only pause`: how long a snapshot holds the disks of a VM
 //! * `--only clones`: 100 and 1,000 clones of a VM in a cluster of three
+//! * `--only moves`: a move, beside QEMU's own; `--only upgrade`: the pause of `cluster upgrade`; `--only witness`: its memory
 //!
 //! `--volumes N` sets their number (default 10,000). `--quick` takes small sizes, to show that the benchmark works; so
 //! each part is also a test. The environment variable `UNIBODY` can name another program than the release build.
@@ -15,10 +16,13 @@ mod alone;
 mod clones;
 mod cluster;
 mod guest;
+mod moves;
 mod node;
 mod pause;
 mod restart;
 mod snapshots;
+mod upgrade;
+mod witness;
 
 use node::Bench;
 use unibody_harness::Place;
@@ -50,6 +54,9 @@ fn main() {
         ("sweep", snapshots::sweep),
         ("backup", snapshots::backup),
         ("clones", clones::measure),
+        ("moves", moves::measure),
+        ("upgrade", upgrade::measure),
+        ("witness", witness::measure),
     ] {
         if has("--list") && !has("--ignored") {
             println!("{name}: test");
