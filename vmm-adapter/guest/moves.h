@@ -87,10 +87,10 @@ static void __attribute__((noreturn)) call(const char *text)
 
 /* Each round reads the block that was written longest ago, and writes it anew. So after a move it reads what it wrote before.
    Reads go to pages that only the device writes, and are checked once more before the next read there.
-   A round also checks and changes one word in some pages of the memory from 16 to 48 MiB. */
+   A round also checks and changes one word in some pages of the memory from 16 to 20 MiB. More would not move over 1 Gbit/s. */
 static void __attribute__((noreturn)) roam(u32 seed, u32 stride, u32 has_nic)
 {
-    enum { FIRST_PAGE = 4096, PAGES = 8192, PAGES_PER_ROUND = 32, READ_PAGES = 256, MARK_SECTOR = 8 };
+    enum { FIRST_PAGE = 4096, PAGES = 1024, PAGES_PER_ROUND = 4, READ_PAGES = 256, MARK_SECTOR = 8 };
     request(TYPE_IN, MARK_SECTOR);
     if (block[0] == seed) fail("it has booted again", 0);
     block[0] = seed;

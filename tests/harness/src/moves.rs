@@ -7,7 +7,7 @@ use std::process::Child;
 use std::time::Duration;
 
 use serde_json::Value;
-use unibody_vmm_adapter::{VmmKind, guest};
+use unibody_vmm_adapter::{Accel, VmmKind, guest};
 
 use crate::cluster::Cluster;
 use crate::wait::wait_within;
@@ -163,10 +163,20 @@ impl Cluster {
             page
         };
         let pages = (0..source.metadata().unwrap().len()).step_by(4096);
-        let different: Vec<_> = pages
-            .filter(|&at| page(&source, at) != page(&target, at))
-            .collect();
-        assert!(different.is_empty(), "the pages at {different:x?} differ");
+        let difference = |at: u64| {
+            let (ours, theirs) =
+                Some((page(&source, at), page(&target, at))).filter(|(ours, theirs)| ours != theirs)?;
+            let differs = |i: &usize| ours[*i] != theirs[*i];
+            Some(at + (0..4096).find(differs)? as u64..=at + (0..4096).rfind(differs)? as u64)
+        };
+        let different: Vec<_> = pages.filter_map(difference).collect();
+        // KVM rewrites the guest's wall clock when it loads a processor. Linux has these 12 bytes at the start of a large page.
+        let has_kvm = self.runtime(to).running(name).unwrap().unwrap().accel == Accel::Kvm;
+        let is_clock = matches!(&different[..], [bytes] if has_kvm && bytes.end() % (2 << 20) < 12);
+        assert!(
+            different.is_empty() || is_clock,
+            "the bytes at {different:x?} differ"
+        );
         drop(point);
         assert!(moving.wait().unwrap().success(), "{}", self.run(to, &["events"]));
         assert!(self.vmm(from, name).is_none());

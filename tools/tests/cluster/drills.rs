@@ -335,7 +335,7 @@ fn a_guest_whose_memory_changes_in_a_move_fails_the_drill() {
     let vmm = cluster.vmm(2, &cluster.runtime(2).names().unwrap()[0]).unwrap();
     // The guest may be between the check and the change of one page.
     unibody_harness::moves::guest_memory(vmm.pid)
-        .write_all_at(&[1; 8192], 32 << 20)
+        .write_all_at(&[1; 8192], 17 << 20)
         .unwrap();
     drop(point);
     let (status, certificate) = drill.join().unwrap();

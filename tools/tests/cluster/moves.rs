@@ -13,14 +13,14 @@ use crate::guest::cache;
 /// Accepts one connection, and then reads and writes without a cache. It sends only when it is asked, so the bridges learn
 /// its new place only from the VMM's announcement.
 const MOVER: &str = r#"nc -l -p 7 -e cat &
-while dd if=/dev/vda of=/dev/null bs=1M count=64 iflag=direct 2>/dev/null; do :; done &
+while dd if=/dev/vda of=/dev/null bs=1M count=$MIB iflag=direct 2>/dev/null; do $REST; done &
 while dd if=/dev/urandom of=/tmp/a bs=64k count=4 2>/dev/null && at=$((n * 4 % 1024)) &&
     dd if=/tmp/a of=/dev/vda bs=64k seek=$at oflag=direct 2>/dev/null &&
     dd if=/dev/vda bs=64k skip=$at count=4 iflag=direct 2>/dev/null | cmp - /tmp/a
-do n=$((n + 1)); printf 'UNIBODY-GUEST OK round %x\n' $n; done"#;
+do n=$((n + 1)); printf 'UNIBODY-GUEST OK round %x\n' $n; $REST; done"#;
 /// Sends numbers over that connection, and checks what comes back.
 const TALKER: &str = r#"until ping -c 1 192.0.2.1; do :; done; sleep 2
-while usleep 100000; do n=$((n + 1)); echo "this is number $n"; done | nc 192.0.2.1 7 |
+while usleep 100000; do $REST; n=$((n + 1)); echo "this is number $n"; done | nc 192.0.2.1 7 |
 while read line && n=$((n + 1)) && [ "$line" = "this is number $n" ]; do printf 'UNIBODY-GUEST OK round %x\n' $n; done"#;
 
 const CMDLINE: &str = "console=ttyS0 quiet loglevel=0 mitigations=off no_timer_check cryptomgr.notests";
@@ -57,8 +57,14 @@ pub(crate) fn move_around(vmm: VmmKind, kernel: &Path, initramfs: &Path) {
     let mut plan = Plan::on(net);
     plan.flags.extend(["--faults", "--memory=2G"].map(String::from));
     let cluster = plan.start(3, 3);
-    start(&cluster, "mover", 1, &boot, MOVER);
-    start(&cluster, "talker", 3, &boot, TALKER);
+    // Cloud Hypervisor does not slow a guest down, and the emulated machine copies a few MB a second.
+    let pace = if vmm == VmmKind::Qemu {
+        "MIB=64 REST=:"
+    } else {
+        "MIB=1 REST='sleep 1'"
+    };
+    start(&cluster, "mover", 1, &boot, &format!("{pace}\n{MOVER}"));
+    start(&cluster, "talker", 3, &boot, &format!("{pace}\n{TALKER}"));
     let boots = || ["mover", "talker"].map(|name| cluster.boots_after_work(name));
     assert_eq!(boots(), [1, 1]);
     let moves = std::env::var("UNIBODY_MOVES").map_or(3, |text| text.parse().unwrap());
