@@ -125,7 +125,8 @@ pub(crate) fn spawn_detached(command: &mut Command, log: &File, state: File) -> 
         .stdout(log.try_clone()?)
         .stderr(log.try_clone()?);
     // SAFETY: the closure runs in the child between fork and exec, where only async-signal-safe calls are allowed and no lock
-    // or allocation of another thread may be relied on. The closure makes the system calls setsid, open, read, write and close.
+    // or allocation of another thread may be relied on. The closure makes the system calls setsid, open, read, write, close
+    // and close_range, which only sets flags.
     // The path is a constant that ends in a zero, and the buffer is on the stack. Error numbers become io::Errors, which does
     // not allocate. The closure captures only an open file.
     unsafe {
@@ -135,6 +136,13 @@ pub(crate) fn spawn_detached(command: &mut Command, log: &File, state: File) -> 
             let mut text = [0; STAT_BYTES_MAX];
             let length = rustix::io::read(&stat, &mut text)?;
             rustix::io::write(&state, &text[..length])?;
+            // Another thread may just have received the memory of another guest.
+            libc::syscall(
+                libc::SYS_close_range,
+                3,
+                libc::c_uint::MAX,
+                libc::CLOSE_RANGE_CLOEXEC,
+            );
             Ok(())
         });
     }
@@ -172,6 +180,25 @@ mod tests {
         assert!(process.wait(Duration::from_secs(10).into()));
         assert_eq!(Process::from_pid(child.id()), Some(process));
         child.wait().unwrap();
+    }
+
+    #[test]
+    fn a_detached_process_inherits_no_descriptor() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = |name| File::create(dir.path().join(name)).unwrap();
+        let _inheritable = rustix::io::dup(file("secret")).unwrap();
+        let process = spawn_detached(
+            Command::new("ls").args(["-l", "/proc/self/fd/"]),
+            &file("log"),
+            file("state"),
+        )
+        .unwrap();
+        assert!(process.wait(Duration::from_secs(60).into()));
+        let listing = std::fs::read_to_string(dir.path().join("log")).unwrap();
+        assert!(
+            listing.contains("/log") && !listing.contains("secret"),
+            "{listing}"
+        );
     }
 
     #[test]

@@ -13,6 +13,24 @@ fn reads_on(cluster: &Cluster, name: &str) {
     cluster.wait(1, "the load goes on", |status| reads(status) > before + 100);
 }
 
+/// Checks that neither a child of a node nor its next program would inherit the memory or an eventfd of a guest.
+fn assert_keeps_descriptors(pid: u32) {
+    let mut checked = 0;
+    for fd in fs::read_dir(format!("/proc/{pid}/fd")).unwrap().flatten() {
+        let what = fs::read_link(fd.path()).unwrap_or_default().display().to_string();
+        let info = fs::read_to_string(format!("/proc/{pid}/fdinfo/{}", fd.file_name().display()))
+            .unwrap_or_default();
+        let flags = info
+            .lines()
+            .find_map(|line| u32::from_str_radix(line.strip_prefix("flags:")?.trim(), 8).ok());
+        if let Some(flags) = flags.filter(|_| what.contains("memfd") || what.contains("eventfd")) {
+            assert_ne!(flags & rustix::fs::OFlags::CLOEXEC.bits(), 0, "{what}");
+            checked += 1;
+        }
+    }
+    assert!(checked > 0);
+}
+
 fn upgrade_under_load(nodes: usize) {
     let mut plan = Plan::with(&["--memory", "256M", "--faults"]);
     let installed = plan.place.path("unibody");
@@ -40,6 +58,7 @@ fn upgrade_under_load(nodes: usize) {
     let flags = "--rw randrw --iodepth 8 --queues 2 --rate 500 --runtime 3600 --verify --seed 1".split(' ');
     let mut load = Owned::new(program().args(["bench", &socket]).args(flags).spawn().unwrap());
     reads_on(&cluster, "v");
+    assert_keeps_descriptors(cluster.process(nodes).pid());
 
     let upgrade = || {
         cluster.json(1, &["cluster", "upgrade", "--pause-max", "100000"])["pauses_ms"]

@@ -166,7 +166,7 @@ impl Session {
     /// Maps `region`, and returns a copy of `table` that includes it.
     fn map(&mut self, table: &MemoryTable, region: MemoryFile, file: File) -> Result<MemoryTable> {
         let mapping = Mapping::new(&file, region.offset, region.len, table.mapped_bytes());
-        self.memory_files.push((region, file));
+        self.memory_files.push((region, kept(file)));
         if mapping.as_ref().is_ok_and(Mapping::on_disk) {
             self.device.report(
                 "its guest's memory is a file on a disk: when a page of it has to be read, other volumes may wait, too. \
@@ -183,7 +183,7 @@ impl Session {
             Some(file) if !is_eventfd(file.as_fd()) => {
                 Err(self.refuse("kick, call and error must be eventfds"))
             }
-            fd => Ok(fd.map(OwnedFd::from)),
+            fd => Ok(fd.map(kept).map(OwnedFd::from)),
         }
     }
 
@@ -484,7 +484,7 @@ impl VhostUserBackendReqHandlerMut for Session {
         }
         self.begun = true;
         self.log = Some(Arc::new(region));
-        self.log_file = Some((given.into(), file));
+        self.log_file = Some((given.into(), kept(file)));
         Ok(())
     }
 
@@ -540,6 +540,13 @@ impl VhostUserBackendReqHandlerMut for Session {
         }
         Ok(())
     }
+}
+
+/// A descriptor of the front end that the session keeps. The vhost crate receives it so that child processes would inherit it.
+fn kept(file: File) -> File {
+    // This fails only for a descriptor that is not open.
+    rustix::io::fcntl_setfd(&file, rustix::io::FdFlags::CLOEXEC).ok();
+    file
 }
 
 /// New shared memory. With `sealed` its size cannot be changed, so that the front end cannot truncate it.
