@@ -100,10 +100,9 @@ fn added_disks_and_the_uuid_are_the_same_after_a_start_and_a_clone_is_another_ma
     run(&cluster, "vm reboot web --timeout 0");
     assert_eq!(disks(&cluster, "web"), plugged);
     assert_eq!(ask_qemu(&cluster, "web", "query-uuid")["UUID"], uuid);
-    assert_eq!(
-        ask_qemu(&cluster, "web", "query-memory-size-summary")["base-memory"],
-        96 << 20
-    );
+    // In whole MiB: an emulated guest gets 64 KiB more from a QEMU before 9.0.
+    let memory = ask_qemu(&cluster, "web", "query-memory-size-summary");
+    assert_eq!(memory["base-memory"].as_u64().unwrap() >> 20, 96);
     assert_eq!(
         ask_qemu(&cluster, "web", "query-cpus-fast")
             .as_array()
