@@ -28,7 +28,7 @@ static u32 open_nic(void)
     u32 device = find_device(NET, 0, 0);
     if (!device) return 0;
     open_device(device, MAC_FEATURE, &receiving, &sending);
-    for (u32 i = 0; i < 6; i++) own_mac[i] = config[i];
+    for (u32 i = 0; i < 6; i++) own_mac[i] = get(&config, i, 1);
     for (u16 i = 0; i < QUEUE_SIZE; i++) {
         receiving.table[i] = (struct descriptor){ (u32)inbox[i], FRAME_MAX, 2, 0 };
         offer(&receiving, i);
@@ -36,10 +36,10 @@ static u32 open_nic(void)
     return 1;
 }
 
-/* The frame is dropped while the last one is not sent. */
+/* The frame is dropped while the last one is not sent. A move may lose a notification through the window. */
 static void send_to(const u8 *mac)
 {
-    if (used_index(&sending) != sending.available[1]) return;
+    if (used_index(&sending) != sending.available[1]) return notify(&sending);
     u8 *frame = outbox + NET_HEADER;
     copy(frame, mac, 6);
     copy(frame + 6, own_mac, 6);

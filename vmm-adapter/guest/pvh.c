@@ -121,25 +121,6 @@ static u32 find_device(u32 kind, u32 bus, u32 depth)
     return 0;
 }
 
-/* ---- addresses above 4 GiB, which this 32-bit guest can reach only with paging ---- */
-
-static u64 directory[2][512] __attribute__((aligned(4096)));
-static u64 directories[4] __attribute__((aligned(32)));
-
-/* Maps one such page of 2 MiB at the end of the first GiB. The rest of that and the last GiB stay as they are. */
-static u8 *map_high(u64 address)
-{
-    for (u32 i = 0; i < 512; i++) {
-        directory[0][i] = i < 511 ? i << 21 | 0x83 : (address & ~0x1fffffull) | 0x93;
-        directory[1][i] = 0xc0000000u | i << 21 | 0x93;
-    }
-    directories[0] = (u32)directory[0] | 1;
-    directories[3] = (u32)directory[1] | 1;
-    __asm__ volatile("mov %%cr4, %%eax; or $0x20, %%eax; mov %%eax, %%cr4; mov %0, %%cr3;"
-                     "mov %%cr0, %%eax; or $0x80000000, %%eax; mov %%eax, %%cr0" : : "r"(directories) : "eax", "memory");
-    return (u8 *)(511 << 21 | ((u32)address & 0x1fffff));
-}
-
 /* ---- virtio ---- */
 
 enum { QUEUE_SIZE = 8, BLOCK = 4096, BLOCKS = 4, TYPE_IN = 0, TYPE_OUT = 1, TYPE_FLUSH = 4 };
@@ -147,11 +128,14 @@ enum { ACKNOWLEDGE = 1, DRIVER = 2, DRIVER_OK = 4, FEATURES_OK = 8, FLUSH_FEATUR
 
 struct descriptor { u64 address; u32 length; u16 flags; u16 next; };
 
+/* Registers at an address. For a BAR above 4 GiB they are at an offset in it, behind a window in the configuration space. */
+struct registers { u32 at, window, bar; };
+
 struct queue {
     struct descriptor table[QUEUE_SIZE] __attribute__((aligned(4096)));
     volatile u16 available[3 + QUEUE_SIZE] __attribute__((aligned(4096)));          /* flags, index, ring, event */
     volatile u32 used[1 + 2 * QUEUE_SIZE + 1] __attribute__((aligned(4096)));       /* flags and index, ring, event */
-    volatile u16 *notify;
+    struct registers notify;
     u16 number;
 };
 
@@ -160,77 +144,103 @@ static u32 block[BLOCK / 4] __attribute__((aligned(4096)));
 static struct { u32 type; u32 reserved; u64 sector; } head __attribute__((aligned(64)));
 static volatile u8 status __attribute__((aligned(64)));
 /* The registers of the device that was opened last. */
-static volatile u8 *common, *config;
+static struct registers common, config;
 
-#define COMMON8(offset) (*(volatile u8 *)(common + (offset)))
-#define COMMON16(offset) (*(volatile u16 *)(common + (offset)))
-#define COMMON32(offset) (*(volatile u32 *)(common + (offset)))
-
-static u8 *bar(u32 device, u32 index)
+static void aim(const struct registers *registers, u32 offset, u32 bytes)
 {
-    u32 low = pci_read(device, 0x10 + index * 4);
+    pci_write(registers->window + 4, 0, registers->bar);
+    pci_write(registers->window + 8, 0, registers->at + offset);
+    pci_write(registers->window + 12, 0, bytes);
+}
+
+static u32 get(const struct registers *registers, u32 offset, u32 bytes)
+{
+    u32 at = registers->at + offset;
+    if (!registers->window) return bytes == 1 ? *(volatile u8 *)at : bytes == 2 ? *(volatile u16 *)at : *(volatile u32 *)at;
+    aim(registers, offset, bytes);
+    return pci_read(registers->window + 16, 0) & ~0u >> (32 - 8 * bytes);
+}
+
+static void set(const struct registers *registers, u32 offset, u32 bytes, u32 value)
+{
+    u32 at = registers->at + offset;
+    if (registers->window) {
+        aim(registers, offset, bytes);
+        pci_write(registers->window + 16, 0, value);
+    } else if (bytes == 1) *(volatile u8 *)at = value;
+    else if (bytes == 2) *(volatile u16 *)at = value;
+    else *(volatile u32 *)at = value;
+}
+
+enum { CAP_COMMON = 1, CAP_NOTIFY = 2, CAP_CONFIG = 4, CAP_WINDOW = 5 };
+
+static u32 capability(u32 device, u32 kind)
+{
+    u32 bound = 32;
+    for (u32 at = pci_read8(device, 0x34); at && bound; at = pci_read8(device, at + 1), bound--) {
+        if (pci_read8(device, at) == 9 && pci_read8(device, at + 3) == kind) return at;
+    }
+    fail("no modern virtio interface", kind);
+}
+
+static struct registers find_registers(u32 device, u32 kind)
+{
+    u32 at = capability(device, kind), bar = pci_read8(device, at + 4), offset = pci_read(device, at + 8);
+    u32 low = pci_read(device, 0x10 + bar * 4);
     if (low & 1) fail("the device has no memory registers", low);
-    u32 high = (low & 6) == 4 ? pci_read(device, 0x14 + index * 4) : 0;
-    if (high) return map_high((u64)high << 32 | (low & ~15u));
-    if (!(low & ~15u)) fail("registers have no address", index);
-    return (u8 *)(low & ~15u);
+    if ((low & 6) == 4 && pci_read(device, 0x14 + bar * 4)) return (struct registers){ offset, device | capability(device, CAP_WINDOW), bar };
+    if (!(low & ~15u)) fail("registers have no address", bar);
+    return (struct registers){ (low & ~15u) + offset, 0, bar };
 }
 
 /* Starts a device with one feature, and with one or two queues. */
 static void open_device(u32 device, u32 feature, struct queue *first, struct queue *second)
 {
-    u32 multiplier = 0;
-    u8 *notify_base = 0;
     pci_write(device, 4, pci_read(device, 4) | 6); /* memory and bus master */
-    u32 bound = 32;
-    for (u32 at = pci_read8(device, 0x34); at && bound; at = pci_read8(device, at + 1), bound--) {
-        if (pci_read8(device, at) != 9) continue;
-        u8 kind = pci_read8(device, at + 3);
-        if (kind != 1 && kind != 2 && kind != 4) continue;
-        u8 *registers = bar(device, pci_read8(device, at + 4)) + pci_read(device, at + 8);
-        if (kind == 1) common = registers;
-        if (kind == 4) config = registers;
-        if (kind == 2) {
-            notify_base = registers;
-            multiplier = pci_read(device, at + 16);
-        }
-    }
-    if (!common || !notify_base || !config) fail("no modern virtio interface", 0);
-    COMMON8(20) = 0;
-    for (u32 spin = 0; COMMON8(20); spin++) if (spin > 100000) fail("reset", COMMON8(20));
-    COMMON8(20) = ACKNOWLEDGE;
-    COMMON8(20) = ACKNOWLEDGE | DRIVER;
-    COMMON32(0) = 0;
-    u32 offered = COMMON32(4);
-    COMMON32(0) = 1;
-    if (!(COMMON32(4) & 1)) fail("not a virtio 1 device", COMMON32(4));
+    common = find_registers(device, CAP_COMMON);
+    config = find_registers(device, CAP_CONFIG);
+    set(&common, 20, 1, 0);
+    for (u32 spin = 0; get(&common, 20, 1); spin++) if (spin > 100000) fail("reset", get(&common, 20, 1));
+    set(&common, 20, 1, ACKNOWLEDGE);
+    set(&common, 20, 1, ACKNOWLEDGE | DRIVER);
+    set(&common, 0, 4, 0);
+    u32 offered = get(&common, 4, 4);
+    set(&common, 0, 4, 1);
+    if (!(get(&common, 4, 4) & 1)) fail("not a virtio 1 device", get(&common, 4, 4));
     if (!(offered & feature)) fail("the device lacks the feature", feature);
-    COMMON32(8) = 0;
-    COMMON32(12) = feature;
-    COMMON32(8) = 1;
-    COMMON32(12) = 1;
-    COMMON8(20) = ACKNOWLEDGE | DRIVER | FEATURES_OK;
-    if (!(COMMON8(20) & FEATURES_OK)) fail("features", COMMON8(20));
+    set(&common, 8, 4, 0);
+    set(&common, 12, 4, feature);
+    set(&common, 8, 4, 1);
+    set(&common, 12, 4, 1);
+    set(&common, 20, 1, ACKNOWLEDGE | DRIVER | FEATURES_OK);
+    if (!(get(&common, 20, 1) & FEATURES_OK)) fail("features", get(&common, 20, 1));
     for (u16 number = 0; number < (second ? 2 : 1); number++) {
         struct queue *queue = number ? second : first;
-        COMMON16(22) = queue->number = number;
-        if (COMMON16(24) < QUEUE_SIZE) fail("queue size", COMMON16(24));
-        COMMON16(24) = QUEUE_SIZE;
-        queue->notify = (u16 *)(notify_base + COMMON16(30) * multiplier);
+        queue->number = number;
+        set(&common, 22, 2, number);
+        if (get(&common, 24, 2) < QUEUE_SIZE) fail("queue size", get(&common, 24, 2));
+        set(&common, 24, 2, QUEUE_SIZE);
+        queue->notify = find_registers(device, CAP_NOTIFY);
+        queue->notify.at += get(&common, 30, 2) * pci_read(device, capability(device, CAP_NOTIFY) + 16);
         u32 places[3] = { (u32)queue->table, (u32)queue->available, (u32)queue->used };
         for (u32 i = 0; i < 3; i++) {
-            COMMON32(32 + i * 8) = places[i];
-            COMMON32(36 + i * 8) = 0;
+            set(&common, 32 + i * 8, 4, places[i]);
+            set(&common, 36 + i * 8, 4, 0);
         }
         queue->available[0] = 1; /* no interrupts */
-        COMMON16(28) = 1;
+        set(&common, 28, 2, 1);
     }
-    COMMON8(20) = ACKNOWLEDGE | DRIVER | FEATURES_OK | DRIVER_OK;
+    set(&common, 20, 1, ACKNOWLEDGE | DRIVER | FEATURES_OK | DRIVER_OK);
 }
 
 static u16 used_index(const struct queue *queue)
 {
     return queue->used[0] >> 16;
+}
+
+static void notify(const struct queue *queue)
+{
+    set(&queue->notify, 0, 2, queue->number);
 }
 
 /* Gives the device the chain that begins with this descriptor. */
@@ -241,7 +251,7 @@ static void offer(struct queue *queue, u16 first)
     barrier();
     queue->available[1] = index + 1;
     barrier();
-    *queue->notify = queue->number;
+    notify(queue);
 }
 
 static void request_with(u32 type, u32 sector, u32 *buffer)
@@ -257,7 +267,7 @@ static void request_with(u32 type, u32 sector, u32 *buffer)
     for (u32 spin = 1; used_index(&disk) != disk.available[1]; spin++) {
         /* The data plane may be restarting, so the guest has to wait for about half a minute. Reading the device's status exits
            to the host, which lets the host work, and is slow enough that counting takes that long even on a fast host. */
-        if (!(spin & 127)) (void)COMMON8(20);
+        if (!(spin & 127)) (void)get(&common, 20, 1);
         if (!spin) fail("no answer to request", type);
     }
     barrier();
@@ -345,7 +355,11 @@ static const char *after(const char *text, const char *prefix)
 
 /* ---- releasing PCI devices that Cloud Hypervisor wants to remove ----
    One register has a bit for each wanted device, and the guest writes the bits of released devices to the next register. The
-   registers are near the end of the physical address space. Their address is in the ACPI tables, in the region PCST. */
+   registers are near the end of the physical address space, which this 32-bit guest can reach only with paging. Their address is
+   in the ACPI tables, in the region PCST. */
+
+static u64 directory[512] __attribute__((aligned(4096)));
+static u64 directories[4] __attribute__((aligned(32)));
 
 static void __attribute__((noreturn)) release_devices(const char *tables)
 {
@@ -355,7 +369,15 @@ static void __attribute__((noreturn)) release_devices(const char *tables)
         if (n > 0x10000) fail("no registers to give devices back", n);
         at = after(tables + n, "PCST");
     }
-    volatile u32 *registers = (volatile u32 *)map_high(*(const u64 *)(at + 2));
+    u64 address = *(const u64 *)(at + 2);
+    /* Pages of 2 MiB: the first now leads to the registers, because its old content is no longer needed. The second, with this
+       code, stays as it is. */
+    directory[0] = (address & ~0x1fffffull) | 0x93;
+    directory[1] = 0x200000 | 0x83;
+    directories[0] = (u32)directory | 1;
+    __asm__ volatile("mov %%cr4, %%eax; or $0x20, %%eax; mov %%eax, %%cr4; mov %0, %%cr3;"
+                     "mov %%cr0, %%eax; or $0x80000000, %%eax; mov %%eax, %%cr0" : : "r"(directories) : "eax", "memory");
+    volatile u32 *registers = (volatile u32 *)((u32)address & 0x1fffff);
     for (;;) {
         u32 wanted = registers[1];
         if (wanted) registers[2] = wanted;
@@ -384,8 +406,8 @@ void guest_main(const u32 *info)
     if (!device) fail("no virtio-blk device", 0);
     /* Without FLUSH this guest could not check durability. */
     open_device(device, FLUSH_FEATURE, &disk, 0);
-    u32 sectors = *(volatile u32 *)config;
-    if (*(volatile u32 *)(config + 4)) sectors = 0xfffff000u;
+    u32 sectors = get(&config, 0, 4);
+    if (get(&config, 4, 4)) sectors = 0xfffff000u;
     /* Spread over the disk, so that different stripes and chunks are touched. */
     u32 stride = sectors / BLOCKS & ~7u;
     if (!stride) fail("the disk is too small", sectors);
