@@ -216,6 +216,7 @@ fn main() {
             config: 1,
             chunks: lists.collect(),
             history: Default::default(),
+            code: Default::default(),
         };
         let mut config = Owner::run(config, disks, 1, "new");
         config.generation = Generation(2);

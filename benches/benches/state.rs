@@ -24,7 +24,7 @@ fn apply(state: &mut State, command: &Command) {
 
 fn create(state: &State, name: String, chunks: u32) -> Command {
     let near = Some(NodeId(1));
-    let placed = plan_chunks_near(state, chunks, 2, near, &BTreeSet::new());
+    let placed = plan_chunks_near(state, chunks, 2, None, near, &BTreeSet::new());
     Command::CreateVolume {
         name,
         size: u64::from(chunks) * CHUNK,

@@ -1,6 +1,7 @@
 //! Changes the number of copies of volumes, for a node by itself and for a cluster.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use unibody_client::replicas::Copies;
 use unibody_dataplane::ids::VolumeId;
@@ -9,16 +10,21 @@ use unibody_state::{Command, Disk, FORMAT_WITH_VERIFICATION, MIRROR_MAX, Refused
 
 use crate::snapshots::{Failed, Site};
 
+/// The volumes of the VM with this name, or the volume.
+pub(crate) fn volumes_of(state: &State, name: &str, is_vm: bool) -> Result<Vec<String>, Refused> {
+    match is_vm {
+        true => {
+            (state.vms.get(name).map(|vm| vm.spec.volumes.clone())).ok_or_else(|| Refused::NoVm(name.into()))
+        }
+        false => Ok(vec![name.to_owned()]),
+    }
+}
+
 /// The volumes that have to change. A clone needs its bases, and a VM the images that it reads. Others may need them too, so
 /// these never lose a copy.
 fn affected(state: &State, name: &str, new: &Copies) -> Result<Vec<String>, Refused> {
-    let names = match new.vm {
-        true => (state.vms.get(name).map(|vm| vm.spec.volumes.clone()))
-            .ok_or_else(|| Refused::NoVm(name.into()))?,
-        false => vec![name.to_owned()],
-    };
     let mut affected = Vec::new();
-    for name in names {
+    for name in volumes_of(state, name, new.vm)? {
         let mut next = Some((name, false));
         while let Some((name, is_base)) = next {
             let volume = state
@@ -74,42 +80,74 @@ pub(crate) fn set(site: &dyn Site, name: &str, new: &Copies) -> Result<Vec<Strin
     if !(1..=MIRROR_MAX).contains(&new.mirror) {
         return Err(Refused::Mirror(new.mirror).into());
     }
-    let (names, fills) = (affected(&state, name, new)?, site.fills(&state));
-    let fills: BTreeMap<Disk, u64> = fills.into_iter().collect();
-    // All are planned before the first is changed, so that a refusal changes nothing.
-    let (mut after, mut commands) = (State::clone(&state), Vec::new());
-    for name in &names {
-        let volume = &after.volumes[name];
-        check_fewer(&after, name, new.mirror)?;
-        let chunks = plan(&after, volume, new.mirror, &fills);
-        let command = Command::SetMirror {
-            name: name.clone(),
-            mirror: new.mirror,
-            chunks: chunks.map_err(|error| Failed::Other(format!("volume {name}: {error}")))?,
-        };
-        let command = command.of(VolumeId(volume.id));
-        after.apply(&command)?;
-        commands.push(command);
-    }
-    let replicas = |state: &State, disk| {
-        state
-            .volumes
-            .counts()
-            .disks
-            .get(disk)
-            .map_or(0, |load| load.replicas)
-    };
-    for (disk, record) in &after.disks {
-        if replicas(&after, disk) > replicas(&state, disk).max(record.replicas_max()) {
-            return Err(Failed::Other(format!(
-                "disk {disk} would have more chunks than it can hold even if they stay empty: add disks"
-            )));
+    let mut changes = Changes::new(site, &state);
+    changes.set_copies(name, new)?;
+    changes.commit(site, &state)
+}
+
+/// Changes of volumes. All are planned before the first is committed, so that a refusal changes nothing.
+pub(crate) struct Changes {
+    after: State,
+    fills: BTreeMap<Disk, u64>,
+    commands: Vec<Command>,
+    names: Vec<String>,
+}
+
+impl Changes {
+    pub(crate) fn new(site: &dyn Site, state: &Arc<State>) -> Self {
+        Changes {
+            after: State::clone(state),
+            fills: site.fills(state).into_iter().collect(),
+            commands: Vec::new(),
+            names: Vec::new(),
         }
     }
-    commands
-        .into_iter()
-        .try_for_each(|command| site.commit(command))?;
-    Ok(names)
+
+    pub(crate) fn add(&mut self, name: &String, command: Command) -> Result<(), Refused> {
+        self.after.apply(&command)?;
+        self.commands.push(command);
+        self.names
+            .extend((!self.names.contains(name)).then(|| name.clone()));
+        Ok(())
+    }
+
+    pub(crate) fn set_copies(&mut self, name: &str, new: &Copies) -> Result<(), Failed> {
+        for name in affected(&self.after, name, new)? {
+            let volume = &self.after.volumes[&name];
+            check_fewer(&self.after, &name, new.mirror)?;
+            let chunks = plan(&self.after, volume, new.mirror, &self.fills);
+            let command = Command::SetMirror {
+                name: name.clone(),
+                mirror: new.mirror,
+                chunks: chunks.map_err(|error| Failed::Other(format!("volume {name}: {error}")))?,
+            };
+            self.add(&name, command.of(VolumeId(volume.id)))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the volumes that have changed.
+    pub(crate) fn commit(self, site: &dyn Site, before: &State) -> Result<Vec<String>, Failed> {
+        let entries = |state: &State, disk| {
+            state
+                .volumes
+                .counts()
+                .disks
+                .get(disk)
+                .map_or(0, |load| load.entries())
+        };
+        for (disk, record) in &self.after.disks {
+            if entries(&self.after, disk) > entries(before, disk).max(record.replicas_max()) {
+                return Err(Failed::Other(format!(
+                    "disk {disk} would have more chunks than it can hold even if they stay empty: add disks"
+                )));
+            }
+        }
+        self.commands
+            .into_iter()
+            .try_for_each(|command| site.commit(command))?;
+        Ok(self.names)
+    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! * `state_store`, `raft`: where the state is kept, for a node by itself and for a cluster
 //! * `alone`: the flags and the control socket of a node by itself
 //! * `cluster`: a node of a cluster, and the leader; `api`: its HTTP API; `network`: the taps, bridges and fencing of its VMs
-//! * `snapshots`, `backups`, `verify`, `copies`: requests and background work that both kinds of node have
+//! * `snapshots`, `backups`, `verify`, `copies`, `layout`: requests and background work that both kinds of node have
 //! * `address`: addresses as people write them; `durable`, `envelope`: files; `stream`: opens a stream at a node
 
 pub mod address;
@@ -19,6 +19,7 @@ mod durable;
 mod envelope;
 mod error;
 pub mod health;
+mod layout;
 mod network;
 pub mod raft;
 mod random;

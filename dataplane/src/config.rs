@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use crate::code::Scheme;
+use crate::columns::{Columns, HomeState};
 use crate::geometry::Geometry;
 use crate::history::{Epochs, History};
 use crate::ids::{BootId, DiskUuid, Generation, LayerId, PowerId, VolumeId};
@@ -61,6 +63,19 @@ pub struct VolumeConfig {
     pub chunks: Placement<Slot>,
     /// Its snapshots and branches.
     pub history: Arc<History>,
+    /// Its coded layer.
+    pub code: Code,
+}
+
+/// The coded layer of a volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Code {
+    /// The scheme that all bands should have. Bands with another one are lifted.
+    pub scheme: Option<Scheme>,
+    /// A region is cold once it was not written for so long.
+    pub cold_ms: u64,
+    /// The homes of each column.
+    pub columns: Columns,
 }
 
 /// A volume that a clone reads the blocks from that it never wrote. It is striped as the clone is.
@@ -74,6 +89,10 @@ pub struct Base {
     pub epochs: Epochs,
     /// The number of chunks that the volume had at that version.
     pub shown: u32,
+    /// Its configuration number.
+    pub config: u32,
+    /// The homes of each column.
+    pub columns: Columns,
     /// The replicas of each chunk.
     pub chunks: Placement<Slot>,
 }
@@ -125,6 +144,11 @@ pub enum Change {
         /// The value of [`History::unswept`] when the sweep began.
         number: u32,
     },
+    /// New states of columns. `Whole` and `Refused` are for the home that was being built, `Unbuilt` for a whole one that is gone
+    /// from its disk.
+    Columns(Vec<(u32, HomeState)>),
+    /// The mirror durably hides all stripes of these bands, so their columns can go.
+    Lifted(Vec<u32>),
 }
 
 /// How a proposal ended.

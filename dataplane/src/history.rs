@@ -98,6 +98,8 @@ pub struct History {
     pub latest: Version,
     /// The volume is a clone: blocks that it never wrote are read from its bases.
     pub has_base: bool,
+    /// The volume is coded, or was: blocks that its replicas lack may be in stripes.
+    pub is_coded: bool,
     /// Clones read this volume's replicas.
     pub has_clones: bool,
     /// The volume was deleted and is kept for its clones: only retained versions are shown.
@@ -109,9 +111,14 @@ pub struct History {
 }
 
 impl History {
-    /// Whether the volume never had a snapshot or a base.
+    /// Whether the volume never had a snapshot, a base or a code.
     pub fn is_plain(&self) -> bool {
-        self.latest == Version::ZERO && !self.has_base
+        self.latest == Version::ZERO && !self.has_beneath()
+    }
+
+    /// Whether absent blocks may have data beneath the replicas.
+    pub fn has_beneath(&self) -> bool {
+        self.has_base || self.is_coded
     }
 
     /// The branches that the view of a version passes, newest first.
@@ -144,7 +151,8 @@ impl History {
     pub fn floor(&self) -> Version {
         let frozen = self.retained.last().map_or(0, |version| version.0 + 1);
         let branch = self.branches.last().map_or(0, |branch| branch.first().0);
-        Version(frozen.max(branch).max(self.has_base.into()))
+        let covers = self.has_beneath() && !planted::on(Bug::WriteInEpochZero);
+        Version(frozen.max(branch).max(covers.into()))
     }
 
     /// Whether no view passes the branch.

@@ -6,6 +6,8 @@
 pub mod boot_time;
 pub mod buffers;
 pub mod checksum;
+pub mod code;
+pub mod columns;
 pub mod config;
 pub mod disk;
 pub mod frontend;
@@ -24,4 +26,5 @@ pub mod replica;
 mod shard;
 mod status;
 pub mod store;
+pub mod stripe;
 pub mod wire;

@@ -92,6 +92,25 @@ impl Payload {
         left
     }
 
+    /// Fills the first `len` bytes from a payload that lies in one piece.
+    ///
+    /// # Safety
+    /// As for [`Payload::pieces`], for both. They do not overlap, and no device uses these bytes.
+    pub unsafe fn copy_from(self, from: Payload, len: usize) {
+        // SAFETY: the caller's promise. `next` stays within the `len` bytes that `contiguous` has checked.
+        let missing = unsafe {
+            let mut next = from
+                .contiguous(len)
+                .expect("the source lies in one piece")
+                .as_ptr();
+            self.pieces(len, |ptr, n| {
+                ptr.copy_from_nonoverlapping(next, n);
+                next = next.add(n);
+            })
+        };
+        assert_eq!(missing, 0, "a read's memory is as long as the read");
+    }
+
     /// The address of the first `len` bytes if they lie in one piece.
     ///
     /// # Safety

@@ -8,6 +8,52 @@
 /// A protocol mistake, named by what it does wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Bug {
+    /// Coding: an extent leaves a stripe although the mirror does not hide it.
+    SinkWithoutLift,
+    /// Coding: a stripe is written before its records are durable.
+    SinkBeforeHold,
+    /// Coding: a stripe is written while a column has a successor.
+    SinkWhileBuilding,
+    /// Coding: a stripe takes records that different views show.
+    SinkAcrossViews,
+    /// Coding: all views show every stripe.
+    StripeAlwaysEpochZero,
+    /// Coding: records are shed before their stripe is durable.
+    ShedBeforeFlush,
+    /// Coding: records are shed whatever their stripe reads as.
+    ShedUnproved,
+    /// Coding: zeros are shed above an older record.
+    ShedNewerFirst,
+    /// Coding: a record that is shed loses its data first.
+    ZerosBeforeRecord,
+    /// Coding: a sweep removes zeros above a stripe.
+    ZerosSwept,
+    /// Coding: writes above stripes go to epoch zero.
+    WriteInEpochZero,
+    /// Coding: a zeroing makes no record above a stripe.
+    ZeroIgnoresStripe,
+    /// Coding: reads skip the replicas of a region that was written since it was shed.
+    WriteLeavesMask,
+    /// Coding: a stripe is decoded from records of different versions.
+    DecodeMixedVersions,
+    /// Coding: a read decodes an extent that takes no part in its stripe.
+    FilledIgnored,
+    /// Coding: a replica serves a clone that may not know the columns.
+    OldReaderServed,
+    /// Coding: the read of a clone goes on after its base has changed.
+    CloneGoesOn,
+    /// Coding: a sweep ends before the stripes that no view shows are gone.
+    SweptEarly,
+    /// Coding: a row in doubt is settled without a comparison.
+    SettleUnmended,
+    /// Coding: a column becomes whole before it is durable.
+    BuiltBeforeFlush,
+    /// Coding: columns are dropped before what was lifted is durable.
+    LiftedBeforeFlush,
+    /// Coding: a column goes when it gets a successor.
+    ColumnDroppedEarly,
+    /// Coding: a visit that fails leaves its replicas unequal.
+    ShedLeavesUnequal,
     /// Mirror: an operation goes on when a replica is lost, before its `MarkStale` is committed.
     AckBeforeCommit,
     /// Mirror: a write is acknowledged when the first replica has it.
@@ -257,6 +303,33 @@ impl Bug {
         Bug::OldCopyOpened,
         Bug::OldCopyCreeps,
     ];
+    /// The bugs in erasure coding.
+    pub const CODING: &'static [Bug] = &[
+        Bug::SinkWithoutLift,
+        Bug::SinkBeforeHold,
+        Bug::SinkWhileBuilding,
+        Bug::SinkAcrossViews,
+        Bug::StripeAlwaysEpochZero,
+        Bug::ShedBeforeFlush,
+        Bug::ShedUnproved,
+        Bug::ShedNewerFirst,
+        Bug::ZerosBeforeRecord,
+        Bug::ZerosSwept,
+        Bug::WriteInEpochZero,
+        Bug::ZeroIgnoresStripe,
+        Bug::WriteLeavesMask,
+        Bug::DecodeMixedVersions,
+        Bug::FilledIgnored,
+        Bug::OldReaderServed,
+        Bug::CloneGoesOn,
+        Bug::SweptEarly,
+        Bug::SettleUnmended,
+        Bug::BuiltBeforeFlush,
+        Bug::LiftedBeforeFlush,
+        Bug::ColumnDroppedEarly,
+        Bug::ShedLeavesUnequal,
+    ];
+
     /// The bugs in carried writes and the log.
     pub const FORMAT_3: &'static [Bug] = &[
         Bug::HomeBeforeFlush,

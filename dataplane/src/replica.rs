@@ -45,6 +45,8 @@ pub struct Header {
     pub generation: Generation,
     /// Every write up to this version is either acknowledged and flushed on all in-sync replicas, or known to be on
     /// none. The value does not advance while any region is unsettled.
+    ///
+    /// A seal and a read for a clone have the volume's configuration number here, see [`Request::Guard`].
     pub stable: Version,
 }
 
@@ -303,6 +305,18 @@ pub enum Request {
         /// Remove the mark instead, so that blocks without data read as zeros again.
         undo: bool,
     },
+    /// Name the regions that have records. No data is read. Answer: `Reply::Map`.
+    Map(ChunkRef),
+    /// Durably refuse the reads of clones that know a configuration below this one: they may not know the columns. A replica is
+    /// guarded before it sheds, and a column once it is built.
+    Guard {
+        /// The replica or column.
+        chunk: ChunkRef,
+        /// The configuration number.
+        config: u32,
+    },
+    /// Tell how full the disk is. Answer: `Reply::Room`.
+    Room,
 }
 
 impl Request {
@@ -363,7 +377,7 @@ pub struct Held {
 /// An answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// Done (`CreateChunk`, `DropChunk`, `Write`, `Zero`, `Install`, `Settle`, `GiveUp`, `Flush`, `Confirm`).
+    /// Done (`CreateChunk`, `DropChunk`, `Write`, `Zero`, `Install`, `Settle`, `GiveUp`, `Guard`, `Flush`, `Confirm`).
     Done,
     /// To a `Write` with CRC-32U: done, and a flush would add nothing, because the device has no volatile cache.
     Durable,
@@ -384,6 +398,8 @@ pub enum Reply {
         crcs: Crcs,
         /// The blocks for which that is CRC-32U.
         crc_u: BlockMask,
+        /// From a column: the version of its record. Otherwise zero.
+        stripe: Version,
     },
     /// To `Digest`.
     Digest {
@@ -398,6 +414,22 @@ pub enum Reply {
         others: Others,
         /// The extents of the region in order.
         extents: Box<[ExtentDigest; EXTENTS_PER_REGION]>,
+    },
+    /// To `Map`.
+    Map {
+        /// The regions that have records, or may have lost some.
+        records: u64,
+        /// Those in doubt.
+        in_doubt: u64,
+    },
+    /// To `Room`.
+    Room {
+        /// The free slots.
+        free: u32,
+        /// All slots.
+        slots: u32,
+        /// The volume's records: in replicas, in data columns and in parity columns.
+        records: [u32; 3],
     },
     /// The request was not carried out.
     Refused(Status),

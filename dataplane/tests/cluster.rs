@@ -97,6 +97,7 @@ impl Cluster {
                 .map(|_| disks.iter().map(slot).collect())
                 .collect(),
             history: Default::default(),
+            code: Default::default(),
         };
         Arc::new(Cluster {
             addresses: Mutex::default(),
@@ -115,7 +116,9 @@ impl Cluster {
             Change::MarkStale { disk, chunks, .. }
             | Change::StartRebuild { disk, chunks }
             | Change::MarkInSync { disk, chunks, .. } => (*disk, chunks.clone()),
-            Change::Swept { .. } => unreachable!("the volume has no snapshots"),
+            Change::Swept { .. } | Change::Columns(_) | Change::Lifted(_) => {
+                unreachable!("the volume has no snapshots")
+            }
         };
         for chunk in chunks {
             let mut slots = config.chunks.edit(chunk as usize);
@@ -127,7 +130,7 @@ impl Cluster {
             };
             match proposal.change {
                 Change::MarkStale { .. } if others => slot.state = SlotState::Stale,
-                Change::MarkStale { .. } | Change::Swept { .. } => {}
+                Change::MarkStale { .. } | Change::Swept { .. } | Change::Columns(_) | Change::Lifted(_) => {}
                 Change::StartRebuild { .. } => slot.state = SlotState::Rebuilding,
                 Change::MarkInSync { boot, power, .. } => {
                     (slot.state, slot.boot, slot.power) = (SlotState::InSync, boot, power);

@@ -371,6 +371,7 @@ impl World {
                     crcs,
                     absent: 0,
                     crc_u: 0,
+                    stripe: Default::default(),
                 }
             }
             other => panic!("{other:?}"),

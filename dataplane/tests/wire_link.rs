@@ -171,6 +171,7 @@ fn a_damaged_write_ends_the_connection_and_a_damaged_read_has_a_bad_block() {
         crcs,
         absent: 0,
         crc_u: 0,
+        stripe: Default::default(),
     };
     world.server.answered(job.slot, reply, &mut world.ready);
     let all = bytes(world.server.gather().unwrap());

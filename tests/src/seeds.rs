@@ -204,7 +204,11 @@ impl Simulator {
             let mut order = (first..seeds)
                 .take(1)
                 .chain((0..seeds).filter(|&seed| searches && seed != first));
-            let base = if Bug::FORMAT_3.contains(&bug) { UPGRADED } else { 0 };
+            let base = if Bug::FORMAT_3.contains(&bug) || Bug::CODING.contains(&bug) {
+                UPGRADED
+            } else {
+                0
+            };
             let found = order.find_map(|seed| Some((seed, (self.run)(base + seed, false).verdict.err()?)));
             planted::set(None);
             match &found {

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::layout::NewLayout;
 use crate::moves::MoveStatus;
 use crate::status::{DiskStatus, VolumeStatus};
 
@@ -62,6 +63,22 @@ pub struct Space {
     pub spare: Option<bool>,
     /// Space that all copies of the volumes would take if the volumes were full.
     pub promised: u64,
+    /// Each class of disks, the fastest first, if there are several.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub classes: Vec<ClassSpace>,
+}
+
+/// The space of one class of disks, bytes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ClassSpace {
+    /// The class.
+    pub class: String,
+    /// Size of its disks that are not being removed.
+    pub disks: u64,
+    /// Space for volumes with two copies.
+    pub usable: u64,
+    /// Whether `usable` leaves room in this class to copy everything again after the loss of any node.
+    pub spare: bool,
 }
 
 /// Progress of rebalancing: replicas move so that all disks are equally full.
@@ -340,9 +357,12 @@ pub struct NewVolume {
     pub name: String,
     /// Size in bytes, a multiple of 4 KiB.
     pub size: u64,
-    /// Copies of each chunk, 1 to 3.
-    #[serde(default = "two")]
-    pub mirror: u32,
+    /// Copies of each chunk, 1 to 3. If absent, those of its code or of the cluster's default code, or else 2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mirror: Option<u32>,
+    /// Its code and classes.
+    #[serde(default, skip_serializing_if = "NewLayout::is_empty")]
+    pub layout: NewLayout,
     /// Stripe unit, bytes. A power of two.
     #[serde(default = "unit")]
     pub stripe_unit: u64,
@@ -359,22 +379,19 @@ pub struct NewVolume {
 }
 
 impl NewVolume {
-    /// A volume with the usual stripes, for any node.
+    /// A mirrored volume with the usual stripes, for any node.
     pub fn new(name: &str, size: u64, mirror: u32) -> Self {
         NewVolume {
             name: name.to_owned(),
             size,
-            mirror,
+            mirror: Some(mirror),
+            layout: NewLayout::default(),
             stripe_unit: unit(),
             stripe_width: None,
             read_only: false,
             near: None,
         }
     }
-}
-
-fn two() -> u32 {
-    2
 }
 
 fn unit() -> u64 {

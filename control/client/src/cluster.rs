@@ -15,6 +15,7 @@ use crate::api::{
 };
 use crate::connection::{Credentials, Security, Untrusted};
 use crate::drills::{DrillStatus, NewDrill, Renewal, Step};
+use crate::layout::{Code, DefaultCode};
 use crate::local_request::LocalRequest;
 use crate::moves::{Advice, MoveStatus, NewMove};
 use crate::text::size;
@@ -192,6 +193,16 @@ impl Client {
     /// Replaces them.
     pub fn set_settings(&self, settings: &Settings) -> Result<()> {
         self.put("/v1/settings", settings)
+    }
+
+    /// The code of new volumes.
+    pub fn default_code(&self) -> Result<Code> {
+        self.get("/v1/settings/code").map(|DefaultCode { code }| code)
+    }
+
+    /// Sets the code of new volumes.
+    pub fn set_default_code(&self, code: Code) -> Result<()> {
+        self.put("/v1/settings/code", &DefaultCode { code })
     }
 
     /// Starts or ends the draining of a node.

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use unibody_state::Cut;
 use utoipa::ToSchema;
 
+use crate::layout::NewLayout;
 use crate::status::VolumeStatus;
 
 /// A new drill.
@@ -14,6 +15,9 @@ pub struct NewDrill {
     pub size: u64,
     /// The number of copies of its volume.
     pub mirror: u32,
+    /// The code and the classes of its volume.
+    #[serde(default, skip_serializing_if = "NewLayout::is_empty")]
+    pub layout: NewLayout,
     /// The identities of the disks that it will fail. The drill is refused now if that would be.
     pub disks: Vec<String>,
     /// The volumes of users that take part.

@@ -3,7 +3,7 @@
 //! * [`Target`]: the client for both kinds of node; [`Client`]: what only a cluster can do
 //! * `api`, `drills`, `moves`, `local_request`: requests and answers of a cluster's API
 //! * `socket`: the protocol of the control socket of a node by itself
-//! * `status` (with `counters`), `usage`, `snapshots`, `backups`, `replicas`: what both kinds of node share
+//! * `status` (with `counters`), `usage`, `snapshots`, `backups`, `replicas`, `layout`: what both kinds of node share
 //! * `connection`, `tls`: the token, the certificates, and connections to the API
 //! * `vm_host`: the interface through which a node runs and moves VMs
 //! * `text`: input that people write, and sizes as they read them
@@ -14,6 +14,7 @@ mod cluster;
 pub mod connection;
 pub mod counters;
 pub mod drills;
+pub mod layout;
 pub mod local_request;
 pub mod moves;
 pub mod replicas;

@@ -11,6 +11,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::layout::{LayoutChange, NewLayout};
 use crate::local_request::Fault;
 use crate::status::NodeStatus;
 
@@ -31,6 +32,9 @@ pub struct VolumeSpec {
     /// Number of copies of each chunk, 1 to 3.
     #[serde(default)]
     pub mirror: Option<u32>,
+    /// Its code and classes.
+    #[serde(default, skip_serializing_if = "NewLayout::is_empty")]
+    pub layout: NewLayout,
     /// Number of chunks over which the stripe units are spread.
     #[serde(default)]
     pub stripe_width: Option<u32>,
@@ -76,6 +80,13 @@ pub enum Request {
         name: String,
         /// The new number.
         copies: crate::replicas::Copies,
+    },
+    /// Change the code or the classes of a volume. The answer is the same.
+    VolumeLayout {
+        /// The volume.
+        name: String,
+        /// What changes.
+        change: LayoutChange,
     },
     /// Do something about the verification of a volume. The answer is a [`VerifySummary`](crate::replicas::VerifySummary).
     VolumeVerify {

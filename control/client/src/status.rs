@@ -17,6 +17,9 @@ pub struct DiskStatus {
     pub uuid: String,
     /// Its failure domain.
     pub domain: String,
+    /// Its class: `nvme`, `ssd`, `hdd`, or what the operator has called it.
+    #[serde(default)]
+    pub class: String,
     /// `online`, `opening`, `leaving` (its last I/O has not ended), `failed`, `older` (it is an older copy of itself)
     /// or `missing` (volumes need it, and it was not found).
     #[serde(default)]
@@ -84,6 +87,12 @@ pub struct HashStatus {
     pub first_differing: Option<String>,
     /// The BLAKE3 hashes of all extents, combined.
     pub hash: String,
+    /// Stripes that were read and encoded again.
+    #[serde(default)]
+    pub stripes: u64,
+    /// Those whose parity differed, or that had a bad block.
+    #[serde(default)]
+    pub stripes_differing: u64,
 }
 
 /// The status of a volume.
@@ -101,6 +110,12 @@ pub struct VolumeStatus {
     pub size: u64,
     /// Number of copies.
     pub mirror: u32,
+    /// Its code and classes. Absent if it has neither.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub layout: Option<Box<crate::layout::LayoutStatus>>,
+    /// Its space and its columns, if it is coded and served.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub coded: Option<Box<crate::layout::CodedStatus>>,
     /// Stripe unit, bytes.
     pub stripe_unit: u64,
     /// Stripe width, chunks.
@@ -131,7 +146,8 @@ pub struct VolumeStatus {
     /// Seconds until these regions are healed, at the pace of the last 30 s. Absent if nothing was healed in that time.
     #[serde(default)]
     pub heal_seconds: Option<u64>,
-    /// Chunks that should have more copies, but have one that is in sync and can be reached. Absent if there are none.
+    /// Chunks that should have more copies, but have one that is in sync and can be reached, and coded ones with no
+    /// column to spare. Absent if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub chunks_with_one_copy: Option<u64>,
     /// The hashing of all replicas, during a drill.

@@ -11,6 +11,7 @@ use unibody_state::{BackupJob, BackupRepository, Schedule};
 use crate::api::{NewVolume, Resize};
 use crate::backups::{BackupRequest, BackupSettings, NewBackupSchedule};
 use crate::cluster::{Client, path, segment};
+use crate::layout::LayoutChange;
 use crate::local_request::{Fault, LocalRequest};
 use crate::replicas::{Copies, VerifyAction, VerifyRequest, VerifySummary};
 use crate::snapshots::{
@@ -154,7 +155,8 @@ impl Target {
             Target::Alone(control) => {
                 let spec = VolumeSpec {
                     size: Some(new.size),
-                    mirror: Some(new.mirror),
+                    mirror: new.mirror,
+                    layout: new.layout.clone(),
                     stripe_width: new.stripe_width,
                     stripe_unit: Some(new.stripe_unit),
                     ..serving.spec(&new.name, new.read_only)?
@@ -254,6 +256,15 @@ impl Target {
         match self {
             Target::Alone(control) => call(control, &Request::VolumeMirror { name, copies }),
             Target::Cluster(client) => client.post(&path, &copies),
+        }
+    }
+
+    /// Changes a code or classes. Returns the volumes that have changed.
+    pub fn set_layout(&self, name: &str, change: LayoutChange) -> Result<Vec<String>> {
+        let (path, name) = (path("volumes", name, "/layout"), name.into());
+        match self {
+            Target::Alone(control) => call(control, &Request::VolumeLayout { name, change }),
+            Target::Cluster(client) => client.post(&path, &change),
         }
     }
 

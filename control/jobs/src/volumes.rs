@@ -3,6 +3,8 @@
 use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 use unibody_client::api::NewVolume;
+use unibody_client::layout::NewLayout;
+use unibody_client::status::VolumeStatus;
 use unibody_client::{Serving, Target};
 
 use crate::caller::Caller;
@@ -20,8 +22,11 @@ pub struct CreateVolume {
     pub from: Option<String>,
     /// The image's format. Without it, what its name says.
     pub format: Option<Format>,
-    /// The number of copies.
-    pub mirror: u32,
+    /// See [`NewVolume`].
+    pub mirror: Option<u32>,
+    /// See [`NewVolume`].
+    #[serde(default)]
+    pub layout: NewLayout,
     /// See [`NewVolume`].
     pub stripe_width: Option<u32>,
     /// See [`NewVolume`].
@@ -47,7 +52,7 @@ pub struct CreatedVolume {
 impl CreateVolume {
     /// Runs the job.
     pub fn run(&self, target: &Target, caller: &Caller) -> Result<CreatedVolume> {
-        let (name, mirror, from) = (&self.name, self.mirror, self.from.as_deref());
+        let (name, from) = (&self.name, self.from.as_deref());
         if from.is_some() && self.read_only {
             bail!(
                 "an image can not be written to a volume that refuses writes: leave out --read-only here, and give it to `unibody vm add-volume` (on a node by itself: to `unibody volume attach`)"
@@ -67,12 +72,14 @@ impl CreateVolume {
             .map(|from| Import::open(from, self.format, self.size, caller))
             .transpose()?;
         let size = import.as_ref().map(|import| import.size).or(self.size);
-        let usual = NewVolume::new(name, size.context("--size is needed")?, mirror);
+        let usual = NewVolume::new(name, size.context("--size is needed")?, 2);
         let new = NewVolume {
             stripe_unit: self.stripe_unit.unwrap_or(usual.stripe_unit),
             stripe_width: self.stripe_width,
             read_only: self.read_only,
             near: self.near.clone(),
+            mirror: self.mirror,
+            layout: self.layout.clone(),
             ..usual
         };
         caller.warn_if(
@@ -80,15 +87,47 @@ impl CreateVolume {
                 .create_volume(&new, &self.serving)?
                 .or_else(|| target.space_warning()),
         );
+        let created = explain_layout(target, name, &self.layout, caller);
         if let Some(import) = import {
             fill(target, name, import, caller)?;
         }
         Ok(CreatedVolume {
             volume: new.name,
             size: new.size,
-            mirror,
+            mirror: created
+                .map(|volume| volume.mirror)
+                .or(self.mirror)
+                .or(self.layout.scheme().map(|scheme| scheme.copies()))
+                .unwrap_or(2),
         })
     }
+}
+
+/// Tells the operator what was chosen for a new volume beyond the request, and what to know about it. Returns its status.
+pub(crate) fn explain_layout(
+    target: &Target,
+    name: &str,
+    asked: &NewLayout,
+    caller: &Caller,
+) -> Option<VolumeStatus> {
+    let volume = target.volume(name).ok()??;
+    if let Some(layout) = &volume.layout {
+        let class = layout.class.as_ref().filter(|_| asked.class.is_none());
+        caller.warn_if(
+            class.map(|class| format!("volume {name} is on disks of class {class}: --class chooses another")),
+        );
+        if layout.code.0.is_some() && layout.cold_class != layout.class && asked.cold_class.is_none() {
+            let class = layout.cold_class.as_deref().unwrap_or("any");
+            caller.warn(format!(
+                "the stripes of volume {name} are on disks of class {class}: --cold-class chooses another"
+            ));
+        }
+        layout
+            .notes
+            .iter()
+            .for_each(|note| caller.warn(format!("volume {name}: {note}")));
+    }
+    Some(volume)
 }
 
 /// Writes an image onto a new volume. If that fails, the volume is deleted.
@@ -134,7 +173,7 @@ impl CreateImage {
             name: self.name.clone(),
             from: Some(self.from.clone()),
             format: self.format,
-            mirror: self.mirror,
+            mirror: Some(self.mirror),
             serving: Serving::at(target.is_alone().then(|| dir.path().join("volume.sock"))),
             ..CreateVolume::default()
         };

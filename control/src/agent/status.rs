@@ -45,7 +45,7 @@ pub(crate) fn disk_status(disk: &NodeDisk, state: &State, shards: &[ShardStatus]
         status.health = file_path(&disk.spec).and_then(|device| disk.monitor.health(device));
     }
     if let Some(record) = disk.uuid.and_then(|uuid| state.disks.get(&Disk(uuid))) {
-        status.capacity = record.bytes;
+        (status.capacity, status.class) = (record.bytes, record.class().into());
     }
     let stats = shards
         .iter()
@@ -124,12 +124,26 @@ pub(crate) fn volume_status(
     status.regions_to_heal = remaining_regions(mirror);
     status.state = state(mirror, record.is_full()).into();
     status.counters = counters(mirror);
+    if record.layout.code.is_some() || !record.columns.is_empty() {
+        let coding = &mirror.coding;
+        status.coded = Some(Box::new(crate::layout::coded_status(coding, record.mirror)));
+        status.counters.extend([
+            ("stripes_written", coding.stripes_written),
+            ("extents_shed", coding.extents_shed),
+            ("extents_lifted", coding.extents_lifted),
+            ("blocks_decoded", coding.blocks_decoded),
+            ("stripes_undecodable", coding.stripes_undecodable),
+            ("stripes_wrong", coding.stripes_wrong),
+        ]);
+    }
     status.chunks_with_one_copy = (mirror.exposed > 0).then_some(mirror.exposed.into());
     status.hashes = mirror.hashes.map(|pass| {
         Box::new(unibody_client::status::HashStatus {
             pass: pass.number,
             regions_left: pass.regions_left,
             bytes: pass.bytes,
+            stripes: pass.stripes,
+            stripes_differing: pass.stripes_differing,
             regions_differing: pass.regions_differing,
             first_differing: pass
                 .first_differing
@@ -158,8 +172,8 @@ fn state(mirror: &MirrorStatus, is_full: bool) -> &'static str {
         Phase::Fenced => "fenced",
         Phase::Failed => "failed",
         Phase::Serving if mirror.unavailable > 0 => "unavailable",
-        Phase::Serving if is_full && mirror.lost == 0 && mirror.degraded => "moving",
-        Phase::Serving if mirror.rebuilding > 0 => "healing",
+        Phase::Serving if is_full && mirror.lost + mirror.coding.away == 0 && mirror.degraded => "moving",
+        Phase::Serving if mirror.rebuilding + mirror.coding.rows_to_build > 0 => "healing",
         Phase::Serving if mirror.degraded => "degraded",
         Phase::Serving => "healthy",
     }

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
-use unibody_dataplane::ids::{CHUNK, ChunkKey, DiskUuid, EXTENT};
+use unibody_dataplane::ids::{CHUNK, ChunkKey, DiskUuid, EXTENT, VolumeId};
 use unibody_dataplane::plane::DiskIndex;
 use unibody_state::{AbsentDisk, Command, Disk, Refused, parts};
 
@@ -317,7 +317,7 @@ impl Alone {
     }
 
     /// The space that the replicas on a disk need on another one, in bytes and in entries of the chunk table. It is
-    /// estimated from the other replicas of their chunks.
+    /// estimated from the other replicas of their chunks, and for columns from the others of their groups.
     fn space_needed(&self, from: DiskUuid) -> (u64, u64) {
         let online = self.agent.disks.iter().filter(|disk| disk.phase == Phase::Online);
         let others = online.filter(|disk| disk.uuid != Some(from));
@@ -329,8 +329,19 @@ impl Alone {
         let state = self.state();
         let volumes = state.volumes.values();
         let chunks = volumes.flat_map(|volume| volume.replicas_on(from));
-        chunks.fold((0, 0), |(bytes, chunks), chunk| {
-            let extents_there = extents.get(&chunk.key).copied().unwrap_or(0);
+        let size = |key: ChunkKey| extents.get(&key).copied().unwrap_or(0);
+        let mut sizes: Vec<_> = chunks.map(|chunk| size(chunk.key)).collect();
+        for volume in state.volumes.values() {
+            for group in volume.columns.groups() {
+                let homes = volume.columns.of_group(group);
+                let largest = homes
+                    .clone()
+                    .map(|(n, home)| size(home.chunk_ref(VolumeId(volume.id), group.first + n as u32).key))
+                    .max();
+                sizes.extend(largest.filter(|_| homes.clone().any(|(_, home)| home.disk.0 == from)));
+            }
+        }
+        sizes.into_iter().fold((0, 0), |(bytes, chunks), extents_there| {
             (bytes + u64::from(extents_there) * EXTENT as u64, chunks + 1)
         })
     }

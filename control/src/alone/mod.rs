@@ -105,6 +105,8 @@ pub struct Alone {
     hanging: BTreeMap<VolumeIndex, Option<String>>,
     /// The number of replicas for which their disks had no space, and when they were last offered other disks.
     without_space: (u64, Instant),
+    /// The number of the state for which columns and classes were last planned, and when.
+    layouts_followed: (u64, Instant),
     socket: Option<socket::ControlSocket>,
 }
 
@@ -139,6 +141,7 @@ impl Alone {
             unserved: BTreeMap::new(),
             hanging: BTreeMap::new(),
             without_space: (0, Instant::now()),
+            layouts_followed: (0, Instant::now()),
             socket: None,
         };
         node.open_disks()?;

@@ -23,6 +23,7 @@ impl Handle {
             Request::VolumeCreate(_)
                 | Request::VolumeResize { .. }
                 | Request::VolumeMirror { .. }
+                | Request::VolumeLayout { .. }
                 | Request::DiskAdd { .. }
         );
         if grows {
@@ -41,6 +42,9 @@ impl Handle {
             }
             Request::VolumeDelete { name } => self.call(move |node| node.delete(&name)).map(null),
             Request::VolumeMirror { name, copies } => crate::copies::set(self, &name, &copies)
+                .map(Value::from)
+                .map_err(wrong),
+            Request::VolumeLayout { name, change } => crate::layout::set(self, &name, &change)
                 .map(Value::from)
                 .map_err(wrong),
             Request::VolumeVerify { name, action } => {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use unibody_client::snapshots::Survey;
 use unibody_client::text::chain;
 use unibody_dataplane::ids::DiskUuid;
-use unibody_state::{Command, Disk, Named, NodeId, Purpose, Refused, SnapshotCommand, State};
+use unibody_state::{Command, Disk, LayoutCommand, Named, NodeId, Purpose, Refused, SnapshotCommand, State};
 
 use super::{Alone, Handle};
 use crate::backups::Runs;
@@ -47,8 +47,15 @@ impl Site for Handle {
         Ok(self.call(move |node| node.delete_by(&name, &command))?)
     }
 
-    fn plan(&self, _: &Arc<State>, count: u32, copies: u32) -> Result<Vec<Vec<DiskUuid>>, Failed> {
-        Ok(self.call(move |node| node.plan(count, copies))?)
+    fn plan(
+        &self,
+        _: &Arc<State>,
+        count: u32,
+        copies: u32,
+        class: Option<&str>,
+    ) -> Result<Vec<Vec<DiskUuid>>, Failed> {
+        let class = class.map(str::to_owned);
+        Ok(self.call(move |node| node.plan(count, copies, class.as_deref()))?)
     }
 
     fn fills(&self, _: &Arc<State>) -> Vec<(Disk, u64)> {
@@ -147,6 +154,10 @@ impl Alone {
             Command::SetMirror { name, chunks, .. } => {
                 self.check_mirrored(chunks)?;
                 self.check_attached(name)?;
+            }
+            Command::Layout(LayoutCommand::Set { volume, layout }) => {
+                self.check_coded(layout)?;
+                self.check_attached(&volume.name)?;
             }
             Command::Snapshots(SnapshotCommand::MakeImage(volume)) => ended.push(&*volume.name),
             Command::Snapshots(SnapshotCommand::Cut {

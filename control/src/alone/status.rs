@@ -30,6 +30,13 @@ impl Alone {
             let unserved = || Some(self.unserved.get(&volume.name)?.1.clone());
             volume.reason = unattached.or_else(unserved).or(volume.reason.take());
         }
+        for volume in &mut status.volumes {
+            state
+                .volumes
+                .get(&volume.name)
+                .into_iter()
+                .for_each(|record| crate::layout::describe(state, record, volume));
+        }
         let ending = self.agent.volumes.ending();
         let hanging = ending
             .iter()

@@ -1,19 +1,21 @@
 //! What a node by itself does for its disks without being asked, and in a cluster the leader does: replicas move off disks
-//! that were replaced or are full, and older copies of disks are rebuilt.
+//! that were replaced or are full, columns are placed, and older copies of disks are rebuilt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use unibody_client::text::chain;
+use unibody_dataplane::disk::DiskKind;
 use unibody_dataplane::plane::DiskIndex;
 use unibody_dataplane::planted::{self, Bug};
-use unibody_state::planner::Placer;
 use unibody_state::planner::balance::DiskUsage;
+use unibody_state::planner::{ObservedState, Placer, balance, columns};
 use unibody_state::{Command, Disk, State, parts};
 
 use super::Alone;
 use crate::agent::Cause;
 use crate::agent::disks::partners;
+use crate::cluster::leader::balancing;
 use crate::disks::Phase;
 use crate::state_store::StateStore;
 
@@ -66,6 +68,7 @@ impl Alone {
                 self.decide(&[Command::ForgetDisk { disk: disk.0 }]);
             }
         }
+        self.follow_layouts(now);
         let due = self
             .agent
             .disks
@@ -75,6 +78,49 @@ impl Alone {
             self.agent.disks.get_mut(index).older_at = Some(now + CHECK_INTERVAL);
             self.rebuild_older(index);
         }
+    }
+
+    /// Places columns, and moves them and replicas to their classes.
+    fn follow_layouts(&mut self, now: Instant) {
+        let (view, disks) = (self.store.view(), &self.agent.disks);
+        let (state, (applied, at)) = (&*view.state, self.layouts_followed);
+        if view.applied == applied && now < at + CHECK_INTERVAL || !disks.has_caught_up() {
+            return;
+        }
+        self.layouts_followed = (view.applied, now);
+        if balance::moving(state) > 0
+            || state
+                .volumes
+                .values()
+                .any(|volume| volume.is_coded || volume.layout.class.is_some())
+        {
+            let online = disks
+                .iter()
+                .filter(|disk| disk.phase == Phase::Online && disk.kind != DiskKind::Null);
+            let observed = ObservedState {
+                online: online.filter_map(|disk| disk.uuid.map(Disk)).collect(),
+                usage: DiskUsage {
+                    complete: balance::complete(state),
+                    ..self.usage()
+                },
+                ..ObservedState::default()
+            };
+            self.decide(&columns::plan(state, &observed));
+            self.decide(&balancing::plan(&self.state(), &observed));
+        }
+    }
+
+    fn usage(&self) -> DiskUsage {
+        let (mut usage, shards) = (
+            DiskUsage::default(),
+            self.agent.context.plane.status_without_volumes(),
+        );
+        for (index, stats, _) in shards.iter().flat_map(|shard| &shard.disks) {
+            if let Some(uuid) = self.agent.disks.get(*index).uuid {
+                usage.update(Disk(uuid), stats.capacity_bytes, stats.free_bytes);
+            }
+        }
+        usage
     }
 
     /// Changes the state, and logs what fails. Returns whether all commands were applied. The agent follows in a later
@@ -121,13 +167,7 @@ impl Alone {
 
     /// The disks that must not get replicas: those not in service and, with `full`, those that are nearly full.
     fn excluded(&self, state: &State, full: bool) -> BTreeSet<Disk> {
-        let mut usage = DiskUsage::default();
-        let shards = full.then(|| self.agent.context.plane.status_without_volumes());
-        for (index, stats, _) in shards.iter().flatten().flat_map(|shard| &shard.disks) {
-            if let Some(uuid) = self.agent.disks.get(*index).uuid {
-                usage.update(Disk(uuid), stats.capacity_bytes, stats.free_bytes);
-            }
-        }
+        let usage = if full { self.usage() } else { DiskUsage::default() };
         let offline = state
             .disks
             .keys()

@@ -9,7 +9,7 @@ use unibody_dataplane::frontend::QUEUES_MAX;
 use unibody_dataplane::geometry::Geometry;
 use unibody_dataplane::ids::{CHUNK, DiskUuid};
 use unibody_dataplane::plane::VOLUMES_MAX;
-use unibody_state::{Command, Disk, Refused, planner};
+use unibody_state::{Command, Disk, Layout, Refused, planner};
 
 use super::Alone;
 use crate::agent::disks::Served;
@@ -124,6 +124,12 @@ impl Alone {
         match self.state().volumes.get(&spec.name) {
             None => self.create(spec)?,
             Some(record) => {
+                if spec.layout.scheme().is_some() && !record.is_coded {
+                    return Err(NodeError::Wrong(format!(
+                        "volume {} exists without a code: leave out that option, and use `unibody volume set --code`",
+                        spec.name
+                    )));
+                }
                 // The flag has the size with which the volume was created. It may have been enlarged since.
                 let grown = spec.size.filter(|&size| size < record.size);
                 // Likewise, the number of copies may have been changed.
@@ -169,16 +175,17 @@ impl Alone {
                 spec.name
             ))
         })?;
-        let mirror = spec.mirror.unwrap_or(2);
+        let (layout, mirror) = crate::layout::of_new(&self.state(), &spec.layout, spec.mirror)?;
+        self.check_coded(&layout)?;
         let stripe_width = spec
             .stripe_width
             .unwrap_or_else(|| planner::default_width(&self.state()));
         let stripe_unit = spec.stripe_unit.unwrap_or(256 << 10);
         let geometry =
             Geometry::new(stripe_unit, stripe_width).map_err(|error| Refused::Geometry(error.to_string()))?;
-        let chunks = self.plan(geometry.chunks(size), mirror)?;
+        let chunks = self.plan(geometry.chunks(size), mirror, layout.class.as_deref())?;
         self.check_mirrored(&chunks)?;
-        self.execute(&Command::CreateVolume {
+        self.execute(&layout.around(Command::CreateVolume {
             name: spec.name.clone(),
             size,
             mirror,
@@ -187,8 +194,17 @@ impl Alone {
             read_only: spec.read_only,
             instance: random(),
             chunks,
-        })?;
+        }))?;
         self.check_attached(&spec.name)
+    }
+
+    pub(super) fn check_coded(&self, layout: &Layout) -> Result<(), NodeError> {
+        match layout.code.is_some() && self.agent.disks.iter().any(|disk| disk.kind == DiskKind::Null) {
+            true => Err(NodeError::Wrong(
+                "a null disk keeps no data, so its node cannot have coded volumes".into(),
+            )),
+            false => Ok(()),
+        }
     }
 
     pub(super) fn check_mirrored(&self, chunks: &[Vec<DiskUuid>]) -> Result<(), NodeError> {
@@ -214,7 +230,12 @@ impl Alone {
     /// Chooses disks for new chunks, preferably among those in service. Volumes are thin, and together may be larger
     /// than the disks. But each replica needs an entry in its disk's chunk table: without one it could never be
     /// written.
-    pub(super) fn plan(&self, count: u32, copies: u32) -> Result<Vec<Vec<DiskUuid>>, NodeError> {
+    pub(super) fn plan(
+        &self,
+        count: u32,
+        copies: u32,
+        class: Option<&str>,
+    ) -> Result<Vec<Vec<DiskUuid>>, NodeError> {
         let state = &*self.state();
         let absent = state
             .disks
@@ -222,14 +243,14 @@ impl Alone {
             .filter(|uuid| !self.agent.disks.is_online(**uuid))
             .copied()
             .collect();
-        let plan = planner::plan_chunks_near(state, count, copies, None, &absent)
-            .or_else(|_| planner::plan_chunks(state, count, copies))?;
+        let plan = planner::plan_chunks_near(state, count, copies, class, None, &absent)
+            .or_else(|_| planner::plan_chunks_near(state, count, copies, class, None, &Default::default()))?;
         let mut entries: BTreeMap<DiskUuid, u64> = BTreeMap::new();
         for uuid in plan.iter().flatten() {
             *entries.entry(*uuid).or_default() += 1;
         }
         for (disk, load) in &state.volumes.counts().disks {
-            *entries.entry(disk.0).or_default() += load.replicas;
+            *entries.entry(disk.0).or_default() += load.entries();
         }
         for disk in self.agent.disks.iter().filter(|disk| disk.kind != DiskKind::Null) {
             let record = disk.uuid.and_then(|uuid| state.disks.get(&Disk(uuid)));
@@ -282,7 +303,11 @@ impl Alone {
             .geometry()
             .chunks(size)
             .saturating_sub(volume.chunks.len() as u32);
-        let chunks = self.plan(count, volume.mirror)?;
+        let chunks = self.plan(
+            count,
+            volume.mirror,
+            planner::classes::of_mirrors(&state, volume, volume.mirror),
+        )?;
         self.execute(&Command::ResizeVolume { name, size, chunks })
     }
 

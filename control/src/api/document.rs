@@ -29,6 +29,7 @@ use super::{
         openapi, status::status, watch::watch, metrics::metrics,
         volumes::create_volume, volumes::resize_volume, volumes::delete_volume, volumes::attach_volume,
         replicas::set_mirror, replicas::verification, replicas::verify_volume,
+        replicas::set_layout, settings::default_code, settings::set_default_code,
         vms::define_vm, vms::start_vm, vms::stop_vm, vms::delete_vm,
         networks::list_networks, networks::create_network, networks::edit_network, networks::delete_network,
         nodes::maintain_node, nodes::set_memory, nodes::fail_over, settings::settings, settings::set_settings, events::events,

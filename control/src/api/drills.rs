@@ -8,6 +8,7 @@ use axum::http::header;
 use axum::response::IntoResponse;
 use futures_util::future::join_all;
 use unibody_client::drills::{DrillStatus, DrillVolume, NewDrill, Renewal};
+use unibody_dataplane::code::Group;
 use unibody_dataplane::geometry::Geometry;
 use unibody_state::{
     Command, Disk, Drill, DrillCommand, DrillStep, FORMAT_WITH_DRILLS, MIRROR_MAX, Refused, State as Control,
@@ -73,8 +74,7 @@ pub(super) async fn begin_drill(
     let disks = find_disks(state, &new.disks)?;
     let mut reasons = state.drill_refusals(&disks, least);
     for name in &new.volumes {
-        let mut slots = state.volumes[name].chunks.iter().flat_map(|slots| slots.iter());
-        if !slots.any(|slot| disks.contains(&slot.disk)) {
+        if !state.volumes[name].is_on(|disk| disks.contains(&disk)) {
             reasons.push(format!(
                 "volume {name} has no replica on what fails: leave it out, or choose another --victim"
             ));
@@ -83,6 +83,7 @@ pub(super) async fn begin_drill(
     if !reasons.is_empty() {
         return Err(conflict(reasons.join("; ")));
     }
+    let (layout, _) = crate::layout::of_new(state, &new.layout, Some(new.mirror))?;
     let stripe_width = planner::default_width(state);
     let geometry =
         Geometry::new(STRIPE_UNIT, stripe_width).map_err(|error| bad_request(error.to_string()))?;
@@ -94,14 +95,22 @@ pub(super) async fn begin_drill(
         stripe_width,
         read_only: false,
         instance: crate::raft::random(),
-        chunks: room::plan(&api, &view.state, geometry.chunks(new.size), new.mirror, None).await?,
+        chunks: room::plan(
+            &api,
+            &view.state,
+            geometry.chunks(new.size),
+            new.mirror,
+            layout.class.as_deref(),
+            None,
+        )
+        .await?,
     };
     let begin = DrillCommand::Begin {
         create: Box::new(create),
         others,
         accepts_one_copy: new.accept_one_copy,
     };
-    api.propose_no_content(Command::Drill(begin)).await
+    api.propose_no_content(layout.around(Command::Drill(begin))).await
 }
 
 /// Renews a drill, and changes what it does. The leader ends a drill that is not renewed for 30 s.
@@ -169,7 +178,7 @@ pub(super) async fn drill(
     }))
 }
 
-/// The disks of each chunk of a drill's own volume.
+/// The disks of each chunk of a drill's own volume, and then those of each group if it is coded.
 #[utoipa::path(get, path = "/v1/drills/{name}/placement", params(("name" = String, Path)), responses((status = 200, body = Vec<Vec<String>>), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn drill_placement(
     State(api): State<Api>,
@@ -182,7 +191,13 @@ pub(super) async fn drill_placement(
         .chunks
         .iter()
         .map(|slots| slots.iter().map(|slot| slot.disk.to_string()).collect());
-    Ok(Json(chunks.collect()))
+    let homes = |group: Group| {
+        group
+            .columns()
+            .filter_map(|column| Some(volume.columns.homes(column).first()?.disk.to_string()))
+            .collect()
+    };
+    Ok(Json(chunks.chain(volume.columns.groups().map(homes)).collect()))
 }
 
 /// 16 MiB of zeros, by which a drill measures the link to this node.

@@ -268,6 +268,11 @@ pub(super) const METRICS: &[(&str, Kind, &str)] = &[
         "Blocks whose replicas differed after a power loss. All replicas got the content of one of them.",
     ),
     (
+        "volume_blocks_decoded",
+        Counter,
+        "Blocks that reads have decoded from other columns.",
+    ),
+    (
         "volume_blocks_lost",
         Counter,
         "Blocks whose content is lost on all replicas.",
@@ -299,12 +304,14 @@ pub(super) const METRICS: &[(&str, Kind, &str)] = &[
         Counter,
         "Requests with an address outside the guest's memory.",
     ),
+    ("volume_coded_bytes", Gauge, "Data that is only in stripes."),
     (
         "volume_connected",
         Gauge,
         "1 if a guest's VMM is connected, otherwise 0.",
     ),
     ("volume_connections", Counter, "Accepted connections of VMMs."),
+    ("volume_data_bytes", Gauge, "Data of a coded volume."),
     (
         "volume_errors_io",
         Counter,
@@ -319,6 +326,16 @@ pub(super) const METRICS: &[(&str, Kind, &str)] = &[
         "volume_errors_timeout",
         Counter,
         "Requests that made no progress before the timeout, and failed.",
+    ),
+    (
+        "volume_extents_lifted",
+        Counter,
+        "Extents that were copied from stripes into mirrors.",
+    ),
+    (
+        "volume_extents_shed",
+        Counter,
+        "Extents that have left the mirrors of a coded volume.",
     ),
     ("volume_flush_us", Counter, "Sum of the times that flushes took."),
     ("volume_flushes", Counter, "Completed flushes."),
@@ -346,6 +363,11 @@ pub(super) const METRICS: &[(&str, Kind, &str)] = &[
         "volume_messages_refused",
         Counter,
         "Messages of VMMs that were refused or incomplete.",
+    ),
+    (
+        "volume_on_disks_bytes",
+        Gauge,
+        "Space that a coded volume takes on all disks.",
     ),
     (
         "volume_operations",
@@ -412,6 +434,21 @@ pub(super) const METRICS: &[(&str, Kind, &str)] = &[
         "Requests of an unknown kind or with unknown flags.",
     ),
     ("volume_size_bytes", Gauge, "Size of the volume."),
+    (
+        "volume_stripes_undecodable",
+        Counter,
+        "Parts of stripes that could not be rebuilt. Mirrors may have their data.",
+    ),
+    (
+        "volume_stripes_written",
+        Counter,
+        "Stripes that were written or rewritten.",
+    ),
+    (
+        "volume_stripes_wrong",
+        Counter,
+        "Stripes whose checksums contradicted their parity.",
+    ),
     ("volume_write_us", Counter, "Sum of the times that writes took."),
     (
         "volume_writes",

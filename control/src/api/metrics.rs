@@ -127,6 +127,11 @@ pub(super) fn text(
         if let Some(seconds) = volume.heal_seconds {
             subject.add("heal_seconds", seconds);
         }
+        if let Some(coded) = &volume.coded {
+            subject.add("data_bytes", coded.data);
+            subject.add("coded_bytes", coded.coded);
+            subject.add("on_disks_bytes", coded.on_disks);
+        }
         subject.add_all(&volume.counters);
         // Prometheus misses the first increase of a counter that it has not seen at zero.
         for name in traffic_counters() {

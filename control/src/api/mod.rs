@@ -211,6 +211,7 @@ fn router(api: Api) -> Router {
         .route("/v1/volumes/{name}", delete(volumes::delete_volume))
         .route("/v1/volumes/{name}/resize", post(volumes::resize_volume))
         .route("/v1/volumes/{name}/mirror", post(replicas::set_mirror))
+        .route("/v1/volumes/{name}/layout", post(replicas::set_layout))
         .route(
             "/v1/volumes/{name}/verify",
             get(replicas::verification).post(replicas::verify_volume),
@@ -291,6 +292,10 @@ fn router(api: Api) -> Router {
             post(snapshots::restore_snapshot),
         )
         .route("/v1/schedules/{kind}/{name}", put(snapshots::set_schedule))
+        .route(
+            "/v1/settings/code",
+            get(settings::default_code).put(settings::set_default_code),
+        )
         .route("/v1/backups", get(backups::backup_settings))
         .route("/v1/backups/repositories", put(backups::connect_repository))
         .route(

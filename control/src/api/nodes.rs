@@ -135,7 +135,7 @@ fn in_use(state: &Control, node: NodeId) -> Option<String> {
     let loads = counts.disks.iter();
     let replicas: u64 = loads
         .filter(|(disk, _)| is_there(disk))
-        .map(|(_, load)| load.replicas)
+        .map(|(_, load)| load.entries())
         .sum();
     let volumes = counts.owned.get(&node).copied().unwrap_or_default();
     let vms = state

@@ -1,7 +1,8 @@
-//! The copies of a volume: how many there are, and whether they are equal. `crate::copies` and `crate::verify` do the work.
+//! The copies of a volume: their number and layout, and whether they are equal. `crate::copies`, `crate::layout` and `crate::verify` do the work.
 
 use axum::Json;
 use axum::extract::State;
+use unibody_client::layout::LayoutChange;
 use unibody_client::replicas::{Copies, VerifyRequest, VerifySummary};
 
 use super::Api;
@@ -19,6 +20,19 @@ pub(super) async fn set_mirror(
     JsonBody(new): JsonBody<Copies>,
 ) -> Result<Json<Vec<String>>, Failure> {
     blocking(api, move |site| copies::set(site, &name, &new))
+        .await
+        .map(Json)
+}
+
+/// Changes the code or the classes of a volume, or of all volumes of a VM. Returns the volumes that have changed.
+#[utoipa::path(post, path = "/v1/volumes/{name}/layout", params(("name" = String, Path)), request_body = LayoutChange,
+    responses((status = 200, body = Vec<String>), (status = "4XX", body = unibody_client::api::Problem)))]
+pub(super) async fn set_layout(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    JsonBody(change): JsonBody<LayoutChange>,
+) -> Result<Json<Vec<String>>, Failure> {
+    blocking(api, move |site| crate::layout::set(site, &name, &change))
         .await
         .map(Json)
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use unibody_client::api::Space;
+use unibody_client::api::{ClassSpace, Space};
 use unibody_dataplane::ids::{CHUNK, DiskUuid};
 use unibody_state::planner::{self, PlanError};
 use unibody_state::{Disk, NodeId, State as Control};
@@ -24,9 +24,10 @@ pub(super) async fn plan(
     state: &Arc<Control>,
     count: u32,
     copies: u32,
+    class: Option<&str>,
     near: Option<NodeId>,
 ) -> Result<Vec<Vec<DiskUuid>>, Failure> {
-    plan_with(&api.disk_reports(state).await, state, count, copies, near)
+    plan_with(&api.disk_reports(state).await, state, count, copies, class, near)
 }
 
 /// [`plan`] with reports that were fetched before.
@@ -35,6 +36,7 @@ pub(super) fn plan_with(
     state: &Arc<Control>,
     count: u32,
     copies: u32,
+    class: Option<&str>,
     near: Option<NodeId>,
 ) -> Result<Vec<Vec<DiskUuid>>, Failure> {
     let mut report = DiskReport::default();
@@ -42,7 +44,7 @@ pub(super) fn plan_with(
     let full = report.usage.full;
     let offline = state.disks.keys().filter(|disk| !report.online.contains(disk));
     let full_or_offline: BTreeSet<Disk> = full.iter().chain(offline).copied().collect();
-    let plan = |excluded| planner::plan_chunks_near(state, count, copies, near, excluded);
+    let plan = |excluded| planner::plan_chunks_near(state, count, copies, class, near, excluded);
     let planned = match plan(&full_or_offline) {
         Err(PlanError::Full { .. }) => plan(&full),
         planned => planned,
@@ -62,7 +64,7 @@ fn check_capacity(state: &Control, planned: &[Vec<DiskUuid>]) -> Option<String> 
     }
     for (disk, load) in &state.volumes.counts().disks {
         if let Some(chunks) = chunks.get_mut(disk) {
-            *chunks += load.replicas;
+            *chunks += load.entries();
         }
     }
     let most = |disk| state.disks.get(disk).map_or(0, |record| record.replicas_max());
@@ -76,10 +78,10 @@ fn check_capacity(state: &Control, planned: &[Vec<DiskUuid>]) -> Option<String> 
 }
 
 /// The space for data with two copies on the disks of all nodes but `lost`. The copies are in different failure domains.
-fn for_two_copies(state: &Control, lost: Option<NodeId>) -> u64 {
+fn for_two_copies(state: &Control, class: Option<&str>, lost: Option<NodeId>) -> u64 {
     let mut domains: BTreeMap<Option<&str>, u64> = BTreeMap::new();
     for (disk, record) in &state.disks {
-        if !record.out && Some(record.node) != lost {
+        if !record.out && Some(record.node) != lost && class.is_none_or(|class| class == record.class()) {
             *domains.entry(state.domain_of(*disk)).or_default() += record.bytes;
         }
     }
@@ -87,19 +89,47 @@ fn for_two_copies(state: &Control, lost: Option<NodeId>) -> u64 {
     (all / 2).min(all - domains.values().max().unwrap_or(&0))
 }
 
-/// The space of all disks that are not being removed, and how much of it volumes can use.
-pub(super) fn space(state: &Control) -> Space {
-    let records = || state.disks.values().filter(|record| !record.out);
+/// The space of the disks of a class, or of all.
+fn of_class(state: &Control, class: Option<&str>) -> ClassSpace {
+    let records = || {
+        state
+            .disks
+            .values()
+            .filter(|record| !record.out && class.is_none_or(|class| class == record.class()))
+    };
     let nodes: BTreeSet<NodeId> = records().map(|record| record.node).collect();
-    let after_loss = nodes.iter().map(|node| for_two_copies(state, Some(*node))).min();
+    let after_loss = nodes
+        .iter()
+        .map(|node| for_two_copies(state, class, Some(*node)))
+        .min();
     // Where the replicas of a lost node could not be made again anyway, no room is kept for them.
     let spared = after_loss.filter(|bytes| *bytes > 0);
-    let promised = state.volumes.counts().promised;
-    Space {
+    ClassSpace {
+        class: class.unwrap_or_default().into(),
         disks: records().map(|record| record.bytes).sum(),
-        usable: spared.unwrap_or_else(|| for_two_copies(state, None)) / 10 * USABLE_TENTHS,
-        spare: Some(spared.is_some()),
-        promised: promised.try_into().unwrap_or(u64::MAX),
+        usable: spared.unwrap_or_else(|| for_two_copies(state, class, None)) / 10 * USABLE_TENTHS,
+        spare: spared.is_some(),
+    }
+}
+
+/// The space of all disks that are not being removed, and how much of it volumes can use.
+pub(super) fn space(state: &Control) -> Space {
+    let (
+        ClassSpace {
+            disks, usable, spare, ..
+        },
+        classes,
+    ) = (of_class(state, None), planner::classes::classes(state));
+    Space {
+        disks,
+        usable,
+        spare: Some(spare),
+        promised: state.volumes.counts().promised.try_into().unwrap_or(u64::MAX),
+        classes: classes
+            .iter()
+            .filter(|_| classes.len() > 1)
+            .map(|(class, _)| of_class(state, Some(class)))
+            .collect(),
     }
 }
 

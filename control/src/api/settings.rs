@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::extract::State;
 use unibody_client::api::Settings;
+use unibody_client::layout::{Code, DefaultCode};
 use unibody_state::Command;
 
 use super::extract::JsonBody;
@@ -20,4 +21,21 @@ pub(super) async fn settings(State(api): State<Api>) -> Json<Settings> {
 pub(super) async fn set_settings(State(api): State<Api>, JsonBody(new): JsonBody<Settings>) -> Done {
     let seconds = new.vm_timeout;
     api.propose_no_content(Command::SetVmTimeout { seconds }).await
+}
+
+/// The code of new volumes.
+#[utoipa::path(get, path = "/v1/settings/code", responses((status = 200, body = DefaultCode)))]
+pub(super) async fn default_code(State(api): State<Api>) -> Json<DefaultCode> {
+    Json(DefaultCode {
+        code: Code(api.view().await.0.state.default_code),
+    })
+}
+
+/// Sets the code of new volumes. Existing ones keep theirs.
+#[utoipa::path(put, path = "/v1/settings/code", request_body = DefaultCode,
+    responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+pub(super) async fn set_default_code(State(api): State<Api>, JsonBody(new): JsonBody<DefaultCode>) -> Done {
+    let (view, _) = api.upgraded_view().await;
+    api.propose_no_content(crate::layout::set_default(&view.state, new.code)?)
+        .await
 }

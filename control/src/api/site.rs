@@ -109,9 +109,15 @@ impl Site for ClusterSite {
         self.commit(Command::Snapshots(SnapshotCommand::DeleteVolume(volume.clone())))
     }
 
-    fn plan(&self, state: &Arc<State>, count: u32, copies: u32) -> Result<Vec<Vec<DiskUuid>>, Failed> {
+    fn plan(
+        &self,
+        state: &Arc<State>,
+        count: u32,
+        copies: u32,
+        class: Option<&str>,
+    ) -> Result<Vec<Vec<DiskUuid>>, Failed> {
         let reported = self.reported(state);
-        Ok(room::plan_with(&reported, state, count, copies, None)?)
+        Ok(room::plan_with(&reported, state, count, copies, class, None)?)
     }
 
     fn fills(&self, state: &Arc<State>) -> Vec<(Disk, u64)> {
@@ -123,7 +129,7 @@ impl Site for ClusterSite {
         let nodes = state
             .nodes
             .keys()
-            .filter(|&&node| volume.has_replica(|replica| state.disks[&replica.disk].node == node));
+            .filter(|&&node| volume.is_on(|disk| state.disks[&disk].node == node));
         let ask = |&node| {
             let survey = survey.clone();
             let answer = self.api.ask(state, node, LocalRequest::Survey { survey });

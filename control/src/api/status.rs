@@ -108,6 +108,7 @@ pub(super) fn disks(state: &Control, reported: &Reported) -> Vec<DiskSummary> {
                 None => "unreachable",
             }
             .into(),
+            class: record.class().into(),
             capacity: record.bytes,
             ..DiskStatus::default()
         });
@@ -116,7 +117,7 @@ pub(super) fn disks(state: &Control, reported: &Reported) -> Vec<DiskSummary> {
             leaving: record.out,
             stuck: false,
             warning: None,
-            replicas: counts.disks.get(disk).map_or(0, |load| load.replicas),
+            replicas: counts.disks.get(disk).map_or(0, |load| load.entries()),
             disk: status,
         });
     }
@@ -209,12 +210,14 @@ pub(super) fn volume(
     volume: &Volume,
     reported: Option<VolumeStatus>,
 ) -> VolumeSummary {
+    let mut status = reported.unwrap_or_else(|| status_from_state(name, volume));
+    crate::layout::describe(state, volume, &mut status);
     VolumeSummary {
         owner: volume.owner.map(|owner| name_of(state, owner)),
         generation: volume.generation,
         vm: state.vm_using(name).map(str::to_owned),
         read_only: volume.read_only,
-        volume: reported.unwrap_or_else(|| status_from_state(name, volume)),
+        volume: status,
     }
 }
 

@@ -11,9 +11,7 @@ use unibody_client::local_request::LocalRequest;
 use unibody_client::status::{NodeStatus, VolumeStatus};
 use unibody_dataplane::geometry::Geometry;
 use unibody_dataplane::ids::VolumeId;
-use unibody_state::{
-    Applied, Command, MIRROR_MAX, NodeId, Refused, State as Control, VOLUME_BYTES_MAX, Volume, planner,
-};
+use unibody_state::{Applied, Command, NodeId, Refused, State as Control, VOLUME_BYTES_MAX, Volume, planner};
 
 use super::ask::{ACTION_TIMEOUT, FORMAT_WITH_VOLUME_REQUEST};
 use super::extract::{JsonBody, Path};
@@ -30,30 +28,32 @@ const PAUSE: Duration = Duration::from_millis(20);
 #[utoipa::path(post, path = "/v1/volumes", request_body = NewVolume, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn create_volume(State(api): State<Api>, JsonBody(new): JsonBody<NewVolume>) -> Done {
     for attempt in 1.. {
-        let (view, _) = api.view().await;
+        let (view, _) = if new.layout.is_empty() {
+            api.view().await
+        } else {
+            api.upgraded_view().await
+        };
         let state = &*view.state;
         let near = find_optional(state, new.near.as_deref())?;
         let stripe_width = new.stripe_width.unwrap_or_else(|| planner::default_width(state));
         let geometry =
             Geometry::new(new.stripe_unit, stripe_width).map_err(|error| bad_request(error.to_string()))?;
-        if !(1..=MIRROR_MAX).contains(&new.mirror) {
-            return Err(Refused::Mirror(new.mirror).into());
-        }
+        let (layout, mirror) = crate::layout::of_new(state, &new.layout, new.mirror)?;
         check_size(new.size)?;
         let count = geometry.chunks(new.size);
-        let chunks = room::plan(&api, &view.state, count, new.mirror, near).await?;
+        let chunks = room::plan(&api, &view.state, count, mirror, layout.class.as_deref(), near).await?;
         let instance = crate::raft::random();
         let create = Command::CreateVolume {
             name: new.name.clone(),
             size: new.size,
-            mirror: new.mirror,
+            mirror,
             stripe_unit: new.stripe_unit,
             stripe_width,
             read_only: new.read_only,
             instance,
             chunks,
         };
-        match api.propose_raw(create).await? {
+        match api.propose_raw(layout.around(create)).await? {
             Err(Refused::Placement { .. }) if attempt < PLAN_ATTEMPTS_MAX => continue,
             outcome => confirm(&api, outcome, &new.name, |volume| volume.instance == instance).await?,
         }
@@ -115,7 +115,15 @@ pub(super) async fn resize_volume(
         .geometry()
         .chunks(size)
         .saturating_sub(volume.chunks.len() as u32);
-    let chunks = room::plan(&api, &view.state, more, volume.mirror, None).await?;
+    let chunks = room::plan(
+        &api,
+        &view.state,
+        more,
+        volume.mirror,
+        planner::classes::of_mirrors(state, volume, volume.mirror),
+        None,
+    )
+    .await?;
     let resize = Command::ResizeVolume {
         name: name.clone(),
         size,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use unibody_dataplane::code::Scheme;
 use unibody_dataplane::ids::{Generation, LayerId, VolumeId};
 use unibody_dataplane::replica::ChunkRef;
 use unibody_dataplane::store::Store;
@@ -39,14 +40,31 @@ impl DiskContents {
     pub(crate) fn last(&self, volume: &Volume) -> Option<(u32, u32)> {
         let id = VolumeId(volume.id);
         let seal = self.seals.get(&id).filter(|seal| **seal != Generation::LAST)?;
-        let config = self.configs.get(&(id, LayerId(volume.head)));
+        let layers = Scheme::ALL
+            .map(Scheme::layer)
+            .into_iter()
+            .chain([LayerId(volume.head)]);
+        let config = layers.filter_map(|layer| self.configs.get(&(id, layer))).max();
         Some((seal.0, config.copied().unwrap_or(0)))
+    }
+
+    /// The columns of a volume, each with the configuration in which it was built, or zero.
+    pub(crate) fn columns_of(&self, volume: &Volume) -> impl Iterator<Item = (ChunkRef, u32)> {
+        let columns = Scheme::ALL.map(|scheme| self.in_layer((volume.id, scheme.layer().0)));
+        columns
+            .into_iter()
+            .flatten()
+            .map(|&(column, built)| (column, built.unwrap_or(0)))
     }
 
     /// The replicas of a volume.
     pub(crate) fn replicas_of(&self, volume: &Volume) -> &[(ChunkRef, Option<u32>)] {
+        self.in_layer((volume.id, volume.head))
+    }
+
+    fn in_layer(&self, wanted: (u32, u32)) -> &[(ChunkRef, Option<u32>)] {
         let layer = |(chunk, _): &(ChunkRef, Option<u32>)| (chunk.key.volume.0, chunk.key.layer.0);
-        let wanted = (volume.id, volume.head);
+
         let first = self.replicas.partition_point(|replica| layer(replica) < wanted);
         let rest = &self.replicas[first..];
         &rest[..rest.partition_point(|replica| layer(replica) == wanted)]

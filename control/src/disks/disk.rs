@@ -11,7 +11,9 @@ use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::plane::{DiskIndex, DiskUp, Plane};
 use unibody_dataplane::replica::ChunkRef;
 use unibody_dataplane::store::Position;
-use unibody_state::{Disk, DiskRecord, OlderDisk, Refused, State};
+use unibody_state::{
+    Command, Disk, DiskRecord, FORMAT_WITH_LAYOUTS, LayoutCommand, OlderDisk, Refused, State,
+};
 
 use super::open::NoLog;
 use super::write_cache::WriteCache;
@@ -81,6 +83,8 @@ pub(crate) struct NodeDisk {
     pub(crate) no_log: Option<NoLog>,
     /// Set while it gets no flushes because the kernel says that it has no volatile cache.
     pub(crate) write_cache: Option<WriteCache>,
+    /// Its class, once it was opened.
+    pub(crate) class: Option<String>,
     /// Set if an older copy of the disk is in its place.
     pub(crate) older: Option<OlderCopy>,
     /// When to check again whether everything on the older copy has newer replicas in service.
@@ -99,6 +103,17 @@ pub(crate) struct NodeDisk {
 }
 
 impl NodeDisk {
+    /// The command that records its class, unless the state has it or cannot hold it.
+    pub(crate) fn class_to_record(&self, state: &State) -> Option<Command> {
+        let (disk, class) = (Disk(self.uuid?), self.class.as_ref()?);
+        (state.format >= FORMAT_WITH_LAYOUTS && state.class_of(disk) != class).then(|| {
+            Command::Layout(LayoutCommand::DiskClass {
+                disk,
+                class: class.clone(),
+            })
+        })
+    }
+
     pub(crate) fn new(index: DiskIndex, spec: DiskSpec) -> Self {
         NodeDisk {
             name: name(index, &spec),
@@ -117,6 +132,7 @@ impl NodeDisk {
             replicas_max: 0,
             no_log: None,
             write_cache: None,
+            class: None,
             older: None,
             older_at: None,
             found: Vec::new(),

@@ -7,6 +7,7 @@
 //! * `seek`: searches for disks that are no longer at their path
 //! * `owned`: checks that the replicas on a disk belong to the control state
 
+pub(crate) mod class;
 mod close;
 mod contents;
 mod disk;

@@ -46,7 +46,13 @@ pub(crate) trait Site {
     /// Deletes a volume with its snapshots, unless a guest is connected to it.
     fn delete_volume(&self, volume: &Named) -> Result<(), Failed>;
     /// Chooses disks for new chunks.
-    fn plan(&self, state: &Arc<State>, count: u32, copies: u32) -> Result<Vec<Vec<DiskUuid>>, Failed>;
+    fn plan(
+        &self,
+        state: &Arc<State>,
+        count: u32,
+        copies: u32,
+        class: Option<&str>,
+    ) -> Result<Vec<Vec<DiskUuid>>, Failed>;
     /// How full each disk that answers is, in percent.
     fn fills(&self, state: &Arc<State>) -> Vec<(Disk, u64)>;
     /// The answer of each node that has replicas of the volume; `None` for one that does not answer.

@@ -8,6 +8,7 @@ use unibody_client::snapshots::{
     Action, Changes, Kind, NewClones, SnapshotList, SnapshotRequest, SnapshotSummary,
 };
 use unibody_dataplane::ids::DiskUuid;
+use unibody_state::planner::classes::of_mirrors;
 use unibody_state::{
     BACKUP_PREFIX, BEFORE_RESTORE, Command, FORMAT_WITH_SNAPSHOTS, IMAGE_SNAPSHOT, Keep, Named, Point,
     Purpose, Refused, Replica, ReplicaState, Retained, SnapshotCommand, State, Volume, is_name,
@@ -321,20 +322,26 @@ fn clone_snapshot(site: &dyn Site, base: &Named, snapshot: &str, new: &NewClones
         let version = version_of(&state, base, snapshot)?;
         let record = &state.volumes[&base.name];
         let size = record.past.snapshot(snapshot).map_or(0, |snapshot| snapshot.size);
-        let plan = |copies| site.plan(&state, record.geometry().chunks(size), copies);
-        let chunks = match plan(record.mirror) {
+        let layout = new
+            .seconds
+            .map_or_else(|| crate::layout::of_clone(&state, record), |_| Default::default());
+        let class = layout
+            .class
+            .as_deref()
+            .or_else(|| of_mirrors(&state, record, record.mirror));
+        let chunks = match site.plan(&state, record.geometry().chunks(size), record.mirror, class) {
             // A snapshot must be readable when disks are full or few. Its temporary clone takes no space.
             Err(failed) if new.seconds.is_some() => beside(&state, record, size).ok_or(failed),
             planned => planned,
         }?;
-        site.commit(Command::Snapshots(SnapshotCommand::Clone {
+        site.commit(layout.around(Command::Snapshots(SnapshotCommand::Clone {
             name: name.clone(),
             base: base.clone(),
             version,
             until: new.seconds.map(|seconds| now() + u64::from(seconds)),
             instance: random(),
             chunks,
-        }))?;
+        })))?;
     }
     Ok(())
 }

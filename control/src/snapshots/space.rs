@@ -26,10 +26,10 @@ pub(crate) fn fills<'a>(disks: impl IntoIterator<Item = &'a DiskStatus>) -> Vec<
     disks.into_iter().filter_map(fill).collect()
 }
 
-/// The fullest disk with a replica of the volume, if it has reached `limit`.
+/// The fullest disk with a replica or a column of the volume, if it has reached `limit`.
 pub(super) fn fullest(fills: &[(Disk, u64)], volume: &Volume, limit: u64) -> Option<(Disk, u64)> {
     let reached = fills.iter().copied().filter(|&(_, fill)| fill >= limit);
-    let used = reached.filter(|&(disk, _)| volume.has_replica(|replica| replica.disk == disk));
+    let used = reached.filter(|&(disk, _)| volume.is_on(|other| other == disk));
     used.max_by_key(|&(_, fill)| fill)
 }
 

@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use unibody_client::snapshots::{CHANGE_BYTES, Survey};
+use unibody_dataplane::code::is_column;
+use unibody_dataplane::columns::Columns;
 use unibody_dataplane::ids::{REGION, REGIONS_PER_CHUNK, VolumeId};
 use unibody_dataplane::plane::Inspector;
 use unibody_dataplane::store::EpochUsage;
@@ -18,10 +20,15 @@ pub(crate) struct Surveyed {
     /// Epoch, next newer epoch, number of records.
     records: Vec<(Point, Point, u64)>,
     changes: Vec<(Disk, Vec<Differing>)>,
+    #[serde(default)]
+    columns: Vec<(Disk, Vec<Differing>)>,
 }
 
 /// Chunk, incarnation, and the regions that differ.
 type Differing = (u32, u32, u64);
+
+/// The regions that differ, by chunk or column, disk and incarnation.
+type Found = BTreeMap<(u32, Disk, u32), u64>;
 
 impl Surveyed {
     /// Answers a question. The answer is empty if the node's state does not have the versions. The call blocks.
@@ -47,10 +54,17 @@ impl Surveyed {
         {
             let epochs = |point: Point| history.epochs(point.version());
             for (disk, found) in disks.find_changes(id, epochs(version), survey.since.map(epochs)) {
-                let found = found
-                    .into_iter()
-                    .map(|(chunk, regions)| (chunk.key.chunk, chunk.incarnation, regions));
-                answer.changes.push((Disk(disk), found.collect()));
+                for (list, has_columns) in [(&mut answer.changes, false), (&mut answer.columns, true)] {
+                    let found = found
+                        .iter()
+                        .filter(|(chunk, _)| is_column(chunk.key.layer) == has_columns);
+                    list.push((
+                        Disk(disk),
+                        found
+                            .map(|(chunk, regions)| (chunk.key.chunk, chunk.incarnation, *regions))
+                            .collect(),
+                    ));
+                }
             }
         }
         answer
@@ -95,21 +109,38 @@ pub(super) fn changes(
             name: name.to_owned(),
             id: record.id,
         };
-        let answers = site.survey(
-            state,
-            &Survey {
-                volume,
-                version: Some(version),
-                since,
-            },
-        );
-        let found = answers.into_iter().flatten().flat_map(|answer| answer.changes);
-        let found = found.flat_map(|(disk, chunks)| {
-            chunks
-                .into_iter()
-                .map(move |(chunk, incarnation, regions)| ((chunk, disk, incarnation), regions))
-        });
-        add_pieces(&mut pieces, record, &found.collect(), snapshot.size);
+        let survey = Survey {
+            volume,
+            version: Some(version),
+            since,
+        };
+        let ask = |list: fn(Surveyed) -> Vec<(Disk, Vec<Differing>)>| -> Found {
+            let found = site.survey(state, &survey).into_iter().flatten().flat_map(list);
+            found
+                .flat_map(|(disk, chunks)| {
+                    chunks
+                        .into_iter()
+                        .map(move |(chunk, incarnation, regions)| ((chunk, disk, incarnation), regions))
+                })
+                .collect()
+        };
+        // In this order, a record that sinks meanwhile is seen.
+        let replicas = ask(|answer| answer.changes);
+        let columns = if record.columns.is_empty() {
+            Found::new()
+        } else {
+            ask(|answer| answer.columns)
+        };
+        let later = site
+            .state()
+            .ok()
+            .and_then(|later| Some(later.volumes.get(name)?.columns.clone()));
+        let beneath = |chunk| {
+            later.as_ref().map_or(u64::MAX, |later| {
+                in_stripes(&record.columns, later, &columns, chunk)
+            })
+        };
+        add_pieces(&mut pieces, record, &replicas, beneath, snapshot.size);
         // Two snapshots of a clone have the same base.
         next = record
             .past
@@ -121,10 +152,29 @@ pub(super) fn changes(
     pieces
 }
 
+/// The regions of a chunk above stripes that differ: all, unless k whole columns have answered, and the group is still the same.
+fn in_stripes(columns: &Columns<Disk>, later: &Columns<Disk>, found: &Found, chunk: u32) -> u64 {
+    let in_use = |columns: &Columns<Disk>| columns.group(chunk).filter(|&group| !columns.is_new(group));
+    let Some(group) = in_use(columns).or(in_use(later)) else {
+        return 0;
+    };
+    let answers = group.columns().filter_map(|column| {
+        let home = columns
+            .whole(column)
+            .filter(|home| later.whole(column) == Some(home))?;
+        found.get(&(column, home.disk, home.incarnation))
+    });
+    match answers.fold((0, 0), |(count, all), rows| (count + 1, all | rows)) {
+        (count, rows) if count >= group.scheme.data() => group.scheme.regions(chunk, rows),
+        _ => u64::MAX,
+    }
+}
+
 fn add_pieces(
     pieces: &mut BTreeSet<u64>,
     volume: &Volume,
-    found: &BTreeMap<(u32, Disk, u32), u64>,
+    found: &Found,
+    beneath: impl Fn(u32) -> u64,
     size: u64,
 ) {
     let geometry = volume.geometry();
@@ -136,7 +186,8 @@ fn add_pieces(
         let regions = answers
             .copied()
             .reduce(|all, regions| all | regions)
-            .unwrap_or(u64::MAX);
+            .unwrap_or(u64::MAX)
+            | beneath(chunk);
         for region in (0..REGIONS_PER_CHUNK as u64).filter(|region| regions >> region & 1 != 0) {
             let offsets =
                 (region * REGION as u64..(region + 1) * REGION as u64).step_by(geometry.unit() as usize);

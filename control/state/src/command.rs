@@ -10,60 +10,13 @@ use unibody_dataplane::store::Position;
 
 use super::ids::{DefinitionDigest, NodeId, disk_uuid, hex_u128, moves, placement, position, proposal};
 use super::older::{AbsentDisk, OlderDisk};
-use super::{Event, Found, NetworkKind, Subnet, VmOptions};
+use super::{DefineVm, Event, Found, NetworkKind, Subnet, VmSpec};
 
 /// Longest command, in bytes of JSON.
 pub const COMMAND_MAX: usize = 16 << 20;
 
 /// Limit on the commands in one [`Command::Batch`].
 pub const BATCH_MAX: usize = 4096;
-
-/// The description of a VM: its definition, and what the state needs to place it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct VmSpec {
-    /// The whole definition, a JSON object. Only the node that runs the VM parses it.
-    pub definition: String,
-    /// The memory that the VM needs on its node, in bytes.
-    pub memory: u64,
-    /// The names of its volumes. A volume belongs to at most one VM.
-    pub volumes: Vec<String>,
-    /// Whether the VM should run.
-    pub run: bool,
-}
-
-/// The definition that a new one may replace.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Replaces {
-    /// Any definition. The VM is created if it does not exist.
-    Any,
-    /// None: the VM must be new.
-    Nothing,
-    /// Only the definition with this digest.
-    Only(DefinitionDigest),
-}
-
-/// The arguments of [`Command::DefineVm`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct DefineVm {
-    /// The name of the VM.
-    pub name: String,
-    /// The definition that may be replaced.
-    pub replaces: Replaces,
-    /// As in [`VmSpec`].
-    pub definition: String,
-    /// As in [`VmSpec`].
-    pub memory: u64,
-    /// As in [`VmSpec`].
-    pub volumes: Vec<String>,
-    /// NICs, published ports, `ha` and the rules of placement.
-    pub options: VmOptions,
-    /// A random number, for new MACs and the number of the first placement.
-    #[serde(with = "hex_u128")]
-    pub random: u128,
-}
 
 /// A change of the state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -420,7 +373,7 @@ pub enum Command {
         /// Its new definition.
         vm: VmSpec,
     },
-    /// Replaces the definition of a VM, but not its [`VmOptions`] or whether it should run.
+    /// Replaces the definition of a VM, but not its [`VmOptions`](super::VmOptions) or whether it should run.
     DescribeVm {
         /// Name.
         name: String,
@@ -571,6 +524,8 @@ pub enum Command {
     },
     /// Moves a running VM, or says when VMs are moved. Since format 15.
     Migration(super::MigrationCommand),
+    /// Changes codes, classes or columns. Since format 16.
+    Layout(super::LayoutCommand),
     /// Several commands in one log entry. Each gets its own answer, and a refusal does not stop the others.
     Batch(Vec<Command>),
 }
@@ -579,6 +534,15 @@ impl Command {
     /// The oldest format that has this command. Programs that support only older formats cannot read it.
     pub fn format(&self) -> u32 {
         match self {
+            Command::Layout(_) => super::FORMAT_WITH_LAYOUTS,
+            Command::Propose { proposal, .. }
+                if matches!(proposal.change, Change::Columns(_) | Change::Lifted(_)) =>
+            {
+                super::FORMAT_WITH_LAYOUTS
+            }
+            Command::Raise { found, .. } if found.iter().any(|found| found.columns_config > 0) => {
+                super::FORMAT_WITH_LAYOUTS
+            }
             Command::Migration(_) | Command::AddNode { witness: true, .. } => super::FORMAT_WITH_MIGRATION,
             Command::DefineVm(define) if !super::is_default(&define.options.rules) => {
                 super::FORMAT_WITH_MIGRATION
@@ -661,6 +625,7 @@ impl Command {
             Command::CreateVolume { .. }
                 | Command::ResizeVolume { .. }
                 | Command::SetMirror { .. }
+                | Command::Layout(super::LayoutCommand::Set { .. })
                 | Command::CreateVm { .. }
                 | Command::DescribeVm { .. }
                 | Command::DefineVm(_)
@@ -678,10 +643,11 @@ impl Command {
         }
     }
 
-    /// The command inside [`Command::Of`], or the command itself.
+    /// The command inside [`Command::Of`] or a layout, or the command itself.
     pub fn unbound(&self) -> &Command {
         match self {
-            Command::Of { command, .. } => command.unbound(),
+            Command::Of { command, .. }
+            | Command::Layout(super::LayoutCommand::Create { create: command, .. }) => command.unbound(),
             command => command,
         }
     }

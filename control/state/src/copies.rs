@@ -22,6 +22,12 @@ impl State {
         if !(1..=MIRROR_MAX).contains(&mirror) {
             return Err(Refused::Mirror(mirror));
         }
+        if let Some(scheme) = volume.layout.code.filter(|scheme| scheme.copies() != mirror) {
+            return Err(Refused::Conflict(format!(
+                "volume {name} has the code {scheme}, whose mirrors have {} copies: change the code with `unibody volume set {name} --code`",
+                scheme.copies()
+            )));
+        }
         if chunks.len() != volume.chunks.len() || mirror == volume.mirror {
             return Err(Refused::overtaken(name));
         }

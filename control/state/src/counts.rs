@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use unibody_dataplane::columns::HomeState;
 use unibody_dataplane::placement::Placement;
 
 use super::rows::Row;
@@ -39,6 +40,19 @@ pub struct Load {
     pub in_sync: u64,
     /// Those for which the disk had no space.
     pub refused: u64,
+    /// The columns. They are not among the replicas.
+    pub columns: u64,
+    /// Those that have a successor.
+    pub columns_leaving: u64,
+    /// Those that are being built.
+    pub columns_arriving: u64,
+}
+
+impl Load {
+    /// The entries that it takes of the disk's chunk table.
+    pub fn entries(&self) -> u64 {
+        self.replicas + self.columns
+    }
 }
 
 /// Sums over all volumes.
@@ -139,7 +153,7 @@ impl Row for Arc<Volume> {
             .into_iter()
             .chain(now.map(|volume| (volume, false)))
         {
-            let bytes = u128::from(volume.size) * u128::from(volume.mirror);
+            let bytes = volume.promised();
             match is_old {
                 true => counts.promised -= bytes,
                 false => counts.promised += bytes,
@@ -151,6 +165,20 @@ impl Row for Arc<Volume> {
                 }),
                 (None, true) => drop(counts.free.remove(name)),
                 (None, false) => drop(counts.free.insert(name.clone())),
+            }
+        }
+        for (volume, sign) in [(now, 1), (before, -1)] {
+            for (homes, columns) in volume.iter().flat_map(|volume| volume.columns.lists()) {
+                for home in homes {
+                    update(&mut counts.disks, &home.disk, |load| {
+                        let add = |count: &mut u64, is: bool| {
+                            *count = count.strict_add_signed(sign * i64::from(columns) * i64::from(is))
+                        };
+                        add(&mut load.columns, true);
+                        add(&mut load.columns_leaving, home.is_whole() && homes.len() > 1);
+                        add(&mut load.columns_arriving, home.state == HomeState::Unbuilt);
+                    });
+                }
             }
         }
         if let Some(volume) = now.or(before) {

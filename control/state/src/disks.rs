@@ -51,6 +51,9 @@ pub struct DiskRecord {
     /// The entries of its chunk table, once its node has recorded them. See [`DiskRecord::replicas_max`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub table: Option<u64>,
+    /// Its class, unless that is the default. See [`DiskRecord::class`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub class: Option<String>,
 }
 
 impl DiskRecord {
@@ -112,6 +115,7 @@ impl State {
             position: known.map_or(Position::default(), |record| record.position),
             older: known.and_then(|record| record.older),
             table: known.and_then(|record| record.table),
+            class: known.and_then(|record| record.class.clone()),
         };
         self.check_disk_domain(disk, self.domain_of_record(&record))?;
         self.disks.insert(Disk(disk), record);
@@ -210,10 +214,10 @@ impl State {
             slots.iter().any(|slot| slot.disk.0 == disk)
                 && !self.would_have_distinct_domains(volume, slots, after)
         };
-        let clash = self
-            .volumes
-            .iter()
-            .find(|(_, volume)| volume.chunks.lists().any(|(slots, _)| clashes(volume, slots)));
+        let clash = self.volumes.iter().find(|(_, volume)| {
+            volume.chunks.lists().any(|(slots, _)| clashes(volume, slots))
+                || !State::would_be_spread(volume, after)
+        });
         match clash {
             Some((volume, _)) => Err(Refused::Domain {
                 disk: Disk(disk),
@@ -247,13 +251,14 @@ impl State {
         if !self.has_replicas(disk) {
             return None;
         }
-        let is_on_disk = |slot: &Replica| slot.disk == Disk(disk);
+
         let mut volumes = self.volumes.iter();
-        let found = volumes.find(|(_, volume)| volume.has_replica(is_on_disk));
+        let found = volumes.find(|(_, volume)| volume.is_on(|other| other.0 == disk));
         found.map(|(name, _)| name.as_str())
     }
 
-    /// For each volume, the number of chunks that are in sync on this disk and on no other disk that can be read.
+    /// For each volume, the number of chunks that are in sync on this disk and on no other disk that can be read. The k-th
+    /// column of a group counts for its chunks.
     pub fn alone_on(&self, disk: Disk, can_be_read: impl Fn(Disk) -> bool) -> BTreeMap<String, u64> {
         let is_alone = |slots: &[Replica]| {
             let mut in_sync = slots.iter().filter(|slot| slot.state == ReplicaState::InSync);
@@ -263,7 +268,15 @@ impl State {
         let volumes = self.volumes.iter();
         let counted = volumes.map(|(name, volume)| {
             let alone = volume.chunks.lists().filter(|(slots, _)| is_alone(slots));
-            (name.clone(), alone.map(|(_, chunks)| u64::from(chunks)).sum())
+            let coded: u32 = volume
+                .groups_at_risk(|other| other == disk, &can_be_read, 0)
+                .map(|group| group.scheme.data())
+                .sum();
+            let alone: u64 = alone.map(|(_, chunks)| u64::from(chunks)).sum();
+            (
+                name.clone(),
+                (alone + u64::from(coded)).min(volume.chunks.len() as u64),
+            )
         });
         counted.filter(|(_, chunks)| *chunks > 0).collect()
     }

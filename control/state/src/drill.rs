@@ -216,7 +216,9 @@ impl State {
                     .iter()
                     .filter(|slots| slots.iter().any(|slot| disks.contains(&slot.disk)));
                 let below = hit.filter(|slots| self.domains(slots.iter().filter(is_left)).len() < copies);
-                (below.count() as u64 * CHUNK).min(volume.size)
+                let groups = volume.groups_at_risk(|disk| disks.contains(&disk), |_| true, copies as u32 - 1);
+                (below.count().max(groups.map(|group| group.chunks().len()).sum()) as u64 * CHUNK)
+                    .min(volume.size)
             };
             match (bytes_below(1), bytes_below(least(volume))) {
                 (0, 0) => {}

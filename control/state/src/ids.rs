@@ -243,6 +243,10 @@ pub(crate) mod proposal {
             no_space: bool,
         },
         StartRebuild {},
+        /// The chunks are columns, each with its state here. It has no disk.
+        Columns(Vec<unibody_dataplane::columns::HomeState>),
+        /// The chunks are bands. It has no disk.
+        Lifted {},
         /// It has no disk and no chunks.
         Swept {
             number: u32,
@@ -262,6 +266,12 @@ pub(crate) mod proposal {
                 chunks,
                 no_space,
             } => (disk, chunks, What::MarkStale { no_space: *no_space }),
+            Change::Columns(states) => (
+                &DiskUuid(0),
+                &states.iter().map(|(column, _)| *column).collect(),
+                What::Columns(states.iter().map(|(_, state)| *state).collect()),
+            ),
+            Change::Lifted(bands) => (&DiskUuid(0), bands, What::Lifted {}),
             Change::Swept { number } => (&DiskUuid(0), &Vec::new(), What::Swept { number: *number }),
             Change::StartRebuild { disk, chunks } => (disk, chunks, What::StartRebuild {}),
             Change::MarkInSync {
@@ -297,6 +307,8 @@ pub(crate) mod proposal {
                 chunks,
                 no_space,
             },
+            What::Columns(states) => Change::Columns(chunks.into_iter().zip(states).collect()),
+            What::Lifted {} => Change::Lifted(chunks),
             What::Swept { number } => Change::Swept { number },
             What::StartRebuild {} => Change::StartRebuild { disk, chunks },
             What::MarkInSync { boot, power } => Change::MarkInSync {

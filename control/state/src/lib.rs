@@ -5,7 +5,7 @@
 //! cluster. A refused command changes nothing.
 //!
 //! * `command` has the commands, `refused` the reasons for refusing them, `ids` the JSON form of identities.
-//! * Each rule is listed in the module that enforces it: `volumes`, `owners`, `replicas`, `moves`, `copies`, `verification`, `nodes`, `disks`,
+//! * Each rule is listed in the module that enforces it: `volumes`, `owners`, `replicas`, `moves`, `copies`, `layout`, `columns`, `verification`, `nodes`, `disks`,
 //!   `vms` (with `vm_rules`), `migration`, `nics`, `networks`, `ha` (when a VM may be taken from its node), `events`, `drill`, `snapshots` (with `past`), `older` (a disk was
 //!   replaced by an older copy), `restored` and `later_volumes` (the state itself was restored from a backup).
 //! * `backups`: the repositories and schedules of backups.
@@ -18,6 +18,7 @@
 mod addresses;
 mod backups;
 mod changed;
+mod columns;
 mod command;
 mod copies;
 mod counts;
@@ -29,6 +30,7 @@ pub mod fixtures;
 mod ha;
 mod ids;
 mod later_volumes;
+mod layout;
 mod migration;
 mod moves;
 mod networks;
@@ -49,6 +51,7 @@ mod snapshots;
 mod tests;
 mod verification;
 mod vm_rules;
+mod vm_spec;
 mod vms;
 mod volume;
 mod volumes;
@@ -62,13 +65,14 @@ pub use backups::{
     BackupSchedule, Backups,
 };
 pub use changed::Changed;
-pub use command::{BATCH_MAX, COMMAND_MAX, Command, DefineVm, Replaces, VmSpec};
+pub use command::{BATCH_MAX, COMMAND_MAX, Command};
 pub use counts::{Load, Placed, VmCounts, VolumeCounts};
 pub use disks::{DISKS_MAX, DiskRecord, FORMAT_WITH_LOGS, parts};
 pub use drill::{Cut, DRILL_VOLUMES_MAX, Drill, DrillCommand, DrillStep, FORMAT_WITH_DRILLS};
 pub use events::{EVENT_BYTES_MAX, EVENTS_KEPT, Event, EventKind};
 pub use ha::{Fence, HA_NODES_MIN, VM_TIMEOUT, VM_TIMEOUTS};
 pub use ids::{DefinitionDigest, Disk, NodeId, hex_u128};
+pub use layout::{ANY_CLASS, COLD_AFTER, DEFAULT_CLASS, FORMAT_WITH_LAYOUTS, Layout, LayoutCommand};
 pub use migration::{
     BANDWIDTHS, Balancing, FORMAT_WITH_MIGRATION, MigrationCommand, MoveCause, MoveOrder, MoveOutcome,
     NO_RETURN_S, PAUSE_LIMITS_MS, PAUSE_MAX_MS, Verdict, VmMove,
@@ -89,9 +93,11 @@ pub use snapshots::{
     BASES_MAX, BEFORE_RESTORE, FORMAT_WITH_SNAPSHOTS, IMAGE_SNAPSHOT, Named, Part, Purpose, SCHEDULED_MAX,
     SNAPSHOTS_MAX, SnapshotCommand,
 };
+pub use unibody_dataplane::code::Scheme;
 use unibody_dataplane::ids::VolumeId;
 pub use verification::{FORMAT_WITH_VERIFICATION, Finding, Verification, VerifyCommand};
 pub use vm_rules::VmRules;
+pub use vm_spec::{DefineVm, Replaces, VmSpec};
 pub use vms::{DEFINITION_MAX, VM_VOLUMES_MAX, VMS_MAX, Vm};
 pub use volume::{Replica, ReplicaState, Volume};
 pub use volumes::{MIRROR_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX};
@@ -102,7 +108,7 @@ pub use volumes::{MIRROR_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX};
 /// A state follows the rules of its own format, [`State::format`]. [`Command::UseFormat`] raises that once every node
 /// of the cluster supports the newer one. Until then nothing is written that needs the newer format, so that nodes of
 /// both versions can follow one log.
-pub const FORMAT: u32 = 15;
+pub const FORMAT: u32 = 16;
 
 /// The first format with networks, NICs, `ha`, maintenance and events.
 pub const FORMAT_WITH_NETWORKS: u32 = 9;
@@ -151,6 +157,9 @@ pub struct State {
     /// What the balancer does about load.
     #[serde(default, skip_serializing_if = "is_default")]
     pub balancing: Balancing,
+    /// The scheme of new volumes that ask for no other.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub default_code: Option<Scheme>,
 }
 
 impl Default for State {
@@ -171,6 +180,7 @@ impl Default for State {
             vm_timeout: None,
             timeouts_version: 0,
             balancing: Balancing::default(),
+            default_code: None,
         }
     }
 }
@@ -373,6 +383,7 @@ impl State {
             Command::Verify(volume, command) => self.apply_verify(volume, command),
             Command::SetMirror { name, mirror, chunks } => self.set_mirror(name, *mirror, chunks),
             Command::Migration(command) => self.apply_migration(command),
+            Command::Layout(command) => self.apply_layout(command),
             Command::Batch(commands) => self.batch(commands),
         }
     }

@@ -224,6 +224,19 @@ impl State {
             false => self.domain_of(disk),
         };
         for (name, volume) in &self.volumes {
+            if let Some(disk) = volume
+                .columns
+                .all_homes()
+                .map(|(home, _)| home.disk)
+                .find(uses_node_domain)
+                && !State::would_be_spread(volume, after)
+            {
+                return Err(Refused::Domain {
+                    disk,
+                    domain: domain.to_owned(),
+                    volume: name.clone(),
+                });
+            }
             for (slots, _) in volume.chunks.lists() {
                 if let Some(disk) = slots.iter().map(|slot| slot.disk).find(uses_node_domain)
                     && !self.would_have_distinct_domains(volume, slots, after)

@@ -133,6 +133,7 @@ impl State {
             });
             volume.config += 1;
         });
+        self.forget_columns(disk, |_, _| false);
         self.open_older(older)?;
         Ok(Applied::Done)
     }
@@ -170,7 +171,15 @@ impl State {
             slot.state == ReplicaState::InSync && !is_given_up
         };
         let uses_older = |slots: &[Replica]| slots.iter().any(usable) && !slots.iter().any(is_newer);
-        let affected = |volume: &Arc<Volume>| volume.chunks.lists().any(|(slots, _)| uses_older(slots));
+        let is_current =
+            |disk: Disk| !boots.contains_key(&disk) && absent.iter().all(|absent| absent.disk != disk.0);
+        let affected = |volume: &Arc<Volume>| {
+            volume.chunks.lists().any(|(slots, _)| uses_older(slots))
+                || volume
+                    .groups_at_risk(|disk| boots.contains_key(&disk), is_current, 0)
+                    .next()
+                    .is_some()
+        };
         // The clones of such a volume lose writes too.
         let bases = self
             .volumes
@@ -235,6 +244,13 @@ impl State {
             });
         });
         for older in accepted {
+            self.forget_columns(Disk(older.disk), |volume, group| {
+                volume
+                    .columns
+                    .whole_on(group, |&disk| is_current(disk))
+                    .count_ones()
+                    < group.scheme.data()
+            });
             self.open_older(older)?;
             // A changed power cycle makes the owner compare the replicas before it reads any of them.
             self.disk_mut(older.disk)?.distrust = salt;

@@ -199,6 +199,7 @@ impl Past {
             branches: self.branches.iter().map(branch).collect(),
             latest: self.latest.version(),
             has_base: self.base.is_some(),
+            is_coded: false,
             has_clones: self.has_clones(),
             is_kept: self.kept,
             has_expiring: self
@@ -229,6 +230,8 @@ impl State {
                 layer: LayerId(base.head),
                 epochs: config.history.epochs(retained.version.version()),
                 shown: config.geometry.chunks(retained.size),
+                config: config.config,
+                columns: config.code.columns,
                 chunks: config.chunks,
             }
         };

@@ -21,8 +21,8 @@ const FORMAT_WITH_TABLES: u32 = 8;
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Table {
-    replicas: Vec<Replica>,
+struct Table<R> {
+    replicas: Vec<R>,
     lists: Vec<Vec<u32>>,
     chunks: Vec<u32>,
 }
@@ -52,8 +52,8 @@ impl<T: Clone + Ord> Numbered<T> {
     }
 }
 
-impl From<&Placement<Replica>> for Table {
-    fn from(placement: &Placement<Replica>) -> Self {
+impl<R: Clone + Ord> From<&Placement<R>> for Table<R> {
+    fn from(placement: &Placement<R>) -> Self {
         let (mut replicas, mut lists) = (Numbered::new(), Numbered::new());
         // For each list, by its number in memory, the number in the table.
         let mut known = vec![None; placement.numbers() as usize];
@@ -76,8 +76,8 @@ impl From<&Placement<Replica>> for Table {
     }
 }
 
-impl Table {
-    fn placement(&self) -> Result<Placement<Replica>, &'static str> {
+impl<R: Clone + Eq + std::hash::Hash> Table<R> {
+    fn placement(&self) -> Result<Placement<R>, &'static str> {
         let replica = |&number: &u32| self.replicas.get(number as usize).cloned();
         let list = |list: &Vec<u32>| list.iter().map(replica).collect::<Option<Vec<_>>>();
         let lists: Option<Vec<_>> = self.lists.iter().map(list).collect();
@@ -88,6 +88,27 @@ impl Table {
         }
         let chunks = self.chunks.iter();
         Ok(chunks.map(|&number| lists[number as usize].clone()).collect())
+    }
+}
+
+/// The columns of a volume, written as a table.
+pub(super) mod columns {
+    use unibody_dataplane::columns::Columns;
+
+    use super::*;
+    use crate::Disk;
+
+    pub(crate) fn serialize<S: Serializer>(
+        columns: &Columns<Disk>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        Table::from(columns).serialize(serializer)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Columns<Disk>, D::Error> {
+        Table::deserialize(deserializer)?
+            .placement()
+            .map_err(D::Error::custom)
     }
 }
 

@@ -43,6 +43,14 @@ impl State {
         // that was made from the old one.
         volume.config += 1;
         let (disk, chunks) = match &proposal.change {
+            Change::Columns(states) => {
+                volume.set_columns(states);
+                return Ok(Outcome::Committed(volume.to_config()));
+            }
+            Change::Lifted(bands) => {
+                volume.drop_bands(bands);
+                return Ok(Outcome::Committed(volume.to_config()));
+            }
             Change::Swept { number } => {
                 volume.swept(*number);
                 return Ok(Outcome::Committed(volume.to_config()));
@@ -63,7 +71,7 @@ impl State {
                         slot.no_space |= no_space;
                     }
                 }
-                Change::Swept { .. } => {}
+                Change::Swept { .. } | Change::Columns(_) | Change::Lifted(_) => {}
                 Change::StartRebuild { .. } => {
                     if slot.state == ReplicaState::Stale {
                         slot.state = ReplicaState::Rebuilding;
@@ -84,6 +92,9 @@ impl State {
     /// Marks the replicas on a disk stale, because an operator has removed the disk. If `lost` is true, chunks whose
     /// only in-sync replica is there start again without their content; otherwise that replica stays in sync.
     pub(super) fn mark_disk_stale(&mut self, disk: Disk, lost: bool) {
+        if lost {
+            self.forget_columns(disk, |_, _| false);
+        }
         let out = self.disks.iter().filter(|(_, record)| record.out);
         let out: BTreeSet<Disk> = out.map(|(disk, _)| *disk).collect();
         let affected = |volume: &Arc<Volume>| {

@@ -5,6 +5,7 @@
 //! * Generation and configuration numbers continue above the highest ones that were found.
 //! * Replicas that were in sync under the last owner are in sync, whichever disk they are on, and all others of their
 //!   chunks are stale. This needs all disks except removed ones, or proof that no missing disk can have anything newer.
+//! * The columns that were built are whole, see `columns`.
 //! * A volume that had been enlarged gets the size that its last chunk on any disk implies.
 //! * If no replica of a chunk is known to be complete, those that the state has in sync stay in sync, except for those
 //!   that missed an owner. The owner needs all of them, and compares them before it reads any of them.
@@ -12,7 +13,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use unibody_dataplane::code::Scheme;
+use unibody_dataplane::columns::{Home, HomeState};
 use unibody_dataplane::ids::CHUNK;
+use unibody_dataplane::replica::ChunkRef;
 
 use super::owners::GENERATIONS_END;
 use super::{Applied, Chunks, Disk, Refused, Replica, ReplicaState, State, Volume};
@@ -36,6 +40,12 @@ pub struct Found {
     /// both, each as its distance from the one before. Since format 10.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<(u32, Option<u32>, Vec<u32>)>,
+    /// The built columns: scheme, incarnation, and the columns that have both. Since format 16.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub columns: Vec<(Scheme, u32, Vec<u32>)>,
+    /// The last configuration in which a column was placed or built.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub columns_config: u32,
 }
 
 impl Found {
@@ -52,7 +62,42 @@ impl Found {
             sealed,
             replicas: Vec::new(),
             groups: groups.into_iter().map(group).collect(),
+            columns: Vec::new(),
+            columns_config: 0,
         }
+    }
+
+    /// Adds the columns on the disk, each with the configuration in which it was built, or zero.
+    pub fn with_columns(mut self, columns: impl Iterator<Item = (ChunkRef, u32)>) -> Self {
+        let mut built: BTreeMap<_, Vec<u32>> = BTreeMap::new();
+        for (column, config) in columns {
+            self.columns_config = self.columns_config.max(config).max(column.incarnation);
+            if let Some(scheme) = Scheme::of_layer(column.key.layer).filter(|_| config > 0) {
+                built
+                    .entry((scheme, column.incarnation))
+                    .or_default()
+                    .push(column.key.chunk);
+            }
+        }
+        self.columns = built
+            .into_iter()
+            .map(|((scheme, incarnation), columns)| (scheme, incarnation, columns))
+            .collect();
+        self
+    }
+
+    pub(super) fn built_columns(&self) -> impl Iterator<Item = (u32, Home<Disk>)> {
+        self.columns
+            .iter()
+            .flat_map(|&(scheme, incarnation, ref columns)| {
+                let home = Home {
+                    disk: self.disk,
+                    scheme,
+                    state: HomeState::Whole,
+                    incarnation,
+                };
+                columns.iter().map(move |&column| (column, home))
+            })
     }
 
     /// All replicas, as in [`Found::replicas`].
@@ -113,7 +158,8 @@ impl State {
     /// * Each chunk that was found has as many complete replicas as it should have copies. A newer one on a missing
     ///   disk would have been rebuilt from one of these, which would have a record of it.
     /// * A chunk that was not found has all of its disks in service, so it was never written.
-    /// * Fewer disks are missing than a chunk should have copies.
+    /// * Fewer disks are missing than a chunk should have copies. None may be missing for a coded volume: nothing on a
+    ///   column says that it was replaced.
     pub fn has_all(&self, volume: &Volume, found: &[Found]) -> bool {
         self.has_all_of(volume, found, &by_chunk(self, found))
     }
@@ -145,7 +191,10 @@ impl State {
             .keys()
             .next_back()
             .is_some_and(|last| *last as usize >= volume.chunks.len());
-        absent.nth(copies - 1).is_none() && !has_grown && (0u32..).zip(&volume.chunks).all(has_copies)
+        let is_coded = volume.is_coded || found.iter().any(|on_disk| on_disk.columns_config > 0);
+        absent.nth(if is_coded { 0 } else { copies - 1 }).is_none()
+            && !has_grown
+            && (0u32..).zip(&volume.chunks).all(has_copies)
     }
 
     /// Updates a volume to what the disks in service hold of it, as the module describes. Refused if they have nothing
@@ -165,12 +214,20 @@ impl State {
         let is_later = |replicas: &Vec<FoundReplica>| {
             last_in_sync(replicas) > volume.config || replicas.iter().any(is_made_since)
         };
-        if generation == volume.generation && !by_chunk.values().any(is_later) {
+        let columns_config = found
+            .iter()
+            .map(|on_disk| on_disk.columns_config)
+            .max()
+            .unwrap_or(0);
+        if generation == volume.generation
+            && !by_chunk.values().any(is_later)
+            && columns_config <= volume.config
+        {
             return Err(Refused::overtaken(name));
         }
         let numbers = |replica: &FoundReplica| replica.incarnation.max(replica.in_sync.unwrap_or(0));
         let newest = by_chunk.values().flatten().map(numbers).max();
-        let config = volume.config.max(newest.unwrap_or(0)) + 1;
+        let config = volume.config.max(newest.unwrap_or(0)).max(columns_config) + 1;
         let is_here = |disk: &Disk| found.iter().any(|on_disk| on_disk.disk == *disk);
         let all_here = self.disks.keys().all(is_here);
         // Removed disks are not needed, unless the state has an in-sync replica there.
@@ -203,6 +260,23 @@ impl State {
         (volume.generation, volume.config) = (generation, config);
         volume.doubt_snapshots();
         volume.chunks = Chunks::new(chunks, format);
+        let columns = self.found_columns(self.volume(name)?, found);
+        let newest = columns
+            .all_homes()
+            .map(|(home, _)| *home)
+            .max_by_key(|home| home.incarnation);
+        let volume = self.volume_mut(name)?;
+        if let Some(home) = newest.filter(|home| {
+            volume
+                .columns
+                .all_homes()
+                .all(|(old, _)| old.scheme != home.scheme)
+        }) {
+            // The code was set after the backup was made.
+            std::sync::Arc::make_mut(&mut volume.layout).code = Some(home.scheme);
+        }
+        volume.is_coded |= !columns.is_empty();
+        volume.columns = columns;
         Ok(Applied::Volume(Box::new(volume.to_config())))
     }
 

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use unibody_dataplane::config::{Slot, SlotState, VolumeConfig};
+use unibody_dataplane::columns::{Columns, Home, HomeState};
+use unibody_dataplane::config::{Code, Slot, SlotState, VolumeConfig};
 use unibody_dataplane::geometry::Geometry;
+use unibody_dataplane::history::History;
 use unibody_dataplane::ids::{BootId, ChunkKey, DiskUuid, Generation, LayerId, PowerId, VolumeId};
 use unibody_dataplane::replica::ChunkRef;
 
@@ -121,6 +123,19 @@ pub struct Volume {
     /// The number of copies that it was created with, if that has been changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_mirror: Option<u32>,
+    /// Its code and classes.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub layout: Arc<super::Layout>,
+    /// It is coded, or was.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub is_coded: bool,
+    /// The homes of each column.
+    #[serde(
+        default,
+        skip_serializing_if = "Columns::is_empty",
+        with = "super::placement::columns"
+    )]
+    pub columns: Columns<Disk>,
 }
 
 impl Volume {
@@ -152,8 +167,42 @@ impl Volume {
             generation: Generation(self.generation),
             config: self.config,
             chunks: self.chunks.map(slot),
-            history: Arc::new(self.past.history()),
+            history: Arc::new(History {
+                is_coded: self.is_coded,
+                ..self.past.history()
+            }),
+            code: Code {
+                scheme: self.layout.code,
+                cold_ms: 1_000
+                    * u64::from(self.layout.cold_after.unwrap_or(if self.read_only {
+                        10
+                    } else {
+                        super::COLD_AFTER
+                    })),
+                columns: self.columns.map(
+                    |&Home {
+                         disk,
+                         scheme,
+                         state,
+                         incarnation,
+                     }| Home {
+                        disk: disk.0,
+                        scheme,
+                        state,
+                        incarnation,
+                    },
+                ),
+            },
         }
+    }
+
+    /// The bytes that it takes on disks once it is written, and has gone cold.
+    pub fn promised(&self) -> u128 {
+        let (parts, data) = self
+            .layout
+            .code
+            .map_or((self.mirror, 1), |scheme| (scheme.width(), scheme.data()));
+        u128::from(self.size) * u128::from(parts) / u128::from(data)
     }
 
     /// Whether any replica matches.
@@ -170,12 +219,17 @@ impl Volume {
             .sum()
     }
 
-    /// Whether every chunk has at least as many in-sync replicas as the volume should have copies.
+    /// Whether every chunk has at least as many in-sync replicas as the volume should have copies, and no column is missing.
     pub fn is_full(&self) -> bool {
-        self.chunks.lists().all(|(slots, _)| {
-            let in_sync = slots.iter().filter(|slot| slot.state == ReplicaState::InSync);
-            in_sync.count() >= self.mirror as usize
-        })
+        let is_missing = |home: &Home<Disk>| matches!(home.state, HomeState::Unbuilt | HomeState::Refused);
+        !self
+            .columns
+            .lists()
+            .any(|(homes, _)| homes.first().is_some_and(is_missing))
+            && self.chunks.lists().all(|(slots, _)| {
+                let in_sync = slots.iter().filter(|slot| slot.state == ReplicaState::InSync);
+                in_sync.count() >= self.mirror as usize
+            })
     }
 
     /// Whether a chunk has more replicas than the volume should have copies.
@@ -211,6 +265,13 @@ impl Volume {
 
     /// Whether a replica of this volume that was found on a disk is assigned to that disk.
     pub fn holds(&self, disk: DiskUuid, found: &ChunkRef) -> bool {
+        let is_its = |home: &Home<Disk>| {
+            (home.disk.0, home.scheme.layer()) == (disk, found.key.layer)
+                && home.incarnation <= found.incarnation
+        };
+        if self.columns.homes(found.key.chunk).iter().any(is_its) {
+            return true;
+        }
         let slots = self.chunks.get(found.key.chunk as usize);
         found.key.layer.0 == self.head
             && slots

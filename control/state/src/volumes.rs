@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use unibody_dataplane::code::{COLUMNS_MAX, is_column};
 use unibody_dataplane::config::SLOTS_MAX;
 use unibody_dataplane::geometry::Geometry;
 use unibody_dataplane::ids::{BLOCK, DiskUuid, Generation, VolumeId};
@@ -43,7 +44,17 @@ impl State {
                 Some(volume) if volume.holds(disk, &chunk) => continue,
                 // Volumes do not shrink, and replicas are created only after the configuration that has them. So here,
                 // and in the next case, this state is older than the disk, and the replica is kept.
-                Some(volume) if chunk.key.chunk as usize >= volume.chunks.len() => continue,
+                Some(volume)
+                    if chunk.key.chunk as usize >= volume.chunks.len() && !is_column(chunk.key.layer) =>
+                {
+                    continue;
+                }
+                Some(volume)
+                    if is_column(chunk.key.layer)
+                        && chunk.key.chunk / COLUMNS_MAX as u32 >= volume.bands() =>
+                {
+                    continue;
+                }
                 Some(volume) if chunk.incarnation > volume.config => continue,
                 Some(volume) => Generation(volume.generation),
             };
@@ -57,7 +68,7 @@ impl State {
         volume.0 < self.next_volume
     }
 
-    /// Whether any volume has a replica on the disk.
+    /// Whether any volume has a replica or a column on the disk.
     pub fn has_replicas(&self, disk: DiskUuid) -> bool {
         self.volumes.counts().disks.contains_key(&Disk(disk))
     }
@@ -124,6 +135,9 @@ impl State {
             past: Arc::default(),
             verification: Arc::default(),
             first_mirror: None,
+            layout: Arc::default(),
+            is_coded: false,
+            columns: Default::default(),
         };
         let config = Applied::Volume(Box::new(volume.to_config()));
         self.volumes.insert(name.clone(), Arc::new(volume));
@@ -268,6 +282,7 @@ impl State {
             if volume.owner.is_some_and(|owner| !self.has_node(owner)) {
                 return fail("its owner is an unknown node");
             }
+            self.check_columns(volume).or_else(fail)?;
             for (slots, _) in volume.chunks.lists() {
                 let disks: BTreeSet<_> = slots.iter().map(|slot| slot.disk).collect();
                 if disks.len() != slots.len() || slots.len() > SLOTS_MAX {

@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use crate::ids::BLOCK;
 
-/// Longest name of a failure domain.
+/// Longest name of a failure domain or a class.
 const DOMAIN_BYTES_MAX: usize = 64;
 
 /// The storage behind a disk.
@@ -28,6 +28,8 @@ pub struct DiskSpec {
     pub backend: Backend,
     /// The failure domain.
     pub domain: Option<String>,
+    /// The class, in place of what the kernel says.
+    pub class: Option<String>,
 }
 
 /// Why the description of a disk is refused.
@@ -43,15 +45,20 @@ pub enum SpecError {
     Size(String),
     /// Unknown option.
     #[error(
-        "`{0}` is not an option of a disk; there is `domain=NAME`, and a comma in a path is written twice"
+        "`{0}` is not an option of a disk; there are `domain=NAME` and `class=NAME`, and a comma in a path is written twice"
     )]
     Option(String),
-    /// `domain=` is given more than once.
-    #[error("`domain=` is given twice")]
+    /// An option is given more than once.
+    #[error("`domain=` or `class=` is given twice")]
     Twice,
     /// Invalid name of a failure domain.
     #[error("`{0}` is not the name of a failure domain: that has 1 to 64 printable characters")]
     Domain(String),
+    /// Invalid name of a class.
+    #[error(
+        "`{0}` is not the name of a class: use nvme, ssd, hdd, or another word than `any` of up to 64 small letters, digits and `-`"
+    )]
+    Class(String),
 }
 
 impl FromStr for DiskSpec {
@@ -67,8 +74,21 @@ impl FromStr for DiskSpec {
                 _ => Backend::Path(PathBuf::from(name)),
             },
         };
-        let mut domain = None;
+        let (mut domain, mut class) = (None, None);
         for part in parts {
+            if let Some(name) = part.strip_prefix("class=") {
+                let is_word = name
+                    .bytes()
+                    .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+                    && !name.starts_with('-');
+                if !is_word || name == "any" || !(1..=DOMAIN_BYTES_MAX).contains(&name.len()) {
+                    return Err(SpecError::Class(name.into()));
+                }
+                if class.replace(name.to_owned()).is_some() {
+                    return Err(SpecError::Twice);
+                }
+                continue;
+            }
             let name = part
                 .strip_prefix("domain=")
                 .ok_or_else(|| SpecError::Option(part.clone()))?;
@@ -79,7 +99,11 @@ impl FromStr for DiskSpec {
                 return Err(SpecError::Twice);
             }
         }
-        Ok(DiskSpec { backend, domain })
+        Ok(DiskSpec {
+            backend,
+            domain,
+            class,
+        })
     }
 }
 
@@ -90,6 +114,9 @@ impl fmt::Display for DiskSpec {
             Backend::Null(bytes) => write!(f, "null:{bytes}")?,
             Backend::Path(path) => f.write_str(&doubled(&path.display().to_string()))?,
         }
+        self.class
+            .iter()
+            .try_for_each(|class| write!(f, ",class={class}"))?;
         match &self.domain {
             Some(domain) => write!(f, ",domain={}", doubled(domain)),
             None => Ok(()),
@@ -158,6 +185,7 @@ mod tests {
         assert_eq!(
             spec("mem:2G,domain=a"),
             Ok(DiskSpec {
+                class: None,
                 backend: Backend::Memory(2 << 30),
                 domain: Some("a".into())
             })
@@ -166,6 +194,7 @@ mod tests {
         assert_eq!(
             spec("./d0.img,domain=rack-1.b"),
             Ok(DiskSpec {
+                class: None,
                 backend: Backend::Path("./d0.img".into()),
                 domain: Some("rack-1.b".into())
             })
@@ -173,6 +202,7 @@ mod tests {
         assert_eq!(
             spec("a,,b.img,domain=row 1,, left"),
             Ok(DiskSpec {
+                class: None,
                 backend: Backend::Path("a,b.img".into()),
                 domain: Some("row 1, left".into())
             })

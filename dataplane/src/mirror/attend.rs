@@ -262,6 +262,7 @@ impl Mirror {
             }
         }
         self.end_failed_tasks();
+        self.end_failed_jobs(out);
         self.flush_progress(out);
     }
 }

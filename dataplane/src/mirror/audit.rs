@@ -91,7 +91,10 @@ impl Mirror {
             .tasks
             .iter()
             .filter(|task| task.works() && task.work.is_paced());
-        assert_eq!(paced.count(), usize::from(self.sync_queue.paced));
+        assert_eq!(
+            paced.count() + self.paced_jobs(),
+            usize::from(self.sync_queue.paced)
+        );
         #[cfg(test)]
         self.chunks.looks.set(looks);
     }

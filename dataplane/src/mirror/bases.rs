@@ -7,11 +7,12 @@
 use crate::config::{Base, SLOTS_MAX, SlotState};
 use crate::ids::{BLOCK, BlockMask, ChunkKey};
 use crate::memory::Payload;
+use crate::planted::{self, Bug};
 use crate::replica::{ChunkRef, Reply, Request, Span, View};
 
 use super::chunk::{slots, slots_where};
 use super::edge_memory::{HEAD, TAIL};
-use super::piece::Stage;
+use super::piece::{Piece, Stage};
 use super::read::FAR;
 use super::requests::Purpose;
 use super::{Effect, Mirror, OpError};
@@ -27,34 +28,52 @@ impl Mirror {
         {
             self.disks.place(slot.disk);
         }
+        for (home, _) in bases.iter().flat_map(|base| base.columns.all_homes()) {
+            self.disks.place(home.disk);
+        }
+        let is_coded = bases
+            .iter()
+            .chain(&self.bases)
+            .any(|base| !base.columns.is_empty())
+            && !planted::on(Bug::CloneGoesOn);
         self.bases = bases;
         for p in 0..self.pieces.len() {
-            if self.pieces[p].level > 0 {
+            if self.pieces[p].base().is_some() {
                 self.pieces[p].tried = 0;
+                self.pieces[p].is_outdated |= is_coded;
             }
         }
         self.retry_bases(out);
         self.pump(out);
     }
 
-    /// Moves a piece whose blocks were absent to the next base. Returns false if there is none: they are zeros.
+    /// Moves a piece whose blocks were absent to the next level. Returns false if there is none: they are zeros.
     pub(super) fn descend(&mut self, p: u32) -> bool {
-        let piece = &mut self.pieces[p];
+        let is_outdated = std::mem::take(&mut self.pieces[p].is_outdated);
+        let Piece { level, chunk, .. } = self.pieces[p];
         // The bases may not be known yet. A chunk that was added since has no data in this base or beneath.
-        let has_more = match self.bases.get(usize::from(piece.level)) {
-            Some(base) => piece.chunk < base.shown,
+        let has_more = match self.bases.get(usize::from(level / 2)) {
+            Some(base) => chunk < base.shown,
             None => self.bases.is_empty() && self.config.history.has_base,
         };
-        if has_more {
-            (piece.level, piece.tried, piece.refused) = (piece.level + 1, 0, 0);
-        }
-        has_more
+        let next = match level % 2 {
+            0 if is_outdated => level,
+            0 if self.group_beneath(p).is_some() => level + 1,
+            _ if has_more => (level | 1) + 1,
+            _ => return false,
+        };
+        let piece = &mut self.pieces[p];
+        (piece.level, piece.tried, piece.refused) = (next, 0, 0);
+        true
     }
 
-    /// Asks a replica of the piece's base for the blocks that it lacks.
+    /// Asks a column, or a replica of the piece's base, for the blocks that it lacks.
     pub(super) fn read_base(&mut self, p: u32, out: &mut Vec<Effect>) {
         let piece = &self.pieces[p];
-        let Some(base) = self.bases.get(usize::from(piece.level) - 1) else {
+        if piece.level % 2 == 1 {
+            return self.read_columns(p, out);
+        }
+        let Some(base) = piece.base().and_then(|base| self.bases.get(base)) else {
             return;
         };
         if piece.chunk >= base.shown {
@@ -120,7 +139,7 @@ impl Mirror {
     }
 
     /// What a piece reads next: the edge or zero, the first block, the number of blocks, and their memory.
-    fn next_of_base(&self, p: u32) -> (u8, u8, u8, Payload) {
+    pub(super) fn next_of_base(&self, p: u32) -> (u8, u8, u8, Payload) {
         let piece = &self.pieces[p];
         if piece.stage == Stage::EdgeRead {
             let (edge, block) = match piece.edges_left & HEAD {
@@ -163,6 +182,8 @@ impl Mirror {
             return self.recheck_piece(p, out);
         };
         piece.tried |= u8::from(bad != 0) << slot;
+        // What a column has lost, the others may still give.
+        let lost = if piece.reads_columns() { 0 } else { lost };
         if edge == 0 {
             self.read_reply(p, (holes, absent, bad, lost), out);
         } else {
@@ -173,7 +194,7 @@ impl Mirror {
 
     /// Continues the reads that no replica of a base could serve.
     pub(super) fn retry_bases(&mut self, out: &mut Vec<Effect>) {
-        for p in 0..if self.config.history.has_base {
+        for p in 0..if self.config.history.has_beneath() {
             self.pieces.len()
         } else {
             0

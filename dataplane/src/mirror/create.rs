@@ -63,6 +63,41 @@ impl Mirror {
         true
     }
 
+    /// Guards a replica of a coded volume before it is rebuilt, since it may lose records that were shed. Returns whether it does.
+    pub(super) fn guard_rebuilt(&mut self, pending: &Pending, out: &mut Vec<Effect>) -> bool {
+        let Purpose::Create {
+            chunk: c,
+            slot,
+            lost: 0,
+        } = pending.purpose
+        else {
+            return false;
+        };
+        let there = &self.chunks[c as usize].slots[usize::from(slot)];
+        let is_needed = self.coding.is_on
+            && there.creating
+            && there.incarnation == pending.incarnation
+            && there.state == SlotState::Rebuilding;
+        if is_needed {
+            let request = Request::Guard {
+                chunk: self.chunk_ref(c, slot),
+                config: self.config.config,
+            };
+            self.send_slot(
+                c,
+                slot,
+                Purpose::Create {
+                    chunk: c,
+                    slot,
+                    lost: u8::MAX,
+                },
+                request,
+                out,
+            );
+        }
+        is_needed
+    }
+
     #[cold]
     pub(super) fn created(&mut self, c: u32, slot: u8, incarnation: u32, done: bool, full: bool) {
         self.agenda.creating -= 1;

@@ -115,7 +115,7 @@ impl Mirror {
         self.epoch = history
             .floor()
             .max(cut.map_or(Version::ZERO, |cut| Version(cut.0 + 1)));
-        self.view = match !history.is_kept && (history.has_base || !history.branches.is_empty()) {
+        self.view = match !history.is_kept && (history.has_beneath() || !history.branches.is_empty()) {
             true => View::Own(history.epochs(HEAD)),
             false => View::All,
         };
@@ -130,7 +130,8 @@ impl Mirror {
             return self.cuts.awaited.clear();
         }
         while let Some(&cut) = self.cuts.awaited.first() {
-            let is_written = self.writes.oldest(&self.pieces).is_none_or(|oldest| oldest > cut);
+            let is_written = self.writes.oldest(&self.pieces).is_none_or(|oldest| oldest > cut)
+                && self.coding_horizon() >= cut;
             let is_equal = self.tally.unready == 0 && self.unsettled == 0;
             if self.flushes.stable() < cut && is_written && is_equal && !self.flushes.has_round() {
                 self.begin_round(out);

@@ -15,6 +15,28 @@ use crate::replica::Held;
 /// large cache takes long while reads go on. The same holds for requests that may have to wait for flushes.
 pub(super) const FLUSH_SILENCES: u64 = 10;
 
+/// The slots of a disk, as it has last told the owner of a coded volume.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Room {
+    pub(super) free: u64,
+    pub(super) slots: u64,
+    /// The volume's records, as [`Reply::Room`](crate::replica::Reply::Room) has them.
+    pub(super) records: [u32; 3],
+    pub(super) is_asked: bool,
+}
+
+impl Room {
+    /// The used part, in percent.
+    pub(super) fn fill(self) -> u64 {
+        100u64.saturating_sub(self.free.saturating_mul(100) / self.slots)
+    }
+
+    /// Counts a request that may take a slot.
+    pub(super) fn take(&mut self, may: bool) {
+        self.free = self.free.saturating_sub(may.into());
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct Disk {
     pub(super) uuid: DiskUuid,
@@ -69,6 +91,7 @@ pub(super) struct Disk {
     pub(super) stable: Version,
     /// The disk was lost while it had acknowledged, unflushed writes.
     pub(super) lost_unflushed: bool,
+    pub(super) room: Room,
 }
 
 impl Disk {
@@ -104,6 +127,7 @@ impl Disk {
             heard: Version::ZERO,
             stable: Version::ZERO,
             lost_unflushed: false,
+            room: Room::default(),
         }
     }
 

@@ -77,6 +77,9 @@ impl Mirror {
             disk.lost_unflushed = false;
         }
         self.replicas_found(d as u16, sealed, again);
+        if !again {
+            self.column_disk_changed(d);
+        }
         self.agenda.changed = true;
     }
 
@@ -91,6 +94,7 @@ impl Mirror {
             let still = disk.lost_unflushed && disk.faulty > 0;
             disk.lost_unflushed = still || disk.counted > 0 && disk.last_write > disk.flushed_to;
             self.lose_replicas(d as u16);
+            self.column_disk_changed(d);
         }
     }
 

@@ -19,7 +19,7 @@ impl Mirror {
         let piece = &mut self.pieces[p];
         (piece.edge_pair, piece.edges_left, piece.stage, piece.tried) =
             (pair, piece.edges, Stage::EdgeRead, 0);
-        (piece.level, piece.absent) = (0, 0);
+        piece.start_over();
         self.send_edges(p, out);
     }
 

@@ -113,7 +113,9 @@ impl Mirror {
                 self.flushes.stable()
             } else {
                 let oldest = self.writes.oldest(&self.pieces);
-                oldest.map_or(self.versions.last(), |oldest| Version(oldest.0 - 1))
+                oldest
+                    .map_or(self.versions.last(), |oldest| Version(oldest.0 - 1))
+                    .min(self.coding_horizon())
             };
             self.flushes.begin_round(version);
         }

@@ -30,9 +30,10 @@ impl Mirror {
         if self.flushes.has_lost() {
             self.fail_flushes(out);
         }
-        self.config = config;
+        let old = std::mem::replace(&mut self.config, config);
         self.add_chunks(there as usize);
         self.follow_history();
+        self.follow_code(&old.code, out);
         self.agenda.changed = true;
     }
 
@@ -99,6 +100,7 @@ impl Mirror {
             if slot.lost {
                 // Everything that was acknowledged for the chunk is gone. The operator accepted that.
                 self.flushes.lose(unflushed);
+                self.note_records(c, u64::MAX);
             }
             if slot.lost && std::mem::take(&mut self.chunks[c_].served) {
                 for p in 0..self.pieces.len() {

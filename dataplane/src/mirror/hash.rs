@@ -55,6 +55,7 @@ impl Mirror {
                 task.work = Work::Rebuild;
             }
         }
+        self.prove_stripes(number.is_some());
         let regions = self.regions();
         self.hashing = number.map(|number| Hashing {
             pass: HashPass {

@@ -48,12 +48,24 @@ impl Mirror {
             let changes = self.changed_by(pending.purpose).is_some();
             let flushes = match pending.purpose {
                 Purpose::Task { step, .. } => matches!(step, Step::Flush { .. }),
-                purpose => matches!(purpose, Purpose::Flush { .. }),
+                // Nothing but the end of its disk ends a request of the coded layer.
+                purpose => matches!(
+                    purpose,
+                    Purpose::Flush { .. }
+                        | Purpose::Job { .. }
+                        | Purpose::Home { .. }
+                        | Purpose::Decode { .. }
+                ),
             };
             let silences = if changes || flushes { FLUSH_SILENCES } else { 2 };
             let disk = &self.disks[d];
             let overtaken = disk.answered.saturating_sub(pending.at);
             if disk.sealed && overtaken <= silences * self.limits.silent_ms {
+                if let Purpose::Base { piece, .. } = pending.purpose
+                    && self.is_hedged(&pending)
+                {
+                    self.ask_elsewhere(piece, out);
+                }
                 continue;
             }
             if disk.sealed && (flushes || changes && disk.changed <= pending.at) {

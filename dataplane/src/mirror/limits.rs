@@ -36,6 +36,12 @@ pub struct Limits {
     pub prepare: u32,
     /// After this many versions the owner requests the next generation; after twice as many, writes wait for it.
     pub versions: u64,
+    /// The time between the flush of a stripe and the shedding of its records. It outlasts the recording of a disk's position.
+    pub ripen_ms: u64,
+    /// Blocks that cannot be decoded wait so long for a column that is away and being replaced.
+    pub away_ms: u64,
+    /// A region is cold after this time at the latest, whatever its volume asks for.
+    pub cold_ms: u64,
 }
 
 impl Default for Limits {
@@ -52,6 +58,9 @@ impl Default for Limits {
             scrub_ms: 0,
             compare_ms: 0,
             prepare: 1_024,
+            ripen_ms: 5_000,
+            away_ms: 600_000,
+            cold_ms: u64::MAX,
             versions: 1 << (Version::COUNTER_BITS - 2),
         }
     }

@@ -89,6 +89,10 @@ impl Mirror {
             Purpose::Piece { piece, .. } if self.pieces[piece].kind != PieceKind::Read => {
                 Some(self.pieces[piece].chunk)
             }
+            Purpose::Job {
+                step: super::requests::JobStep::Change { chunk, .. },
+                ..
+            } => Some(chunk),
             Purpose::Task { task, step } if step.changes() => Some(self.tasks[usize::from(task)].chunk),
             _ => None,
         }

@@ -29,6 +29,7 @@
 //! * Resync: `regions`, `sync`, `compare`, `bytes`, `copy`, `repair`, and `scrub`, `hash` and `verify` for the background.
 //! * Snapshots: `cut` takes one, `sweep` frees what deleted ones held, `room` makes writes wait for that, and `bases` reads
 //!   what a clone never wrote.
+//! * `coding`: the stripes beneath a coded volume.
 //! * `status`, and `rest`: when no tick is needed.
 //!
 //! Bounds: `Limits::ops` operations, [`WINDOW`] pieces for each, a request per piece and replica, `Limits::sync` or allowed resync
@@ -49,6 +50,7 @@ mod bases;
 mod bytes;
 mod chunk;
 mod chunk_table;
+mod coding;
 mod compare;
 mod conflicts;
 mod copy;
@@ -124,8 +126,8 @@ use tally::{Counts, Tally};
 use task::{Task, Unreadable};
 use timeouts::Timeouts;
 pub use types::{
-    Allowance, Backlog, BlockPlace, Correction, DirectFlight, DirectRead, Divergence, Effect, HashPass,
-    MirrorStatus, OpError, OpId, OpKind, Phase, RequestId, Verification, VolumeDisk,
+    Allowance, Backlog, BlockPlace, CodingStatus, Correction, DirectFlight, DirectRead, Divergence, Effect,
+    HashPass, MirrorStatus, OpError, OpId, OpKind, Phase, RequestId, Verification, VolumeDisk,
 };
 use versions::Versions;
 use write_order::WriteOrder;
@@ -182,6 +184,7 @@ pub struct Mirror {
     /// Regions in which writes wait for room, and until when that counts as a lack of space.
     crowded: Vec<(u32, u8)>,
     crowded_until: u64,
+    coding: coding::Coding,
     // Control.
     proposed: Option<Proposal>,
     retry_at: u64,
@@ -206,6 +209,7 @@ impl Mirror {
             crc: crate::checksum::Crc::C,
             config: VolumeConfig {
                 chunks: Placement::default(),
+                code: crate::config::Code::default(),
                 ..config.clone()
             },
             limits,
@@ -241,6 +245,7 @@ impl Mirror {
             sweeps: SweepQueue::default(),
             crowded: Vec::new(),
             crowded_until: 0,
+            coding: coding::Coding::default(),
             proposed: None,
             retry_at: 0,
             power_lost: false,
@@ -341,6 +346,7 @@ impl Mirror {
         self.watch_ops(out);
         self.abandon_overtaken(out);
         self.watch_door();
+        self.tick_coding(out);
         self.retry_bases(out);
         self.retry_crowded();
         if self.now >= self.retry_at {

@@ -72,10 +72,18 @@ pub(super) struct Piece {
     pub(super) lost: BlockMask,
     /// The blocks, or for a write the edges, that were absent at this level.
     pub(super) absent: BlockMask,
-    /// The base that is read, counted from one; zero for the volume's own replicas.
+    /// What is read: 0 the volume's replicas, 1 its columns, 2 the replicas of its base, 3 the columns of that, and so on.
     pub(super) level: u8,
     /// The replicas of that base which have refused since the last tick.
     pub(super) refused: u8,
+    /// The decoder that reads for it.
+    pub(super) decoder: Option<u8>,
+    /// The base may have lifted the blocks since its replica was asked.
+    pub(super) is_outdated: bool,
+    /// The columns of a base could not give the blocks once.
+    pub(super) has_failed: bool,
+    /// Its zeros have to hide a stripe.
+    pub(super) covers: bool,
     /// The epoch that it was last sent with.
     pub(super) epoch: Version,
     /// The piece has already triggered a resync of its region, because no in-sync replica could read its blocks.
@@ -116,6 +124,22 @@ impl Piece {
         self.edges != 0
     }
 
+    /// The index of the base at its level.
+    pub(super) fn base(&self) -> Option<usize> {
+        usize::from(self.level / 2).checked_sub(1)
+    }
+
+    /// Whether it waits for data from a column.
+    pub(super) fn reads_columns(&self) -> bool {
+        self.level % 2 == 1 && self.reads()
+    }
+
+    /// Lets it read from the top.
+    pub(super) fn start_over(&mut self) {
+        (self.level, self.absent, self.tried, self.refused) = (0, 0, 0, 0);
+        (self.decoder, self.is_outdated) = (None, false);
+    }
+
     /// Whether the piece waits for data from a replica.
     pub(super) fn reads(&self) -> bool {
         self.stage == Stage::EdgeRead || self.stage == Stage::Sent && self.kind == PieceKind::Read
@@ -143,6 +167,10 @@ impl Default for Piece {
             absent: 0,
             level: 0,
             refused: 0,
+            decoder: None,
+            is_outdated: false,
+            has_failed: false,
+            covers: false,
             epoch: Version::ZERO,
             compared: false,
             again: false,

@@ -29,7 +29,9 @@ impl Mirror {
 
     #[inline]
     pub(super) fn has_proposal(&self) -> bool {
-        !self.agenda.changes.is_empty() || self.sweeps.complete().is_some()
+        !self.agenda.changes.is_empty()
+            || self.sweeps.complete().is_some()
+            || self.coding.is_on && self.has_coding_change()
     }
 
     #[cold]
@@ -45,8 +47,15 @@ impl Mirror {
             _ => true,
         };
         if self.agenda.changes.is_empty() {
-            if let Some(number) = self.sweeps.complete().filter(|_| self.phase == Phase::Serving) {
-                self.submit_proposal(Change::Swept { number }, out);
+            let swept = self
+                .sweeps
+                .complete()
+                .filter(|_| self.are_columns_swept())
+                .map(|number| Change::Swept { number });
+            if self.phase == Phase::Serving
+                && let Some(change) = swept.or_else(|| self.coding_change())
+            {
+                self.submit_proposal(change, out);
             }
             return;
         }
@@ -196,7 +205,7 @@ impl Mirror {
             self.take_config(config, out);
         }
         let (uuid, chunks) = match &proposal.change {
-            Change::Swept { .. } => return,
+            Change::Swept { .. } | Change::Columns(_) | Change::Lifted(_) => return,
             Change::MarkStale { disk, chunks, .. }
             | Change::StartRebuild { disk, chunks }
             | Change::MarkInSync { disk, chunks, .. } => (*disk, chunks),
@@ -220,7 +229,7 @@ impl Mirror {
                 let happened = match &proposal.change {
                     Change::MarkStale { .. } => slot.state == SlotState::Stale,
                     Change::StartRebuild { .. } => slot.state != SlotState::Stale,
-                    Change::Swept { .. } => true,
+                    Change::Swept { .. } | Change::Columns(_) | Change::Lifted(_) => true,
                     Change::MarkInSync { boot, .. } => {
                         slot.state == SlotState::InSync && slot.recorded == *boot
                     }

@@ -4,7 +4,7 @@
 //! 2. Regions that may differ or need a repair. Chunks are served round-robin, and so are the regions of a chunk.
 //! 3. Rebuilds, as far as the driver allows: first chunks with one replica in sync. A few chunks are finished before others
 //!    begin, since a chunk is safe only when all of it is copied.
-//! 4. Sweeps (`sweep`), then the hash pass (`hash`), then the verification (`verify`), within the same allowance.
+//! 4. Sweeps (`sweep`), then visits (`coding`), then the hash pass (`hash`), then the verification (`verify`), within the same allowance.
 //! 5. Background comparisons (`scrub`).
 
 use crate::ids::REGIONS_PER_CHUNK;
@@ -98,12 +98,18 @@ impl Mirror {
     #[inline]
     pub fn backlog(&self) -> Option<Backlog> {
         let hashes = || self.hashing.as_ref()?.walk.next().map(|_| Backlog::Hashing);
-        self.sync_queue
+        let mirrors = self
+            .sync_queue
             .backlog()
             .or(self.sweeps.backlog())
             .or_else(hashes)
-            .or_else(|| self.next_to_verify().map(|_| Backlog::Verifying))
-            .filter(|_| self.is_active())
+            .or_else(|| self.next_to_verify().map(|_| Backlog::Verifying));
+        let all = if self.coding.is_on {
+            mirrors.into_iter().chain(self.coding_backlog()).min()
+        } else {
+            mirrors
+        };
+        all.filter(|_| self.is_active())
     }
 
     /// Replaces the allowance. Until the first call, [`Limits::sync`](super::Limits::sync) regions are allowed at a time, at
@@ -186,6 +192,7 @@ impl Mirror {
             && let Some(picked) = self
                 .pick_rebuild()
                 .or_else(|| self.pick_to_sweep())
+                .or_else(|| self.pick_to_code())
                 .or_else(|| self.pick_to_hash())
                 .or_else(|| self.pick_to_verify())
         {

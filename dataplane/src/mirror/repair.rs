@@ -5,10 +5,8 @@ use crate::ids::EXTENTS_PER_REGION;
 use super::Mirror;
 use super::chunk::{LastRepair, REPAIRED_MS, ReplicaFault, slots};
 use super::plan::{Plan, Source, VIEWS_MAX};
-use super::task::{PAUSE_MS, Unreadable};
+use super::task::{PAUSE_MS, UNREADABLE_MS, Unreadable};
 
-/// A block is lost after it was unreadable for this long: the path to a drive may come back, with its data.
-const UNREADABLE_MS: u64 = 20_000;
 /// The interval between two attempts adds at most this much to the time for which a block was unreadable.
 const LOOK_MS: u64 = UNREADABLE_MS / 4;
 /// How often a block is repaired before its replica is dropped.
@@ -25,6 +23,15 @@ fn gives(plan: &Plan, slot: u8, in_sync: u8) -> bool {
         let from_it = matches!(source, Source::Good(from) | Source::Raw(from) if from == slot);
         from_it && sent >> b & 1 != 0
     })
+}
+
+impl Unreadable {
+    /// Counts another attempt. Returns whether there were enough.
+    pub(super) fn is_over(&mut self, now: u64) -> bool {
+        self.tried += now.saturating_sub(self.looked).min(LOOK_MS);
+        self.looked = now;
+        self.tried >= UNREADABLE_MS
+    }
 }
 
 impl Mirror {
@@ -59,9 +66,7 @@ impl Mirror {
             tried: 0,
         };
         let seen = self.unreadable.entry((task.chunk, task.region)).or_insert(first);
-        seen.tried += self.now.saturating_sub(seen.looked).min(LOOK_MS);
-        seen.looked = self.now;
-        let hope = seen.tried < UNREADABLE_MS;
+        let hope = !seen.is_over(self.now);
         if hope {
             task.failed = true;
             let c = task.chunk;

@@ -102,6 +102,7 @@ impl Mirror {
         self.tasks
             .iter_mut()
             .for_each(|task| task.fail_on(|c| replicas.contains(c)));
+        self.coding.fail_visits(|c| replicas.contains(c));
         // Unreadable blocks get a new grace period when the disk returns.
         let chunks = &self.chunks;
         self.unreadable.retain(|&(c, _), _| {

@@ -3,6 +3,7 @@
 //! A request id consists of a table index (the *place*) and that entry's reuse counter (the *turn*). The counter
 //! identifies a late reply to an earlier request with the same index.
 
+use crate::columns::HomeState;
 use crate::ids::Generation;
 
 use super::slab::Slab;
@@ -33,7 +34,7 @@ pub(super) enum Purpose {
         slot: u8,
         edge: u8,
     },
-    /// A read of a base, from the replica with this index in its list. `edge` is zero unless it is for a write.
+    /// A read of a column, or of a base from the replica with this index in its list. `edge` is zero unless it is for a write.
     Base {
         piece: u32,
         slot: u8,
@@ -52,6 +53,58 @@ pub(super) enum Purpose {
         task: u16,
         step: Step,
     },
+    /// A request of a visit or a mend.
+    Job {
+        job: u16,
+        step: JobStep,
+    },
+    /// A request that brings the home of a column, in this state, into use.
+    Home {
+        column: u32,
+        state: HomeState,
+        step: HomeStep,
+    },
+    Decode {
+        decoder: u8,
+        column: u8,
+    },
+    Map {
+        chunk: u32,
+    },
+    Room,
+}
+
+/// What a request of a job is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum JobStep {
+    Digest {
+        member: u8,
+    },
+    Read {
+        column: u8,
+    },
+    /// A change or flush of a column.
+    Column,
+    /// A read of a replica's record with these blocks, into a place of the sheet.
+    Mirror {
+        place: u8,
+        valid: u16,
+    },
+    /// A change of a replica's records.
+    Change {
+        chunk: u32,
+        slot: u8,
+    },
+    /// A flush or guard of a replica.
+    Replica,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum HomeStep {
+    Create,
+    Map,
+    Flush,
+    Guard,
 }
 
 /// What a request of a sync task is for.

@@ -40,7 +40,10 @@ impl Mirror {
             && tally.lost + tally.stale + tally.rebuilding + tally.unready == 0;
         // An unhealthy volume recovers through an event, or through the retry at `retry_at`.
         let again = if whole { u64::MAX } else { self.retry_at };
-        let due = again.min(self.scrub_due()).min(self.compare_due());
+        let due = again
+            .min(self.scrub_due())
+            .min(self.compare_due())
+            .min(self.coding_due());
         Some(due.min(self.agenda.next_time()))
     }
 

@@ -8,7 +8,7 @@ use super::Mirror;
 impl Mirror {
     /// Whether room may become free without an operator.
     pub(super) fn expects_room(&self) -> bool {
-        self.config.history.has_expiring || self.sweeps.has_work()
+        self.config.history.has_expiring || self.sweeps.has_work() || self.is_ripening()
     }
 
     /// Whether a write has found no room within the last second.
@@ -20,6 +20,11 @@ impl Mirror {
     #[cold]
     pub(super) fn wait_for_room(&mut self, p: u32) {
         self.crowded_until = self.now + 1_000;
+        self.requeue_write(p);
+    }
+
+    /// The same without a lack of space.
+    pub(super) fn requeue_write(&mut self, p: u32) {
         let piece = &mut self.pieces[p];
         (piece.need, piece.acked, piece.no_space) = (0, 0, 0);
         let place = piece.place();

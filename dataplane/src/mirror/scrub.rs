@@ -83,6 +83,7 @@ impl Mirror {
             };
             let place = split(region);
             self.load(place.0);
+            self.scrub_stripes(place);
             let turn = region + self.scrub.rounds() + u64::from(self.config.generation.0);
             match turn.is_multiple_of(THOROUGH_ONE_IN) {
                 true => self.check_bytes(place),

@@ -43,14 +43,15 @@ impl Mirror {
         let mut header = self.header();
         let heard = &mut self.disks[usize::from(disk)].heard;
         match &request {
-            Request::Seal => *heard = Version::ZERO,
+            Request::Seal => (*heard, header.stable) = (Version::ZERO, Version(self.config.config.into())),
             Request::Read {
                 span,
                 view: View::Base(_),
                 ..
             } => {
-                (header.volume, header.generation, header.stable) =
-                    (span.chunk.key.volume, Generation(0), Version::ZERO);
+                let base = self.bases.iter().find(|base| base.id == span.chunk.key.volume);
+                (header.volume, header.generation) = (span.chunk.key.volume, Generation(0));
+                header.stable = Version(base.map_or(0, |base| base.config.into()));
             }
             _ => *heard = header.stable,
         }
@@ -94,7 +95,10 @@ impl Mirror {
         let changes = self.changed_by(pending.purpose);
         let disk = &mut self.disks[usize::from(pending.disk)];
         disk.out -= 1;
-        disk.note_answer(pending.at, self.now);
+        // A store tells its room and its map from memory, even if its device hangs.
+        if !matches!(pending.purpose, Purpose::Room | Purpose::Map { .. }) {
+            disk.note_answer(pending.at, self.now);
+        }
         if changes.is_some() {
             disk.changed = disk.changed.max(pending.at);
         }
@@ -164,7 +168,7 @@ impl Mirror {
             }
             Purpose::Create { chunk, slot, .. } => {
                 let done = reply == Some(Reply::Done);
-                if done && self.begin_lost(&pending, out) {
+                if done && (self.begin_lost(&pending, out) || self.guard_rebuilt(&pending, out)) {
                     return;
                 }
                 let full = reply == Some(Reply::Refused(Status::NoSpace));
@@ -172,6 +176,13 @@ impl Mirror {
             }
             Purpose::Piece { .. } | Purpose::Edge { .. } => self.piece_reply(pending, reply, out),
             Purpose::Base { piece, slot, edge } => self.base_reply(piece, slot, edge, reply, out),
+            Purpose::Job { job, step } => self.job_reply(job.into(), step, pending, reply, out),
+            Purpose::Home { .. } => self.home_reply(pending, reply, out),
+            Purpose::Decode { decoder, column } => {
+                self.decode_reply(decoder.into(), column.into(), reply, out)
+            }
+            Purpose::Map { chunk } => self.chunk_mapped(chunk, reply),
+            Purpose::Room => self.room_reply(d, reply),
             Purpose::LateEdge { pair } => self.late_edge(pair, out),
             Purpose::Confirm { .. } => self.confirmed(pending, reply, out),
             Purpose::Task { task, step } => self.task_reply(task, step, pending, reply, out),

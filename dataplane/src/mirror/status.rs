@@ -13,20 +13,24 @@ impl Mirror {
 
     /// A summary of the present state.
     pub fn status(&self) -> MirrorStatus {
-        let tally = &self.tally;
+        let (tally, coding) = (&self.tally, self.coding_status());
         MirrorStatus {
             phase: self.phase,
             in_sync: tally.in_sync as u32,
             lost: tally.lost as u32,
             stale: tally.stale as u32,
             rebuilding: tally.rebuilding as u32,
-            unavailable: tally.unavailable as u32,
+            unavailable: tally.unavailable as u32 + coding.unavailable,
             unready: tally.unready as u32,
-            degraded: tally.degraded > 0,
-            exposed: tally.exposed as u32,
-            hashes: self.hashing.as_ref().map(|hashing| hashing.pass),
+            degraded: tally.degraded > 0 || coding.away + coding.unbuilt > 0,
+            exposed: tally.exposed as u32 + coding.exposed,
+            coding,
+            hashes: self.hashing.as_ref().map(|hashing| super::HashPass {
+                regions_left: hashing.pass.regions_left + self.unproved_groups(),
+                ..hashing.pass
+            }),
             regions_unsettled: self.unsettled,
-            regions_to_rebuild: tally.unequal,
+            regions_to_rebuild: tally.unequal + u64::from(coding.rows_to_build),
             bytes_synced: self.counts.bytes_synced,
             read_repairs: self.counts.read_repairs,
             regions_verified: self.counts.verified,

@@ -182,15 +182,20 @@ impl Mirror {
                 piece.stage = Stage::Sent;
                 if piece.level > 0 || piece.absent != 0 {
                     // The piece was requeued, so its blocks may have been written meanwhile.
-                    (piece.level, piece.absent, piece.tried) = (0, 0, 0);
+                    piece.start_over();
                     piece.bad = block_mask(piece.first, piece.count);
+                }
+                if self.coding.is_on {
+                    self.skip_mirror(p, out);
                 }
                 self.send_read(p, out);
             }
             PieceKind::Write if piece.edges != 0 => self.read_edges(p, out),
             PieceKind::Write | PieceKind::Zero => {
                 piece.stage = Stage::Sent;
-                self.send_write(p, out);
+                if !self.coding.is_on || self.admit_write(p, out) {
+                    self.send_write(p, out);
+                }
             }
         }
     }

@@ -8,35 +8,37 @@
 //!
 //! Records are removed last, after a flush of all members. No view changes at any moment, so a sweep may end anywhere.
 
-use crate::history::{Epochs, History};
+use crate::history::Epochs;
 use crate::ids::{BLOCK, BlockMask, EXTENTS_PER_REGION, REGIONS_PER_CHUNK, Version, mask_runs};
 use crate::memory::Payload;
 use crate::planted::{self, Bug};
 use crate::replica::{Crcs, ExtentImage, Request};
+use crate::stripe::Record;
 
 use super::chunk::slots;
 use super::requests::Step;
 use super::sweep_queue::Visit;
-use super::task::{Kept, Stage, Work};
+use super::task::{Stage, Work};
 use super::{Effect, Mirror};
 
 /// Most visits that are looked at to find one that can begin.
 const LOOKS_MAX: usize = 8;
 
-/// The epochs of all views, including the cuts that may become snapshots.
-fn views(history: &History, cuts: &[Version]) -> Vec<Epochs> {
-    let cuts = cuts
-        .iter()
-        .copied()
-        .filter(|_| !planted::on(Bug::SweepIgnoresCut));
-    history
-        .views()
-        .chain(cuts)
-        .map(|view| history.epochs(view))
-        .collect()
-}
-
 impl Mirror {
+    /// The epochs of all views, including the cuts that may become snapshots.
+    pub(super) fn views(&self) -> Vec<Epochs> {
+        let (history, cuts) = (&self.config.history, self.cuts.open.iter().copied());
+        let views = history
+            .views()
+            .chain(cuts.filter(|_| !planted::on(Bug::SweepIgnoresCut)));
+        views.map(|view| history.epochs(view)).collect()
+    }
+
+    /// Whether zeros may hide a stripe. Only a visit can tell.
+    fn has_columns(&self, chunk: u32) -> bool {
+        self.config.code.columns.group(chunk).is_some() && !planted::on(Bug::ZerosSwept)
+    }
+
     pub(super) fn pick_to_sweep(&mut self) -> Option<(u32, u8, Work)> {
         for look in 0..LOOKS_MAX {
             // Regions that cannot begin must not keep the pass from the other chunks.
@@ -54,7 +56,7 @@ impl Mirror {
     /// Queues a region in which a record may have lost its last data.
     pub(super) fn sweep_later(&mut self, chunk: u32, region: u8) {
         let history = &self.config.history;
-        if !history.is_plain() && !history.has_base && !history.has_clones {
+        if !history.is_plain() && !history.has_base && !history.has_clones && !self.has_columns(chunk) {
             self.sweep_region(chunk, region);
         }
     }
@@ -70,7 +72,11 @@ impl Mirror {
     /// Ends the visit of a task that has stopped working.
     pub(super) fn end_visit(&mut self, t: usize, done: bool) {
         let task = &self.tasks[t];
-        let Work::Sweep(visit) = task.work else { return };
+        let visit = match task.work {
+            Work::Sweep(visit) => visit,
+            Work::Code(errand) if !done => return self.retry_visit((task.chunk, task.region), errand),
+            _ => return,
+        };
         let (layered, again, verifies) = (task.layered, task.sweep_again, task.verifies_next);
         if visit.is_first && done {
             for region in (1..REGIONS_PER_CHUNK as u8).filter(|region| layered >> region & 1 != 0) {
@@ -78,6 +84,7 @@ impl Mirror {
             }
         }
         self.sweeps.end(visit, done);
+        self.note_swept((visit.chunk, visit.region));
         if done && again {
             self.sweeps.add(Visit {
                 is_first: false,
@@ -89,7 +96,7 @@ impl Mirror {
 
     /// Looks at the records of an epoch that is equal on all members, and starts the merges.
     pub(super) fn sweep_epoch(&mut self, t: usize, out: &mut Vec<Effect>) {
-        let views = views(&self.config.history, &self.cuts.open);
+        let views = self.views();
         let task = &mut self.tasks[t];
         task.stage = Stage::Merging;
         if task.in_doubt != 0 {
@@ -129,7 +136,7 @@ impl Mirror {
                 task.removals.push((e as u8, epoch));
                 continue;
             }
-            task.kept[e].push(Kept { epoch, image });
+            task.kept[e].push(Record { epoch, image });
             let (Some(at), Some(wanted)) = (twin, wanted) else {
                 continue;
             };
@@ -191,7 +198,7 @@ impl Mirror {
         let task = &mut self.tasks[t];
         let older = task.kept[e].pop().expect("a record that is merged was kept");
         task.removals.push((e as u8, older.epoch));
-        let Kept { epoch, image } = &mut task.kept[e][at];
+        let Record { epoch, image } = &mut task.kept[e][at];
         image.version = version;
         image.valid |= older.image.valid & blocks;
         image.zero |= older.image.zero & blocks;
@@ -236,13 +243,16 @@ impl Mirror {
 
     /// Notes the records that have only zeros and cover nothing, once all epochs were looked at.
     pub(super) fn sweep_zeros(&mut self, t: usize) {
+        if self.has_columns(self.tasks[t].chunk) {
+            return;
+        }
         let (history, task) = (&self.config.history, &mut self.tasks[t]);
         // A clone may read a stale replica, on which the older records are still there.
         if history.has_base || history.has_clones || task.given_up | task.in_doubt != 0 {
             return;
         }
         for e in 0..EXTENTS_PER_REGION {
-            let is_empty = |kept: &&Kept| kept.image.valid | kept.image.lost == 0;
+            let is_empty = |kept: &&Record| kept.image.valid | kept.image.lost == 0;
             let mut empty = task.kept[e].iter().rev().take_while(is_empty);
             let Some(lowest) = empty.find(|kept| kept.epoch != Version::ZERO) else {
                 continue;

@@ -44,6 +44,9 @@ impl Mirror {
         if !self.is_active() {
             return;
         }
+        if self.coding.is_on {
+            self.start_mends(out);
+        }
         let busy = self.tasks.iter().filter(|task| task.works()).count();
         for _ in busy..usize::from(self.limits.sync.max(self.sync_queue.allowance.tasks)) {
             let Some((c, region, work)) = self.pick() else {
@@ -313,7 +316,7 @@ impl Mirror {
                     (task.chunk, task.region, task.in_doubt)
                 };
                 if in_doubt == 0 {
-                    return self.equal(t);
+                    return self.equal(t, out);
                 }
                 for slot in slots(in_doubt) {
                     let request = Request::Settle {
@@ -323,7 +326,7 @@ impl Mirror {
                     self.send_step(t, Step::Settle { slot }, slot, request, out);
                 }
             }
-            Stage::Settling => self.equal(t),
+            Stage::Settling => self.equal(t, out),
         }
     }
 
@@ -332,7 +335,7 @@ impl Mirror {
         if self.tasks[t].epoch != Version::ZERO {
             self.note_survivors(t);
         }
-        if matches!(self.tasks[t].work, Work::Sweep(_)) && self.tasks[t].has_upper {
+        if matches!(self.tasks[t].work, Work::Sweep(_)) && self.tasks[t].has_upper || self.tasks[t].codes() {
             self.sweep_epoch(t, out);
         } else {
             self.next_epoch(t, out);
@@ -366,7 +369,7 @@ impl Mirror {
             return self.remove_records(t, out);
         }
         if task.in_doubt == 0 && !task.installed && !task.last_repair && task.removals.is_empty() {
-            return self.equal(t);
+            return self.equal(t, out);
         }
         self.flush_members(t, out);
     }
@@ -379,7 +382,7 @@ impl Mirror {
         }
     }
 
-    fn equal(&mut self, t: usize) {
+    fn equal(&mut self, t: usize, out: &mut Vec<Effect>) {
         let (c, region, members) = (self.tasks[t].chunk, self.tasks[t].region, self.tasks[t].members);
         let bit = 1u64 << region;
         let verified = self.tasks[t].verify;
@@ -411,7 +414,18 @@ impl Mirror {
             // Only its owner knew of a cut that failed. So these resyncs make up for a sweep that was interrupted.
             self.sweep_region(c, region);
         }
-        self.unlock(t);
+        let task = &self.tasks[t];
+        let mut oldest = task.digests.iter().flatten().flat_map(|digest| digest.iter());
+        let has_records =
+            given_up || task.has_upper || oldest.any(|extent| extent.image.version != Version::ZERO);
+        self.note_records(c, u64::from(has_records) << region);
+        let work = self.tasks[t].work;
+        match work {
+            Work::Code(errand) if self.begin_visit(t, errand, out) => {
+                self.tasks[t].digests = Default::default()
+            }
+            _ => self.unlock(t),
+        }
     }
 
     /// Unlocks the region of a task that has stopped working.
@@ -457,6 +471,7 @@ impl Mirror {
     /// Fails the chunk's tasks after a replica changed state. Their regions are resynced again.
     pub(super) fn fail_tasks(&mut self, c: u32) {
         self.tasks.iter_mut().for_each(|task| task.fail_on(|on| on == c));
+        self.coding.fail_visits(|on| on == c);
         self.agenda.changed = true;
     }
 

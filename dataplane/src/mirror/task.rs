@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use crate::ids::{BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, REGIONS_PER_CHUNK, Version};
 use crate::memory::Arena;
-use crate::replica::{ExtentDigest, ExtentImage, View};
+use crate::replica::{ExtentDigest, View};
+use crate::stripe::{Record, Urge};
 
 use super::chunk::slots_where;
 use super::plan::{Plan, VIEWS_MAX};
@@ -14,6 +15,8 @@ use super::types::Correction;
 
 /// Delay before a failed resync is retried.
 pub(super) const PAUSE_MS: u64 = 500;
+/// A block is lost after it was unreadable for this long: the path to a drive may come back, with its data.
+pub(super) const UNREADABLE_MS: u64 = 20_000;
 /// Most rounds of digests for one epoch of a region. Needing more indicates a persistent fault, and the resync is postponed.
 pub(super) const PASSES_MAX: u8 = 6;
 
@@ -47,10 +50,33 @@ pub(super) enum Work {
     Rebuild,
     /// To free the records that are not needed any more.
     Sweep(Visit),
+    /// To sweep it, and then visit its stripes (`coding`).
+    Code(Errand),
     /// To hash it. The task changes nothing.
     Hash,
     /// To compare its bytes in the pass of `verify`.
     Verify,
+}
+
+/// What the visit of a coded region is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Errand {
+    pub(super) urge: Urge,
+    pub(super) ripe: Option<Ripe>,
+}
+
+/// The stripes of a region up to this version were flushed, in this configuration and turn of their group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Ripe {
+    pub(super) version: Version,
+    pub(super) config: u32,
+    pub(super) turn: u32,
+}
+
+impl From<Urge> for Errand {
+    fn from(urge: Urge) -> Self {
+        Errand { urge, ripe: None }
+    }
 }
 
 impl Work {
@@ -62,7 +88,7 @@ impl Work {
     /// What the digests of a region cost of an allowance, so that empty regions are paced too. A sweep's allowance is small,
     /// and its first visit to a chunk mostly finds nothing.
     pub(super) fn digest_bytes(self) -> u64 {
-        if matches!(self, Work::Sweep(_)) {
+        if matches!(self, Work::Sweep(_) | Work::Code(_)) {
             1 << 10
         } else {
             8 << 10
@@ -126,7 +152,7 @@ pub(super) struct Task {
     pub(super) plans: Vec<Plan>,
     pub(super) reads_left: [u8; EXTENTS_PER_REGION],
     /// For a sweep: the records of each extent that stay so far, newest first.
-    pub(super) kept: [Vec<Kept>; EXTENTS_PER_REGION],
+    pub(super) kept: [Vec<Record>; EXTENTS_PER_REGION],
     /// For each extent whose last kept record is being merged: the index of the newer record, and the blocks to move.
     pub(super) merges: [Option<(usize, BlockMask)>; EXTENTS_PER_REGION],
     /// The records to remove at the end, by extent and epoch.
@@ -156,13 +182,6 @@ pub(super) struct Comparison {
     pub(super) reads: Vec<(u8, u8)>,
     /// The blocks that a correction replaces: extent, block, and the index of the correction.
     pub(super) corrected: Vec<(usize, usize, usize)>,
-}
-
-/// A record that a sweep has seen.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Kept {
-    pub(super) epoch: Version,
-    pub(super) image: ExtentImage,
 }
 
 impl Task {
@@ -195,6 +214,11 @@ impl Task {
     /// Whether the task is resyncing a region, as opposed to being free or waiting for abandoned requests.
     pub(super) fn works(&self) -> bool {
         !matches!(self.stage, Stage::Idle | Stage::Ending)
+    }
+
+    /// Whether it prepares a visit.
+    pub(super) fn codes(&self) -> bool {
+        self.works() && matches!(self.work, Work::Code(_))
     }
 
     /// Fails the task if `on` is true for its chunk. The region is resynced again.

@@ -79,6 +79,15 @@ pub enum Effect {
         /// Bytes.
         len: u32,
     },
+    /// Copy decoded blocks into the memory of a read.
+    Copy {
+        /// Memory of the mirror, in one piece.
+        from: Payload,
+        /// The memory to fill.
+        to: Payload,
+        /// Bytes.
+        len: u32,
+    },
     /// Fill the rest of an unaligned write's private buffer from its edge blocks, then call [`Mirror::merged`] with the
     /// same edges. Emitted once for both edges, or once for each.
     Merge {
@@ -149,7 +158,7 @@ pub enum Backlog {
     Rebuild,
     /// A sweep that does not keep up with the deletion of snapshots.
     OverdueSweep,
-    /// The freeing of records that no view shows.
+    /// The freeing of records that no view shows, and the coding of cold regions.
     Sweep,
     /// The hashing of replicas.
     Hashing,
@@ -205,7 +214,7 @@ pub struct Verification {
 pub struct HashPass {
     /// The number that the driver gave the pass.
     pub number: u32,
-    /// Regions that are not hashed yet.
+    /// Regions that are not hashed yet, and groups whose stripes are not proved.
     pub regions_left: u64,
     /// Bytes hashed, of all replicas.
     pub bytes: u64,
@@ -215,6 +224,51 @@ pub struct HashPass {
     pub first_differing: Option<(u32, u8)>,
     /// The hash of the content: the XOR of the BLAKE3 hashes of all extents with data, each keyed by its place.
     pub hash: [u8; 32],
+    /// Stripes that were read and encoded again.
+    pub stripes: u64,
+    /// Those of them that were incomplete, or had another parity.
+    pub stripes_differing: u64,
+}
+
+/// The status of a volume's coded layer. Counters count since `new`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CodingStatus {
+    /// Columns that can be read, or are new.
+    pub whole: u32,
+    /// Columns whose disks are away.
+    pub away: u32,
+    /// Columns that have to be built.
+    pub unbuilt: u32,
+    /// Groups with stripes that have exactly k columns left.
+    pub exposed: u32,
+    /// Those that have fewer.
+    pub unavailable: u32,
+    /// Regions of columns still to build.
+    pub rows_to_build: u32,
+    /// Regions that are going to be visited, hot ones too.
+    pub regions_waiting: u64,
+    /// The owner has looked at all replicas and columns, so the figures above are complete.
+    pub is_surveyed: bool,
+    /// Some regions wait only for their turn.
+    pub is_working: bool,
+    /// A disk with replicas is so full that no band is lifted.
+    pub is_full: bool,
+    /// The records on all disks: in replicas, in data columns and in parity columns.
+    pub records: [u64; 3],
+    /// An estimate of how many of the first lie above stripes.
+    pub overwritten: u64,
+    /// Stripes that were written or rewritten.
+    pub stripes_written: u64,
+    /// Records that have left the mirror.
+    pub extents_shed: u64,
+    /// Extents that were copied from stripes into the mirror.
+    pub extents_lifted: u64,
+    /// Blocks that reads have decoded.
+    pub blocks_decoded: u64,
+    /// Records of columns that were written with lost blocks. That is harmless if the mirror hides their stripe.
+    pub stripes_undecodable: u64,
+    /// Stripes whose checksums contradicted their parity in a scrub.
+    pub stripes_wrong: u64,
 }
 
 /// The lifecycle phase of a mirror.
@@ -258,6 +312,8 @@ pub struct MirrorStatus {
     pub degraded: bool,
     /// Chunks that should have more replicas, but have only one that is in sync and reachable.
     pub exposed: u32,
+    /// The coded layer. It also counts in `unavailable`, `degraded`, `exposed` and `regions_to_rebuild`.
+    pub coding: CodingStatus,
     /// The last pass that hashes the replicas.
     pub hashes: Option<HashPass>,
     /// Regions to be compared before their first I/O.

@@ -55,6 +55,12 @@ impl Versions {
         self.last()
     }
 
+    /// A new version that has `value` in the low bits of `mask`.
+    pub(super) fn next_with(&mut self, mask: u64, value: u64) -> Version {
+        self.used = (self.used | mask) + 1 + value;
+        self.last()
+    }
+
     /// Switches to a new generation. No request of the old one may be outstanding.
     pub(super) fn switch(&mut self, generation: Generation) {
         (self.generation, self.used) = (generation, 0);

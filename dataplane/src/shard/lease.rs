@@ -102,6 +102,7 @@ mod tests {
             config,
             chunks: [vec![slot]].into_iter().collect(),
             history: Default::default(),
+            code: Default::default(),
         }
     }
 

@@ -168,6 +168,8 @@ impl Shard {
                 let missing = unsafe { data.pieces(len as usize, |ptr, n| ptr.write_bytes(0, n)) };
                 assert_eq!(missing, 0, "a read's memory is as long as the read");
             }
+            // SAFETY: as above, and the mirror keeps `from` unchanged until it is called again.
+            mirror::Effect::Copy { from, to, len } => unsafe { to.copy_from(from, len as usize) },
             mirror::Effect::Merge { op, head, tail } => self.work.merges.push((op, head, tail)),
             mirror::Effect::Propose(ref proposal) => {
                 let volume = self.volumes.get(index).expect("a volume with effects exists").id;
@@ -439,6 +441,7 @@ fn null_reply(up: &DiskUp, request: &Request) -> Reply {
             lost: 0,
             crcs: [0; BLOCKS_PER_EXTENT],
             crc_u: 0,
+            stripe: crate::ids::Version::ZERO,
         },
         Request::Digest { .. } => Reply::Digest {
             given_up: false,

@@ -244,6 +244,7 @@ fn config(disk: &DiskUp) -> VolumeConfig {
         config: 1,
         chunks: [vec![slot(disk, SlotState::InSync)]].into_iter().collect(),
         history: Default::default(),
+        code: Default::default(),
     }
 }
 

@@ -161,7 +161,8 @@ impl Store {
                     Err(Status::Invalid)
                 };
             }
-            Request::Flush | Request::Confirm => return Ok(Claim::NOTHING),
+            Request::Map(chunk) | Request::Guard { chunk, .. } => (*chunk, 0, 0, false),
+            Request::Flush | Request::Confirm | Request::Room => return Ok(Claim::NOTHING),
             Request::Seal => unreachable!("handled above"),
         };
         if chunk.key.volume != header.volume || extent >= 1024 {

@@ -17,6 +17,8 @@ pub const FORMAT_VERSION: u32 = 1;
 pub const FORMAT_EPOCHS: u32 = 2;
 /// The format of a disk that may have CRC-32U, carried writes and a log, and the newest that this program reads.
 pub const FORMAT_LOG: u32 = 3;
+/// The format of a disk that has a guarded replica or column.
+pub const FORMAT_STRIPES: u32 = 4;
 /// Bytes of an extent record.
 pub const RECORD: usize = 128;
 /// Records of a page.
@@ -182,7 +184,7 @@ impl Superblock {
         }
         let version = get_u32(b, 8);
         let intact = blake3::hash(&b[..BLOCK - 32]).as_bytes()[..] == b[BLOCK - 32..BLOCK];
-        if intact && version > FORMAT_LOG {
+        if intact && version > FORMAT_STRIPES {
             return Err(SuperError::Newer(version));
         }
         if !intact || version < FORMAT_VERSION {
@@ -359,6 +361,8 @@ pub struct ChunkEntry {
     /// The last configuration of its volume in which the control state counted the replica as in sync. Zero: it is not
     /// in sync, and may lack writes that others have.
     pub standing: Option<u32>,
+    /// See [`Request::Guard`](crate::replica::Request::Guard). Zero if it has none.
+    pub guard: u32,
 }
 
 impl Default for ChunkEntry {
@@ -379,6 +383,7 @@ impl Default for ChunkEntry {
             suspect: 0,
             given_up: 0,
             standing: None,
+            guard: 0,
         }
     }
 }
@@ -404,6 +409,7 @@ impl ChunkEntry {
         put(b, 48, &self.given_up.to_le_bytes());
         let standing = self.standing.map_or(0, |config| config.saturating_add(1));
         put(b, 56, &standing.to_le_bytes());
+        put(b, 60, &self.guard.to_le_bytes());
     }
 
     /// Decodes an entry from 64 bytes. Returns `None` if they are invalid.
@@ -430,6 +436,7 @@ impl ChunkEntry {
             suspect: get_u64(b, 40),
             given_up: get_u64(b, 48),
             standing: get_u32(b, 56).checked_sub(1),
+            guard: get_u32(b, 60),
         })
     }
 }

@@ -41,6 +41,9 @@ impl Store {
         if epoch != Version::ZERO {
             self.first_writes.forget(slot);
         }
+        if ordered && !self.uncover(i, (slot, frame), record, !image.known()) {
+            return;
+        }
         if remove {
             let above = self.tables.chunks[self.ops[i].place as usize]
                 .uppers

@@ -28,6 +28,7 @@ pub mod check;
 mod checkpoint;
 mod chunks;
 pub mod codec;
+mod coded;
 mod commit;
 mod complete;
 mod digest;
@@ -198,6 +199,8 @@ pub struct Store {
     /// flight, and a link at most `wire::server::CREDITS` requests.
     backlog: VecDeque<(Tag, Header, Request)>,
     standings: Standings,
+    /// The records of each coded volume, as [`Reply::Room`] has them.
+    records: std::collections::BTreeMap<crate::ids::VolumeId, [u32; 3]>,
     background: Background,
 
     failed: Option<Failure>,
@@ -345,6 +348,9 @@ impl Store {
             Some(Request::Install { .. }) => self.begin_install(i, out),
             Some(Request::Settle { .. }) => self.begin_settle(i, out),
             Some(Request::GiveUp { .. }) => self.begin_give_up(i, out),
+            Some(Request::Map(_)) => self.answer_map(i, out),
+            Some(Request::Guard { chunk, config }) => self.begin_guard(i, &chunk, config, out),
+            Some(Request::Room) => self.answer_room(i, out),
             Some(Request::Seal) => self.begin_seal(i, out),
             Some(Request::CreateChunk(_) | Request::CreateInDoubt(_)) => self.begin_create(i, out),
             Some(Request::DropChunk(_)) => self.begin_drop(i, out),

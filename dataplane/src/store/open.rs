@@ -456,6 +456,7 @@ impl Store {
             flusher: Flusher::new(),
             background: Background::new(dropping > 0),
             standings: Standings::default(),
+            records: Default::default(),
             failed: None,
             closing: false,
             counters: Counters::default(),

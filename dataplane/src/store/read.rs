@@ -134,6 +134,11 @@ impl Store {
             lost: op.lost,
             crcs: op.found,
             crc_u: op.crc_u,
+            stripe: if op.cursor == 0 {
+                Version::ZERO
+            } else {
+                op.next_epoch
+            },
         };
         self.end(i, reply, out);
     }

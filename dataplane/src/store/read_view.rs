@@ -20,12 +20,18 @@ impl Store {
         if self.ops[i].cursor == 0 {
             // Only the volume's owner knows whether a region in doubt is complete.
             let is_unsure = matches!(view, View::Base(_)) && self.in_doubt(place, extent);
-            if !self.alive(place, &span.chunk) || is_unsure && !planted::on(Bug::BaseReadInDoubt) {
+            let is_outdated = matches!(view, View::Base(_))
+                && self.ops[i].header.stable.0 < self.tables.chunks[place as usize].entry.guard.into()
+                && !planted::on(Bug::OldReaderServed);
+            if !self.alive(place, &span.chunk)
+                || is_outdated
+                || is_unsure && !planted::on(Bug::BaseReadInDoubt)
+            {
                 return self.refuse(i, Status::NoChunk, out);
             }
             self.counters.reads += 1;
             let op = &mut self.ops[i];
-            (op.cursor, op.rest, op.epoch) = (1, span.mask(), HEAD);
+            (op.cursor, op.rest, op.epoch, op.next_epoch) = (1, span.mask(), HEAD, Version::ZERO);
         }
         let suspect = self.tables.chunks[place as usize].entry.suspect;
         let is_suspect = suspect >> (usize::from(extent) / EXTENTS_PER_REGION) & 1 == 1;
@@ -41,6 +47,9 @@ impl Store {
             let (image, op) = (record.image, &mut self.ops[i]);
             let (valid, zero, lost) = (image.valid & op.rest, image.zero & op.rest, image.lost & op.rest);
             (op.epoch, op.rest) = (epoch, op.rest & !image.known());
+            if crate::code::is_column(span.chunk.key.layer) {
+                op.next_epoch = image.version;
+            }
             // If a newer record may be missing, a block that this record marks as zero may have had data.
             let unknown = if is_suspect { zero } else { 0 };
             op.holes |= zero & !unknown;
@@ -89,6 +98,9 @@ impl Store {
             return Some((upper.epoch, upper.slot));
         }
         let slot = chunk.slot(extent);
-        (slot != ABSENT && view.shows(Version::ZERO)).then_some((Version::ZERO, slot & !EMPTY))
+        // Only an outdated replica has such a record above a stripe. A resync does not tell it from none.
+        let is_forgettable = slot & EMPTY != 0 && chunk.entry.guard != 0 && !self.unknown(place, extent);
+        (slot != ABSENT && !is_forgettable && view.shows(Version::ZERO))
+            .then_some((Version::ZERO, slot & !EMPTY))
     }
 }

@@ -56,9 +56,14 @@ impl Store {
             stable: place.map_or(Version::ZERO, |v| self.tables.volumes[v as usize].stable),
             chunks: Vec::new(),
         };
+        let config = u32::try_from(self.ops[i].header.stable.0)
+            .ok()
+            .filter(|&config| config > 0);
         for place in self.tables.chunks_of(volume) {
-            let entry = &self.tables.chunks[place as usize].entry;
-            if entry.state == ChunkState::Live {
+            let entry = &mut self.tables.chunks[place as usize].entry;
+            // A guard is ahead of the owner only after the control state was restored. No clone would ever pass it.
+            entry.guard = entry.guard.min(config.unwrap_or(u32::MAX));
+            if entry.state == ChunkState::Live && !crate::code::is_column(entry.chunk.key.layer) {
                 sealed.chunks.push(Held {
                     chunk: entry.chunk,
                     doubtful: entry.dirty | entry.in_doubt,

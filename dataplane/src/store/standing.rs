@@ -65,10 +65,13 @@ impl Store {
         true
     }
 
-    /// The live replicas, each with its last known standing.
+    /// The live replicas, each with its last known standing. That of a column is its guard: zero until it is built.
     pub fn replicas(&self) -> impl Iterator<Item = (ChunkRef, Option<u32>)> {
         let live = |entry: &&ChunkEntry| entry.state == ChunkState::Live;
         let entries = self.tables.in_use().iter().map(|chunk| &chunk.entry).filter(live);
-        entries.map(|entry| (entry.chunk, entry.standing))
+        entries.map(|entry| match crate::code::is_column(entry.chunk.key.layer) {
+            true => (entry.chunk, Some(entry.guard)),
+            false => (entry.chunk, entry.standing),
+        })
     }
 }

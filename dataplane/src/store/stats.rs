@@ -145,7 +145,7 @@ impl Store {
     }
 
     /// The slots that are not the log's.
-    fn slots(&self) -> u64 {
+    pub(super) fn slots(&self) -> u64 {
         self.layout.superblock.slots - self.log.as_ref().map_or(0, |log| log.place.slots().into())
     }
 

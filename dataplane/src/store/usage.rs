@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::Store;
 use super::codec::ChunkState;
 use super::tables::{ABSENT, Chunk, EMPTY};
+use crate::code::{Role, Scheme, role};
 use crate::history::Epochs;
 use crate::ids::{EXTENTS_PER_CHUNK, EXTENTS_PER_REGION, REGIONS_PER_CHUNK, Version, VolumeId};
 use crate::planted::{self, Bug};
@@ -40,10 +41,17 @@ impl Store {
         chunks.next().map(|(place, _)| place)
     }
 
-    /// Adds the records of a portion to `usage`. Returns the place to continue at.
+    /// Adds the records of a portion to `usage`; coded data counts as its mirrors would. Returns the place to continue at.
     pub fn count_epochs(&self, portion: Portion, usage: &mut EpochUsage) -> Option<u32> {
         self.visit(portion, |chunk| {
-            let mut add = |epoch, above, count| *usage.entry((epoch, above)).or_default() += count;
+            let key = chunk.entry.chunk.key;
+            let weight = match Scheme::of_layer(key.layer) {
+                None => 1,
+                Some(scheme) if role(key) == Role::Data => u64::from(scheme.copies()),
+                Some(_) => return,
+            };
+            let mut add =
+                |epoch, above, count: u64| *usage.entry((epoch, above)).or_default() += count * weight;
             if !chunk.uppers.is_used() {
                 return add(
                     Version::ZERO,

@@ -377,6 +377,7 @@ impl Store {
         }
         if was_free || record == Record::Free {
             self.tables.changed_chunks.note(place);
+            self.count_record(place, i32::from(was_free) - i32::from(record == Record::Free));
         }
         self.put_record(place, frame, slot, record)
     }

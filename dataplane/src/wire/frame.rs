@@ -81,6 +81,12 @@ pub enum Kind {
     Confirm = 11,
     /// [`Request::GiveUp`](crate::replica::Request::GiveUp)
     GiveUp = 12,
+    /// [`Request::Map`](crate::replica::Request::Map)
+    Map = 13,
+    /// [`Request::Guard`](crate::replica::Request::Guard)
+    Guard = 14,
+    /// [`Request::Room`](crate::replica::Request::Room)
+    Room = 15,
     /// [`Reply::Done`](crate::replica::Reply::Done)
     Done = 32,
     /// [`Reply::Sealed`](crate::replica::Reply::Sealed)
@@ -91,6 +97,10 @@ pub enum Kind {
     DigestReply = 35,
     /// [`Reply::Refused`](crate::replica::Reply::Refused)
     Refused = 36,
+    /// [`Reply::Map`](crate::replica::Reply::Map)
+    MapReply = 37,
+    /// [`Reply::Room`](crate::replica::Reply::Room)
+    RoomReply = 38,
     /// Announces that a disk of the listener is up or down.
     Disk = 64,
     /// Ends the initial disk announcements, and grants the initial credits.
@@ -102,7 +112,7 @@ pub enum Kind {
 impl Kind {
     fn from_code(code: u8) -> Option<Self> {
         use Kind::*;
-        const ALL: [Kind; 20] = [
+        const ALL: [Kind; 25] = [
             Seal,
             CreateChunk,
             DropChunk,
@@ -123,6 +133,11 @@ impl Kind {
             Disk,
             Welcome,
             Credits,
+            Map,
+            Guard,
+            Room,
+            MapReply,
+            RoomReply,
         ];
         ALL.into_iter().find(|kind| *kind as u8 == code)
     }
@@ -367,6 +382,8 @@ impl Head {
             | Kind::Digest
             | Kind::Settle
             | Kind::GiveUp => layout(0, 0),
+            Kind::Map | Kind::Guard | Kind::Room | Kind::MapReply => layout(0, 0),
+            Kind::RoomReply => layout(20, 0),
             Kind::Done | Kind::Refused | Kind::Welcome | Kind::Credits => layout(0, 0),
         };
         if layout.meta + layout.data.count_ones() as usize * BLOCK != body {

@@ -168,6 +168,7 @@ fn serve(data: &[u8]) -> LinkCounts {
                     lost: 0,
                     crcs: Default::default(),
                     crc_u: 0,
+                    stripe: crate::ids::Version::ZERO,
                     absent: 0,
                 },
                 _ => Reply::Done,

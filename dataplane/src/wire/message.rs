@@ -43,12 +43,24 @@ pub fn encode_request(
         Request::Install { .. } => Kind::Install,
         Request::Settle { .. } => Kind::Settle,
         Request::GiveUp { .. } => Kind::GiveUp,
+        Request::Map(_) => Kind::Map,
+        Request::Guard { .. } => Kind::Guard,
+        Request::Room => Kind::Room,
     };
     let mut head = Head::new(kind);
     (head.volume, head.generation, head.stable) = (header.volume, header.generation, header.stable);
     let (mut len, mut data) = (0, (Payload::NONE, 0));
     let chunk = match request {
-        Request::Seal | Request::Flush | Request::Confirm => None,
+        Request::Seal | Request::Flush | Request::Confirm | Request::Room => None,
+        Request::Map(chunk) => {
+            head.put_chunk(chunk);
+            Some(chunk)
+        }
+        Request::Guard { chunk, config } => {
+            head.put_chunk(chunk);
+            put(&mut head.place, 12, &config.to_le_bytes());
+            Some(chunk)
+        }
         Request::CreateChunk(chunk) | Request::CreateInDoubt(chunk) | Request::DropChunk(chunk) => {
             head.put_chunk(chunk);
             head.flags = u16::from(matches!(request, Request::CreateInDoubt(_)));
@@ -213,6 +225,12 @@ pub fn decode_request(head: &Head, meta: &[u8], data: Payload) -> Result<Request
         },
         Kind::Flush => Request::Flush,
         Kind::Confirm => Request::Confirm,
+        Kind::Map => Request::Map(chunk),
+        Kind::Guard => Request::Guard {
+            chunk,
+            config: u32_at(&head.place, 12),
+        },
+        Kind::Room => Request::Room,
         Kind::Digest => Request::Digest {
             chunk,
             region: head.region()?,
@@ -259,6 +277,20 @@ pub fn encode_reply(
     match reply {
         Reply::Done => {}
         Reply::Durable => head.flags = 1,
+        Reply::Map { records, in_doubt } => {
+            head.kind = Kind::MapReply;
+            put(&mut head.place, 0, &records.to_le_bytes());
+            put(&mut head.place, 8, &in_doubt.to_le_bytes());
+        }
+        Reply::Room { free, slots, records } => {
+            head.kind = Kind::RoomReply;
+            meta.extend(
+                [free, slots]
+                    .into_iter()
+                    .chain(records)
+                    .flat_map(|count| count.to_le_bytes()),
+            );
+        }
         Reply::Refused(status) => {
             head.kind = Kind::Refused;
             head.flags = match status {
@@ -276,9 +308,10 @@ pub fn encode_reply(
             lost,
             crcs,
             crc_u,
+            stripe,
         } => {
             let span = span?;
-            head.kind = Kind::ReadReply;
+            (head.kind, head.stable) = (Kind::ReadReply, *stripe);
             for (at, mask) in [
                 (0, *holes),
                 (2, *bad),
@@ -358,6 +391,15 @@ pub fn decode_reply(head: &Head, meta: &[u8], volume: VolumeId) -> Result<Reply,
     Ok(match head.kind {
         Kind::Done if head.flags == 1 => Reply::Durable,
         Kind::Done => Reply::Done,
+        Kind::MapReply => Reply::Map {
+            records: u64_at(&head.place, 0),
+            in_doubt: u64_at(&head.place, 8),
+        },
+        Kind::RoomReply => Reply::Room {
+            free: u32_at(meta, 0),
+            slots: u32_at(meta, 4),
+            records: [8, 12, 16].map(|at| u32_at(meta, at)),
+        },
         Kind::Refused => Reply::Refused(match head.flags {
             1 => Status::StaleGeneration,
             2 => Status::NoChunk,
@@ -387,6 +429,7 @@ pub fn decode_reply(head: &Head, meta: &[u8], volume: VolumeId) -> Result<Reply,
                 lost,
                 crcs: crcs_at(meta, first, count),
                 crc_u: u16_at(&head.place, 10),
+                stripe: head.stable,
             }
         }
         Kind::DigestReply => {

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod cluster_clones;
+mod cluster_coded;
 mod cluster_moves;
 #[cfg(feature = "planted")]
 mod cluster_planted;
@@ -10,6 +11,7 @@ mod counts;
 mod epochs_model;
 mod model;
 mod node;
+mod node_coded;
 #[cfg(feature = "planted")]
 mod node_planted;
 mod node_snapshots;

@@ -16,6 +16,7 @@ use unibody_jobs::backup::{
 use unibody_jobs::{Caller, local_time};
 use unibody_state::{BackupSchedule, Schedule};
 
+use super::layout::LayoutArgs;
 use crate::flags::node::NodeArgs;
 use crate::output::{self, Out};
 
@@ -137,6 +138,8 @@ struct RestoreArgs {
     /// Number of copies of all data, 1 to 3 [default: as many as it had].
     #[arg(long)]
     mirror: Option<u32>,
+    #[command(flatten)]
+    layout: LayoutArgs,
     /// On a node by itself: serve the volume at this vhost-user socket.
     #[arg(long)]
     socket: Option<PathBuf>,
@@ -245,6 +248,7 @@ pub(crate) fn run(args: BackupArgs, out: Out) -> Result<()> {
                 name: restore.name.clone(),
                 only: restore.only.clone(),
                 mirror: restore.mirror,
+                layout: restore.layout.clone().into(),
                 socket: restore.socket.clone(),
                 salvage: restore.salvage,
             };

@@ -5,6 +5,7 @@ use clap::{ArgGroup, Subcommand};
 use serde_json::json;
 use unibody_client::Client;
 use unibody_client::api::Settings;
+use unibody_client::layout::Code;
 use unibody_client::moves::Advice;
 use unibody_jobs::upgrade::Upgrade;
 use unibody_state::Balancing;
@@ -29,6 +30,9 @@ pub(crate) enum ClusterCommand {
         /// Whether the cluster moves VMs off contended nodes, only advises that in its events, or does neither.
         #[arg(long, value_parser = ["on", "advise", "off"], group = "setting")]
         balance: Option<String>,
+        /// The erasure code of new volumes without --code and --mirror: 2+1, 4+1, 4+2 or off.
+        #[arg(long, group = "setting")]
+        code: Option<Code>,
         #[command(flatten)]
         node: NodeArgs,
     },
@@ -53,9 +57,13 @@ pub(crate) fn run(command: ClusterCommand, out: Out) -> Result<()> {
         ClusterCommand::Set {
             vm_timeout,
             balance,
+            code,
             node,
         } => {
             let client = node.cluster()?;
+            if let Some(code) = code {
+                client.set_default_code(code)?;
+            }
             if let Some(vm_timeout) = vm_timeout {
                 client.set_settings(&Settings { vm_timeout })?;
             }
@@ -75,10 +83,14 @@ pub(crate) fn run(command: ClusterCommand, out: Out) -> Result<()> {
 fn show(client: &Client, out: Out) -> Result<()> {
     let mut settings = json!(client.settings()?);
     let mut text = format!("vm-timeout: {} s", settings["vm_timeout"]);
-    // An older node has no balancer.
+    // An older node has no balancer, and no codes.
     if let Ok(advice) = client.advice() {
         settings["balance"] = json!(advice.balance);
         text += &format!("\nbalance: {}", settings["balance"].as_str().unwrap_or_default());
+    }
+    if let Ok(code) = client.default_code() {
+        settings["code"] = json!(code);
+        text += &format!("\ncode: {code}");
     }
     out.done(&text, &settings)
 }

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use clap::builder::TypedValueParser;
 use clap::{Args, ValueEnum};
+use unibody_client::layout::Scheme;
 use unibody_jobs::drill::{Drill, INTERRUPTED, Kind, Machines, check_work, html};
 use unibody_jobs::load::work::Work;
 
@@ -79,6 +80,9 @@ pub(crate) struct DrillArgs {
     /// The number of its copies.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(2..=3))]
     mirror: u32,
+    /// Its erasure code: 2+1, 4+1 or 4+2. With --demo there is one node more than the code needs.
+    #[arg(long, conflicts_with = "mirror")]
+    code: Option<Scheme>,
     /// Seconds of load before the failure, and after it [default: 30; 5 with --demo].
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: Option<u64>,
@@ -126,7 +130,8 @@ pub(crate) fn run(args: DrillArgs, out: Out) -> Result<ExitCode> {
         accept_one_copy: args.accept_one_copy,
         work: args.load.as_deref().map(work).transpose()?,
         size: args.size,
-        mirror: args.mirror,
+        mirror: args.code.map_or(args.mirror, Scheme::copies),
+        code: args.code,
         seconds: args.seconds,
         back: args.back,
         idle: args.idle,
@@ -145,7 +150,10 @@ pub(crate) fn run(args: DrillArgs, out: Out) -> Result<ExitCode> {
         .demo
         .then(|| demo::begin(args.dir.as_deref(), INTERRUPTED.into()))
         .transpose()?;
-    let found = |(dir, _): &(PathBuf, _)| Cluster::found(dir, &demo::all_cores(), &["--faults"]);
+    let count = args
+        .code
+        .map_or(demo::nodes::NODES, |scheme| scheme.width() as usize + 1);
+    let found = |(dir, _): &(PathBuf, _)| Cluster::found(dir, count, &demo::all_cores(), &["--faults"]);
     let mut demo = place.as_ref().map(found).transpose()?;
     let client = match &demo {
         Some(demo) => demo.client.clone(),

@@ -7,6 +7,7 @@ mod drain;
 pub(crate) mod drill;
 pub(crate) mod events;
 pub(crate) mod image;
+mod layout;
 pub(crate) mod manual;
 pub(crate) mod network;
 pub(crate) mod node;

@@ -137,7 +137,9 @@ fn reboot_warnings(status: &ClusterStatus, name: &str) -> Result<Vec<String>> {
         ));
     }
     let volumes = status.volumes.iter().map(|volume| &volume.volume);
-    let mut exposed = volumes.filter(|volume| volume.mirror == 1 || volume.in_sync < volume.replicas);
+    let mut exposed = volumes.filter(|volume| {
+        volume.mirror == 1 || volume.in_sync < volume.replicas || volume.chunks_with_one_copy.is_some()
+    });
     if let Some(first) = exposed.next() {
         warnings.push(format!(
             "node {name} may have the only current copy of data of volume {} and {} more: check `unibody volume list` before a reboot",

@@ -4,12 +4,14 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use clap::Args;
+use clap::{ArgGroup, Args};
 use serde_json::json;
 use unibody_client::Target;
+use unibody_client::layout::LayoutChange;
 use unibody_client::replicas::{Copies, VerifyAction, VerifySummary};
 use unibody_state::MIRROR_MAX;
 
+use super::layout::LayoutArgs;
 use crate::flags::node::NodeArgs;
 use crate::output::Out;
 use crate::output::progress::Bar;
@@ -18,12 +20,15 @@ use crate::output::progress::Bar;
 const PAUSE: Duration = Duration::from_millis(250);
 
 #[derive(Args)]
+#[command(group(ArgGroup::new("setting").required(true).multiple(true).args(["mirror", "code", "class", "cold_class", "cold_after"])))]
 pub(crate) struct SetArgs {
     /// The volume or image.
     name: String,
     /// Number of copies of all data, 1 to 3. New copies are filled in the background, while guests go on.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(MIRROR_MAX)))]
-    mirror: u32,
+    mirror: Option<u32>,
+    #[command(flatten)]
+    layout: LayoutArgs,
     /// The name is that of a VM: change all of its volumes.
     #[arg(long)]
     vm: bool,
@@ -49,7 +54,14 @@ pub(crate) struct VerifyArgs {
 }
 
 pub(crate) fn set(args: SetArgs, out: Out) -> Result<()> {
-    let (mirror, vm) = (args.mirror, args.vm);
+    let change = LayoutChange {
+        layout: args.layout.into(),
+        mirror: args.mirror,
+        vm: args.vm,
+    };
+    let (Some(mirror), vm, true) = (args.mirror, args.vm, change.layout.is_empty()) else {
+        return set_layout(&args.node.target()?, &args.name, change, out);
+    };
     let copies = Copies { mirror, vm };
     let changed = args.node.target()?.set_copies(&args.name, copies)?;
     let noun = if mirror == 1 { "copy" } else { "copies" };
@@ -61,6 +73,40 @@ pub(crate) fn set(args: SetArgs, out: Out) -> Result<()> {
         ),
     };
     out.done(&text, &json!({ "volumes": changed, "mirror": mirror }))
+}
+
+fn set_layout(target: &Target, name: &str, change: LayoutChange, out: Out) -> Result<()> {
+    let (changed, mut lines) = (target.set_layout(name, change)?, Vec::new());
+    for volume in target
+        .volumes()?
+        .into_iter()
+        .filter(|volume| changed.contains(&volume.name))
+    {
+        let layout = volume.layout.unwrap_or_default();
+        let classes = [("mirrors", &layout.class), ("stripes", &layout.cold_class)].map(|(part, class)| {
+            class
+                .as_ref()
+                .map(|class| format!(", {part} on {class}"))
+                .unwrap_or_default()
+        });
+        lines.push(format!(
+            "{}: code {}, copies {}{}",
+            volume.name,
+            layout.code,
+            volume.mirror,
+            classes.concat()
+        ));
+        lines.extend(layout.notes.iter().map(|note| format!("  {note}")));
+    }
+    lines.push(
+        if changed.is_empty() {
+            "nothing has to change"
+        } else {
+            "The data follows in the background: see `unibody volume list`"
+        }
+        .into(),
+    );
+    out.done(&lines.join("\n"), &json!({ "volumes": changed }))
 }
 
 /// Waits until no pass is running and no copies are being put back.

@@ -12,6 +12,7 @@ use unibody_jobs::clones::Clones;
 use unibody_jobs::image::{ExportVolume, Format, ServeNbd};
 use unibody_jobs::volumes::CreateVolume;
 
+use super::layout::LayoutArgs;
 use super::replicas;
 use crate::flags;
 use crate::flags::node::NodeArgs;
@@ -49,7 +50,7 @@ pub(crate) enum VolumeCommand {
         #[command(flatten)]
         node: NodeArgs,
     },
-    /// Change the number of copies of a volume, an image or all volumes of a VM.
+    /// Change the number of copies, the code or the class of a volume, an image or all volumes of a VM.
     Set(replicas::SetArgs),
     /// Compare every byte of all copies, and make them equal where they differ. Exits with 1 if any did.
     Verify(replicas::VerifyArgs),
@@ -139,9 +140,11 @@ pub(crate) struct CreateArgs {
     /// The image's format [default: what its name says].
     #[arg(long, value_parser = flags::format(), requires = "from")]
     format: Option<Format>,
-    /// Number of copies of all data, 1 to 3.
-    #[arg(long, default_value_t = 2)]
-    mirror: u32,
+    /// Number of copies of all data, 1 to 3 [default: 2, or the cluster's code].
+    #[arg(long)]
+    mirror: Option<u32>,
+    #[command(flatten)]
+    layout: LayoutArgs,
     /// Number of chunks over which the data is striped [default: as many as there are disks, at most 16].
     #[arg(long)]
     stripe_width: Option<u32>,
@@ -257,6 +260,7 @@ fn create(args: CreateArgs, out: Out) -> Result<()> {
         from: args.from,
         format: args.format,
         mirror: args.mirror,
+        layout: args.layout.into(),
         stripe_width: args.stripe_width,
         stripe_unit: Some(args.stripe_unit),
         read_only: args.serve.read_only,

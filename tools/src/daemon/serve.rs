@@ -24,11 +24,12 @@ pub(crate) struct ServeArgs {
     /// One polled reactor on each of these cores, for example 0 or 0,1 [default: 0].
     #[arg(long, value_delimiter = ',')]
     cores: Vec<usize>,
-    /// A disk: a formatted file or block device, `mem:2G`, or `null:1G`; `,domain=a` names its failure domain.
+    /// A disk: a formatted file or block device, `mem:2G`, or `null:1G`; `,domain=a` names its failure domain,
+    /// and `,class=hdd` its class.
     #[arg(long = "disk", value_name = "SPEC")]
     disks: Vec<String>,
     /// A volume: `NAME,size=1G,mirror=2,width=4,unit=256K,socket=PATH,queues=1,readonly`, all but NAME optional. It is
-    /// created if the state does not know it.
+    /// created if the state does not know it. `code=4+2`, `class=`, `cold-class=` and `cold-after=` are as for `volume create`.
     #[arg(long = "volume", value_name = "SPEC")]
     volumes: Vec<String>,
     /// Where the node keeps what it must remember; needed with disks that keep data.
@@ -192,12 +193,18 @@ fn parse_volume(text: &str) -> Result<VolumeSpec> {
         match key {
             "size" => spec.size = Some(bytes()?),
             "mirror" => spec.mirror = Some(number()?),
+            "code" => spec.layout.code = Some(value.parse().map_err(anyhow::Error::msg)?),
+            "class" => spec.layout.class = Some(value.into()),
+            "cold-class" => spec.layout.cold_class = Some(value.into()),
+            "cold-after" => spec.layout.cold_after = Some(number()?),
             "width" => spec.stripe_width = Some(number()?),
             "unit" => spec.stripe_unit = Some(bytes()?),
             "socket" => spec.socket = Some(PathBuf::from(value)),
             "queues" => spec.queues = Some(number()?.try_into().context("queues: at most 65535")?),
             "readonly" | "read-only" if value.is_empty() => spec.read_only = true,
-            _ => bail!("{key}: unknown; use size, mirror, width, unit, socket, queues or readonly"),
+            _ => bail!(
+                "{key}: unknown; use size, mirror, code, class, cold-class, cold-after, width, unit, socket, queues or readonly"
+            ),
         }
     }
     Ok(spec)

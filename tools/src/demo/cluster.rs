@@ -110,7 +110,7 @@ fn state_of(status: &ClusterStatus, name: &str) -> Result<String> {
 }
 
 pub(super) fn play(dir: &Path, cores: &[usize], story: &Story) -> Result<()> {
-    let mut cluster = Cluster::found(dir, cores, &[])?;
+    let mut cluster = Cluster::found(dir, NODES, cores, &[])?;
     story.say(format_args!(
         "three nodes form a cluster, each with its own process, port, directory and disk of 2 GiB, in {}",
         dir.display()

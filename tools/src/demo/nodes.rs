@@ -1,4 +1,4 @@
-//! A cluster of three nodes on this machine, each with its own process, port, directory and disk.
+//! A cluster of three or more nodes on this machine, each with its own process, port, directory and disk.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -29,14 +29,14 @@ pub(crate) fn name(node: usize) -> String {
 }
 
 impl Cluster {
-    /// Creates the cluster and waits until every node is a voter. `options` are further flags for the nodes.
-    pub(crate) fn found(dir: &Path, cores: &[usize], options: &[&str]) -> Result<Self> {
-        for node in 0..NODES {
+    /// Creates the cluster and waits until three nodes are voters. `options` are further flags for the nodes.
+    pub(crate) fn found(dir: &Path, count: usize, cores: &[usize], options: &[&str]) -> Result<Self> {
+        for node in 0..count {
             unibody_control::disks::format_disk(&disk(dir, node), Some(DISK_BYTES), None, true)?;
         }
         // The ports are reserved together, so that they differ. If another program takes one before the node does, the
         // demo ends with an error.
-        let listeners: Vec<_> = (0..NODES)
+        let listeners: Vec<_> = (0..count)
             .map(|_| TcpListener::bind("127.0.0.1:0"))
             .collect::<Result<_, _>>()?;
         let ports: Vec<_> = listeners
@@ -55,14 +55,14 @@ impl Cluster {
             let all = [&["node"], how, &flags, &more, options].concat();
             Process::start(all, &log(dir, node))
         };
-        for node in 0..NODES {
+        for node in 0..count {
             process::own_vms(&runtime(&home(dir, node)));
         }
         let mut first = start(0, &["init"])?;
         first.ready()?;
         let token = join_token(&home(dir, 0))?.to_string();
         let mut nodes = vec![first];
-        for node in 1..NODES {
+        for node in 1..count {
             nodes.push(start(node, &["join", &token])?);
         }
         nodes[1..].iter_mut().try_for_each(Process::ready)?;
@@ -79,13 +79,13 @@ impl Cluster {
                 .iter()
                 .filter(|node| node.alive && votes(&node.role))
                 .count()
-                == NODES;
+                >= NODES;
             let disks = status
                 .disks
                 .iter()
                 .filter(|disk| disk.disk.state == "online")
                 .count()
-                == NODES;
+                == count;
             Ok((ready && disks).then_some(()))
         })?;
         Ok(cluster)
@@ -115,7 +115,7 @@ impl Cluster {
 
 /// The number of the node with this name.
 fn number(node: &str) -> Result<usize> {
-    (0..NODES)
+    (0..usize::from(u8::MAX))
         .find(|&number| name(number) == node)
         .context("the victim is unknown")
 }

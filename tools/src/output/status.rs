@@ -4,8 +4,10 @@ use std::fmt::{Display, Write};
 
 use anyhow::Result;
 use unibody_client::api::{
-    Balance, ClusterStatus, DiskSummary, NetworkSummary, NicSummary, NodeSummary, VmSummary, VolumeSummary,
+    Balance, ClassSpace, ClusterStatus, DiskSummary, NetworkSummary, NicSummary, NodeSummary, VmSummary,
+    VolumeSummary,
 };
+use unibody_client::layout::{CodedStatus, LayoutStatus};
 use unibody_client::moves::MoveStatus;
 use unibody_client::status::{DiskStatus, NodeStatus, VolumeStatus};
 use unibody_client::text::size;
@@ -119,6 +121,25 @@ fn cluster_status(text: &mut Text, status: &ClusterStatus) {
         text.line(format_args!("\n{line}"));
     }
     text.line(format_args!("\n{}", space(status)));
+    text.notes(status.space.classes.iter().map(
+        |ClassSpace {
+             class,
+             disks,
+             usable,
+             spare,
+         }| {
+            let own = status
+                .disks
+                .iter()
+                .filter(|disk| disk.disk.class == *class && !disk.leaving);
+            let [free, disks, usable] =
+                [own.filter_map(|disk| disk.disk.free).sum(), *disks, *usable].map(size);
+            format!(
+                "{class}: {free} of {disks} free; {usable} for two copies, {} room for the loss of a node",
+                if *spare { "with" } else { "without" }
+            )
+        },
+    ));
     headroom(text, status);
     for warning in &status.warnings {
         text.line(format_args!("Warning: {warning}"));
@@ -379,6 +400,81 @@ fn reason(volume: &VolumeStatus) -> Option<String> {
     Some(format!("{}: {}", volume.name, volume.reason.as_ref()?))
 }
 
+/// Adds a table of the volumes that have a code or a class, if there are any.
+fn layouts<'a>(text: &mut Text, volumes: impl Iterator<Item = &'a VolumeStatus>) {
+    let volumes: Vec<_> = volumes
+        .filter_map(|volume| Some((volume, volume.layout.as_deref()?)))
+        .collect();
+    let signed = |bytes: i64| {
+        format!(
+            "{}{}",
+            if bytes < 0 { "-" } else { "" },
+            size(bytes.unsigned_abs())
+        )
+    };
+    let row = |&(volume, layout): &(&VolumeStatus, &LayoutStatus)| {
+        let [hot, cold] = [&layout.class, &layout.cold_class].map(|class| class.as_deref().unwrap_or("any"));
+        let class = if hot == cold || layout.code.0.is_none() {
+            hot.into()
+        } else {
+            format!("{hot}, cold {cold}")
+        };
+        let [data, coded, on_disks, saved] = match volume.coded.as_deref() {
+            Some(&CodedStatus {
+                data: data @ 1..,
+                coded,
+                on_disks,
+                saved,
+                ..
+            }) => [
+                size(data),
+                format!("{} %", coded * 100 / data),
+                format!("{} ({:.2}x)", size(on_disks), on_disks as f64 / data as f64),
+                signed(saved),
+            ],
+            _ => ["-"; 4].map(String::from),
+        };
+        let survives = format!(
+            "{} failure{}",
+            layout.survives,
+            if layout.survives == 1 { "" } else { "s" }
+        );
+        [
+            volume.name.clone(),
+            layout.code.to_string(),
+            class,
+            data,
+            coded,
+            on_disks,
+            saved,
+            survives,
+        ]
+    };
+    if !volumes.is_empty() {
+        text.line("");
+        text.table(
+            &[
+                "VOLUME", "CODE", "CLASS", "DATA", "CODED", "ON DISKS", "SAVED", "SURVIVES",
+            ],
+            volumes.iter().map(row),
+        );
+        text.notes(
+            volumes.iter().flat_map(|(volume, layout)| {
+                layout.notes.iter().map(|note| format!("{}: {note}", volume.name))
+            }),
+        );
+    }
+    let saved: Vec<_> = volumes
+        .iter()
+        .filter_map(|(volume, _)| Some(volume.coded.as_ref()?.saved))
+        .collect();
+    text.notes(
+        (saved.len() > 1)
+            .then(|| format!("saved in all: {}", signed(saved.iter().sum())))
+            .into_iter(),
+    );
+}
+
 fn volumes_of_node(text: &mut Text, volumes: &[VolumeStatus]) {
     let row = |volume: &VolumeStatus| {
         let mut row = volume_row(volume);
@@ -391,6 +487,7 @@ fn volumes_of_node(text: &mut Text, volumes: &[VolumeStatus]) {
         volumes.iter().map(row),
     );
     text.notes(volumes.iter().filter_map(reason));
+    layouts(text, volumes.iter());
 }
 
 /// The table has no sockets: they are of use on one node only, and `volume attach` prints them.
@@ -404,9 +501,10 @@ fn volumes_of_cluster(text: &mut Text, volumes: &[VolumeSummary]) {
     headings.insert(1, "NODE");
     text.table(&headings, volumes.iter().map(row));
     text.notes(volumes.iter().filter_map(|volume| reason(&volume.volume)));
+    layouts(text, volumes.iter().map(|volume| &volume.volume));
 }
 
-const DISK_HEADINGS: [&str; 6] = ["DISK", "DOMAIN", "KIND", "CAPACITY", "FREE", "STATE"];
+const DISK_HEADINGS: [&str; 7] = ["DISK", "DOMAIN", "KIND", "CAPACITY", "FREE", "STATE", "CLASS"];
 
 fn disk_row(d: &DiskStatus) -> Vec<String> {
     let state = match d.suspect {
@@ -423,6 +521,11 @@ fn disk_row(d: &DiskStatus) -> Vec<String> {
         size(d.capacity),
         d.free.map_or_else(|| "-".into(), size),
         state + &health.unwrap_or_default(),
+        if d.class.is_empty() {
+            "-".into()
+        } else {
+            d.class.clone()
+        },
     ]
 }
 

@@ -146,7 +146,8 @@ fn a_cancelled_job_leaves_neither_the_vm_nor_its_empty_disk() {
         format: None,
         isos: Vec::new(),
         disk: Some(16 << 20),
-        mirror: 1,
+        mirror: Some(1),
+        layout: Default::default(),
     };
     let target = Target::Cluster(Client::new(&cluster.address(1), &cluster.token(&["--api"])));
     for is_cancelled in [true, false] {

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 use unibody_client::api::NewVolume;
+use unibody_client::layout::{Code, NewLayout};
 use unibody_client::text::size;
 use unibody_client::{Client, Serving, Target};
 use unibody_state::is_name;
@@ -17,6 +18,7 @@ use super::choose::Choice;
 use super::manifest::{DEFINITION, Disk, MANIFEST, Manifest, PIECE};
 use super::repository::{Backup, Files, Index};
 use crate::caller::Caller;
+use crate::volumes::explain_layout;
 use crate::{clones, image};
 
 /// How far the clocks of two machines may differ without a warning.
@@ -41,6 +43,9 @@ pub struct RestoreBackup {
     pub only: Option<String>,
     /// The number of copies. Without it, as many as it had.
     pub mirror: Option<u32>,
+    /// The code and the classes. Without a code or copies, the cluster's default code, unless that has fewer copies than it had.
+    #[serde(default)]
+    pub layout: NewLayout,
     /// On a node by itself: the socket of the volume.
     pub socket: Option<PathBuf>,
     /// Restore what is intact of a damaged backup.
@@ -291,12 +296,27 @@ fn restore(
     let mut lost = Vec::new();
     let mut make = || {
         for (disk, name) in &disks {
-            let new = NewVolume::new(name, disk.size, args.mirror.unwrap_or(disk.mirror));
+            let is_enough = |code: &Code| {
+                args.mirror.is_none() && code.0.is_some_and(|scheme| scheme.copies() >= disk.mirror)
+            };
+            let default = || target.cluster().ok()?.default_code().ok().filter(is_enough);
+            let layout = NewLayout {
+                code: args.layout.code.or_else(default),
+                ..args.layout.clone()
+            };
+            let mirror = args
+                .mirror
+                .or(layout.scheme().map(|scheme| scheme.copies()))
+                .unwrap_or(disk.mirror);
+            let new = NewVolume {
+                layout,
+                ..NewVolume::new(name, disk.size, mirror)
+            };
             let refused = || {
                 format!(
                     "volume {name} ({}, --mirror {}) can not be created",
                     size(new.size),
-                    new.mirror
+                    mirror
                 )
             };
             target
@@ -304,6 +324,7 @@ fn restore(
                 .with_context(refused)?;
             created.push(name);
             numbers.insert(name, number(name)?);
+            explain_layout(target, name, &args.layout, caller);
         }
         for (disk, name) in &disks {
             ensure!(

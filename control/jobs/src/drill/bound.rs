@@ -22,6 +22,28 @@ pub(super) struct Rates {
     pub(super) busy: BTreeMap<String, f64>,
 }
 
+/// What a coded volume adds. Each byte of a column is decoded on the owner's node, from k that are read.
+pub(super) struct Coded {
+    /// The disks of each group.
+    pub(super) before: Placement,
+    pub(super) after: Placement,
+    pub(super) reads: u32,
+    pub(super) owner: String,
+    /// All that was rebuilt. The columns are full, and the replicas have the rest.
+    pub(super) bytes: u64,
+}
+
+/// Each new disk of a chunk or group, with those that have stayed.
+fn moves<'a>(
+    before: &'a Placement,
+    after: &'a Placement,
+) -> impl Iterator<Item = (Vec<&'a String>, &'a String)> + Clone {
+    before.iter().zip(after).flat_map(|(old, new)| {
+        let (sources, targets): (Vec<_>, Vec<_>) = new.iter().partition(|disk| old.contains(disk));
+        targets.into_iter().map(move |target| (sources.clone(), target))
+    })
+}
+
 /// The part that takes longest.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(super) struct Bound {
@@ -30,7 +52,12 @@ pub(super) struct Bound {
 }
 
 /// `None` if no replica has moved, or no rate is known.
-pub(super) fn bound(before: &Placement, after: &Placement, rates: &Rates) -> Option<Bound> {
+pub(super) fn bound(
+    before: &Placement,
+    after: &Placement,
+    coded: Option<&Coded>,
+    rates: &Rates,
+) -> Option<Bound> {
     let mut seconds: BTreeMap<String, f64> = BTreeMap::new();
     let name = |disk: &String| format!("disk {}", rates.name_of.get(disk).unwrap_or(disk));
     let mut add = |part: String, bytes: f64, rate: Option<&f64>| {
@@ -38,20 +65,27 @@ pub(super) fn bound(before: &Placement, after: &Placement, rates: &Rates) -> Opt
             *seconds.entry(part).or_default() += bytes / rate;
         }
     };
-    for (old, new) in before.iter().zip(after) {
-        let (sources, targets): (Vec<_>, Vec<_>) = new.iter().partition(|disk| old.contains(disk));
-        let share = CHUNK as f64 / sources.len() as f64;
-        for (source, target) in sources
-            .iter()
-            .flat_map(|&source| targets.iter().map(move |&target| (source, target)))
-        {
-            add(name(source), share, rates.read.get(source));
-            add(name(target), share, rates.write.get(target));
-            if let (Some(from), Some(to)) = (rates.node_of.get(source), rates.node_of.get(target))
-                && from != to
-            {
-                add(format!("the link from node {from}"), share, rates.link.get(from));
-                add(format!("the link to node {to}"), share, rates.link.get(to));
+    let columns = coded.iter().flat_map(|coded| moves(&coded.before, &coded.after));
+    let in_columns = columns.clone().count() as u64 * CHUNK;
+    let replica = coded.map_or(CHUNK, |coded| {
+        coded.bytes.saturating_sub(in_columns) / moves(before, after).count().max(1) as u64
+    });
+    let replicas = moves(before, after).map(|copy| (copy, replica.min(CHUNK), None));
+    for ((sources, target), bytes, coded) in replicas.chain(columns.map(|copy| (copy, CHUNK, coded))) {
+        let (written, to) = (bytes as f64 / sources.len() as f64, rates.node_of.get(target));
+        let (read, via) = coded.map_or((written, to), |coded| {
+            (written * f64::from(coded.reads), Some(&coded.owner))
+        });
+        for source in sources {
+            add(name(source), read, rates.read.get(source));
+            add(name(target), written, rates.write.get(target));
+            for hop in [(rates.node_of.get(source), via, read), (via, to, written)] {
+                if let (Some(from), Some(to), bytes) = hop
+                    && from != to
+                {
+                    add(format!("the link from node {from}"), bytes, rates.link.get(from));
+                    add(format!("the link to node {to}"), bytes, rates.link.get(to));
+                }
             }
         }
     }
@@ -84,7 +118,8 @@ mod tests {
             link: chunks_a_second(8.0, 0.5),
             ..Rates::default()
         };
-        let longest = |rates: &Rates| bound(&before, &after, rates).map(|bound| (bound.seconds, bound.by));
+        let longest =
+            |rates: &Rates| bound(&before, &after, None, rates).map(|bound| (bound.seconds, bound.by));
         assert_eq!(longest(&rates), Some((2.5, "disk b".into())));
         rates.busy = [("a".into(), 9.0), ("b".into(), 1.5)].into();
         assert_eq!(longest(&rates), Some((2.0, "disk a".into())));
@@ -92,6 +127,6 @@ mod tests {
         assert_eq!(longest(&rates), Some((2.0, "disk /dev/sda".into())));
         rates.node_of = ["a", "b"].map(|disk| (disk.into(), disk.into())).into();
         assert_eq!(longest(&rates), Some((4.0, "the link to node b".into())));
-        assert_eq!(bound(&before, &before, &rates), None);
+        assert_eq!(bound(&before, &before, None, &rates), None);
     }
 }

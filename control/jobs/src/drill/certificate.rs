@@ -19,6 +19,7 @@ pub const INTERRUPTED: u8 = 3;
 const LATENCY_MAX: f64 = 1.5;
 /// An idle rebuild has to reach this part of the bound.
 const SPEED_MIN: f64 = 0.9;
+const CODED_SPEED_MIN: f64 = 0.8;
 /// Shorter rebuilds are mostly their start and their end, seconds.
 const COPYING_MIN: f64 = 5.0;
 /// Fewer requests prove little, and have no p99.
@@ -241,6 +242,9 @@ impl Certificate {
         };
         let volumes = [&[name.to_owned()], &plan.new.volumes[..]].concat().join(", ");
         let scope = match (plan.is_demo, plan.kind) {
+            (true, _) if cluster.nodes.len() > 3 => {
+                format!("on {} nodes of one machine", cluster.nodes.len())
+            }
             (true, _) => "on three nodes of one machine".into(),
             (false, Kind::Vmm) => format!("on node {}", plan.here),
             (false, Kind::Move) => format!("from node {} and back", plan.here),
@@ -272,11 +276,16 @@ impl Certificate {
             disks: disks.collect(),
             load: LoadFacts {
                 description: format!(
-                    "{order}, {reads} % reads, {} at depth {}, on {} with {} copies",
+                    "{order}, {reads} % reads, {} at depth {}, on {} with {} copies{}",
                     size(work.bs),
                     work.depth,
                     size(plan.new.size),
-                    plan.new.mirror
+                    plan.new.mirror,
+                    plan.new
+                        .layout
+                        .code
+                        .map(|code| format!(" above {code}"))
+                        .unwrap_or_default()
                 ),
                 rate: 0,
             },
@@ -334,7 +343,7 @@ impl Certificate {
         let after: Vec<_> = self.hashes.iter().filter(|one| one.when == "after").collect();
         let Some(own) = after
             .iter()
-            .find(|one| one.volume == self.drill && one.result.bytes > 0)
+            .find(|one| one.volume == self.drill && one.result.bytes + one.result.stripes > 0)
         else {
             return (None, "they were not hashed after the failure".into());
         };
@@ -346,6 +355,33 @@ impl Certificate {
                 self.drill, own.result.hash
             ),
         )
+    }
+
+    fn parity(&self) -> (Option<bool>, String) {
+        if let Some(Hashed { volume, when, result }) =
+            self.hashes.iter().find(|one| one.result.stripes_differing > 0)
+        {
+            return (
+                Some(false),
+                format!(
+                    "{} stripes of {volume} were wrong {when} the failure",
+                    result.stripes_differing
+                ),
+            );
+        }
+        match self
+            .hashes
+            .iter()
+            .filter(|one| one.when == "after")
+            .map(|one| one.result.stripes)
+            .sum::<u64>()
+        {
+            0 => (None, "no stripe was read after the failure".into()),
+            count => (
+                Some(true),
+                format!("right before and after; {count} stripes read and encoded again"),
+            ),
+        }
     }
 
     fn redundancy(&self) -> (Option<bool>, String) {
@@ -370,7 +406,7 @@ impl Certificate {
         }
     }
 
-    fn speed(&self) -> (Option<bool>, String) {
+    fn speed(&self, least: f64) -> (Option<bool>, String) {
         let Some(Rebuild {
             bytes,
             copied_s,
@@ -393,7 +429,7 @@ impl Certificate {
             seconds / copied_s
         );
         match *copied_s >= COPYING_MIN {
-            true => (Some(seconds / copied_s >= SPEED_MIN), text),
+            true => (Some(seconds / copied_s >= least), text),
             false => (None, format!("{text}; too short: use a larger --size")),
         }
     }
@@ -420,6 +456,9 @@ impl Certificate {
             ("acknowledged writes", true, self.writes(ledger)),
             ("replicas", true, self.replicas()),
         ];
+        if plan.new.layout.code.is_some() || self.hashes.iter().any(|one| one.result.stripes > 0) {
+            found.push(("parity", true, self.parity()));
+        }
         if plan.kind == Kind::Vmm {
             found.extend(self.outages.iter().map(|Outage { from, to, stopped_s, started_s, has_found_its_data }| {
                 let data = if *has_found_its_data { "found" } else { "did not find" };
@@ -450,7 +489,11 @@ impl Certificate {
             );
             found.extend([
                 ("redundancy", true, self.redundancy()),
-                ("speed", plan.judges_times && plan.is_idle, self.speed()),
+                (
+                    "speed",
+                    plan.judges_times && plan.is_idle,
+                    self.speed(plan.new.layout.scheme().map_or(SPEED_MIN, |_| CODED_SPEED_MIN)),
+                ),
                 ("latency", plan.judges_times && !plan.is_idle, self.latency()),
                 (
                     "longest pause",
@@ -589,6 +632,7 @@ mod tests {
                 disks: Vec::new(),
                 volumes: Vec::new(),
                 accept_one_copy: false,
+                layout: Default::default(),
             },
             work: Default::default(),
             here: String::new(),

@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use unibody_client::Target;
 use unibody_client::api::{ClusterStatus, DiskSummary};
 use unibody_client::drills::Step;
+use unibody_client::layout::{LayoutChange, NewLayout};
 use unibody_client::local_request::{Fault, LocalRequest};
 use unibody_dataplane::ids::CHUNK;
 use unibody_state::Cut;
 
-use super::bound::{Placement, Rates, bound};
+use super::bound::{Coded, Placement, Rates, bound};
 use super::certificate::Rebuild;
 use super::session::Session;
 use super::{Kind, Machines};
@@ -63,9 +65,51 @@ fn link_rates(session: &Session, status: &ClusterStatus) -> Result<BTreeMap<Stri
     Ok(rates)
 }
 
+/// The disks of the volume's chunks, and those of its groups.
+fn placed(session: &Session) -> Result<(Placement, Placement)> {
+    let width = session
+        .plan
+        .new
+        .layout
+        .scheme()
+        .map(|scheme| scheme.width() as usize);
+    Ok(session
+        .client
+        .drill_placement(&session.name)?
+        .into_iter()
+        .partition(|disks| Some(disks.len()) != width))
+}
+
+/// Has all data coded. Coding then goes on under the load, but not beside an idle rebuild.
+fn sink(session: &mut Session) -> Result<()> {
+    let (target, name) = (Target::from(&session.client), session.name.clone());
+    let cool = |seconds| {
+        target.set_layout(
+            &name,
+            LayoutChange {
+                layout: NewLayout {
+                    cold_after: Some(seconds),
+                    ..NewLayout::default()
+                },
+                ..LayoutChange::default()
+            },
+        )
+    };
+    cool(1)?;
+    session.wait("coding the volume", |session| {
+        let coded = session.own().and_then(|volume| volume.coded.as_deref());
+        Ok(coded.is_some_and(|coded| coded.is_at_rest() && coded.coded >= session.plan.new.size))
+    })?;
+    session.mark("all its data is in stripes");
+    if session.plan.is_idle {
+        cool(unibody_state::COLD_AFTER)?;
+    }
+    session.hash("before", 3)
+}
+
 /// Fills the volume and hashes its replicas, and measures disks and links on the way.
 fn prepare(session: &mut Session) -> Result<(Placement, Rates)> {
-    let placement: Placement = session.client.drill_placement(&session.name)?;
+    let (placement, _) = placed(session)?;
     let has_victim = placement
         .iter()
         .flatten()
@@ -127,7 +171,10 @@ fn for_real(session: &Session, demo: &mut dyn Machines, is_failing: bool) -> Res
 }
 
 pub(super) fn run(session: &mut Session, mut demo: Option<&mut dyn Machines>) -> Result<()> {
-    let (placed, mut rates) = prepare(session)?;
+    let (chunks, mut rates) = prepare(session)?;
+    let scheme = session.plan.new.layout.scheme();
+    scheme.iter().try_for_each(|_| sink(session))?;
+    let (_, groups) = placed(session)?;
     let (kind, back) = (session.plan.kind, session.plan.back);
     let disks = session.plan.new.disks.clone();
     if kind == Kind::Power {
@@ -220,7 +267,11 @@ pub(super) fn run(session: &mut Session, mut demo: Option<&mut dyn Machines>) ->
         None => session.set(step(cut, true))?,
     }
     let is_whole = |session: &Session| session.own_volume().is_some_and(Session::is_whole);
-    let is_copying = |session: &Session| session.own().is_some_and(|volume| volume.rebuilding > 0);
+    let is_copying = |session: &Session| {
+        session
+            .own()
+            .is_some_and(|volume| volume.state == "healing" || volume.rebuilding > 0)
+    };
     session.wait("beginning to copy", |session| {
         Ok(is_copying(session) || is_whole(session))
     })?;
@@ -233,13 +284,23 @@ pub(super) fn run(session: &mut Session, mut demo: Option<&mut dyn Machines>) ->
         rates.busy = busy(&resting, &session.client.status()?);
     }
     session.set_rate(session.rate);
-    let moved: Placement = session.client.drill_placement(&session.name)?;
+    let ((moved, built), bytes) = (
+        placed(session)?,
+        copied(session).unwrap_or(0).saturating_sub(copied_before),
+    );
+    let coded = scheme.map(|scheme| Coded {
+        before: groups,
+        after: built,
+        reads: scheme.data(),
+        owner: session.plan.here.clone(),
+        bytes,
+    });
     session.certificate.rebuild = Some(Rebuild {
         noticed_s: noticed - began,
         decided_s: copying - noticed - asking_s,
         copied_s: whole - copying,
-        bytes: copied(session).unwrap_or(0).saturating_sub(copied_before),
-        bound: bound(&placed, &moved, &rates),
+        bytes,
+        bound: bound(&chunks, &moved, coded.as_ref(), &rates),
     });
 
     if back.is_none() {

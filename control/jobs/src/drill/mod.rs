@@ -23,6 +23,7 @@ pub use plan::check_work;
 use serde::{Deserialize, Serialize};
 use session::Session;
 use unibody_client::Client;
+use unibody_client::layout::Scheme;
 
 use crate::caller::Caller;
 use crate::load::work::Work;
@@ -72,6 +73,8 @@ pub struct Drill {
     pub size: Option<u64>,
     /// The number of its copies.
     pub mirror: u32,
+    /// Its code. Its data is coded before the failure.
+    pub code: Option<Scheme>,
     /// Seconds of load before the failure, and after it.
     pub seconds: Option<u64>,
     /// The victim returns after so many seconds, instead of being rebuilt elsewhere.
@@ -114,11 +117,14 @@ impl Drill {
             !self.kind.has_guest() || !unibody_vmm_adapter::guest::KERNEL.is_empty(),
             "the drill's guest was not built, because gcc or ld was missing: install them, and build the program again"
         );
-        let has_failure =
-            self.victim.is_some() || self.back.is_some() || self.idle || !self.volumes.is_empty();
+        let has_failure = self.victim.is_some()
+            || self.code.is_some()
+            || self.back.is_some()
+            || self.idle
+            || !self.volumes.is_empty();
         ensure!(
             !self.kind.has_guest() || !has_failure,
-            "no disk fails in this drill: leave out --victim, --back, --idle and --volume"
+            "no disk fails in this drill: leave out --code, --victim, --back, --idle and --volume"
         );
         ensure!(
             (2..=3).contains(&self.mirror) && self.seconds.max(self.back) <= Some(3600),

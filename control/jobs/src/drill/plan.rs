@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 use unibody_client::api::{ClusterStatus, DiskSummary};
 use unibody_client::drills::NewDrill;
+use unibody_client::layout::{Code, NewLayout};
 use unibody_dataplane::ids::CHUNK;
 
 use super::{Drill, Kind};
@@ -120,9 +121,29 @@ pub(super) fn plan(args: &Drill, is_demo: bool, status: &ClusterStatus) -> Resul
             if victims.is_empty() { "" } else { ": use --back" }
         ));
     }
+    if let Some(scheme) = args
+        .code
+        .filter(|scheme| args.back.is_none() && domains.len() < scheme.width() as usize)
+    {
+        reasons.push(format!(
+            "{} failure domains would be left, too few to rebuild {scheme}: use --back",
+            domains.len()
+        ));
+    }
+    // The load overwrites all stripes, so their data is in the mirrors too.
+    let column = args.code.map_or(0, |scheme| size / u64::from(scheme.data()));
+    let stripes = column.saturating_mul(
+        args.code
+            .map_or(0, |scheme| domains.len().min(scheme.width() as usize) as u64),
+    );
     // Each copy of a chunk needs another disk, so a disk can take one copy of the volume at most.
-    if left.iter().map(|disk| room(disk).min(size)).sum::<u64>()
-        < size.saturating_mul(domains.len().min(args.mirror as usize) as u64)
+    if left
+        .iter()
+        .map(|disk| room(disk).min(size.saturating_add(column)))
+        .sum::<u64>()
+        < size
+            .saturating_mul(domains.len().min(args.mirror as usize) as u64)
+            .saturating_add(stripes)
     {
         reasons.push(format!(
             "the disks would be more than {FULL} % full: use a smaller --size, or wait until `unibody disk list` shows the \
@@ -140,6 +161,12 @@ pub(super) fn plan(args: &Drill, is_demo: bool, status: &ClusterStatus) -> Resul
         new: NewDrill {
             size,
             mirror: args.mirror,
+            // The volume has to be on the victim, whichever class that has.
+            layout: NewLayout {
+                code: args.code.map(|scheme| Code(Some(scheme))),
+                class: (!status.space.classes.is_empty()).then(|| "any".into()),
+                ..NewLayout::default()
+            },
             disks: victims.iter().map(|disk| disk.disk.uuid.clone()).collect(),
             volumes: args.volumes.clone(),
             accept_one_copy: args.accept_one_copy,

@@ -242,8 +242,16 @@ impl Session {
             let progress = |volume: &VolumeStatus| {
                 (
                     volume.in_sync,
+                    volume
+                        .coded
+                        .as_ref()
+                        .filter(|_| self.load.is_none())
+                        .map(|coded| coded.coded),
                     volume.regions_to_heal,
-                    volume.hashes.as_ref().map(|pass| pass.regions_left),
+                    volume
+                        .hashes
+                        .as_ref()
+                        .map(|pass| (pass.regions_left, pass.stripes)),
                 )
             };
             let seen: Vec<_> = self
@@ -340,7 +348,9 @@ impl Session {
         })?;
         let hashed: Vec<_> = self.status.volumes.iter().filter_map(done).collect();
         let bytes = hashed.iter().map(|one| one.result.bytes).sum();
-        let are_equal = hashed.iter().all(|one| one.result.regions_differing == 0);
+        let are_equal = hashed
+            .iter()
+            .all(|one| one.result.regions_differing + one.result.stripes_differing == 0);
         self.certificate.hashes.extend(hashed);
         ensure!(are_equal, "the replicas differ");
         self.mark(format!(

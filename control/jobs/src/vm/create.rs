@@ -5,6 +5,7 @@ use std::path::Path;
 use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 use unibody_client::api::{ClusterStatus, NewVolume};
+use unibody_client::layout::{Code, LayoutChange, NewLayout};
 use unibody_client::status::VolumeStatus;
 use unibody_client::text::size;
 use unibody_client::{Serving, Target};
@@ -14,7 +15,7 @@ use unibody_vmm_adapter::spec::{Publish, SpecError, VmSpec};
 use crate::caller::Caller;
 use crate::host::{self, VARIABLES_BYTES};
 use crate::image::{Format, Import};
-use crate::volumes::fill;
+use crate::volumes::{explain_layout, fill};
 
 /// Room in a definition for the UUID that the cluster adds, bytes.
 const MACHINE_BYTES: usize = 64;
@@ -35,7 +36,10 @@ pub struct CreateVm {
     /// The size of its disk in bytes. Without it, that of the image.
     pub disk: Option<u64>,
     /// The number of copies of its volumes.
-    pub mirror: u32,
+    pub mirror: Option<u32>,
+    /// The code and the classes of its disk.
+    #[serde(default)]
+    pub layout: NewLayout,
 }
 
 impl CreateVm {
@@ -53,13 +57,35 @@ impl CreateVm {
         check(&definition)?;
         check_cluster(&status, &self.spec)?;
         let base = find_image(&status, self)?;
-        let volumes = open_volumes(self, base.is_some(), caller)?;
+        let code = self
+            .layout
+            .code
+            .or_else(|| client.default_code().ok())
+            .unwrap_or_default();
+        let copies = self.mirror.or(code.0.map(|scheme| scheme.copies())).unwrap_or(2);
+        let volumes = open_volumes(self, copies, base.is_some(), caller)?;
         caller.needs_cleanup();
         let mut created = Vec::new();
         let make = || {
             if let Some(base) = base {
                 target.clone_volume(&base.name, vec![name.clone()], None, None)?;
                 created.push(name.clone());
+                let overrides_default =
+                    self.mirror.is_some() && client.default_code().is_ok_and(|code| code.0.is_some());
+                let layout = NewLayout {
+                    code: self.layout.code.or(overrides_default.then_some(Code(None))),
+                    ..self.layout.clone()
+                };
+                if !layout.is_empty() {
+                    target.set_layout(
+                        name,
+                        LayoutChange {
+                            layout,
+                            mirror: self.mirror,
+                            vm: false,
+                        },
+                    )?;
+                }
                 if let Some(size) = self.disk.filter(|&size| size > base.size) {
                     target.resize_volume(name, size)?;
                 }
@@ -68,7 +94,8 @@ impl CreateVm {
                 let refused = || {
                     format!(
                         "volume {} can not be created with --mirror {}",
-                        new.name, new.mirror
+                        new.name,
+                        new.mirror.unwrap_or(copies)
                     )
                 };
                 target
@@ -91,6 +118,7 @@ impl CreateVm {
             return Err(error);
         }
         caller.warn_if(client.space_warning());
+        explain_layout(target, name, &self.layout, caller);
         caller
             .is_clean()
             .with_context(|| format!("VM {name} is made, but not started"))
@@ -111,7 +139,7 @@ fn find_image<'a>(status: &'a ClusterStatus, args: &CreateVm) -> Result<Option<&
             size(image.size)
         );
     }
-    if image.mirror != args.mirror {
+    if args.mirror.is_some_and(|mirror| mirror != image.mirror) {
         bail!(
             "a clone has as many copies as its image: use --mirror {}",
             image.mirror
@@ -123,11 +151,19 @@ fn find_image<'a>(status: &'a ClusterStatus, args: &CreateVm) -> Result<Option<&
 /// The volumes to create, each with its opened image if it has one. With `is_clone` the disk is not among them.
 fn open_volumes(
     args: &CreateVm,
+    copies: u32,
     is_clone: bool,
     caller: &Caller,
 ) -> Result<Vec<(NewVolume, Option<Import>)>> {
     let spec = &args.spec;
-    let new = |name: &String, size| NewVolume::new(name, size, args.mirror);
+    let new = |name: &String, size| match NewVolume::new(name, size, copies) {
+        disk if *name == spec.name => NewVolume {
+            mirror: args.mirror,
+            layout: args.layout.clone(),
+            ..disk
+        },
+        other => other,
+    };
     let filled = |name, image, format, size| {
         let import = Import::open(image, format, size, caller)?;
         anyhow::Ok((new(name, import.size), Some(import)))

@@ -26,14 +26,14 @@ pub(super) fn table_to_record(
 }
 
 impl Disks {
-    /// Proposes the next record of an opened disk whose place is recorded. After that of its table this is called again.
+    /// Proposes the next record of an opened disk whose place is recorded. After that of its table or class this is called again.
     pub(super) fn record_table_then_boot(&mut self, context: &Context, index: DiskIndex, opened: Opened) {
         let view = context.store.view();
         let known = view.state.disks.get(&Disk(opened.uuid));
         let table = table_to_record(&view.state, known, opened.uuid, opened.replicas_max);
         let up = self.entry(index).opened.insert(opened).up(index);
-        match table {
-            Some(table) => self.record(context, index, Record::Place, table),
+        match table.or_else(|| self.get(index).class_to_record(&view.state)) {
+            Some(command) => self.record(context, index, Record::Place, command),
             None => self.record_boot(context, up),
         }
     }

@@ -378,7 +378,13 @@ impl Disks {
         }
         let entry = self.entry(index);
         (entry.disk.uuid, entry.disk.kind, entry.disk.position) = (Some(disk), opened.kind, opened.position);
-        if file.is_some() {
+        entry.disk.class = Some(disks::class::of(&entry.disk.spec, opened.kind));
+        if let Some(file) = file {
+            match entry.disk.class_to_record(&context.store.view().state) {
+                Some(class) if known.is_none() => drop(file.execute(&class)?),
+                Some(class) => context.propose(class, |_| Input::Changed),
+                None => {}
+            }
             let position = opened.position;
             if known.is_none_or(|record| record.position < position) {
                 // Nothing waits for this. Until it is written, an older copy of the disk may go undetected.
@@ -575,7 +581,11 @@ impl Disks {
         let other_node = (record_match == RecordMatch::OtherNode).then(Instant::now);
         entry.other_node_since = other_node.map(|now| entry.other_node_since.unwrap_or(now));
         match record_match {
-            RecordMatch::Right => {}
+            RecordMatch::Right => {
+                if let Some(class) = entry.disk.class_to_record(state) {
+                    self.record(context, index, Record::Place, class);
+                }
+            }
             RecordMatch::OldBoot => self.record_boot(context, up),
             // The disk is already being taken out of service.
             _ if entry.disk.phase != Phase::Online => {}

@@ -1,4 +1,4 @@
-//! Frees the space of replicas that are on a disk of this node, and that the control state does not have there.
+//! Frees the space of replicas and columns that are on a disk of this node, and that the control state does not have there.
 
 use std::sync::Arc;
 
@@ -28,13 +28,27 @@ impl Disks {
                 Some(current) => before.chunks.differences(&current.chunks).collect(),
                 None => (0..before.chunks.len() as u32).collect(),
             };
+            let columns: Vec<u32> = match current {
+                Some(current) => before.columns.differences(&current.columns).collect(),
+                None => (0..before.columns.len() as u32).collect(),
+            };
             for entry in self.entries.iter_mut().filter(|entry| entry.disk.up.is_some()) {
                 if let Some(uuid) = entry.disk.uuid {
                     let placed = chunks
                         .iter()
                         .filter_map(|&chunk| Some(before.replica(chunk, Disk(uuid))?.0));
+                    let homes = columns.iter().filter_map(|&column| {
+                        let home = before
+                            .columns
+                            .homes(column)
+                            .iter()
+                            .find(|home| home.disk.0 == uuid)?;
+                        Some(home.chunk_ref(VolumeId(before.id), column))
+                    });
                     entry.disk.found.extend(
-                        placed.filter(|chunk| current.is_none_or(|current| !current.holds(uuid, chunk))),
+                        placed
+                            .chain(homes)
+                            .filter(|chunk| current.is_none_or(|current| !current.holds(uuid, chunk))),
                     );
                 }
             }

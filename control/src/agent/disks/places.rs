@@ -39,6 +39,8 @@ pub(crate) struct Served {
 struct DiskPlace {
     path: String,
     domain: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    class: Option<String>,
     /// Whether a command added the disk, so that the node has to open it without a flag.
     added: bool,
 }
@@ -92,6 +94,7 @@ impl DiskPlace {
     fn spec(&self) -> DiskSpec {
         DiskSpec {
             backend: Backend::Path(PathBuf::from(&self.path)),
+            class: self.class.clone(),
             domain: self.domain.clone(),
         }
     }
@@ -192,6 +195,7 @@ impl Disks {
             let place = DiskPlace {
                 path: absolute(file_path(spec)?),
                 domain: spec.domain.clone(),
+                class: self.get(index).spec.class.clone(),
                 added: usize::from(index.0) >= self.places.flags,
             };
             Some((Disk(uuid), place))
@@ -261,6 +265,7 @@ mod tests {
         let place = |name: &str| DiskPlace {
             path: format!("/disks/{name}.img"),
             domain: None,
+            class: None,
             added: true,
         };
         let served = Served {

@@ -15,7 +15,7 @@ use super::Volumes;
 use crate::agent::status;
 
 /// The disks on the `avoided` nodes, except those of a node with the last in-sync replica of a chunk of the volume or of
-/// one of its bases.
+/// one of its bases. None if a group would have too few columns.
 pub(super) fn spare_disks(state: &State, volume: &Volume, avoided: &BTreeSet<NodeId>) -> Vec<DiskUuid> {
     if avoided.is_empty() {
         return Vec::new();
@@ -31,6 +31,16 @@ pub(super) fn spare_disks(state: &State, volume: &Volume, avoided: &BTreeSet<Nod
         if nodes().all(|node| spare.contains(&node)) {
             spare.retain(|node| nodes().all(|needed| needed != *node));
         }
+    }
+    let is_spare = |disk| {
+        state
+            .disks
+            .get(&disk)
+            .is_some_and(|disk| spare.contains(&disk.node))
+    };
+    let mut layers = state.bases_of(volume).map(|(base, _)| base).chain([volume]);
+    if layers.any(|volume| volume.groups_at_risk(is_spare, |_| true, 0).next().is_some()) {
+        return Vec::new();
     }
     let disks = state.disks.iter().filter(|(_, disk)| spare.contains(&disk.node));
     disks.map(|(disk, _)| disk.0).collect()

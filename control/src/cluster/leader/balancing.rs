@@ -7,12 +7,14 @@
 //! conditions, a disk that is much slower than the others is emptied, if everything on it has room elsewhere. So never
 //! more than one slow disk is emptied at a time.
 //!
+//! Moves to another class come first. A node by itself makes only those, and those of columns.
+//!
 //! When nothing else is to do, data follows the VMs that have moved.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use unibody_state::planner::{NodeHealth, ObservedState, Placer, balance};
+use unibody_state::planner::{NodeHealth, ObservedState, Placer, balance, classes, columns};
 use unibody_state::{Command, Disk, Replica, ReplicaState, State};
 
 /// Most chunks that move at a time.
@@ -48,9 +50,14 @@ pub(crate) fn plan(state: &State, observed: &ObservedState) -> Vec<Command> {
         return planned.commands;
     }
     let room = MOVES_MAX.saturating_sub(balance::moving(&planned.after));
-    for shift in balance::plan(&planned.after, &observed.usage, room) {
+    let mut shifts = classes::shifts(&planned.after, &observed.usage, room);
+    if shifts.is_empty() && !state.nodes.is_empty() {
+        shifts = balance::plan(&planned.after, &observed.usage, room);
+    }
+    for shift in shifts {
         planned.shift(shift);
     }
+    planned.commands.extend(columns::shifts(&planned.after, observed));
     if room == MOVES_MAX && planned.commands.is_empty() && !observed.followers.is_empty() {
         return follow(state, observed);
     }
@@ -115,7 +122,7 @@ impl Planned<'_> {
 
 /// Whether a disk is in use, and other disks have room for everything on it without becoming full.
 fn can_be_emptied(state: &State, observed: &ObservedState, disk: Disk) -> bool {
-    if state.leaves(disk) {
+    if state.leaves(disk) || columns::without(state, observed, disk).1 > 0 {
         return false;
     }
     let mut placer = Placer::new(state, observed.usage.full.clone());

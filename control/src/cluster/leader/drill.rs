@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use unibody_state::planner::columns::ColumnPlacer;
 use unibody_state::planner::{NodeHealth, ObservedState, placer};
 use unibody_state::{Command, Drill, DrillCommand, Replica, ReplicaState, State};
 
@@ -68,12 +69,19 @@ fn trouble(state: &State, drill: &Drill, observed: &ObservedState) -> Option<Str
     None
 }
 
-/// The next step to move the replicas of the drill's own volume off its disks.
+/// The next step to move the replicas and columns of the drill's own volume off its disks.
 fn rebuild(state: &State, drill: &Drill, observed: &ObservedState) -> Option<Command> {
     let (volume, disks) = (state.drill_volume()?, &drill.step.disks);
     let (name, generation, config) = (drill.name.clone(), volume.generation, volume.config);
     let left = observed.online.difference(disks).copied().collect();
     let mut placer = placer(state, &left, &observed.usage);
+    let mut columns = ColumnPlacer::new(state, observed);
+    columns.house(state.volumes.get_key_value(&name)?.0, |disk| {
+        disks.contains(&disk)
+    });
+    if let Some(command) = columns.commands().pop() {
+        return Some(command);
+    }
     for disk in disks {
         let is_source = |slot: &Replica| slot.state == ReplicaState::InSync && !disks.contains(&slot.disk);
         let is_to_go = |slot: &Replica| slot.disk == *disk && slot.state != ReplicaState::Stale;

@@ -11,7 +11,7 @@
 //!
 //! This is a thread of its own, so that a proposal that waits for a majority does not block the agent of the node.
 
-pub(super) mod balancing;
+pub(crate) mod balancing;
 mod drill;
 mod events;
 pub(super) mod failover;

@@ -1,10 +1,10 @@
-//! Finds a disk that has been so much slower than the others, for so long, that its data should move to other disks.
+//! Finds a disk that has been so much slower than the others of its class, for so long, that its data should move.
 //!
 //! The measure is the time for which a device was busy per completed I/O, within a sliding window. It is the same under
 //! light and heavy load, so a disk does not count as slow because it has more to do. The comparison is fair because all
 //! disks get the flushes and writes of the same guests.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use unibody_client::status::NodeStatus;
@@ -85,7 +85,14 @@ impl Speeds {
             }
             self.disks.insert(disk, samples);
         }
-        let slow = slowest(&self.disks);
+        let classes: BTreeSet<_> = self.disks.keys().map(|disk| state.class_of(*disk)).collect();
+        let slow = classes.into_iter().find_map(|class| {
+            slowest(
+                self.disks
+                    .iter()
+                    .filter(|(disk, _)| state.class_of(**disk) == class),
+            )
+        });
         self.slow_since = slow.map(|slow| match self.slow_since {
             Some((disk, since)) if disk == slow => (disk, since),
             _ => (slow, now),
@@ -98,14 +105,14 @@ impl Speeds {
 }
 
 /// The disk that needs the longest time for an I/O, if that is much longer than on the others.
-fn slowest(disks: &BTreeMap<Disk, Samples>) -> Option<Disk> {
+fn slowest<'a>(disks: impl IntoIterator<Item = (&'a Disk, &'a Samples)>) -> Option<Disk> {
     let measure = |(disk, samples): (&Disk, &Samples)| {
         let ((start, busy, ios), (now, busy_now, ios_now)) = (*samples.front()?, *samples.back()?);
         let (busy, ios) = (busy_now - busy, ios_now - ios);
         let is_full_window = now.duration_since(start) >= WINDOW;
         (is_full_window && ios >= IOS_MIN).then(|| (busy / ios, busy, *disk))
     };
-    let mut measured: Vec<_> = disks.iter().filter_map(measure).collect();
+    let mut measured: Vec<_> = disks.into_iter().filter_map(measure).collect();
     measured.sort_unstable();
     let (time_per_io, busy, disk) = measured.pop()?;
     if measured.len() < OTHERS_MIN {

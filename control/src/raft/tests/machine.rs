@@ -350,6 +350,8 @@ fn commands_of_format_7() -> Vec<Command> {
                 sealed: true,
                 replicas: vec![(0, 0, Some(3))],
                 groups: Vec::new(),
+                columns: Default::default(),
+                columns_config: 0,
             }],
         },
         Command::DiskLeave { disk: a },

@@ -9,7 +9,7 @@
 //!   some point there are no more moves.
 //! * Replicas move only between disks whose use differs by more than a twentieth of the average. So a new disk gets
 //!   about its share, without further moves.
-//! * The replicas of a chunk stay in distinct failure domains.
+//! * The replicas of a chunk stay in distinct failure domains, and each stays in its class.
 //! * A volume with one copy is not spread over more nodes, since it stops with each of them.
 //! * If several chunks could move, the choice avoids the following, in this order: taking the replica on the owner's
 //!   node away from a volume, putting two chunks of a stripe on one disk, and putting many shared chunks on the same
@@ -114,7 +114,8 @@ pub fn moving(state: &State) -> usize {
 
 impl PlacementTable<'_> {
     /// The disk of the replica that the successor replaces, in a chunk that is moving: one that is not in sync, or else
-    /// the one on the fullest disk. The newest replica is the successor itself, so it is chosen only if there is no
+    /// one outside of the volume's class, or the one on the fullest disk of the successor's class.
+    /// The newest replica is the successor itself, so it is chosen only if there is no
     /// other.
     fn predecessor(
         &self,
@@ -135,7 +136,15 @@ impl PlacementTable<'_> {
             // Replicas per byte, scaled to an integer so that they can be compared.
             let used = disk.map(|disk| u128::from(disk.chunks) * (1 << 60) / u128::from(disk.bytes));
             let stale = slot.state != ReplicaState::InSync;
-            (stale, fills.crowded.contains(&slot.disk), used)
+            let (class, new) = (state.class_of(slot.disk), state.class_of(newest));
+            let is_misplaced = volume.layout.class.as_deref() == Some(new) && class != new;
+            (
+                stale,
+                is_misplaced,
+                class == new,
+                fills.crowded.contains(&slot.disk),
+                used,
+            )
         };
         let older = spare.clone().filter(|slot| slot.disk != newest);
         let found = older.max_by_key(|slot| use_of(slot)).or_else(|| spare.next());
@@ -187,9 +196,9 @@ impl PlacementTable<'_> {
         u128::from(self.disks[disk].chunks)
     }
 
-    /// The sum of the replicas and the sum of the weights of all disks.
-    fn total(&self) -> (u128, u128) {
-        let disks = 0..self.disks.len();
+    /// The sum of the replicas and the sum of the weights of all disks in the class of this one.
+    fn total(&self, of: usize) -> (u128, u128) {
+        let disks = (0..self.disks.len()).filter(|&disk| self.disks[disk].class == self.disks[of].class);
         disks.fold((0, 0), |(chunks, weight), disk| {
             (chunks + self.chunks(disk), weight + self.weight(disk))
         })
@@ -236,7 +245,7 @@ fn candidates<'a>(state: &'a State, table: &PlacementTable<'_>) -> Candidates<'a
 pub fn plan(state: &State, fills: &DiskUsage, limit: usize) -> Vec<Shift> {
     let mut table = PlacementTable::new(state);
     table.end_all_moves(state, fills);
-    let total = table.total();
+    let totals: Vec<_> = (0..table.disks.len()).map(|disk| table.total(disk)).collect();
     let mut shifts: Vec<Shift> = Vec::new();
     let mut found = None;
     let mut chunks = fills.space_for_chunks(state);
@@ -251,8 +260,11 @@ pub fn plan(state: &State, fills: &DiskUsage, limit: usize) -> Vec<Shift> {
         };
         let is_crowded = |from: usize| fills.crowded.contains(&Disk(table.disks[from].uuid));
         let pairs = order.iter().rev().flat_map(|&from| {
-            let needed =
-                move |table: &PlacementTable<'_>, to| is_crowded(from) || table.should_move(total, from, to);
+            let total = totals[from];
+            let needed = move |table: &PlacementTable<'_>, to: usize| {
+                table.disks[from].class == table.disks[to].class
+                    && (is_crowded(from) || table.should_move(total, from, to))
+            };
             let table = &table;
             targets()
                 .filter(move |&to| to != from && needed(table, to))
@@ -317,7 +329,12 @@ pub fn homeward(state: &State, fills: &DiskUsage, volumes: &BTreeSet<String>) ->
             }
             let mut disks = order.iter().map(|&disk| Disk(table.disks[disk].uuid));
             let to = disks.find(|to| {
-                is_local(state, volume, *to) && !fills.full.contains(to) && space.get(to) != Some(&0)
+                is_local(state, volume, *to)
+                    && slots
+                        .iter()
+                        .all(|slot| state.class_of(slot.disk) == state.class_of(*to))
+                    && !fills.full.contains(to)
+                    && space.get(to) != Some(&0)
             });
             shifts.extend(to.map(|to| {
                 let beside = slots
@@ -426,8 +443,8 @@ pub fn remaining(state: &State) -> u64 {
     }
     let mut table = PlacementTable::new(state);
     table.end_all_moves(state, &fills);
-    let (chunks, weight) = table.total();
     let over = |disk: usize| {
+        let (chunks, weight) = table.total(disk);
         table
             .chunks(disk)
             .saturating_sub((chunks * table.weight(disk)).div_ceil(weight))

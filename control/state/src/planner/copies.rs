@@ -25,7 +25,8 @@ pub fn plan(
         return Err(PlanError::TooLarge);
     }
     let mut table = PlacementTable::new(state);
-    let domains = table.domains();
+    let class = super::classes::of_mirrors(state, volume, copies);
+    let domains = super::classes::domains(state, class);
     let is_near = |disk: Disk| state.disks.get(&disk).map(|record| record.node) == volume.owner;
     let mut plan = Vec::with_capacity(volume.chunks.len());
     let mut used = BTreeSet::new();
@@ -56,7 +57,9 @@ pub fn plan(
             let chosen: Vec<usize> = disks.iter().filter_map(|&disk| table.find(disk)).collect();
             let has_room = |uuid| fills.get(&Disk(uuid)).is_some_and(|&fill| fill < FULL.0);
             let best = table.best(&chosen, |disk| {
-                has_room(disk.uuid) && !taken.contains(&Some(disk.domain))
+                has_room(disk.uuid)
+                    && class.is_none_or(|class| class == disk.class)
+                    && !taken.contains(&Some(disk.domain))
             });
             let Some(best) = best else {
                 return Err(match domains < copies as usize {

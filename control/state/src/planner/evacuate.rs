@@ -51,6 +51,7 @@ pub fn plan(state: &State, observed: &ObservedState) -> Vec<Command> {
             commands.extend(empty_disk(&mut after, disk, observed, &mut placer, &mut room));
         }
     }
+    commands.extend(super::columns::plan(&after, observed));
     commands
 }
 
@@ -94,7 +95,21 @@ pub fn can_evacuate(state: &State, disk: Disk, online: &BTreeSet<Disk>, usage: &
     };
     let mut placer = placer(state, online, usage);
     let refused = state.disks_without_space();
+    let observed = ObservedState {
+        online: online.clone(),
+        usage: usage.clone(),
+        ..ObservedState::default()
+    };
+    let load = state
+        .volumes
+        .counts()
+        .disks
+        .get(&disk)
+        .copied()
+        .unwrap_or_default();
     !state.has_replicas(disk.0)
+        || load.columns_leaving > 0
+        || load.columns > 0 && super::columns::without(state, &observed, disk).0 > 0
         || state.volumes.values().any(|volume| {
             let mut retries = refused
                 .iter()

@@ -30,7 +30,8 @@ fn domains(state: &State, is_up: impl Fn(NodeId) -> bool) -> BTreeSet<&str> {
     up.map(|(_, node)| node.domain.as_str()).collect()
 }
 
-/// The volumes with a chunk whose reachable in-sync replicas are all on the nodes of one failure domain, by that domain.
+/// The volumes with a chunk whose reachable in-sync replicas are all on the nodes of one failure domain, or with a group that
+/// needs a column there, by that domain.
 fn exposed(state: &State, is_up: impl Fn(NodeId) -> bool) -> BTreeMap<&str, Vec<&String>> {
     let mut found: BTreeMap<_, Vec<_>> = BTreeMap::new();
     // A temporary clone has no data of its own.
@@ -55,6 +56,34 @@ fn exposed(state: &State, is_up: impl Fn(NodeId) -> bool) -> BTreeMap<&str, Vec<
                 if names.last() != Some(&name) {
                     names.push(name);
                 }
+            }
+        }
+        let node = |disk| {
+            state
+                .disks
+                .get(&disk)
+                .map(|record| record.node)
+                .filter(|node| is_up(*node))
+        };
+        let domain_of = |disk| Some(state.nodes[&node(disk)?].domain.as_str());
+        let domains: BTreeMap<_, _> = volume
+            .columns
+            .all_homes()
+            .filter_map(|(home, _)| Some((home.disk, domain_of(home.disk)?)))
+            .collect();
+        // The groups need no look if each has all its columns, in distinct domains of nodes.
+        let is_spread = volume
+            .columns
+            .all_homes()
+            .all(|(home, _)| domains.get(&home.disk).copied() == state.domain_of(home.disk));
+        for domain in BTreeSet::from_iter(domains.values().filter(|_| !is_spread || !volume.is_full())) {
+            let mut groups = volume.groups_at_risk(
+                |disk| domains.get(&disk) == Some(domain),
+                |disk| domains.contains_key(&disk),
+                0,
+            );
+            if groups.next().is_some() && found.get(domain).is_none_or(|names| names.last() != Some(&name)) {
+                found.entry(domain).or_default().push(name);
             }
         }
     }

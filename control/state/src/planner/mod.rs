@@ -7,6 +7,8 @@
 //! the first replica goes to one of that node's own disks, as long as that disk is hardly fuller than the average.
 
 pub mod balance;
+pub mod classes;
+pub mod columns;
 pub mod copies;
 pub mod evacuate;
 pub mod headroom;
@@ -85,6 +87,7 @@ struct Candidate<'a> {
     uuid: DiskUuid,
     node: NodeId,
     domain: &'a str,
+    class: &'a str,
     /// The disk's space for data, in bytes.
     bytes: u64,
     /// The number of replicas that are assigned to the disk.
@@ -101,6 +104,7 @@ impl<'a> PlacementTable<'a> {
                 uuid: uuid.0,
                 node: record.node,
                 domain: state.domain_of(*uuid).unwrap_or_default(),
+                class: record.class(),
                 bytes: record.bytes.max(1),
                 chunks: 0,
             })
@@ -122,6 +126,17 @@ impl<'a> PlacementTable<'a> {
             }
         }
         PlacementTable { disks, pairs }
+    }
+
+    /// The table of the disks of one class, or of all.
+    fn of_class(state: &'a State, class: Option<&str>) -> Self {
+        let mut table = PlacementTable::new(state);
+        let others = table
+            .disks
+            .iter()
+            .filter(|disk| class.is_some_and(|class| class != disk.class));
+        table.remove(&others.map(|disk| Disk(disk.uuid)).collect());
+        table
     }
 
     fn domains(&self) -> usize {
@@ -214,11 +229,11 @@ pub fn default_width(state: &State) -> u32 {
 /// # Errors
 /// If there are too few failure domains, or too many chunks for one command.
 pub fn plan_chunks(state: &State, count: u32, copies: u32) -> Result<Vec<Vec<DiskUuid>>, PlanError> {
-    plan_chunks_near(state, count, copies, None, &BTreeSet::new())
+    plan_chunks_near(state, count, copies, None, None, &BTreeSet::new())
 }
 
 /// [`plan_chunks`] for a volume that the node `near` will use: that node's own disks are preferred. No replica goes to
-/// the disks in `full`.
+/// the disks in `full`, or outside of `class`.
 ///
 /// # Errors
 /// If there are too few failure domains, or too many chunks for one command.
@@ -226,6 +241,7 @@ pub fn plan_chunks_near(
     state: &State,
     count: u32,
     copies: u32,
+    class: Option<&str>,
     near: Option<NodeId>,
     full: &BTreeSet<Disk>,
 ) -> Result<Vec<Vec<DiskUuid>>, PlanError> {
@@ -233,7 +249,7 @@ pub fn plan_chunks_near(
         let most_tib = (u64::from(PLAN_MAX) * CHUNK) >> 40;
         return Err(PlanError::TooMuch { most_tib });
     }
-    let mut table = PlacementTable::new(state);
+    let mut table = PlacementTable::of_class(state, class);
     let domains = table.domains();
     if domains < copies as usize {
         return Err(PlanError::Domains { copies, domains });
@@ -358,7 +374,10 @@ impl<'a> Placer<'a> {
             let fits = |disk: &Candidate<'_>| {
                 is_available(limits, Disk(disk.uuid)) && !domains_to_avoid.contains(&Some(disk.domain))
             };
-            if let Some(disk) = table.best(&chosen, fits) {
+            // Another class is better than no copy.
+            let class = volume.layout.class.as_deref().unwrap_or(state.class_of(from));
+            let best = table.best(&chosen, |disk| disk.class == class && fits(disk));
+            if let Some(disk) = best.or_else(|| table.best(&chosen, fits)) {
                 table.place(&chosen, disk);
                 let disk = table.disks[disk].uuid;
                 if let Some(limit) = limits.get_mut(&Disk(disk)) {
@@ -410,9 +429,9 @@ mod tests {
                 .map(|&disk| Disk(DiskUuid(disk)))
                 .collect::<BTreeSet<_>>()
         };
-        let plan = plan_chunks_near(&state, 100, 2, None, &full(&[2])).unwrap();
+        let plan = plan_chunks_near(&state, 100, 2, None, None, &full(&[2])).unwrap();
         assert!(plan.iter().flatten().all(|disk| *disk != DiskUuid(2)));
-        let refused = plan_chunks_near(&state, 1, 2, None, &full(&[2, 3])).unwrap_err();
+        let refused = plan_chunks_near(&state, 1, 2, None, None, &full(&[2, 3])).unwrap_err();
         assert_eq!(
             refused,
             PlanError::Full {
@@ -465,7 +484,7 @@ mod tests {
             const COUNT: u32 = 100_000;
             let state = cluster_of(&nodes);
             let near = near.map(|index| NodeId(index.index(nodes.len()) as u64 + 1));
-            let plan = plan_chunks_near(&state, COUNT, copies, near, &BTreeSet::new()).unwrap();
+            let plan = plan_chunks_near(&state, COUNT, copies, None, near, &BTreeSet::new()).unwrap();
             let mut load = BTreeMap::new();
             let mut local = 0u32;
             for disks in &plan {

@@ -82,6 +82,7 @@ fn the_hash_pass_finds_data_that_differs_under_equal_records() {
             crcs,
             absent: 0,
             crc_u: 0,
+            stripe: Default::default(),
         },
         &mut scene.out,
     );

@@ -113,6 +113,8 @@ fn clone(arena: &Arena) -> Scene {
         epochs: History::default().epochs(Version(1)),
         shown: 1,
         chunks: scene.config.chunks.clone(),
+        columns: Default::default(),
+        config: 0,
     };
     scene.mirror.set_bases(vec![base], &mut scene.out);
     scene

@@ -149,6 +149,7 @@ impl Scene {
                 crcs: [0; 16],
                 absent: 0,
                 crc_u: 0,
+                stripe: Default::default(),
             };
             self.mirror.replied(id, reply, &mut self.out);
         }

@@ -294,6 +294,7 @@ fn a_bad_block_found_just_before_a_comparison_is_repaired() {
         crcs: [0; 16],
         absent: 0,
         crc_u: 0,
+        stripe: Default::default(),
     };
     for (id, bad) in std::mem::take(&mut scene.stuck).into_iter().zip([0, 1]) {
         scene.mirror.replied(id, read(bad), &mut scene.out);

@@ -113,6 +113,7 @@ impl Scene {
                 .map(|disks| disks.iter().map(|&n| slot(n)).collect())
                 .collect(),
             history: Default::default(),
+            code: Default::default(),
         };
         let mut scene = Scene {
             mirror: Mirror::new(config.clone(), limits),
@@ -245,6 +246,7 @@ impl Scene {
                                 crcs: [0; 16],
                                 absent: u16::from(self.config.history.has_base && !request.is_for_base()),
                                 crc_u: 0,
+                                stripe: Default::default(),
                             },
                             Request::CreateChunk(_) if self.full => Reply::Refused(Status::NoSpace),
                             Request::Confirm if self.sealed_by_another.contains(&disk) => {
@@ -391,7 +393,10 @@ impl Scene {
                 match *change {
                     Change::MarkStale { .. } => slot.state = SlotState::Stale,
                     Change::StartRebuild { .. } if self.rebuilds => slot.state = SlotState::Rebuilding,
-                    Change::StartRebuild { .. } | Change::Swept { .. } => {}
+                    Change::StartRebuild { .. }
+                    | Change::Swept { .. }
+                    | Change::Columns(_)
+                    | Change::Lifted(_) => {}
                     Change::MarkInSync { boot, power, .. } => {
                         (slot.state, slot.boot, slot.power) = (SlotState::InSync, boot, power);
                         slot.lost = false;

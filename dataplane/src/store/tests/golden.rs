@@ -123,6 +123,7 @@ fn the_bytes_of_each_structure_are_frozen() {
         suspect: 4,
         given_up: 5,
         standing: None,
+        guard: 0,
     };
     let volume = VolumeEntry {
         used: true,

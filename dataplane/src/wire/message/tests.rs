@@ -165,6 +165,7 @@ fn reply() -> impl Strategy<Value = (Reply, Span, BlockMask)> {
             crcs: crcs_of(span, seed),
             absent: 0,
             crc_u: asked & seed as u16,
+            stripe: Default::default(),
         };
         (reply, span, present >> span.first)
     });
@@ -413,6 +414,7 @@ fn frames_match_the_golden_bytes() {
                 crcs: crcs_of(span, 33),
                 absent: 0,
                 crc_u: 0,
+                stripe: Default::default(),
             },
             1,
         ),

@@ -142,6 +142,9 @@ impl Cluster {
             compare_ms: base.compare_ms,
             prepare: base.prepare(),
             versions: base.versions(),
+            cold_ms: base.cold_ms,
+            ripen_ms: base.cold_ms,
+            away_ms: 30_000,
             ..Limits::default()
         };
         let id = self.fresh();
@@ -217,6 +220,7 @@ impl Cluster {
         };
         note!(self, "owner {id} ends, guest too: {guest}");
         let status = owner.mirror.status();
+        crate::sim::common::coded::counters(&status.coding).for_each(|(name, count)| self.add(name, count));
         self.add("bytes resynced", status.bytes_synced);
         self.add("blocks adopted", status.blocks_adopted);
         self.add("operations failed", status.errors_io);
@@ -375,6 +379,7 @@ impl Cluster {
                 self.send_local(id, drive, request, header, what);
             }
             mirror::Effect::ZeroFill { data, len } => crate::sim::common::op::fill_zeros(data, len),
+            mirror::Effect::Copy { from, to, len } => crate::sim::common::op::copy(from, to, len),
             mirror::Effect::Merge { op, head, tail } => {
                 let delay = self.random.range(1, 100);
                 self.after(

@@ -540,10 +540,14 @@ impl Cluster {
                 });
             }
         }
+        if commands.is_empty() && self.faulty {
+            commands = unibody_state::planner::columns::shifts(state, &observed);
+        }
         self.raft.idle = commands.is_empty().then_some((applied, observed));
         for command in commands {
             match command {
                 Command::Move { .. } => self.count("replicas moved"),
+                Command::Layout(_) => self.count("columns placed"),
                 Command::AddReplicas { .. } => self.count("replicas added"),
                 Command::RemoveReplicas { .. } => self.count("replicas removed"),
                 Command::MarkReplicasStale { .. } => self.count("replicas marked stale"),

@@ -215,8 +215,15 @@ impl Cluster {
             self.drive(uuid)
                 .filter(|&d| self.drives[d].store.is_some() && !self.drives[d].failed && !lost.contains(&d))
         };
+        let is_lost = |disk: unibody_state::Disk| self.drive(disk.0).is_some_and(|d| lost.contains(&d));
         settled
             && !slow
+            && (self.raft.state.volumes.values()).all(|volume| {
+                volume
+                    .groups_at_risk(is_lost, |disk| online(disk.0).is_some(), 0)
+                    .next()
+                    .is_none()
+            })
             && self.cuts.is_empty()
             && self.raft.proposals.is_empty()
             && self
@@ -364,6 +371,9 @@ impl Cluster {
         let (retire, zombie, stuck) = (happens(p.retire), happens(p.zombie), happens(p.base.stuck));
         let (resize, expand, drain) = (happens(p.resize), happens(p.expand), happens(p.drain));
         let older = happens(p.older);
+        if happens(p.base.recode) {
+            self.recode();
+        }
         if p.older != 0 {
             self.take_image(drive);
         }

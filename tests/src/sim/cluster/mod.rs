@@ -342,6 +342,21 @@ pub fn run_with_moves(seed: u64, bug: Option<MoveBug>, trace: bool) -> Run {
     })
 }
 
+/// Runs a seed with coded volumes. Every other one also has snapshots and clones.
+pub fn run_coded(seed: u64, trace: bool) -> Run {
+    guarded(move || {
+        let seed = super::common::profile::upgraded(seed);
+        let drawn = if seed / 16 % 2 == 1 {
+            snapshots::profile(seed, 3)
+        } else {
+            Profile::draw(seed)
+        };
+        let mut cluster = with_snapshots(drawn.coded(), trace);
+        cluster.code_new_volume(world::NAME);
+        finish(cluster)
+    })
+}
+
 fn with_snapshots(profile: Profile, trace: bool) -> Cluster {
     let mut cluster = Cluster::new(profile, trace);
     cluster.commit_now(Command::UseFormat { format: FORMAT });

@@ -5,6 +5,7 @@ use unibody_state::{Command, Disk, FORMAT, planner};
 
 use super::Cluster;
 use super::world::NAME;
+use crate::sim::common::coded;
 use crate::sim::common::run::{Checked, note};
 
 impl Cluster {
@@ -68,6 +69,21 @@ impl Cluster {
             });
             self.commit_now(command);
         }
+    }
+
+    /// Gives a new volume its code.
+    pub(super) fn code_new_volume(&mut self, name: &str) {
+        if let code @ Some(_) = coded::first(&self.profile.base, &mut self.random) {
+            self.commit_now(coded::set(&self.raft.state, name, code));
+        }
+    }
+
+    /// Changes the code of a volume.
+    pub(super) fn recode(&mut self) {
+        let code = coded::next(&self.profile.base, &mut self.random);
+        note!(self, "code {code:?}");
+        self.count("code changed");
+        self.commit_now(coded::set(&self.raft.state, &self.tenants[self.aim()].name, code));
     }
 
     /// Adds another disk to a node.

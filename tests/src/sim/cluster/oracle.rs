@@ -9,6 +9,7 @@ use unibody_state::{Replica, ReplicaState, Volume};
 
 use super::world::NAME;
 use super::{Cluster, Event, Job};
+use crate::sim::common::coded;
 use crate::sim::common::equal::{check_offline, compare_bytes, compare_records, has_no_divergence};
 use crate::sim::common::events::Timeline;
 use crate::sim::common::load::reads_of;
@@ -61,6 +62,10 @@ impl Cluster {
                 return Err(self.unhealed());
             }
         }
+        if self.profile.base.code.is_some() {
+            // The next scrub rewrites stripes, and replicas differ while their records are shed.
+            self.pass(3_000 * self.profile.base.scrub_ms)?;
+        }
         for tenant in 0..self.tenants.len() {
             self.read_everything(tenant)?;
             self.wait_for_scrub()?;
@@ -93,6 +98,8 @@ impl Cluster {
             && status.unready == 0
             && !status.degraded
             && status.regions_unsettled == 0
+            && coded::is_settled(&self.raft.state, volume)
+            && (self.profile.base.scrub_ms > 0 || coded::is_at_rest(&self.owners[&id].mirror))
             && volume.chunks.iter().all(|slots| self.is_redundant(volume, slots))
     }
 
@@ -204,6 +211,12 @@ impl Cluster {
             let drive = self.drive(disk).ok_or("a replica on an unknown disk")?;
             self.ask_directly(tenant, drive, request)
         })?;
+        if self.profile.base.scrub_ms == 0 {
+            coded::check_stripes(&config, &touched, |disk, request| {
+                let drive = self.drive(disk).ok_or("a column on an unknown disk")?;
+                self.ask_directly(tenant, drive, request)
+            })?;
+        }
         let mut mirrors = self.owners.values().map(|owner| &owner.mirror);
         mirrors.try_for_each(has_no_divergence)?;
         compare_bytes(&config, &touched, |disk, request| {

@@ -297,6 +297,27 @@ impl Profile {
         }
     }
 
+    /// The same with a code, and enough nodes for it. A node is destroyed only if one is spare.
+    pub(super) fn coded(self) -> Self {
+        let (base, scheme) = crate::sim::common::coded::profile(self.base);
+        let spare = self.gone != 0 || self.seed / 32 % 2 == 1;
+        Profile {
+            base: Base {
+                recode: base.recode * 2,
+                ..base
+            },
+            nodes: scheme.width() as usize + usize::from(spare),
+            disks: self.disks.min(2),
+            // The faults of nodes leave time to code.
+            kill: self.kill * 2,
+            power: self.power * 2,
+            pause: self.pause * 2,
+            cut: self.cut * 3,
+            snap: self.snap * 4,
+            ..self
+        }
+    }
+
     /// A run without faults.
     pub fn calm(seed: u64) -> Self {
         Profile::draw(seed).without_faults()

@@ -197,44 +197,62 @@ impl Cluster {
             .iter()
             .filter(|slot| slot.state == SlotState::InSync)
         {
-            let drive = self.drive(slot.disk).ok_or("a replica on an unknown disk")?;
-            let chunk = ChunkRef {
-                key,
-                incarnation: slot.incarnation,
-            };
-            let memory = Buffer::new(16);
-            let request = Request::Read {
-                span: Span {
-                    chunk,
-                    extent: piece.extent,
-                    first: 0,
-                    count: 16,
+            let span = Span {
+                chunk: ChunkRef {
+                    key,
+                    incarnation: slot.incarnation,
                 },
-                raw: false,
-                view: View::Own(config.history.epochs(version)),
-                data: memory.payload(),
+                extent: piece.extent,
+                first: 0,
+                count: 16,
             };
-            let reply = self.ask_directly(tenant, drive, request)?;
-            let Reply::Read {
-                holes,
-                absent,
-                bad: 0,
-                ..
-            } = reply
-            else {
-                return Err(format!("disk {drive} answers a read with {}", brief(&reply)));
-            };
-            let below = base.map_or(0, |_| wanted & absent);
-            let sectors = memory.bytes(0, 16).chunks(SECTOR).zip(0..);
-            for (bytes, n) in sectors.filter(|(_, n)| (wanted & !below) >> (n / SECTORS) & 1 != 0) {
-                let sector = block * SECTORS + n;
-                let id = if holes >> (n / SECTORS) & 1 == 0 {
-                    writer_of(bytes, sector)?
-                } else {
-                    0
+            let column = crate::sim::common::coded::beneath(&config, piece.chunk, piece.extent).flatten();
+            let mut below = wanted;
+            for (place, is_last) in [(Some((slot.disk, span)), column.is_none()), (column, true)] {
+                let Some((disk, span)) = place.filter(|_| below != 0) else {
+                    break;
                 };
-                self.clock += 2;
-                checker.read(sector, id, self.clock - 1, self.clock)?;
+                let (drive, memory) = (
+                    self.drive(disk).ok_or("a replica on an unknown disk")?,
+                    Buffer::new(16),
+                );
+                let request = Request::Read {
+                    span,
+                    raw: false,
+                    view: View::Own(config.history.epochs(version)),
+                    data: memory.payload(),
+                };
+                let reply = self.ask_directly(tenant, drive, request)?;
+                let Reply::Read {
+                    holes,
+                    absent,
+                    bad: 0,
+                    ..
+                } = reply
+                else {
+                    return Err(format!("disk {drive} answers a read with {}", brief(&reply)));
+                };
+                let here = if is_last && base.is_none() {
+                    below
+                } else {
+                    below & !absent
+                };
+                below &= !here;
+                for (bytes, n) in memory
+                    .bytes(0, 16)
+                    .chunks(SECTOR)
+                    .zip(0..)
+                    .filter(|(_, n)| here >> (n / SECTORS) & 1 != 0)
+                {
+                    let sector = block * SECTORS + n;
+                    let id = if holes >> (n / SECTORS) & 1 == 0 {
+                        writer_of(bytes, sector)?
+                    } else {
+                        0
+                    };
+                    self.clock += 2;
+                    checker.read(sector, id, self.clock - 1, self.clock)?;
+                }
             }
             if let Some(base) = base.filter(|_| below != 0) {
                 self.check_extent(base, checker, block, below)?;

@@ -28,6 +28,7 @@ impl Cluster {
             ..
         } = &request
             && self.victim == Some(drive)
+            && !unibody_dataplane::code::is_column(chunk.key.layer)
         {
             self.looking.insert(tag, (chunk.key.chunk, region));
         }

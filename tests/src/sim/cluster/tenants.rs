@@ -103,7 +103,7 @@ impl Cluster {
     pub(super) fn plan(&self, count: u32, copies: u32) -> Option<Vec<Vec<DiskUuid>>> {
         let gone = (self.drives.iter()).filter(|drive| self.sites[drive.node].gone.is_some());
         let gone: BTreeSet<Disk> = gone.map(|drive| Disk(drive.uuid)).collect();
-        planner::plan_chunks_near(&self.raft.state, count, copies, None, &gone).ok()
+        planner::plan_chunks_near(&self.raft.state, count, copies, None, None, &gone).ok()
     }
 
     /// Creates a volume as the profile describes it. Returns its chunks.
@@ -154,6 +154,7 @@ impl Cluster {
         self.clock += 1;
         let cut = self.tenants[tenant].cuts.get(&version.version());
         let checker = cut.ok_or("a snapshot has no cut")?.frozen(self.clock);
+        self.code_new_volume(&name);
         self.add_tenant(name, checker);
         Ok(())
     }

@@ -63,7 +63,12 @@ impl Load {
             1..=9 => random.pick(&self.hot),
             _ => random.below(self.blocks),
         };
-        let long = random.one_in(12);
+        let long = random.one_in(if profile.code.is_some() { 3 } else { 12 });
+        let block = if long && profile.code.is_some() && block != self.last && random.one_in(2) {
+            block / 16 * 16
+        } else {
+            block
+        };
         let count = if long {
             random.pick(&[16, 32, 100, 256])
         } else {

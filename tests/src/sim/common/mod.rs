@@ -2,10 +2,11 @@
 //!
 //! * `random`: random numbers. `profile`: the parameters that a seed draws. `run`, `trace`: the result of a run.
 //! * `events`: virtual time. `disk`, `blocks`: virtual disks.
-//! * `load`, `op`, `content`, `buffer`, `direct`: what guests do. `equal`: the checks of disks at the end.
+//! * `load`, `op`, `content`, `buffer`, `direct`: what guests do. `equal`: the checks of disks at the end. `coded`: coded volumes.
 
 mod blocks;
 pub(crate) mod buffer;
+pub(crate) mod coded;
 pub mod content;
 pub(crate) mod direct;
 pub mod disk;

@@ -190,3 +190,9 @@ pub(crate) fn fill_zeros(data: Payload, len: u32) {
     let missing = unsafe { data.pieces(len as usize, |ptr, n| ptr.write_bytes(0, n)) };
     assert_eq!(missing, 0, "a hole must be within the memory of the read");
 }
+
+/// Carries out [`Effect::Copy`].
+pub(crate) fn copy(from: Payload, to: Payload, len: u32) {
+    // SAFETY: as in `fill_zeros`, and the mirror keeps `from` until it is called again.
+    unsafe { to.copy_from(from, len as usize) }
+}

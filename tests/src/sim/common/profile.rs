@@ -12,6 +12,11 @@ use super::random::Random;
 /// Seeds from this one on use disk format 3.
 pub const UPGRADED: u64 = 1_000_000;
 
+/// The seed with the newest disk format that corresponds to one.
+pub(crate) fn upgraded(seed: u64) -> u64 {
+    seed % UPGRADED + UPGRADED
+}
+
 /// Which integrity faults a run has: damaged blocks, latent errors, lost and misdirected writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Damage {
@@ -126,6 +131,12 @@ pub struct Profile {
     pub versions: u64,
     /// Mean time between two requests about snapshots, in milliseconds; zero: none.
     pub snapshots: u64,
+    /// The scheme of the volumes.
+    pub code: Option<unibody_dataplane::code::Scheme>,
+    /// The operator changes a code.
+    pub recode: u64,
+    /// The time after which a region is cold, and a stripe ripe, milliseconds.
+    pub cold_ms: u64,
 }
 
 impl Profile {
@@ -278,6 +289,9 @@ impl Profile {
             io_timeout_ms: r.pick(&[0, 10_000]),
             versions: r.pick(&[0, 0, 0, 15, 80]),
             snapshots: 0,
+            code: None,
+            recode: 0,
+            cold_ms: 0,
             compare_ms: r.pick(&[0, 0, 4_000]),
         }
     }

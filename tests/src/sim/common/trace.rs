@@ -38,6 +38,8 @@ pub(crate) fn digest(reply: &Reply) -> u64 {
     match reply {
         Reply::Done => 1,
         Reply::Durable => 3,
+        Reply::Map { records, .. } => *records,
+        Reply::Room { free, .. } => (*free).into(),
         Reply::Sealed(sealed) => sealed
             .chunks
             .iter()
@@ -67,7 +69,15 @@ pub(crate) fn brief_request(request: &Request) -> String {
         }
         _ => String::new(),
     };
-    brief_plain(request) + &snapshots
+    let is_column = match request {
+        Request::Read {
+            span: unibody_dataplane::replica::Span { chunk, .. },
+            ..
+        }
+        | Request::Install { chunk, .. } => unibody_dataplane::code::is_column(chunk.key.layer),
+        _ => false,
+    };
+    brief_plain(request) + &snapshots + if is_column { " (column)" } else { "" }
 }
 
 fn brief_plain(request: &Request) -> String {

@@ -161,6 +161,7 @@ impl Meter {
             config: 1,
             chunks: new_chunks(places * spacing),
             history: Arc::default(),
+            code: Default::default(),
         };
         let mut meter = Meter {
             device,
@@ -237,6 +238,8 @@ impl Meter {
             epochs: Epochs::new(config.history.latest, []).expect("there is no branch"),
             shown: config.chunks.len() as u32,
             chunks: config.chunks.clone(),
+            columns: Default::default(),
+            config: 0,
         };
         (config.id.0, config.chunks) = (config.id.0 + 1, new_chunks(config.size));
         config.history = Arc::new(History {

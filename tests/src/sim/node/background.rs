@@ -46,7 +46,7 @@ impl World {
         loop {
             self.mirror(|mirror, out| mirror.hash_replicas(Some(u32::MAX), out))?;
             match self.mirror.as_ref().and_then(|mirror| mirror.status().hashes) {
-                Some(pass) if pass.regions_differing > 0 => {
+                Some(pass) if pass.regions_differing + pass.stripes_differing > 0 => {
                     return Err(format!("equal replicas differ: {pass:?}"));
                 }
                 Some(pass) if pass.regions_left == 0 => break,

@@ -3,9 +3,11 @@
 //! * `world`, `event`: events, messages, the control state. `work`: the guest.
 //! * `process`: disks, process and power fail and return. `older`: disks that are replaced by older copies of themselves.
 //! * `snapshots`: an operator who takes, deletes, restores and clones snapshots. `views`: checks what these show.
+//! * `coded`: coded volumes.
 //! * `oracle`, `background`: the checks at the end. `script`: short scripts with a crash at every device write.
 
 mod background;
+mod coded;
 mod event;
 mod older;
 mod oracle;
@@ -148,4 +150,9 @@ pub fn run_seed(seed: u64, trace: bool) -> Run {
 /// Runs a seed with snapshots, restores and clones.
 pub fn run_with_snapshots(seed: u64, trace: bool) -> Run {
     guarded(move || run(snapshots::profile(seed), trace))
+}
+
+/// Runs a seed with coded volumes. Their disks always have the newest format.
+pub fn run_coded(seed: u64, trace: bool) -> Run {
+    guarded(move || run(coded::profile(super::common::profile::upgraded(seed)), trace))
 }

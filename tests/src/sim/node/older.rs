@@ -64,6 +64,9 @@ impl World {
         let config = self.config();
         let mut chunks = config.chunks.iter();
         chunks.all(|slots| !slots.iter().any(counts) || slots.iter().any(keeps))
+            && self.has_enough_columns(Disk(entry.uuid), |disk| {
+                self.node(disk.0).is_some_and(|other| !self.nodes[other].gone)
+            })
     }
 
     /// Records the positions of the disks in service, if the profile delays that and it is due.

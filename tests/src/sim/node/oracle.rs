@@ -27,6 +27,7 @@ impl World {
         self.after(0, Event::Start { owner: 0 });
         self.after(1_000, Event::Tick);
         self.after(10_000, Event::Fault);
+        self.code_new_volume()?;
         self.begin_slots();
         if self.profile.snapshots != 0 {
             self.after(20_000, Event::Snapshots);
@@ -63,8 +64,12 @@ impl World {
             }
         }
         self.read_everything()?;
+        self.check_code()?;
         self.check_snapshots()?;
         self.check_repairs()?;
+        if self.profile.code.is_some() && !self.is_too_small() {
+            self.await_rest()?;
+        }
         self.compare()?;
         self.check_hashes()?;
         self.check_verification()?;
@@ -76,7 +81,13 @@ impl World {
 
     /// Whether a disk may be too small for the guest's data: from the start, or since its slots were quarantined.
     pub(super) fn is_too_small(&self) -> bool {
-        self.profile.disk_bytes < 8 << 20 || self.nodes.iter().any(|node| node.worn_out && !node.gone)
+        // A change of code turns the rows that all columns have lost into lost records, and these take slots.
+        let is_full = |mirror: &unibody_dataplane::mirror::Mirror| mirror.status().coding.is_full;
+        self.profile.damage == Damage::Records
+            && self.profile.recode != 0
+            && self.mirror.iter().chain(self.snapshots.owners()).any(is_full)
+            || self.profile.disk_bytes < 8 << 20
+            || self.nodes.iter().any(|node| node.worn_out && !node.gone)
     }
 
     pub(super) fn healed(&self) -> bool {
@@ -98,11 +109,14 @@ impl World {
     }
 
     fn all_in_sync(&self) -> bool {
-        self.configs()
-            .iter()
-            .flat_map(|config| &config.chunks)
-            .flatten()
-            .all(|slot| slot.state == SlotState::InSync)
+        (self.control.volumes.values())
+            .all(|volume| crate::sim::common::coded::is_settled(&self.control, volume))
+            && self
+                .configs()
+                .iter()
+                .flat_map(|config| &config.chunks)
+                .flatten()
+                .all(|slot| slot.state == SlotState::InSync)
     }
 
     pub(super) fn unhealed(&self) -> String {
@@ -122,9 +136,10 @@ impl World {
             })
             .collect();
         format!(
-            "not healed {HEAL_MS} ms after the faults ended: operations {ops:?}, mirror {:?}, slots {:?}, disks {disks:?}",
+            "not healed {HEAL_MS} ms after the faults ended: operations {ops:?}, mirror {:?}, slots {:?}, columns {:?}, disks {disks:?}",
             self.mirror.as_ref().map(|mirror| mirror.status()),
-            self.config().chunks
+            self.config().chunks,
+            self.config().code
         )
     }
 
@@ -218,7 +233,7 @@ impl World {
         })
     }
 
-    fn ask_disk(&mut self, disk: DiskUuid, request: Request) -> Result<Reply, String> {
+    pub(super) fn ask_disk(&mut self, disk: DiskUuid, request: Request) -> Result<Reply, String> {
         self.ask(self.node(disk).ok_or("a slot on an unknown disk")?, request)
     }
 

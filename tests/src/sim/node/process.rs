@@ -61,6 +61,9 @@ impl World {
             io_timeout_ms: self.profile.io_timeout_ms,
             prepare: self.profile.prepare(),
             versions: self.profile.versions(),
+            cold_ms: self.profile.cold_ms,
+            ripen_ms: self.profile.cold_ms,
+            away_ms: 30_000,
             ..Limits::default()
         };
         self.mirror = Some(Mirror::new(*config, limits));
@@ -206,7 +209,7 @@ impl World {
     }
 
     /// Ends the store of a disk, and its I/O in flight. With `power` the disk loses its power.
-    fn drop_store(&mut self, node: usize, power: bool) -> Checked {
+    pub(super) fn drop_store(&mut self, node: usize, power: bool) -> Checked {
         if power {
             self.cut_power(node);
         } else {
@@ -396,7 +399,8 @@ impl World {
                     slot.disk != uuid && slot.state == SlotState::InSync && serving(self, slot.disk)
                 })
         });
-        if !safe || self.nodes[node].gone || self.nodes.len() > 8 {
+        let safe = safe && self.has_enough_columns(Disk(uuid), |disk| serving(self, disk.0));
+        if !safe || self.nodes[node].gone || self.nodes.len() > 8.max(self.profile.disks as usize + 3) {
             return Ok(());
         }
         note!(self, "replace {node}");
@@ -632,6 +636,7 @@ impl World {
     pub(super) fn gather(&mut self) {
         let Some(mirror) = &self.mirror else { return };
         let status = mirror.status();
+        crate::sim::common::coded::counters(&status.coding).for_each(|(name, count)| self.add(name, count));
         self.add("read repairs", status.read_repairs);
         self.add("blocks adopted", status.blocks_adopted);
         self.add("blocks lost", status.blocks_lost);

@@ -105,6 +105,14 @@ pub(super) struct ViewRead {
     /// Which base is read, counted from one, and the blocks that were absent above it.
     pub(super) level: usize,
     pub(super) wanted: BlockMask,
+    /// The request for the column beneath the replica that is being read, and its disk if it is whole.
+    pub(super) beneath: Option<
+        Option<(
+            unibody_dataplane::ids::DiskUuid,
+            unibody_dataplane::replica::Header,
+            Request,
+        )>,
+    >,
     /// Picks the replica.
     pub(super) choice: usize,
     pub(super) begun: u64,
@@ -516,6 +524,6 @@ impl World {
             mirror: None,
             rests: None,
         });
-        Ok(())
+        self.code_new_volume()
     }
 }

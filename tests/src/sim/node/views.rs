@@ -2,19 +2,19 @@
 //! the end. Then checks that deleting all snapshots leaves one record for each extent.
 
 use unibody_dataplane::config::{SlotState, VolumeConfig};
-use unibody_dataplane::ids::{BLOCK, BlockMask, ChunkKey, Generation, Version};
+use unibody_dataplane::ids::{BLOCK, BlockMask, ChunkKey, DiskUuid, Generation, Version};
 use unibody_dataplane::mirror::RequestId;
 use unibody_dataplane::replica::{self, ChunkRef, Header, Reply, Request, Span};
 use unibody_dataplane::store::{EpochUsage, Portion, Tag};
 
 use super::World;
 use super::snapshots::{VIEWER, View, ViewRead};
-use crate::sim::common::SECTOR;
 use crate::sim::common::buffer::Buffer;
 use crate::sim::common::content::{SECTORS, writer_of};
 use crate::sim::common::events::Timeline;
 use crate::sim::common::profile::Damage;
 use crate::sim::common::run::{Checked, note};
+use crate::sim::common::{SECTOR, coded};
 
 /// Virtual time for a read of a view, or for a sweep, once the faults have ended.
 const WAIT_US: u64 = 120_000_000;
@@ -56,6 +56,7 @@ impl World {
             block,
             level: 0,
             wanted: !0,
+            beneath: None,
             choice,
             begun,
             memory,
@@ -85,43 +86,52 @@ impl World {
         let slots = config.chunks[piece.chunk as usize].iter();
         let in_sync: Vec<_> = slots.filter(|slot| slot.state == SlotState::InSync).collect();
         let slot = in_sync[choice % in_sync.len()];
-        let Some(node) = self
-            .node(slot.disk)
-            .filter(|&node| self.nodes[node].store.is_some())
-        else {
-            return self.check_view(n, 0, 0, !0);
-        };
+
         let key = ChunkKey {
             volume: config.id,
             layer: config.head,
             chunk: piece.chunk,
         };
-        let request = Request::Read {
-            span: Span {
-                chunk: ChunkRef {
-                    key,
-                    incarnation: slot.incarnation,
-                },
-                extent: piece.extent,
-                first: 0,
-                count: 16,
-            },
+        let (view, data) = (
+            replica::View::Base(config.history.epochs(version)),
+            self.snapshots.reads[n].memory.payload(),
+        );
+        let read = |span| Request::Read {
+            span,
             raw: false,
-            view: replica::View::Base(config.history.epochs(version)),
-            data: self.snapshots.reads[n].memory.payload(),
+            view,
+            data,
         };
         let header = Header {
             volume: config.id,
             generation: Generation(0),
-            stable: Version::ZERO,
+            stable: Version(config.config.into()),
+        };
+        let beneath = coded::beneath(&config, piece.chunk, piece.extent);
+        self.snapshots.reads[n].beneath =
+            beneath.map(|column| column.map(|(disk, span)| (disk, header, read(span))));
+        let span = Span {
+            chunk: ChunkRef {
+                key,
+                incarnation: slot.incarnation,
+            },
+            extent: piece.extent,
+            first: 0,
+            count: 16,
+        };
+        self.ask_for_view(n, (slot.disk, header, read(span)))
+    }
+
+    fn ask_for_view(&mut self, n: usize, (disk, header, request): (DiskUuid, Header, Request)) -> Checked {
+        let Some(node) = self.node(disk).filter(|&node| self.nodes[node].store.is_some()) else {
+            return self.check_view(n, 0, 0, !0);
         };
         self.tag += 1;
         let tag = self.tag;
         note!(
             self,
-            "view read {n} of {view:x?} level {level} at disk {node}: chunk {} extent {}",
-            piece.chunk,
-            piece.extent
+            "view read {n} at disk {node}: {}",
+            crate::sim::common::trace::brief_request(&request)
         );
         self.nodes[node].tags.insert(tag, (VIEWER, RequestId(n as u32)));
         self.store(node, |store, out| store.submit(Tag(tag), header, request, out))
@@ -146,8 +156,15 @@ impl World {
             self.check_view(n, wanted & holes & !absent, wanted & !holes & !bad, wanted & bad)?;
             if wanted & absent != 0 {
                 let read = &mut self.snapshots.reads[n];
-                (read.level, read.wanted, read.is_over) = (read.level + 1, wanted & absent, false);
-                self.send_view_read(n)?;
+                (read.wanted, read.is_over) = (wanted & absent, false);
+                match read.beneath.take() {
+                    Some(Some(column)) => self.ask_for_view(n, column)?,
+                    Some(None) => self.check_view(n, 0, 0, !0)?,
+                    None => {
+                        read.level += 1;
+                        self.send_view_read(n)?;
+                    }
+                }
             }
         }
         Ok(())
@@ -251,11 +268,22 @@ impl World {
                 }
                 for (sector, _) in older.iter().filter(differs) {
                     let (c, offset) = config.geometry.locate(sector * SECTOR as u64);
+                    if let Some(Some((disk, span))) = coded::beneath(&config, c, (offset >> 16) as u16) {
+                        let mut rows = Vec::new();
+                        let store = self.node(disk).and_then(|node| self.nodes[node].store.as_ref());
+                        store.map(|store| store.find_changes(portion, &view, Some(&since), &mut rows));
+                        if rows.iter().any(|(column, rows)| {
+                            *column == span.chunk && rows >> (span.extent / 16) & 1 != 0
+                        }) {
+                            continue;
+                        }
+                    }
                     let mut slots = config.chunks[c as usize].iter();
                     let slot = slots.find(|slot| slot.disk == node.uuid && slot.state == SlotState::InSync);
                     let misses = |(chunk, regions): &(ChunkRef, u64)| {
                         slot.is_some_and(|slot| (c, slot.incarnation) == (chunk.key.chunk, chunk.incarnation))
                             && regions >> (offset >> 20) & 1 == 0
+                            && chunk.key.layer == config.head
                     };
                     if found.iter().any(misses) {
                         return Err(format!(

@@ -41,7 +41,8 @@ impl World {
         }
         self.load.left -= 1;
         let (kind, first, end) = self.load.draw(&self.profile, &mut self.random);
-        let is_hint = kind == OpKind::Zero { unmap: true } && self.profile.snapshots != 0;
+        let is_hint = kind == OpKind::Zero { unmap: true }
+            && (self.profile.snapshots != 0 || self.profile.code.is_some());
         self.begin(slot, if is_hint { OpKind::Discard } else { kind }, first, end)
     }
 

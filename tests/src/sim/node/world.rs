@@ -197,6 +197,7 @@ impl World {
                 if let Request::Read { span, raw: false, .. } = &request
                     && !self.faulty
                     && self.profile.snapshots == 0
+                    && !unibody_dataplane::code::is_column(span.chunk.key.layer)
                 {
                     entry.reads.insert(tag, *span);
                 }
@@ -310,6 +311,7 @@ impl World {
         self.record_if_due();
         self.for_owners(Self::tick_owner)?;
         self.agent()?;
+        self.keep_columns()?;
         self.tell_bases(false)?;
         let delay = self.random.range(50_000, 100_000);
         self.after(delay, Event::Tick);
@@ -508,6 +510,7 @@ impl World {
                     );
                 }
                 mirror::Effect::ZeroFill { data, len } => crate::sim::common::op::fill_zeros(data, len),
+                mirror::Effect::Copy { from, to, len } => crate::sim::common::op::copy(from, to, len),
                 mirror::Effect::Merge { op, head, tail } => {
                     let delay = self.message_delay();
                     let owner = self.owner;

@@ -21,6 +21,7 @@ use unibody_vmm_adapter::spec::{
 };
 use unibody_vmm_adapter::{CloudInit, VmmKind};
 
+use crate::commands::layout::LayoutArgs;
 use crate::flags;
 use crate::output::{Out, parse_size};
 
@@ -46,9 +47,11 @@ pub(crate) struct CreateArgs {
     /// Size of its disk, for example 20G. Without --image the disk is empty [default: the size of the image].
     #[arg(long, value_name = "SIZE", value_parser = parse_size, required_unless_present = "image")]
     disk: Option<u64>,
-    /// Copies of its volumes, 1 to 3.
-    #[arg(long, default_value_t = 2)]
-    mirror: u32,
+    /// Copies of its volumes, 1 to 3 [default: 2, or the cluster's code, or those of its image].
+    #[arg(long)]
+    mirror: Option<u32>,
+    #[command(flatten)]
+    layout: LayoutArgs,
     /// Virtual CPUs.
     #[arg(long, default_value_t = 1, value_parser = flags::vm_cpus())]
     cpus: u32,
@@ -240,6 +243,7 @@ pub(crate) fn create(client: &Client, args: &CreateArgs, out: Out) -> Result<boo
         isos: args.iso.clone(),
         disk: args.disk,
         mirror: args.mirror,
+        layout: args.layout.clone().into(),
     };
     job.run(&client.into(), &caller)?;
     Ok(!args.no_start)

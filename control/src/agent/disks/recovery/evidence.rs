@@ -20,7 +20,7 @@ fn found(disks: &[&NodeDisk], volume: &Volume, last: u32) -> Vec<Found> {
         let replicas = disk.contents.replicas_of(volume).iter();
         let replicas = replicas.map(|(chunk, in_sync)| (chunk.key.chunk, chunk.incarnation, *in_sync));
         let sealed = disk.contents.last(volume).is_some_and(|(seal, _)| seal == last);
-        Some(Found::new(Disk(disk.uuid?), sealed, replicas))
+        Some(Found::new(Disk(disk.uuid?), sealed, replicas).with_columns(disk.contents.columns_of(volume)))
     });
     found.collect()
 }
@@ -102,7 +102,10 @@ pub(super) fn skip_numbers(state: &State, disks: &[&NodeDisk]) -> Option<Command
 /// The notice for the operator, if these disks have replicas of volumes that were created after the backup.
 pub(super) fn later_volumes(state: &State, disks: &[&NodeDisk]) -> Option<String> {
     let held = disks.iter().flat_map(|disk| disk.contents.configs.keys());
-    let later: BTreeSet<_> = held.filter(|(volume, _)| state.is_later(*volume)).collect();
+    let later: BTreeSet<_> = held
+        .map(|(volume, _)| *volume)
+        .filter(|volume| state.is_later(*volume))
+        .collect();
     (!later.is_empty()).then(|| {
         format!(
             "the disks hold {} volumes that are newer than the backup from which the control state was restored. They are \

@@ -12,7 +12,7 @@ use unibody_state::{Disk, ReplicaState, State};
 use crate::agent::disks::{Disks, log_unused};
 use crate::disks::{DiskError, NodeDisk, Phase};
 
-/// The other disks with in-sync replicas of the chunks that are in sync on `disk`.
+/// The other disks with in-sync replicas of the chunks that are in sync on `disk`, or with columns of its groups.
 pub(crate) fn partners(state: &State, disk: DiskUuid) -> Vec<Disk> {
     let lists = state.volumes.values().flat_map(|volume| volume.chunks.lists());
     let shared = lists.map(|(slots, _)| slots).filter(|slots| {
@@ -23,7 +23,18 @@ pub(crate) fn partners(state: &State, disk: DiskUuid) -> Vec<Disk> {
     let others = shared
         .flatten()
         .filter(|slot| slot.state == ReplicaState::InSync && slot.disk.0 != disk);
-    let others: BTreeSet<Disk> = others.map(|slot| slot.disk).collect();
+    let mut others: BTreeSet<Disk> = others.map(|slot| slot.disk).collect();
+    for columns in state.volumes.values().map(|volume| &volume.columns) {
+        let groups = columns
+            .groups()
+            .filter(|&group| columns.whole_on(group, |other| other.0 == disk) != 0);
+        others.extend(
+            groups
+                .flat_map(|group| columns.of_group(group))
+                .map(|(_, home)| home.disk)
+                .filter(|other| other.0 != disk),
+        );
+    }
     others.into_iter().collect()
 }
 

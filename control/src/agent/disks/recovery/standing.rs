@@ -13,6 +13,7 @@
 
 use std::collections::BTreeMap;
 
+use unibody_dataplane::code::is_column;
 use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::plane::Plane;
 use unibody_dataplane::replica::ChunkRef;
@@ -48,7 +49,7 @@ fn not_later<'a>(
     contents: &'a DiskContents,
 ) -> impl Iterator<Item = &'a (ChunkRef, Option<u32>)> {
     let replicas = contents.replicas.iter();
-    replicas.filter(|(chunk, _)| !state.is_later(chunk.key.volume))
+    replicas.filter(|(chunk, _)| !state.is_later(chunk.key.volume) && !is_column(chunk.key.layer))
 }
 
 /// The standings that the disk lacks; at most starts there are none. A standing with only a later configuration number

@@ -125,6 +125,7 @@ fn answers_with_epochs_are_frozen() {
         lost: 0,
         crcs: Crcs::default(),
         crc_u: 0,
+        stripe: Default::default(),
     };
     let head = encode_reply(&read, Some(&SPAN), 0, &mut meta).unwrap();
     assert_eq!(

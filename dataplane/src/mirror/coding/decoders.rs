@@ -1,0 +1,137 @@
+//! The reads that decode blocks whose column is away or bad. Each has memory of its own, so no disk that hangs holds a guest's.
+
+use std::collections::VecDeque;
+
+use super::sheet::{SPARE, Sheet};
+use crate::code::{COLUMNS_MAX, ColumnMask, Group, those};
+use crate::ids::{BlockMask, Version};
+use crate::planted::{self, Bug};
+use crate::stripe;
+
+/// Most decoders of a volume. Each has 448 KiB, of which it touches what it reads.
+/// Half of them work at a time, so that a disk that hangs cannot hold all.
+const DECODERS_MAX: usize = 256;
+
+/// What the answers so far say about the blocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// They are in the spare place.
+    Decoded,
+    Absent,
+    /// The answers do not suffice.
+    Open,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Decoder {
+    /// The piece, and the group that it reads. `None` once the piece has its answer.
+    pub(super) reader: Option<(u32, Group)>,
+    pub(super) sheet: Sheet,
+    /// The columns that were asked, those whose requests are outstanding, and those that have answered.
+    pub(super) asked: ColumnMask,
+    pub(super) out: ColumnMask,
+    pub(super) answered: ColumnMask,
+    /// Of these, the ones that certainly have no record, and the versions of the others.
+    pub(super) blank: ColumnMask,
+    pub(super) versions: [Version; COLUMNS_MAX],
+    pub(super) at: u64,
+}
+
+impl Decoder {
+    fn is_free(&self) -> bool {
+        self.reader.is_none() && self.out == 0
+    }
+
+    fn newest(&self) -> Version {
+        self.versions.into_iter().max().unwrap_or_default()
+    }
+
+    /// Whether the stripe was being rewritten.
+    pub(super) fn is_mixed(&self) -> bool {
+        self.versions
+            .iter()
+            .any(|&version| version != Version::ZERO && version != self.newest())
+    }
+
+    /// Decodes blocks of a column, once k columns have answered, or all `whole` ones.
+    pub(super) fn judge(
+        &mut self,
+        group: Group,
+        whole: ColumnMask,
+        column: usize,
+        blocks: BlockMask,
+    ) -> Verdict {
+        let scheme = group.scheme;
+        let has_enough = self.answered.count_ones() >= scheme.data() || whole & !self.answered == 0;
+        let Some(version) = stripe::find(scheme, self.blank, self.newest()).filter(|_| has_enough) else {
+            return Verdict::Open;
+        };
+        let ignored = if planted::on(Bug::FilledIgnored) && version != Version::ZERO {
+            1 << column
+        } else {
+            0
+        };
+        let filled = stripe::filled(version) | ignored;
+        if filled >> column & 1 == 0 {
+            return Verdict::Absent;
+        }
+        let from = those(self.answered, |other| {
+            self.versions[other] == version || planted::on(Bug::DecodeMixedVersions)
+        });
+        self.sheet.good[SPARE] = 0;
+        if self
+            .sheet
+            .restore((scheme, filled), from, (column, SPARE), blocks)
+        {
+            Verdict::Decoded
+        } else {
+            Verdict::Open
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Decoders {
+    pub(super) all: Vec<Decoder>,
+    /// The pieces that have found none free since the last tick.
+    pub(super) waiting: VecDeque<u32>,
+}
+
+impl Decoders {
+    pub(super) fn take(&mut self, piece: u32, group: Group, now: u64) -> Option<usize> {
+        if self.all.iter().filter(|decoder| decoder.reader.is_some()).count() == DECODERS_MAX / 2 {
+            return None;
+        }
+        let n = self
+            .all
+            .iter()
+            .position(Decoder::is_free)
+            .unwrap_or(self.all.len());
+        if n == self.all.len() && n < DECODERS_MAX {
+            self.all.push(Decoder::default());
+        }
+        let decoder = self.all.get_mut(n)?;
+        decoder.sheet.take_memory(SPARE + 1).then(|| {
+            *decoder = Decoder {
+                reader: Some((piece, group)),
+                sheet: std::mem::take(&mut decoder.sheet),
+                at: now,
+                ..Decoder::default()
+            };
+            n
+        })
+    }
+
+    pub(super) fn has_memory(&self) -> bool {
+        !self.all.is_empty()
+    }
+
+    /// Frees the memory that was not used since then.
+    pub(super) fn shrink(&mut self, since: u64) {
+        while self
+            .all
+            .pop_if(|decoder| decoder.is_free() && decoder.at < since)
+            .is_some()
+        {}
+    }
+}

@@ -1,0 +1,293 @@
+//! Which regions have records in the mirror, and when each is visited.
+//!
+//! A write makes its region *pending*. It becomes *due* after a whole period without a write, or sooner if space is short.
+//! What has to happen at a certain time is an *errand*.
+
+use std::collections::BTreeMap;
+
+use crate::mirror::Backlog;
+use crate::mirror::set::{ChunkSet, Turns};
+use crate::mirror::task::Errand;
+use crate::pace::SHORT_OF_SPACE;
+use crate::stripe::Urge;
+
+/// From this fill on, in percent, hot regions are coded too.
+const CROWDED: u64 = 95;
+/// Most errands that writes cause. Further regions wait until they are cold.
+const ERRANDS_MAX: usize = 1 << 14;
+
+/// The regions of a chunk.
+#[derive(Clone, Copy, Debug, Default)]
+struct Regions {
+    /// Those that may have records in the mirror, once the chunk is mapped.
+    mirrored: u64,
+    pending: u64,
+    due: u64,
+    /// Those that were written in the period `period`, and in the one before.
+    hot: u64,
+    warm: u64,
+    /// Those that a large write has filled to the end. They will probably stay as they are.
+    streamed: u64,
+    period: u32,
+    is_mapped: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Heat {
+    chunks: Vec<Regions>,
+    /// The chunks that are neither mapped nor being mapped.
+    pub(super) unmapped: Turns,
+    /// The chunks with pending and with due regions, and the numbers of these.
+    pending: (ChunkSet, u64),
+    due: (ChunkSet, u64),
+    /// By time, chunk and region.
+    errands: BTreeMap<(u64, u32, u8), Errand>,
+    /// The errands that are going to shed.
+    pub(super) ripening: u32,
+    period: u32,
+    period_began: Option<u64>,
+    /// The next chunk of the search for due regions, and whether another search is needed.
+    scan: Option<u32>,
+    scans_again: bool,
+    /// The fill of the fullest disk with replicas, in percent, and the fewest free slots.
+    pub(super) fill: u64,
+    pub(super) free: u64,
+    /// Visits that have ended and that no throttled write has used.
+    pub(super) credit: u32,
+    /// When a visit last ended, or none was queued.
+    pub(super) visited_at: u64,
+    /// The period in which space last became short.
+    tight_in: Option<u32>,
+}
+
+impl Heat {
+    pub(super) fn grow(&mut self, chunks: u32) {
+        (self.chunks.len() as u32..chunks).for_each(|c| self.unmapped.insert(c));
+        self.chunks.resize(chunks as usize, Regions::default());
+    }
+
+    fn change(&mut self, c: u32, how: impl FnOnce(&mut Regions)) {
+        let regions = &mut self.chunks[c as usize];
+        match self.period - std::mem::replace(&mut regions.period, self.period) {
+            0 => {}
+            1 => (regions.warm, regions.hot) = (regions.hot, 0),
+            _ => (regions.warm, regions.hot) = (0, 0),
+        }
+        let (pending, due) = (regions.pending, regions.due);
+        how(regions);
+        for ((set, count), old, new) in [
+            (&mut self.pending, pending, regions.pending),
+            (&mut self.due, due, regions.due),
+        ] {
+            if old != new {
+                *count = *count + u64::from(new.count_ones()) - u64::from(old.count_ones());
+                _ = if new == 0 { set.remove(c) } else { set.insert(c) };
+            }
+        }
+    }
+
+    /// Whether the replicas of a region may have a record.
+    #[inline]
+    pub(super) fn is_mirrored(&self, (c, region): (u32, u8)) -> bool {
+        let regions = &self.chunks[c as usize];
+        !regions.is_mapped || regions.mirrored >> region & 1 != 0
+    }
+
+    /// The regions of a chunk that are known to have records.
+    pub(super) fn mirrored(&self, c: u32) -> u64 {
+        self.chunks[c as usize].mirrored
+    }
+
+    #[inline]
+    pub(super) fn is_pending(&self, (c, region): (u32, u8)) -> bool {
+        self.chunks[c as usize].pending >> region & 1 != 0
+    }
+
+    /// Whether another write of the region would change nothing here.
+    #[inline]
+    pub(super) fn is_hot(&self, (c, region): (u32, u8)) -> bool {
+        let regions = &self.chunks[c as usize];
+        regions.period == self.period && (regions.hot & regions.pending & regions.mirrored) >> region & 1 != 0
+    }
+
+    pub(super) fn write(&mut self, (c, region): (u32, u8), is_streamed: bool) {
+        self.change(c, |regions| {
+            for mask in [&mut regions.mirrored, &mut regions.pending, &mut regions.hot] {
+                *mask |= 1 << region;
+            }
+            regions.due &= !(1 << region);
+            regions.streamed |= u64::from(is_streamed) << region;
+        });
+    }
+
+    /// Notes regions in which a replica has records. Nobody knows when they were written.
+    pub(super) fn found(&mut self, c: u32, mask: u64, is_all: bool) {
+        self.change(c, |regions| {
+            let new = mask & !regions.mirrored;
+            for mask in [&mut regions.mirrored, &mut regions.pending, &mut regions.warm] {
+                *mask |= new;
+            }
+            regions.is_mapped |= is_all;
+        });
+    }
+
+    pub(super) fn set_mirrored(&mut self, (c, region): (u32, u8), is: bool) {
+        let mirrored = &mut self.chunks[c as usize].mirrored;
+        *mirrored = *mirrored & !(1 << region) | u64::from(is) << region;
+    }
+
+    /// Has a region visited once it is cold.
+    pub(super) fn again(&mut self, (c, region): (u32, u8)) {
+        self.change(c, |regions| regions.pending |= 1 << region);
+        self.rescan();
+    }
+
+    /// Has a cold region with records rewritten.
+    pub(super) fn revisit(&mut self, (c, region): (u32, u8), now: u64) {
+        let regions = &self.chunks[c as usize];
+        if (regions.mirrored & !regions.pending) >> region & 1 != 0 {
+            self.suggest(now, (c, region), Urge::Eager);
+        }
+    }
+
+    /// Adds an errand for the next full second, unless there are too many.
+    pub(super) fn suggest(&mut self, now: u64, place: (u32, u8), urge: Urge) {
+        if self.errands.len() < ERRANDS_MAX {
+            self.add((now + 100).next_multiple_of(1_000), place, urge.into());
+        }
+    }
+
+    pub(super) fn add(&mut self, at: u64, (c, region): (u32, u8), errand: Errand) {
+        let there = self.errands.entry((at, c, region)).or_insert(errand.urge.into());
+        self.ripening += u32::from(there.ripe.is_none() && errand.ripe.is_some());
+        (there.urge, there.ripe) = (there.urge.max(errand.urge), errand.ripe.or(there.ripe));
+    }
+
+    pub(super) fn is_tight(&self) -> bool {
+        self.fill >= SHORT_OF_SPACE
+    }
+
+    /// Decides which regions of a chunk are due. One that cannot be visited is looked at again.
+    pub(super) fn promote(&mut self, c: u32, can_visit: bool) {
+        let fill = self.fill;
+        self.scans_again |= !can_visit;
+        self.change(c, |regions| {
+            let early = match fill {
+                CROWDED.. => u64::MAX,
+                SHORT_OF_SPACE.. => regions.streamed,
+                _ => 0,
+            };
+            regions.due = if can_visit {
+                regions.pending & (early | !(regions.hot | regions.warm))
+            } else {
+                0
+            };
+        });
+    }
+
+    /// Forgets the pending regions of a chunk that gets no columns.
+    pub(super) fn dismiss(&mut self, c: u32) {
+        self.change(c, |regions| (regions.pending, regions.due) = (0, 0));
+    }
+
+    /// Makes all regions with records pending.
+    pub(super) fn reconsider(&mut self) {
+        for c in 0..self.chunks.len() as u32 {
+            self.change(c, |regions| regions.pending |= regions.mirrored);
+        }
+        self.rescan();
+    }
+
+    /// Notes the room of the disks. When it becomes short, all regions are looked at again, but only once in a period.
+    pub(super) fn set_room(&mut self, fill: u64, free: u64) {
+        let was_tight = self.is_tight();
+        self.scans_again |= fill != self.fill;
+        (self.fill, self.free) = (fill, free);
+        if self.is_tight() && !was_tight && self.tight_in.replace(self.period) != Some(self.period) {
+            self.reconsider();
+        }
+    }
+
+    pub(super) fn rescan(&mut self) {
+        self.scans_again = true;
+    }
+
+    /// Begins the next period if it is time. Returns whether it did.
+    pub(super) fn age(&mut self, now: u64, period_ms: u64) -> bool {
+        let is_over = now >= *self.period_began.get_or_insert(now) + period_ms;
+        if is_over {
+            (self.period, self.period_began, self.scans_again) = (self.period + 1, Some(now), true);
+        }
+        if self.scan.is_none() && std::mem::take(&mut self.scans_again) {
+            self.scan = Some(0);
+        }
+        is_over
+    }
+
+    /// The next chunk to [promote](Heat::promote).
+    pub(super) fn next_to_scan(&mut self) -> Option<u32> {
+        let c = self.pending.0.next(self.scan?);
+        self.scan = c.map(|c| c + 1);
+        c
+    }
+
+    /// Takes the next region to visit.
+    pub(super) fn take(&mut self, now: u64) -> Option<((u32, u8), Errand)> {
+        if let Some(first) = self.errands.first_entry().filter(|first| first.key().0 <= now) {
+            let ((_, c, region), errand) = first.remove_entry();
+            self.ripening -= u32::from(errand.ripe.is_some());
+            return Some(((c, region), errand));
+        }
+        let c = self.due.0.next(0)?;
+        let region = self.chunks[c as usize].due.trailing_zeros() as u8;
+        self.change(c, |regions| {
+            for mask in [&mut regions.pending, &mut regions.due, &mut regions.streamed] {
+                *mask &= !(1 << region);
+            }
+        });
+        Some((
+            (c, region),
+            if self.is_tight() { Urge::Eager } else { Urge::Cold }.into(),
+        ))
+    }
+
+    pub(super) fn backlog(&self, now: u64) -> Option<Backlog> {
+        match self.errands.first_key_value().filter(|((at, ..), _)| *at <= now) {
+            // Its records take space until the visit.
+            Some((
+                _,
+                Errand {
+                    urge: Urge::Tidy,
+                    ripe: None,
+                },
+            )) => Some(Backlog::OverdueSweep),
+            errand => (errand.is_some() || self.due.1 > 0).then_some(Backlog::Sweep),
+        }
+    }
+
+    pub(super) fn errands(&self) -> u64 {
+        self.errands.len() as u64
+    }
+
+    /// The number of visits that wait only for their turn.
+    pub(super) fn queued(&self) -> u64 {
+        self.due.1 + self.errands()
+    }
+
+    /// The number of all visits to come.
+    pub(super) fn pending(&self) -> u64 {
+        self.pending.1 + self.errands()
+    }
+
+    /// When the next tick is needed.
+    pub(super) fn due_ms(&self, period_ms: u64) -> u64 {
+        let errand = self
+            .errands
+            .first_key_value()
+            .map_or(u64::MAX, |((at, ..), _)| *at);
+        let began = self
+            .period_began
+            .filter(|_| self.scan.is_none() && !self.scans_again);
+        began.map_or(0, |began| errand.min(began + period_ms))
+    }
+}

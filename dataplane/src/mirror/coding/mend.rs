@@ -1,0 +1,258 @@
+//! A mend makes the columns of a row agree. It builds new columns, repairs and settles old ones, and removes the stripes that no
+//! view shows. It excludes the visits of its row, and never holds a guest up.
+//!
+//! It does not know which stripes the mirror hides. So it completes the newest version of each, if that can be decoded. If not,
+//! a column that may lack its record gets a lost one, and nothing is ever adopted.
+
+use super::group::{Cause, Trouble};
+use super::job::{Job, Member, Stage};
+use crate::checksum::Crc;
+use crate::code::members;
+use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, Version};
+use crate::mirror::requests::JobStep;
+use crate::mirror::{Effect, Mirror, Phase};
+use crate::planted::{self, Bug};
+use crate::replica::{ExtentImage, Request};
+use crate::stripe::{self, Record};
+
+/// Most mends at a time that need no allowance.
+const UNPACED_MAX: usize = 4;
+
+/// The blocks that a member lacks of the present stripe.
+fn lacks(job: &Job, member: usize) -> BlockMask {
+    match stripe::stored(job.group.scheme, job.version) >> job.members[member].column & 1 {
+        0 => 0,
+        _ => job.part_of(member).map_or(BlockMask::MAX, |part| part.bad),
+    }
+}
+
+/// Whether the checksums contradict the first parity. A CRC is affine, so those of a sum of zero add up to zero, or to that of zeros.
+fn has_wrong_sums(job: &Job) -> bool {
+    let columns = stripe::filled(job.version) | 1 << job.group.scheme.data();
+    let images: Option<Vec<_>> = members(columns)
+        .map(|column| Some(job.source(column).filter(|part| part.bad == 0)?.record.image))
+        .collect();
+    let zeros = Crc::U.of(&[0; BLOCK]) * (columns.count_ones() % 2);
+    images.is_some_and(|images| {
+        (0..BLOCKS_PER_EXTENT).any(|b| images.iter().fold(0, |sum, image| sum ^ image.crcs[b]) != zeros)
+    })
+}
+
+impl Mirror {
+    /// Begins the mends that may begin.
+    pub(in crate::mirror) fn start_mends(&mut self, out: &mut Vec<Effect>) {
+        for cause in Cause::ALL {
+            while self.phase == Phase::Serving
+                && let Some(first) = self.coding.groups.next(cause)
+                && self.may_mend(cause)
+            {
+                let group = self.group_at(first);
+                let rows = self.rows_to_mend(group)[cause as usize];
+                if rows == 0 {
+                    self.coding.groups.set_queued(group, cause, false);
+                    continue;
+                }
+                match cause {
+                    Cause::Compare => self.coding.groups.compares.begin(),
+                    Cause::Sweep => self.coding.groups.next_to_sweep = first,
+                    _ => {}
+                }
+                self.sync_queue.paced += u16::from(cause.backlog().is_some());
+                let j = self.begin_job(group, rows.trailing_zeros() as u8, cause, out);
+                self.run_job(j, out);
+            }
+        }
+    }
+
+    fn may_mend(&self, cause: Cause) -> bool {
+        match cause.backlog() {
+            Some(backlog) => {
+                self.sync_queue.is_allowed()
+                    && self.sync_queue.backlog().is_none_or(|mirrors| backlog <= mirrors)
+            }
+            None => {
+                self.coding
+                    .jobs
+                    .iter()
+                    .filter(|job| job.works() && !job.is_paced())
+                    .count()
+                    < UNPACED_MAX
+            }
+        }
+    }
+
+    pub(super) fn advance_mend(&mut self, j: usize, out: &mut Vec<Effect>) {
+        let job = &mut self.coding.jobs[j];
+        if planted::on(Bug::SettleUnmended) && job.members.iter().any(|member| member.in_doubt) {
+            job.stripes = 0..0;
+        }
+        match job.stage {
+            Stage::Digesting | Stage::Writing if !job.stripes.is_empty() => self.judge_stripe(j, out),
+            Stage::Reading => self.mend_stripe(j, out),
+            stage => {
+                // A column that is being built is flushed once, at its end.
+                let settles = stage == Stage::Securing;
+                job.stage = if settles { Stage::Ending } else { Stage::Securing };
+                let (region, is_partial) = (job.row, job.is_partial);
+                for (
+                    n,
+                    Member {
+                        chunk,
+                        is_whole,
+                        in_doubt,
+                        is_changed,
+                        ..
+                    },
+                ) in job.members.clone().into_iter().enumerate()
+                {
+                    if settles && in_doubt && !is_partial {
+                        self.ask_member(j, n, JobStep::Column, Request::Settle { chunk, region }, out);
+                    } else if !settles && is_changed && (is_whole || in_doubt) {
+                        self.ask_member(j, n, JobStep::Column, Request::Flush, out);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Decides which version the present stripe should have.
+    fn judge_stripe(&mut self, j: usize, out: &mut Vec<Effect>) {
+        let Some(newest) = self.coding.jobs[j].find() else {
+            self.coding.jobs[j].version = Version::ZERO;
+            return self.give_up_stripe(j, out);
+        };
+        let is_shown =
+            newest.epoch == Version::ZERO || self.views().iter().any(|view| view.shows(newest.epoch));
+        let job = &mut self.coding.jobs[j];
+        job.begin_stripe(if is_shown {
+            newest.image.version
+        } else {
+            Version::ZERO
+        });
+        if job.version != Version::ZERO && job.cause == Cause::Repair {
+            self.coding.counts.stripes_wrong += u64::from(has_wrong_sums(job));
+        }
+        let all = job.group.scheme.mask();
+        if job.version != Version::ZERO && job.cause == Cause::Prove && self.has_sheet(j) {
+            self.read_parts(j, all, out);
+        }
+    }
+
+    /// Handles a stripe of which too few columns are left to tell whether it existed. What the others lack must not read as zeros.
+    fn give_up_stripe(&mut self, j: usize, out: &mut Vec<Effect>) {
+        let is_open = |member: &Member| !member.is_sure() && !member.is_given_up;
+        let members = &self.coding.jobs[j].members;
+        let is_decided = members.iter().any(|member| member.is_given_up) && !members.iter().any(is_open);
+        let is_hopeless = is_decided || self.is_hopeless(j, Trouble::Mending);
+        let job = &mut self.coding.jobs[j];
+        job.is_partial |= !is_hopeless;
+        job.end_stripe();
+        let region = job.row;
+        for (n, member) in job
+            .members
+            .clone()
+            .into_iter()
+            .enumerate()
+            .filter(|(_, member)| is_hopeless && is_open(member))
+        {
+            self.ask_member(
+                j,
+                n,
+                JobStep::Column,
+                Request::GiveUp {
+                    chunk: member.chunk,
+                    region,
+                    undo: false,
+                },
+                out,
+            );
+        }
+    }
+
+    fn mend_stripe(&mut self, j: usize, out: &mut Vec<Effect>) {
+        let job = &mut self.coding.jobs[j];
+        let (scheme, version, all) = (job.group.scheme, job.version, 0..job.members.len());
+        if version != Version::ZERO && job.cause == Cause::Prove {
+            let is_proved = job.sheet.is_proved(scheme, stripe::filled(version));
+            job.checked = (job.checked.0 + 1, job.checked.1 + u64::from(!is_proved));
+        }
+        let wanted = all
+            .clone()
+            .filter(|&member| lacks(job, member) != 0)
+            .fold(0, |wanted, member| wanted | 1 << job.members[member].column);
+        if wanted != 0 && !(self.has_sheet(j) && self.fetch(j, wanted, out)) {
+            return;
+        }
+        let job = &self.coding.jobs[j];
+        let epoch = job.find().unwrap_or_default().epoch;
+        let is_decoded = members(wanted).all(|column| job.sheet.good[column] == BlockMask::MAX);
+        for n in all {
+            let job = &self.coding.jobs[j];
+            let (member, part) = (job.members[n], job.part_of(n).map(|part| part.record.image));
+            let (write, left) = (
+                lacks(job, n) & job.sheet.good[member.column],
+                lacks(job, n) & !job.sheet.good[member.column],
+            );
+            if stripe::stored(scheme, version) >> member.column & 1 == 0 {
+                if is_decoded || !member.is_whole {
+                    self.put_part(j, n, None, out);
+                }
+            } else if left != 0 && !member.is_sure() && !self.is_hopeless(j, Trouble::Mending) {
+                self.coding.jobs[j].is_partial = true;
+            } else if part.map_or(left == 0 || !member.is_sure(), |_| write != 0) {
+                let mut image = part.unwrap_or(ExtentImage {
+                    version,
+                    lost: BlockMask::MAX,
+                    ..ExtentImage::default()
+                });
+                self.coding.jobs[j]
+                    .sheet
+                    .describe(member.column, write, &mut image);
+                self.counts.bytes_synced += u64::from(write.count_ones()) * BLOCK as u64;
+                self.counts.repaired += u64::from(member.is_whole) * u64::from(write.count_ones());
+                self.coding.counts.stripes_undecodable += u64::from(left != 0);
+                self.put_part(j, n, Some((Record { epoch, image }, write)), out);
+            }
+        }
+        self.coding.jobs[j].end_stripe();
+    }
+
+    pub(super) fn end_mend(&mut self, j: usize) {
+        let job = &self.coding.jobs[j];
+        if !self.has_group(job.group) || job.has_lost_member {
+            return;
+        }
+        let (groups, others) = (&mut self.coding.groups, !(1 << job.row));
+        if job.failed || job.is_partial {
+            groups[job.group].paused |= !others;
+            groups.paused.insert(job.group.first);
+            return;
+        }
+        groups
+            .troubled
+            .remove(&(job.group.first, job.row, Trouble::Mending));
+        let state = &mut groups[job.group];
+        (state.build, state.compare) = (state.build & others, state.compare & others);
+        match job.cause {
+            Cause::Repair => {
+                state.repair &= others;
+                // Zeroings and reads need not look beneath a row whose stripes were trimmed.
+                if job.parts.iter().all(Vec::is_empty)
+                    && job.members.iter().filter(|member| member.is_sure()).count()
+                        == job.group.scheme.width() as usize
+                {
+                    state.striped &= others;
+                }
+            }
+            Cause::Sweep => state.sweep &= others & (job.layered | state.layered),
+            Cause::Prove => {
+                state.prove &= others;
+                if let Some(hashing) = &mut self.hashing {
+                    hashing.pass.stripes += job.checked.0;
+                    hashing.pass.stripes_differing += job.checked.1;
+                }
+            }
+            Cause::Rescue | Cause::Build | Cause::Compare => {}
+        }
+    }
+}

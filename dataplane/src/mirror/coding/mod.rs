@@ -1,0 +1,201 @@
+//! The coded layer beneath the mirror. Guests write to the mirror, always. The owner sinks cold regions into stripes and then
+//! sheds their records, as [`stripe`](crate::stripe) plans. A block that the mirror lacks is read from its column.
+//!
+//! Columns hold no guest's write up: they count neither for a flush nor for the stable version.
+//!
+//! Parts that know nothing of `Mirror`:
+//! * `heat`: the regions that wait for a visit. `group`: what is known of the columns. `job`: a visit or a mend in progress.
+//! * `sheet`: memory for a stripe. `decoders`: reads that decode.
+//!
+//! The other files add methods to `Mirror`:
+//! * `writes`: notes and throttles writes. `reads`: reads of columns.
+//! * `pick`: the next visit. `visit`: lifts, sinks and sheds a region. `leave`: lifts bands whose scheme changes.
+//! * `tend`: creates, maps and promotes columns. `mend`: builds, repairs and proves a row. `run`: what visits and mends share.
+
+mod decoders;
+mod group;
+mod heat;
+mod job;
+mod leave;
+mod mend;
+mod pick;
+mod reads;
+mod run;
+mod sheet;
+mod tend;
+mod visit;
+mod writes;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::types::CodingStatus;
+use super::{Backlog, Effect, Mirror, Phase};
+use crate::config::Code;
+
+/// About so many chunks are looked at for an estimate.
+const SAMPLES: usize = 64;
+
+/// The owner's state of the coded layer.
+#[derive(Debug, Default)]
+pub(super) struct Coding {
+    /// The volume is coded, or was.
+    pub(super) is_on: bool,
+    heat: heat::Heat,
+    groups: group::Groups,
+    jobs: Vec<job::Job>,
+    decoders: decoders::Decoders,
+    /// The chunks whose stripes are being lifted, each with the regions that are left, and those that were not begun. Only
+    /// the last band has any.
+    leaving: BTreeMap<u32, (u64, u64)>,
+    /// The bands from this one on were not looked at for a change of scheme.
+    next_band: u32,
+    /// Bands that were lifted, and cannot be coded again yet.
+    lifted: VecDeque<u32>,
+    /// Extents that were written since the disks were asked for their room.
+    written: u32,
+    is_room_outdated: bool,
+    counts: CodingStatus,
+}
+
+impl Coding {
+    /// Fails the visits of these chunks.
+    pub(super) fn fail_visits(&mut self, on: impl Fn(u32) -> bool) {
+        for job in &mut self.jobs {
+            job.failed |= job.visit.as_ref().is_some_and(|visit| on(visit.place.0));
+        }
+    }
+}
+
+impl Mirror {
+    /// Follows the coded layer of a new configuration.
+    pub(super) fn follow_code(&mut self, old: &Code, out: &mut Vec<Effect>) {
+        if !self.config.history.is_coded {
+            return;
+        }
+        self.coding.heat.grow(self.chunks.len() as u32);
+        if !std::mem::replace(&mut self.coding.is_on, true) {
+            for p in (0..self.pieces.len()).filter(|&p| self.pieces.is_used(p)) {
+                self.coding.heat.write(self.pieces[p].place(), false);
+            }
+        }
+        self.coding.heat.rescan();
+        self.coding.is_room_outdated = true;
+        self.follow_columns(&old.columns, out);
+        self.follow_scheme(old.scheme);
+    }
+
+    pub(super) fn tick_coding(&mut self, out: &mut Vec<Effect>) {
+        self.hedge_decodes(out);
+        if self.coding.is_on && self.phase == Phase::Serving {
+            self.tend_some(out);
+            self.map_some(out);
+            self.watch_heat(out);
+            self.choose_leaving();
+            self.watch_jobs();
+        }
+    }
+
+    /// Has the stripes beneath a region verified, and rewritten if anything cold lies above them.
+    pub(super) fn scrub_stripes(&mut self, (c, region): (u32, u8)) {
+        if let Some(group) = self.config.code.columns.group(c) {
+            self.coding.heat.revisit((c, region), self.now);
+            if u32::from(region).is_multiple_of(group.scheme.data()) {
+                self.repair_row(group, group.scheme.row(c, region));
+            }
+        }
+    }
+
+    /// The most urgent work on the coded layer that waits for an allowance.
+    #[inline(never)]
+    pub(super) fn coding_backlog(&self) -> Option<Backlog> {
+        let is_leaving = self.next_to_leave().is_some();
+        let visits = is_leaving
+            .then_some(Backlog::OverdueSweep)
+            .or(self.coding.heat.backlog(self.now));
+        visits
+            .into_iter()
+            .chain(self.coding.groups.backlog())
+            .min()
+            .filter(|_| self.phase == Phase::Serving)
+    }
+
+    /// When the coded layer needs the next tick.
+    pub(super) fn coding_due(&self) -> u64 {
+        let coding = &self.coding;
+        let is_busy = || {
+            !coding.jobs.is_empty()
+                || coding.is_room_outdated
+                || !coding.leaving.is_empty()
+                || coding.next_band < self.config.code.columns.bands()
+                || coding.groups.is_busy()
+                || !coding.heat.unmapped.is_empty()
+        };
+        match coding.is_on {
+            _ if coding.decoders.has_memory() => 0,
+            false => u64::MAX,
+            true if is_busy() => 0,
+            true => (coding
+                .heat
+                .due_ms(self.config.code.cold_ms.min(self.limits.cold_ms)))
+            .min(coding.groups.compares.due_ms(self.row_share())),
+        }
+    }
+
+    pub(super) fn coding_status(&self) -> CodingStatus {
+        let Coding {
+            heat, groups, jobs, ..
+        } = &self.coding;
+        let mut status = self.coding.counts;
+        for (home, count) in self.config.code.columns.all_homes() {
+            let is_away = !self.disks[usize::from(self.disks.known(home.disk))].sealed;
+            *match home.state {
+                crate::columns::HomeState::Unbuilt | crate::columns::HomeState::Refused => {
+                    &mut status.unbuilt
+                }
+                _ if is_away => &mut status.away,
+                _ => &mut status.whole,
+            } += count;
+        }
+        let visits = jobs.iter().filter(|job| job.visit.is_some()).count()
+            + self.tasks.iter().filter(|task| task.codes()).count();
+        status.regions_waiting = heat.pending() + (visits + self.coding.leaving.len()) as u64;
+        (status.is_working, status.is_full) = (heat.queued() > 0 || visits > 0, heat.fill >= writes::FULL);
+        status.is_surveyed = heat.unmapped.is_empty() && !groups.is_busy();
+        [status.exposed, status.unavailable, status.rows_to_build] = groups.tally;
+        let has_column = |uuid| {
+            self.config
+                .code
+                .columns
+                .all_homes()
+                .any(|(home, _)| home.disk == uuid)
+        };
+        status.records = std::array::from_fn(|n| {
+            self.disks
+                .iter()
+                .filter(|disk| disk.room.records[n] > 0 && (disk.counted > 0 || has_column(disk.uuid)))
+                .map(|disk| u64::from(disk.room.records[n]))
+                .sum()
+        });
+        status.overwritten = self.overwritten(status.records[0]);
+        status
+    }
+
+    /// An estimate of how many of the replicas' records lie above stripes, from the regions of some chunks.
+    fn overwritten(&self, records: u64) -> u64 {
+        let (mut all, mut above) = (0, 0);
+        for c in (0..self.chunks.len() as u32)
+            .step_by((self.chunks.len() / SAMPLES) | 1)
+            .take_while(|_| records > 0)
+        {
+            let (mirrored, group) = (self.coding.heat.mirrored(c), self.config.code.columns.group(c));
+            let striped = group.map_or(0, |group| {
+                group.scheme.regions(c, self.coding.groups[group].striped)
+            });
+            (all, above) = (
+                all + mirrored.count_ones(),
+                above + (mirrored & striped).count_ones(),
+            );
+        }
+        records * u64::from(above) / u64::from(all.max(1))
+    }
+}

@@ -1,0 +1,155 @@
+//! Learns which regions have records in the mirror, and picks the next one to visit.
+
+use super::group::Progress;
+use crate::code::Group;
+use crate::config::SlotState;
+use crate::mirror::requests::Purpose;
+use crate::mirror::task::{Errand, PAUSE_MS, Work};
+use crate::mirror::{Effect, Mirror, Phase};
+use crate::planted::{self, Bug};
+use crate::replica::{Reply, Request};
+use crate::stripe::Urge;
+
+/// Chunks that are mapped at a tick, and chunks that are searched for due regions.
+const MAPS: usize = 64;
+const SCANS: usize = 256;
+/// Most regions that are looked at to find one that can begin.
+const LOOKS_MAX: usize = 32;
+
+impl Mirror {
+    pub(super) fn map_some(&mut self, out: &mut Vec<Effect>) {
+        for _ in 0..MAPS.min(self.chunks.len()) {
+            let Some(c) = self.coding.heat.unmapped.next() else {
+                return;
+            };
+            self.coding.heat.unmapped.go_to(c + 1);
+            if !self.agenda.unprepared.contains(c) {
+                self.load(c);
+                self.map_chunk(c, out);
+            }
+        }
+    }
+
+    /// Asks a replica of a loaded chunk for its regions with records. A resync notes those that only another one has.
+    pub(super) fn map_chunk(&mut self, c: u32, out: &mut Vec<Effect>) {
+        let chunk = &self.chunks[c as usize];
+        if let Some(slot) = self.least_loaded(c, chunk.readable()).filter(|_| chunk.ready) {
+            self.coding.heat.unmapped.remove(c);
+            self.send_slot(
+                c,
+                slot,
+                Purpose::Map { chunk: c },
+                Request::Map(self.chunk_ref(c, slot)),
+                out,
+            );
+        }
+    }
+
+    pub(in crate::mirror) fn chunk_mapped(&mut self, c: u32, reply: Option<Reply>) {
+        match reply {
+            Some(Reply::Map { records, .. }) => self.coding.heat.found(c, records, true),
+            _ => self.coding.heat.unmapped.insert(c),
+        }
+    }
+
+    /// Notes that these regions of a chunk have records, or are given up.
+    pub(in crate::mirror) fn note_records(&mut self, c: u32, regions: u64) {
+        if self.coding.is_on {
+            self.coding.heat.found(c, regions, false);
+        }
+    }
+
+    /// Has a region visited that a sweep has been to: its records may have become twins of a stripe.
+    pub(in crate::mirror) fn note_swept(&mut self, place: (u32, u8)) {
+        if self.coding.is_on && self.coding.heat.is_mirrored(place) {
+            self.coding.heat.again(place);
+        }
+    }
+
+    /// Whether zeros in a chunk may hide the data of a base.
+    pub(super) fn has_base_at(&self, c: u32) -> bool {
+        self.config.history.has_base && self.bases.first().is_none_or(|base| c < base.shown)
+    }
+
+    /// The group of a chunk, if the chunk can be visited. That needs all its copies and all its columns, or k to lift it.
+    pub(super) fn visitable(&self, c: u32) -> Option<Group> {
+        let columns = &self.config.code.columns;
+        let group = columns.group(c)?;
+        let progress = &self.coding.groups[group].progress[..group.scheme.width() as usize];
+        let is_ready = match self.coding.leaving.contains_key(&c) {
+            true => self.can_mend(group),
+            false => {
+                (columns.is_settled(group) || planted::on(Bug::SinkWhileBuilding))
+                    && progress.iter().all(|homes| homes[0] == Progress::Mapped)
+            }
+        };
+        let is_redundant = self.config.chunks[c as usize]
+            .iter()
+            .all(|slot| slot.state == SlotState::InSync);
+        (is_ready && is_redundant).then_some(group)
+    }
+
+    /// Decides which regions of a chunk are due.
+    pub(super) fn promote(&mut self, c: u32) {
+        let code = &self.config.code;
+        if code.scheme.is_none() && code.columns.group(c).is_none() {
+            return self.coding.heat.dismiss(c);
+        }
+        let can_visit = !self.coding.leaving.contains_key(&c) && self.visitable(c).is_some();
+        self.coding.heat.promote(c, can_visit);
+    }
+
+    pub(super) fn watch_heat(&mut self, out: &mut Vec<Effect>) {
+        let is_new_period = self
+            .coding
+            .heat
+            .age(self.now, self.config.code.cold_ms.min(self.limits.cold_ms));
+        let is_leaving = self.coding.next_band < self.config.code.columns.bands();
+        if is_new_period
+            || is_leaving
+            || self.coding.is_room_outdated
+            || self.coding.heat.queued() > 0
+            || !self.coding.jobs.is_empty()
+        {
+            self.ask_for_room(out);
+        }
+        for _ in 0..SCANS {
+            let Some(c) = self.coding.heat.next_to_scan() else {
+                return;
+            };
+            self.promote(c);
+        }
+    }
+
+    pub(in crate::mirror) fn pick_to_code(&mut self) -> Option<(u32, u8, Work)> {
+        if !self.coding.is_on || self.phase != Phase::Serving {
+            return None;
+        }
+        for _ in 0..LOOKS_MAX {
+            let (place @ (c, region), errand) =
+                self.coding.heat.take(self.now).or_else(|| self.take_to_leave())?;
+            let is_leaving = self.coding.leaving.contains_key(&c);
+            if is_leaving != (errand.urge == Urge::Leave) || !is_leaving && self.visitable(c).is_none() {
+                self.coding.heat.again(place);
+                self.promote(c);
+                continue;
+            }
+            self.load(c);
+            let chunk = &self.chunks[c as usize];
+            if (chunk.regions() | chunk.locked) >> region & 1 == 0
+                && self.may_sync(c)
+                && self.visitable(c).is_some()
+            {
+                return Some((c, region, Work::Code(errand)));
+            }
+            self.retry_visit(place, errand);
+        }
+        None
+    }
+
+    pub(in crate::mirror) fn retry_visit(&mut self, place: (u32, u8), errand: Errand) {
+        self.coding
+            .heat
+            .add((self.now + 1).next_multiple_of(PAUSE_MS), place, errand);
+    }
+}

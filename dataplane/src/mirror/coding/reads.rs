@@ -1,0 +1,307 @@
+//! Reads the blocks that the mirror lacks from their column, or decodes them from the others.
+//!
+//! The owner has the blocks locked, so their stripe is complete. The owner of a clone has no lock: if it fails, or learns that the
+//! base has changed, it asks the base's mirror again.
+
+use super::decoders::Verdict;
+use super::sheet::SPARE;
+use crate::code::{ColumnMask, Group, members};
+use crate::columns::Columns;
+use crate::ids::{BLOCK, DiskUuid, Version, block_mask};
+use crate::memory::Payload;
+use crate::mirror::piece::Stage;
+use crate::mirror::requests::{Pending, Purpose};
+use crate::mirror::{Effect, Mirror, OpError};
+use crate::replica::{Reply, Request, Span, View};
+
+/// A column is avoided if its disk has answered nothing for so long.
+const HEDGE_MS: u64 = 300;
+/// Decoders keep their memory for so long.
+const KEPT_MS: u64 = 10_000;
+/// In `Piece::refused`: the piece waits for the next tick.
+const WAITS: u8 = 2;
+
+impl Mirror {
+    /// Lets a read begin at the columns if its region has no records in the mirror.
+    #[inline(never)]
+    pub(in crate::mirror) fn skip_mirror(&mut self, p: u32, out: &mut Vec<Effect>) {
+        let place = self.pieces[p].place();
+        if !self.coding.heat.is_mirrored(place) {
+            self.pieces[p].level = 1;
+        } else if self.coding.heat.unmapped.contains(place.0) {
+            self.map_chunk(place.0, out);
+        }
+    }
+
+    /// The columns at a piece's level.
+    fn columns_of(&self, p: u32) -> &Columns {
+        self.pieces[p]
+            .base()
+            .and_then(|base| self.bases.get(base))
+            .map_or(&self.config.code.columns, |base| &base.columns)
+    }
+
+    /// The group that may have a piece's blocks at its level.
+    pub(in crate::mirror) fn group_beneath(&self, p: u32) -> Option<Group> {
+        let piece = &self.pieces[p];
+        match piece.base() {
+            None => self.stripes_beneath(piece.place()),
+            Some(base) => {
+                let columns = &self.bases.get(base)?.columns;
+                columns.group(piece.chunk).filter(|&group| !columns.is_new(group))
+            }
+        }
+    }
+
+    /// Whether a disk is in use, and with `promptly` whether it answers.
+    fn serves(&self, disk: &DiskUuid, promptly: bool) -> bool {
+        let disk = &self.disks[usize::from(self.disks.known(*disk))];
+        let is_slow = disk.avoided_until > self.now || disk.out > 0 && self.now - disk.progress > HEDGE_MS;
+        disk.sealed && !(promptly && is_slow)
+    }
+
+    /// Whether a piece's blocks are better decoded than read from their column.
+    fn is_avoided(&self, p: u32, group: Group) -> bool {
+        let (columns, (column, _)) = (
+            self.columns_of(p),
+            group.scheme.locate(self.pieces[p].chunk, self.pieces[p].extent),
+        );
+        let others = || {
+            columns
+                .whole_on(group, |disk| self.serves(disk, true))
+                .count_ones()
+        };
+        (columns.whole(group.first + column as u32)).is_none_or(|home| {
+            !self.serves(&home.disk, true)
+                && (!self.serves(&home.disk, false) || others() >= group.scheme.data())
+        })
+    }
+
+    /// Whether a request reads a column that has stopped answering, while the others do.
+    pub(in crate::mirror) fn is_hedged(&self, pending: &Pending) -> bool {
+        let Purpose::Base { piece: p, .. } = pending.purpose else {
+            return false;
+        };
+        self.now - pending.at > HEDGE_MS
+            && self.pieces[p].reads_columns()
+            && self
+                .group_beneath(p)
+                .is_some_and(|group| self.is_avoided(p, group))
+    }
+
+    /// Asks a whole column for the blocks that a piece lacks.
+    fn ask_column(
+        &mut self,
+        p: u32,
+        (group, column): (Group, usize),
+        data: Payload,
+        purpose: Purpose,
+        out: &mut Vec<Effect>,
+    ) {
+        let (piece, number) = (&self.pieces[p], group.first + column as u32);
+        let (volume, view) = piece.base().map_or((self.config.id, self.view), |base| {
+            (self.bases[base].id, View::Base(self.bases[base].epochs))
+        });
+        let home = *self
+            .columns_of(p)
+            .whole(number)
+            .expect("only whole columns are read");
+        let ((_, extent), (_, first, count, _)) = (
+            group.scheme.locate(piece.chunk, piece.extent),
+            self.next_of_base(p),
+        );
+        let span = Span {
+            chunk: home.chunk_ref(volume, number),
+            extent,
+            first,
+            count,
+        };
+        self.send(
+            self.disks.known(home.disk),
+            home.incarnation,
+            purpose,
+            Request::Read {
+                span,
+                raw: false,
+                view,
+                data,
+            },
+            out,
+        );
+    }
+
+    pub(in crate::mirror) fn read_columns(&mut self, p: u32, out: &mut Vec<Effect>) {
+        let piece = &mut self.pieces[p];
+        if piece.decoder.is_some() || piece.refused & WAITS != 0 {
+            return;
+        }
+        if std::mem::take(&mut piece.is_outdated) {
+            let absent = std::mem::take(&mut piece.absent);
+            match piece.stage {
+                Stage::EdgeRead => piece.edges_left |= absent as u8,
+                _ => piece.bad |= absent,
+            }
+            (piece.level, piece.tried, piece.refused) = (piece.level - 1, 0, 0);
+            return self.read_base(p, out);
+        }
+        let (has_failed, place, extent) = (piece.tried | piece.refused != 0, piece.place(), piece.extent);
+        let Some(group) = self.group_beneath(p) else {
+            return self.answer_run(p, true, out);
+        };
+        let (column, _) = group.scheme.locate(place.0, extent);
+        if !has_failed && !self.is_avoided(p, group) {
+            let (edge, _, _, data) = self.next_of_base(p);
+            self.pieces[p].out += 1;
+            return self.ask_column(
+                p,
+                (group, column),
+                data,
+                Purpose::Base {
+                    piece: p,
+                    slot: 0,
+                    edge,
+                },
+                out,
+            );
+        }
+        if has_failed && self.pieces[p].base().is_none() {
+            self.repair_row(group, group.scheme.row(place.0, place.1));
+        }
+        let Some(n) = self.coding.decoders.take(p, group, self.now) else {
+            self.pieces[p].refused |= WAITS;
+            return self.coding.decoders.waiting.push_back(p);
+        };
+        self.pieces[p].decoder = Some(n as u8);
+        let others = self.columns_of(p).whole_on(group, |disk| self.serves(disk, true)) & !(1 << column);
+        let first = members(others)
+            .take(group.scheme.data() as usize)
+            .fold(0, |all, other| all | 1 << other);
+        self.ask_columns(n, (p, group), first, out);
+        self.decode(n, out);
+    }
+
+    /// Ends the read of the blocks that a piece has asked for.
+    fn answer_run(&mut self, p: u32, is_absent: bool, out: &mut Vec<Effect>) {
+        let (edge, ..) = self.next_of_base(p);
+        (self.pieces[p].tried, self.pieces[p].refused) = (0, 0);
+        let absent = if is_absent { u16::MAX } else { 0 };
+        match edge {
+            0 => self.read_reply(p, (absent, absent, 0, 0), out),
+            _ => self.edge_reply(p, edge, (is_absent, is_absent, false), out),
+        }
+    }
+
+    fn ask_columns(
+        &mut self,
+        n: usize,
+        (p, group): (u32, Group),
+        columns: ColumnMask,
+        out: &mut Vec<Effect>,
+    ) {
+        let (_, first, ..) = self.next_of_base(p);
+        for column in members(columns & !self.coding.decoders.all[n].asked) {
+            let decoder = &mut self.coding.decoders.all[n];
+            decoder.asked |= 1 << column;
+            decoder.out |= 1 << column;
+            let (data, purpose) = (
+                decoder.sheet.payload(column, first),
+                Purpose::Decode {
+                    decoder: n as u8,
+                    column: column as u8,
+                },
+            );
+            self.ask_column(p, (group, column), data, purpose, out);
+        }
+    }
+
+    /// Answers a decoder's piece if it can, or asks the remaining columns.
+    fn decode(&mut self, n: usize, out: &mut Vec<Effect>) {
+        let Some((p, group)) = self.coding.decoders.all[n].reader.take() else {
+            return;
+        };
+        if !self.pieces.is_used(p) || !self.pieces[p].reads() || self.pieces[p].decoder != Some(n as u8) {
+            return;
+        }
+        self.pieces[p].decoder = None;
+        if self.pieces[p].is_outdated || self.group_beneath(p) != Some(group) {
+            return self.read_columns(p, out);
+        }
+        let (_, first, count, to) = self.next_of_base(p);
+        let (column, _) = group.scheme.locate(self.pieces[p].chunk, self.pieces[p].extent);
+        let whole = self.columns_of(p).whole_on(group, |_| true);
+        let decoder = &mut self.coding.decoders.all[n];
+        match decoder.judge(group, whole, column, block_mask(first, count)) {
+            Verdict::Absent => return self.answer_run(p, true, out),
+            Verdict::Decoded => {
+                out.push(Effect::Copy {
+                    from: decoder.sheet.payload(SPARE, first),
+                    to,
+                    len: u32::from(count) * BLOCK as u32,
+                });
+                self.coding.counts.blocks_decoded += u64::from(count);
+                return self.answer_run(p, false, out);
+            }
+            Verdict::Open if decoder.out == 0 || self.now - decoder.at > HEDGE_MS => {
+                self.ask_columns(
+                    n,
+                    (p, group),
+                    self.columns_of(p)
+                        .whole_on(group, |disk| self.serves(disk, false)),
+                    out,
+                );
+            }
+            Verdict::Open => {}
+        }
+        let (decoder, piece) = (&mut self.coding.decoders.all[n], &mut self.pieces[p]);
+        if decoder.out != 0 {
+            (decoder.reader, piece.decoder) = (Some((p, group)), Some(n as u8));
+            return;
+        }
+        let is_own = piece.base().is_none();
+        if whole & !decoder.answered == 0
+            && (is_own || !decoder.is_mixed() && std::mem::replace(&mut piece.has_failed, true))
+        {
+            self.give_edges(p, out);
+            return self.finish(p, Some(OpError::Io), out);
+        }
+        (piece.refused, piece.is_outdated) = (WAITS, !is_own);
+    }
+
+    #[inline(never)]
+    pub(in crate::mirror) fn decode_reply(
+        &mut self,
+        n: usize,
+        column: usize,
+        reply: Option<Reply>,
+        out: &mut Vec<Effect>,
+    ) {
+        let decoder = &mut self.coding.decoders.all[n];
+        decoder.out &= !(1 << column);
+        if let Some(Reply::Read {
+            holes, bad, stripe, ..
+        }) = reply
+        {
+            decoder.answered |= 1 << column;
+            decoder.blank |= u8::from(stripe == Version::ZERO && bad == 0) << column;
+            (decoder.versions[column], decoder.sheet.good[column]) = (stripe, !(holes | bad));
+        }
+        self.decode(n, out);
+        if self.coding.decoders.all[n].out == 0
+            && let Some(p) = self.coding.decoders.waiting.pop_front()
+            && self.pieces.is_used(p)
+            && self.pieces[p].reads_columns()
+        {
+            self.pieces[p].refused &= !WAITS;
+            self.recheck_piece(p, out);
+        }
+    }
+
+    /// Has the decoders that wait for long ask all columns. The pieces that wait for a decoder are retried by the same tick.
+    pub(super) fn hedge_decodes(&mut self, out: &mut Vec<Effect>) {
+        self.coding.decoders.waiting.clear();
+        self.coding.decoders.shrink(self.now.saturating_sub(KEPT_MS));
+        for n in 0..self.coding.decoders.all.len() {
+            self.decode(n, out);
+        }
+    }
+}

@@ -1,0 +1,453 @@
+//! What visits and mends share: their requests, the reading of a stripe, and their end.
+
+use super::group::{Cause, Progress, Trouble};
+use super::job::{Job, Member, Part, Stage};
+use super::sheet::{PLACES, Sheet};
+use crate::code::{ColumnMask, Group, members, those};
+use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENT, EXTENTS_PER_REGION, Version};
+use crate::memory::Payload;
+use crate::mirror::requests::{JobStep, Pending, Purpose};
+use crate::mirror::task::Unreadable;
+use crate::mirror::{Effect, Mirror, Phase};
+use crate::replica::{ExtentImage, Reply, Request, Span, Status, View};
+use crate::stripe::{self, Record};
+
+/// A visit gives its region to a guest that waits, if a round takes so long.
+const YIELD_MS: u64 = 300;
+/// What a digest costs of an allowance.
+const DIGEST_BYTES: u64 = 1 << 10;
+
+impl Mirror {
+    /// Starts a job with the homes that are mapped, and asks for their digests.
+    pub(super) fn begin_job(&mut self, group: Group, row: u8, cause: Cause, out: &mut Vec<Effect>) -> usize {
+        let progress = self.coding.groups[group].progress;
+        let homes = self.config.code.columns.of_group(group);
+        let usable = homes.filter(|(column, home)| {
+            matches!(
+                progress[*column][usize::from(!home.is_whole())],
+                Progress::Mapped | Progress::Closing | Progress::Closed
+            )
+        });
+        let members = usable.map(|(column, home)| Member {
+            column,
+            disk: self.disks.known(home.disk),
+            chunk: home.chunk_ref(self.config.id, group.first + column as u32),
+            is_whole: home.is_whole(),
+            epoch: Version::ZERO,
+            in_doubt: false,
+            is_suspect: false,
+            is_given_up: false,
+            is_changed: false,
+        });
+        let job = Job {
+            stage: Stage::Digesting,
+            group,
+            row,
+            visit: None,
+            cause,
+            members: members.collect(),
+            parts: Default::default(),
+            layered: 0,
+            stripes: 0..EXTENTS_PER_REGION,
+            version: Version::ZERO,
+            asked: 0,
+            sheet: Sheet::default(),
+            out: 0,
+            at: self.now,
+            failed: false,
+            surprised: false,
+            has_lost_member: false,
+            is_partial: false,
+            checked: (0, 0),
+        };
+        let jobs = &mut self.coding.jobs;
+        let j = jobs
+            .iter()
+            .position(|job| job.stage == Stage::Idle)
+            .unwrap_or(jobs.len());
+        match jobs.get_mut(j) {
+            Some(old) => {
+                *old = Job {
+                    sheet: std::mem::take(&mut old.sheet),
+                    ..job
+                }
+            }
+            None => jobs.push(job),
+        }
+        for member in 0..self.coding.jobs[j].members.len() {
+            self.ask_digest(j, member, Version::ZERO, out);
+        }
+        j
+    }
+
+    /// The rows of a group that a job cannot begin on. Visits exclude each other by the locks of their regions.
+    pub(super) fn busy_rows(&self, group: Group, for_visit: bool) -> u64 {
+        let jobs = self
+            .coding
+            .jobs
+            .iter()
+            .zip(0..)
+            .filter(|(job, _)| job.group == group);
+        let busy = jobs.filter(|(job, j)| match job.stage {
+            Stage::Idle => false,
+            Stage::Left => self.awaits_disk(*j, |_| true),
+            _ => !for_visit || job.visit.is_none(),
+        });
+        busy.fold(0, |rows, (job, _)| rows | 1 << job.row)
+    }
+
+    /// Whether a disk in use has such a request of a job.
+    fn awaits_disk(&self, j: u16, is: impl Fn(JobStep) -> bool) -> bool {
+        self.requests.iter().any(|pending| {
+            matches!(pending.purpose, Purpose::Job { job, step } if job == j && is(step))
+                && self.disks[usize::from(pending.disk)].sealed
+        })
+    }
+
+    pub(super) fn spend_on_job(&mut self, j: usize, bytes: u64) {
+        self.sync_queue.spent += if self.coding.jobs[j].is_paced() { bytes } else { 0 };
+    }
+
+    pub(super) fn ask_member(
+        &mut self,
+        j: usize,
+        member: usize,
+        step: JobStep,
+        request: Request,
+        out: &mut Vec<Effect>,
+    ) {
+        let job = &mut self.coding.jobs[j];
+        job.out += 1;
+        let Member { disk, chunk, .. } = job.members[member];
+        self.send(
+            disk,
+            chunk.incarnation,
+            Purpose::Job { job: j as u16, step },
+            request,
+            out,
+        );
+    }
+
+    fn ask_digest(&mut self, j: usize, member: usize, epoch: Version, out: &mut Vec<Effect>) {
+        let job = &mut self.coding.jobs[j];
+        job.members[member].epoch = epoch;
+        let request = Request::Digest {
+            chunk: job.members[member].chunk,
+            region: job.row,
+            verify: job.cause == Cause::Repair,
+            epoch,
+        };
+        self.spend_on_job(j, DIGEST_BYTES);
+        self.ask_member(j, member, JobStep::Digest { member: member as u8 }, request, out);
+    }
+
+    /// Makes sure that a job has memory. Without any it fails.
+    pub(super) fn has_sheet(&mut self, j: usize) -> bool {
+        let job = &mut self.coding.jobs[j];
+        job.failed |= !job.sheet.take_memory(PLACES);
+        !job.failed
+    }
+
+    /// Reads those of these columns of the present stripe that exist and were not read yet.
+    pub(super) fn read_parts(&mut self, j: usize, columns: ColumnMask, out: &mut Vec<Effect>) {
+        for column in members(columns & !self.coding.jobs[j].asked) {
+            let job = &mut self.coding.jobs[j];
+            job.asked |= 1 << column;
+            let Some(Part { member, record, .. }) = job.source(column) else {
+                continue;
+            };
+            let span = Span {
+                chunk: job.members[member].chunk,
+                extent: job.extent(),
+                first: 0,
+                count: BLOCKS_PER_EXTENT as u8,
+            };
+            let request = Request::Read {
+                span,
+                raw: false,
+                view: View::Epoch(record.epoch),
+                data: job.sheet.payload(column, 0),
+            };
+            self.spend_on_job(j, EXTENT as u64);
+            self.ask_member(j, member, JobStep::Read { column: column as u8 }, request, out);
+        }
+    }
+
+    /// Brings these columns of the present stripe into the sheet, as far as they can be read or decoded. Returns false if it has sent
+    /// requests, and has to be called again.
+    pub(super) fn fetch(&mut self, j: usize, wanted: ColumnMask, out: &mut Vec<Effect>) -> bool {
+        let job = &mut self.coding.jobs[j];
+        let (scheme, filled) = (job.group.scheme, stripe::filled(job.version));
+        let sound = those(scheme.mask(), |column| {
+            job.source(column).is_some_and(|part| part.bad == 0)
+        });
+        let mut needed = 0;
+        for column in members(wanted) {
+            if !job
+                .sheet
+                .restore((scheme, filled), scheme.mask(), (column, column), BlockMask::MAX)
+            {
+                let factors = scheme.solve(filled, sound, column).filter(|_| job.asked == 0);
+                needed |= those(scheme.mask(), |other| {
+                    factors.is_none_or(|factors| factors[other] != 0)
+                });
+            }
+        }
+        self.read_parts(j, needed, out);
+        self.coding.jobs[j].out == 0
+    }
+
+    /// Whether a job gives up on the damage in its row now. It waits while a read may succeed again, or a whole column may return.
+    ///
+    /// One that has a successor may be gone for good, so it is awaited for a limited time. It is not needed for a torn stripe, which
+    /// the mirror hides.
+    pub(super) fn is_hopeless(&mut self, j: usize, trouble: Trouble) -> bool {
+        let (job, columns) = (&self.coding.jobs[j], &self.config.code.columns);
+        let is_away = |n: usize| {
+            !job.members
+                .iter()
+                .any(|member| member.is_whole && member.column == n)
+        };
+        let away = those(columns.whole_on(job.group, |_| true), is_away);
+        let first = Unreadable {
+            looked: self.now,
+            tried: 0,
+        };
+        let seen = self
+            .coding
+            .groups
+            .troubled
+            .entry((job.group.first, job.row, trouble))
+            .or_insert(first);
+        if members(away).any(|n| columns.homes(job.group.first + n as u32).len() == 1) {
+            seen.tried = 0;
+        }
+        seen.is_over(self.now) && (away == 0 || job.may_be_torn() || seen.tried >= self.limits.away_ms)
+    }
+
+    /// Leaves a member with this record of the present stripe, or with none. The blocks in `write` come from the sheet.
+    pub(super) fn put_part(
+        &mut self,
+        j: usize,
+        member: usize,
+        new: Option<(Record, BlockMask)>,
+        out: &mut Vec<Effect>,
+    ) {
+        let job = &self.coding.jobs[j];
+        let (
+            Member {
+                chunk, column, disk, ..
+            },
+            extent,
+        ) = (job.members[member], job.extent());
+        let old = job
+            .parts()
+            .iter()
+            .filter(|part| part.member == member)
+            .map(|part| part.record.epoch);
+        let others = old.filter(|&epoch| new.is_none_or(|(record, _)| record.epoch != epoch));
+        let removals = others.map(|epoch| {
+            (
+                Record {
+                    epoch,
+                    image: ExtentImage::default(),
+                },
+                0,
+            )
+        });
+        for (Record { epoch, image }, write) in removals.chain(new).collect::<Vec<_>>() {
+            let job = &mut self.coding.jobs[j];
+            job.members[member].is_changed = true;
+            let data = if write == 0 {
+                Payload::NONE
+            } else {
+                job.sheet.payload(column, 0)
+            };
+            let request = Request::Install {
+                chunk,
+                extent,
+                epoch,
+                ordered: false,
+                bad: 0,
+                image,
+                write,
+                data,
+            };
+            self.disks[usize::from(disk)].room.take(write != 0);
+            self.spend_on_job(j, u64::from(write.count_ones().max(1)) * BLOCK as u64);
+            self.ask_member(j, member, JobStep::Column, request, out);
+        }
+    }
+
+    #[cold]
+    pub(in crate::mirror) fn job_reply(
+        &mut self,
+        j: usize,
+        step: JobStep,
+        pending: Pending,
+        reply: Option<Reply>,
+        out: &mut Vec<Effect>,
+    ) {
+        let job = &mut self.coding.jobs[j];
+        job.out -= 1;
+        let group = job.group;
+        if job.stage == Stage::Left {
+            job.stage = if job.out == 0 { Stage::Idle } else { Stage::Left };
+            return self.tend_later(group);
+        }
+        match (step, reply) {
+            (JobStep::Change { chunk, slot }, Some(Reply::Done)) => {
+                job.visit().unconfirmed -= 1;
+                self.count_write(&pending, chunk, slot);
+                self.flushes.want_round(self.now);
+            }
+            (JobStep::Column | JobStep::Replica, Some(Reply::Done)) => {}
+            (
+                JobStep::Digest { member },
+                Some(Reply::Digest {
+                    in_doubt,
+                    given_up,
+                    suspect,
+                    others,
+                    extents,
+                }),
+            ) => {
+                let (member, there) = (usize::from(member), &mut job.members[usize::from(member)]);
+                (there.in_doubt, there.is_suspect) = (in_doubt, suspect || given_up);
+                there.is_given_up = given_up;
+                job.layered |= others.regions;
+                for (parts, digest) in job.parts.iter_mut().zip(extents.iter()) {
+                    let (record, bad) = (
+                        Record {
+                            epoch: there.epoch,
+                            image: digest.image,
+                        },
+                        digest.bad | !digest.image.valid,
+                    );
+                    parts.extend((stripe::filled(digest.image.version) != 0).then_some(Part {
+                        member,
+                        record,
+                        bad,
+                    }));
+                }
+                if others.next != Version::ZERO && !job.failed {
+                    self.ask_digest(j, member, others.next, out);
+                }
+            }
+            (
+                JobStep::Read { column },
+                Some(Reply::Read {
+                    holes, bad, stripe, ..
+                }),
+            ) => {
+                let good = if stripe == job.version { !(holes | bad) } else { 0 };
+                job.sheet.good[usize::from(column)] = good;
+                job.surprised |= job
+                    .source(column.into())
+                    .is_some_and(|part| part.bad | good != BlockMask::MAX);
+            }
+            (JobStep::Mirror { place, valid }, Some(Reply::Read { holes, bad, .. })) => {
+                job.sheet.fill_with_zeros(place.into(), holes);
+                job.sheet.good[usize::from(place)] = !(bad | holes & valid);
+            }
+            (
+                JobStep::Digest { .. } | JobStep::Read { .. } | JobStep::Column,
+                Some(Reply::Refused(status)),
+            ) if !job.failed => {
+                job.failed = true;
+                let member = job
+                    .members
+                    .iter()
+                    .find(|member| member.disk == pending.disk)
+                    .copied();
+                if let Some(Member { column, is_whole, .. }) =
+                    member.filter(|member| !member.is_whole || status == Status::NoChunk)
+                {
+                    job.has_lost_member = true;
+                    self.coding.groups[group].progress[column][usize::from(!is_whole)] = Progress::Failed;
+                }
+            }
+            _ => job.failed = true,
+        }
+        self.run_job(j, out);
+    }
+
+    /// Goes on with a job until it waits for an answer, or ends.
+    pub(super) fn run_job(&mut self, j: usize, out: &mut Vec<Effect>) {
+        while self.coding.jobs[j].works() {
+            let job = &mut self.coding.jobs[j];
+            job.failed |= self.phase != Phase::Serving;
+            match (job.failed, job.out, job.stage) {
+                (true, ..) | (_, 0, Stage::Ending) => return self.end_job(j, out),
+                (_, 0, _) => job.at = self.now,
+                _ => return,
+            }
+            if job.visit.is_some() {
+                self.advance_visit(j, out)
+            } else {
+                self.advance_mend(j, out)
+            }
+        }
+    }
+
+    fn end_job(&mut self, j: usize, out: &mut Vec<Effect>) {
+        // No guest may use the region while a replica can still change.
+        if self.coding.jobs[j].out > 0
+            && self.awaits_disk(j as u16, |step| matches!(step, JobStep::Change { .. }))
+        {
+            return;
+        }
+        let job = &mut self.coding.jobs[j];
+        job.stage = if job.out == 0 { Stage::Idle } else { Stage::Left };
+        self.sync_queue.paced -= u16::from(job.is_paced());
+        self.sync_queue.tasks_due = true;
+        let (group, row, failed) = (job.group, job.row, job.failed);
+        let needs_repair = job.surprised && job.cause != Cause::Repair;
+        match job.visit.take() {
+            Some(visit) => self.end_coding_visit(&visit, group, failed),
+            None => self.end_mend(j),
+        }
+        if self.has_group(group) {
+            self.coding.groups[group].repair |= u64::from(needs_repair) << row;
+            self.tend(group, out);
+        }
+    }
+
+    pub(in crate::mirror) fn end_failed_jobs(&mut self, out: &mut Vec<Effect>) {
+        for j in 0..self.coding.jobs.len() {
+            self.run_job(j, out);
+        }
+    }
+
+    /// Fails the visits that keep a guest waiting, and frees the memory of jobs when there is no work.
+    pub(super) fn watch_jobs(&mut self) {
+        for job in &mut self.coding.jobs {
+            let is_wanted =
+                |visit: &super::job::Visit| self.conflicts.is_region_wanted(visit.place.0, visit.place.1);
+            if self.now - job.at > YIELD_MS && job.visit.as_deref().is_some_and(is_wanted) {
+                (job.failed, self.agenda.changed) = (true, true);
+            }
+        }
+        if self.coding.jobs.iter().all(|job| job.stage == Stage::Idle) && self.coding_backlog().is_none() {
+            self.coding.jobs.clear();
+        }
+    }
+
+    /// The highest version that may become stable.
+    pub(in crate::mirror) fn coding_horizon(&self) -> Version {
+        let visits = self.coding.jobs.iter().filter_map(|job| job.visit.as_ref());
+        visits
+            .map(|visit| visit.since)
+            .min()
+            .unwrap_or(crate::history::HEAD)
+    }
+
+    #[cfg(debug_assertions)]
+    pub(in crate::mirror) fn paced_jobs(&self) -> usize {
+        self.coding
+            .jobs
+            .iter()
+            .filter(|job| job.works() && job.is_paced())
+            .count()
+    }
+}

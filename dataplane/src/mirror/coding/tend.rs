@@ -1,0 +1,466 @@
+//! Brings the homes of a group into use: creates the new ones, maps all, and proposes those that are built or gone.
+//!
+//! A column whose disk is away stays whole, because its group is not written meanwhile. So a reboot needs no commit.
+
+use super::group::{Cause, Progress};
+use crate::code::Group;
+use crate::columns::{Columns, Home, HomeState};
+use crate::config::Change;
+use crate::ids::REGIONS_PER_CHUNK;
+use crate::mirror::requests::{HomeStep, Pending, Purpose};
+use crate::mirror::task::UNREADABLE_MS;
+use crate::mirror::{Effect, Mirror, Phase};
+use crate::planted::{self, Bug};
+use crate::replica::{Reply, Request};
+
+/// Most groups that are looked at in a tick, and the requests after which no further one is.
+const TENDS_MAX: usize = 1024;
+const ASKING_MAX: u32 = 192;
+/// Most groups in a proposal.
+const CHANGED_MAX: usize = 512;
+
+impl Mirror {
+    pub(super) fn has_group(&self, group: Group) -> bool {
+        self.config.code.columns.group(group.chunks().start) == Some(group)
+    }
+
+    /// The group with this first column. The sets of [`Groups`](super::group::Groups) have no others.
+    pub(super) fn group_at(&self, first: u32) -> Group {
+        let scheme = self
+            .config
+            .code
+            .columns
+            .scheme(first / crate::code::COLUMNS_MAX as u32);
+        Group {
+            scheme: scheme.expect("a group that is listed has columns"),
+            first,
+        }
+    }
+
+    pub(super) fn tend_later(&mut self, group: Group) {
+        if self.has_group(group) {
+            self.coding.groups.due.insert(group.first);
+        }
+    }
+
+    fn fail_jobs(&mut self, group: Group) {
+        self.coding
+            .jobs
+            .iter_mut()
+            .for_each(|job| job.failed |= job.group == group);
+        self.agenda.changed = true;
+    }
+
+    /// Forgets what was known of a home, because it or its disk has changed.
+    fn reset_home(&mut self, group: Group, column: usize, is_whole: bool) {
+        let state = &mut self.coding.groups[group];
+        state.turn += 1;
+        state.progress[column][usize::from(!is_whole)] = Progress::Unknown;
+        self.fail_jobs(group);
+        self.tend_later(group);
+    }
+
+    pub(super) fn follow_columns(&mut self, old: &Columns, out: &mut Vec<Effect>) {
+        let new = self.config.code.columns.clone();
+
+        self.coding.groups.grow(new.len());
+        let changed: Vec<u32> = new.differences(old).collect();
+        for group in changed.iter().filter_map(|&column| old.group_of_column(column)) {
+            if !self.has_group(group) || new.is_new(group) && !old.is_new(group) {
+                self.coding.groups.remove(group);
+                self.fail_jobs(group);
+            }
+        }
+        for column in changed {
+            let (before, now) = (old.homes(column), new.homes(column));
+            now.iter().for_each(|home| _ = self.disks.place(home.disk));
+            for home in before {
+                let d = self.disks.known(home.disk);
+                if self.disks[usize::from(d)].sealed
+                    && now
+                        .iter()
+                        .all(|other| (other.disk, other.incarnation) != (home.disk, home.incarnation))
+                {
+                    self.send(
+                        d,
+                        home.incarnation,
+                        Purpose::Drop,
+                        Request::DropChunk(home.chunk_ref(self.config.id, column)),
+                        out,
+                    );
+                }
+            }
+            let Some(group) = new.group_of_column(column) else {
+                continue;
+            };
+            self.coding.groups[group].is_known |= new.is_new(group);
+            for is_whole in [true, false] {
+                let [before, now] =
+                    [before, now].map(|homes| homes.iter().find(|home| home.is_whole() == is_whole));
+                if before != now {
+                    self.reset_home(group, (column - group.first) as usize, is_whole);
+                }
+            }
+        }
+        let number = self.config.history.unswept;
+        if std::mem::replace(&mut self.coding.groups.sweep, number) != number && self.may_have_unshown() {
+            // A mend that has begun goes by the views before.
+            self.coding.jobs.iter_mut().for_each(|job| job.is_partial = true);
+            new.groups().for_each(|group| self.sweep_rows(group, u64::MAX));
+        }
+    }
+
+    /// Whether a view has gone, and the head does not show all epochs.
+    fn may_have_unshown(&self) -> bool {
+        let history = &self.config.history;
+        history.unswept.is_some()
+            && (history.is_kept || !history.branches.is_empty())
+            && !planted::on(Bug::SweptEarly)
+    }
+
+    /// Has the sweep wait for these rows. Once the control state forgets a branch, the stripes that it has skipped would show.
+    pub(super) fn sweep_rows(&mut self, group: Group, rows: u64) {
+        if self.may_have_unshown() {
+            self.coding.groups[group].sweep |= rows;
+            self.coding.groups.unswept.insert(group.first);
+            self.tend_later(group);
+        }
+    }
+
+    pub(in crate::mirror) fn are_columns_swept(&self) -> bool {
+        self.coding.groups.unswept.is_empty()
+    }
+
+    /// Begins or ends the part of the hash pass that proves the parity.
+    pub(in crate::mirror) fn prove_stripes(&mut self, begins: bool) {
+        self.coding.jobs.iter_mut().for_each(|job| job.is_partial = true);
+        for group in self.config.code.columns.clone().groups() {
+            self.coding.groups[group].prove = if begins { u64::MAX } else { 0 };
+            self.coding.groups.unproved.insert(group.first);
+            self.tend_later(group);
+        }
+    }
+
+    pub(in crate::mirror) fn unproved_groups(&self) -> u64 {
+        self.coding.groups.unproved.len().into()
+    }
+
+    /// Has a row verified and repaired.
+    pub(super) fn repair_row(&mut self, group: Group, row: u8) {
+        self.coding.groups[group].repair |= 1 << row;
+        self.tend_later(group);
+    }
+
+    /// Handles a disk that was sealed or lost.
+    pub(in crate::mirror) fn column_disk_changed(&mut self, d: usize) {
+        let (columns, uuid) = (self.config.code.columns.clone(), self.disks[d].uuid);
+        self.coding.is_room_outdated = true;
+        // Until the volume is served, all groups are due.
+        if self.phase == Phase::Attaching || columns.all_homes().all(|(home, _)| home.disk != uuid) {
+            return;
+        }
+        for (homes, column) in columns.iter().zip(0..) {
+            if let Some(home) = homes.iter().find(|home| home.disk == uuid)
+                && let Some(group) = columns.group_of_column(column)
+            {
+                self.reset_home(group, (column - group.first) as usize, home.is_whole());
+            }
+        }
+    }
+
+    /// Microseconds for each row that is compared.
+    pub(super) fn row_share(&self) -> u64 {
+        let rows = (self.chunks.len() * REGIONS_PER_CHUNK / 2) as u64;
+        (self.limits.compare_ms * 1_000 / rows.max(1)).max(1)
+    }
+
+    pub(super) fn tend_some(&mut self, out: &mut Vec<Effect>) {
+        let (share, groups) = (self.row_share(), &mut self.coding.groups);
+        match groups.compares.chunks.is_empty() {
+            true => groups.compares.restart(self.now * 1_000),
+            false => groups.compares.pace(self.now * 1_000, share),
+        }
+        if self.now >= groups.resumed_at + 1_000 {
+            groups.resumed_at = self.now;
+            groups
+                .troubled
+                .retain(|_, seen| self.now < seen.looked + 3 * UNREADABLE_MS);
+            while let Some(first) = self.coding.groups.paused.pop() {
+                let group = self.group_at(first);
+                self.coding.groups[group].paused = 0;
+                self.tend_later(group);
+            }
+        }
+        for _ in 0..TENDS_MAX {
+            let groups = &mut self.coding.groups;
+            let Some(first) = (groups.asking < ASKING_MAX).then(|| groups.due.pop()).flatten() else {
+                break;
+            };
+            self.tend(self.group_at(first), out);
+        }
+        self.sync_queue.tasks_due |= [Cause::Repair, Cause::Compare]
+            .iter()
+            .any(|&cause| self.coding.groups.next(cause).is_some());
+    }
+
+    /// The homes of a group, each with its column, its progress, and whether its disk is in use.
+    fn homes(&self, group: Group) -> impl Iterator<Item = (usize, Home, Progress, bool)> + Clone {
+        self.config
+            .code
+            .columns
+            .of_group(group)
+            .map(move |(column, home)| {
+                let progress = self.coding.groups[group].progress[column][usize::from(!home.is_whole())];
+                (
+                    column,
+                    *home,
+                    progress,
+                    self.disks[usize::from(self.disks.known(home.disk))].sealed,
+                )
+            })
+    }
+
+    /// The number of whole columns that are mapped.
+    fn mapped(&self, group: Group) -> u32 {
+        self.coding.groups[group]
+            .progress
+            .iter()
+            .filter(|homes| homes[0] == Progress::Mapped)
+            .count() as u32
+    }
+
+    /// Whether the homes that answer are mapped, and are enough: k whole ones, or all that are left.
+    pub(super) fn can_mend(&self, group: Group) -> bool {
+        let whole = self.config.code.columns.whole_on(group, |_| true).count_ones();
+        let is_awaited = |(_, home, progress, is_there): (_, Home, _, bool)| {
+            is_there
+                && home.state != HomeState::Refused
+                && matches!(progress, Progress::Unknown | Progress::Asked)
+        };
+        self.mapped(group) >= whole.min(group.scheme.data()) && !self.homes(group).any(is_awaited)
+    }
+
+    /// The rows of a group whose mend can begin now, for each cause.
+    pub(super) fn rows_to_mend(&self, group: Group) -> [u64; Cause::ALL.len()] {
+        let (state, homes) = (&self.coding.groups[group], self.homes(group));
+        let free = if self.can_mend(group) {
+            state.rows() & !state.paused & !self.busy_rows(group, false)
+        } else {
+            0
+        };
+        let builds = homes
+            .clone()
+            .any(|(_, home, progress, _)| !home.is_whole() && progress == Progress::Mapped);
+        let all_answer = homes
+            .clone()
+            .all(|(_, home, _, is_there)| is_there || home.state == HomeState::Refused);
+        let is_exposed = self.mapped(group) <= group.scheme.data();
+        Cause::ALL.map(|cause| {
+            free & match cause {
+                Cause::Repair => state.repair,
+                Cause::Rescue | Cause::Build if builds && is_exposed == (cause == Cause::Rescue) => {
+                    state.build
+                }
+                Cause::Sweep if all_answer => state.sweep,
+                Cause::Prove if all_answer && self.config.code.columns.is_settled(group) => state.prove,
+                Cause::Compare => state.compare,
+                _ => 0,
+            }
+        })
+    }
+
+    /// Takes each home of a group as far as it can go now, and lists the group where it has work.
+    pub(super) fn tend(&mut self, group: Group, out: &mut Vec<Effect>) {
+        if self.phase != Phase::Serving {
+            return;
+        }
+        let homes: Vec<_> = self.homes(group).collect();
+        let (mapped, can_mend) = (self.mapped(group), self.can_mend(group));
+        let state = &mut self.coding.groups[group];
+        state.is_known |= mapped >= group.scheme.data();
+        if can_mend
+            && homes
+                .iter()
+                .all(|(_, home, _, is_there)| *is_there || home.state == HomeState::Refused)
+        {
+            let rows = state.rows();
+            for mask in [
+                &mut state.repair,
+                &mut state.sweep,
+                &mut state.prove,
+                &mut state.compare,
+            ] {
+                *mask &= rows;
+            }
+        }
+        let (to_build, is_swept, is_proved) =
+            (state.build & state.rows(), state.sweep == 0, state.prove == 0);
+        for &(column, home, progress, _) in homes.iter().filter(|(.., is_there)| *is_there) {
+            match (home.state, progress) {
+                (HomeState::Refused, _) => {}
+                (HomeState::Whole, Progress::Unknown) => {
+                    self.ask_home(group, (column, home), HomeStep::Map, out)
+                }
+                (_, Progress::Unknown) => self.ask_home(group, (column, home), HomeStep::Create, out),
+                (HomeState::Unbuilt, Progress::Mapped) if can_mend && to_build == 0 => {
+                    self.ask_home(group, (column, home), HomeStep::Flush, out)
+                }
+                (_, Progress::Closed | Progress::Failed) => {
+                    _ = self.coding.groups.changed.insert(group.first)
+                }
+                _ => {}
+            }
+        }
+        let (rows, groups) = (self.rows_to_mend(group), &mut self.coding.groups);
+        (Cause::ALL.into_iter().zip(rows))
+            .for_each(|(cause, rows)| groups.set_queued(group, cause, rows != 0));
+        for (set, _) in [(&mut groups.unswept, is_swept), (&mut groups.unproved, is_proved)]
+            .into_iter()
+            .filter(|(_, is_done)| *is_done)
+        {
+            set.remove(group.first);
+        }
+        let readable = homes
+            .iter()
+            .filter(|(_, home, _, is_there)| home.is_whole() && *is_there)
+            .count() as u32;
+        let unbuilt = homes
+            .iter()
+            .filter(|(_, home, ..)| home.state == HomeState::Unbuilt)
+            .count() as u8;
+        let has_stripes = groups[group].rows() != 0;
+        let [is_exposed, is_unavailable] = [readable == group.scheme.data(), readable < group.scheme.data()]
+            .map(|is| u8::from(is && has_stripes));
+        groups.count(
+            group,
+            [
+                is_exposed,
+                is_unavailable,
+                unbuilt.saturating_mul(to_build.count_ones() as u8),
+            ],
+        );
+    }
+
+    fn ask_home(&mut self, group: Group, (n, home): (usize, Home), step: HomeStep, out: &mut Vec<Effect>) {
+        let column = group.first + n as u32;
+        let chunk = home.chunk_ref(self.config.id, column);
+        let (progress, request) = match step {
+            HomeStep::Create => (Progress::Asked, Request::CreateChunk(chunk)),
+            HomeStep::Map => (Progress::Asked, Request::Map(chunk)),
+            _ if planted::on(Bug::BuiltBeforeFlush) => (Progress::Closing, Request::Confirm),
+            HomeStep::Flush => (Progress::Closing, Request::Flush),
+            HomeStep::Guard => (
+                Progress::Closing,
+                Request::Guard {
+                    chunk,
+                    config: self.config.config,
+                },
+            ),
+        };
+        self.coding.groups[group].progress[n][usize::from(!home.is_whole())] = progress;
+        self.coding.groups.asking += 1;
+        let purpose = Purpose::Home {
+            column,
+            state: home.state,
+            step,
+        };
+        self.send(
+            self.disks.known(home.disk),
+            home.incarnation,
+            purpose,
+            request,
+            out,
+        );
+    }
+
+    #[cold]
+    pub(in crate::mirror) fn home_reply(
+        &mut self,
+        pending: Pending,
+        reply: Option<Reply>,
+        out: &mut Vec<Effect>,
+    ) {
+        self.coding.groups.asking -= 1;
+        let Purpose::Home { column, state, step } = pending.purpose else {
+            return;
+        };
+        let (columns, disk) = (&self.config.code.columns, &self.disks[usize::from(pending.disk)]);
+        let is_it = |home: &&Home| {
+            (home.disk, home.incarnation, home.state) == (disk.uuid, pending.incarnation, state)
+        };
+        let found = columns
+            .homes(column)
+            .iter()
+            .find(is_it)
+            .zip(columns.group_of_column(column));
+        let Some((&home, group)) = found.filter(|_| disk.sealed && self.phase == Phase::Serving) else {
+            return;
+        };
+        let (n, known) = ((column - group.first) as usize, &mut self.coding.groups[group]);
+        let progress = match (step, reply) {
+            (_, None) => return,
+            (HomeStep::Create, Some(Reply::Done)) if state == HomeState::Unbuilt => {
+                return self.ask_home(group, (n, home), HomeStep::Map, out);
+            }
+            (HomeStep::Create | HomeStep::Flush, Some(Reply::Done)) => {
+                return self.ask_home(group, (n, home), HomeStep::Guard, out);
+            }
+            (HomeStep::Guard, Some(Reply::Done)) => Progress::Closed,
+            (HomeStep::Map, Some(Reply::Map { records, in_doubt })) => {
+                known.striped |= records;
+                known.repair |= in_doubt;
+                *if home.is_whole() {
+                    &mut known.compare
+                } else {
+                    &mut known.build
+                } = u64::MAX;
+                // A mend in progress lacks this home.
+                self.fail_jobs(group);
+                Progress::Mapped
+            }
+            _ => Progress::Failed,
+        };
+        self.coding.groups[group].progress[n][usize::from(!home.is_whole())] = progress;
+        self.tend(group, out);
+    }
+
+    /// Whether the coded layer has something to propose.
+    #[inline(never)]
+    pub(in crate::mirror) fn has_coding_change(&self) -> bool {
+        self.phase == Phase::Serving && (!self.coding.groups.changed.is_empty() || self.is_lifted())
+    }
+
+    pub(in crate::mirror) fn coding_change(&mut self) -> Option<Change> {
+        let mut states = Vec::new();
+        for first in self
+            .coding
+            .groups
+            .changed
+            .iter()
+            .take(CHANGED_MAX)
+            .collect::<Vec<_>>()
+        {
+            let before = states.len();
+            states.extend(
+                self.homes(self.group_at(first))
+                    .filter_map(|(n, home, progress, _)| {
+                        let state = match progress {
+                            Progress::Closed => HomeState::Whole,
+                            Progress::Failed if home.is_whole() => HomeState::Unbuilt,
+                            Progress::Failed => HomeState::Refused,
+                            _ => return None,
+                        };
+                        Some((first + n as u32, state))
+                    }),
+            );
+            if states.len() == before {
+                self.coding.groups.changed.remove(first);
+            }
+        }
+        if states.is_empty() {
+            self.lifted()
+        } else {
+            Some(Change::Columns(states))
+        }
+    }
+}

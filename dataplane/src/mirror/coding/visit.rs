@@ -1,0 +1,527 @@
+//! A visit takes each stripe of a region one step further, as [`stripe`] plans.
+//!
+//! It begins as a resync task, which locks the region, makes its replicas equal and merges twins. Records are shed by a second
+//! visit, when their stripe is *ripe*: it was flushed some time ago, and no column has left since. A copy of a disk from its last
+//! seconds can pass for the disk, and nothing would show that it lacks the stripe.
+
+use super::group::{Cause, Trouble};
+use super::job::{Stage, Visit};
+use super::sheet::MIRROR;
+use crate::code::{ColumnMask, Group, members};
+use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENT, EXTENTS_PER_REGION, Version};
+use crate::memory::Payload;
+use crate::mirror::chunk::slots;
+use crate::mirror::requests::{JobStep, Purpose};
+use crate::mirror::task::{Errand, Ripe};
+use crate::mirror::{Effect, Mirror};
+use crate::planted::{self, Bug};
+use crate::replica::{ExtentImage, Request, Span, View};
+use crate::stripe::{self, Plan, Record, Step, Stripe, Urge};
+
+impl Mirror {
+    /// Continues a task whose replicas are equal. Returns whether a job has taken over its lock.
+    pub(in crate::mirror) fn begin_visit(&mut self, t: usize, errand: Errand, out: &mut Vec<Effect>) -> bool {
+        let task = &self.tasks[t];
+        let place @ (c, region) = (task.chunk, task.region);
+        if task.given_up != 0 {
+            // What the mirror lacks here is lost, whatever lies beneath.
+            self.has_left(place);
+            return false;
+        }
+        // A sink would keep one of several copies before anybody has chosen.
+        let is_unsure = task.in_doubt != 0 || task.has_overflowed || !self.divergences().is_empty();
+        let is_free = |&group: &Group| self.busy_rows(group, true) >> group.scheme.row(c, region) & 1 == 0;
+        let is_same = task.members == self.chunks[c as usize].in_sync;
+        let Some(group) = self
+            .visitable(c)
+            .filter(is_free)
+            .filter(|_| is_same && !is_unsure)
+        else {
+            self.retry_visit(place, errand);
+            return false;
+        };
+        let j = self.begin_job(group, group.scheme.row(c, region), Cause::Sweep, out);
+        if self.tasks[t].verifies_next && !self.is_hopeless(j, Trouble::Coding) {
+            self.check_region(place);
+        }
+        let (job, task) = (&mut self.coding.jobs[j], &mut self.tasks[t]);
+        let count = EXTENTS_PER_REGION / group.scheme.data() as usize;
+        let first = usize::from(region) * count % EXTENTS_PER_REGION;
+        job.stripes = first..first + count;
+        job.visit = Some(Box::new(Visit {
+            place,
+            errand,
+            replicas: task.members,
+            records: std::mem::take(&mut task.kept),
+            since: self.versions.last(),
+            plan: Plan::default(),
+            sheds: Vec::new(),
+            is_held: false,
+            unconfirmed: 0,
+            goes_on: false,
+            ripens: false,
+            is_postponed: false,
+        }));
+        self.run_job(j, out);
+        true
+    }
+
+    pub(super) fn advance_visit(&mut self, j: usize, out: &mut Vec<Effect>) {
+        let job = &mut self.coding.jobs[j];
+        match job.stage {
+            Stage::Digesting if job.members.iter().any(|member| member.in_doubt) => {
+                (job.failed, job.surprised) = (true, true)
+            }
+            Stage::Digesting | Stage::Writing if job.stripes.is_empty() => self.secure_visit(j, out),
+            Stage::Digesting | Stage::Writing => self.plan_stripe(j, out),
+            Stage::Reading => {
+                let plan = job.visit().plan;
+                match plan.step {
+                    Step::Lift(extents) if !self.fetch(j, extents & stripe::filled(plan.version), out) => {
+                        return;
+                    }
+                    Step::Lift(extents) => self.lift(j, &plan, extents, out),
+                    Step::Sink(filled) => self.sink(j, &plan, filled, out),
+                    Step::Shed(extents) => self.prove(j, &plan, extents, out),
+                    Step::Stay | Step::Mend => {}
+                }
+                self.coding.jobs[j].end_stripe();
+            }
+            _ => self.shed(j, out),
+        }
+    }
+
+    /// The index in its chunk of an extent of the present stripe.
+    fn extent_above(&self, j: usize, extent: usize) -> u16 {
+        let job = &self.coding.jobs[j];
+        (job.extent() * job.group.scheme.data() as u16 + extent as u16) % crate::ids::EXTENTS_PER_CHUNK as u16
+    }
+
+    fn next_plan(&mut self, j: usize) -> Plan {
+        let (views, first) = (
+            self.views(),
+            usize::from(self.extent_above(j, 0)) % EXTENTS_PER_REGION,
+        );
+        let job = &self.coding.jobs[j];
+        let (scheme, visit) = (
+            job.group.scheme,
+            job.visit.as_ref().expect("the job should be a visit"),
+        );
+        let is_leaving = self.coding.leaving.contains_key(&visit.place.0);
+        let mut parts: Vec<_> = job
+            .parts()
+            .iter()
+            .filter(|part| job.members[part.member].is_whole)
+            .map(|part| (job.members[part.member].column, part.record))
+            .collect();
+        if is_leaving && job.find().is_none() {
+            // Nobody knows what was there, so it is lifted as lost.
+            let version = Version((scheme.data_mask() & !job.blank()).into());
+            parts.push((
+                0,
+                Record {
+                    epoch: Version::ZERO,
+                    image: ExtentImage {
+                        version,
+                        ..ExtentImage::default()
+                    },
+                },
+            ));
+        }
+        if is_leaving != (visit.errand.urge == Urge::Leave)
+            || !is_leaving && job.members.iter().any(|member| member.is_suspect)
+        {
+            return Plan {
+                step: Step::Mend,
+                ..Plan::default()
+            };
+        }
+        let has_base = self.has_base_at(visit.place.0);
+        Stripe {
+            scheme,
+            parts: &parts,
+            records: &visit.records[first..],
+            views: &views,
+            has_base,
+        }
+        .plan(visit.errand.urge)
+    }
+
+    /// Plans the present stripe, and reads what its step needs.
+    fn plan_stripe(&mut self, j: usize, out: &mut Vec<Effect>) {
+        let plan = self.next_plan(j);
+        let (group, c) = (self.coding.jobs[j].group, self.coding.jobs[j].visit().place.0);
+        let has_room = match plan.step {
+            Step::Lift(_) => self.replicas_have_room(c),
+            Step::Sink(filled) if filled & !stripe::filled(plan.version) != 0 => {
+                self.columns_have_room(group)
+            }
+            _ => true,
+        };
+        let (job, turn) = (&mut self.coding.jobs[j], self.coding.groups[group].turn);
+        job.begin_stripe(plan.version);
+        let visit = job.visit();
+        visit.plan = plan;
+        let is_ripe = visit
+            .errand
+            .ripe
+            .is_some_and(|ripe| ripe.turn == turn && plan.version <= ripe.version);
+        match plan.step {
+            Step::Stay => {}
+            Step::Mend => self.coding.jobs[j].surprised |= self.await_repair(j),
+            _ if !has_room => (visit.is_postponed, visit.plan.step) = (true, Step::Stay),
+            Step::Shed(_) if !is_ripe && plan.version != Version::ZERO => {
+                (visit.ripens, visit.plan.step) = (true, Step::Stay)
+            }
+            Step::Lift(_) => _ = self.has_sheet(j),
+            Step::Sink(filled) => {
+                if !planted::on(Bug::SinkBeforeHold) {
+                    self.hold_replicas(j, out);
+                }
+                self.read_twins(j, &plan, filled, 0, out);
+            }
+            Step::Shed(extents) => {
+                if self.read_twins(j, &plan, extents & stripe::filled(plan.version), MIRROR, out) {
+                    self.read_parts(j, group.scheme.mask(), out);
+                }
+            }
+        }
+    }
+
+    fn ask_replica(&mut self, j: usize, slot: u8, step: JobStep, request: Request, out: &mut Vec<Effect>) {
+        let job = &mut self.coding.jobs[j];
+        job.out += 1;
+        let c = job.visit().place.0;
+        self.send_slot(c, slot, Purpose::Job { job: j as u16, step }, request, out);
+    }
+
+    /// Makes the records of the region durable as they were when the visit began.
+    fn hold_replicas(&mut self, j: usize, out: &mut Vec<Effect>) {
+        let visit = self.coding.jobs[j].visit();
+        let c = visit.place.0;
+        for slot in slots(if std::mem::replace(&mut visit.is_held, true) {
+            0
+        } else {
+            visit.replicas
+        }) {
+            let there = &self.chunks[c as usize].slots[usize::from(slot)];
+            if there.last_write > self.disks[usize::from(there.disk)].flushed_to {
+                self.ask_replica(j, slot, JobStep::Replica, Request::Flush, out);
+            }
+        }
+    }
+
+    /// Reads the twins of these extents into the places from `to` on. Returns whether it reads any.
+    fn read_twins(
+        &mut self,
+        j: usize,
+        plan: &Plan,
+        extents: ColumnMask,
+        to: usize,
+        out: &mut Vec<Effect>,
+    ) -> bool {
+        if extents == 0 || !self.has_sheet(j) {
+            return false;
+        }
+        let Visit {
+            place: (c, _),
+            replicas,
+            ..
+        } = *self.coding.jobs[j].visit();
+        for (extent, twin) in members(extents).filter_map(|extent| Some((extent, plan.twins[extent]?))) {
+            let slot = self.least_loaded(c, replicas).expect("a chunk has replicas");
+            let span = Span {
+                chunk: self.chunk_ref(c, slot),
+                extent: self.extent_above(j, extent),
+                first: 0,
+                count: BLOCKS_PER_EXTENT as u8,
+            };
+            let data = self.coding.jobs[j].sheet.payload(to + extent, 0);
+            let step = JobStep::Mirror {
+                place: (to + extent) as u8,
+                valid: twin.image.valid,
+            };
+            self.spend_on_job(j, EXTENT as u64);
+            self.ask_replica(
+                j,
+                slot,
+                step,
+                Request::Read {
+                    span,
+                    raw: false,
+                    view: View::Epoch(twin.epoch),
+                    data,
+                },
+                out,
+            );
+        }
+        true
+    }
+
+    /// Has a visit that meets damage repeated. Returns false if that is in vain: the region then waits for a write or the scrub.
+    fn await_repair(&mut self, j: usize) -> bool {
+        let waits =
+            self.coding.jobs[j].visit().errand.urge == Urge::Leave || !self.is_hopeless(j, Trouble::Coding);
+        self.coding.jobs[j].visit().is_postponed |= waits;
+        waits
+    }
+
+    /// Whether the twins that were read are good. If not, they are repaired first.
+    fn are_twins_good(&mut self, j: usize, extents: ColumnMask, from: usize) -> bool {
+        let job = &mut self.coding.jobs[j];
+        let are_good = members(extents).all(|extent| job.sheet.good[from + extent] == BlockMask::MAX);
+        let place = job.visit().place;
+        if !are_good && self.await_repair(j) {
+            self.check_region(place);
+        }
+        are_good
+    }
+
+    /// Puts a record on all replicas.
+    fn put_record(
+        &mut self,
+        j: usize,
+        extent: u16,
+        Record { epoch, image }: Record,
+        (write, data): (BlockMask, Payload),
+        out: &mut Vec<Effect>,
+    ) {
+        let Visit {
+            place: (c, _),
+            replicas,
+            ..
+        } = *self.coding.jobs[j].visit();
+        for slot in slots(replicas) {
+            let request = Request::Install {
+                chunk: self.chunk_ref(c, slot),
+                extent,
+                epoch,
+                ordered: true,
+                bad: 0,
+                image,
+                write,
+                data,
+            };
+            let disk = self.chunks[c as usize].slots[usize::from(slot)].disk;
+            self.disks[usize::from(disk)].room.take(data != Payload::NONE);
+            self.coding.jobs[j].visit().unconfirmed += 1;
+            self.spend_on_job(j, u64::from(write.count_ones().max(1)) * BLOCK as u64);
+            self.ask_replica(j, slot, JobStep::Change { chunk: c, slot }, request, out);
+        }
+    }
+
+    /// Gives a record a new version, so that it counts as written after its stripe, and its region stays dirty.
+    fn touch_record(&mut self, j: usize, extent: u16, mut record: Record, out: &mut Vec<Effect>) {
+        record.image.version = self.next_version(out);
+        self.put_record(j, extent, record, (0, Payload::NONE), out);
+    }
+
+    fn lift(&mut self, j: usize, plan: &Plan, extents: ColumnMask, out: &mut Vec<Effect>) {
+        for extent in members(extents) {
+            let (mut record, missing) = plan.lifted(extent);
+            let job = &mut self.coding.jobs[j];
+            let beneath = if stripe::filled(plan.version) >> extent & 1 != 0 {
+                missing
+            } else {
+                0
+            };
+            let lost = beneath & !job.sheet.good[extent];
+            if lost != 0 && !(job.visit().errand.urge == Urge::Leave && self.is_hopeless(j, Trouble::Leaving))
+            {
+                self.await_repair(j);
+                continue;
+            }
+            record.image.version = self.next_version(out);
+            let job = &mut self.coding.jobs[j];
+            let write = beneath & !lost & !job.sheet.zeros(extent, beneath & !lost);
+            job.sheet.describe(extent, write, &mut record.image);
+            record.image.zero |= missing & !write & !lost;
+            record.image.lost |= lost;
+            job.visit().goes_on = true;
+            self.coding.heat.set_mirrored(job.visit().place, true);
+            self.coding.counts.extents_lifted += u64::from(beneath != 0);
+            self.counts.lost += u64::from(lost.count_ones());
+            let data = job.sheet.payload(extent, 0);
+            self.put_record(j, self.extent_above(j, extent), record, (write, data), out);
+        }
+    }
+
+    fn sink(&mut self, j: usize, plan: &Plan, filled: ColumnMask, out: &mut Vec<Effect>) {
+        if !self.are_twins_good(j, filled, 0) {
+            return;
+        }
+        let version = if filled == 0 {
+            Version::ZERO
+        } else {
+            self.versions.next_with(stripe::FILLED_BITS, filled.into())
+        };
+        self.watch_versions(out);
+        // The columns' regions stay dirty until the version is stable.
+        self.flushes.want_round(self.now);
+        let job = &mut self.coding.jobs[j];
+        let (group, row, scheme) = (job.group, job.row, job.group.scheme);
+        *if filled == 0 {
+            &mut job.visit().goes_on
+        } else {
+            &mut job.visit().ripens
+        } = true;
+        self.coding.counts.stripes_written += u64::from(filled != 0);
+        self.coding.groups[group].striped |= 1 << row;
+        if plan.epoch != Version::ZERO {
+            self.coding.groups[group].layered |= 1 << row;
+            self.sweep_rows(group, 1 << row);
+        }
+        for member in 0..self.coding.jobs[j].members.len() {
+            let job = &mut self.coding.jobs[j];
+            let column = job.members[member].column;
+            let new = (stripe::stored(scheme, version) >> column & 1 != 0).then(|| {
+                let mut image = ExtentImage {
+                    version,
+                    ..ExtentImage::default()
+                };
+                job.sheet
+                    .restore((scheme, filled), filled, (column, column), BlockMask::MAX);
+                job.sheet.describe(column, BlockMask::MAX, &mut image);
+                (
+                    Record {
+                        epoch: plan.epoch,
+                        image,
+                    },
+                    BlockMask::MAX,
+                )
+            });
+            if job.members[member].is_whole {
+                self.put_part(j, member, new, out);
+            }
+        }
+    }
+
+    /// Notes the records that can be shed. One that differs from its stripe is sunk again.
+    fn prove(&mut self, j: usize, plan: &Plan, extents: ColumnMask, out: &mut Vec<Effect>) {
+        let filled = stripe::filled(plan.version);
+        if !self.are_twins_good(j, extents & filled, MIRROR) {
+            return;
+        }
+        let job = &mut self.coding.jobs[j];
+        let is_proved = extents & filled != 0 && job.sheet.is_proved(job.group.scheme, filled);
+        for (extent, twin) in members(extents).filter_map(|extent| Some((extent, plan.twins[extent]?))) {
+            let (above, job) = (self.extent_above(j, extent), &mut self.coding.jobs[j]);
+            let hides_nothing = filled >> extent & 1 == 0 || twin.image.known() == 0;
+            if hides_nothing
+                || is_proved && job.sheet.are_equal(extent, MIRROR + extent)
+                || planted::on(Bug::ShedUnproved)
+            {
+                job.visit().sheds.push((above, twin));
+            } else {
+                job.visit().is_postponed = true;
+                self.touch_record(j, above, twin, out);
+            }
+        }
+    }
+
+    /// Makes durable what the next step relies on.
+    fn secure_visit(&mut self, j: usize, out: &mut Vec<Effect>) {
+        let job = &mut self.coding.jobs[j];
+        job.stage = Stage::Securing;
+        let (homes, sheds) = (job.members.len(), !job.visit().sheds.is_empty());
+        let Visit {
+            place: (c, _),
+            errand,
+            replicas,
+            ripens,
+            goes_on,
+            ..
+        } = *job.visit();
+        // The columns have not changed since the stripes began to ripen, and clones have had the time to learn of them.
+        let ripe = errand
+            .ripe
+            .filter(|ripe| ripe.turn == self.coding.groups[job.group].turn);
+        let config = ripe.map_or(self.config.config, |ripe| ripe.config);
+        for member in (0..homes).filter(|_| ripens && !planted::on(Bug::ShedBeforeFlush)) {
+            self.ask_member(j, member, JobStep::Column, Request::Flush, out);
+        }
+        if errand.urge == Urge::Leave && !goes_on && !planted::on(Bug::LiftedBeforeFlush) {
+            self.hold_replicas(j, out);
+        }
+        for slot in slots(replicas).filter(|_| sheds) {
+            self.ask_replica(
+                j,
+                slot,
+                JobStep::Replica,
+                Request::Guard {
+                    chunk: self.chunk_ref(c, slot),
+                    config,
+                },
+                out,
+            );
+        }
+    }
+
+    fn shed(&mut self, j: usize, out: &mut Vec<Effect>) {
+        self.coding.jobs[j].stage = Stage::Ending;
+        for (extent, record) in self.coding.jobs[j].visit().sheds.clone() {
+            self.coding.counts.extents_shed += 1;
+            self.touch_record(j, extent, record, out);
+            self.put_record(
+                j,
+                extent,
+                Record {
+                    image: ExtentImage::default(),
+                    ..record
+                },
+                (0, Payload::NONE),
+                out,
+            );
+        }
+    }
+
+    /// Unlocks the region, and queues what follows.
+    pub(super) fn end_coding_visit(&mut self, visit: &Visit, group: Group, failed: bool) {
+        let Visit {
+            place: place @ (c, region),
+            errand,
+            ..
+        } = *visit;
+        if visit.unconfirmed > 0 && !planted::on(Bug::ShedLeavesUnequal) {
+            self.unsettle(c, region);
+        }
+        let left = visit.records.iter().map(Vec::len).sum::<usize>() - visit.sheds.len();
+        let heat = &mut self.coding.heat;
+        heat.visited_at = self.now;
+        if failed || visit.is_postponed && errand.urge == Urge::Leave {
+            self.retry_visit(place, errand);
+        } else if visit.goes_on {
+            heat.add(self.now, place, errand);
+        } else if errand.urge == Urge::Leave {
+            self.has_left(place);
+        } else {
+            heat.set_mirrored(place, left > 0);
+            if visit.is_postponed {
+                heat.write(place, false);
+            }
+            if visit.ripens {
+                let ripe = Ripe {
+                    version: self.versions.last(),
+                    config: self.config.config,
+                    turn: self.coding.groups[group].turn,
+                };
+                heat.add(
+                    self.now + self.limits.ripen_ms,
+                    place,
+                    Errand {
+                        urge: Urge::Tidy,
+                        ripe: Some(ripe),
+                    },
+                );
+            } else {
+                if left > 0 && !visit.sheds.is_empty() {
+                    heat.again(place);
+                }
+                self.earn_credit();
+            }
+        }
+        self.chunks[c as usize].locked &= !(1 << region);
+        self.touch(c);
+        self.recheck_region(c, region);
+    }
+}

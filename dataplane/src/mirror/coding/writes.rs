@@ -1,0 +1,171 @@
+//! Notes the writes of a coded volume, and slows them down to the pace of coding while space is short.
+//!
+//! Data arrives as m+1 copies, and a stripe needs free slots before it frees any. So the owner keeps asking its disks for their room.
+//! A write that meets a full disk would cost a replica, and a chunk that lacks one cannot be coded.
+
+use crate::code::Group;
+use crate::ids::{BLOCKS_PER_EXTENT, EXTENTS_PER_REGION};
+use crate::mirror::disk::Room;
+use crate::mirror::piece::PieceKind;
+use crate::mirror::requests::Purpose;
+use crate::mirror::{Effect, Mirror, OpKind};
+use crate::planted::{self, Bug};
+use crate::replica::{Reply, Request};
+use crate::stripe::Urge;
+
+/// From this fill on, in percent, writes wait for the coding, and no band is lifted.
+pub(super) const FULL: u64 = 85;
+/// A throttled write to another region waits for so many visits, but at most for so long.
+const VISITS_PER_WRITE: u32 = 4;
+const THROTTLE_MS: u64 = 20_000;
+/// No write waits if no visit has ended for so long. It is longer than a stripe takes to ripen.
+const STALL_MS: u64 = 7_000;
+/// The disks are asked for their room at each tick, and after so many writes to extents.
+const WRITES_PER_ASK: u32 = 256;
+/// Most regions that are queued for a visit before anybody waits for them.
+const WINDOW_MAX: u64 = 4096;
+
+impl Mirror {
+    /// Notes a write or zeroing that is about to be sent. Returns false if it was requeued.
+    #[inline(never)]
+    pub(in crate::mirror) fn admit_write(&mut self, p: u32, out: &mut Vec<Effect>) -> bool {
+        let piece = &self.pieces[p];
+        let (place, is_zero, is_whole) = (
+            piece.place(),
+            piece.kind == PieceKind::Zero,
+            usize::from(piece.count) == BLOCKS_PER_EXTENT,
+        );
+        let is_streamed = is_whole && (usize::from(piece.extent) + 1).is_multiple_of(EXTENTS_PER_REGION);
+        self.coding.is_room_outdated = true;
+        if !is_zero && !is_whole && self.coding.heat.is_hot(place) {
+            return true;
+        }
+        self.coding.written += 1;
+        if self.coding.written >= WRITES_PER_ASK {
+            self.ask_for_room(out);
+        }
+        let op = &self.ops[self.pieces[p].op as usize];
+        let (is_discard, may_wait) = (
+            op.kind == OpKind::Discard,
+            self.now - op.progress < THROTTLE_MS.min(self.timeouts.io_ms(&self.limits) / 2),
+        );
+        let mut covers = is_zero
+            && self.stripes_beneath(place).is_some()
+            && (!is_discard || is_whole && may_wait && self.can_trim(place.0));
+        let (window, heat) = (self.window(), &mut self.coding.heat);
+        let is_behind = if is_zero {
+            covers && heat.errands() > window
+        } else {
+            heat.fill >= FULL && heat.queued() > window
+        };
+        if heat.queued() == 0 {
+            heat.visited_at = self.now;
+        }
+        if is_behind && self.now > heat.visited_at + STALL_MS {
+            // More urgent work has the allowance, so waiting would free nothing.
+            covers &= !is_discard;
+        } else if is_behind && may_wait && !heat.is_pending(place) {
+            if heat.credit < VISITS_PER_WRITE {
+                self.requeue_write(p);
+                return false;
+            }
+            heat.credit -= VISITS_PER_WRITE;
+        }
+        self.pieces[p].covers |= covers && !planted::on(Bug::ZeroIgnoresStripe);
+        let takes_slot = !is_zero || covers || !is_discard && self.config.history.has_base;
+        let is_forgotten = planted::on(Bug::WriteLeavesMask) && !heat.is_mirrored(place);
+        if (takes_slot || heat.is_mirrored(place)) && !is_forgotten {
+            heat.write(place, is_streamed);
+            if is_zero && self.config.code.columns.group(place.0).is_some() {
+                heat.suggest(self.now, place, Urge::Tidy);
+            }
+        }
+        if heat.is_tight() {
+            self.promote(place.0);
+        }
+        true
+    }
+
+    /// The group beneath a region, if it may have stripes there.
+    #[inline]
+    pub(super) fn stripes_beneath(&self, (c, region): (u32, u8)) -> Option<Group> {
+        let group = self.config.code.columns.group(c)?;
+        (self.coding.groups[group].rows() >> group.scheme.row(c, region) & 1 != 0).then_some(group)
+    }
+
+    /// Whether zeros above the stripes of a chunk would soon free them.
+    fn can_trim(&self, c: u32) -> bool {
+        let is_held =
+            !self.config.history.retained.is_empty() || !self.cuts.open.is_empty() || self.has_base_at(c);
+        !is_held && self.visitable(c).is_some() && self.replicas_have_room(c)
+    }
+
+    /// The number of regions that may be queued for a visit: they fit into half of the free slots.
+    pub(super) fn window(&self) -> u64 {
+        (self.coding.heat.free / 2 / EXTENTS_PER_REGION as u64).min(WINDOW_MAX)
+    }
+
+    /// Counts a region that needs no further visit.
+    pub(super) fn earn_credit(&mut self) {
+        self.coding.heat.credit = (self.coding.heat.credit + 1).min(16 * VISITS_PER_WRITE);
+        self.retry_crowded();
+    }
+
+    /// Whether records are about to be shed.
+    pub(in crate::mirror) fn is_ripening(&self) -> bool {
+        self.coding.heat.ripening > 0
+    }
+
+    /// Whether coding may take slots of a disk. It leaves some to guests as long as there is something to shed.
+    fn has_room(&self, disk: crate::ids::DiskUuid) -> bool {
+        let Room { free, slots, .. } = self.disks[usize::from(self.disks.known(disk))].room;
+        free > EXTENTS_PER_REGION as u64 + if self.is_ripening() { slots / 32 } else { 0 }
+    }
+
+    pub(super) fn replicas_have_room(&self, c: u32) -> bool {
+        self.config.chunks[c as usize]
+            .iter()
+            .all(|slot| self.has_room(slot.disk))
+    }
+
+    pub(super) fn columns_have_room(&self, group: Group) -> bool {
+        self.config
+            .code
+            .columns
+            .of_group(group)
+            .all(|(_, home)| self.has_room(home.disk))
+    }
+
+    pub(super) fn ask_for_room(&mut self, out: &mut Vec<Effect>) {
+        (self.coding.written, self.coding.is_room_outdated) = (0, false);
+        for d in 0..self.disks.len() {
+            if self.disks[d].sealed && !std::mem::replace(&mut self.disks[d].room.is_asked, true) {
+                self.send(d as u16, 0, Purpose::Room, Request::Room, out);
+            }
+        }
+    }
+
+    pub(in crate::mirror) fn room_reply(&mut self, d: usize, reply: Option<Reply>) {
+        self.disks[d].room.is_asked = false;
+        let Some(Reply::Room { free, slots, records }) = reply else {
+            return;
+        };
+        // It is asked until its figures stand still.
+        self.coding.is_room_outdated |= self.disks[d].room.records != records;
+        self.disks[d].room = Room {
+            free: free.into(),
+            slots: slots.into(),
+            records,
+            is_asked: false,
+        };
+        let rooms = self
+            .disks
+            .iter()
+            .filter(|disk| disk.sealed && disk.counted > 0 && disk.room.slots > 0)
+            .map(|disk| disk.room);
+        self.coding.heat.set_room(
+            rooms.clone().map(Room::fill).max().unwrap_or(0),
+            rooms.map(|room| room.free).min().unwrap_or(0),
+        );
+    }
+}

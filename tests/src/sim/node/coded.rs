@@ -1,0 +1,159 @@
+//! Coded volumes on one node: an operator who changes codes, the placement of columns, and the checks at the end.
+
+use unibody_state::planner::{ObservedState, columns};
+use unibody_state::{Command, Disk};
+
+use super::{Profile, World, snapshots};
+use crate::sim::common::coded;
+use crate::sim::common::events::Timeline;
+use crate::sim::common::profile::Damage;
+use crate::sim::common::run::{Checked, note};
+
+/// The profile of a seed, with a code. Every other one also has snapshots and clones.
+pub(super) fn profile(seed: u64) -> Profile {
+    let drawn = if seed / 16 % 2 == 1 && seed % 16 != 13 {
+        snapshots::profile(seed)
+    } else {
+        Profile::draw(seed)
+    };
+    let (profile, scheme) = coded::profile(drawn);
+    // A run lasts about ten seconds, and has time to code between its faults.
+    let ops = profile.ops.min(160);
+    Profile {
+        disks: u64::from(scheme.width()) + seed / 32 % 2,
+        ops,
+        think: 20_000_000 * u64::from(profile.depth) / ops,
+        pause: 0,
+        snapshots: profile.snapshots * 8,
+        kill: profile.kill * 3,
+        power: profile.power * 3,
+        disk_loss: profile.disk_loss * 4,
+        disconnect: profile.disconnect * 2,
+        ..profile
+    }
+}
+
+impl World {
+    /// Applies a command for a volume's code or columns. Its owner learns of it at one of the next ticks.
+    pub(super) fn change_code(&mut self, command: &Command) -> Checked {
+        note!(self, "{command:?}");
+        self.control
+            .apply(command)
+            .map_err(|error| format!("{command:?}: {error}"))?;
+        self.control.check()
+    }
+
+    /// Gives a new volume of the guest its code.
+    pub(super) fn code_new_volume(&mut self) -> Checked {
+        match coded::first(&self.profile, &mut self.random) {
+            None => Ok(()),
+            code => self.change_code(&coded::set(&self.control, &self.name, code)),
+        }
+    }
+
+    /// Does what the operator and the planner do at a tick.
+    pub(super) fn keep_columns(&mut self) -> Checked {
+        if self.profile.code.is_none() {
+            return Ok(());
+        }
+        let names: Vec<_> = self.control.volumes.keys().cloned().collect();
+        let name = &names[self.random.below(names.len() as u64) as usize];
+        if self.faulty && self.random.one_in(self.profile.recode / 75) {
+            self.count("code changed");
+            let code = coded::next(&self.profile, &mut self.random);
+            self.change_code(&coded::set(&self.control, name, code))?;
+        }
+        let online = self
+            .nodes
+            .iter()
+            .filter(|node| node.store.is_some())
+            .map(|node| Disk(node.uuid));
+        let mut observed = ObservedState {
+            online: online.collect(),
+            ..ObservedState::default()
+        };
+        if self.faulty && self.profile.ops > 0 && self.random.one_in(40) {
+            // Its columns move to a spare disk, if there is one.
+            observed.lost.insert(Disk(
+                self.nodes[self.random.below(self.nodes.len() as u64) as usize].uuid,
+            ));
+        }
+        for command in columns::plan(&self.control, &observed) {
+            self.count("columns placed");
+            self.change_code(&command)?;
+        }
+        if self.random.one_in(2) {
+            self.for_owners(Self::reconfigure)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Whether every group would keep k columns on other disks than this one.
+    pub(super) fn has_enough_columns(&self, disk: Disk, can_be_read: impl Fn(Disk) -> bool) -> bool {
+        (self.control.volumes.values()).all(|volume| {
+            volume
+                .groups_at_risk(|other| other == disk, &can_be_read, 0)
+                .next()
+                .is_none()
+        })
+    }
+
+    /// Waits until all is coded, and checks the stripes. Then reads everything without m disks.
+    pub(super) fn check_code(&mut self) -> Checked {
+        let config = self.config();
+        let Some(scheme) = config
+            .code
+            .scheme
+            .filter(|_| self.profile.damage == Damage::None && !self.is_too_small())
+        else {
+            return Ok(());
+        };
+        self.await_rest()?;
+        coded::check_stripes(&self.config(), &self.checker.touched(), |disk, request| {
+            self.ask_disk(disk, request)
+        })?;
+        let volumes = self
+            .control
+            .volumes
+            .values()
+            .filter_map(|volume| volume.layout.code);
+        for _ in 0..volumes
+            .map(|other| other.parity())
+            .min()
+            .unwrap_or(scheme.parity())
+        {
+            let node = self.random.below(self.nodes.len() as u64) as usize;
+            self.drop_store(node, false)?;
+        }
+        self.read_everything()?;
+        self.count("read without m disks");
+        (0..self.nodes.len()).try_for_each(|node| self.open_disk(node))?;
+        self.await_rest()
+    }
+
+    /// Waits until the node has healed, and no owner has had anything to code for a second, or through a scrub.
+    pub(super) fn await_rest(&mut self) -> Checked {
+        let (until, mut since, mut last) = (self.now + 120_000_000, self.now, None);
+        loop {
+            self.pass(100_000)?;
+            let owners = || self.mirror.iter().chain(self.snapshots.owners());
+            let work = Some(
+                owners()
+                    .flat_map(|mirror| coded::counters(&mirror.status().coding))
+                    .collect::<Vec<_>>(),
+            );
+            if std::mem::replace(&mut last, work) != last || !self.healed() {
+                since = self.now;
+            }
+            if self.now - since > 1_000 * (1_000 + self.profile.scrub_ms)
+                && (self.profile.scrub_ms > 0 || owners().all(coded::is_at_rest))
+            {
+                return Ok(());
+            }
+            if self.now > until {
+                return Err(format!("the coding does not end: {}", self.unhealed()));
+            }
+        }
+    }
+}
