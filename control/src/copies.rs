@@ -1,17 +1,21 @@
-//! Changes the number of copies of volumes, for a node by itself and for a cluster.
+//! Changes the number of copies and the layout of volumes, for a node by itself and for a cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use unibody_client::layout::LayoutChange;
 use unibody_client::replicas::Copies;
 use unibody_dataplane::ids::VolumeId;
 use unibody_state::planner::copies::plan;
-use unibody_state::{Command, Disk, FORMAT_WITH_VERIFICATION, MIRROR_MAX, Refused, State, Volume};
+use unibody_state::{
+    Command, Disk, FORMAT_WITH_VERIFICATION, LayoutCommand, MIRROR_MAX, Named, Refused, State, Volume,
+};
 
+use crate::layout::{check_format, resolve};
 use crate::snapshots::{Failed, Site};
 
 /// The volumes of the VM with this name, or the volume.
-pub(crate) fn volumes_of(state: &State, name: &str, is_vm: bool) -> Result<Vec<String>, Refused> {
+fn volumes_of(state: &State, name: &str, is_vm: bool) -> Result<Vec<String>, Refused> {
     match is_vm {
         true => {
             (state.vms.get(name).map(|vm| vm.spec.volumes.clone())).ok_or_else(|| Refused::NoVm(name.into()))
@@ -85,8 +89,39 @@ pub(crate) fn set(site: &dyn Site, name: &str, new: &Copies) -> Result<Vec<Strin
     changes.commit(site, &state)
 }
 
+/// Changes layouts. Returns the volumes that have changed. Their data follows in the background.
+pub(crate) fn set_layout(site: &dyn Site, name: &str, change: &LayoutChange) -> Result<Vec<String>, Failed> {
+    let state = site.state()?;
+    check_format(&state)?;
+    let mut changes = Changes::new(site, &state);
+    for name in volumes_of(&state, name, change.vm)? {
+        let volume = state
+            .volumes
+            .get(&name)
+            .ok_or_else(|| Refused::NoVolume(name.clone()))?;
+        if change.vm && volume.past.image {
+            continue;
+        }
+        let (layout, mirror) = resolve(&state, Some(volume), &change.layout, change.mirror)?;
+        if layout != *volume.layout {
+            changes.add(
+                &name,
+                Command::Layout(LayoutCommand::Set {
+                    volume: Named {
+                        name: name.clone(),
+                        id: volume.id,
+                    },
+                    layout,
+                }),
+            )?;
+        }
+        changes.set_copies(&name, &Copies { mirror, vm: false })?;
+    }
+    changes.commit(site, &state)
+}
+
 /// Changes of volumes. All are planned before the first is committed, so that a refusal changes nothing.
-pub(crate) struct Changes {
+struct Changes {
     after: State,
     fills: BTreeMap<Disk, u64>,
     commands: Vec<Command>,
@@ -94,7 +129,7 @@ pub(crate) struct Changes {
 }
 
 impl Changes {
-    pub(crate) fn new(site: &dyn Site, state: &Arc<State>) -> Self {
+    fn new(site: &dyn Site, state: &Arc<State>) -> Self {
         Changes {
             after: State::clone(state),
             fills: site.fills(state).into_iter().collect(),
@@ -103,7 +138,7 @@ impl Changes {
         }
     }
 
-    pub(crate) fn add(&mut self, name: &String, command: Command) -> Result<(), Refused> {
+    fn add(&mut self, name: &String, command: Command) -> Result<(), Refused> {
         self.after.apply(&command)?;
         self.commands.push(command);
         self.names
@@ -111,7 +146,7 @@ impl Changes {
         Ok(())
     }
 
-    pub(crate) fn set_copies(&mut self, name: &str, new: &Copies) -> Result<(), Failed> {
+    fn set_copies(&mut self, name: &str, new: &Copies) -> Result<(), Failed> {
         for name in affected(&self.after, name, new)? {
             let volume = &self.after.volumes[&name];
             check_fewer(&self.after, &name, new.mirror)?;
@@ -127,7 +162,7 @@ impl Changes {
     }
 
     /// Returns the volumes that have changed.
-    pub(crate) fn commit(self, site: &dyn Site, before: &State) -> Result<Vec<String>, Failed> {
+    fn commit(self, site: &dyn Site, before: &State) -> Result<Vec<String>, Failed> {
         let entries = |state: &State, disk| {
             state
                 .volumes

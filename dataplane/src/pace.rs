@@ -24,8 +24,6 @@ const FIRST_REQUESTS: u32 = 2048;
 /// The rate of rebuilds that guests cannot lower, and the highest one beside guests, bytes per second.
 pub const FLOOR: u64 = 32 << 20;
 const CEILING: u64 = 4 << 30;
-/// From this fill on, in percent, a disk is short of space.
-pub const SHORT_OF_SPACE: u64 = 75;
 /// A debt of this many bytes is never forgiven. It is about what one region costs.
 const DEBT: i64 = 4 << 20;
 /// Regions at a time without guests. Beside guests it is one, and another for each `TASK_RATE`.

@@ -5,6 +5,7 @@
 //! what the figures mean.
 
 mod ceph;
+mod coded;
 mod control;
 mod floor;
 mod unibody;
@@ -30,6 +31,7 @@ const UNITS: [&str; 3] = [
     "per CPU-second of the daemons",
     "the same with the peer's fio and client library",
 ];
+const HEAD: &str = "| work | unit | Unibody | peer | ratio | target |\n| --- | --- | --- | --- | --- | --- |";
 /// Time for the work that follows the last answer of a run. Its CPU time counts.
 const AFTERMATH: Duration = Duration::from_millis(200);
 
@@ -51,6 +53,9 @@ struct Args {
     /// Leave out the times of the control plane, which take minutes.
     #[arg(long)]
     skip_control: bool,
+    /// Measure a volume with this code, beside mirrors and Vitastor.
+    #[arg(long)]
+    code: Option<unibody_dataplane::code::Scheme>,
     /// Only show that the benchmark works.
     #[arg(long)]
     quick: bool,
@@ -215,11 +220,13 @@ fn compare_with_peers(args: &Args, ours: &impl Contender, peers: &[Peer]) {
 fn main() {
     let args = Args::parse();
     let dir = tempfile::tempdir_in(&args.dir).expect("the directory should be writable");
+    if let Some(scheme) = args.code {
+        return coded::measure(dir.path(), &args, scheme);
+    }
     let ours = unibody::Nodes::start(dir.path(), &args);
     let misses = ours.check();
     let peers = peers(dir.path(), args.volume_bytes());
-    println!("| work | unit | Unibody | peer | ratio | target |");
-    println!("| --- | --- | --- | --- | --- | --- |");
+    println!("{HEAD}");
     compare_with_floor(&args, &ours);
     compare_with_peers(&args, &ours, &peers);
     assert_eq!(ours.check(), misses, "the caches should hold all records");

@@ -134,6 +134,10 @@ pub struct CodedStatus {
     pub is_surveyed: bool,
     /// Whether a disk of its mirrors is so full that no stripes are lifted for a change of scheme.
     pub is_full: bool,
+    /// Whether cold data stays in mirrors because a disk is too full for its stripes.
+    pub lacks_room: bool,
+    /// Stripes whose parity this owner has found to contradict their data.
+    pub stripes_wrong: u64,
     /// Columns whose disks are away.
     pub columns_away: u64,
     /// Columns that have to be built.

@@ -286,6 +286,10 @@ impl Alone {
                 spec.domain = spec
                     .domain
                     .or(domain.filter(|domain| Some(domain) != own.as_ref()));
+                // The kernel knows nothing of an operator's own classes.
+                spec.class = spec.class.or(record
+                    .and_then(|record| record.class.clone())
+                    .filter(|class| class != "nvme" && class != "hdd"));
                 self.add_slot(spec)?
             }
         };

@@ -44,7 +44,7 @@ impl Handle {
             Request::VolumeMirror { name, copies } => crate::copies::set(self, &name, &copies)
                 .map(Value::from)
                 .map_err(wrong),
-            Request::VolumeLayout { name, change } => crate::layout::set(self, &name, &change)
+            Request::VolumeLayout { name, change } => crate::copies::set_layout(self, &name, &change)
                 .map(Value::from)
                 .map_err(wrong),
             Request::VolumeVerify { name, action } => {

@@ -9,7 +9,7 @@ use unibody_dataplane::disk::DiskKind;
 use unibody_dataplane::plane::DiskIndex;
 use unibody_dataplane::planted::{self, Bug};
 use unibody_state::planner::balance::DiskUsage;
-use unibody_state::planner::{ObservedState, Placer, balance, columns};
+use unibody_state::planner::{ObservedState, Placer, balance, evacuate};
 use unibody_state::{Command, Disk, State, parts};
 
 use super::Alone;
@@ -88,12 +88,14 @@ impl Alone {
             return;
         }
         self.layouts_followed = (view.applied, now);
-        if balance::moving(state) > 0
-            || state
-                .volumes
-                .values()
-                .any(|volume| volume.is_coded || volume.layout.class.is_some())
-        {
+        if state.volumes.values().any(|volume| {
+            volume.is_coded
+                || volume
+                    .chunks
+                    .lists()
+                    .any(|(slots, _)| slots.len() > volume.mirror as usize)
+                || volume.layout.class.is_some()
+        }) {
             let online = disks
                 .iter()
                 .filter(|disk| disk.phase == Phase::Online && disk.kind != DiskKind::Null);
@@ -105,7 +107,15 @@ impl Alone {
                 },
                 ..ObservedState::default()
             };
-            self.decide(&columns::plan(state, &observed));
+            // A disk may have been replaced while a replica moved to it.
+            let is_ours =
+                |command: &Command| matches!(command, Command::Layout(_) | Command::RemoveReplicas { .. });
+            self.decide(
+                &evacuate::plan(state, &observed)
+                    .into_iter()
+                    .filter(is_ours)
+                    .collect::<Vec<_>>(),
+            );
             self.decide(&balancing::plan(&self.state(), &observed));
         }
     }

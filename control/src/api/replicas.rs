@@ -32,7 +32,7 @@ pub(super) async fn set_layout(
     Path(name): Path<String>,
     JsonBody(change): JsonBody<LayoutChange>,
 ) -> Result<Json<Vec<String>>, Failure> {
-    blocking(api, move |site| crate::layout::set(site, &name, &change))
+    blocking(api, move |site| crate::copies::set_layout(site, &name, &change))
         .await
         .map(Json)
 }

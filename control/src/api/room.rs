@@ -48,7 +48,12 @@ pub(super) fn plan_with(
     let planned = match plan(&full_or_offline) {
         Err(PlanError::Full { .. }) => plan(&full),
         planned => planned,
-    }?;
+    };
+    let planned = match planned {
+        // The replicas move to their class when it has room, and the status says so.
+        Err(_) if class.is_some() => return plan_with(reported, state, count, copies, None, near),
+        planned => planned?,
+    };
     match check_capacity(state, &planned) {
         Some(why) => Err(conflict(why)),
         None => Ok(planned),

@@ -8,8 +8,8 @@ use unibody_dataplane::disk::file::sysfs_dir;
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
 use unibody_state::DEFAULT_CLASS;
 
-/// The class that the operator has given, or else that of the device.
-pub(crate) fn of(spec: &DiskSpec, kind: DiskKind) -> String {
+/// The class that the operator has given, or else the one that the disk had, or else that of the device.
+pub(crate) fn of(spec: &DiskSpec, recorded: Option<&str>, kind: DiskKind) -> String {
     let found = match (&spec.backend, kind) {
         (_, DiskKind::Spdk) => Some("nvme"),
         (Backend::Path(path), DiskKind::BlockDevice) => path
@@ -20,6 +20,7 @@ pub(crate) fn of(spec: &DiskSpec, kind: DiskKind) -> String {
     };
     spec.class
         .as_deref()
+        .or(recorded)
         .or(found)
         .unwrap_or(DEFAULT_CLASS)
         .to_owned()
@@ -33,17 +34,17 @@ fn of_device(dir: &Path) -> Option<&'static str> {
     } else {
         &dir
     };
-    // A logical volume or an encrypted device is like what lies beneath it.
+    // A logical volume or an encrypted device is like the slowest one beneath it.
     if let Some(lower) = dir
         .join("slaves")
         .read_dir()
         .into_iter()
         .flatten()
         .flatten()
-        .map(|lower| lower.path())
-        .max()
+        .map(|lower| of_device(&lower.path()))
+        .max_by_key(|class| (*class == Some("hdd"), class.is_none()))
     {
-        return of_device(&lower);
+        return lower;
     }
     let name = dir.file_name()?.to_str()?;
     // Virtio and loop devices claim to rotate, whatever lies beneath.

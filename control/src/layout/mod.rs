@@ -1,25 +1,20 @@
-//! Chooses and changes the code and the classes of volumes, for a node by itself and for a cluster. `status` reports them.
+//! Chooses the code and the classes of volumes, for a node by itself and for a cluster. `status` reports them.
 
 mod status;
-#[cfg(test)]
-mod tests;
 
 pub(crate) use status::{coded_status, describe};
-use unibody_client::layout::{Code, LayoutChange, NewLayout};
-use unibody_client::replicas::Copies;
+use unibody_client::layout::{Code, NewLayout};
+
 use unibody_state::planner::classes::{classes, domains, of_mirrors};
 use unibody_state::{
-    ANY_CLASS, Command, FORMAT_WITH_LAYOUTS, Layout, LayoutCommand, MIRROR_MAX, Named, Refused, Scheme,
-    State, Volume,
+    ANY_CLASS, Command, FORMAT_WITH_LAYOUTS, Layout, LayoutCommand, MIRROR_MAX, Refused, Scheme, State,
+    Volume,
 };
-
-use crate::copies;
-use crate::snapshots::{Failed, Site};
 
 /// The copies of a volume that asks for nothing.
 const COPIES_DEFAULT: u32 = 2;
 
-fn check_format(state: &State) -> Result<(), Refused> {
+pub(crate) fn check_format(state: &State) -> Result<(), Refused> {
     let why = "codes and classes need this version on all nodes: upgrade the others first";
     (state.format >= FORMAT_WITH_LAYOUTS)
         .then_some(())
@@ -80,7 +75,7 @@ fn check_scheme(state: &State, scheme: Scheme, class: Option<&str>) -> Result<()
 }
 
 /// The layout and the copies that a request makes of those of a volume. Without one, a class is chosen too.
-fn resolve(
+pub(crate) fn resolve(
     state: &State,
     old: Option<&Volume>,
     new: &NewLayout,
@@ -190,35 +185,4 @@ pub(crate) fn set_default(state: &State, Code(scheme): Code) -> Result<Command, 
         .into_iter()
         .try_for_each(|scheme| check_scheme(state, scheme, None))?;
     Ok(Command::Layout(LayoutCommand::Default(scheme)))
-}
-
-/// Changes layouts. Returns the volumes that have changed. Their data follows in the background.
-pub(crate) fn set(site: &dyn Site, name: &str, change: &LayoutChange) -> Result<Vec<String>, Failed> {
-    let state = site.state()?;
-    check_format(&state)?;
-    let mut changes = copies::Changes::new(site, &state);
-    for name in copies::volumes_of(&state, name, change.vm)? {
-        let volume = state
-            .volumes
-            .get(&name)
-            .ok_or_else(|| Refused::NoVolume(name.clone()))?;
-        if change.vm && volume.past.image {
-            continue;
-        }
-        let (layout, mirror) = resolve(&state, Some(volume), &change.layout, change.mirror)?;
-        if layout != *volume.layout {
-            changes.add(
-                &name,
-                Command::Layout(LayoutCommand::Set {
-                    volume: Named {
-                        name: name.clone(),
-                        id: volume.id,
-                    },
-                    layout,
-                }),
-            )?;
-        }
-        changes.set_copies(&name, &Copies { mirror, vm: false })?;
-    }
-    changes.commit(site, &state)
 }

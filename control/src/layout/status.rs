@@ -22,6 +22,8 @@ pub(crate) fn coded_status(coding: &CodingStatus, copies: u32) -> CodedStatus {
         is_working: coding.is_working,
         is_surveyed: coding.is_surveyed,
         is_full: coding.is_full,
+        lacks_room: coding.lacks_room,
+        stripes_wrong: coding.stripes_wrong,
         columns_away: coding.away.into(),
         columns_unbuilt: coding.unbuilt.into(),
     }
@@ -76,12 +78,20 @@ pub(crate) fn describe(state: &State, volume: &Volume, status: &mut VolumeStatus
                 "parts of it are not coded until they have all their copies and columns on disks in service"
                     .into(),
             );
+        } else if coded.lacks_room && coded.regions_waiting > 0 {
+            notes.push(
+                "cold data is not coded, because disks for its stripes are full: add disks, or delete data"
+                    .into(),
+            );
         } else if coded.saved < 0 && !coded.is_working {
             notes.push(format!(
                 "coded data was overwritten, so the code costs {} more than mirrors. If this lasts, run `unibody volume set {name} --code off`",
                 size(coded.saved.unsigned_abs())
             ));
         }
+    }
+    if coded.stripes_wrong > 0 {
+        notes.push(format!("the parity of stripes was found wrong {} times: check the data in the guest, then run `unibody volume set {name} --code off` and set the code again", coded.stripes_wrong));
     }
     if columns_to_change > 0 {
         let waits = format!(

@@ -65,3 +65,6 @@ impl Default for Limits {
         }
     }
 }
+
+/// From this fill on, in percent, a disk is short of space.
+pub const SHORT_OF_SPACE: u64 = 75;

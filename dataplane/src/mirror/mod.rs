@@ -115,7 +115,7 @@ use conflicts::Conflicts;
 use disk::Disks;
 use edge_memory::EdgeMemory;
 use flushes::Flushes;
-pub use limits::{Limits, WINDOW};
+pub use limits::{Limits, SHORT_OF_SPACE, WINDOW};
 use piece::{Op, Ops, Piece};
 use requests::{Pending, Requests};
 use schedule::{Compares, Scrub};

@@ -253,6 +253,8 @@ pub struct CodingStatus {
     pub is_working: bool,
     /// A disk with replicas is so full that no band is lifted.
     pub is_full: bool,
+    /// Whether the last stripe to write has found a disk too full.
+    pub lacks_room: bool,
     /// The records on all disks: in replicas, in data columns and in parity columns.
     pub records: [u64; 3],
     /// An estimate of how many of the first lie above stripes.

@@ -36,6 +36,9 @@ impl Mirror {
     pub fn verify(&mut self, pass: u32, from: u64, out: &mut Vec<Effect>) {
         if std::mem::replace(&mut self.verifying.pass, pass) != pass {
             self.verifying.walk = Some(Walk::new(from..self.regions()));
+            if from < self.regions() {
+                self.prove_stripes(true);
+            }
             self.agenda.changed = true;
             self.pump(out);
         }
@@ -46,10 +49,17 @@ impl Mirror {
         let working = || self.tasks.iter().filter(|task| task.works());
         let regions = working().filter(|task| task.work == Work::Verify);
         let lowest = self.verifying.walk.as_ref().and_then(Walk::lowest);
+        // The pass stays at its last region until the parity is proved too.
+        let stripes =
+            (self.verifying.walk.is_some() && self.unproved_groups() > 0).then(|| self.regions() - 1);
         let taken: usize = working().map(|task| task.corrections.len()).sum();
         Verification {
             pass: self.verifying.pass,
-            next: regions.map(Task::region_in_volume).chain(lowest).min(),
+            next: regions
+                .map(Task::region_in_volume)
+                .chain(lowest)
+                .chain(stripes)
+                .min(),
             corrections_left: (self.verifying.corrections.len() + taken) as u64,
             corrected: self.verifying.corrected,
         }

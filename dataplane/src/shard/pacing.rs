@@ -8,8 +8,8 @@ use std::time::SystemTime;
 
 use crate::frontend::Kind;
 use crate::ids::{VOLUMES_MAX, VolumeIndex};
-use crate::mirror::{Allowance, Backlog};
-use crate::pace::{Counts, Pacer, Pressure, SHORT_OF_SPACE, Tick};
+use crate::mirror::{Allowance, Backlog, SHORT_OF_SPACE};
+use crate::pace::{Counts, Pacer, Pressure, Tick};
 
 use super::Shard;
 

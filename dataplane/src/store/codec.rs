@@ -15,7 +15,7 @@ use crate::replica::{ChunkRef, Crcs, ExtentImage};
 pub const FORMAT_VERSION: u32 = 1;
 /// The format of a disk that may have records above epoch zero.
 pub const FORMAT_EPOCHS: u32 = 2;
-/// The format of a disk that may have CRC-32U, carried writes and a log, and the newest that this program reads.
+/// The format of a disk that may have CRC-32U, carried writes and a log.
 pub const FORMAT_LOG: u32 = 3;
 /// The format of a disk that has a guarded replica or column.
 pub const FORMAT_STRIPES: u32 = 4;

@@ -18,6 +18,8 @@ pub struct JobReport {
     pub iops: f64,
     /// Median latency, microseconds.
     pub p50: f64,
+    /// The 99th percentile.
+    pub p99: f64,
     /// CPU time of the load generator.
     pub cpu_seconds: f64,
 }
@@ -101,6 +103,7 @@ fn report(command: &mut Command) -> JobReport {
         requests: number(&side["total_ios"]),
         iops: number(&side["iops"]),
         p50: number(&side["clat_ns"]["percentile"]["50.000000"]) / 1e3,
+        p99: number(&side["clat_ns"]["percentile"]["99.000000"]) / 1e3,
         cpu_seconds: cores * number(&side["runtime"]) / 1e3,
     }
 }

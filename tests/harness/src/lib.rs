@@ -5,6 +5,7 @@
 //! namespaces. A function without a `Result` panics if it fails.
 
 mod cluster;
+mod coded;
 pub mod figures;
 mod full;
 pub mod guest;
@@ -20,6 +21,7 @@ mod vms;
 mod wait;
 
 pub use cluster::{Cluster, Plan};
+pub use coded::{is_coded, taken};
 pub use full::{FullDisk, parse_data_size};
 pub use job::{Job, JobReport, yielding_on_core_1};
 pub use loop_device::{DeviceCounts, LoopDevice};

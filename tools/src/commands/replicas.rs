@@ -189,6 +189,30 @@ pub(crate) fn verify(args: VerifyArgs, out: Out) -> Result<ExitCode> {
         }
     }
     out.done("", &json!(summaries))?;
+    for volume in target
+        .volumes()?
+        .iter()
+        .filter(|volume| !args.no_wait && names.contains(&volume.name))
+    {
+        match volume
+            .coded
+            .as_ref()
+            .filter(|coded| coded.coded > 0)
+            .map(|coded| coded.stripes_wrong)
+        {
+            Some(1..) => {
+                return Ok(verdict(
+                    false,
+                    &format!(
+                        "volume {} has wrong parity: see `unibody volume list`",
+                        volume.name
+                    ),
+                ));
+            }
+            Some(0) if !out.json => println!("volume {}: no parity is wrong", volume.name),
+            _ => {}
+        }
+    }
     let has_passed = args.no_wait || summaries.values().all(|summary| summary.blocks_differing == 0);
     Ok(verdict(
         has_passed,

@@ -263,6 +263,17 @@ fn real_failures_are_certified_on_a_cluster_of_the_drills_own() {
 }
 
 #[test]
+fn the_certificate_of_a_coded_volume_proves_its_parity() {
+    let (status, certificate) = demo(&["node", "--code", "2+1"]);
+    let verdicts = verdicts(&certificate);
+    assert!(
+        status == 0 && verdicts.contains(&"parity holds".into()),
+        "{verdicts:?} {}",
+        certificate["interrupted"]
+    );
+}
+
+#[test]
 fn the_guest_finds_its_data_after_each_swap() {
     let is_there = |program| Command::new(program).arg("--version").output().is_ok();
     let via = if is_there("cloud-hypervisor") {

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use unibody_harness::guest::{LinuxGuest, boot_files};
-use unibody_harness::{Cluster, skip, tool};
+use unibody_harness::{Cluster, Plan, skip, tool, words};
 
 use crate::cluster::{begin, pause, wait_until};
 use crate::guest::cache;
@@ -105,4 +105,48 @@ fn a_linux_guest_keeps_its_file_system_when_nodes_fail() {
     guest.poweroff().unwrap();
     cluster.wait_until_healthy();
     cluster.end();
+}
+
+#[test]
+fn a_coded_file_system_passes_its_check_after_two_nodes_were_destroyed() {
+    if let Err(error) = needs() {
+        return skip(format!("{error:#}"));
+    }
+    let mut cluster = Plan::with(&[]).start(5, 5);
+    cluster.join(6, true);
+    wait_until("the volume is created", || {
+        cluster
+            .try_run(1, &words("volume create v --size 256M --code 4+2 --cold-after 1"))
+            .is_ok()
+    });
+    cluster.attach(2, "v");
+    let workdir = tempfile::tempdir().unwrap();
+    let mut guest = start(&cluster, workdir.path());
+    guest
+        .must(
+            "mkfs.ext4 -q /dev/vda && mount /dev/vda /mnt && cp -a /usr /mnt/a && cp -a /usr /mnt/b && sync",
+            LONG,
+        )
+        .unwrap();
+    super::coded::wait_coded(&cluster, "v", 8);
+    // The owner dies while stripes are trimmed, written and rewritten.
+    guest
+        .must(
+            "rm -r /mnt/b && sync && fstrim /mnt && cp -a /usr /mnt/c && sync && sleep 2",
+            LONG,
+        )
+        .unwrap();
+    for node in [2, 3] {
+        cluster.kill(node);
+        std::fs::remove_file(cluster.disk(node)).unwrap();
+    }
+    drop(guest);
+    wait_until("another node serves the volume", || {
+        cluster
+            .volume()
+            .is_some_and(|volume| volume["owner"] != "n2" && volume["socket"].is_string())
+    });
+    let mut guest = start(&cluster, workdir.path());
+    guest.must("mount /dev/vda /mnt && diff -r /usr /mnt/a && diff -r /usr /mnt/c && umount /mnt && e2fsck -fn /dev/vda", LONG).unwrap();
+    assert!(cluster.volume().unwrap()["counters"]["blocks_decoded"].as_u64() > Some(0));
 }

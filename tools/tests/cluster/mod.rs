@@ -1,6 +1,7 @@
 //! Nodes of a cluster are killed, stopped, disconnected and replaced under a load that checks every read. The nodes are
 //! real processes, each in a network namespace of its own. `UNIBODY_DRILL_SECONDS` makes the first test longer.
 
+mod coded;
 pub(crate) mod drills;
 mod fake_guest;
 mod fencing;

@@ -2,6 +2,7 @@
 
 mod archive;
 mod backup;
+mod coded;
 mod common;
 mod disks;
 mod edges;

@@ -24,6 +24,22 @@ fn backed_up(disks: &[usize]) -> Scene {
 }
 
 #[test]
+fn stripes_that_were_made_since_the_backup_are_found() {
+    let scene = backed_up(&[0, 1, 2]);
+    let node = scene.start(&[0, 1, 2]);
+    node.run(&["volume", "set", "v", "--code=2+1", "--cold-after=1"]);
+    node.wait("v is coded", |status| unibody_harness::is_coded(status, "v", 16));
+    assert_eq!(node.terminate(), Some(0));
+    copy(&scene, "backup", "state");
+    let node = scene.start(&[0, 1, 2]);
+    scene.verify("1");
+    node.wait_until_healthy();
+    node.run(&["disk", "fail", &scene.disks[0]]);
+    scene.verify("1");
+    assert_eq!(node.status()["volumes"][0]["layout"]["code"], "2+1");
+}
+
+#[test]
 fn a_restored_node_serves_at_once() {
     let scene = backed_up(&[0, 1]);
     for _ in 0..3 {

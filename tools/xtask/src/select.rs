@@ -10,6 +10,8 @@ use crate::step::output;
 
 /// The tests that only `--full` runs.
 pub(crate) const FULL_ONLY: &[&str] = &[
+    "unibody-tools::program cluster::coded::a_guest_moves",
+    "unibody-tools::program cluster::guest::a_coded",
     "unibody-tools::program cluster::moves::",
     "unibody-tools::program cluster::upgrade::",
     "unibody-tools::program debian::",

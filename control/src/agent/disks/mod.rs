@@ -378,7 +378,11 @@ impl Disks {
         }
         let entry = self.entry(index);
         (entry.disk.uuid, entry.disk.kind, entry.disk.position) = (Some(disk), opened.kind, opened.position);
-        entry.disk.class = Some(disks::class::of(&entry.disk.spec, opened.kind));
+        entry.disk.class = Some(disks::class::of(
+            &entry.disk.spec,
+            known.and_then(|record| record.class.as_deref()),
+            opened.kind,
+        ));
         if let Some(file) = file {
             match entry.disk.class_to_record(&context.store.view().state) {
                 Some(class) if known.is_none() => drop(file.execute(&class)?),

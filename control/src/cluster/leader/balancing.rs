@@ -162,6 +162,8 @@ fn is_healthy(state: &State, observed: &ObservedState) -> bool {
             false => observed.online.contains(disk),
         })
         && volumes.all(|volume| volume.is_full())
+        && (counts.disks.values().all(|load| load.columns_arriving == 0)
+            || state.volumes.values().all(|volume| volume.is_full()))
 }
 
 #[cfg(test)]

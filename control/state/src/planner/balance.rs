@@ -9,7 +9,8 @@
 //!   some point there are no more moves.
 //! * Replicas move only between disks whose use differs by more than a twentieth of the average. So a new disk gets
 //!   about its share, without further moves.
-//! * The replicas of a chunk stay in distinct failure domains, and each stays in its class.
+//! * The replicas of a chunk stay in distinct failure domains, and each stays in its class. Those of a volume without
+//!   a class may leave a crowded disk for any other.
 //! * A volume with one copy is not spread over more nodes, since it stops with each of them.
 //! * If several chunks could move, the choice avoids the following, in this order: taking the replica on the owner's
 //!   node away from a volume, putting two chunks of a stripe on one disk, and putting many shared chunks on the same
@@ -141,8 +142,8 @@ impl PlacementTable<'_> {
             (
                 stale,
                 is_misplaced,
-                class == new,
                 fills.crowded.contains(&slot.disk),
+                class == new,
                 used,
             )
         };
@@ -260,14 +261,13 @@ pub fn plan(state: &State, fills: &DiskUsage, limit: usize) -> Vec<Shift> {
         };
         let is_crowded = |from: usize| fills.crowded.contains(&Disk(table.disks[from].uuid));
         let pairs = order.iter().rev().flat_map(|&from| {
-            let total = totals[from];
-            let needed = move |table: &PlacementTable<'_>, to: usize| {
-                table.disks[from].class == table.disks[to].class
-                    && (is_crowded(from) || table.should_move(total, from, to))
-            };
-            let table = &table;
-            targets()
-                .filter(move |&to| to != from && needed(table, to))
+            let (table, total) = (&table, totals[from]);
+            let is_alike = move |to: usize| table.disks[from].class == table.disks[to].class;
+            let alike = targets().filter(move |&to| {
+                to != from && is_alike(to) && (is_crowded(from) || table.should_move(total, from, to))
+            });
+            alike
+                .chain(targets().filter(move |&to| is_crowded(from) && !is_alike(to)))
                 .map(move |to| (from, to))
         });
         // List the chunks only if something has to move.
@@ -332,7 +332,7 @@ pub fn homeward(state: &State, fills: &DiskUsage, volumes: &BTreeSet<String>) ->
                 is_local(state, volume, *to)
                     && slots
                         .iter()
-                        .all(|slot| state.class_of(slot.disk) == state.class_of(*to))
+                        .any(|slot| state.class_of(slot.disk) == state.class_of(*to))
                     && !fills.full.contains(to)
                     && space.get(to) != Some(&0)
             });
@@ -343,7 +343,12 @@ pub fn homeward(state: &State, fills: &DiskUsage, volumes: &BTreeSet<String>) ->
                 Shift {
                     volume: name.clone(),
                     chunk,
-                    from: beside.unwrap_or(&slots[0]).disk,
+                    from: beside
+                        .or(slots
+                            .iter()
+                            .find(|slot| state.class_of(slot.disk) == state.class_of(to)))
+                        .unwrap_or(&slots[0])
+                        .disk,
                     to,
                 }
             }));
@@ -371,6 +376,9 @@ fn choose(
         let slots = &volume.chunks[chunk as usize];
         let others = || slots.iter().filter(|slot| slot.disk.0 != table.disks[from].uuid);
         if others().any(|slot| state.domain_of(slot.disk) == Some(target.domain)) {
+            return None;
+        }
+        if target.class != table.disks[from].class && volume.layout.class.is_some() {
             return None;
         }
         let is_on_target = |slot: &Replica| state.disks[&slot.disk].node == target.node;

@@ -47,7 +47,8 @@ pub fn of_mirrors<'a>(state: &'a State, volume: &'a Volume, copies: u32) -> Opti
         .layout
         .class
         .as_deref()
-        .or((is_uniform && domains(state, Some(first)) >= copies as usize).then_some(first))
+        .or(is_uniform.then_some(first))
+        .filter(|class| domains(state, Some(class)) >= copies as usize)
 }
 
 /// Up to `limit` moves of replicas that are not in the class of their volume.

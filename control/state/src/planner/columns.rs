@@ -27,6 +27,8 @@ struct Candidate<'a> {
     /// How many more its chunk table takes, and how many full ones its free space.
     entries: u64,
     room: u64,
+    /// The entries that new groups leave to rebuilds.
+    reserved: u64,
     is_full: bool,
     is_crowded: bool,
 }
@@ -73,6 +75,7 @@ impl<'a> ColumnPlacer<'a> {
                 room: room
                     .get(&disk)
                     .map_or(u64::MAX, |room| room.saturating_sub(load.columns_arriving)),
+                reserved: record.replicas_max() / 8,
                 is_full: observed.usage.full.contains(&disk),
                 is_crowded: observed.usage.crowded.contains(&disk),
             })
@@ -205,6 +208,7 @@ impl<'a> ColumnPlacer<'a> {
                 let best = |class: Option<&str>| {
                     let fits = |to: &Candidate<'_>| {
                         (is_new || to.room > 0)
+                            && (!is_empty || to.entries > to.reserved)
                             && !has_to_go(to.disk)
                             && class.is_none_or(|class| class == to.class)
                     };

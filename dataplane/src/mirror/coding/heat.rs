@@ -6,13 +6,16 @@
 use std::collections::BTreeMap;
 
 use crate::mirror::Backlog;
+use crate::mirror::limits::SHORT_OF_SPACE;
 use crate::mirror::set::{ChunkSet, Turns};
 use crate::mirror::task::Errand;
-use crate::pace::SHORT_OF_SPACE;
 use crate::stripe::Urge;
 
 /// From this fill on, in percent, hot regions are coded too.
 const CROWDED: u64 = 95;
+/// From the first fill on, writes leave the free slots to the coding. From the second on, it waits for its stripes to ripen.
+const RESERVED: u64 = 96;
+pub(super) const EXHAUSTED: u64 = 98;
 /// Most errands that writes cause. Further regions wait until they are cold.
 const ERRANDS_MAX: usize = 1 << 14;
 
@@ -163,6 +166,15 @@ impl Heat {
         (there.urge, there.ripe) = (there.urge.max(errand.urge), errand.ripe.or(there.ripe));
     }
 
+    fn may_sink(&self) -> bool {
+        self.fill < EXHAUSTED || self.ripening == 0
+    }
+
+    /// Whether the coding needs the slots that are left, and is going to free more.
+    pub(super) fn is_choked(&self) -> bool {
+        self.fill >= RESERVED && self.queued() > 0
+    }
+
     pub(super) fn is_tight(&self) -> bool {
         self.fill >= SHORT_OF_SPACE
     }
@@ -238,7 +250,7 @@ impl Heat {
             self.ripening -= u32::from(errand.ripe.is_some());
             return Some(((c, region), errand));
         }
-        let c = self.due.0.next(0)?;
+        let c = self.due.0.next(0).filter(|_| self.may_sink())?;
         let region = self.chunks[c as usize].due.trailing_zeros() as u8;
         self.change(c, |regions| {
             for mask in [&mut regions.pending, &mut regions.due, &mut regions.streamed] {
@@ -261,7 +273,7 @@ impl Heat {
                     ripe: None,
                 },
             )) => Some(Backlog::OverdueSweep),
-            errand => (errand.is_some() || self.due.1 > 0).then_some(Backlog::Sweep),
+            errand => (errand.is_some() || self.due.1 > 0 && self.may_sink()).then_some(Backlog::Sweep),
         }
     }
 

@@ -81,6 +81,7 @@ pub(super) struct Visit {
     pub(super) goes_on: bool,
     pub(super) ripens: bool,
     pub(super) is_postponed: bool,
+    pub(super) lacks_room: bool,
 }
 
 #[derive(Debug)]

@@ -174,6 +174,9 @@ impl Mirror {
         let (scheme, version, all) = (job.group.scheme, job.version, 0..job.members.len());
         if version != Version::ZERO && job.cause == Cause::Prove {
             let is_proved = job.sheet.is_proved(scheme, stripe::filled(version));
+            let is_read = members(stripe::stored(scheme, version))
+                .all(|column| job.sheet.good[column] == BlockMask::MAX);
+            self.coding.counts.stripes_wrong += u64::from(is_read && !is_proved);
             job.checked = (job.checked.0 + 1, job.checked.1 + u64::from(!is_proved));
         }
         let wanted = all

@@ -61,6 +61,7 @@ impl Mirror {
             goes_on: false,
             ripens: false,
             is_postponed: false,
+            lacks_room: false,
         }));
         self.run_job(j, out);
         true
@@ -169,7 +170,9 @@ impl Mirror {
         match plan.step {
             Step::Stay => {}
             Step::Mend => self.coding.jobs[j].surprised |= self.await_repair(j),
-            _ if !has_room => (visit.is_postponed, visit.plan.step) = (true, Step::Stay),
+            _ if !has_room => {
+                (visit.is_postponed, visit.lacks_room, visit.plan.step) = (true, true, Step::Stay)
+            }
             Step::Shed(_) if !is_ripe && plan.version != Version::ZERO => {
                 (visit.ripens, visit.plan.step) = (true, Step::Stay)
             }
@@ -496,8 +499,14 @@ impl Mirror {
             self.has_left(place);
         } else {
             heat.set_mirrored(place, left > 0);
+            if visit.lacks_room && heat.ripening > 0 {
+                heat.suggest(self.now + self.limits.ripen_ms, place, errand.urge);
+            }
             if visit.is_postponed {
                 heat.write(place, false);
+            }
+            if visit.lacks_room || visit.ripens {
+                self.coding.counts.lacks_room = heat.ripening == 0 && !visit.ripens;
             }
             if visit.ripens {
                 let ripe = Ripe {

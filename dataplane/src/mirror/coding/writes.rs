@@ -3,6 +3,7 @@
 //! Data arrives as m+1 copies, and a stripe needs free slots before it frees any. So the owner keeps asking its disks for their room.
 //! A write that meets a full disk would cost a replica, and a chunk that lacks one cannot be coded.
 
+use super::heat::EXHAUSTED;
 use crate::code::Group;
 use crate::ids::{BLOCKS_PER_EXTENT, EXTENTS_PER_REGION};
 use crate::mirror::disk::Room;
@@ -21,7 +22,7 @@ const THROTTLE_MS: u64 = 20_000;
 /// No write waits if no visit has ended for so long. It is longer than a stripe takes to ripen.
 const STALL_MS: u64 = 7_000;
 /// The disks are asked for their room at each tick, and after so many writes to extents.
-const WRITES_PER_ASK: u32 = 256;
+const WRITES_PER_ASK: u64 = 256;
 /// Most regions that are queued for a visit before anybody waits for them.
 const WINDOW_MAX: u64 = 4096;
 
@@ -37,11 +38,11 @@ impl Mirror {
         );
         let is_streamed = is_whole && (usize::from(piece.extent) + 1).is_multiple_of(EXTENTS_PER_REGION);
         self.coding.is_room_outdated = true;
-        if !is_zero && !is_whole && self.coding.heat.is_hot(place) {
+        if !is_zero && !is_whole && self.coding.heat.fill < FULL && self.coding.heat.is_hot(place) {
             return true;
         }
         self.coding.written += 1;
-        if self.coding.written >= WRITES_PER_ASK {
+        if u64::from(self.coding.written) >= WRITES_PER_ASK.min(self.coding.heat.free / 8) {
             self.ask_for_room(out);
         }
         let op = &self.ops[self.pieces[p].op as usize];
@@ -61,9 +62,12 @@ impl Mirror {
         if heat.queued() == 0 {
             heat.visited_at = self.now;
         }
-        if is_behind && self.now > heat.visited_at + STALL_MS {
+        if self.now > heat.visited_at + STALL_MS {
             // More urgent work has the allowance, so waiting would free nothing.
-            covers &= !is_discard;
+            covers &= !(is_discard && is_behind);
+        } else if heat.is_choked() && may_wait && !is_discard {
+            self.requeue_write(p);
+            return false;
         } else if is_behind && may_wait && !heat.is_pending(place) {
             if heat.credit < VISITS_PER_WRITE {
                 self.requeue_write(p);
@@ -116,10 +120,16 @@ impl Mirror {
         self.coding.heat.ripening > 0
     }
 
-    /// Whether coding may take slots of a disk. It leaves some to guests as long as there is something to shed.
+    /// Whether coding may take slots of a disk. It leaves some as long as there is something to shed. A disk without replicas
+    /// gets none back, so its last part is left to rebuilds and other volumes.
     fn has_room(&self, disk: crate::ids::DiskUuid) -> bool {
-        let Room { free, slots, .. } = self.disks[usize::from(self.disks.known(disk))].room;
-        free > EXTENTS_PER_REGION as u64 + if self.is_ripening() { slots / 32 } else { 0 }
+        let disk = &self.disks[usize::from(self.disks.known(disk))];
+        let limit = match disk.counted {
+            0 => FULL,
+            _ if self.is_ripening() => EXHAUSTED,
+            _ => u64::MAX,
+        };
+        disk.room.free > EXTENTS_PER_REGION as u64 && disk.room.fill() < limit
     }
 
     pub(super) fn replicas_have_room(&self, c: u32) -> bool {

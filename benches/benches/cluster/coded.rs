@@ -1,0 +1,255 @@
+//! A coded volume beside a mirrored one of the same cluster, and beside Vitastor if its pool has the same scheme.
+//!
+//! Their owner has no disk, so that all requests cross the network. A third volume fills the disks.
+
+use std::path::Path;
+use std::time::Duration;
+
+use unibody_dataplane::code::Scheme;
+use unibody_harness::{Cluster, FullDisk, Job, Place, Plan, each, is_coded, taken, wait_within, words};
+
+use super::vitastor::Vitastor;
+use super::{Args, Contender, HEAD, print_row};
+
+/// The fill of the disks before the first overwrite, in percent.
+const FILL: u64 = 76;
+const WORST_CASE_SECONDS: u32 = 15;
+
+struct Scene<'a> {
+    args: &'a Args,
+    cluster: Cluster,
+    _disks: Vec<FullDisk>,
+    /// The sockets of the volumes with these names.
+    coded: String,
+    mirrored: String,
+    peer: Option<Vitastor>,
+}
+
+fn filled(cluster: &Cluster, name: &str, bytes: u64, flags: &str) -> String {
+    cluster.run(1, &words(&format!("volume create {name} --size {bytes} {flags}")));
+    let socket = cluster.attach(1, name);
+    Job::fill(bytes).prepare_volume(&socket);
+    socket
+}
+
+impl<'a> Scene<'a> {
+    fn start(dir: &Path, args: &'a Args, scheme: Scheme) -> Self {
+        let (bytes, width, copies) = (
+            args.volume_bytes(),
+            scheme.width() as usize,
+            u64::from(scheme.copies()),
+        );
+        let disks: Vec<_> = (0..width)
+            .map(|_| {
+                FullDisk::new(
+                    dir,
+                    bytes * copies * 8 / 3 / width as u64 + (64 << 20),
+                    args.volatile_cache,
+                )
+            })
+            .collect();
+        let mut cluster = Plan {
+            place: Place::within(dir),
+            ..Plan::with(&["--cores=0", &disks[0].cache_flag()])
+        }
+        .start(1, 0);
+        for (node, disk) in (2..).zip(&disks) {
+            cluster.join(node, false);
+            cluster.run(node, &["disk", "add", disk.device.path()]);
+        }
+        cluster.wait(1, "the disks are online", |status| taken(status).len() == width);
+        Scene {
+            args,
+            coded: filled(&cluster, "coded", bytes, &format!("--code {scheme}")),
+            mirrored: filled(&cluster, "mirrored", bytes, &format!("--mirror {copies}")),
+            peer: Vitastor::find(bytes),
+            cluster,
+            _disks: disks,
+        }
+    }
+
+    fn run(&self, line: &str) {
+        self.cluster.run(1, &words(line));
+    }
+
+    /// The sum of a number over all disks or volumes.
+    fn sum(&self, kind: &str, path: &str) -> f64 {
+        each(&self.cluster.status(1)[kind])
+            .filter_map(|one| one.pointer(path)?.as_f64())
+            .sum()
+    }
+
+    fn taken(&self) -> u64 {
+        taken(&self.cluster.status(1)).iter().sum()
+    }
+
+    /// Has the volume coded, beside a guest on the other one. Only runs count during all of which it is coded.
+    fn code(&self) {
+        let p99 = |seed| {
+            Job::random("rw=randrw rate_iops=500", self.args.volume_bytes(), 2, seed)
+                .on_volume(&self.mirrored)
+                .p99
+        };
+        let before: Vec<_> = (1..=self.args.runs()).map(p99).collect();
+        self.run("volume set coded --cold-after 1");
+        self.cluster.wait(1, "the coding begins", |status| {
+            status["volumes"][0]["counters"]["stripes_written"].as_u64() > Some(0)
+        });
+        let is_done = || is_coded(&self.cluster.status(1), "coded", self.args.volume_bytes() >> 20);
+        let during: Vec<_> = (1..=self.args.runs())
+            .map(p99)
+            .take_while(|_| !is_done())
+            .collect();
+        print_row(
+            "another guest's reads while it is coded",
+            "us (p99)",
+            &during,
+            Some(("before", &before, "at most 1.5")),
+        );
+        wait_within(Duration::from_secs(3600), "it is coded", || {
+            is_done().then_some(())
+        });
+        self.run("volume set coded --cold-after 3600");
+    }
+
+    /// Runs jobs on each in turn, and prints the ratios. Without a target there is no peer. Returns our IOPS and those of mirrors.
+    fn compare(
+        &self,
+        work: &str,
+        job: impl Fn(usize) -> Job,
+        [target, peer_target]: [&str; 2],
+    ) -> [Vec<f64>; 2] {
+        let [mut coded, mut mirrored, mut theirs]: [Vec<f64>; 3] = Default::default();
+        for job in (1..=self.args.runs()).map(job) {
+            coded.push(job.on_volume(&self.coded).iops);
+            mirrored.push(job.on_volume(&self.mirrored).iops);
+            theirs.extend(
+                self.peer
+                    .iter()
+                    .filter(|_| !peer_target.is_empty())
+                    .map(|peer| peer.run(&job).iops),
+            );
+        }
+        print_row(work, "IOPS", &coded, Some(("mirrors", &mirrored, target)));
+        if !theirs.is_empty() {
+            print_row(work, "IOPS", &coded, Some(("Vitastor", &theirs, peer_target)));
+        }
+        [coded, mirrored]
+    }
+
+    fn read(&mut self) {
+        let args = self.args;
+        let before = self.sum("disks", "/counters/reads");
+        let requests = args.job("rw=randread", 9).on_volume(&self.coded).requests;
+        println!(
+            "| read | device reads | {:.3} | | | 1 |",
+            (self.sum("disks", "/counters/reads") - before) / requests
+        );
+        self.compare(
+            "read, depth 1",
+            |run| args.job("rw=randread", run),
+            ["0.9", "1.5"],
+        );
+        self.compare(
+            "read, depth 32",
+            |run| args.job("rw=randread iodepth=32", run),
+            ["0.9", "1.5"],
+        );
+        self.cluster.kill(2);
+        args.job("rw=randread", 9).on_volume(&self.coded);
+        self.cluster.wait(1, "the failure is noticed", |status| {
+            each(&status["volumes"]).all(|volume| volume["state"] == "degraded")
+        });
+        let [coded, mirrored] = self.compare(
+            "read without a node, depth 1",
+            |run| args.job("rw=randread", run),
+            ["", ""],
+        );
+        // The other reads are taken to be as fast as those of mirrors, so all the difference counts against decoding.
+        let share = self.sum("volumes", "/counters/blocks_decoded");
+        let requests = args.job("rw=randread", 9).on_volume(&self.coded).requests;
+        let share = (self.sum("volumes", "/counters/blocks_decoded") - share) / requests;
+        let decoded: Vec<_> = coded
+            .iter()
+            .zip(&mirrored)
+            .map(|(all, plain)| share / (1.0 / all - (1.0 - share) / plain))
+            .collect();
+        print_row(
+            "those of them that decode",
+            "IOPS",
+            &decoded,
+            Some(("mirrors", &mirrored, "0.4")),
+        );
+        self.cluster.restart(2);
+        self.cluster.wait_whole(1);
+    }
+
+    fn write(&self) {
+        let (bytes, seconds) = (self.args.volume_bytes(), self.args.seconds);
+        let hot = |options: &str, seed| Job::random(options, bytes / 16, seconds, seed);
+        // Not in order, or it would count as streamed, and be coded at once.
+        Job(format!("rw=randwrite bs=4k iodepth=32 size={}", bytes / 16)).prepare_volume(&self.coded);
+        self.compare(
+            "write to hot data, depth 1",
+            |run| hot("rw=randwrite", run),
+            ["0.95", "3"],
+        );
+        self.compare(
+            "write to hot data, depth 32",
+            |run| hot("rw=randwrite iodepth=32", run),
+            ["0.95", "3"],
+        );
+        self.run("snapshot take mirrored s");
+        // Each run writes to a sixth of the extents of its own part.
+        let part = bytes / 6;
+        let first = |run| {
+            Job(format!(
+                "rw=randwrite bs=4k offset={} size={part} io_size={}",
+                part * run as u64,
+                part / 16 / 6 / 4096 * 4096
+            ))
+        };
+        self.compare(
+            "first overwrite (mirrors: after a snapshot), depth 1",
+            first,
+            ["0.9", "1.5"],
+        );
+        self.run("snapshot delete mirrored s");
+        let all = |run| {
+            Job::random(
+                "rw=randwrite iodepth=32",
+                bytes,
+                if self.args.quick { 1 } else { WORST_CASE_SECONDS },
+                run,
+            )
+        };
+        all(9).prepare_volume(&self.coded);
+        self.compare(
+            "lasting overwrites of everything, depth 32",
+            all,
+            ["none", "none"],
+        );
+    }
+}
+
+pub(crate) fn measure(dir: &Path, args: &Args, scheme: Scheme) {
+    let mut scene = Scene::start(dir, args, scheme);
+    println!("{HEAD}");
+    scene.code();
+    let (bytes, copies) = (args.volume_bytes(), u64::from(scheme.copies()));
+    let [space, least] = [
+        scene.taken() - bytes * copies,
+        bytes * u64::from(scheme.width()) / u64::from(scheme.data()),
+    ]
+    .map(|bytes| [(bytes >> 20) as f64]);
+    print_row("space", "MiB", &space, Some(("(k+m)/k", &least, "at most 1.02")));
+    let rest = (scene.sum("disks", "/capacity") as u64 * FILL / 100 - scene.taken()) / copies;
+    filled(
+        &scene.cluster,
+        "rest",
+        rest >> 20 << 20,
+        &format!("--mirror {copies}"),
+    );
+    scene.read();
+    scene.write();
+}
