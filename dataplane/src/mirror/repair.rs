@@ -69,8 +69,10 @@ impl Mirror {
         let hope = !seen.is_over(self.now);
         if hope {
             task.failed = true;
-            let c = task.chunk;
-            self.pause(c);
+            let (c, region) = (task.chunk, task.region);
+// The time counts only while the chunk has a region to resync, which a sweep or a visit is not.
+if self.chunks[c as usize].regions() == 0 { self.check_region((c, region)); }
+self.pause(c);
         }
         hope
     }

@@ -34,9 +34,7 @@ impl Scene {
 
     /// Runs a command that makes a volume. Returns its socket.
     fn make(&self, line: &str) -> String {
-        let socket = self
-            .place
-            .str(&format!("{}.sock", words(line)[1]));
+        let socket = self.place.str(&format!("{}.sock", words(line)[1]));
         self.run(&format!("{line} --socket {socket}"));
         socket
     }

@@ -15,6 +15,7 @@ pub(crate) const FULL_ONLY: &[&str] = &[
     "unibody-tools::program cluster::moves::",
     "unibody-tools::program cluster::upgrade::",
     "unibody-tools::program debian::",
+    "unibody-tools::program node::coded::more_is_written",
     "unibody-tools::program vms::balance::",
     "unibody-tools::program vms::boot::the_debian_installer",
 ];

@@ -135,3 +135,30 @@ impl Decoders {
         {}
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::code::Scheme;
+
+    /// Only a clone meets this, when its base rewrites the stripe between two answers.
+    #[test]
+    fn columns_of_different_versions_decode_nothing() {
+        let judge = |parity| {
+            let mut decoder = Decoder {
+                answered: 0b110,
+                ..Decoder::default()
+            };
+            assert!(decoder.sheet.take_memory(SPARE + 1));
+            decoder.versions[1..3].copy_from_slice(&[Version(0x13), Version(parity)]);
+            decoder.sheet.good[1..3].fill(1);
+            decoder.judge(Scheme::TwoOne.group(0), 0b111, 0, 1)
+        };
+        assert_eq!([0x13, 0x23].map(judge), [Verdict::Decoded, Verdict::Open]);
+        #[cfg(feature = "planted")]
+        {
+            planted::set(Some(Bug::DecodeMixedVersions));
+            assert_eq!(judge(0x23), Verdict::Decoded);
+        }
+    }
+}

@@ -43,6 +43,7 @@ pub(super) struct Heat {
     /// The chunks with pending and with due regions, and the numbers of these.
     pending: (ChunkSet, u64),
     due: (ChunkSet, u64),
+    next_due: u32,
     /// By time, chunk and region.
     errands: BTreeMap<(u64, u32, u8), Errand>,
     /// The errands that are going to shed.
@@ -250,7 +251,14 @@ impl Heat {
             self.ripening -= u32::from(errand.ripe.is_some());
             return Some(((c, region), errand));
         }
-        let c = self.due.0.next(0).filter(|_| self.may_sink())?;
+        let c = self
+            .due
+            .0
+            .next(self.next_due)
+            .or(self.due.0.next(0))
+            .filter(|_| self.may_sink())?;
+        // Chunks take turns while space is short, so that all disks get some back.
+        self.next_due = c + u32::from(self.is_tight());
         let region = self.chunks[c as usize].due.trailing_zeros() as u8;
         self.change(c, |regions| {
             for mask in [&mut regions.pending, &mut regions.due, &mut regions.streamed] {

@@ -1,5 +1,7 @@
 //! Coded volumes on one node: an operator who changes codes, the placement of columns, and the checks at the end.
 
+use unibody_dataplane::code::is_column;
+use unibody_dataplane::replica::Request;
 use unibody_state::planner::{ObservedState, columns};
 use unibody_state::{Command, Disk};
 
@@ -88,6 +90,31 @@ impl World {
             Ok(())
         }
     }
+
+    /// Once in so many calls, has faults follow within the time of a few I/Os.
+    pub(super) fn aim_fault(&mut self, one_in: u64) {
+        if self.faulty && self.profile.ops > 0 && self.random.one_in(one_in) {
+            let delay = self
+                .random
+                .below(3 * (self.profile.latency.0 + self.profile.latency.1 + self.profile.message.1));
+            self.after(delay, super::event::Event::AimedFault);
+        }
+    }
+
+    /// Aims faults at changes of stripes. Checks that no stripe is written while a column of its group is being built: the comparison
+    /// after the build would repair that column so soon that hardly any read notices.
+    pub(super) fn watch_coding(&mut self, request: &Request) -> Checked {
+match request {
+Request::Guard { .. } => self.aim_fault(20),
+Request::Install { chunk, image, .. } if self.profile.code.is_some() => {
+self.aim_fault(150);
+let newest = self.newest_stripes.entry(chunk.key.volume).or_default();
+if is_column(chunk.key.layer) && image.version > *newest {
+*newest = image.version;
+let columns = &self.mirror.as_ref().ok_or("a request has no owner")?.config().code.columns;
+if columns.group_of_column(chunk.key.chunk).is_none_or(|group| !columns.is_settled(group)) { return Err(format!("{chunk:?} gets a new stripe while its group changes")); } } }
+_ => {} }
+Ok(()) }
 
     /// Whether every group would keep k columns on other disks than this one.
     pub(super) fn has_enough_columns(&self, disk: Disk, can_be_read: impl Fn(Disk) -> bool) -> bool {

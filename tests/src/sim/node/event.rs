@@ -101,6 +101,8 @@ pub(super) enum Event {
         owner: u64,
     },
     Fault,
+    /// Faults are much more likely now, because a stripe is changing.
+    AimedFault,
     /// The driver gives up a disk that does not answer.
     Abandon {
         node: usize,

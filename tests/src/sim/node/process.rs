@@ -513,6 +513,11 @@ impl World {
             return Ok(());
         }
         self.after(10_000, Event::Fault);
+        self.draw_faults(10)
+    }
+
+    /// Draws the faults of so many milliseconds, and lets them happen now.
+    pub(super) fn draw_faults(&mut self, ms: u64) -> Checked {
         let mut p = self.profile;
         let node = self.random.below(self.nodes.len() as u64) as usize;
         // If a disk is destroyed and the others lose power before its replicas are committed as stale, no owner may give up
@@ -531,7 +536,7 @@ impl World {
         {
             (p.power, p.disk_loss, p.flush_error) = (0, 0, 0);
         }
-        let mut happens = |rate: u64| rate != 0 && self.random.below(rate) < 10;
+        let mut happens = |rate: u64| rate != 0 && self.random.below(rate) < ms;
         let (kill, power, restart) = (happens(p.kill), happens(p.power), happens(p.restart));
         let (loss, cut, replace) = (happens(p.disk_loss), happens(p.disconnect), happens(p.replace));
         let (stuck, rot) = (happens(p.stuck), happens(p.rot));

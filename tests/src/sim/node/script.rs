@@ -5,10 +5,12 @@
 //! After the crash the script continues. At its end the node heals, and the same checks follow as in random runs. Reads, and the
 //! I/Os of an opening, are not crash points. The store has its own test for those.
 
+use unibody_dataplane::code::Scheme;
 use unibody_dataplane::mirror::OpKind;
 
 use super::World;
 use super::event::Event;
+use crate::sim::common::coded;
 use crate::sim::common::events::Timeline;
 use crate::sim::common::profile::{Damage, Profile};
 use crate::sim::common::run::{Checked, Run, Stats, guarded};
@@ -39,6 +41,11 @@ pub enum Step {
     Healthy,
     /// Waits for this number of milliseconds.
     Pause(u64),
+    /// Sets the volume's code. A script with this step has four disks.
+    Code(Option<Scheme>),
+
+    /// Waits until nothing is left to code.
+    Coded,
 }
 
 /// When a run crashes.
@@ -50,7 +57,17 @@ pub struct Crash {
     pub power: bool,
 }
 
-fn profile(seed: u64) -> Profile {
+fn profile(script: &[Step], seed: u64) -> Profile {
+    if script.iter().any(|step| matches!(step, Step::Code(_))) {
+        let plain = profile(&[], crate::sim::common::profile::upgraded(seed));
+        return Profile {
+            disks: 4,
+            code: Some(Scheme::TwoOne),
+            cold_ms: 1,
+            content: plain.content.with_snapshots(),
+            ..plain
+        };
+    }
     let choose = |choices: &[(u64, u64)], draw: u64| choices[draw as usize % choices.len()];
     Profile {
         disks: 2,
@@ -80,7 +97,7 @@ fn profile(seed: u64) -> Profile {
 pub fn play(script: &[Step], seed: u64, crash: Option<Crash>, trace: bool) -> (Run, u64) {
     let mut points = 0;
     let run = guarded(std::panic::AssertUnwindSafe(|| {
-        let mut world = World::new(profile(seed), trace);
+        let mut world = World::new(profile(script, seed), trace);
         world.crash = crash;
         let verdict = world.run_script(script);
         points = world.points;
@@ -155,6 +172,10 @@ impl World {
                 Step::Lose { disk, power } => self.lose_disk(disk, power)?,
                 Step::Replace { disk } => self.replace(disk)?,
                 Step::Healthy => self.until(step, World::healed)?,
+                Step::Code(code) => self.change_code(&coded::set(&self.control, &self.name, code))?,
+                Step::Coded => self.until(step, |world| {
+                    world.healed() && world.mirror.iter().all(coded::is_at_rest)
+                })?,
                 Step::Pause(ms) => {
                     let end = self.now + ms * 1000;
                     self.until(step, |world| world.now >= end)?;
@@ -340,6 +361,71 @@ pub const SCRIPTS: &[(&str, &[Step])] = &[
             Step::Join,
             write(128, 129),
             Step::Join,
+        ],
+    ),
+];
+
+const CODE: Step = Step::Code(Some(Scheme::TwoOne));
+
+/// The scripts for coded volumes.
+pub const CODED: &[(&str, &[Step])] = &[
+    (
+        "mirrors that sink, and an overwrite",
+        &[
+            write(0, 200),
+            Step::Join,
+            FLUSH,
+            Step::Join,
+            CODE,
+            Step::Coded,
+            write(3, 40),
+            write(130, 140),
+            Step::Join,
+            FLUSH,
+        ],
+    ),
+    (
+        "a rewrite",
+        &[
+            CODE,
+            Step::Coded,
+            write(0, 256),
+            Step::Join,
+            FLUSH,
+            Step::Coded,
+            write(60, 200),
+            Step::Coded,
+        ],
+    ),
+    (
+        "zeros above a stripe",
+        &[
+            CODE,
+            Step::Coded,
+            write(0, 256),
+            Step::Join,
+            FLUSH,
+            Step::Coded,
+            zero(0, 128),
+            Step::Coded,
+            Step::Do(OpKind::Discard, 128, 256),
+            Step::Coded,
+        ],
+    ),
+    (
+        "a replaced disk, and the way back to mirrors",
+        &[
+            CODE,
+            Step::Coded,
+            write(0, 256),
+            Step::Join,
+            FLUSH,
+            Step::Coded,
+            Step::Replace { disk: 2 },
+            Step::Coded,
+            Step::Code(None),
+            Step::Coded,
+            Step::Pause(300),
         ],
     ),
 ];

@@ -86,7 +86,7 @@ impl World {
             nodes,
             name: NAME.into(),
             mirror: None,
-            snapshots: Snapshots::default(),
+            snapshots: Snapshots::default(), newest_stripes: BTreeMap::new(),
             owner: 0,
             tag: 0,
             load,
@@ -252,6 +252,9 @@ impl World {
                 note!(self, "decided {kind} {command:?}");
                 self.mark(&[4, self.now, owner, kind]);
                 self.may_lose_source(&before, &command);
+                if before.code.columns != self.config().code.columns {
+                    self.aim_fault(6);
+                }
                 let delay = self.message_delay() * 3;
                 self.after(delay, Event::Decided { owner, outcome });
                 Ok(())
@@ -290,6 +293,8 @@ impl World {
             Event::Start { owner } => self.start(owner),
             Event::Renew { owner } => self.renew(owner),
             Event::Fault => self.fault(),
+            Event::AimedFault if self.faulty => self.draw_faults(3_000),
+            Event::AimedFault => Ok(()),
             Event::Abandon { node, line } => {
                 if self.nodes[node].line == line {
                     self.lose_disk(node, false)
@@ -493,6 +498,7 @@ impl World {
                         return Err(format!("a request to a disk that is down: {request:?}"));
                     }
                     note!(self, "send {node} {id:?} {}", brief_request(&request));
+                    self.watch_coding(&request)?;
                     let (boot, line, owner) = (self.nodes[node].boot, self.nodes[node].line, self.owner);
                     let time = (self.now + self.message_delay()).max(self.nodes[node].last_in + 1);
                     self.nodes[node].last_in = time;
