@@ -8,7 +8,7 @@
 /// A protocol mistake, named by what it does wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Bug {
-    /// Coding: an extent leaves a stripe although the mirror does not hide it.
+    /// Coding: a stripe is written again although the mirror has only a part of one of its extents.
     SinkWithoutLift,
     /// Coding: a stripe is written before its records are durable.
     SinkBeforeHold,

@@ -203,7 +203,7 @@ impl Stripe<'_> {
             step
         } else if let Some(next) = self.next_stripe(&plan, named, is_complete, urge) {
             let open = if planted::on(Bug::SinkWithoutLift) {
-                next
+                next & !those(named, |extent| plan.twins[extent].is_some())
             } else {
                 named | next
             };
@@ -281,3 +281,6 @@ impl Stripe<'_> {
         (is_worth && images().all(|image| image.lost == 0)).then_some(next)
     }
 }
+
+#[cfg(test)]
+mod model;
