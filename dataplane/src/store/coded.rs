@@ -63,6 +63,9 @@ impl Store {
             return self.refuse(i, Status::NoChunk, out);
         }
         if self.tables.chunks[place as usize].entry.guard >= config {
+            if self.journal.durable() < self.guard_need {
+                return self.wait_flush(i, self.journal.end(), Step::LastFlush);
+            }
             return self.end(i, Reply::Done, out);
         }
         if !self.has_format(i, FORMAT_STRIPES, out) {
@@ -72,8 +75,8 @@ impl Store {
             return self.ops.await_journal(i);
         }
         self.tables.chunks[place as usize].entry.guard = config;
-        let need = self.journal_chunk(place);
-        self.wait_flush(i, need, Step::LastFlush);
+        self.guard_need = self.journal_chunk(place);
+        self.wait_flush(i, self.guard_need, Step::LastFlush);
     }
 
     /// Makes blocks of a guarded replica durably absent, before their data is zeroed. Otherwise a crash could leave a valid record

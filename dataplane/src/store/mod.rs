@@ -201,6 +201,8 @@ pub struct Store {
     standings: Standings,
     /// The records of each coded volume, as [`Reply::Room`] has them.
     records: std::collections::BTreeMap<crate::ids::VolumeId, [u32; 3]>,
+    /// All guards are durable once the journal is, up to this sequence.
+    guard_need: u64,
     background: Background,
 
     failed: Option<Failure>,

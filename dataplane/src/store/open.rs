@@ -457,6 +457,7 @@ impl Store {
             background: Background::new(dropping > 0),
             standings: Standings::default(),
             records: Default::default(),
+            guard_need: 0,
             failed: None,
             closing: false,
             counters: Counters::default(),
