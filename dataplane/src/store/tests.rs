@@ -2,6 +2,7 @@
 
 mod carry;
 mod check;
+mod coded;
 mod crash;
 mod disk;
 mod epochs;
