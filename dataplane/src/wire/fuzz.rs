@@ -234,7 +234,14 @@ fn ask(data: &[u8]) -> usize {
                 verify,
                 epoch: Default::default(),
             };
-            for request in [Request::Flush, read, Request::Seal, digest] {
+            for request in [
+                Request::Flush,
+                read,
+                Request::Seal,
+                digest,
+                Request::Map(chunk),
+                Request::Room,
+            ] {
                 tag += 1;
                 client.ask(tag, 0, (notice.disk, stay), header, request);
             }
@@ -302,5 +309,10 @@ mod tests {
         assert_eq!((counts.requests, counts.bad_frames, counts.refused), (2, 1, 2));
         assert_eq!(serve(&corpus("wire_server/an-answer")).bad_frames, 1);
         assert_eq!(ask(&corpus("wire_asker/one-of-each")), 4);
+        let counts = serve(&corpus("wire_server/coded"));
+        assert_eq!((counts.requests, counts.bad_frames, counts.refused), (3, 0, 0));
+        assert_eq!(ask(&corpus("wire_asker/coded")), 2);
+        assert_eq!(ask(&corpus("wire_asker/done-for-a-map")), 0);
+        assert_eq!(ask(&corpus("wire_asker/map-for-room")), 0);
     }
 }

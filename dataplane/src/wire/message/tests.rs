@@ -1,5 +1,6 @@
 //! Round trips of all messages, rejection of invalid ones, and golden tests of the encoding.
 
+mod coded;
 mod epochs;
 
 use proptest::prelude::*;
@@ -58,6 +59,9 @@ fn request() -> impl Strategy<Value = Request> {
         Just(Request::Seal),
         Just(Request::Flush),
         Just(Request::Confirm),
+        Just(Request::Room),
+        chunk().prop_map(Request::Map),
+        (chunk(), any::<u32>()).prop_map(|(chunk, config)| Request::Guard { chunk, config }),
         chunk().prop_map(Request::CreateChunk),
         chunk().prop_map(Request::DropChunk),
         (span(), any::<u64>(), any::<u32>()).prop_map(move |(span, version, seed)| Request::Write {
@@ -133,6 +137,8 @@ fn reply() -> impl Strategy<Value = (Reply, Span, BlockMask)> {
     let plain = prop_oneof![
         Just(Reply::Done),
         Just(Reply::Durable),
+        any::<[u64; 2]>().prop_map(|[records, in_doubt]| Reply::Map { records, in_doubt }),
+        any::<[u32; 5]>().prop_map(|[free, slots, records @ ..]| Reply::Room { free, slots, records }),
         status.prop_map(Reply::Refused),
         (any::<[bool; 3]>(), prop::collection::vec(digest, 16)).prop_map(
             |([in_doubt, given_up, suspect], extents)| Reply::Digest {
@@ -165,7 +171,7 @@ fn reply() -> impl Strategy<Value = (Reply, Span, BlockMask)> {
             crcs: crcs_of(span, seed),
             absent: 0,
             crc_u: asked & seed as u16,
-            stripe: Default::default(),
+            stripe: Version(u64::from(seed).pow(2)),
         };
         (reply, span, present >> span.first)
     });
@@ -233,8 +239,8 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_are_refused_or_round_trip(mut bytes in prop::collection::vec(any::<u8>(), 64..700), kind in 0usize..19, body in 0u32..400) {
-        const KINDS: [u8; 19] = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 32, 33, 34, 35, 36, 64, 65, 66];
+    fn arbitrary_bytes_are_refused_or_round_trip(mut bytes in prop::collection::vec(any::<u8>(), 64..700), kind in 0usize..25, body in prop_oneof![Just(0), Just(20), 0u32..400]) {
+        const KINDS: [u8; 25] = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 32, 33, 34, 35, 36, 37, 38, 64, 65, 66];
         bytes[4] = KINDS[kind];
         bytes[8..12].copy_from_slice(&body.to_le_bytes());
         super::super::fuzz::wire_frame(&bytes);
