@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use unibody_dataplane::code::{BAND, COLUMNS_MAX, Group, Scheme};
 use unibody_dataplane::columns::{Columns, Home, HomeState};
-use unibody_dataplane::ids::DiskUuid;
+use unibody_dataplane::ids::{ChunkKey, DiskUuid};
 use unibody_dataplane::planted::{self, Bug};
 
 use super::{Disk, Found, Named, Refused, State, Volume};
@@ -103,6 +103,13 @@ impl Volume {
                 });
         }
     }
+}
+
+/// The chunk of a replica, or the first one above a column.
+pub(super) fn first_chunk(key: ChunkKey) -> u32 {
+    Scheme::of_layer(key.layer).map_or(key.chunk, |scheme| {
+        key.chunk / NUMBERS * BAND + key.chunk % NUMBERS / scheme.width() * scheme.data()
+    })
 }
 
 /// Whether no two columns of a group share a failure domain.

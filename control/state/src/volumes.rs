@@ -7,12 +7,12 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use unibody_dataplane::code::{COLUMNS_MAX, is_column};
 use unibody_dataplane::config::SLOTS_MAX;
 use unibody_dataplane::geometry::Geometry;
 use unibody_dataplane::ids::{BLOCK, DiskUuid, Generation, VolumeId};
 use unibody_dataplane::replica::ChunkRef;
 
+use super::columns::first_chunk;
 use super::owners::GENERATIONS_END;
 use super::{Applied, Chunks, Command, Disk, Refused, Replica, ReplicaState, State, Volume, is_name};
 
@@ -44,17 +44,7 @@ impl State {
                 Some(volume) if volume.holds(disk, &chunk) => continue,
                 // Volumes do not shrink, and replicas are created only after the configuration that has them. So here,
                 // and in the next case, this state is older than the disk, and the replica is kept.
-                Some(volume)
-                    if chunk.key.chunk as usize >= volume.chunks.len() && !is_column(chunk.key.layer) =>
-                {
-                    continue;
-                }
-                Some(volume)
-                    if is_column(chunk.key.layer)
-                        && chunk.key.chunk / COLUMNS_MAX as u32 >= volume.bands() =>
-                {
-                    continue;
-                }
+                Some(volume) if first_chunk(chunk.key) as usize >= volume.chunks.len() => continue,
                 Some(volume) if chunk.incarnation > volume.config => continue,
                 Some(volume) => Generation(volume.generation),
             };
