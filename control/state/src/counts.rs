@@ -62,6 +62,8 @@ pub struct VolumeCounts {
     pub owned: BTreeMap<NodeId, usize>,
     /// The volumes without an owner.
     pub free: BTreeSet<String>,
+    /// The volumes that have a class, or are or were coded.
+    pub with_layout: BTreeSet<String>,
     /// For each volume, the number of chunks that have too many or too few replicas, or one that is not in sync.
     /// Volumes without such chunks are not listed.
     pub unhealthy: BTreeMap<String, u32>,
@@ -167,6 +169,10 @@ impl Row for Arc<Volume> {
                 (None, false) => drop(counts.free.insert(name.clone())),
             }
         }
+        match now.is_some_and(|volume| volume.is_coded || volume.layout.class.is_some()) {
+            true => counts.with_layout.insert(name.clone()),
+            false => counts.with_layout.remove(name),
+        };
         for (volume, sign) in [(now, 1), (before, -1)] {
             for (homes, columns) in volume.iter().flat_map(|volume| volume.columns.lists()) {
                 for home in homes {

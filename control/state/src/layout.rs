@@ -2,6 +2,8 @@
 //!
 //! A layout is a wish. The planner moves replicas and columns to their classes, and the owner lifts the bands of another scheme.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 use unibody_dataplane::code::Scheme;
 use unibody_dataplane::ids::DiskUuid;
@@ -120,6 +122,13 @@ impl State {
     /// The class of a disk.
     pub fn class_of(&self, disk: Disk) -> &str {
         self.disks.get(&disk).map_or(DEFAULT_CLASS, DiskRecord::class)
+    }
+
+    /// The volumes that have a class, or are or were coded. It reads no others.
+    pub(super) fn volumes_with_layout(&self) -> impl Iterator<Item = (&String, &Arc<Volume>)> {
+        let counts = self.volumes.counts();
+        let names = counts.with_layout.iter();
+        Vec::from_iter(names.filter_map(|name| self.volumes.get_key_value(name))).into_iter()
     }
 
     pub(super) fn apply_layout(&mut self, command: &LayoutCommand) -> Result<Applied, Refused> {

@@ -54,7 +54,10 @@ pub fn of_mirrors<'a>(state: &'a State, volume: &'a Volume, copies: u32) -> Opti
 /// Up to `limit` moves of replicas that are not in the class of their volume.
 pub fn shifts(state: &State, usage: &DiskUsage, limit: usize) -> Vec<Shift> {
     let (mut table, mut shifts) = (None, Vec::new());
-    for (name, volume) in state.volumes.iter().filter(|(_, volume)| volume.owner.is_some()) {
+    for (name, volume) in state
+        .volumes_with_layout()
+        .filter(|(_, volume)| volume.owner.is_some())
+    {
         let Some(class) = volume.layout.class.as_deref() else {
             continue;
         };

@@ -282,8 +282,7 @@ impl<'a> ColumnPlacer<'a> {
 
 fn coded(state: &State) -> impl Iterator<Item = &String> {
     state
-        .volumes
-        .iter()
+        .volumes_with_layout()
         .filter(|(_, volume)| volume.is_coded)
         .map(|(name, _)| name)
 }
