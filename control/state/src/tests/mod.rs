@@ -1,5 +1,6 @@
 //! Tests of several rules together.
 
+mod coded;
 mod moves;
 mod moves_model;
 mod rules;

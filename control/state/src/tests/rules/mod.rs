@@ -1,6 +1,7 @@
 //! Applies random commands to the control state, and checks its invariants after each.
 
 mod cases;
+mod columns;
 mod vms;
 
 use std::collections::BTreeSet;
@@ -63,6 +64,8 @@ enum Step {
     DeleteVm(u8),
     /// A command of format 9.
     Hosting(vms::Step),
+    /// A command of format 16.
+    Coding(u8, columns::Step),
     /// A command that is bound to the volume with the name or, if the flag is set, to an earlier one.
     Of(Box<Step>, bool),
     Batch(Vec<Step>),
@@ -110,6 +113,7 @@ fn single_step() -> impl Strategy<Value = Step> {
         1 => (0u8..4, prop::bool::weighted(0.1)).prop_map(|(n, old)| Step::LeaveVm(n, old)),
         1 => (0u8..4).prop_map(Step::DeleteVm),
         16 => vms::step().prop_map(Step::Hosting),
+        4 => columns::step(),
     ]
 }
 
@@ -372,6 +376,7 @@ fn command(state: &State, step: &Step) -> Option<Command> {
             (command, _) => command,
         },
         Step::Hosting(step) => vms::command(state, step)?,
+        Step::Coding(v, step) => columns::command(state, *v, step)?,
         Step::DeleteVm(n) => Command::DeleteVm {
             name: format!("m{n}"),
         },
@@ -439,6 +444,7 @@ fn check_change(before: &State, after: &State, command: &Command, result: &Appli
         let Some(old) = before.volumes.get(name).filter(|old| old.id == volume.id) else {
             continue;
         };
+        columns::check_change(old, volume, command);
         assert!(volume.config >= old.config && volume.generation >= old.generation);
         if volume.owner.is_some() && volume.owner != old.owner {
             assert!(volume.generation > old.generation, "two owners in one generation");
@@ -493,7 +499,8 @@ fn check_change(before: &State, after: &State, command: &Command, result: &Appli
                     .find(|was| was.disk == slot.disk && was.incarnation == slot.incarnation);
                 match was {
                     None => assert!(
-                        (slot.state == ReplicaState::Stale || slot.lost) && slot.incarnation == volume.config
+                        (slot.state == ReplicaState::Stale || slot.lost)
+                            && (old.config + 1..=volume.config).contains(&slot.incarnation)
                     ),
                     Some(was) if slot.state == ReplicaState::InSync && !accepts_older => {
                         assert_ne!(was.state, ReplicaState::Stale)
@@ -544,50 +551,72 @@ fn difference(before: &State, after: &State) -> Changed {
     }
 }
 
+fn run(cluster: bool, newest: bool, steps: &[Step]) -> Result<(), TestCaseError> {
+    let mut state = State::default();
+    if newest {
+        state.apply(&Command::UseFormat { format: FORMAT }).unwrap();
+    }
+    for n in 0..4 {
+        if cluster {
+            state.apply(&add_node(n, n)).unwrap();
+        }
+        let add = Step::AddDisk(n, 0, false);
+        let add = command(&state, &add).unwrap();
+        state.apply(&add).unwrap();
+    }
+    state.take_changed();
+    for step in steps {
+        let Some(command) = command(&state, step) else {
+            continue;
+        };
+        let text = serde_json::to_string(&command).unwrap();
+        prop_assert_eq!(&serde_json::from_str::<Command>(&text).unwrap(), &command);
+        let before = state.clone();
+        let mut copy = state.clone();
+        let result = state.apply(&command);
+        prop_assert_eq!(&result, &copy.apply(&command));
+        prop_assert_eq!(&state, &copy, "equal commands gave different states");
+        prop_assert_eq!(state.check(), Ok(()));
+        prop_assert_eq!(state.check_counts(), Ok(()));
+        let (reported, differs) = (state.take_changed(), difference(&before, &state));
+        let mut both = reported.clone();
+        both.extend(&differs);
+        // In a batch, a command may undo an earlier one.
+        let batch = matches!(command, Command::Batch(_));
+        prop_assert!(
+            both == reported && (batch || differs == reported),
+            "{reported:?}, not {differs:?}"
+        );
+        match &result {
+            Ok(applied) => check_change(&before, &state, &command, applied),
+            Err(refused) => {
+                prop_assert_eq!(&state, &before, "a refused command changed something");
+                let text = serde_json::to_string(refused).unwrap();
+                prop_assert_eq!(&serde_json::from_str::<Refused>(&text).unwrap(), refused);
+            }
+        }
+        let text = serde_json::to_string(&state).unwrap();
+        prop_assert_eq!(&serde_json::from_str::<State>(&text).unwrap(), &state);
+    }
+    Ok(())
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
     #[test]
     fn random_commands_never_break_a_rule(cluster: bool, newest: bool, steps in prop::collection::vec(step(), 1..150)) {
-        let mut state = State::default();
-        if newest {
-            state.apply(&Command::UseFormat { format: FORMAT }).unwrap();
-        }
-        for n in 0..4 {
-            if cluster {
-                state.apply(&add_node(n, n)).unwrap();
-            }
-            let add = Step::AddDisk(n, 0, false);
-            let add = command(&state, &add).unwrap();
-            state.apply(&add).unwrap();
-        }
-        state.take_changed();
-        for step in &steps {
-            let Some(command) = command(&state, step) else { continue };
-            let text = serde_json::to_string(&command).unwrap();
-            prop_assert_eq!(&serde_json::from_str::<Command>(&text).unwrap(), &command);
-            let before = state.clone();
-            let mut copy = state.clone();
-            let result = state.apply(&command);
-            prop_assert_eq!(&result, &copy.apply(&command));
-            prop_assert_eq!(&state, &copy, "equal commands gave different states");
-            prop_assert_eq!(state.check(), Ok(()));
-            prop_assert_eq!(state.check_counts(), Ok(()));
-            let (reported, differs) = (state.take_changed(), difference(&before, &state));
-            let mut both = reported.clone();
-            both.extend(&differs);
-            // In a batch, a command may undo an earlier one.
-            let batch = matches!(command, Command::Batch(_));
-            prop_assert!(both == reported && (batch || differs == reported), "{reported:?}, not {differs:?}");
-            match &result {
-                Ok(applied) => check_change(&before, &state, &command, applied),
-                Err(refused) => {
-                    prop_assert_eq!(&state, &before, "a refused command changed something");
-                    let text = serde_json::to_string(refused).unwrap();
-                    prop_assert_eq!(&serde_json::from_str::<Refused>(&text).unwrap(), refused);
-                }
-            }
-            let text = serde_json::to_string(&state).unwrap();
-            prop_assert_eq!(&serde_json::from_str::<State>(&text).unwrap(), &state);
-        }
+        run(cluster, newest, &steps)?;
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(150))]
+    #[test]
+    fn random_commands_never_break_a_coded_volume(
+        cluster: bool, steps in prop::collection::vec(prop_oneof![step(), columns::step()], 1..100),
+    ) {
+        let create = Step::Coding(0, columns::Step::Create(Some(crate::Scheme::TwoOne)));
+        let start = vec![Step::AddNode(4, 4), Step::AddDisk(4, 0, false), create, Step::Attach(0, 0, false)];
+        run(cluster, true, &[start, steps].concat())?;
     }
 }
