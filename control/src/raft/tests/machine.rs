@@ -6,6 +6,7 @@ mod format_12;
 mod format_13;
 mod format_14;
 mod format_15;
+mod format_16;
 mod format_9;
 
 use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Membership};
