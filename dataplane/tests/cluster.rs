@@ -5,7 +5,7 @@
 #![allow(dead_code, reason = "the benchmark `wire` uses a part of this")]
 
 #[path = "cluster/relay.rs"]
-mod relay;
+pub(crate) mod relay;
 
 use std::collections::BTreeMap;
 use std::io::Read;

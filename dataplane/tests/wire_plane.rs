@@ -11,9 +11,8 @@ use unibody_dataplane::wire::handshake::{
     self, Handshake, HandshakeError, Incarnation, NodeId, Purpose, Refusal,
 };
 
-use crate::cluster::{
-    Client, Cluster, Device, Node, Relay, faulty_disk, local, memory_disk, mix, wait_until,
-};
+use crate::cluster::relay::Relay;
+use crate::cluster::{Client, Cluster, Device, Node, faulty_disk, local, memory_disk, mix, wait_until};
 
 const SIZE: u64 = 64 << 20;
 const BLOCKS: usize = (SIZE / 4096) as usize;

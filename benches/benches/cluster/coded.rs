@@ -3,7 +3,7 @@
 //! Their owner has no disk, so that all requests cross the network. A third volume fills the disks.
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use unibody_dataplane::code::Scheme;
 use unibody_harness::{Cluster, FullDisk, Job, Place, Plan, each, is_coded, taken, wait_within, words};
@@ -13,7 +13,7 @@ use super::{Args, Contender, HEAD, print_row};
 
 /// The fill of the disks before the first overwrite, in percent.
 const FILL: u64 = 76;
-const WORST_CASE_SECONDS: u32 = 15;
+const WORST_CASE_SECONDS: u32 = 10;
 
 struct Scene<'a> {
     args: &'a Args,
@@ -84,18 +84,21 @@ impl<'a> Scene<'a> {
     }
 
     /// Has the volume coded, beside a guest on the other one. Only runs count during all of which it is coded.
-    fn code(&self) {
+    fn code(&self, scheme: Scheme) {
         let p99 = |seed| {
-            Job::random("rw=randrw rate_iops=500", self.args.volume_bytes(), 2, seed)
+            Job::random("rw=randrw", self.args.volume_bytes(), 2, seed)
                 .on_volume(&self.mirrored)
                 .p99
         };
+        p99(9);
         let before: Vec<_> = (1..=self.args.runs()).map(p99).collect();
         self.run("volume set coded --cold-after 1");
         self.cluster.wait(1, "the coding begins", |status| {
             status["volumes"][0]["counters"]["stripes_written"].as_u64() > Some(0)
         });
         let is_done = || is_coded(&self.cluster.status(1), "coded", self.args.volume_bytes() >> 20);
+        let mib = || self.sum("volumes", "/counters/stripes_written") * f64::from(scheme.data()) / 16.0;
+        let (begun, first) = (Instant::now(), mib());
         let during: Vec<_> = (1..=self.args.runs())
             .map(p99)
             .take_while(|_| !is_done())
@@ -106,19 +109,23 @@ impl<'a> Scene<'a> {
             &during,
             Some(("before", &before, "at most 1.5")),
         );
+        println!(
+            "| coding beside that guest | MiB/s | {:.1} | | | |",
+            (mib() - first) / begun.elapsed().as_secs_f64()
+        );
+        let (begun, first) = (Instant::now(), mib());
         wait_within(Duration::from_secs(3600), "it is coded", || {
             is_done().then_some(())
         });
+        println!(
+            "| coding without guests, until all is shed | MiB/s | {:.0} | | | |",
+            (mib() - first) / begun.elapsed().as_secs_f64()
+        );
         self.run("volume set coded --cold-after 3600");
     }
 
-    /// Runs jobs on each in turn, and prints the ratios. Without a target there is no peer. Returns our IOPS and those of mirrors.
-    fn compare(
-        &self,
-        work: &str,
-        job: impl Fn(usize) -> Job,
-        [target, peer_target]: [&str; 2],
-    ) -> [Vec<f64>; 2] {
+    /// Runs jobs on each in turn, and prints the ratios. Without a target there is no peer.
+    fn compare(&self, work: &str, job: impl Fn(usize) -> Job, [target, peer_target]: [&str; 2]) {
         let [mut coded, mut mirrored, mut theirs]: [Vec<f64>; 3] = Default::default();
         for job in (1..=self.args.runs()).map(job) {
             coded.push(job.on_volume(&self.coded).iops);
@@ -134,7 +141,6 @@ impl<'a> Scene<'a> {
         if !theirs.is_empty() {
             print_row(work, "IOPS", &coded, Some(("Vitastor", &theirs, peer_target)));
         }
-        [coded, mirrored]
     }
 
     fn read(&mut self) {
@@ -160,25 +166,27 @@ impl<'a> Scene<'a> {
         self.cluster.wait(1, "the failure is noticed", |status| {
             each(&status["volumes"]).all(|volume| volume["state"] == "degraded")
         });
-        let [coded, mirrored] = self.compare(
-            "read without a node, depth 1",
-            |run| args.job("rw=randread", run),
-            ["", ""],
-        );
-        // The other reads are taken to be as fast as those of mirrors, so all the difference counts against decoding.
-        let share = self.sum("volumes", "/counters/blocks_decoded");
-        let requests = args.job("rw=randread", 9).on_volume(&self.coded).requests;
-        let share = (self.sum("volumes", "/counters/blocks_decoded") - share) / requests;
-        let decoded: Vec<_> = coded
-            .iter()
-            .zip(&mirrored)
-            .map(|(all, plain)| share / (1.0 / all - (1.0 - share) / plain))
-            .collect();
-        print_row(
-            "those of them that decode",
-            "IOPS",
-            &decoded,
-            Some(("mirrors", &mirrored, "0.4")),
+        let extent = |n: u64| {
+            Job::random(
+                &format!("rw=randread offset={}", n << 16),
+                1 << 16,
+                args.seconds,
+                1,
+            )
+        };
+        let decodes = |n: &u64| {
+            let before = self.sum("volumes", "/counters/blocks_decoded");
+            Job(format!("rw=read bs=4k size=4k offset={}", n << 16)).prepare_volume(&self.coded);
+            self.sum("volumes", "/counters/blocks_decoded") > before
+        };
+        let lost = (0..args.volume_bytes() >> 16)
+            .step_by(97)
+            .find(decodes)
+            .expect("the node should have data columns");
+        self.compare(
+            "read of an extent whose node is away, depth 1",
+            |_| extent(lost),
+            ["0.4", ""],
         );
         self.cluster.restart(2);
         self.cluster.wait_whole(1);
@@ -235,7 +243,7 @@ impl<'a> Scene<'a> {
 pub(crate) fn measure(dir: &Path, args: &Args, scheme: Scheme) {
     let mut scene = Scene::start(dir, args, scheme);
     println!("{HEAD}");
-    scene.code();
+    scene.code(scheme);
     let (bytes, copies) = (args.volume_bytes(), u64::from(scheme.copies()));
     let [space, least] = [
         scene.taken() - bytes * copies,

@@ -6,12 +6,28 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 pub use unibody_state::Scheme;
 use utoipa::ToSchema;
+use utoipa::openapi::{ObjectBuilder, RefOr, Schema, Type};
 
 /// `2+1`, `4+1`, `4+2`, or `off`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-#[schema(value_type = String)]
 pub struct Code(pub Option<Scheme>);
+
+impl utoipa::PartialSchema for Code {
+    fn schema() -> RefOr<Schema> {
+        let names = Scheme::ALL
+            .map(Some)
+            .into_iter()
+            .chain([None])
+            .map(|scheme| Code(scheme).to_string());
+        ObjectBuilder::new()
+            .schema_type(Type::String)
+            .enum_values(Some(names))
+            .into()
+    }
+}
+
+impl ToSchema for Code {}
 
 impl FromStr for Code {
     type Err = String;

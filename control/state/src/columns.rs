@@ -4,7 +4,8 @@
 //! * A whole column is dropped only for a whole successor, after its band was lifted, or because its data is gone: its disk has
 //!   lost it, is an older copy, or was given up by an operator.
 //! * A column that is built again gets a new incarnation, so that no clone reads it half built.
-//! * A new group has no stripe. It gets all its columns at once, and is dropped as a whole if one of them fails.
+//! * A new group has no stripe. It gets all its columns at once, they are replaced without a successor, and it is dropped
+//!   as a whole if one of them fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -150,8 +151,7 @@ impl State {
                     "the new disk does not exist, was taken out or its node is being drained",
                 ));
             }
-            let is_new =
-                old.of_group(group).next().is_none() || old.is_new(group) && old.whole(column).is_none();
+            let is_new = old.of_group(group).next().is_none() || old.is_new(group);
             let state = if is_new {
                 HomeState::New
             } else {
@@ -174,7 +174,11 @@ impl State {
         new.extend((old.len() as u32..volume.bands() * NUMBERS).map(|_| Vec::new()));
         new.change(placed.keys().copied(), |column, homes| {
             let (_, home) = placed[&column];
-            homes.retain(|old| old.is_whole() && !planted::on(Bug::ColumnDroppedEarly));
+            homes.retain(|old| {
+                old.is_whole()
+                    && (home.state != HomeState::New || old.disk == home.disk)
+                    && !planted::on(Bug::ColumnDroppedEarly)
+            });
             homes.extend(homes.iter().all(|old| old.disk != home.disk).then_some(home));
         });
         for (&column, &(group, _)) in &placed {

@@ -70,9 +70,11 @@ impl Mirror {
         if hope {
             task.failed = true;
             let (c, region) = (task.chunk, task.region);
-// The time counts only while the chunk has a region to resync, which a sweep or a visit is not.
-if self.chunks[c as usize].regions() == 0 { self.check_region((c, region)); }
-self.pause(c);
+            // The time counts only while the chunk has a region to resync, which a sweep or a visit is not.
+            if self.chunks[c as usize].regions() == 0 {
+                self.check_region((c, region));
+            }
+            self.pause(c);
         }
         hope
     }

@@ -2,6 +2,7 @@
 
 mod attach;
 mod background;
+mod coded;
 mod cuts;
 mod late;
 mod looks;

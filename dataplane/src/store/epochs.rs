@@ -20,6 +20,15 @@ impl Upper {
     }
 }
 
+/// The index of an extent's only record, if it is where it would be in a region with one record for each extent. That is usual for hot
+/// data, and saves a search.
+#[inline]
+fn sole(region: &[Upper], extent: u16) -> Option<usize> {
+    let at = usize::from(extent) % EXTENTS_PER_REGION;
+    let has = |at: usize| region.get(at).is_some_and(|upper| upper.extent == extent);
+    (has(at) && !has(at + 1) && !has(at.wrapping_sub(1))).then_some(at)
+}
+
 /// The records of each region, by extent and epoch.
 #[derive(Debug, Default, Hash)]
 pub(super) struct Uppers(Option<Box<[Vec<Upper>; REGIONS_PER_CHUNK]>>);
@@ -46,6 +55,9 @@ impl Uppers {
     /// The records of an extent, oldest first.
     pub(super) fn of(&self, extent: u16) -> &[Upper] {
         let region = self.in_region(usize::from(extent) / EXTENTS_PER_REGION);
+        if let Some(at) = sole(region, extent) {
+            return &region[at..=at];
+        }
         let rest = &region[region.partition_point(|upper| upper.extent < extent)..];
         &rest[..rest.partition_point(|upper| upper.extent == extent)]
     }
@@ -76,7 +88,8 @@ impl Uppers {
 
     pub(super) fn set(&mut self, upper: Upper) {
         let list = self.list(upper.extent);
-        match list.binary_search_by_key(&upper.key(), Upper::key) {
+        let found = sole(list, upper.extent).filter(|&at| list[at].epoch == upper.epoch);
+        match found.map_or_else(|| list.binary_search_by_key(&upper.key(), Upper::key), Ok) {
             Ok(at) => list[at] = upper,
             Err(at) => list.insert(at, upper),
         }

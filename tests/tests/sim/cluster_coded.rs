@@ -28,12 +28,3 @@ fn seeds() {
 fn replay() {
     CLUSTER.replay();
 }
-
-/// The numbers are those of `node_snapshots`.
-#[cfg(feature = "planted")]
-#[test]
-fn each_planted_bug_is_found() {
-    use unibody_dataplane::planted::Bug;
-    const FOUND: &[(Bug, u64, u64)] = &[];
-    CLUSTER.finds(FOUND, &[Bug::CODING]);
-}

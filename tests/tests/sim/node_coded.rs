@@ -35,7 +35,18 @@ fn replay() {
 #[test]
 fn each_planted_bug_is_found() {
     use unibody_dataplane::planted::Bug;
-    const FOUND: &[(Bug, u64, u64)] = &[];
+    const FOUND: &[(Bug, u64, u64)] = &[
+        (Bug::SinkWhileBuilding, 1_000, 9),
+        (Bug::ShedUnproved, 1_000, 49),
+        (Bug::ZerosSwept, 1_000, 0),
+        (Bug::ZeroIgnoresStripe, 1_000, 3),
+        (Bug::WriteLeavesMask, 1_000, 0),
+        (Bug::FilledIgnored, 1_000, 152),
+        (Bug::OldReaderServed, 1_000, 380),
+        (Bug::SweptEarly, 1_000, 28),
+        (Bug::SettleUnmended, 1_000, 34),
+        (Bug::ColumnDroppedEarly, 1_000, 47),
+    ];
     NODE.finds(FOUND, &[Bug::CODING]);
 }
 
@@ -55,26 +66,18 @@ fn a_crash_at_any_write_of_the_coding_loses_nothing() {
 
 #[cfg(feature = "planted")]
 #[test]
-fn search() {
+fn the_scripts_find_planted_bugs() {
     use unibody_dataplane::planted::{self, Bug};
-    let bugs: Vec<_> = Bug::CODING
-        .iter()
-        .filter(|bug| {
-            std::env::var("UNIBODY_BUGS")
-                .unwrap()
-                .contains(&format!("{bug:?}"))
-        })
-        .collect();
-    for_each_seed(0..bugs.len() as u64, |b| {
-        let bug = *bugs[b as usize];
+    for (bug, n) in [
+        (Bug::ZerosBeforeRecord, 0),
+        (Bug::WriteInEpochZero, 0),
+        (Bug::SinkBeforeHold, 1),
+        (Bug::ShedBeforeFlush, 1),
+    ] {
         planted::set(Some(bug));
-        let found = (0..12).find_map(|n| {
-            Some((
-                n % 4,
-                n / 4,
-                script::exhaust(script::CODED[n % 4].1, n as u64 / 4).failed?,
-            ))
-        });
-        println!("{bug:?}: {found:?}");
-    });
+        assert!(
+            (0..4).any(|draw| script::exhaust(script::CODED[n].1, draw).failed.is_some()),
+            "{bug:?}"
+        );
+    }
 }

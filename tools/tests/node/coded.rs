@@ -1,8 +1,12 @@
 //! Coded volumes and classes of disks on a node by itself.
+//!
+//! `coded.bin` has the directory of a node with disks of format 4, and a stripe of 4+2 that is partly overwritten. The test
+//! `make_the_fixture` makes it.
 
 use serde_json::Value;
 use unibody_harness::{each, is_coded, stamps, taken, words};
 
+use super::archive::{pack, unpack};
 use super::common::{Node, Place, fill, runs, serve, verify};
 use crate::client::Client;
 
@@ -209,4 +213,76 @@ fn data_lies_in_its_class_and_follows_a_change() {
             .contains("--code off")
     });
     scene.end();
+}
+
+/// Starts a node in the fixture's directory, so that its state has no absolute path.
+fn start_fixture(place: &Place) -> Node {
+    let mut command = unibody_harness::program();
+    command.current_dir(place.path("")).args(words(
+        "serve --state state --volume v,size=64M,width=1,code=4+2,cold-after=1,socket=v.sock",
+    ));
+    command.args((0..6).map(|n| format!("--disk={n}.img")));
+    Node::spawn_command(command, ["--control", &place.str("state/control.sock")]).0
+}
+
+/// A stripe whose blocks all differ, and pack well.
+fn content() -> Vec<u8> {
+    (1..=64u8)
+        .flat_map(|block| [block.wrapping_mul(37); 4096])
+        .collect()
+}
+
+#[test]
+#[ignore = "changes the fixture"]
+fn make_the_fixture() {
+    let place = Place::new();
+    (0..6).for_each(|n| {
+        _ = runs(&[
+            "disk",
+            "format",
+            &place.str(&format!("{n}.img")),
+            "--size=8M",
+            "--journal=64K",
+        ])
+    });
+    let node = start_fixture(&place);
+    let mut client = Client::connect(&place.path("v.sock"), 1, 256 << 10).unwrap();
+    client.memory(0, 256 << 10).copy_from_slice(&content());
+    client.write(0, 0, 256 << 10, 0);
+    client.finish(1).unwrap();
+    node.wait("it is coded", |status| {
+        status["volumes"][0]["coded"]["on_disks"] == 6 << 16
+    });
+    client.write(4096, 0, 4096, 0);
+    client.finish(1).unwrap();
+    drop(client);
+    assert_eq!(node.terminate(), Some(0));
+    std::fs::write(
+        concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/coded.bin"),
+        pack(&place.path("")),
+    )
+    .unwrap();
+}
+
+#[test]
+fn the_first_stripes_are_read_and_decoded() {
+    let place = Place::new();
+    unpack(include_bytes!("coded.bin"), &place.path(""));
+    let (node, mut expected) = (start_fixture(&place), content());
+    expected.copy_within(..4096, 4096);
+    let mut client = Client::connect(&place.path("v.sock"), 1, 256 << 10).unwrap();
+    for pair in [0, 2, 4] {
+        node.wait_until_healthy();
+        let disks = [pair, pair + 1].map(|n| place.str(&format!("{n}.img")));
+        disks
+            .iter()
+            .for_each(|disk| _ = node.run(&["disk", "fail", disk]));
+        client.memory(0, 256 << 10).fill(0);
+        client.read(0, 0, 256 << 10, 0);
+        client.finish(1).unwrap();
+        assert!(client.memory(0, 256 << 10) == expected, "without {disks:?}");
+        disks
+            .iter()
+            .for_each(|disk| _ = node.run(&["disk", "return", disk]));
+    }
 }

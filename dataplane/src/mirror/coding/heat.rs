@@ -50,6 +50,8 @@ pub(super) struct Heat {
     pub(super) ripening: u32,
     period: u32,
     period_began: Option<u64>,
+    /// Regions were still due when the last period ended.
+    is_overdue: bool,
     /// The next chunk of the search for due regions, and whether another search is needed.
     scan: Option<u32>,
     scans_again: bool,
@@ -229,6 +231,7 @@ impl Heat {
     pub(super) fn age(&mut self, now: u64, period_ms: u64) -> bool {
         let is_over = now >= *self.period_began.get_or_insert(now) + period_ms;
         if is_over {
+            self.is_overdue = self.queued() > 0;
             (self.period, self.period_began, self.scans_again) = (self.period + 1, Some(now), true);
         }
         if self.scan.is_none() && std::mem::take(&mut self.scans_again) {
@@ -281,7 +284,11 @@ impl Heat {
                     ripe: None,
                 },
             )) => Some(Backlog::OverdueSweep),
-            errand => (errand.is_some() || self.due.1 > 0 && self.may_sink()).then_some(Backlog::Sweep),
+            errand => (errand.is_some() || self.due.1 > 0 && self.may_sink()).then_some(if self.is_overdue {
+                Backlog::OverdueSweep
+            } else {
+                Backlog::Sweep
+            }),
         }
     }
 

@@ -77,6 +77,8 @@ pub(super) struct Scene {
     copied: [bool; 3],
     /// On every disk, all extents of the first region after the first extent are full.
     pub(super) filled: bool,
+    /// Answers the requests that it knows, in place of the rules above.
+    pub(super) records: Option<Records>,
 }
 
 impl Scene {
@@ -155,6 +157,7 @@ impl Scene {
             given_up: [0; 3],
             copied: [false; 3],
             filled: false,
+            records: None,
         };
         let disks: Vec<_> = scene.mirror.disks().collect();
         for disk in disks {
@@ -192,6 +195,15 @@ impl Scene {
                         self.digests += u32::from(matches!(request, Request::Digest { region: 0, .. }));
                         if lost.contains(&disk) {
                             self.stuck.push(id);
+                            continue;
+                        }
+                        if let Some(records) = &mut self.records
+                            && let Some(reply) = records.answer(disk, &request, self.no_room.contains(&disk))
+                        {
+                            if matches!(reply, Reply::Refused(_)) {
+                                self.digests_lost.push(disk);
+                            }
+                            self.mirror.replied(id, reply, &mut self.out);
                             continue;
                         }
                         if self.no_room.contains(&disk) && matches!(request, Request::Write { .. }) {
@@ -442,5 +454,78 @@ impl Scene {
         let made = scene.chunk(0).slots.iter().find(|slot| slot.active);
         assert_eq!(made.map(|slot| slot.clean), Some(!(1 << 5)));
         scene
+    }
+}
+
+/// The records of the first region of each chunk, by disk, chunk, epoch and extent. All their data is zeros.
+#[derive(Default)]
+pub(super) struct Records(pub(super) std::collections::BTreeMap<(u16, ChunkKey, Version, u16), ExtentImage>);
+
+impl Records {
+    fn answer(&mut self, VolumeDisk(disk): VolumeDisk, request: &Request, is_full: bool) -> Option<Reply> {
+        let image = |key, epoch, extent| {
+            self.0
+                .get(&(disk, key, epoch, extent))
+                .copied()
+                .unwrap_or_default()
+        };
+        Some(match *request {
+            Request::Map(_) => Reply::Map {
+                records: 1,
+                in_doubt: 0,
+            },
+            Request::Room => Reply::Room {
+                free: 1000,
+                slots: 1000,
+                records: [0; 3],
+            },
+            Request::Digest {
+                chunk,
+                region: 0,
+                epoch,
+                ..
+            } => {
+                let lower = self
+                    .0
+                    .keys()
+                    .filter(|at| (at.0, at.1) == (disk, chunk.key) && at.2 < epoch);
+                let others = crate::replica::Others {
+                    next: lower.map(|at| at.2).max().unwrap_or_default(),
+                    regions: 0,
+                };
+                let digest = |extent| crate::replica::ExtentDigest {
+                    image: image(chunk.key, epoch, extent as u16),
+                    ..Default::default()
+                };
+                Reply::Digest {
+                    in_doubt: false,
+                    given_up: false,
+                    suspect: false,
+                    extents: Box::new(std::array::from_fn(digest)),
+                    others,
+                }
+            }
+            Request::Read { span, .. } => Reply::Read {
+                holes: 0,
+                bad: 0,
+                lost: 0,
+                crcs: [0; 16],
+                absent: 0,
+                crc_u: 0,
+                stripe: image(span.chunk.key, Version::ZERO, span.extent).version,
+            },
+            Request::Install { .. } if is_full => Reply::Refused(Status::NoSpace),
+            Request::Install {
+                chunk,
+                extent,
+                epoch,
+                image,
+                ..
+            } => {
+                self.0.insert((disk, chunk.key, epoch, extent), image);
+                Reply::Done
+            }
+            _ => return None,
+        })
     }
 }

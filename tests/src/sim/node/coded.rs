@@ -104,25 +104,49 @@ impl World {
     /// Aims faults at changes of stripes. Checks that no stripe is written while a column of its group is being built: the comparison
     /// after the build would repair that column so soon that hardly any read notices.
     pub(super) fn watch_coding(&mut self, request: &Request) -> Checked {
-match request {
-Request::Guard { .. } => self.aim_fault(20),
-Request::Install { chunk, image, .. } if self.profile.code.is_some() => {
-self.aim_fault(150);
-let newest = self.newest_stripes.entry(chunk.key.volume).or_default();
-if is_column(chunk.key.layer) && image.version > *newest {
-*newest = image.version;
-let columns = &self.mirror.as_ref().ok_or("a request has no owner")?.config().code.columns;
-if columns.group_of_column(chunk.key.chunk).is_none_or(|group| !columns.is_settled(group)) { return Err(format!("{chunk:?} gets a new stripe while its group changes")); } } }
-_ => {} }
-Ok(()) }
+        match request {
+            Request::Guard { .. } => self.aim_fault(20),
+            Request::Install { chunk, image, .. } if self.profile.code.is_some() => {
+                self.aim_fault(150);
+                let newest = self.newest_stripes.entry(chunk.key.volume).or_default();
+                if is_column(chunk.key.layer) && image.version > *newest {
+                    *newest = image.version;
+                    let columns = &self
+                        .mirror
+                        .as_ref()
+                        .ok_or("a request has no owner")?
+                        .config()
+                        .code
+                        .columns;
+                    if columns
+                        .group_of_column(chunk.key.chunk)
+                        .is_none_or(|group| !columns.is_settled(group))
+                    {
+                        return Err(format!("{chunk:?} gets a new stripe while its group changes"));
+                    }
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
 
     /// Whether every group would keep k columns on other disks than this one.
     pub(super) fn has_enough_columns(&self, disk: Disk, can_be_read: impl Fn(Disk) -> bool) -> bool {
         (self.control.volumes.values()).all(|volume| {
-            volume
-                .groups_at_risk(|other| other == disk, &can_be_read, 0)
-                .next()
-                .is_none()
+            // A new group may be in use before the planner has replaced its columns.
+            let is_short = |group| {
+                volume.columns.is_new(group)
+                    && volume
+                        .columns
+                        .of_group(group)
+                        .any(|(_, home)| !can_be_read(home.disk))
+            };
+            !volume.columns.groups().any(is_short)
+                && volume
+                    .groups_at_risk(|other| other == disk, &can_be_read, 0)
+                    .next()
+                    .is_none()
         })
     }
 

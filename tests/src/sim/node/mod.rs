@@ -94,8 +94,8 @@ struct World {
     name: String,
     mirror: Option<Mirror>,
     snapshots: Snapshots,
-/// The version of the last stripe of each volume.
-newest_stripes: BTreeMap<unibody_dataplane::ids::VolumeId, unibody_dataplane::ids::Version>,
+    /// The version of the last stripe of each volume.
+    newest_stripes: BTreeMap<unibody_dataplane::ids::VolumeId, unibody_dataplane::ids::Version>,
     owner: u64,
     tag: u64,
     load: Load,

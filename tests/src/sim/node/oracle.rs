@@ -265,8 +265,10 @@ impl World {
                 return Err("a disk does not close".into());
             }
         }
+        let may_stay_torn = self.profile.code.is_some() && self.is_too_small();
         for (n, node) in self.nodes.iter_mut().enumerate() {
-            let sound = self.profile.damage == Damage::None;
+            // Full disks may keep a torn stripe, which the mirror hides, from being written again.
+            let sound = self.profile.damage == Damage::None && !may_stay_torn;
             if node.gone || !sound {
                 continue;
             }

@@ -1,0 +1,192 @@
+//! Rules of the coded layer whose breach takes a slow flush or a lost answer at one exact moment.
+
+use std::sync::Arc;
+
+use super::scene::Records;
+use super::*;
+use crate::code::{Scheme, is_column};
+use crate::columns::{Columns, Home, HomeState};
+use crate::config::{Base, Change};
+use crate::ids::{ChunkKey, LayerId, VolumeId};
+use crate::planted::Bug;
+use crate::replica::{ExtentImage, Reply};
+
+/// Checks a rule, and that the check notices its breach.
+fn holds(bug: Bug, rule: impl Fn() -> bool) {
+    assert!(rule(), "{bug:?}");
+    #[cfg(feature = "planted")]
+    {
+        crate::planted::set(Some(bug));
+        assert!(!rule(), "{bug:?} is not noticed");
+    }
+}
+
+/// A group of 2+1 whose parity has this state.
+fn columns(parity: HomeState) -> Columns {
+    let home = |(state, disk)| {
+        vec![Home {
+            disk: DiskUuid(disk),
+            scheme: Scheme::TwoOne,
+            state,
+            incarnation: 1,
+        }]
+    };
+    [HomeState::Whole, HomeState::Whole, parity]
+        .into_iter()
+        .zip(1..)
+        .map(home)
+        .chain(vec![Vec::new(); 3])
+        .collect()
+}
+
+fn full() -> ExtentImage {
+    ExtentImage {
+        version: Version(0x13),
+        valid: !0,
+        ..ExtentImage::default()
+    }
+}
+
+impl Scene {
+    /// A volume with one stripe, which is set to a scheme. Its proposals stay pending.
+    fn striped(scheme: Option<Scheme>, parity: HomeState) -> Self {
+        let (mut scene, columns) = (Scene::new(), columns(parity));
+        let part = |n| {
+            Some((
+                (
+                    n as u16,
+                    columns.whole(n)?.chunk_ref(VolumeId(1), n).key,
+                    Version::ZERO,
+                    0,
+                ),
+                full(),
+            ))
+        };
+        (scene.records, scene.undecided) = (Some(Records((0..3).filter_map(part).collect())), true);
+        scene.config.code = crate::config::Code {
+            scheme,
+            cold_ms: 1,
+            columns,
+        };
+        Arc::make_mut(&mut scene.config.history).is_coded = true;
+        scene.follow();
+        scene.disk_comes(3);
+        scene
+    }
+
+    fn follow(&mut self) {
+        self.config.config += 1;
+        self.mirror.reconfigured(self.config.clone(), &mut self.out);
+    }
+
+    /// The last change that is proposed while no flush of a disk ends, or with `None` while all do.
+    fn proposes(mut self, slow: Option<u16>) -> Option<Change> {
+        self.flushes_lost.extend(slow.map(VolumeDisk));
+        self.pass(100, 2_000);
+        self.proposed.pop().map(|proposal| proposal.change)
+    }
+}
+
+#[test]
+fn columns_are_dropped_when_what_was_lifted_is_durable() {
+    let proposes = |slow| Scene::striped(None, HomeState::Whole).proposes(slow);
+    assert_eq!(proposes(None), Some(Change::Lifted(vec![0])));
+    holds(Bug::LiftedBeforeFlush, || proposes(Some(1)).is_none());
+}
+
+#[test]
+fn a_column_is_whole_when_it_is_durable() {
+    let proposes = |slow| Scene::striped(Some(Scheme::TwoOne), HomeState::Unbuilt).proposes(slow);
+    assert_eq!(proposes(None), Some(Change::Columns(vec![(2, HomeState::Whole)])));
+    holds(Bug::BuiltBeforeFlush, || proposes(Some(2)).is_none());
+}
+
+#[test]
+fn a_lift_that_one_replica_refuses_unsettles_its_region() {
+    holds(Bug::ShedLeavesUnequal, || {
+        let mut scene = Scene::striped(None, HomeState::Whole);
+        scene.no_room.push(VolumeDisk(1));
+        scene.pass(100, 1_000);
+        scene.mirror.unsettled > 0
+    });
+}
+
+#[test]
+fn a_chunk_that_is_added_to_a_leaving_band_does_not_sink() {
+    let parts = |scheme| {
+        let mut scene = Scene::striped(Some(scheme), HomeState::Whole);
+        scene.undecided = false;
+        // The lift gets no further than its first read.
+        scene.reads_lost.push(VolumeDisk(0));
+        scene.pass(100, 500);
+        scene.reads_lost.clear();
+        let mut slots = scene.config.chunks[0].to_vec();
+        slots
+            .iter_mut()
+            .for_each(|slot| (slot.boot, slot.power) = Default::default());
+        scene.config.chunks.extend([slots]);
+        scene.config.size *= 2;
+        let key = ChunkKey {
+            volume: VolumeId(1),
+            layer: LayerId(1),
+            chunk: 1,
+        };
+        scene
+            .records
+            .as_mut()
+            .unwrap()
+            .0
+            .extend((0..4).map(|n| ((n / 2, key, Version(1), n % 2), full())));
+        scene.follow();
+        scene.pass(600, 2_000);
+        scene
+            .records
+            .unwrap()
+            .0
+            .keys()
+            .filter(|at| is_column(at.1.layer))
+            .count()
+    };
+    assert_eq!([Scheme::TwoOne, Scheme::FourOne].map(parts), [6, 3]);
+}
+
+#[test]
+fn a_clone_asks_again_if_its_base_was_lifted_before_the_answer() {
+    holds(Bug::CloneGoesOn, || {
+        let (mut scene, arena) = (Scene::new(), Arena::new(1).unwrap());
+        Arc::make_mut(&mut scene.config.history).has_base = true;
+        scene.follow();
+        let base = Base {
+            id: VolumeId(9),
+            layer: LayerId(9),
+            epochs: scene.config.history.epochs(Version(1)),
+            shown: 1,
+            config: 1,
+            columns: columns(HomeState::Whole),
+            chunks: scene.config.chunks.clone(),
+        };
+        scene.mirror.set_bases(vec![base.clone()], &mut scene.out);
+        scene.base_reads_lost = vec![VolumeDisk(0), VolumeDisk(1)];
+        scene.read(0, &arena);
+        scene.mirror.set_bases(
+            vec![Base {
+                config: 2,
+                columns: Columns::default(),
+                ..base
+            }],
+            &mut scene.out,
+        );
+        let absent = Reply::Read {
+            holes: 1,
+            absent: 1,
+            bad: 0,
+            lost: 0,
+            crcs: [0; 16],
+            crc_u: 0,
+            stripe: Version::ZERO,
+        };
+        scene.mirror.replied(scene.stuck[0], absent, &mut scene.out);
+        scene.play();
+        scene.done.is_empty() && scene.stuck.len() == 2
+    });
+}
