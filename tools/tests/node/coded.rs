@@ -215,14 +215,16 @@ fn data_lies_in_its_class_and_follows_a_change() {
     scene.end();
 }
 
-/// Starts a node in the fixture's directory, so that its state has no absolute path.
 fn start_fixture(place: &Place) -> Node {
-    let mut command = unibody_harness::program();
-    command.current_dir(place.path("")).args(words(
-        "serve --state state --volume v,size=64M,width=1,code=4+2,cold-after=1,socket=v.sock",
-    ));
-    command.args((0..6).map(|n| format!("--disk={n}.img")));
-    Node::spawn_command(command, ["--control", &place.str("state/control.sock")]).0
+    let disks = [0, 1, 2, 3, 4, 5].map(|n| place.str(&format!("{n}.img")));
+    serve(
+        place,
+        &disks.each_ref().map(String::as_str),
+        &[
+            "--volume",
+            &place.volume("v", "size=64M,width=1,code=4+2,cold-after=1"),
+        ],
+    )
 }
 
 /// A stripe whose blocks all differ, and pack well.
