@@ -127,9 +127,17 @@ impl<'a> Scene<'a> {
     /// Runs jobs on each in turn, and prints the ratios. Without a target there is no peer.
     fn compare(&self, work: &str, job: impl Fn(usize) -> Job, [target, peer_target]: [&str; 2]) {
         let [mut coded, mut mirrored, mut theirs]: [Vec<f64>; 3] = Default::default();
-        for job in (1..=self.args.runs()).map(job) {
-            coded.push(job.on_volume(&self.coded).iops);
-            mirrored.push(job.on_volume(&self.mirrored).iops);
+        for run in 1..=self.args.runs() {
+            // Reactors that share a core adapt to that within a run, so whoever came first after the peer would differ.
+            self.args.job("rw=randread", run).on_volume(&self.mirrored);
+            let (job, mut turns) = (
+                job(run),
+                [(&self.coded, &mut coded), (&self.mirrored, &mut mirrored)],
+            );
+            turns.rotate_left(run % 2);
+            turns
+                .into_iter()
+                .for_each(|(socket, runs)| runs.push(job.on_volume(socket).iops));
             theirs.extend(
                 self.peer
                     .iter()

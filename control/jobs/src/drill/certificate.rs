@@ -23,7 +23,7 @@ const CODED_SPEED_MIN: f64 = 0.8;
 /// Shorter rebuilds are mostly their start and their end, seconds.
 const COPYING_MIN: f64 = 5.0;
 /// Fewer requests prove little, and have no p99.
-const REQUESTS_MIN: u64 = 1_000;
+pub(super) const REQUESTS_MIN: u64 = 1_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]

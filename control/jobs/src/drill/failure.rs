@@ -187,7 +187,7 @@ pub(super) fn run(session: &mut Session, mut demo: Option<&mut dyn Machines>) ->
     session.start_load()?;
     session.mark(format!("the load runs at {} requests a second", session.rate));
     session.enter(Some("before"));
-    session.pass(session.plan.phase)?;
+    session.pass_phase()?;
 
     let cut = match kind {
         _ if demo.is_some() => Cut::None,

@@ -15,7 +15,7 @@ use unibody_client::status::VolumeStatus;
 use unibody_dataplane::ids::CHUNK;
 use unibody_vmm_adapter::guest;
 
-use super::certificate::{Certificate, Hashed, Mark, Phase, Point};
+use super::certificate::{Certificate, Hashed, Mark, Phase, Point, REQUESTS_MIN};
 use super::plan::Plan;
 use crate::caller::{Caller, Event};
 use crate::load::work::Pattern;
@@ -278,6 +278,22 @@ impl Session {
         Ok(())
     }
 
+    /// Lets a phase pass. It takes up to five times as long if a slow disk has left too few writes for a verdict.
+    pub(super) fn pass_phase(&mut self) -> Result<()> {
+        for _ in 0..5 {
+            self.pass(self.plan.phase)?;
+            self.take_tally();
+            if self
+                .phase
+                .as_ref()
+                .is_none_or(|phase| phase.2.writes >= REQUESTS_MIN)
+            {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// Ends the present phase, and begins the next if there is one.
     pub(super) fn enter(&mut self, next: Option<&'static str>) {
         self.take_tally();
@@ -374,7 +390,7 @@ impl Session {
     pub(super) fn measure(&mut self, phase: &'static str) -> Result<()> {
         self.start_load()?;
         self.enter(Some(phase));
-        self.pass(self.plan.phase)?;
+        self.pass_phase()?;
         self.stop_load()
     }
 

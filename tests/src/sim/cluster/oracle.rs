@@ -53,7 +53,10 @@ impl Cluster {
             .values()
             .map(|volume| volume.chunks.len() as u64);
         let added = chunks.sum::<u64>() - u64::from(self.profile.base.chunks());
-        let until = self.now + (HEAL_MS + self.profile.base.rebuild_ms() + added * ADDED_CHUNK_MS) * 1000;
+        // With a code, each region of a new replica takes a flush, and columns are built too.
+        let times = if self.profile.base.code.is_some() { 4 } else { 1 };
+        let until =
+            self.now + times * (HEAL_MS + self.profile.base.rebuild_ms() + added * ADDED_CHUNK_MS) * 1000;
         let mut quiet = 0;
         while quiet < 2 {
             self.pass(1_000_000)?;
