@@ -47,6 +47,9 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const WAKING_PRESSES: u32 = 10;
 const WAKING_PAUSE: Duration = Duration::from_millis(500);
 
+/// The event that QEMU writes to its log when it begins to exit.
+const EXIT_TRACE: &str = "qemu_system_shutdown_request";
+
 /// The adapter for QEMU.
 pub struct Qemu {
     root: RuntimeRoot,
@@ -114,6 +117,8 @@ impl Vmm for Qemu {
             .map_err(|problem| VmmError::Unsupported { kind: KIND, problem })?;
         let dir = self.root.vm(&spec.name);
         let (mut command, _) = command(spec, accel, &dir, None)?;
+        // The guest is held until QEMU answers. One that powers off at once would look like a failed start otherwise.
+        command.arg("-S");
         let launch = Launch {
             dir: &dir,
             kind: KIND,
@@ -121,7 +126,7 @@ impl Vmm for Qemu {
             accel,
             seed: None,
         };
-        let process = launch.run(&mut command, |process| wait_until_running(&dir, process))?;
+        let process = launch.run(&mut command, |process| start_guest(&dir, process))?;
         Ok(Started {
             process,
             accel,
@@ -151,7 +156,13 @@ impl Vmm for Qemu {
     }
 
     fn status(&self, name: &str) -> Result<VmStatus, VmmError> {
-        lifecycle::status(&self.root, KIND, name, |dir| Monitor::connect(dir)?.phase())
+        lifecycle::status(&self.root, KIND, name, |dir| {
+            let phase = Monitor::connect(dir).and_then(|mut monitor| monitor.phase());
+            if phase.is_err() {
+                finish_exit(dir)?;
+            }
+            phase
+        })
     }
 
     fn pause(&self, name: &str) -> Result<(), VmmError> {
@@ -201,6 +212,7 @@ pub(crate) fn command(
     let firmware = spec.boot.uefi.then(uefi::find).transpose()?;
     let mut command = Command::new(&binary);
     command.args(arguments(spec, accel, dir, firmware.as_ref(), version, running));
+    command.args(["-trace", EXIT_TRACE]);
     Ok((command, version))
 }
 
@@ -461,23 +473,27 @@ fn failure(dir: &VmDir, request: &'static str, error: qapi::ExecuteError) -> Vmm
     }
 }
 
-fn wait_until_running(dir: &VmDir, process: &Process) -> Result<(), VmmError> {
+/// Ends a QEMU whose guest has powered off. Version 7.2 can hang for good if a request of QMP arrives while it exits.
+fn finish_exit(dir: &VmDir) -> Result<(), VmmError> {
+    if let Some(state) = dir.running()?
+        && dir
+            .log_tail(dir.log_mark())
+            .contains(&format!("{EXIT_TRACE} reason="))
+        && state.process.kill().is_ok()
+    {
+        state.process.wait(ANSWER_TIMEOUT.into());
+    }
+    Ok(())
+}
+
+/// Waits until QEMU answers, and lets its guest run.
+fn start_guest(dir: &VmDir, process: &Process) -> Result<(), VmmError> {
     let deadline = Instant::now() + START_TIMEOUT;
     loop {
         let late = Instant::now() >= deadline || !process.is_alive();
-        match Monitor::connect(dir).and_then(|mut monitor| monitor.phase()) {
-            // A guest with little to do may have ended already. That is a successful start, too.
-            Ok(Phase::Running | Phase::Asleep | Phase::Ended(_)) => return Ok(()),
-            Ok(_) | Err(VmmError::Io { .. }) if !late => std::thread::sleep(POLL),
-            Ok(phase) => {
-                let answer = format!("the guest is still {phase:?} after {} s", START_TIMEOUT.as_secs());
-                return Err(VmmError::Refused {
-                    kind: KIND,
-                    request: "query-status",
-                    answer,
-                });
-            }
-            Err(error) => return Err(error),
+        match Monitor::connect(dir).and_then(|mut monitor| monitor.resume()) {
+            Err(VmmError::Io { .. }) if !late => std::thread::sleep(POLL),
+            outcome => return outcome,
         }
     }
 }
@@ -512,6 +528,17 @@ mod tests {
         let state = dir.create_state(KIND, crate::Accel::Tcg).unwrap();
         let process = spawn_detached(Command::new("sleep").arg("60"), &dir.open_log().unwrap(), state);
         (dir, process.unwrap())
+    }
+
+    #[test]
+    fn a_silent_qemu_is_ended_only_if_its_guest_has_powered_off() {
+        let root = tempfile::tempdir().unwrap();
+        let root = RuntimeRoot::new(root.path());
+        let (dir, process) = running(&root);
+        let qemu = Qemu::new(root);
+        assert!(qemu.status("a").is_err() && process.is_alive());
+        writeln!(dir.open_log().unwrap(), "{EXIT_TRACE} reason=6").unwrap();
+        assert_eq!(qemu.status("a").unwrap().phase, Phase::Stopped);
     }
 
     /// If a suspended guest counted as ended, it would be killed.
