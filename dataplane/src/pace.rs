@@ -29,6 +29,11 @@ const DEBT: i64 = 4 << 20;
 /// Regions at a time without guests. Beside guests it is one, and another for each `TASK_RATE`.
 pub const TASKS_MAX: u16 = 16;
 const TASK_RATE: u64 = 128 << 20;
+/// The allowance without guests.
+pub const UNPACED: Allowance = Allowance {
+    tasks: TASKS_MAX,
+    bytes: u64::MAX,
+};
 /// Further ones while the rate is not used up, as when the round trips of a region are slow.
 const EXTRA_TASKS: u64 = 3;
 /// Guests count as active, and copying as going on, for this long after the last sign of it, milliseconds.
@@ -268,10 +273,7 @@ impl Pacer {
         }
         if now >= self.guests.1 {
             (self.balance, self.step) = (0, (now, pooled, 0));
-            return Allowance {
-                tasks: TASKS_MAX,
-                bytes: u64::MAX,
-            };
+            return UNPACED;
         }
         self.step.2 += spent;
         self.change_rate(now, pooled, urgency);

@@ -68,3 +68,11 @@ impl Default for Limits {
 
 /// From this fill on, in percent, a disk is short of space.
 pub const SHORT_OF_SPACE: u64 = 75;
+/// From this fill on, writes of coded volumes wait for the coding, and no band is lifted.
+pub(super) const FULL: u64 = 85;
+/// From this fill on, hot regions are coded too.
+pub(super) const CROWDED: u64 = 95;
+/// From this fill on, writes leave the free slots to the coding.
+pub(super) const RESERVED: u64 = 96;
+/// From this fill on, the coding waits for its stripes to ripen.
+pub(super) const EXHAUSTED: u64 = 98;

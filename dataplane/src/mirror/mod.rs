@@ -184,6 +184,8 @@ pub struct Mirror {
     /// Regions in which writes wait for room, and until when that counts as a lack of space.
     crowded: Vec<(u32, u8)>,
     crowded_until: u64,
+    /// Until when writes count as waiting for the coding.
+    throttled_until: u64,
     coding: coding::Coding,
     // Control.
     proposed: Option<Proposal>,
@@ -245,6 +247,7 @@ impl Mirror {
             sweeps: SweepQueue::default(),
             crowded: Vec::new(),
             crowded_until: 0,
+            throttled_until: 0,
             coding: coding::Coding::default(),
             proposed: None,
             retry_at: 0,

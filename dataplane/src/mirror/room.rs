@@ -16,6 +16,17 @@ impl Mirror {
         self.now < self.crowded_until
     }
 
+    /// Whether writes have lately waited for the coding to free space.
+    pub fn waits_for_coding(&self) -> bool {
+        self.now < self.throttled_until
+    }
+
+    /// Requeues a write until the coding has caught up.
+    pub(super) fn wait_for_coding(&mut self, p: u32) {
+        self.throttled_until = self.now + 1_000;
+        self.requeue_write(p);
+    }
+
     /// Requeues a write that no replica has, to be tried again at the next tick.
     #[cold]
     pub(super) fn wait_for_room(&mut self, p: u32) {

@@ -9,7 +9,7 @@ use std::time::SystemTime;
 use crate::frontend::Kind;
 use crate::ids::{VOLUMES_MAX, VolumeIndex};
 use crate::mirror::{Allowance, Backlog, SHORT_OF_SPACE};
-use crate::pace::{Counts, Pacer, Pressure, Tick};
+use crate::pace::{Counts, Pacer, Pressure, Tick, UNPACED};
 
 use super::Shard;
 
@@ -89,7 +89,8 @@ impl Shard {
                 spent += volume.mirror.take_spent();
                 if let Some(backlog) = volume.mirror.backlog() {
                     waiting.push((backlog, index));
-                    crowded = crowded.or(volume.mirror.waits_for_room().then_some(index));
+                    let waits = volume.mirror.waits_for_room() || volume.mirror.waits_for_coding();
+                    crowded = crowded.or(waits.then_some(index));
                 }
             }
         }
@@ -114,13 +115,18 @@ impl Shard {
                 self.with_mirror(index, |mirror, out| mirror.allow(Allowance::default(), out));
             }
         }
-        for &(_, index) in chosen {
+        for &(backlog, index) in chosen {
             let part = Allowance {
                 tasks: all.tasks / chosen.len() as u16,
                 bytes: all.bytes / chosen.len() as u64,
             };
             self.pacing.allowed.push(index);
-            self.with_mirror(index, |mirror, out| mirror.allow(part, out));
+            self.with_mirror(index, |mirror, out| {
+                // Writes that wait for the coding are slow because of the pace, so a lower pace would not help them.
+                let is_unpaced =
+                    mirror.waits_for_coding() && matches!(backlog, Backlog::Sweep | Backlog::OverdueSweep);
+                mirror.allow(if is_unpaced { UNPACED } else { part }, out);
+            });
         }
         self.pacing.waiting = waiting;
     }

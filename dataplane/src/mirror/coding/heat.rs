@@ -6,16 +6,11 @@
 use std::collections::BTreeMap;
 
 use crate::mirror::Backlog;
-use crate::mirror::limits::SHORT_OF_SPACE;
+use crate::mirror::limits::{CROWDED, EXHAUSTED, RESERVED, SHORT_OF_SPACE};
 use crate::mirror::set::{ChunkSet, Turns};
 use crate::mirror::task::Errand;
 use crate::stripe::Urge;
 
-/// From this fill on, in percent, hot regions are coded too.
-const CROWDED: u64 = 95;
-/// From the first fill on, writes leave the free slots to the coding. From the second on, it waits for its stripes to ripen.
-const RESERVED: u64 = 96;
-pub(super) const EXHAUSTED: u64 = 98;
 /// Most errands that writes cause. Further regions wait until they are cold.
 const ERRANDS_MAX: usize = 1 << 14;
 

@@ -2,10 +2,10 @@
 //! then gives it new ones, unless the code is off. All other bands go on in the scheme that they have, so a change can be turned
 //! around at any time.
 
-use super::writes::FULL;
 use crate::code::{BAND, Scheme};
 use crate::config::Change;
 use crate::mirror::Mirror;
+use crate::mirror::limits::FULL;
 use crate::mirror::task::Errand;
 use crate::stripe::Urge;
 

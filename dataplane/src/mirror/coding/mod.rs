@@ -159,7 +159,8 @@ impl Mirror {
         let visits = jobs.iter().filter(|job| job.visit.is_some()).count()
             + self.tasks.iter().filter(|task| task.codes()).count();
         status.regions_waiting = heat.pending() + (visits + self.coding.leaving.len()) as u64;
-        (status.is_working, status.is_full) = (heat.queued() > 0 || visits > 0, heat.fill >= writes::FULL);
+        (status.is_working, status.is_full) =
+            (heat.queued() > 0 || visits > 0, heat.fill >= super::limits::FULL);
         status.is_surveyed = heat.unmapped.is_empty() && !groups.is_busy();
         [status.exposed, status.unavailable, status.rows_to_build] = groups.tally;
         let has_column = |uuid| {

@@ -3,10 +3,10 @@
 //! Data arrives as m+1 copies, and a stripe needs free slots before it frees any. So the owner keeps asking its disks for their room.
 //! A write that meets a full disk would cost a replica, and a chunk that lacks one cannot be coded.
 
-use super::heat::EXHAUSTED;
 use crate::code::Group;
 use crate::ids::{BLOCKS_PER_EXTENT, EXTENTS_PER_REGION};
 use crate::mirror::disk::Room;
+use crate::mirror::limits::{EXHAUSTED, FULL};
 use crate::mirror::piece::PieceKind;
 use crate::mirror::requests::Purpose;
 use crate::mirror::{Effect, Mirror, OpKind};
@@ -14,8 +14,6 @@ use crate::planted::{self, Bug};
 use crate::replica::{Reply, Request};
 use crate::stripe::Urge;
 
-/// From this fill on, in percent, writes wait for the coding, and no band is lifted.
-pub(super) const FULL: u64 = 85;
 /// A throttled write to another region waits for so many visits, but at most for so long.
 const VISITS_PER_WRITE: u32 = 4;
 const THROTTLE_MS: u64 = 20_000;
@@ -66,11 +64,11 @@ impl Mirror {
             // More urgent work has the allowance, so waiting would free nothing.
             covers &= !(is_discard && is_behind);
         } else if heat.is_choked() && may_wait && !is_discard {
-            self.requeue_write(p);
+            self.wait_for_coding(p);
             return false;
         } else if is_behind && may_wait && !heat.is_pending(place) {
             if heat.credit < VISITS_PER_WRITE {
-                self.requeue_write(p);
+                self.wait_for_coding(p);
                 return false;
             }
             heat.credit -= VISITS_PER_WRITE;
