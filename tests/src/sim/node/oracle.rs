@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use unibody_dataplane::code::is_column;
 use unibody_dataplane::config::SlotState;
 use unibody_dataplane::ids::{ChunkKey, DiskUuid, EXTENTS_PER_REGION, Version};
 use unibody_dataplane::mirror::{OpKind, Phase};
@@ -237,8 +238,35 @@ impl World {
         self.ask(self.node(disk).ok_or("a slot on an unknown disk")?, request)
     }
 
+    /// Drops the volume's columns that the control state does not know, as the agent does. An older copy of a disk brings some back.
+    fn drop_orphaned_columns(&mut self) {
+        let id = self.config().id;
+        for node in 0..self.nodes.len() {
+            let there = &self.nodes[node];
+            let all = there
+                .store
+                .iter()
+                .filter(|_| !there.failed)
+                .flat_map(|store| store.replicas())
+                .map(|(chunk, _)| chunk);
+            let columns = all.filter(|chunk| chunk.key.volume == id && is_column(chunk.key.layer));
+            for column in self
+                .control
+                .orphans(there.uuid, columns.collect())
+                .into_values()
+                .flatten()
+            {
+                // If the disk is away, the column stays for the offline check.
+                self.ask(node, Request::Seal)
+                    .and_then(|_| self.ask(node, Request::DropChunk(column)))
+                    .ok();
+            }
+        }
+    }
+
     /// Detaches the volume, closes all disks, and checks each of them offline.
     fn close_and_check(&mut self) -> Checked {
+        self.drop_orphaned_columns();
         self.mirrors(|mirror, out| mirror.detach(out))?;
         let until = self.now + 60_000_000;
         while self
