@@ -243,8 +243,14 @@ impl Alone {
             .filter(|uuid| !self.agent.disks.is_online(**uuid))
             .copied()
             .collect();
-        let plan = planner::plan_chunks_near(state, count, copies, class, None, &absent)
-            .or_else(|_| planner::plan_chunks_near(state, count, copies, class, None, &Default::default()))?;
+        let plan = planner::classes::plan_preferring(
+            state,
+            count,
+            copies,
+            class,
+            None,
+            [&absent, &Default::default()],
+        )?;
         let mut entries: BTreeMap<DiskUuid, u64> = BTreeMap::new();
         for uuid in plan.iter().flatten() {
             *entries.entry(*uuid).or_default() += 1;

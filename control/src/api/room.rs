@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use unibody_client::api::{ClassSpace, Space};
 use unibody_dataplane::ids::{CHUNK, DiskUuid};
-use unibody_state::planner::{self, PlanError};
+use unibody_state::planner;
 use unibody_state::{Disk, NodeId, State as Control};
 
 use super::Api;
@@ -44,16 +44,8 @@ pub(super) fn plan_with(
     let full = report.usage.full;
     let offline = state.disks.keys().filter(|disk| !report.online.contains(disk));
     let full_or_offline: BTreeSet<Disk> = full.iter().chain(offline).copied().collect();
-    let plan = |excluded| planner::plan_chunks_near(state, count, copies, class, near, excluded);
-    let planned = match plan(&full_or_offline) {
-        Err(PlanError::Full { .. }) => plan(&full),
-        planned => planned,
-    };
-    let planned = match planned {
-        // The replicas move to their class when it has room, and the status says so.
-        Err(_) if class.is_some() => return plan_with(reported, state, count, copies, None, near),
-        planned => planned?,
-    };
+    let planned =
+        planner::classes::plan_preferring(state, count, copies, class, near, [&full_or_offline, &full])?;
     match check_capacity(state, &planned) {
         Some(why) => Err(conflict(why)),
         None => Ok(planned),

@@ -1,10 +1,11 @@
 //! Classes of disks: which one a volume takes, and the moves that bring its replicas there.
 
 use std::collections::{BTreeMap, BTreeSet};
+use unibody_dataplane::ids::DiskUuid;
 
-use super::PlacementTable;
 use super::balance::{DiskUsage, Shift};
-use crate::{Disk, ReplicaState, State, Volume};
+use super::{PlacementTable, PlanError, plan_chunks_near};
+use crate::{Disk, NodeId, ReplicaState, State, Volume};
 
 /// The classes of the usable disks, each with its number of failure domains. The fastest is first; an operator's own come last.
 pub fn classes(state: &State) -> Vec<(&str, usize)> {
@@ -49,6 +50,23 @@ pub fn of_mirrors<'a>(state: &'a State, volume: &'a Volume, copies: u32) -> Opti
         .as_deref()
         .or(is_uniform.then_some(first))
         .filter(|class| domains(state, Some(class)) >= copies as usize)
+}
+
+/// Chooses the disks of new chunks. It avoids the first set of disks if it can, and the second always. If the class has no place, it
+/// takes any: the replicas move to their class when that has room, and the status says so.
+pub fn plan_preferring(
+    state: &State,
+    count: u32,
+    copies: u32,
+    class: Option<&str>,
+    near: Option<NodeId>,
+    [avoided, excluded]: [&BTreeSet<Disk>; 2],
+) -> Result<Vec<Vec<DiskUuid>>, PlanError> {
+    let plan = |excluded| plan_chunks_near(state, count, copies, class, near, excluded);
+    match plan(avoided).or_else(|_| plan(excluded)) {
+        Err(_) if class.is_some() => plan_preferring(state, count, copies, None, near, [avoided, excluded]),
+        planned => planned,
+    }
 }
 
 /// Up to `limit` moves of replicas that are not in the class of their volume.
