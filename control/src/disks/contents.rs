@@ -17,6 +17,8 @@ pub(crate) struct DiskContents {
     pub(crate) replicas: Vec<(ChunkRef, Option<u32>)>,
     /// For each volume, the last configuration in which a replica on the disk was created or in sync.
     pub(crate) configs: BTreeMap<(VolumeId, LayerId), u32>,
+    /// For each volume, its chunks that may have data in stripes, each with the configuration of its guard.
+    pub(crate) guarded: BTreeMap<VolumeId, Vec<(u32, u32)>>,
 }
 
 impl DiskContents {
@@ -24,8 +26,15 @@ impl DiskContents {
         let mut contents = DiskContents {
             seals: store.seals().collect(),
             replicas: store.replicas().collect(),
-            configs: BTreeMap::new(),
+            ..DiskContents::default()
         };
+        for (key, config) in store.guarded() {
+            contents
+                .guarded
+                .entry(key.volume)
+                .or_default()
+                .push((key.chunk, config));
+        }
         contents.replicas.sort_unstable_by_key(|(chunk, _)| chunk.key);
         for (chunk, in_sync) in &contents.replicas {
             let last = contents.configs.entry((chunk.key.volume, chunk.key.layer));

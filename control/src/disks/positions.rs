@@ -101,6 +101,11 @@ pub(crate) struct Positions {
 }
 
 impl Positions {
+    /// The path of another file in the node's directory.
+    pub(crate) fn beside(&self, name: &str) -> Option<PathBuf> {
+        Some(self.file.as_ref()?.with_file_name(name))
+    }
+
     /// Reads the file in a node's directory.
     pub(crate) fn open(dir: &Path) -> Self {
         let file = dir.join(FILE);

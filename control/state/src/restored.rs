@@ -164,6 +164,17 @@ impl State {
         self.has_all_of(volume, found, &by_chunk(self, found))
     }
 
+    /// Whether one of these chunks has no column beneath it on any disk.
+    pub fn lacks_columns(
+        &self,
+        volume: &Volume,
+        found: &[Found],
+        mut chunks: impl Iterator<Item = u32>,
+    ) -> bool {
+        let columns = self.found_columns(volume, found);
+        chunks.any(|chunk| (chunk as usize) < volume.chunks.len() && columns.group(chunk).is_none())
+    }
+
     fn has_all_of(
         &self,
         volume: &Volume,

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use super::codec::{ChunkEntry, ChunkState};
 use super::entries::ENTRY_MAX;
 use super::{Effect, Store};
+use crate::ids::ChunkKey;
 use crate::replica::ChunkRef;
 
 /// Changes of standing that are not journaled yet.
@@ -63,6 +64,18 @@ impl Store {
             self.journal_chunk(place);
         }
         true
+    }
+
+    /// The live replicas that have a guard, with its configuration. Stripes may hold their data.
+    pub fn guarded(&self) -> impl Iterator<Item = (ChunkKey, u32)> {
+        let entries = self.tables.in_use().iter().map(|chunk| &chunk.entry);
+        entries
+            .filter(|entry| {
+                entry.state == ChunkState::Live
+                    && entry.guard > 0
+                    && !crate::code::is_column(entry.chunk.key.layer)
+            })
+            .map(|entry| (entry.chunk.key, entry.guard))
     }
 
     /// The live replicas, each with its last known standing. That of a column is its guard: zero until it is built.

@@ -40,6 +40,51 @@ fn stripes_that_were_made_since_the_backup_are_found() {
 }
 
 #[test]
+fn a_volume_waits_for_columns_on_disks_that_the_backup_does_not_know() {
+    let scene = backed_up(&[0, 1]);
+    let cold = ["x", "y", "z"].map(|name| scene.place.disk(name, "256M") + ",class=cold");
+    let flags: Vec<_> = cold.iter().flat_map(|disk| ["--disk", disk]).collect();
+    let waits_after_a_restore = |node: super::common::Node| {
+        assert_eq!(node.terminate(), Some(0));
+        copy(&scene, "state", "newer");
+        copy(&scene, "backup", "state");
+        let node = scene.start(&[0, 1]);
+        node.wait("v waits", |status| {
+            status["volumes"][0]["reason"]
+                .as_str()
+                .is_some_and(|why| why.contains("no disk has its columns"))
+        });
+        assert_eq!(node.terminate(), Some(0));
+    };
+    let node = scene.start_with(&[0, 1], &flags);
+    node.run(&[
+        "volume",
+        "set",
+        "v",
+        "--code=2+1",
+        "--cold-after=1",
+        "--cold-class=cold",
+    ]);
+    node.wait("v is coded", |status| unibody_harness::is_coded(status, "v", 16));
+    waits_after_a_restore(node);
+
+    copy(&scene, "newer", "state");
+    let node = scene.start_with(&[0, 1], &flags);
+    scene.verify("1");
+    node.run(&["volume", "set", "v", "--code=off"]);
+    node.wait("v has no stripes", |status| {
+        status["volumes"][0]["coded"].is_null()
+    });
+    waits_after_a_restore(node);
+
+    let consent = scene.place.path("state/accept-missing-columns");
+    std::fs::write(&consent, "").unwrap();
+    let _node = scene.start(&[0, 1]);
+    scene.verify("1");
+    assert!(!consent.exists());
+}
+
+#[test]
 fn a_restored_node_serves_at_once() {
     let scene = backed_up(&[0, 1]);
     for _ in 0..3 {

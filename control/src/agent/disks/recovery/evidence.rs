@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use unibody_dataplane::ids::VolumeId;
 use unibody_state::{Command, Disk, Found, State, Volume};
 
 use crate::disks::NodeDisk;
@@ -29,6 +30,19 @@ fn found(disks: &[&NodeDisk], volume: &Volume, last: u32) -> Vec<Found> {
 pub(super) fn has_all(state: &State, disks: &[&NodeDisk], volume: &Volume) -> bool {
     let last = last_owner(disks, volume);
     last.is_some_and(|last| state.has_all(volume, &found(disks, volume, last)))
+}
+
+/// Whether a volume was coded after the backup, onto disks that are not among these. Its stripes would read as zeros.
+pub(super) fn lacks_columns(state: &State, disks: &[&NodeDisk], volume: &Volume) -> bool {
+    let guarded = disks
+        .iter()
+        .filter_map(|disk| disk.contents.guarded.get(&VolumeId(volume.id)))
+        .flatten();
+    let mut later = guarded
+        .filter(|(_, config)| *config > volume.config)
+        .map(|(chunk, _)| *chunk)
+        .peekable();
+    later.peek().is_some() && state.lacks_columns(volume, &found(disks, volume, 0), later)
 }
 
 /// The generation of the last owner of a volume, if one of these disks knows a later owner or configuration than the
@@ -80,7 +94,7 @@ pub(super) fn is_restored(state: &State, disks: &[&NodeDisk]) -> bool {
         || state
             .volumes
             .values()
-            .any(|volume| later_owner(disks, volume).is_some())
+            .any(|volume| later_owner(disks, volume).is_some() || lacks_columns(state, disks, volume))
 }
 
 /// The command that skips the numbers which these disks know and the state has not assigned, if there are any.

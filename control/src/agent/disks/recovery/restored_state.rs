@@ -26,7 +26,9 @@ use unibody_dataplane::plane::{DiskIndex, DiskService};
 use unibody_dataplane::replica::ChunkRef;
 use unibody_state::{Changed, Command, Disk, FORMAT, State};
 
-use super::evidence::{Updates, has_all, is_restored, later_owner, later_volumes, skip_numbers};
+use super::evidence::{
+    Updates, has_all, is_restored, lacks_columns, later_owner, later_volumes, skip_numbers,
+};
 use super::standing;
 use crate::agent::context::Context;
 use crate::agent::disks::Disks;
@@ -41,6 +43,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(10);
 const OPENING_TIMEOUT: Duration = Duration::from_secs(10);
 /// The topic of the notices about a restored directory.
 const TOPIC: &str = "restored";
+/// The file by which an operator accepts that missing columns read as zeros. It counts for one start.
+const CONSENT_FILE: &str = "accept-missing-columns";
 
 /// How far the control state has been brought up to date from the disks.
 #[derive(Debug, Default)]
@@ -198,7 +202,11 @@ impl Disks {
                 self.catching_up.why = why;
                 None
             }
-            Step::End => self.end_catching_up(context, state),
+            Step::End => {
+                // Usually there is no such file.
+                self.positions.beside(CONSENT_FILE).map(std::fs::remove_file);
+                self.end_catching_up(context, state)
+            }
         };
         // A node by itself gives the reason with each volume.
         notices.set(TOPIC, notice.filter(|_| !self.is_alone()));
@@ -223,13 +231,14 @@ impl Disks {
         if self.waits_for_disks(now) {
             return Step::Wait(self.slow_opening(now).filter(|_| !self.is_alone()));
         }
-        let awaited = self.awaited(state);
+        let awaited = self.awaited(state).or_else(|| self.awaited_columns(state));
         if awaited.is_some() && !self.is_alone() {
             return Step::Wait(awaited);
         }
         let (up, mut updates, mut ahead) = (self.up(), Updates::default(), Vec::new());
         for (name, volume) in state.volumes.iter().filter(|_| self.catching_up.is_restored) {
-            let is_known = || awaited.is_none() || has_all(state, &up, volume);
+            let is_known =
+                || awaited.is_none() || has_all(state, &up, volume) && !lacks_columns(state, &up, volume);
             if !self.catching_up.is_settled(name) && is_known() && !updates.add(&up, name, volume) {
                 ahead.push(name.clone());
             }
@@ -309,6 +318,19 @@ impl Disks {
                  the only copy of some data"
             )
         })
+    }
+
+    /// The notice for the operator, if a volume needs columns that no disk in service has.
+    fn awaited_columns(&self, state: &State) -> Option<String> {
+        let (up, consent) = (self.up(), self.positions.beside(CONSENT_FILE)?);
+        let (name, _) = state
+            .volumes
+            .iter()
+            .find(|(_, volume)| lacks_columns(state, &up, volume))?;
+        (!consent.exists()).then(|| format!(
+"the node's directory was restored from a backup. Volume {name} was coded since, and no disk has its columns: restore a backup \
+                 that knows the newer disks. If its code was turned off again, or those disks are gone for good, create the file {} and restart the node",
+consent.display()))
     }
 
     fn propose_updates(&mut self, context: &Context, updates: Updates, skip: Option<Box<Command>>) {
