@@ -347,6 +347,9 @@ pub struct EventRecord {
     pub subject: String,
     /// What happened.
     pub text: String,
+    /// The user or named token that has asked.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub user: String,
 }
 
 /// A new volume.

@@ -59,6 +59,7 @@ impl Client {
         let (security, address) = match given.split_once("://") {
             Some(("https", address)) => (Security::Tls, address),
             Some(("http", address)) => (Security::Plain, address),
+            _ if !credentials.is_api_token() => (Security::Tls, given),
             _ => (Security::TlsIfSupported, given),
         };
         Client {
@@ -141,6 +142,19 @@ impl Client {
 
     pub(crate) fn delete<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         self.answer(self.request(ureq::Agent::delete, path).call())
+    }
+
+    pub(crate) fn put_bytes(&self, path: &str, bytes: &[u8]) -> Result<()> {
+        self.answer(self.request(ureq::Agent::put, path).send(bytes))
+    }
+
+    pub(crate) fn get_bytes(&self, path: &str) -> Result<Vec<u8>> {
+        match self.request(ureq::Agent::get, path).call() {
+            Ok(answer) if answer.status().is_success() => {
+                Ok(answer.into_body().with_config().limit(ANSWER_MAX).read_to_vec()?)
+            }
+            failed => self.answer(failed),
+        }
     }
 
     /// The status of the cluster.

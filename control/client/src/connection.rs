@@ -60,6 +60,8 @@ pub fn describe(error: &io::Error) -> String {
 #[derive(Clone)]
 pub struct Credentials {
     token: String,
+    /// What only nodes know. Empty for others.
+    pub node_proof: String,
     /// The settings of TLS.
     pub tls: Arc<ClientConfig>,
     /// The addresses for which plain HTTP was reported.
@@ -71,9 +73,23 @@ impl Credentials {
     pub fn new(token: &str) -> Self {
         Credentials {
             token: token.to_owned(),
+            node_proof: String::new(),
             tls: tls::client(token),
             warned: Arc::default(),
         }
+    }
+
+    /// The credentials of a node, which proves that it is one when it forwards a request.
+    pub fn of_node(token: &str, proof: &str) -> Self {
+        Credentials {
+            node_proof: proof.to_owned(),
+            ..Credentials::new(token)
+        }
+    }
+
+    /// Whether the token is the cluster's API token, and not that of a user or a program.
+    pub fn is_api_token(&self) -> bool {
+        tls::key_in(&self.token).is_none()
     }
 
     /// The certificate of the cluster, as PEM.

@@ -1,20 +1,24 @@
 //! What a program needs to talk to a node: the JSON of the API and of the control socket, and the connections.
 //!
 //! * [`Target`]: the client for both kinds of node; [`Client`]: what only a cluster can do
-//! * `api`, `drills`, `moves`, `local_request`: requests and answers of a cluster's API
+//! * `api`, `access`, `alerts`, `live`, `tasks`, `drills`, `moves`, `local_request`: requests and answers of a cluster's API
 //! * `socket`: the protocol of the control socket of a node by itself
 //! * `status` (with `counters`), `usage`, `snapshots`, `backups`, `replicas`, `layout`: what both kinds of node share
 //! * `connection`, `tls`: the token, the certificates, and connections to the API
 //! * `vm_host`: the interface through which a node runs and moves VMs
-//! * `text`: input that people write, and sizes as they read them
+//! * `text`: input that people write, and sizes as they read them; `guest_password`: its hash
 
+pub mod access;
+pub mod alerts;
 pub mod api;
 pub mod backups;
 mod cluster;
 pub mod connection;
 pub mod counters;
 pub mod drills;
+pub mod guest_password;
 pub mod layout;
+pub mod live;
 pub mod local_request;
 pub mod moves;
 pub mod replicas;
@@ -22,6 +26,7 @@ pub mod snapshots;
 pub mod socket;
 pub mod status;
 mod target;
+pub mod tasks;
 pub mod text;
 pub mod tls;
 pub mod usage;

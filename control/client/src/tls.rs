@@ -2,7 +2,7 @@
 //!
 //! The key of the cluster's certificate authority is derived from the API token. Every node and every holder of the
 //! token therefore computes the same authority, and nothing has to be stored or distributed. Each start of a node
-//! draws a new key, and certifies it with that authority.
+//! draws a new key, and certifies it with that authority. Other tokens end with the public key of the authority.
 
 use std::sync::Arc;
 
@@ -11,8 +11,11 @@ use rcgen::{
     KeyUsagePurpose,
 };
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::{PrivatePkcs8KeyDer, ServerName};
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use rustls::{ClientConfig, RootCertStore, ServerConfig, SignatureScheme};
 
 /// The name that is in the certificate of every node. Clients that ask for it can use any address.
 const NAME: &str = "unibody";
@@ -58,12 +61,74 @@ pub fn certificate(token: &str) -> String {
     authority(token).pem()
 }
 
+/// The public key of the cluster's authority, as other tokens than the API token have it after their last dot.
+pub fn public_key(token: &str) -> String {
+    authority(token)
+        .key()
+        .public_key_raw()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
+}
+
+/// The public key in a token.
+pub(crate) fn key_in(token: &str) -> Option<[u8; 32]> {
+    blake3::Hash::from_hex(token.rsplit_once('.')?.1)
+        .ok()
+        .map(Into::into)
+}
+
+/// Chooses a certificate for a browser, by the name that it asks for.
+pub type ForBrowsers = Box<dyn Fn(Option<&str>) -> Option<Arc<CertifiedKey>> + Send + Sync>;
+
+/// Browsers do not accept Ed25519, so they get another certificate. So does a client that asks for an unknown name.
+struct Chooser {
+    hosts: Vec<String>,
+    own: Arc<CertifiedKey>,
+    for_browsers: ForBrowsers,
+}
+
+impl std::fmt::Debug for Chooser {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Chooser")
+    }
+}
+
+impl ResolvesServerCert for Chooser {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let name = hello.server_name();
+        let is_served = hello.signature_schemes().contains(&SignatureScheme::ED25519)
+            && name.is_none_or(|name| self.hosts.iter().any(|host| host.eq_ignore_ascii_case(name)));
+        (!is_served)
+            .then(|| (self.for_browsers)(name))
+            .flatten()
+            .or_else(|| Some(Arc::clone(&self.own)))
+    }
+}
+
+/// Reads certificates and their key from PEM. The error says what is wrong with them.
+pub fn certified_key(chain: &str, key: &str) -> Result<CertifiedKey, String> {
+    let chain = CertificateDer::pem_slice_iter(chain.as_bytes())
+        .collect::<Result<Vec<_>, _>>()
+        .ok()
+        .filter(|chain| !chain.is_empty());
+    let chain = chain.ok_or("the certificate is not PEM: it must have a line -----BEGIN CERTIFICATE-----")?;
+    let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
+        .map_err(|_| "the key is not PEM, or has a passphrase: `openssl pkey -in FILE` converts it")?;
+    CertifiedKey::from_der(chain, key, &provider()).map_err(|error| match error {
+        rustls::Error::InconsistentKeys(_) => {
+            "the key does not belong to the first certificate: put that of the nodes before the others".into()
+        }
+        other => format!("the certificate or its key can not be used: {other}"),
+    })
+}
+
 /// The settings of a node that is known as `hosts`.
-pub fn server(token: &str, mut hosts: Vec<String>) -> Arc<ServerConfig> {
+pub fn server(token: &str, mut hosts: Vec<String>, for_browsers: ForBrowsers) -> Arc<ServerConfig> {
     hosts.extend([NAME, "localhost", "127.0.0.1", "::1"].map(String::from));
     hosts.sort();
     hosts.dedup();
-    let mut parameters = parameters("Unibody node", hosts);
+    let mut parameters = parameters("Unibody node", hosts.clone());
     parameters.use_authority_key_identifier_extension = true;
     parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     let mut seed = [0; 32];
@@ -72,13 +137,18 @@ pub fn server(token: &str, mut hosts: Vec<String>) -> Arc<ServerConfig> {
     let certificate = parameters
         .signed_by(&key, &authority(token))
         .expect("the names were checked");
-    let key = PrivatePkcs8KeyDer::from(key.serialize_der());
+    let own = certified_key(&certificate.pem(), &key.serialize_pem())
+        .expect("the certificate was made for this key")
+        .into();
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .expect("ring supports TLS 1.3")
         .with_no_client_auth()
-        .with_single_cert(vec![certificate.into()], key.into())
-        .expect("the certificate was made for this key");
+        .with_cert_resolver(Arc::new(Chooser {
+            hosts,
+            own,
+            for_browsers,
+        }));
     config.send_tls13_tickets = 0;
     Arc::new(config)
 }
@@ -89,6 +159,11 @@ pub fn client(token: &str) -> Arc<ClientConfig> {
     roots
         .add(authority(token).der().clone())
         .expect("the certificate is well-formed");
+    if let Some(key) = key_in(token) {
+        // All authorities have the same subject, and the key is the end of its structure.
+        let info = &mut roots.roots[0].subject_public_key_info;
+        *info = [&info[..info.len() - key.len()], &key].concat().into();
+    }
     let config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .expect("ring supports TLS 1.3")

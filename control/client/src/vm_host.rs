@@ -215,6 +215,12 @@ pub trait VmHost: Send + Sync {
         Vec::new()
     }
 
+    /// The values of a definition from [`VmHost::check`] that reach a node's files, devices or ports, each as `key = value`. Only
+    /// admins may add them.
+    fn privileges(&self, _definition: &str) -> Result<Vec<String>, String> {
+        Ok(Vec::new())
+    }
+
     /// Whether a definition lets the guest only read a volume. The call does not block.
     fn defines_read_only(&self, _definition: &str, _volume: &str) -> bool {
         false

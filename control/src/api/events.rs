@@ -93,6 +93,7 @@ pub(super) async fn events(State(api): State<Api>, uri: Uri) -> Result<Json<Vec<
             kind: event.kind.clone(),
             subject: event.subject.clone(),
             text: event.text.clone(),
+            user: event.user.clone(),
         });
     Ok(Json(records.collect()))
 }

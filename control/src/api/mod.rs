@@ -153,7 +153,7 @@ pub fn serve(agent: &mut Member, host: Arc<dyn VmHost>) {
     let users = agent.users().expect("the API of this agent is already served");
     let cluster = agent.cluster();
     let (me, token) = (cluster.identity().node, agent.config().api_token());
-    let tls = tls::server(&token, server::hosts(agent.config()));
+    let tls = tls::server(&token, server::hosts(agent.config()), Box::new(|_| None));
     let api = Api(Arc::new(Inner {
         agent: agent.handle(),
         pressure: agent.pressure(),

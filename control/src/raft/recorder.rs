@@ -21,6 +21,7 @@ impl Core {
             kind: kind.name().into(),
             subject: subject.into(),
             text,
+            user: String::new(),
         };
         event.bounded()
     }

@@ -526,6 +526,12 @@ pub enum Command {
     Migration(super::MigrationCommand),
     /// Changes codes, classes or columns. Since format 16.
     Layout(super::LayoutCommand),
+    /// Changes users, named tokens or certificates. Since format 17.
+    Access(super::AccessCommand),
+    /// Changes the receivers of alerts. Since format 17.
+    Alerts(super::AlertCommand),
+    /// Changes a task. Since format 17.
+    Task(super::TaskCommand),
     /// Several commands in one log entry. Each gets its own answer, and a refusal does not stop the others.
     Batch(Vec<Command>),
 }
@@ -534,6 +540,10 @@ impl Command {
     /// The oldest format that has this command. Programs that support only older formats cannot read it.
     pub fn format(&self) -> u32 {
         match self {
+            Command::Access(_) | Command::Alerts(_) | Command::Task(_) => super::FORMAT_WITH_USERS,
+            Command::RecordEvents(events) if events.iter().any(|event| !event.user.is_empty()) => {
+                super::FORMAT_WITH_USERS
+            }
             Command::Layout(_) => super::FORMAT_WITH_LAYOUTS,
             Command::Propose { proposal, .. }
                 if matches!(proposal.change, Change::Columns(_) | Change::Lifted(_)) =>
@@ -632,6 +642,10 @@ impl Command {
                 | Command::CreateNetwork { .. }
                 | Command::Snapshots(super::SnapshotCommand::Clone { .. })
                 | Command::Drill(super::DrillCommand::Begin { .. })
+                | Command::Task(super::TaskCommand {
+                    step: super::TaskStep::Submit(..) | super::TaskStep::Make(_),
+                    ..
+                })
         )
     }
 

@@ -1,7 +1,8 @@
 //! The latest events of the cluster, numbered from 1. Requests and other events are limited separately, so that many
-//! requests do not displace the record of a failure.
+//! requests do not displace the record of a failure. The user with the most requests loses the oldest.
 
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
 
 use super::{Applied, NAME_BYTES_MAX, Refused, Row, State};
 
@@ -82,6 +83,9 @@ pub struct Event {
     pub subject: String,
     /// What happened.
     pub text: String,
+    /// The user or named token that has asked. Since format 17.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub user: String,
 }
 
 impl Event {
@@ -95,6 +99,7 @@ impl Event {
             kind: bound(&self.kind, NAME_BYTES_MAX),
             subject: bound(&self.subject, NAME_BYTES_MAX),
             text: bound(&self.text, EVENT_BYTES_MAX),
+            user: bound(&self.user, 2 * NAME_BYTES_MAX),
         }
     }
 
@@ -124,11 +129,20 @@ impl State {
             self.events.insert(number, event.bounded());
         }
         for is_request in [true, false] {
-            let newest_first = self.events.iter().rev();
-            let alike = newest_first.filter(|(_, event)| event.is(EventKind::Request) == is_request);
-            let expired: Vec<u64> = alike.skip(EVENTS_KEPT).map(|(number, _)| *number).collect();
-            for number in expired {
-                self.events.remove(&number);
+            let mut by_user: BTreeMap<String, VecDeque<u64>> = BTreeMap::new();
+            for (number, event) in self
+                .events
+                .iter()
+                .filter(|(_, event)| event.is(EventKind::Request) == is_request)
+            {
+                by_user.entry(event.user.clone()).or_default().push_back(*number);
+            }
+            for _ in EVENTS_KEPT..by_user.values().map(VecDeque::len).sum() {
+                let oldest = by_user
+                    .values_mut()
+                    .max_by_key(|numbers| numbers.len())
+                    .and_then(VecDeque::pop_front);
+                oldest.and_then(|number| self.events.remove(&number));
             }
         }
         // Readers follow events by their numbers, so the list of changed rows is not needed.

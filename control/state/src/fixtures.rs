@@ -239,6 +239,7 @@ pub fn position(checkpoint: u64) -> Position {
 /// An event of node `n1`.
 pub fn event(kind: EventKind, text: &str) -> Event {
     Event {
+        user: String::new(),
         time: 1_800_000_000,
         node: "n1".into(),
         kind: kind.name().into(),

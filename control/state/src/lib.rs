@@ -8,14 +8,16 @@
 //! * Each rule is listed in the module that enforces it: `volumes`, `owners`, `replicas`, `moves`, `copies`, `layout`, `columns`, `verification`, `nodes`, `disks`,
 //!   `vms` (with `vm_rules`), `migration`, `nics`, `networks`, `ha` (when a VM may be taken from its node), `events`, `drill`, `snapshots` (with `past`), `older` (a disk was
 //!   replaced by an older copy), `restored` and `later_volumes` (the state itself was restored from a backup).
-//! * `backups`: the repositories and schedules of backups.
+//! * `backups`: the repositories and schedules of backups; `access`: users, named tokens and certificates; `alerts`; `tasks`.
 //! * `planner` chooses the disks of new replicas and the nodes of VMs, and plans how both move.
 //! * `rows` and `shared` implement the tables, `counts` the sums over their rows, `changed` the lists of changed rows.
 //!
 //! Not used here: clocks, randomness, hash maps, I/O. The planner chooses disks, and the leader decides which nodes are
 //! dead; both arrive as commands.
 
+mod access;
 mod addresses;
+mod alerts;
 mod backups;
 mod changed;
 mod columns;
@@ -47,6 +49,7 @@ mod restored;
 mod rows;
 mod shared;
 mod snapshots;
+mod tasks;
 #[cfg(test)]
 mod tests;
 mod verification;
@@ -59,7 +62,12 @@ mod volumes;
 use std::borrow::Cow;
 use std::sync::Arc;
 
+pub use access::{
+    Access, AccessCommand, Certified, FORMAT_WITH_USERS, NamedToken, OperatorRights, Proof, Role, Secret,
+    User, UserChange, WebCertificates, token_user,
+};
 pub use addresses::{Mac, Subnet};
+pub use alerts::{ALERT_DELAYS, AlertCommand, Alerts, Channel, Mail, Receiver, Told, Webhook};
 pub use backups::{
     BACKUP_ERROR_BYTES_MAX, BACKUP_PREFIX, BackupCommand, BackupJob, BackupRepository, BackupRun,
     BackupSchedule, Backups,
@@ -93,6 +101,10 @@ pub use snapshots::{
     BASES_MAX, BEFORE_RESTORE, FORMAT_WITH_SNAPSHOTS, IMAGE_SNAPSHOT, Named, Part, Purpose, SCHEDULED_MAX,
     SNAPSHOTS_MAX, SnapshotCommand,
 };
+pub use tasks::{
+    Attempt, RESULT_BYTES_MAX, Task, TaskCommand, TaskOrder, TaskOutcome, TaskState, TaskStep, Tasks,
+    scratch_volume,
+};
 pub use unibody_dataplane::code::Scheme;
 use unibody_dataplane::ids::VolumeId;
 pub use verification::{FORMAT_WITH_VERIFICATION, Finding, Verification, VerifyCommand};
@@ -108,7 +120,7 @@ pub use volumes::{MIRROR_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX};
 /// A state follows the rules of its own format, [`State::format`]. [`Command::UseFormat`] raises that once every node
 /// of the cluster supports the newer one. Until then nothing is written that needs the newer format, so that nodes of
 /// both versions can follow one log.
-pub const FORMAT: u32 = 16;
+pub const FORMAT: u32 = 17;
 
 /// The first format with networks, NICs, `ha`, maintenance and events.
 pub const FORMAT_WITH_NETWORKS: u32 = 9;
@@ -160,6 +172,15 @@ pub struct State {
     /// The scheme of new volumes that ask for no other.
     #[serde(default, skip_serializing_if = "is_default")]
     pub default_code: Option<Scheme>,
+    /// Users, named tokens and certificates. It has secrets.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub access: Arc<Access>,
+    /// The receivers of alerts. It has secrets.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub alerts: Arc<Alerts>,
+    /// The open tasks, and the latest that have ended.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tasks: Arc<Tasks>,
 }
 
 impl Default for State {
@@ -181,6 +202,9 @@ impl Default for State {
             timeouts_version: 0,
             balancing: Balancing::default(),
             default_code: None,
+            access: Arc::default(),
+            alerts: Arc::default(),
+            tasks: Arc::default(),
         }
     }
 }
@@ -375,7 +399,9 @@ impl State {
             Command::CreateNetwork { name, kind, random } => self.create_network(name, kind, *random),
             Command::EditNetwork { name, subnet, mtu } => self.edit_network(name, *subnet, *mtu),
             Command::SetInterfaces { name, interfaces } => self.set_interfaces(name, interfaces),
-            Command::DeleteNetwork { name } => self.delete_network(name),
+            Command::DeleteNetwork { name } => {
+                self.delete_network(name).inspect(|_| self.close_network(name))
+            }
             Command::RecordEvents(events) => self.record_events(events),
             Command::Drill(command) => self.apply_drill(command),
             Command::Snapshots(command) => self.apply_snapshots(command),
@@ -384,6 +410,9 @@ impl State {
             Command::SetMirror { name, mirror, chunks } => self.set_mirror(name, *mirror, chunks),
             Command::Migration(command) => self.apply_migration(command),
             Command::Layout(command) => self.apply_layout(command),
+            Command::Access(command) => self.apply_access(command),
+            Command::Alerts(command) => self.apply_alerts(command),
+            Command::Task(command) => self.apply_task(command),
             Command::Batch(commands) => self.batch(commands),
         }
     }

@@ -352,6 +352,7 @@ impl State {
         check_spec(spec)?;
         for volume in &spec.volumes {
             self.check_not_kept(volume)?;
+            self.check_finished(volume)?;
             if let Some(vm) = self.vm_using(volume).filter(|vm| *vm != name) {
                 return Err(Refused::VolumeInUse {
                     volume: volume.clone(),

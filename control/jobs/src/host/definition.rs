@@ -8,7 +8,8 @@ use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use unibody_client::text;
 use unibody_client::vm_host::{NicLink, NicNeed, VmNeeds};
-use unibody_vmm_adapter::spec::{Machine, NetworkSpec};
+use unibody_vmm_adapter::guest::BUILT_IN;
+use unibody_vmm_adapter::spec::{Boot, Firmware, Machine, NetworkSpec};
 use unibody_vmm_adapter::{VmSpec, VmmKind};
 
 /// The definition of a VM.
@@ -44,6 +45,76 @@ impl From<Definition> for Kept {
 impl Definition {
     pub(super) fn parse(json: &str) -> Result<Self, String> {
         serde_json::from_str(json).map_err(|error| format!("the VM's definition can not be read: {error}"))
+    }
+
+    /// See [`VmHost::privileges`](unibody_client::vm_host::VmHost::privileges). All fields are named, so that a new one does not
+    /// compile until it is judged.
+    pub(super) fn privileges(&self) -> Vec<String> {
+        let VmSpec {
+            serial_log,
+            publish,
+            boot,
+            networks,
+            name: _,
+            vcpus: _,
+            cpu: _,
+            memory: _,
+            accelerator: _,
+            vmm: _,
+            ha: _,
+            nodes: _,
+            apart: _,
+            order: _,
+            balance: _,
+            display: _,
+            cdroms: _,
+            machine: _,
+            cloud_init: _,
+            volumes: _,
+        } = &self.spec;
+        let Boot {
+            kernel,
+            initramfs,
+            firmware,
+            cmdline: _,
+            uefi: _,
+            variables: _,
+        } = boot;
+        let Firmware {
+            cloud_hypervisor,
+            qemu,
+        } = firmware.clone().unwrap_or_default();
+        let kernel = kernel.clone().filter(|path| path.as_os_str() != BUILT_IN);
+        let files = [
+            ("serial_log", serial_log),
+            ("kernel", &kernel),
+            ("initramfs", initramfs),
+            ("firmware", &cloud_hypervisor),
+            ("firmware", &qemu),
+        ];
+        let mut all: Vec<_> = files
+            .iter()
+            .filter_map(|(key, path)| Some(format!("{key} = {:?}", path.as_ref()?)))
+            .collect();
+        all.extend(
+            publish
+                .iter()
+                .map(|ports| format!("publish = {:?}", String::from(*ports))),
+        );
+        for NetworkSpec {
+            network,
+            tap,
+            mac,
+            mtu: _,
+        } in networks
+        {
+            all.extend((!tap.is_empty()).then(|| format!("tap = {tap:?}")));
+            all.extend(
+                mac.iter()
+                    .map(|mac| format!("mac = {mac:?} in {}", network.as_ref().unwrap_or(tap))),
+            );
+        }
+        all
     }
 
     /// What the VM needs, and the definition as JSON.

@@ -327,6 +327,10 @@ impl VmHost for Host {
         Ok(())
     }
 
+    fn privileges(&self, definition: &str) -> Result<Vec<String>, String> {
+        Ok(Definition::parse(definition)?.privileges())
+    }
+
     fn defines_read_only(&self, definition: &str, volume: &str) -> bool {
         // Most definitions do not have the key, and need not be parsed.
         definition.contains("\"readonly\"")

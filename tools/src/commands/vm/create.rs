@@ -7,9 +7,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
-use sha_crypt::{PasswordHasher, ShaCrypt};
-use unibody_client::Client;
 use unibody_client::text::read_file;
+use unibody_client::{Client, guest_password};
 use unibody_jobs::Caller;
 use unibody_jobs::image::Format;
 use unibody_jobs::vm::create::{CreateVm, check_format};
@@ -27,8 +26,6 @@ use crate::output::{Out, parse_size};
 
 /// The value of `--network` for a VM without a network.
 const NO_NETWORK: &str = "none";
-/// Longest password, bytes: that of crypt(3).
-const PASSWORD_BYTES_MAX: usize = 511;
 
 #[derive(Args)]
 pub(crate) struct CreateArgs {
@@ -255,18 +252,7 @@ fn password(path: &Path, caller: &Caller) -> Result<String> {
         true => ask("Password for the guest: ", caller)?,
         false => read_file(path)?,
     };
-    let first = text.lines().next().unwrap_or_default();
-    if first.is_empty() {
-        bail!("the password is empty");
-    }
-    if first.len() > PASSWORD_BYTES_MAX {
-        bail!("the password has more than {PASSWORD_BYTES_MAX} bytes");
-    }
-    // 12 bytes become 16 characters. crypt(3) cuts a longer salt, and then no password matches the hash.
-    let salt = &sha_crypt::password_hash::generate_salt()[..12];
-    let hash = ShaCrypt::default().hash_password_with_salt(first.as_bytes(), salt);
-    let hash = hash.map_err(|error| anyhow::anyhow!("the password can not be hashed: {error}"))?;
-    Ok(hash.as_str().to_owned())
+    guest_password::hash(text.lines().next().unwrap_or_default())
 }
 
 /// Reads a line from the standard input. On a terminal it shows the prompt and turns echo off.
@@ -276,7 +262,7 @@ fn ask(prompt: &str, caller: &Caller) -> Result<String> {
     if !input.is_terminal() {
         input
             .lock()
-            .take(2 * PASSWORD_BYTES_MAX as u64)
+            .take(2 * guest_password::BYTES_MAX as u64)
             .read_line(&mut text)?;
         return Ok(text);
     }

@@ -1,0 +1,310 @@
+//! What a task can do. Only the work of admins names a path on a node.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use unibody_state::{Role, Secret};
+use utoipa::ToSchema;
+
+use crate::layout::{Code, NewLayout};
+
+/// A file that the client uploads after it has submitted the task.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Upload {
+    /// Its name, which says its format and compression.
+    pub file: String,
+    /// Its size, bytes.
+    pub size: u64,
+    /// Any text by which the client knows the file again, when it resumes.
+    #[serde(default)]
+    pub fingerprint: String,
+}
+
+/// Where the content of a disk or CD-ROM comes from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum Source {
+    /// The image of the cluster with this name, which is cloned.
+    Image(String),
+    /// An http or https URL.
+    Url(String),
+    /// A file of the client.
+    Upload(Upload),
+}
+
+/// A new VM with its volumes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VmCreation {
+    /// Its name.
+    pub name: String,
+    /// Its definition, as TOML. It has one disk, with the VM's name.
+    pub definition: String,
+    /// The content of that disk. Without it the disk is empty.
+    pub image: Option<Source>,
+    /// The format of that: `raw`, `qcow2`, `vmdk`, `vhd`, `vdi`, `vhdx` or `ova`. Without it, what its name says.
+    pub format: Option<String>,
+    /// The content of each CD-ROM of the definition.
+    #[serde(default)]
+    pub isos: Vec<Source>,
+    /// The size of the disk, bytes. Without it, that of the image.
+    pub disk: Option<u64>,
+    /// The number of copies of its volumes.
+    pub mirror: Option<u32>,
+    /// The code and the classes of its disk.
+    #[serde(default)]
+    pub layout: NewLayout,
+    /// A password for the login of `cloud_init`. The node hashes it before it stores the task.
+    pub password: Option<Secret>,
+    /// Whether to start it.
+    #[serde(default)]
+    pub start: bool,
+}
+
+/// A new volume or image with the content of a file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Importing {
+    /// Its name.
+    pub name: String,
+    /// A URL or an upload.
+    pub from: Source,
+    /// As for a VM.
+    pub format: Option<String>,
+    /// Whether it becomes an image. An image takes only `mirror` of the following.
+    #[serde(default)]
+    pub image: bool,
+    /// The number of copies.
+    pub mirror: Option<u32>,
+    /// Its size, bytes. Without it, that of the disk in the file.
+    pub size: Option<u64>,
+    /// Its code and classes.
+    #[serde(default)]
+    pub layout: NewLayout,
+    /// Its stripe width.
+    pub stripe_width: Option<u32>,
+    /// Its stripe unit, bytes.
+    pub stripe_unit: Option<u64>,
+    /// The node that will use it.
+    pub near: Option<String>,
+}
+
+/// Clones of a VM.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VmCloning {
+    /// The VM.
+    pub name: String,
+    /// The names of the clones. `w{1..100}` stands for w1 to w100.
+    pub clones: Vec<String>,
+    /// The snapshot to clone. Without it, the present state.
+    pub snapshot: Option<String>,
+    /// Whether to start them.
+    #[serde(default)]
+    pub start: bool,
+}
+
+/// A stopped VM to delete.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VmDeletion {
+    /// The VM.
+    pub name: String,
+    /// Delete its volumes too, except for images.
+    #[serde(default)]
+    pub volumes: bool,
+    /// Delete their snapshots too.
+    #[serde(default)]
+    pub snapshots: bool,
+}
+
+/// A backup to make.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BackingUp {
+    /// The location of a repository that the cluster knows. Without it, the only one.
+    pub repository: Option<String>,
+    /// The VM or volume.
+    pub name: String,
+    /// The name is that of a volume, even if there is a VM with this name.
+    #[serde(default)]
+    pub volume: bool,
+    /// Read all data, not only what has changed.
+    #[serde(default)]
+    pub full: bool,
+}
+
+/// Backups in a repository.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BackupChoice {
+    /// As for a backup to make.
+    pub repository: Option<String>,
+    /// `NAME` or `NAME@WHEN`. Without it, all.
+    pub backup: Option<String>,
+    /// The name is that of a volume, even if there is a VM with this name.
+    #[serde(default)]
+    pub volume: bool,
+    /// For a verification: the part of the data to read, percent. Without it, all.
+    pub sample: Option<u32>,
+}
+
+/// A backup to restore as a new VM or volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Restoring {
+    /// As for a backup to make.
+    pub repository: Option<String>,
+    /// `NAME` or `NAME@WHEN`.
+    pub backup: String,
+    /// The name is that of a volume, even if there are backups of a VM with this name.
+    #[serde(default)]
+    pub volume: bool,
+    /// The name of the new VM or volume. Without it, the one it had.
+    pub name: Option<String>,
+    /// Restore only this volume of a VM.
+    pub only: Option<String>,
+    /// The number of copies. Without it, as many as it had.
+    pub mirror: Option<u32>,
+    /// The code and the classes.
+    #[serde(default)]
+    pub layout: NewLayout,
+    /// Restore what is intact of a damaged backup.
+    #[serde(default)]
+    pub salvage: bool,
+}
+
+/// A repository to open, or to make. The cluster then keeps its secrets.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Connecting {
+    /// Where it is, as restic writes that. A directory is one of the nodes.
+    pub location: String,
+    /// Its password. Without it, the one that the cluster has.
+    pub password: Option<Secret>,
+    /// For S3: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY` and the like.
+    #[serde(default)]
+    pub variables: BTreeMap<String, Secret>,
+    /// For SFTP: a private key.
+    pub ssh_key: Option<Secret>,
+    /// For SFTP: the keys of the server.
+    pub known_hosts: Option<String>,
+}
+
+/// A drill. The keys are the flags of `unibody drill`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Drilling {
+    /// `disk`, `node`, `network`, `vmm` or `move`.
+    pub kind: String,
+    /// The disk or node that fails.
+    pub victim: Option<String>,
+    /// The volumes of users that take part.
+    #[serde(default)]
+    pub volumes: Vec<String>,
+    /// They may be left with one copy.
+    #[serde(default)]
+    pub accept_one_copy: bool,
+    /// The size of the drill's volume, bytes.
+    pub size: Option<u64>,
+    /// The number of its copies.
+    pub mirror: Option<u32>,
+    /// Its code.
+    pub code: Option<Code>,
+    /// Seconds of load before the failure, and after it.
+    pub seconds: Option<u64>,
+    /// The victim returns after so many seconds.
+    pub back: Option<u64>,
+    /// The load rests during the rebuild.
+    #[serde(default)]
+    pub idle: bool,
+    /// Whether times count for the verdict. Without it they do.
+    pub judges_times: Option<bool>,
+    /// For `vmm`: the VMM to swap to.
+    pub via: Option<String>,
+    /// For `move`: the only node that the VM visits.
+    pub to: Option<String>,
+    /// For `move`: the VMM.
+    pub vmm: Option<String>,
+    /// For `move`: the network in which a second guest calls the first.
+    pub network: Option<String>,
+}
+
+/// A blank device to format and to add. One that has any data is refused.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct DiskAdding {
+    /// The node.
+    pub node: String,
+    /// The path of the device on that node.
+    pub path: String,
+    /// Create a file of this size there instead, bytes.
+    pub size: Option<u64>,
+}
+
+/// What a task does. Its result is what the command prints with `--json`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum Work {
+    /// `unibody vm create`.
+    CreateVm(Box<VmCreation>),
+    /// `unibody volume create --from` and `unibody image create`.
+    Import(Importing),
+    /// `unibody vm clone`.
+    CloneVm(VmCloning),
+    /// `unibody vm delete`.
+    DeleteVm(VmDeletion),
+    /// `unibody backup run`.
+    Backup(BackingUp),
+    /// `unibody backup restore`.
+    Restore(Restoring),
+    /// `unibody backup verify`.
+    VerifyBackups(BackupChoice),
+    /// `unibody backup forget`, or without a backup `unibody backup prune`. For admins.
+    ForgetBackup(BackupChoice),
+    /// `unibody backup connect`. For admins.
+    ConnectRepository(Connecting),
+    /// `unibody drill`. Its result has `certificate`, `text`, `html` and the exit `status`. For admins.
+    Drill(Drilling),
+    /// `unibody disk add --format`. For admins.
+    AddDisk(DiskAdding),
+}
+
+impl Work {
+    /// The least role that may ask for it.
+    pub fn role(&self) -> Role {
+        match self {
+            Work::CreateVm(_)
+            | Work::Import(_)
+            | Work::CloneVm(_)
+            | Work::DeleteVm(_)
+            | Work::Backup(_)
+            | Work::Restore(_)
+            | Work::VerifyBackups(_) => Role::Operator,
+            Work::ForgetBackup(_) | Work::ConnectRepository(_) | Work::Drill(_) | Work::AddDisk(_) => {
+                Role::Admin
+            }
+        }
+    }
+
+    /// Its sources: that of the disk, then those of the CD-ROMs.
+    pub fn sources(&self) -> Vec<&Source> {
+        match self {
+            Work::CreateVm(new) => new.image.iter().chain(&new.isos).collect(),
+            Work::Import(new) => vec![&new.from],
+            _ => Vec::new(),
+        }
+    }
+
+    /// Its files. The upload is their bytes in this order, without gaps.
+    pub fn uploads(&self) -> Vec<&Upload> {
+        self.sources()
+            .into_iter()
+            .filter_map(|source| match source {
+                Source::Upload(file) => Some(file),
+                _ => None,
+            })
+            .collect()
+    }
+}
