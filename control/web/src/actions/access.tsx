@@ -1,0 +1,223 @@
+// One's own account, users, tokens and certificates. The command line has no sessions, so an account has no commands.
+
+import { base } from '../api/client';
+import { setSession } from '../api/session';
+import type { Api, Role } from '../api/types';
+import { date, now, url, words } from '../format';
+import { me } from '../state';
+import { Copyable } from '../ui/marks';
+import { QrCode } from '../ui/qr';
+import { type Action, call, type Field, flag, table, type Values } from './action';
+import { NAME } from './parts';
+
+const role = 'admin';
+const roleField = (value: Role): Field => ({
+  key: 'role',
+  label: 'Role',
+  type: 'cards',
+  value,
+  choices: [
+    ['viewer', 'Viewer\nSees the state, and changes nothing'],
+    ['operator', 'Operator\nRuns VMs. Cannot destroy backups'],
+    ['admin', 'Admin\nEverything. Equals root on every node'],
+  ],
+});
+const invitation = (answer: Api['Invitation']) => (
+  <>
+    <p>Pass this link on. It sets a password, once, until {date(answer.until)}.</p>
+    <Copyable label="Invitation" text={`${base.value || location.origin}/${url`#/invitation/${answer.invitation}`}`} />
+  </>
+);
+
+export const NEW_PASSWORD: Field[] = [
+  { key: 'password', label: 'New password', type: 'password', min: 12, hint: 'At least 12 characters.' },
+  { key: 'again', label: 'Repeat it', type: 'password' },
+];
+export const passwordsDiffer = (v: Values) => v.password !== v.again && 'The two passwords differ.';
+
+export function accountActions({ name, totp }: Api['UserSummary']) {
+  const key = Array.from(
+    crypto.getRandomValues(new Uint8Array(32)),
+    (byte) => 'ABCDEFGHIJKLMNOPQRSTUVWXYZ234567'[byte % 32],
+  ).join('');
+  return table({
+    password: {
+      label: 'Change password',
+      title: 'Change your password',
+      role: 'viewer',
+      text: 'Your other sessions end.',
+      fields: NEW_PASSWORD,
+      problem: passwordsDiffer,
+      plan: (v) => call<'NewPassword'>([], 'PUT', '/v1/session/password', { password: v.password }),
+      result: (session: Api['Session']) => void setSession(session.token),
+    },
+    totpOn: {
+      label: 'Turn on',
+      title: 'Turn on one-time codes',
+      role: 'viewer',
+      applies: !totp,
+      text: (
+        <div class="stack">
+          <p>Scan this with an authenticator app, and enter the code that it shows.</p>
+          <QrCode text={url`otpauth://totp/Unibody:${name}?secret=${key}&issuer=Unibody`} />
+          <Copyable label="Key" text={key} />
+        </div>
+      ),
+      fields: [{ key: 'code', label: 'Code' }],
+      plan: (v) => call<'NewTotp'>([], 'PUT', '/v1/session/totp', { key, code: v.code.replaceAll(' ', '') }),
+    },
+    totpOff: {
+      label: 'Turn off',
+      title: 'Turn off one-time codes',
+      role: 'viewer',
+      applies: totp,
+      danger: true,
+      text: 'Your password alone will then log in.',
+      plan: () => call([], 'DELETE', '/v1/session/totp'),
+    },
+  });
+}
+
+export const accessActions = () =>
+  table({
+    invite: {
+      label: 'Invite user',
+      title: 'Invite a user',
+      role,
+      fields: [NAME, roleField('operator')],
+      result: invitation,
+      plan: (v) =>
+        call<'NewUser'>(['user', 'add', v.name || 'NAME', '--role', v.role], 'POST', '/v1/users', {
+          name: v.name,
+          role: v.role as Role,
+        }),
+    },
+    token: {
+      label: 'Create token',
+      title: 'Create a token',
+      role,
+      fields: [
+        NAME,
+        roleField('viewer'),
+        { key: 'days', label: 'Days until it ends', type: 'number', min: 1, optional: true },
+      ],
+      plan: (v) =>
+        call<'TokenSummary'>(
+          ['token', 'add', v.name || 'NAME', '--role', v.role, flag('days', v.days)],
+          'POST',
+          '/v1/tokens',
+          { name: v.name, role: v.role as Role, until: v.days ? now() + Number(v.days) * 86400 : undefined },
+        ),
+      result: (answer: Api['CreatedToken']) => (
+        <>
+          <p>Copy it now. It cannot be shown again.</p>
+          <Copyable label="Token" text={answer.token} />
+        </>
+      ),
+    },
+  });
+
+export function userActions(user: Api['UserSummary']) {
+  const { name } = user;
+  const path = url`/v1/users/${name}`;
+  return table({
+    role: {
+      label: 'Change role',
+      title: `Change the role of ${name}`,
+      role,
+      fields: [roleField(user.role)],
+      plan: (v) => call<'NewRole'>(['user', 'set', name, '--role', v.role], 'PUT', path, { role: v.role as Role }),
+    },
+    // One's own session would end before the new link could be copied.
+    reset: {
+      label: 'Reset login',
+      title: `Reset the login of ${name}`,
+      role,
+      applies: name !== me.value?.name,
+      danger: true,
+      text: 'Their password, one-time codes and sessions end. You get a new invitation for them.',
+      result: invitation,
+      plan: () => call(['user', 'reset', name], 'POST', `${path}/reset`),
+    },
+    remove: {
+      label: 'Remove',
+      title: `Remove ${name}`,
+      role,
+      confirm: name,
+      text: 'Their sessions end, and their tasks are cancelled.',
+      plan: () => call(['user', 'remove', name], 'DELETE', path),
+    },
+  });
+}
+
+export const revokeAction = (name: string): Action => ({
+  label: 'Revoke',
+  title: `Revoke the token ${name}`,
+  role,
+  danger: true,
+  text: 'Programs that use it are refused from now on.',
+  plan: () => call(['token', 'remove', name], 'DELETE', url`/v1/tokens/${name}`),
+});
+
+export const rightsAction = (rights: Api['OperatorRights']): Action => ({
+  label: 'Change',
+  title: 'Change what operators may reach',
+  role,
+  fields: [
+    {
+      key: 'hosts',
+      label: 'Internal hosts for downloads',
+      optional: true,
+      value: rights.import_hosts.join(', '),
+      hint: 'Each as `HOST` or `HOST:PORT`, with commas between.',
+    },
+    { key: 'networks', label: 'Bridged networks', optional: true, value: rights.networks.join(', ') },
+  ],
+  plan: (v) =>
+    call<'OperatorRights'>(
+      ['cluster', 'operators', '--import-hosts', words(v.hosts).join(), '--networks', words(v.networks).join()],
+      'PUT',
+      '/v1/settings/operators',
+      { import_hosts: words(v.hosts), networks: words(v.networks) },
+    ),
+});
+
+export const certificateActions = () =>
+  table({
+    set: {
+      label: 'Install certificate',
+      title: 'Install your own certificate',
+      role,
+      text: 'All nodes serve it for its names.',
+      fields: [
+        {
+          key: 'chain',
+          label: 'Certificate chain',
+          type: 'lines',
+          hint: 'As PEM, followed by any intermediate certificates.',
+        },
+        { key: 'key', label: 'Private key', type: 'lines', hint: 'As PEM, without a passphrase.' },
+      ],
+      plan: (v) =>
+        call<'NewCertificate'>(['certificate', 'set', 'CHAIN_FILE', 'KEY_FILE'], 'PUT', '/v1/certificate', {
+          chain: v.chain,
+          key: v.key,
+        }),
+    },
+    remove: {
+      label: 'Remove',
+      title: 'Remove your own certificate',
+      role,
+      danger: true,
+      text: 'The nodes then serve that of the cluster’s authority.',
+      plan: () => call(['certificate', 'remove'], 'DELETE', '/v1/certificate'),
+    },
+    renew: {
+      label: 'Renew',
+      title: 'Make a new authority',
+      role,
+      danger: true,
+      text: 'It covers all present nodes. Everybody has to install it again, and to reload this page.',
+      plan: () => call(['certificate', 'renew'], 'POST', '/v1/certificate/renew'),
+    },
+  });

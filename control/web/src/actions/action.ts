@@ -1,0 +1,111 @@
+// An action is a form whose values make both the requests and the commands that do the same.
+
+import type { ComponentChildren } from 'preact';
+import type { Api, Role } from '../api/types';
+import type { Picked } from '../api/uploads';
+import { parseSize } from '../format';
+import { may } from '../state';
+
+/** A checkbox is `on` or empty, and a size is as on the command line. Fields that are not shown are empty. */
+export type Values = Record<string, string>;
+export type Files = Record<string, Picked | undefined>;
+export type Choice = string | [value: string, label: string];
+
+export interface Field {
+  key: string;
+  label: string;
+  type?: 'name' | 'number' | 'size' | 'password' | 'url' | 'email' | 'lines' | 'check' | 'file' | 'cards';
+  value?: string;
+  choices?: Choice[];
+  hint?: string;
+  placeholder?: string;
+  optional?: boolean;
+  min?: number;
+  max?: number;
+  /** It shares its row with another. */
+  half?: boolean;
+  /** It is folded away at first. */
+  more?: boolean;
+  /** A heading above it. */
+  section?: string;
+  when?: (values: Values) => unknown;
+}
+
+export type Word = string | number | false | null | undefined | Word[];
+
+export type Step = { command: Word[] } & (
+  | { method: string; path: string; body?: unknown }
+  | { work: Api['Work']; files: File[] }
+);
+
+export interface Action {
+  /** On buttons and in menus. */
+  label: string;
+  title: string;
+  role: Role;
+  /** False if it makes no sense at present. */
+  applies?: boolean;
+  text?: ComponentChildren;
+  fields?: Field[];
+  /** What to know about these values. */
+  note?: (values: Values) => ComponentChildren;
+  /** Why these values cannot be sent. */
+  problem?: (values: Values) => string | false;
+  danger?: boolean;
+  /** What has to be typed, because data is destroyed. */
+  confirm?: string;
+  /** The dialog does not wait for the end. */
+  background?: boolean;
+  plan: (values: Values, files: Files) => Step | Step[];
+  /** The view to open afterwards. */
+  next?: (values: Values) => string;
+  /** Takes the last answer. What it returns replaces the form. */
+  result?: (answer: never) => ComponentChildren;
+}
+
+export const table = <K extends string>(actions: Record<K, Action>) => actions;
+export const isOffered = (action: Action) => may(action.role) && action.applies !== false;
+
+/** A request. Its body needs the name of its schema, so that it is checked. */
+export const call = <K extends keyof Api = never>(
+  command: Word[],
+  method: string,
+  path: string,
+  body?: NoInfer<Api[K]>,
+): Step => ({ command, method, path, body });
+export const job = (command: Word[], work: Api['Work'], files: (Picked | undefined)[] = []): Step => ({
+  command,
+  work,
+  files: files.flatMap((picked) => picked?.file ?? []),
+});
+export const flag = (name: string, value: string | number | false | undefined): Word =>
+  value ? [`--${name}`, value] : [];
+export const numberOf = (text: string) => (text ? Number(text) : undefined);
+export const sizeOf = (text: string) => (text ? parseSize(text) : undefined);
+
+function quoted(word: Word): string[] {
+  if (Array.isArray(word)) return word.flatMap(quoted);
+  if (typeof word !== 'string' && typeof word !== 'number') return [];
+  return [/^[\w@%+=:,./-]+$/.test(String(word)) ? String(word) : `'${String(word).replaceAll("'", "'\\''")}'`];
+}
+
+/** The commands for a shell, one a line. */
+export const commandsOf = (steps: Step | Step[]) =>
+  [steps]
+    .flat()
+    .filter((step) => step.command.length)
+    .map((step) => ['unibody', ...quoted(step.command)].join(' '))
+    .join('\n');
+
+export const pairOf = (choice: Choice) => (typeof choice === 'string' ? [choice, choice] : choice);
+export const isShown = (field: Field, values: Values) => !field.when || !!field.when(values);
+
+/** What was typed, or else each field's default. A field may depend on those before it. */
+export function valuesOf(fields: Field[], typed: Values) {
+  const values: Values = {};
+  for (const field of fields)
+    values[field.key] = isShown(field, values)
+      ? (typed[field.key] ?? field.value ?? pairOf(field.choices?.[0] ?? '')[0])
+      : '';
+  return values;
+}

@@ -1,0 +1,276 @@
+// What can be done with nodes, disks and networks.
+
+import type { Api, Disk, Host } from '../api/types';
+import { bytes, sizeText, url, words } from '../format';
+import { diskName } from '../state';
+import { type Action, type Choice, call, type Field, flag, job, numberOf, sizeOf, table, type Values } from './action';
+import { NAME } from './parts';
+
+const role = 'admin';
+
+export function nodeActions(node: Host) {
+  const { name } = node;
+  const path = url`/v1/nodes/${name}`;
+  const fields: Field[] = [
+    {
+      key: 'live',
+      label: 'Never shut a VM down',
+      type: 'check',
+      value: 'on',
+      hint: 'VMs that cannot move while they run then stay here.',
+    },
+  ];
+  const vacate = (verb: string, on: boolean) => (v: Values) =>
+    call<'Drain'>(['node', verb, name, !on && '--off', !!v.live && '--live-only'], 'POST', `${path}/${verb}`, {
+      on,
+      live_only: !!v.live,
+    });
+  return table({
+    maintain: {
+      label: 'Begin maintenance',
+      title: `Begin the maintenance of ${name}`,
+      role,
+      applies: !node.maintenance && node.alive,
+      text: 'Its VMs move to other nodes, and its data stays. It can then be rebooted.',
+      fields,
+      plan: vacate('maintenance', true),
+    },
+    endMaintenance: {
+      label: 'End maintenance',
+      title: `End the maintenance of ${name}`,
+      role,
+      applies: !!node.maintenance,
+      text: 'It takes VMs again.',
+      plan: vacate('maintenance', false),
+    },
+    drain: {
+      label: 'Drain',
+      title: `Drain ${name}`,
+      role,
+      applies: !node.draining,
+      text: 'All its data and VMs move to other nodes, so that it can be removed.',
+      fields,
+      plan: vacate('drain', true),
+    },
+    endDrain: {
+      label: 'Stop draining',
+      title: `Stop draining ${name}`,
+      role,
+      applies: node.draining,
+      plan: vacate('drain', false),
+    },
+    memory: {
+      label: 'Set memory',
+      title: `Set the memory for VMs on ${name}`,
+      role,
+      applies: !node.witness,
+      fields: [
+        {
+          key: 'size',
+          label: 'Memory',
+          type: 'size',
+          optional: true,
+          value: sizeText(node.memory),
+          hint: 'Without a value, that of its configuration applies.',
+        },
+      ],
+      plan: (v) =>
+        call<'NodeMemory'>(['node', 'memory', name, v.size || '--reset'], 'POST', `${path}/memory`, {
+          memory: sizeOf(v.size) ?? null,
+        }),
+    },
+    failOver: {
+      label: 'Fail over',
+      title: `Start the VMs of ${name} elsewhere`,
+      role,
+      applies: !node.alive,
+      confirm: name,
+      text: 'First make sure that the machine is switched off. Otherwise its guests would be in the network twice.',
+      plan: () => call<'FailOver'>(['node', 'fail-over', name], 'POST', `${path}/fail-over`, {}),
+    },
+    remove: {
+      label: 'Remove',
+      title: `Remove ${name}`,
+      role,
+      confirm: name,
+      text: 'It must have no data and no VMs: drain it first. It can join again only as a new node.',
+      next: () => '#/nodes',
+      plan: () => call(['node', 'remove', name], 'DELETE', path),
+    },
+  });
+}
+
+export const addDiskAction = (node: Host, devices: Api['Device'][] = []): Action => ({
+  label: 'Add disk',
+  title: `Add a disk to ${node.name}`,
+  role,
+  applies: node.alive && !node.witness,
+  text: 'It is formatted, and data spreads to it. A device that has any data is refused.',
+  fields: [
+    {
+      key: 'device',
+      label: 'Blank device',
+      optional: true,
+      choices: [
+        ...devices
+          .filter((one) => one.blank && !one.disk)
+          .map(
+            (one): Choice => [
+              one.path,
+              [one.model ?? one.path, bytes(one.size), one.serial].filter(Boolean).join(' · '),
+            ],
+          ),
+        ['', 'Another path'],
+      ],
+    },
+    { key: 'path', label: 'Path', placeholder: '/dev/disk/by-id/…', when: (v) => !v.device },
+    {
+      key: 'size',
+      label: 'Size of a new file',
+      type: 'size',
+      optional: true,
+      hint: 'Only for trials, with a file instead of a device.',
+      when: (v) => !v.device,
+    },
+  ],
+  plan: (v) =>
+    job(['disk', 'add', v.device || v.path || 'PATH', '--format', flag('size', v.size), '--on', node.name], {
+      'add-disk': { node: node.name, path: v.device || v.path, size: sizeOf(v.size) },
+    }),
+});
+
+export function diskActions(disk: Disk) {
+  const what = `${diskName(disk)} of ${disk.node}`;
+  const path = url`/v1/disks/${disk.uuid}`;
+  const isOnline = disk.state === 'online';
+  const local = (verb: 'fail' | 'return') => () =>
+    call<'LocalRequest'>(
+      ['disk', verb, disk.name || disk.uuid, '--on', disk.node],
+      'POST',
+      url`/v1/nodes/${disk.node}/command`,
+      { command: `disk-${verb}`, disk: disk.name || disk.uuid },
+    );
+  return table({
+    back: {
+      label: 'Return to service',
+      title: `Return ${what} to service`,
+      role,
+      applies: !isOnline || disk.leaving,
+      text: 'It gets the data that it has missed.',
+      plan: local('return'),
+    },
+    fail: {
+      label: 'Take out of service',
+      title: `Take ${what} out of service`,
+      role,
+      applies: isOnline,
+      danger: true,
+      text: 'It stops at once, as if it had failed. Its data then has one copy less.',
+      plan: local('fail'),
+    },
+    remove: {
+      label: 'Remove disk',
+      title: `Remove ${what}`,
+      role,
+      applies: !disk.leaving,
+      danger: true,
+      text: 'Its data is copied to other disks, and the cluster then forgets it. This is refused if anything would be lost.',
+      plan: () => call(['disk', 'remove', disk.uuid], 'DELETE', path),
+    },
+    giveUp: {
+      label: 'Give up its data',
+      title: `Give up ${what}`,
+      role,
+      applies: !isOnline,
+      confirm: diskName(disk),
+      text: 'Only for a disk that is gone for good. Data that has no other copy is lost.',
+      plan: () => call(['disk', 'remove', disk.uuid, '--lost'], 'POST', `${path}/give-up`),
+      result: ({ unreadable }: Api['GivenUp']) =>
+        Object.keys(unreadable).length
+          ? `Parts of these volumes cannot be read: ${Object.keys(unreadable).join(', ')}.`
+          : 'All data has another copy.',
+    },
+  });
+}
+
+const natFields = (when: Field['when']): Field[] => [
+  { key: 'subnet', label: 'Subnet', optional: true, half: true, placeholder: '10.200.0.0/20', when },
+  { key: 'mtu', label: 'MTU', type: 'number', optional: true, half: true, min: 1280, max: 9000, when },
+];
+const exceptionField = (when: Field['when']): Field => ({
+  key: 'exceptions',
+  label: 'Nodes with another interface',
+  optional: true,
+  placeholder: 'n2:eth1, n3:bond0',
+  when,
+});
+const networkFlags = (v: Values) => [
+  flag('subnet', v.subnet),
+  flag('mtu', v.mtu),
+  words(v.exceptions).map((on) => flag('on', on)),
+];
+const networkBody = (v: Values) => ({
+  subnet: v.subnet || undefined,
+  mtu: numberOf(v.mtu),
+  exceptions: Object.fromEntries(words(v.exceptions).map((on) => on.split(':'))),
+});
+const badException = (v: Values) =>
+  words(v.exceptions).some((on) => !/^[^:]+:[^:]+$/.test(on)) && 'Write each node with its interface, as in n2:eth1.';
+const isBridged = (v: Values) => v.kind === 'bridge';
+
+export const newNetworkAction = (): Action => ({
+  label: 'Create network',
+  title: 'Create a network',
+  role,
+  problem: badException,
+  fields: [
+    NAME,
+    {
+      key: 'kind',
+      label: 'Kind',
+      type: 'cards',
+      choices: [
+        ['nat', 'Private (NAT)\nThe cluster gives out addresses'],
+        ['bridge', 'Bridged\nGuests are in your own network'],
+      ],
+    },
+    ...natFields((v) => !isBridged(v)),
+    { key: 'on', label: 'Interface of the nodes', half: true, placeholder: 'eth1', when: isBridged },
+    { key: 'vlan', label: 'VLAN', type: 'number', min: 1, max: 4094, optional: true, half: true, when: isBridged },
+    exceptionField(isBridged),
+  ],
+  plan: (v) =>
+    call<'NewNetwork'>(
+      ['network', 'create', v.name || 'NAME', flag('on', v.on), flag('vlan', v.vlan), networkFlags(v)],
+      'POST',
+      '/v1/networks',
+      { name: v.name, interface: v.on || undefined, vlan: numberOf(v.vlan), ...networkBody(v) },
+    ),
+});
+
+export const networkActions = ({ name, kind }: Api['NetworkSummary']) =>
+  table({
+    edit: {
+      label: 'Change',
+      title: `Change the network ${name}`,
+      role,
+      text: `What you leave empty stays.${kind === 'nat' ? ' None of its VMs may run. A new subnet gives them new addresses.' : ''}`,
+      fields: [...natFields(() => kind === 'nat'), exceptionField(() => kind !== 'nat')],
+      problem: (v) => (Object.values(v).some(Boolean) ? badException(v) : 'Enter what to change.'),
+      plan: (v) =>
+        call<'NetworkEdit'>(
+          ['network', 'edit', name, networkFlags(v)],
+          'POST',
+          url`/v1/networks/${name}/edit`,
+          networkBody(v),
+        ),
+    },
+    remove: {
+      label: 'Delete',
+      title: `Delete the network ${name}`,
+      role,
+      danger: true,
+      text: 'No VM may use it.',
+      plan: () => call(['network', 'delete', name], 'DELETE', url`/v1/networks/${name}`),
+    },
+  });

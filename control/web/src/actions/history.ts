@@ -1,0 +1,246 @@
+// Snapshots, clones and backups of VMs and volumes.
+
+import type { Api, Backup, Subject } from '../api/types';
+import { capital, date, scheduleText, url, words } from '../format';
+import { vms, volumes } from '../state';
+import { type Action, call, type Field, flag, job, numberOf, table, type Values } from './action';
+import { layoutFields, layoutOf, NAME, repositoryField } from './parts';
+
+const role = 'operator';
+const PERIODS = ['hourly', 'daily', 'weekly'] as const;
+const ofVolume = ({ kind }: Subject) => kind === 'volume' && '--volume';
+export const snapshotsPath = ({ kind, name }: Subject) => url`/v1/snapshots/${kind}/${name}`;
+
+export function snapshotName(): Field {
+  const local = new Date(Date.now() - new Date().getTimezoneOffset() * 60_000);
+  return { ...NAME, value: local.toISOString().slice(0, 19).replace('T', '-').replaceAll(':', '') };
+}
+
+export const snapshotStep = (of: Subject, v: Values) =>
+  call<'NewSnapshot'>(['snapshot', 'take', of.name, v.name, ofVolume(of)], 'POST', snapshotsPath(of), { name: v.name });
+export const backupStep = (of: Subject, v: Values) =>
+  job(['backup', 'run', of.name, flag('to', v.repository), ofVolume(of), !!v.full && '--full'], {
+    backup: { name: of.name, repository: v.repository, volume: of.kind === 'volume', full: !!v.full },
+  });
+
+const keepFields = (keep: Api['Schedule']) =>
+  PERIODS.map(
+    (key): Field => ({
+      key,
+      label: `${capital(key)} ones to keep`,
+      type: 'number',
+      max: 200,
+      value: String(keep[key] ?? 0),
+    }),
+  );
+const keepOf = (v: Values) => ({ hourly: Number(v.hourly), daily: Number(v.daily), weekly: Number(v.weekly) });
+const keepFlags = (v: Values) => (scheduleText(keepOf(v)) ? PERIODS.map((period) => flag(period, v[period])) : '--off');
+const KEEPING = 'One is taken in each period that keeps any, and older ones are deleted. All zeros end the schedule.';
+
+export const historyActions = (of: Subject, schedule: Api['Schedule'] = {}) =>
+  table({
+    snapshot: {
+      label: 'Take snapshot',
+      title: `Take a snapshot of ${of.name}`,
+      role,
+      text: 'It is of one instant, and takes no space until data changes.',
+      fields: [snapshotName()],
+      plan: (v) => snapshotStep(of, v),
+    },
+    backUp: {
+      label: 'Back up',
+      title: `Back up ${of.name}`,
+      role,
+      fields: [repositoryField(), { key: 'full', label: 'Read all data, not only what has changed', type: 'check' }],
+      plan: (v) => backupStep(of, v),
+    },
+    schedule: {
+      label: 'Schedule snapshots',
+      title: `Schedule snapshots of ${of.name}`,
+      role,
+      text: KEEPING,
+      fields: keepFields(schedule),
+      plan: (v) =>
+        call<'Schedule'>(
+          ['snapshot', 'schedule', of.name, keepFlags(v), ofVolume(of)],
+          'PUT',
+          url`/v1/schedules/${of.kind}/${of.name}`,
+          keepOf(v),
+        ),
+    },
+  });
+
+export const backupScheduleAction = (of: Subject, old?: Api['BackupSchedule']): Action => ({
+  label: 'Schedule backups',
+  title: `Schedule backups of ${of.name}`,
+  role: 'admin',
+  text: KEEPING,
+  fields: [{ ...repositoryField(), value: old?.job.location }, ...keepFields(old?.keep ?? { daily: 7, weekly: 4 })],
+  plan: (v) =>
+    call<'NewBackupSchedule'>(
+      ['backup', 'schedule', of.name, flag('to', v.repository), keepFlags(v), ofVolume(of)],
+      'PUT',
+      '/v1/backups/schedules',
+      { job: { name: of.name, vm: of.kind === 'vm', location: v.repository }, keep: keepOf(v) },
+    ),
+});
+
+export const cloneAction = ({ kind, name }: Subject, snapshot?: string): Action => ({
+  label: 'Clone',
+  title: `Clone ${name}${snapshot ? ` as of ${snapshot}` : ''}`,
+  role,
+  text: 'A clone is ready at once, and takes space only for what it changes.',
+  fields: [
+    { key: 'names', label: 'Name of the clone', value: `${name}-copy`, hint: 'Several names make several clones.' },
+    { key: 'start', label: 'Start it', type: 'check', when: () => kind === 'vm' },
+  ],
+  plan(v) {
+    const names = words(v.names);
+    const command = [kind, 'clone', name, names, flag('snapshot', snapshot), !!v.start && '--start'];
+    return kind === 'vm'
+      ? job(command, { 'clone-vm': { name, clones: names, snapshot, start: !!v.start } })
+      : call<'NewClones'>(command, 'POST', url`/v1/volumes/${name}/clone`, { names, snapshot });
+  },
+});
+
+export function snapshotActions(of: Subject, snapshot: string) {
+  const path = snapshotsPath(of) + url`/${snapshot}`;
+  return table({
+    restore: {
+      label: 'Restore',
+      title: `Restore ${of.name} to ${snapshot}`,
+      role,
+      danger: true,
+      text: `${of.kind === 'vm' ? 'The VM has to be stopped' : 'The volume must not be in use'}. The present state becomes the snapshot before-restore, so you can undo this.`,
+      plan: () =>
+        call<'Restore'>(['snapshot', 'restore', of.name, snapshot, ofVolume(of)], 'POST', `${path}/restore`, {}),
+    },
+    clone: cloneAction(of, snapshot),
+    remove: {
+      label: 'Delete',
+      title: `Delete the snapshot ${snapshot}`,
+      role,
+      confirm: snapshot,
+      text: 'This cannot be undone.',
+      plan: () => call(['snapshot', 'delete', of.name, snapshot, ofVolume(of)], 'DELETE', path),
+    },
+  });
+}
+
+export function backupActions({ name, id, vm, repository, time }: Backup) {
+  const choice = { repository, backup: `${name}@${id.slice(0, 12)}`, volume: !vm };
+  const command = (verb: string) => ['backup', verb, choice.backup, '--to', repository, !vm && '--volume'];
+  const exists = (vm ? vms : volumes).value.some((one) => one.name === name);
+  return table({
+    restore: {
+      label: 'Restore',
+      title: `Restore a backup of ${name}`,
+      role,
+      text: `The state of ${date(time)} becomes a new ${vm ? 'VM' : 'volume'}. Nothing is overwritten.`,
+      fields: [{ ...NAME, value: exists ? `${name}-restored` : name }, ...layoutFields('As it was', true)],
+      next: (v) => url`#/${vm ? 'vms' : 'volumes'}/${v.name}`,
+      plan: (v) =>
+        job([command('restore'), flag('as', v.name), layoutOf(v).flags], {
+          restore: { ...choice, name: v.name, ...layoutOf(v).body },
+        }),
+    },
+    verify: {
+      label: 'Verify',
+      title: `Verify a backup of ${name}`,
+      role,
+      text: 'All of its data is read and checked.',
+      plan: () => job(command('verify'), { 'verify-backups': choice }),
+    },
+    forget: {
+      label: 'Delete',
+      title: `Delete a backup of ${name}`,
+      role: 'admin',
+      confirm: name,
+      text: `The backup of ${date(time)} is deleted for good.`,
+      plan: () => job(command('forget'), { 'forget-backup': choice }),
+    },
+  });
+}
+
+export const repositoryActions = (repository: string) =>
+  table({
+    verify: {
+      label: 'Verify',
+      title: 'Verify all backups',
+      role,
+      fields: [{ key: 'sample', label: 'Percent of the data to read', type: 'number', value: '100', min: 1, max: 100 }],
+      plan: (v) =>
+        job(['backup', 'verify', '--to', repository, flag('sample', v.sample)], {
+          'verify-backups': { repository, sample: numberOf(v.sample) },
+        }),
+    },
+    prune: {
+      label: 'Free space',
+      title: 'Free the space that no backup needs',
+      role: 'admin',
+      plan: () => job(['backup', 'prune', '--to', repository], { 'forget-backup': { repository } }),
+    },
+    disconnect: {
+      label: 'Disconnect',
+      title: 'Disconnect the repository',
+      role: 'admin',
+      confirm: 'disconnect',
+      text: 'The cluster forgets its password and its schedules. The backups stay, but nobody can read them without the password.',
+      plan: () =>
+        call(['backup', 'disconnect', '--to', repository], 'DELETE', url`/v1/backups/repositories/${repository}`),
+    },
+  });
+
+const isS3 = (v: Values) => v.location.startsWith('s3:');
+const isSftp = (v: Values) => v.location.startsWith('sftp:');
+
+export const connectAction = (): Action => ({
+  label: 'Connect repository',
+  title: 'Connect a repository',
+  role: 'admin',
+  text: 'Backups are encrypted, in the format of restic. An empty location becomes a new repository.',
+  fields: [
+    {
+      key: 'location',
+      label: 'Location',
+      hint: '`s3:HOST/BUCKET`, `sftp:USER@HOST:PATH`, or a directory that every node has mounted.',
+    },
+    {
+      key: 'password',
+      label: 'Password',
+      type: 'password',
+      hint: 'Keep it outside the cluster too. Without it nothing can be restored.',
+    },
+    { key: 'id', label: 'Access key', half: true, when: isS3 },
+    { key: 'secret', label: 'Secret key', type: 'password', half: true, when: isS3 },
+    { key: 'key', label: 'Private SSH key', type: 'lines', when: isSftp },
+    {
+      key: 'hosts',
+      label: 'Keys of the server',
+      type: 'lines',
+      hint: 'All that `ssh-keyscan HOST` prints.',
+      when: isSftp,
+    },
+  ],
+  plan: (v) =>
+    job(
+      [
+        'backup',
+        'connect',
+        '--to',
+        v.location.replace(/(\/\/[^/:]*):[^/]*@/, '$1:PASSWORD@') || 'LOCATION',
+        '--password-file',
+        'PASSWORD_FILE',
+        isSftp(v) && ['--ssh-key', 'KEY_FILE', '--known-hosts', 'HOSTS_FILE'],
+      ],
+      {
+        'connect-repository': {
+          location: v.location,
+          password: v.password,
+          variables: isS3(v) ? { AWS_ACCESS_KEY_ID: v.id, AWS_SECRET_ACCESS_KEY: v.secret } : {},
+          ssh_key: v.key ? `${v.key.trim()}\n` : undefined,
+          known_hosts: v.hosts || undefined,
+        },
+      },
+    ),
+});

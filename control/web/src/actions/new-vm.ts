@@ -1,0 +1,160 @@
+// Creates a VM, with the definition that `unibody vm create` would make.
+
+import { stringify } from 'smol-toml';
+import type { Spec } from '../api/types';
+import { randomId, url, words } from '../format';
+import { images, may, networks } from '../state';
+import { type Action, type Choice, type Field, type Files, flag, job, sizeOf, type Values } from './action';
+import { layoutFields, layoutOf, NAME, namesOf, sourceFields, sourceOf } from './parts';
+
+const hasImage = (v: Values) => v.kind === 'image';
+
+function fields(): Field[] {
+  const known = namesOf(networks.value).filter((name) => name !== 'default');
+  return [
+    NAME,
+    {
+      key: 'kind',
+      section: 'System',
+      label: 'Begin with',
+      type: 'cards',
+      choices: [
+        ['image', 'Disk image\nA cloud image, or the disk of another VM'],
+        ['iso', 'Installer\nAn ISO in the drive, and an empty disk'],
+        ['empty', 'Empty disk\nNothing to boot yet'],
+      ],
+    },
+    {
+      key: 'from',
+      label: 'Source',
+      type: 'cards',
+      choices: [
+        ...(images.value.length ? [['image', 'In the cluster'] as Choice] : []),
+        ['url', 'Download'],
+        ['file', 'Upload'],
+      ],
+      when: (v) => v.kind !== 'empty',
+    },
+    ...sourceFields(),
+    { key: 'cpus', section: 'Hardware', label: 'CPUs', type: 'number', value: '2', min: 1, max: 254, half: true },
+    { key: 'memory', label: 'Memory', type: 'size', value: '2G', half: true },
+    {
+      key: 'disk',
+      label: 'Disk',
+      type: 'size',
+      value: '20G',
+      half: true,
+      optional: true,
+      hint: 'It takes only the space that is written.',
+    },
+    { key: 'network', label: 'Network', choices: ['default', ...known, ['none', 'No network']], half: true },
+    { key: 'user', section: 'Login', label: 'User', type: 'name', value: 'vm', half: true, when: hasImage },
+    { key: 'password', label: 'Password', type: 'password', optional: true, half: true, when: hasImage },
+    {
+      key: 'keys',
+      label: 'Public SSH keys',
+      type: 'lines',
+      optional: true,
+      placeholder: 'ssh-ed25519 AAAA…',
+      hint: 'One a line. A cloud image needs a key or a password.',
+      when: hasImage,
+    },
+    ...layoutFields('Default', true),
+    {
+      key: 'drivers',
+      label: 'Second CD-ROM',
+      more: true,
+      optional: true,
+      hint: 'For drivers, such as those of virtio for Windows.',
+      choices: [['', 'None'], ...namesOf(images.value)],
+      when: (v) => v.kind === 'iso',
+    },
+    {
+      key: 'publish',
+      label: 'Published ports',
+      more: true,
+      optional: true,
+      placeholder: '2222:22',
+      hint: 'Every node forwards the first port to the second port of the guest.',
+      when: (v) => may('admin') && v.network !== 'none',
+    },
+    { key: 'data', label: 'User data for cloud-init', type: 'lines', more: true, optional: true, when: hasImage },
+    { key: 'uefi', label: 'Boot by UEFI', type: 'check', more: true },
+    { key: 'windows', label: 'The guest is Windows', type: 'check', more: true },
+    { key: 'ha', label: 'Restart it on another node if its node dies', type: 'check', value: 'on', more: true },
+    { key: 'start', label: 'Start it now', type: 'check', value: 'on', more: true },
+  ];
+}
+
+function specOf(v: Values, isos: unknown[]): Spec {
+  const volume = (ending: string) => v.name.slice(0, 64 - ending.length) + ending;
+  return {
+    name: v.name,
+    vcpus: Number(v.cpus),
+    memory: v.memory,
+    vmm: isos.length ? 'qemu' : undefined,
+    ha: !!v.ha,
+    display: true,
+    cdroms: isos.map((_, index) => volume(`.iso${index + 1}`)),
+    publish: words(v.publish),
+    boot: v.uefi ? { uefi: true, variables: volume('.uefi') } : {},
+    machine: { windows: !!v.windows },
+    cloud_init: hasImage(v)
+      ? {
+          instance: randomId(),
+          user: v.user,
+          ssh_keys: v.keys
+            .split('\n')
+            .map((key) => key.trim())
+            .filter(Boolean),
+          user_data: v.data || undefined,
+        }
+      : undefined,
+    volumes: [{ name: v.name, queues: Math.min(4, Number(v.cpus)) }],
+    networks: v.network === 'none' ? [] : [{ network: v.network }],
+  };
+}
+
+function plan(v: Values, files: Files) {
+  const { source, picked, format, word } = sourceOf(v, files);
+  const { body, flags } = layoutOf(v);
+  const isos = v.kind === 'iso' ? [source, ...(v.drivers ? [{ image: v.drivers }] : [])] : [];
+  return job(
+    [
+      ['vm', 'create', v.name || 'NAME'],
+      hasImage(v) && ['--image', word, flag('format', format)],
+      v.kind === 'iso' && ['--iso', word, flag('iso', v.drivers)],
+      [flag('cpus', v.cpus), flag('memory', v.memory), flag('disk', v.disk), flag('network', v.network), flags],
+      [flag('user', v.user), !!v.password && '--password', flag('ssh-key', v.keys && 'KEY_FILE')],
+      flag('user-data', v.data && 'USER_DATA_FILE'),
+      words(v.publish).map((ports) => flag('publish', ports)),
+      [!!v.uefi && '--uefi', !!v.windows && '--windows', !v.ha && '--no-ha', !v.start && '--no-start'],
+    ],
+    {
+      'create-vm': {
+        name: v.name,
+        definition: stringify(specOf(v, isos)),
+        ...(hasImage(v) ? { image: source, format } : {}),
+        isos,
+        disk: sizeOf(v.disk),
+        ...body,
+        password: v.password || undefined,
+        start: !!v.start,
+      },
+    },
+    [picked],
+  );
+}
+
+export const newVmAction = (): Action => ({
+  label: 'Create VM',
+  title: 'Create a VM',
+  role: 'operator',
+  fields: fields(),
+  plan,
+  problem: (v) =>
+    hasImage(v)
+      ? !v.password && !v.keys && !v.data && 'Nobody could log in: give a password, an SSH key or user data.'
+      : !v.disk && 'Give the size of the disk.',
+  next: (v) => url`#/vms/${v.name}` + (!v.start ? '' : hasImage(v) ? '/console' : '/screen'),
+});

@@ -1,0 +1,151 @@
+// Alerts, and the settings of the cluster.
+
+import type { Api } from '../api/types';
+import { url } from '../format';
+import { Notice } from '../ui/marks';
+import { type Action, call, type Field, flag, type Step, table, type Values, type Word } from './action';
+import { CODES, NAME } from './parts';
+
+const role = 'admin';
+const isMail = (v: Values) => v.kind === 'mail';
+
+/** The URL of a webhook is a secret too. */
+function channelOf(v: Values): [Word, Api['Channel']] {
+  if (v.kind === 'heartbeat') return [['--heartbeat', 'URL'], { heartbeat: v.url }];
+  if (v.kind === 'webhook')
+    return [
+      ['--webhook', 'URL', flag('secret-file', v.secret && 'SECRET_FILE')],
+      { webhook: { url: v.url, secret: v.secret || undefined } },
+    ];
+  return [
+    [
+      '--mail',
+      v.to || 'TO',
+      '--from',
+      v.from || 'FROM',
+      '--server',
+      v.server || 'URL',
+      !!v.user && ['--user', v.user, '--password-file', 'PASSWORD_FILE'],
+    ],
+    {
+      mail: { to: v.to, from: v.from, server: v.server, user: v.user || undefined, password: v.password || undefined },
+    },
+  ];
+}
+
+export const newReceiverAction = (): Action => ({
+  label: 'Add receiver',
+  title: 'Add a receiver of alerts',
+  role,
+  fields: [
+    NAME,
+    {
+      key: 'kind',
+      label: 'Kind',
+      type: 'cards',
+      choices: [
+        ['mail', 'Mail\nBy your mail server'],
+        ['webhook', 'Webhook\nFor a chat or a pager'],
+        ['heartbeat', 'Heartbeat\nCalled each minute while the cluster lives'],
+      ],
+    },
+    { key: 'to', label: 'To', type: 'email', half: true, when: isMail },
+    { key: 'from', label: 'From', type: 'email', half: true, when: isMail },
+    { key: 'server', label: 'Mail server', placeholder: 'smtps://mail.example.com', when: isMail },
+    { key: 'user', label: 'User', optional: true, half: true, when: isMail },
+    { key: 'password', label: 'Password', type: 'password', optional: true, half: true, when: isMail },
+    { key: 'url', label: 'URL', type: 'url', when: (v) => !isMail(v) },
+    { key: 'secret', label: 'Key for signatures', type: 'password', optional: true, when: (v) => v.kind === 'webhook' },
+  ],
+  plan(v) {
+    const [flags, channel] = channelOf(v);
+    return call<'Channel'>(
+      ['alert', 'add', v.name || 'NAME', flags],
+      'PUT',
+      url`/v1/alerts/receivers/${v.name}`,
+      channel,
+    );
+  },
+});
+
+export const receiverActions = (name: string) =>
+  table({
+    test: {
+      label: 'Send test',
+      title: `Send a test to ${name}`,
+      role,
+      text: 'Every node sends one, since any of them may have to.',
+      plan: () => call(['alert', 'test', name], 'POST', url`/v1/alerts/receivers/${name}/test`),
+      result: ({ sent, errors }: Api['AlertTest']) => (
+        <>
+          {sent.length > 0 && <Notice tone="good" text={`Delivered by ${sent.join(', ')}.`} />}
+          {Object.entries(errors).map(([node, why]) => (
+            <Notice key={node} tone="bad" text={`Node ${node}: ${why}`} />
+          ))}
+        </>
+      ),
+    },
+    remove: {
+      label: 'Remove',
+      title: `Remove the receiver ${name}`,
+      role,
+      danger: true,
+      plan: () => call(['alert', 'remove', name], 'DELETE', url`/v1/alerts/receivers/${name}`),
+    },
+  });
+
+export const acknowledgeAction = ({ key, title, acknowledged, severity }: Api['Condition']): Action => ({
+  label: acknowledged ? 'Remind again' : 'Acknowledge',
+  title: `${acknowledged ? 'Remind of' : 'Acknowledge'} “${title}”`,
+  role,
+  applies: severity !== 'notice',
+  text: 'Alerts repeat an open condition daily, unless it is acknowledged.',
+  plan: () =>
+    call<'Acknowledgement'>(['alert', 'acknowledge', key, acknowledged && '--off'], 'PUT', '/v1/alerts/acknowledged', {
+      key,
+      on: !acknowledged,
+    }),
+});
+
+export const BALANCING = { on: 'Move VMs off busy nodes', advise: 'Only advise, in the events', off: 'Off' };
+
+export function settingActions(present: { delay?: number; timeout?: number; balance?: string; code?: string }) {
+  const setting = (what: string, field: Omit<Field, 'key'>, step: (value: string) => Step): Action => ({
+    label: 'Change',
+    title: `Change ${what}`,
+    role,
+    fields: [{ key: 'value', ...field }],
+    plan: (v) => step(v.value),
+  });
+  return table({
+    delay: setting(
+      'the delay of alerts',
+      { label: 'Seconds', type: 'number', min: 1, max: 3600, value: present.delay?.toString() },
+      (value) => call<'AlertDelay'>(['alert', 'delay', value], 'PUT', '/v1/alerts', { delay: Number(value) }),
+    ),
+    timeout: setting(
+      'the time until a failover',
+      { label: 'Seconds', type: 'number', min: 6, max: 600, value: present.timeout?.toString() },
+      (value) =>
+        call<'Settings'>(['cluster', 'set', '--vm-timeout', value], 'PUT', '/v1/settings', {
+          vm_timeout: Number(value),
+        }),
+    ),
+    balance: setting(
+      'the balancer',
+      { label: 'Balancer', choices: Object.entries(BALANCING), value: present.balance },
+      (value) =>
+        call<'BalanceSetting'>(['cluster', 'set', '--balance', value], 'PUT', '/v1/balance', {
+          balance: value as Api['Balancing'],
+        }),
+    ),
+    code: setting(
+      'the protection of new volumes',
+      { label: 'Protection', choices: [['off', '2 copies'], ...CODES], value: present.code },
+      (value) =>
+        call<'DefaultCode'>(['cluster', 'set', '--code', value], 'PUT', '/v1/settings/code', {
+          code: value as Api['Code'],
+        }),
+    ),
+  });
+}

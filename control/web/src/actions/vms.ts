@@ -1,0 +1,181 @@
+// What can be done with a VM, or with several.
+
+import type { Api, Vm } from '../api/types';
+import { count, some, url } from '../format';
+import { volumes } from '../state';
+import { type Action, call, type Field, flag, job, type Step, table, type Values } from './action';
+import { backupStep, cloneAction, historyActions, snapshotName, snapshotStep } from './history';
+import { namesOf, nodeField, repositoryField } from './parts';
+
+const power = (name: string, verb: string) => call(['vm', verb, name], 'POST', url`/v1/vms/${name}/${verb}`);
+const start = (name: string, node?: string) =>
+  call<'OnNode'>(['vm', 'start', name, flag('on', node)], 'POST', url`/v1/vms/${name}/start`, { node });
+const SHUTDOWN = 'The guest is asked to shut down, and is powered off if it has not done so after a minute.';
+const role = 'operator';
+
+export function vmActions(vm: Vm) {
+  const { name, state } = vm;
+  const path = url`/v1/vms/${name}`;
+  const [runs, isOff] = [state === 'running', state === 'stopped'];
+  const { snapshot, backUp } = historyActions({ kind: 'vm', name });
+  return table({
+    start: {
+      label: 'Start',
+      title: `Start ${name}`,
+      role,
+      applies: isOff,
+      fields: [nodeField()],
+      plan: (v) => start(name, v.node || undefined),
+    },
+    stop: {
+      label: 'Shut down',
+      title: `Shut down ${name}`,
+      role,
+      applies: !isOff,
+      text: SHUTDOWN,
+      background: true,
+      plan: () => power(name, 'stop'),
+    },
+    reboot: {
+      label: 'Restart',
+      title: `Restart ${name}`,
+      role,
+      applies: runs,
+      text: `${SHUTDOWN} It then starts with its present definition.`,
+      background: true,
+      plan: () => power(name, 'reboot'),
+    },
+    pause: {
+      label: 'Pause',
+      title: `Pause ${name}`,
+      role,
+      applies: runs,
+      text: 'Its CPUs stand still. It keeps its memory.',
+      plan: () => power(name, 'pause'),
+    },
+    resume: {
+      label: 'Resume',
+      title: `Resume ${name}`,
+      role,
+      applies: state === 'paused',
+      plan: () => power(name, 'resume'),
+    },
+    move: {
+      label: 'Move',
+      title: `Move ${name}`,
+      role,
+      applies: runs && !vm.moving,
+      background: true,
+      text: `The guest keeps running, and pauses for a moment at the end. If the move fails, it stays on ${vm.node}.`,
+      fields: [nodeField(vm.node)],
+      plan: (v) =>
+        call<'NewMove'>(['vm', 'move', name, flag('to', v.node)], 'POST', `${path}/move`, { to: v.node || undefined }),
+    },
+    cancelMove: {
+      label: 'End the move',
+      title: `End the move of ${name}`,
+      role,
+      applies: !!vm.moving,
+      text: `It stays on ${vm.node}.`,
+      plan: () => call(['vm', 'move', name, '--cancel'], 'DELETE', `${path}/move`),
+    },
+    snapshot,
+    backUp,
+    clone: cloneAction({ kind: 'vm', name }),
+    kill: {
+      label: 'Power off',
+      title: `Power off ${name}`,
+      role,
+      applies: !isOff,
+      danger: true,
+      text: 'This is like pulling the plug: the guest loses what it has not saved.',
+      plan: () => power(name, 'kill'),
+    },
+    remove: {
+      label: 'Delete',
+      title: `Delete ${name}`,
+      role,
+      applies: isOff,
+      confirm: name,
+      text: 'This cannot be undone. Its backups stay.',
+      next: () => '#/vms',
+      fields: [
+        {
+          key: 'volumes',
+          label: 'Delete its volumes and their snapshots too',
+          type: 'check',
+          value: 'on',
+          hint: some(vm.volumes, 8),
+        },
+      ],
+      plan: (v) =>
+        job(['vm', 'delete', name, !!v.volumes && ['--volumes', '--snapshots']], {
+          'delete-vm': { name, volumes: !!v.volumes, snapshots: !!v.volumes },
+        }),
+    },
+  });
+}
+
+export function selectionActions(all: Vm[]) {
+  const off = namesOf(all.filter((vm) => vm.state === 'stopped'));
+  const on = namesOf(all.filter((vm) => vm.state !== 'stopped'));
+  const each = (label: string, names: string[], step: (name: string, v: Values) => Step, fields?: Field[]): Action => ({
+    label,
+    title: `${label} ${count(names.length, 'VM')}`,
+    role,
+    applies: names.length > 0,
+    text: `${some(names, 12)}. Keep this page open until all are done.`,
+    fields,
+    background: true,
+    plan: (v) => names.map((name) => step(name, v)),
+  });
+  return table({
+    start: each('Start', off, (name) => start(name)),
+    stop: each('Shut down', on, (name) => power(name, 'stop')),
+    snapshot: each('Snapshot', namesOf(all), (name, v) => snapshotStep({ kind: 'vm', name }, v), [snapshotName()]),
+    backUp: each('Back up', namesOf(all), (name, v) => backupStep({ kind: 'vm', name }, v), [repositoryField()]),
+  });
+}
+
+export const addVolumeAction = ({ name }: Vm): Action => ({
+  label: 'Add volume',
+  title: `Add a volume to ${name}`,
+  role,
+  text: 'A running guest gets it at once.',
+  fields: [
+    {
+      key: 'volume',
+      label: 'Volume',
+      hint: 'These are the volumes that no VM uses.',
+      choices: namesOf(volumes.value.filter((volume) => !volume.vm)),
+    },
+    { key: 'readonly', label: 'Read-only', type: 'check' },
+  ],
+  plan: (v) =>
+    call<'VmVolume'>(
+      ['vm', 'add-volume', name, v.volume, !!v.readonly && '--readonly'],
+      'POST',
+      url`/v1/vms/${name}/volumes`,
+      { volume: v.volume, readonly: !!v.readonly },
+    ),
+});
+
+export const removeVolumeAction = ({ name }: Vm, volume: string, isCdrom: boolean): Action => ({
+  label: isCdrom ? 'Eject' : 'Remove from VM',
+  title: `${isCdrom ? 'Eject' : 'Remove'} ${volume} from ${name}`,
+  role,
+  text: 'The volume and its data stay in the cluster.',
+  plan: () =>
+    call<'VolumeOff'>(['vm', 'remove-volume', name, volume], 'POST', url`/v1/vms/${name}/volumes/remove`, { volume }),
+});
+
+export const defineAction = ({ name }: Vm, definition: string, replaces: unknown): Action => ({
+  label: 'Save',
+  title: `Change the definition of ${name}`,
+  role,
+  plan: () =>
+    call<'VmDefinition'>(['vm', 'edit', name], 'PUT', url`/v1/vms/${name}`, {
+      definition,
+      replaces: replaces as Api['VmDefinition']['replaces'],
+    }),
+});

@@ -1,0 +1,124 @@
+// What can be done with volumes and images.
+
+import type { Volume } from '../api/types';
+import { bytes, count, parseSize, sizeText, url } from '../format';
+import { type Choice, call, flag, job, table } from './action';
+import { cloneAction } from './history';
+import { layoutFields, layoutOf, NAME, sourceFields, sourceOf } from './parts';
+
+const role = 'operator';
+const FROM: Choice[] = [
+  ['file', 'Upload'],
+  ['url', 'Download'],
+];
+
+export const storageActions = () =>
+  table({
+    volume: {
+      label: 'Create volume',
+      title: 'Create a volume',
+      role,
+      fields: [
+        NAME,
+        { key: 'from', label: 'Content', type: 'cards', choices: [['empty', 'Empty'], ...FROM] },
+        ...sourceFields(),
+        {
+          key: 'size',
+          label: 'Size',
+          type: 'size',
+          value: '10G',
+          hint: 'It takes only the space that is written.',
+          when: (v) => v.from === 'empty',
+        },
+        ...layoutFields('Default'),
+      ],
+      plan(v, files) {
+        const { body, flags } = layoutOf(v);
+        const command = ['volume', 'create', v.name || 'NAME', flag('size', v.size), flags];
+        if (v.from === 'empty')
+          return call<'NewVolume'>(command, 'POST', '/v1/volumes', { name: v.name, size: parseSize(v.size), ...body });
+        const { source, picked, format, word } = sourceOf(v, files);
+        return job(
+          [command, '--from', word, flag('format', format)],
+          { import: { name: v.name, from: source, format, ...body } },
+          [picked],
+        );
+      },
+    },
+    image: {
+      label: 'Add image',
+      title: 'Add an image',
+      role,
+      text: 'A cloud image or an ISO from which VMs are made at once, without a copy.',
+      fields: [NAME, { key: 'from', label: 'Source', type: 'cards', choices: FROM }, ...sourceFields()],
+      plan(v, files) {
+        const { source, picked, format, word } = sourceOf(v, files);
+        return job(
+          ['image', 'create', v.name || 'NAME', '--from', word, flag('format', format)],
+          { import: { name: v.name, from: source, format, image: true } },
+          [picked],
+        );
+      },
+    },
+  });
+
+export const codeOf = (volume: Volume) => (volume.layout?.code === 'off' ? undefined : volume.layout?.code);
+export const protectionOf = (volume: Volume) =>
+  codeOf(volume) ? `Erasure code ${codeOf(volume)}` : count(volume.mirror, 'copy', 'copies');
+
+export function volumeActions(volume: Volume) {
+  const { name } = volume;
+  const path = url`/v1/volumes/${name}`;
+  const isImage = !!volume.past?.image;
+  return table({
+    grow: {
+      label: 'Grow',
+      title: `Grow ${name}`,
+      role,
+      applies: !isImage,
+      text: `It has ${bytes(volume.size)}, and can never shrink. Grow the file system in the guest afterwards.`,
+      fields: [{ key: 'size', label: 'New size', type: 'size', value: sizeText(volume.size) }],
+      plan: (v) =>
+        call<'Resize'>(['volume', 'resize', name, '--size', v.size], 'POST', `${path}/resize`, {
+          size: parseSize(v.size),
+        }),
+    },
+    clone: cloneAction({ kind: 'volume', name }),
+    layout: {
+      label: 'Change protection',
+      title: `Change the protection of ${name}`,
+      role,
+      text: `At present: ${protectionOf(volume).toLowerCase()}. The data is rearranged while it is in use.`,
+      fields: layoutFields('As it is'),
+      problem: (v) => !v.protection && !v.class && 'Choose what to change.',
+      plan(v) {
+        const { body, flags } = layoutOf(v, !!codeOf(volume));
+        return call<'LayoutChange'>(['volume', 'set', name, flags], 'POST', `${path}/layout`, body);
+      },
+    },
+    verify: {
+      label: 'Compare copies',
+      title: `Begin to compare the copies of ${name}`,
+      role,
+      applies: volume.mirror > 1,
+      text: 'All bytes are read in the background. Differences appear in the overview.',
+      plan: () =>
+        call<'VerifyRequest'>(['volume', 'verify', name, '--no-wait'], 'POST', `${path}/verify`, { action: 'begin' }),
+    },
+    remove: {
+      label: 'Delete',
+      title: `Delete ${name}`,
+      role,
+      applies: !volume.vm,
+      confirm: name,
+      text: 'Its data and its snapshots are deleted for good. Clones and backups stay.',
+      next: () => (isImage ? '#/images' : '#/volumes'),
+      plan: () =>
+        call(
+          isImage ? ['image', 'delete', name] : ['volume', 'delete', name, '--snapshots'],
+          'DELETE',
+          `${path}/with-snapshots`,
+        ),
+    },
+  });
+}

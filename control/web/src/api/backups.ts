@@ -1,0 +1,65 @@
+// The backups of all repositories. Listing starts a process on a node, so all views share one list.
+
+import { computed, signal } from '@preact/signals';
+import { useEffect } from 'preact/hooks';
+import { messageOf, url } from '../format';
+import { backupSettings, live, repositories, tasks } from '../state';
+import { base, get, useGet } from './client';
+import type { Api, Backup } from './types';
+
+const FRESH_SECONDS = 300;
+/** The newest first. */
+const listing = signal<{ backups?: Backup[]; errors: string[] }>({ errors: [] });
+let listed = '';
+
+/** Changes whenever the list may have. */
+const cause = computed(() =>
+  JSON.stringify([
+    backupSettings.value,
+    base.value,
+    tasks.value.filter((task) => task.kind.includes('backup') && task.ended).map((task) => task.number),
+  ]),
+);
+
+async function list(key: string) {
+  listed = key;
+  const errors: string[] = [];
+  const parts = await Promise.all(
+    repositories.value.map(async (repository) => {
+      try {
+        return (await get<Backup[]>(url`/v1/backups/list?repository=${repository}`)).map((backup) => ({
+          ...backup,
+          repository,
+        }));
+      } catch (error) {
+        errors.push(`${repository}: ${messageOf(error)}`);
+        return [];
+      }
+    }),
+  );
+  if (listed === key)
+    listing.value = {
+      backups: parts
+        .flat()
+        .reverse()
+        .sort((a, b) => b.time - a.time),
+      errors,
+    };
+}
+
+export function useBackups() {
+  const period = listing.value.errors.length ? 30 : FRESH_SECONDS;
+  const key = cause.value + Math.floor((live.value?.time_ms ?? 0) / 1000 / period);
+  useEffect(() => {
+    if (backupSettings.value && key !== listed) list(key);
+  }, [key]);
+  return listing.value;
+}
+
+/** Keeps the repositories and schedules up to date. */
+export function useBackupSettings() {
+  const { data } = useGet<Api['BackupSettings']>('/v1/backups');
+  useEffect(() => {
+    if (data) backupSettings.value = data;
+  }, [data]);
+}

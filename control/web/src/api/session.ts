@@ -1,0 +1,45 @@
+// The session. It is in localStorage, which unlike a cookie is not shared with ports that guests publish.
+
+import { effect, signal } from '@preact/signals';
+import { replaceUrl, route } from '../router';
+import { request, token } from './client';
+import type { Api } from './types';
+
+const KEY = 'unibody.session';
+/** Why the login is shown. */
+export const farewell = signal('');
+
+export function setSession(value: string) {
+  if (value) localStorage.setItem(KEY, value);
+  else localStorage.removeItem(KEY);
+  token.value = value;
+}
+
+export function startSession() {
+  const read = () => {
+    token.value = localStorage.getItem(KEY) ?? '';
+  };
+  addEventListener('storage', read);
+  read();
+  effect(() => {
+    if (route.value[0] !== 'session') return;
+    setSession(route.value.slice(1).join('/'));
+    replaceUrl('#/');
+  });
+}
+
+export async function logIn(body: Api['Login'] | Api['Acceptance']) {
+  const path = 'invitation' in body ? '/v1/session/invitation' : '/v1/session';
+  setSession((await request<Api['Session']>('POST', path, body, { anonymous: true })).token);
+  farewell.value = '';
+}
+
+export async function logOut() {
+  try {
+    await request('DELETE', '/v1/session', undefined, { seconds: 15 });
+  } catch {
+    farewell.value =
+      'This browser has forgotten the session, but the cluster could not end it. It ends by itself within 12 hours.';
+  }
+  setSession('');
+}

@@ -1,0 +1,66 @@
+// The API's types. `npm run check` generates them from the OpenAPI document; what that leaves open is written here.
+
+import type { components } from '../../generated/api';
+
+export type Api = components['schemas'];
+export type Vm = Api['VmSummary'];
+export type Volume = Api['VolumeSummary'];
+export type Host = Api['NodeSummary'];
+export type Disk = Api['DiskSummary'];
+export type Task = Api['TaskSummary'];
+export type Role = Api['Role'];
+
+/** What has snapshots and backups. */
+export interface Subject {
+  kind: 'vm' | 'volume';
+  name: string;
+}
+
+/** A row of `backup list --json`, with the repository that has it. */
+export interface Backup {
+  id: string;
+  name: string;
+  vm: boolean;
+  scheduled: boolean;
+  time: number;
+  data: number;
+  added: number;
+  repository: string;
+}
+
+/** The keys of a VM's definition that the page knows. It keeps all others as they are. */
+export interface Spec {
+  name: string;
+  vcpus?: number;
+  memory: string | number;
+  vmm?: string;
+  ha?: boolean;
+  display?: boolean;
+  balance?: boolean;
+  nodes?: string[];
+  apart?: string;
+  order?: number;
+  cdroms?: string[];
+  publish?: string[];
+  boot?: { kernel?: string; uefi?: boolean; variables?: string };
+  machine?: { windows?: boolean };
+  cloud_init?: { instance: string; user?: string; ssh_keys?: string[]; user_data?: string };
+  volumes?: { name: string; queues?: number; socket?: string }[];
+  networks?: { network?: string; tap?: string }[];
+}
+
+export interface VmDetail {
+  definition: { spec: Spec; vmm?: string | null };
+  process: { vmm?: string } | null;
+}
+
+export interface DrillResult {
+  status: number;
+  html: string;
+  certificate: {
+    title: string;
+    interrupted: string | null;
+    rows: { name: string; verdict: string; text: string }[];
+    curve: { at: number; iops: number; p99_us: number; bytes_with_one_copy: number }[];
+  };
+}

@@ -1,0 +1,142 @@
+// The form of an action: its fields, its command, and then its progress, error or result.
+
+import type { ComponentChildren } from 'preact';
+import { useEffect, useLayoutEffect, useRef, useState } from 'preact/hooks';
+import { type Action, commandsOf, type Files, type Values, valuesOf } from '../actions/action';
+import { runSteps } from '../actions/run';
+import { hasStatus } from '../api/client';
+import { logIn } from '../api/session';
+import type { Picked } from '../api/uploads';
+import { messageOf } from '../format';
+import { go } from '../router';
+import { me, tasks } from '../state';
+import { closeDialog, openDialog } from './dialog';
+import { Credentials, credentialsOf, Fields } from './fields';
+import { Copyable, Notice } from './marks';
+import { TaskProgress } from './progress';
+import { toast } from './toasts';
+
+interface Props {
+  action: Action;
+  preset?: Values;
+  onClose?: () => void;
+}
+
+/** Runs an action. If the form is gone by the end, a toast tells the outcome. */
+function useRun({ action, onClose }: Props) {
+  const [run, setRun] = useState<{ busy?: boolean; task?: string; error?: string }>({});
+  const [needsLogin, setNeedsLogin] = useState(false);
+  const isThere = useRef(true);
+  useLayoutEffect(
+    () => () => {
+      isThere.current = false;
+    },
+    [],
+  );
+
+  async function start(form: HTMLFormElement, values: Values, files: Files) {
+    const problem = action.problem?.(values);
+    if (problem) return setRun({ error: problem });
+    const leave = () => {
+      if (!isThere.current) return;
+      isThere.current = false;
+      onClose?.();
+      if (action.next) go(action.next(values));
+    };
+    setRun({ busy: true });
+    try {
+      if (needsLogin) {
+        await logIn(credentialsOf(form));
+        setNeedsLogin(false);
+      }
+      if (action.background) {
+        leave();
+        toast('busy', `Begun: ${action.title}`);
+      }
+      const answer = await runSteps(action.plan(values, files), (task) => setRun({ busy: true, task }));
+      const result = action.result?.(answer as never);
+      if (result) return openDialog(action.title, <Outcome>{result}</Outcome>);
+      if (!action.background) toast('good', `Done: ${action.title}`);
+      leave();
+    } catch (error) {
+      if (!isThere.current) return toast('bad', `${action.title}: ${messageOf(error)}`);
+      const asks = hasStatus(error, 428) && !needsLogin;
+      if (asks) setNeedsLogin(true);
+      setRun({ error: asks ? undefined : messageOf(error) });
+    }
+  }
+  return { ...run, needsLogin, start };
+}
+
+const Outcome = ({ children }: { children: ComponentChildren }) => (
+  <div class="stack">
+    {children}
+    <footer>
+      <button type="button" class="primary" onClick={closeDialog}>
+        Done
+      </button>
+    </footer>
+  </div>
+);
+
+export function ActionForm(props: Props) {
+  const { action, preset, onClose } = props;
+  const [typed, setTyped] = useState(preset ?? {});
+  const [files, setFiles] = useState<Files>({});
+  const { busy, task, error, needsLogin, start } = useRun(props);
+  const form = useRef<HTMLFormElement>(null);
+  useEffect(() => form.current?.querySelector<HTMLElement>('[name=password]')?.focus(), [needsLogin]);
+  const fields = (action.fields ?? []).concat(
+    action.confirm ? { key: 'confirm', label: `Type “${action.confirm}” to confirm` } : [],
+  );
+  const values = valuesOf(fields, typed);
+  const command = commandsOf(action.plan(values, files));
+  const running = task && tasks.value.find(({ id }) => id === task);
+  function change(key: string, value: string, picked?: Picked) {
+    // An ISO that is picked for a new VM is an installer.
+    setTyped((old) => ({ ...old, [key]: value, ...(picked?.format === 'iso' && { kind: 'iso' }) }));
+    setFiles((old) => ({ ...old, [key]: picked }));
+  }
+  return (
+    <form
+      ref={form}
+      class="action"
+      onSubmit={(event) => {
+        event.preventDefault();
+        if (!busy) start(event.currentTarget, values, files);
+      }}
+    >
+      <div class="stack">
+        {action.text && <div class="muted">{action.text}</div>}
+        <Fields fields={fields} values={values} onChange={change} />
+      </div>
+      <div class="stack">
+        {action.note?.(values)}
+        {command && <Copyable label="On the command line" text={command} />}
+        {needsLogin && (
+          <>
+            <Notice tone="plain" text="This change needs your password again." />
+            <Credentials label="Your password" needsCode={me.value?.totp} />
+          </>
+        )}
+        {running && <TaskProgress task={running} />}
+        <Notice tone="bad" text={error} />
+        <footer>
+          {onClose && (
+            <button type="button" onClick={onClose}>
+              {busy ? 'Continue in background' : 'Cancel'}
+            </button>
+          )}
+          <button
+            type="submit"
+            class={action.danger || action.confirm ? 'danger' : 'primary'}
+            aria-disabled={busy}
+            disabled={!!action.confirm && values.confirm !== action.confirm}
+          >
+            {busy ? 'Working…' : action.label}
+          </button>
+        </footer>
+      </div>
+    </form>
+  );
+}

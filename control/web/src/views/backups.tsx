@@ -1,0 +1,160 @@
+// All backups, also of what was deleted, with their schedules and repositories.
+
+import { computed } from '@preact/signals';
+import { backupActions, backupScheduleAction, connectAction, repositoryActions } from '../actions/history';
+import { namesOf } from '../actions/parts';
+import { useBackups } from '../api/backups';
+import type { Api, Backup } from '../api/types';
+import { bytes, count, date, matcher, scheduleText } from '../format';
+import { parameter } from '../router';
+import { allVolumes, backupSettings, conditions, may, repositories, vms } from '../state';
+import { Card, Empty, Filter, Item, Loading, Page, UrlSwitch } from '../ui/layout';
+import { Badge, LinkTo, Notice, When } from '../ui/marks';
+import { ActionButton, Menu } from '../ui/menu';
+import { OpenTasks } from '../ui/progress';
+import { type Column, menuColumn, Table } from '../ui/table';
+
+const existing = computed(() => ({ vms: new Set(namesOf(vms.value)), volumes: new Set(namesOf(allVolumes.value)) }));
+type Named = { name: string; vm: boolean };
+const listOf = (one: Named) => (one.vm ? 'vms' : 'volumes');
+const exists = (one: Named) => existing.value[listOf(one)].has(one.name);
+const subject = (one: Named) =>
+  exists(one) ? (
+    <LinkTo list={listOf(one)} name={one.name} />
+  ) : (
+    <>
+      {one.name} <Badge state="deleted" />
+    </>
+  );
+
+const COLUMNS: Column<Backup>[] = [
+  { title: 'Of', cell: subject, sort: (one) => one.name },
+  { title: 'Kind', width: 90, from: 520, cell: (one) => (one.vm ? 'VM' : 'Volume') },
+  { title: 'Taken', width: 156, cell: (one) => date(one.time), sort: (one) => one.time },
+  { title: 'Repository', from: 900, cell: (one) => one.repository },
+  { title: 'Data', width: 100, from: 620, kind: 'number', cell: (one) => bytes(one.data), sort: (one) => one.data },
+  { title: 'Added', width: 100, from: 720, kind: 'number', cell: (one) => bytes(one.added), sort: (one) => one.added },
+  menuColumn((one) => `the backup of ${one.name}`, backupActions),
+];
+
+const OF_SCHEDULES: Column<Api['BackupSchedule']>[] = [
+  { title: 'Of', cell: ({ job }) => subject(job) },
+  { title: 'Keeps', from: 500, cell: ({ keep }) => scheduleText(keep) },
+  { title: 'Repository', from: 900, cell: ({ job }) => job.location },
+  {
+    title: 'Last run',
+    cell: ({ last }) =>
+      last && (
+        <>
+          <Badge state={last.error ? 'failed' : 'done'} /> <When time={last.time} />
+        </>
+      ),
+  },
+];
+const SCHEDULE_MENU = menuColumn<Api['BackupSchedule']>(
+  ({ job }) => `the schedule of ${job.name}`,
+  (one) => ({ edit: backupScheduleAction({ kind: one.job.vm ? 'vm' : 'volume', name: one.job.name }, one) }),
+);
+
+export function Repositories() {
+  if (!backupSettings.value) return <Loading />;
+  const { schedules } = backupSettings.value;
+  return (
+    <Card flush title="Repositories" tools={<ActionButton primary action={connectAction()} />}>
+      {repositories.value.map((one) => (
+        <Item
+          key={one}
+          icon="backup"
+          title={one}
+          text={count(schedules.filter(({ job }) => job.location === one).length, 'schedule')}
+        >
+          {may('operator') && <Menu of={one} actions={() => repositoryActions(one)} />}
+        </Item>
+      ))}
+      {!repositories.value.length && (
+        <Empty
+          icon="backup"
+          title="No place for backups yet"
+          text="Copies protect against failed disks, not against fire or mistakes. Connect S3, SFTP or a mounted share."
+        />
+      )}
+    </Card>
+  );
+}
+
+export function BackupList() {
+  const { backups, errors } = useBackups();
+  const schedules = backupSettings.value?.schedules ?? [];
+  const matches = matcher(parameter('q'));
+  const rows = backups?.filter((one) => matches(one.name) && !(parameter('show') && exists(one))) ?? [];
+  if (!repositories.value.length)
+    return (
+      <Page title="Backups">
+        <Repositories />
+      </Page>
+    );
+  return (
+    <Page
+      title="Backups"
+      tools={
+        <a class="button" href="#/settings/repositories">
+          Repositories
+        </a>
+      }
+    >
+      <Notice
+        tone="bad"
+        text={[
+          ...errors,
+          ...conditions.value
+            .filter((one) => one.kind === 'backup')
+            .slice(0, 5)
+            .map((one) => one.text),
+        ].join('\n')}
+      />
+      <OpenTasks where={(task) => /backup|restore/.test(task.kind)} />
+      <Card flush>
+        {backups?.length ? (
+          <>
+            <div class="toolbar">
+              <Filter label="Filter by name" />
+              <UrlSwitch
+                name="show"
+                choices={[
+                  ['', 'All'],
+                  ['deleted', 'Of what is deleted'],
+                ]}
+              />
+              <small class="end" role="status">
+                {count(rows.length, 'backup')}
+              </small>
+            </div>
+            <Table label="Backups" rows={rows} columns={COLUMNS} id={(one) => one.repository + one.id} />
+          </>
+        ) : backups ? (
+          <Empty
+            icon="backup"
+            title={errors.length ? 'No backups could be listed' : 'No backups yet'}
+            text="Select VMs to back them up now, or give each a schedule."
+          >
+            <a class="button" href="#/vms">
+              Show VMs
+            </a>
+          </Empty>
+        ) : (
+          <Loading />
+        )}
+      </Card>
+      {schedules.length > 0 && (
+        <Card flush title="Schedules">
+          <Table
+            label="Schedules"
+            rows={schedules}
+            columns={OF_SCHEDULES.concat(may('admin') ? SCHEDULE_MENU : [])}
+            id={({ job }) => JSON.stringify(job)}
+          />
+        </Card>
+      )}
+    </Page>
+  );
+}

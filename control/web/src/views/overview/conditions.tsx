@@ -1,0 +1,85 @@
+// What should I do? The open conditions, each with the place where it is dealt with.
+
+import { useState } from 'preact/hooks';
+import { isOffered } from '../../actions/action';
+import { acknowledgeAction } from '../../actions/settings';
+import type { Api } from '../../api/types';
+import { capital, some, url } from '../../format';
+import { conditions, disks, may } from '../../state';
+import { Card, Item } from '../../ui/layout';
+import { Badge, Prose } from '../../ui/marks';
+import { Menu } from '../../ui/menu';
+
+const TONES = { critical: 'bad', warning: 'warn', notice: 'plain' } as const;
+const SHOWN = 5;
+
+function remedy({ kind, subject }: Api['Condition']): string[] | undefined {
+  const disk = disks.value.find((one) => one.uuid === subject);
+  if (disk && may('admin') && ['disk-failed', 'disk-health'].includes(kind))
+    return ['Replace disk', url`#/nodes/${disk.node}/replace/${disk.uuid}`];
+  if (disk || kind.startsWith('node-')) return ['Show node', url`#/nodes/${disk?.node ?? subject}`];
+  if (kind.startsWith('data-')) return ['Show volumes', '#/volumes?state=trouble'];
+  return {
+    vm: ['Show VM', url`#/vms/${subject}`],
+    network: ['Show networks', '#/networks'],
+    backup: ['Show backups', '#/backups'],
+    certificate: ['Show certificate', '#/settings/certificate'],
+    alerts: ['Show alerts', '#/settings/alerts'],
+    headroom: ['Show nodes', '#/nodes'],
+    'no-majority': ['Show nodes', '#/nodes'],
+  }[kind];
+}
+
+function Row({ condition }: { condition: Api['Condition'] }) {
+  const [label, href] = remedy(condition) ?? [];
+  const effects = conditions.value.filter((one) => one.parent === condition.key).map((one) => one.title);
+  const acknowledge = acknowledgeAction(condition);
+  return (
+    <Item
+      tone={TONES[condition.severity]}
+      title={
+        <>
+          <span class="unseen">{condition.severity}: </span>
+          {capital(condition.title)} {condition.acknowledged && <Badge state="acknowledged" />}
+        </>
+      }
+      text={
+        <>
+          <Prose text={condition.text} />
+          {effects.length > 0 && <p>As a result: {some(effects)}.</p>}
+        </>
+      }
+    >
+      {href && (
+        <a class="button" href={href}>
+          {label}
+        </a>
+      )}
+      {isOffered(acknowledge) && <Menu of={condition.title} actions={() => ({ acknowledge })} />}
+    </Item>
+  );
+}
+
+export function Conditions() {
+  const [shown, setShown] = useState(SHOWN);
+  const keys = new Set(conditions.value.map((one) => one.key));
+  const causes = conditions.value.filter((one) => !keys.has(one.parent ?? ''));
+  if (!causes.length) return null;
+  return (
+    <Card
+      flush
+      title={causes.some((one) => one.severity !== 'notice') ? 'What to do' : 'Good to know'}
+      tools={
+        causes.length > shown && (
+          <button type="button" onClick={() => setShown(shown + 50)}>
+            Show more of {causes.length}
+          </button>
+        )
+      }
+    >
+      {causes.slice(0, shown).map((one) => (
+        <Row key={one.key} condition={one} />
+      ))}
+    </Card>
+  );
+}

@@ -1,0 +1,111 @@
+// The overview: is all well, what to do, what if a node dies, and how much is left.
+
+import type { ComponentChildren } from 'preact';
+import { bytes, count, figure, latency, rate, sum } from '../../format';
+import { disks, loadOf, may, nodes, servers, usedOf, vms } from '../../state';
+import { Card, Item, Page } from '../../ui/layout';
+import { LinkTo, Meter } from '../../ui/marks';
+import { LoadCard } from '../load';
+import { disksOf, NodeBadge, vmsOn } from '../nodes/box';
+import { NewVmLink } from '../vms/list';
+import { Conditions } from './conditions';
+import { FirstSteps } from './first-steps';
+import { Outlook } from './outlook';
+import { Verdict } from './verdict';
+
+const Tile = ({
+  label,
+  value,
+  unit,
+  text,
+  children,
+}: {
+  label: string;
+  value: string;
+  unit: string;
+  text: string;
+  children?: ComponentChildren;
+}) => (
+  <div class="card tile">
+    <h2>{label}</h2>
+    <p>
+      <b>{value}</b> <span class="muted">{unit}</span>
+    </p>
+    {children}
+    <small>{text}</small>
+  </div>
+);
+
+function Totals() {
+  const inState = (state: string) => vms.value.filter((vm) => vm.state === state).length;
+  const others = vms.value.length - inState('running') - inState('stopped');
+  const online = disks.value.filter((disk) => disk.state === 'online');
+  const [used, size] = [sum(online, usedOf), sum(online, (disk) => disk.capacity)];
+  const [free, memory] = [sum(servers.value, (node) => node.memory_free), sum(servers.value, (node) => node.memory)];
+  const { reads = 0, writes = 0, bytes_read = 0, bytes_written = 0, latency_us = 0 } = loadOf('cluster') ?? {};
+  return (
+    <div class="tiles">
+      <Tile
+        label="VMs"
+        value={figure(inState('running'))}
+        unit="running"
+        text={`${figure(inState('stopped'))} stopped${others ? `, ${figure(others)} in other states` : ''}`}
+      />
+      <Tile
+        label="Disks"
+        value={bytes(size - used)}
+        unit="free"
+        text={`${bytes(used)} of ${bytes(size)} used, with all copies`}
+      >
+        <Meter value={used} of={size} />
+      </Tile>
+      <Tile
+        label="Memory"
+        value={bytes(free)}
+        unit="free"
+        text={`${bytes(memory - free)} of ${bytes(memory)} reserved`}
+      >
+        <Meter value={memory - free} of={memory} />
+      </Tile>
+      <Tile
+        label="Storage load"
+        value={figure(reads + writes)}
+        unit="IOPS"
+        text={reads + writes ? `${rate(bytes_read + bytes_written)} at ${latency(latency_us)}` : 'Idle'}
+      />
+    </div>
+  );
+}
+
+const Nodes = () => (
+  <Card flush title="Nodes">
+    {nodes.value.map((node) => (
+      <Item
+        key={node.name}
+        icon="node"
+        title={<LinkTo list="nodes" name={node.name} />}
+        text={
+          node.witness
+            ? 'A witness, which only votes'
+            : `${count(vmsOn(node).length, 'VM')} · ${count(disksOf(node).length, 'disk')} · ${bytes(node.memory_free)} of memory free`
+        }
+      >
+        <NodeBadge node={node} />
+      </Item>
+    ))}
+  </Card>
+);
+
+export const Overview = () => (
+  <Page title="Overview" tools={<NewVmLink />}>
+    <Verdict />
+    <Conditions />
+    {may('admin') && <FirstSteps />}
+    <Totals />
+    <div class="columns">
+      <Outlook />
+      <Nodes />
+    </div>
+    <LoadCard of="cluster" />
+  </Page>
+);

@@ -1,0 +1,62 @@
+// Is all well? One sentence, which is never green on old data or without a majority.
+
+import { computed } from '@preact/signals';
+import { codeOf } from '../../actions/volumes';
+import { bytes, capital, count, duration, MIB, sum } from '../../format';
+import { allVolumes, conditions, disks, isOld, live, nodes } from '../../state';
+import { Icon } from '../../ui/icon';
+import type { Tone } from '../../ui/marks';
+
+const redundancy = computed(() => {
+  const all = allVolumes.value;
+  const inState = (...states: string[]) => all.filter((volume) => states.includes(volume.state ?? ''));
+  return {
+    unreadable: inState('unavailable', 'failed').length,
+    healing: inState('healing').length,
+    degraded: all.filter((volume) => volume.state === 'degraded' || volume.stale || volume.chunks_with_one_copy).length,
+    toHeal: sum(all, (volume) => volume.regions_to_heal) * MIB,
+    seconds: all.reduce((most, volume) => Math.max(most, volume.heal_seconds ?? 0), 0),
+    single: all.filter((volume) => volume.mirror === 1).length,
+    copies: new Set(all.map((volume) => (codeOf(volume) ? 0 : volume.mirror))),
+  };
+});
+
+function judge(): [Tone, string] {
+  const { unreadable, healing, degraded, toHeal, seconds, single, copies } = redundancy.value;
+  const worst = conditions.value.find((one) => one.severity !== 'notice');
+  if (isOld.value) return ['warn', 'The present state is not known'];
+  if (!live.value?.status.confirmed) return ['bad', 'No majority of the nodes answers'];
+  if (unreadable) return ['bad', `Data of ${count(unreadable, 'volume')} cannot be read`];
+  if (worst?.severity === 'critical') return ['bad', capital(worst.title)];
+  if (healing)
+    return [
+      'busy',
+      `Healing ${count(healing, 'volume')}${toHeal ? `: ${bytes(toHeal)} to go` : ''}${seconds ? `, about ${duration(seconds)} left` : ''}`,
+    ];
+  if (degraded) return ['warn', `${count(degraded, 'volume lacks', 'volumes lack')} a copy`];
+  if (worst) return ['warn', capital(worst.title)];
+  if (single) return ['plain', `Nothing has failed. ${count(single, 'volume is', 'volumes are')} set to one copy`];
+  if (!copies.size) return ['good', 'The cluster is ready'];
+  if (copies.has(0)) return ['good', 'All data is protected'];
+  return ['good', `All data has ${copies.size > 1 ? 'at least ' : ''}${copies.has(2) ? 'two' : 'three'} copies`];
+}
+
+export function Verdict() {
+  const [tone, sentence] = judge();
+  const alive = nodes.value.filter((node) => node.alive).length;
+  const online = disks.value.filter((disk) => disk.state === 'online').length;
+  return (
+    <section class={`verdict ${tone}`}>
+      <Icon name={tone} />
+      <div>
+        <h2>{sentence}</h2>
+        <p>
+          {alive} of {count(nodes.value.length, 'node')} and {online} of {count(disks.value.length, 'disk')}{' '}
+          {isOld.value ? 'were' : 'are'} in service.
+          {!!live.value?.status.balance?.moving && ' Data is moving to even out the disks.'}
+          {tone === 'good' && ' Nothing needs you.'}
+        </p>
+      </div>
+    </section>
+  );
+}

@@ -1,0 +1,134 @@
+// Alerts, certificates, and the settings of the cluster.
+
+import { certificateActions } from '../../actions/access';
+import { BALANCING, newReceiverAction, receiverActions, settingActions } from '../../actions/settings';
+import { useGet } from '../../api/client';
+import type { Api } from '../../api/types';
+import { ago, capital, count, date } from '../../format';
+import { Card, Empty, Facts, Item, Loading } from '../../ui/layout';
+import { download, Prose } from '../../ui/marks';
+import { ActionButton } from '../../ui/menu';
+
+export function Alerts() {
+  const { data, error } = useGet<Api['AlertSettings']>('/v1/alerts', 10);
+  if (!data) return <Loading error={error} />;
+  return (
+    <>
+      <Card flush title="Receivers" tools={<ActionButton primary action={newReceiverAction()} />}>
+        {data.receivers.map(({ name, kind, to, last, failure }) => (
+          <Item
+            key={name}
+            icon="bell"
+            tone={failure ? 'bad' : undefined}
+            title={name}
+            text={`${capital(kind)} to ${to}${last ? ` · last message ${ago(last)}` : ''}${failure ? `\nThe last delivery has failed: ${failure}` : ''}`}
+          >
+            {Object.values(receiverActions(name)).map((action) => (
+              <ActionButton key={action.label} action={action} />
+            ))}
+          </Item>
+        ))}
+        {!data.receivers.length && (
+          <Empty
+            icon="bell"
+            title="Nobody hears of a failed disk"
+            text="Add a mail address or a webhook. It gets one message when something needs a person."
+          />
+        )}
+      </Card>
+      <Card flush>
+        <Item title="Delay" text={`A condition becomes an alert after ${count(data.delay, 'second')}.`}>
+          <ActionButton action={settingActions(data).delay} />
+        </Item>
+      </Card>
+    </>
+  );
+}
+
+const facts = ({ names, until, fingerprint }: Api['CertificateSummary']) => (
+  <Facts of={{ For: names.join(', '), 'Valid until': date(until), 'SHA-256': <code>{fingerprint}</code> }} />
+);
+
+export function Certificates() {
+  const { data, error } = useGet<Api['Certificates']>('/v1/certificate');
+  if (!data) return <Loading error={error} />;
+  const { authority, own } = data;
+  const { set, remove, renew } = certificateActions();
+  return (
+    <>
+      {authority && (
+        <Card
+          title="The cluster’s authority"
+          tools={
+            <>
+              <ActionButton action={renew} />
+              <button type="button" class="primary" onClick={() => download('unibody-authority.crt', authority.pem)}>
+                Download
+              </button>
+            </>
+          }
+        >
+          <p class="muted">
+            <Prose text="Install it as trusted: the browser’s warnings end, and this page can go on at another node. It can vouch only for the nodes’ names and networks. First compare its fingerprint with `unibody certificate show` on a node." />
+          </p>
+          {facts(authority)}
+          <details>
+            <summary>How to install it</summary>
+            <Facts
+              of={{
+                Windows: 'Open the file, and install it under Trusted Root Certification Authorities.',
+                macOS: 'Open the file in Keychain Access, and set it to Always Trust.',
+                'Linux, Firefox': 'Import it as an authority in the browser’s settings for certificates.',
+              }}
+            />
+          </details>
+        </Card>
+      )}
+      {data.nodes && <Card title="The nodes’ certificate">{facts(data.nodes)}</Card>}
+      <Card
+        title="Your own certificate"
+        tools={
+          <>
+            {own && <ActionButton action={remove} />}
+            <ActionButton action={set} />
+          </>
+        }
+      >
+        {own ? (
+          facts(own)
+        ) : (
+          <p class="muted">None is installed. With one that your browsers trust already, nobody needs the authority.</p>
+        )}
+      </Card>
+    </>
+  );
+}
+
+export function ClusterSettings() {
+  const settings = useGet<Api['Settings']>('/v1/settings');
+  const code = useGet<Api['DefaultCode']>('/v1/settings/code').data?.code;
+  const advice = useGet<Api['Advice']>('/v1/balance').data;
+  if (!settings.data) return <Loading error={settings.error} />;
+  const timeout = settings.data.vm_timeout;
+  const actions = settingActions({ timeout, code, balance: advice?.balance });
+  return (
+    <Card flush title="Cluster">
+      <Item title="Failover" text={`The VMs of a silent node start elsewhere after about ${count(timeout, 'second')}.`}>
+        <ActionButton action={actions.timeout} />
+      </Item>
+      {code && (
+        <Item title="Protection of new volumes" text={code === 'off' ? '2 copies' : `Erasure code ${code}`}>
+          <ActionButton action={actions.code} />
+        </Item>
+      )}
+      {advice && (
+        <Item
+          title="Balancer"
+          text={[BALANCING[advice.balance], ...advice.troubles, advice.next?.text].filter(Boolean).join('\n')}
+        >
+          <ActionButton action={actions.balance} />
+        </Item>
+      )}
+    </Card>
+  );
+}

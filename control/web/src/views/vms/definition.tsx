@@ -1,0 +1,196 @@
+// Edits the definition of a VM, as a form or as TOML. It replaces only the definition from which the edit began.
+
+import { useState } from 'preact/hooks';
+import { parse, stringify } from 'smol-toml';
+import { type Field, numberOf, type Values, valuesOf } from '../../actions/action';
+import { namesOf } from '../../actions/parts';
+import { defineAction } from '../../actions/vms';
+import type { Spec, Vm, VmDetail } from '../../api/types';
+import { messageOf, parseSize, sizeText, some, words } from '../../format';
+import { parameter } from '../../router';
+import { may, networks } from '../../state';
+import { openAction } from '../../ui/dialog';
+import { Fields } from '../../ui/fields';
+import { Card, UrlSwitch } from '../../ui/layout';
+import { Copyable, Notice } from '../../ui/marks';
+import { Diff } from './diff';
+import { VMMS } from './page';
+
+type Stored = VmDetail['definition'];
+/** The form's values lie over the text. */
+interface Draft {
+  from: Stored;
+  text: string;
+  typed: Values;
+}
+
+const textOf = ({ spec, vmm }: Stored) =>
+  stringify({ ...spec, vmm: vmm ?? spec.vmm, volumes: spec.volumes?.map(({ socket: _, ...volume }) => volume) });
+
+const fieldsOf = (spec: Spec): Field[] => [
+  { key: 'vcpus', label: 'CPUs', type: 'number', min: 1, max: 254, half: true, value: String(spec.vcpus ?? 1) },
+  { key: 'memory', label: 'Memory', type: 'size', half: true, value: sizeText(parseSize(spec.memory)) },
+  {
+    key: 'networks',
+    label: 'Networks',
+    optional: true,
+    half: true,
+    value: spec.networks?.flatMap((nic) => nic.network ?? []).join(', '),
+    hint: `The cluster has ${some(namesOf(networks.value), 6) || 'none yet'}.`,
+  },
+  {
+    key: 'vmm',
+    label: 'VMM',
+    optional: true,
+    half: true,
+    value: spec.vmm,
+    choices: [['', 'Let the node choose'], ...Object.entries(VMMS)],
+  },
+  {
+    key: 'publish',
+    label: 'Published ports',
+    optional: true,
+    value: spec.publish?.join(', '),
+    hint: 'With `2222:22`, port 2222 of every node leads to port 22 of the guest.',
+    when: () => may('admin'),
+  },
+  { key: 'display', label: 'It has a screen', type: 'check', value: spec.display ? 'on' : '' },
+  { key: 'nodes', section: 'Placement', label: 'Only on these nodes', optional: true, value: spec.nodes?.join(', ') },
+  {
+    key: 'apart',
+    label: 'Keep apart',
+    type: 'name',
+    optional: true,
+    half: true,
+    value: spec.apart,
+    hint: 'VMs with the same word run in different failure domains.',
+  },
+  {
+    key: 'order',
+    label: 'Order of starts',
+    type: 'number',
+    optional: true,
+    half: true,
+    value: spec.order?.toString(),
+    hint: 'Lower numbers get room first.',
+  },
+  {
+    key: 'ha',
+    label: 'Restart it on another node if its node dies',
+    type: 'check',
+    value: spec.ha === false ? '' : 'on',
+  },
+  { key: 'balance', label: 'The balancer may move it', type: 'check', value: spec.balance === false ? '' : 'on' },
+];
+
+function changeOf(spec: Spec, key: string, value: string): Partial<Spec> {
+  switch (key) {
+    // A volume has at most one queue for each CPU.
+    case 'vcpus':
+      return {
+        vcpus: Number(value),
+        volumes: spec.volumes?.map((one) => ({ ...one, queues: Math.min(one.queues ?? 1, Number(value)) })),
+      };
+    case 'networks': {
+      // An interface that stays keeps its place and its settings.
+      const wanted = words(value);
+      const kept = (spec.networks ?? []).filter(
+        ({ network }) => !network || (wanted.includes(network) && wanted.splice(wanted.indexOf(network), 1)),
+      );
+      return { networks: [...kept, ...wanted.map((network) => ({ network }))] };
+    }
+    case 'publish':
+    case 'nodes':
+      return { [key]: value ? words(value) : undefined };
+    case 'ha':
+    case 'balance':
+      return { [key]: value ? undefined : false };
+    case 'display':
+      return { display: !!value || undefined };
+    case 'order':
+      return { order: numberOf(value) };
+    default:
+      return { [key]: value || undefined };
+  }
+}
+
+function read({ text, typed }: Draft) {
+  try {
+    const spec = parse(text) as unknown as Spec;
+    const changes = Object.entries(typed).map(([key, value]) => changeOf(spec, key, value));
+    return { fields: fieldsOf(spec), text: changes.length ? stringify(Object.assign({}, spec, ...changes)) : text };
+  } catch (error) {
+    return { fields: [], text, error: messageOf(error) };
+  }
+}
+
+export function Definition({ vm, stored }: { vm: Vm; stored: Stored }) {
+  const [edited, setDraft] = useState<Draft>();
+  const draft = edited ?? { from: stored, text: textOf(stored), typed: {} };
+  const { fields, text, error } = read(draft);
+  const old = textOf(draft.from);
+  if (!may('operator'))
+    return (
+      <Card>
+        <Copyable label="The definition, without what may be secret" text={old} />
+      </Card>
+    );
+  function review(event: Event) {
+    event.preventDefault();
+    openAction({
+      ...defineAction(vm, text, draft.from),
+      text: 'It applies at the next start.',
+      note: () => <Diff old={old} next={text} />,
+      result: () => void setDraft(undefined),
+    });
+  }
+  return (
+    <form class="narrow" onSubmit={review}>
+      <Card
+        title="Definition"
+        tools={
+          <UrlSwitch
+            name="view"
+            choices={[
+              ['', 'Form'],
+              ['toml', 'TOML'],
+            ]}
+          />
+        }
+      >
+        {parameter('view') ? (
+          <textarea
+            aria-label="The definition as TOML"
+            rows={22}
+            spellcheck={false}
+            value={text}
+            onInput={(event) => setDraft({ ...draft, text: event.currentTarget.value, typed: {} })}
+          />
+        ) : (
+          <Fields
+            fields={fields}
+            values={valuesOf(fields, draft.typed)}
+            onChange={(key, value) => setDraft({ ...draft, typed: { ...draft.typed, [key]: value } })}
+          />
+        )}
+        <Notice tone="warn" text={error} />
+        <Notice
+          tone="warn"
+          text={
+            old !== textOf(stored) &&
+            'The definition was changed meanwhile. Discard your changes to begin from the new one.'
+          }
+        />
+        <footer>
+          <small class="grow">Changes apply at the next start.</small>
+          <button type="button" disabled={!edited} onClick={() => setDraft(undefined)}>
+            Discard
+          </button>
+          <button type="submit" class="primary" disabled={text === old}>
+            Review changes
+          </button>
+        </footer>
+      </Card>
+    </form>
+  );
+}

@@ -1,0 +1,154 @@
+// All VMs, with actions for a selection.
+
+import { useMemo, useState } from 'preact/hooks';
+import { selectionActions, vmActions } from '../../actions/vms';
+import { useBackups } from '../../api/backups';
+import type { Api, Vm } from '../../api/types';
+import { bytes, cores, count, figure, matcher } from '../../format';
+import { parameter } from '../../router';
+import { loadOf, may, vms } from '../../state';
+import { Card, Empty, Filter, Page, UrlSwitch } from '../../ui/layout';
+import { Badge, LinkTo, When } from '../../ui/marks';
+import { ActionButton } from '../../ui/menu';
+import { OpenTasks } from '../../ui/progress';
+import { type Column, menuColumn, Table } from '../../ui/table';
+
+export const NewVmLink = () =>
+  may('operator') ? (
+    <a class="button primary" href="#/new-vm">
+      New VM
+    </a>
+  ) : null;
+export const VmBadge = ({ vm }: { vm: Vm }) =>
+  vm.cut_off ? <Badge tone="bad" state="cut off" /> : <Badge state={vm.moving ? 'moving' : vm.state} />;
+const addressesOf = (vm: Vm) => (vm.nics ?? []).flatMap((nic) => nic.address ?? []).join(', ');
+export const iopsOf = (load?: Api['Load']) => (load ? load.reads + load.writes : 0);
+const STATES = [
+  ['', 'All'],
+  ['running', 'Running'],
+  ['stopped', 'Stopped'],
+  ['other', 'Other'],
+];
+
+function useColumns(): Column<Vm>[] {
+  const { backups, errors } = useBackups();
+  const last = useMemo(
+    () =>
+      new Map(
+        backups
+          ?.filter((one) => one.vm)
+          .reverse()
+          .map((one) => [one.name, one.time]),
+      ),
+    [backups],
+  );
+  const load = (vm: Vm) => loadOf(`vm/${vm.name}`);
+  const cpu = (vm: Vm) => load(vm)?.cpu ?? 0;
+  const backedUp = (vm: Vm) => last.get(vm.name) ?? 0;
+  return [
+    { title: 'Name', cell: (vm) => <LinkTo list="vms" name={vm.name} />, sort: (vm) => vm.name },
+    { title: 'State', width: 112, cell: (vm) => <VmBadge vm={vm} />, sort: (vm) => vm.state },
+    {
+      title: 'Node',
+      width: 110,
+      from: 480,
+      cell: (vm) => vm.state !== 'stopped' && vm.node,
+      sort: (vm) => vm.node ?? '',
+    },
+    { title: 'Addresses', width: 140, from: 950, cell: addressesOf },
+    {
+      title: 'CPU',
+      width: 110,
+      from: 820,
+      kind: 'number',
+      cell: (vm) => vm.state === 'running' && cores(cpu(vm)),
+      sort: cpu,
+    },
+    { title: 'Memory', width: 100, from: 700, kind: 'number', cell: (vm) => bytes(vm.memory), sort: (vm) => vm.memory },
+    {
+      title: 'IOPS',
+      width: 90,
+      from: 1050,
+      kind: 'number',
+      cell: (vm) => vm.state === 'running' && figure(iopsOf(load(vm))),
+      sort: (vm) => iopsOf(load(vm)),
+    },
+    {
+      title: 'Last backup',
+      width: 140,
+      from: 600,
+      kind: 'number',
+      cell: (vm) =>
+        backedUp(vm) ? (
+          <When time={backedUp(vm)} />
+        ) : (
+          backups && <span class="muted">{errors.length ? 'unknown' : 'never'}</span>
+        ),
+      sort: backedUp,
+    },
+    menuColumn((vm) => vm.name, vmActions),
+  ];
+}
+
+export function VmList() {
+  const [picked, setPicked] = useState(new Set<string>());
+  const [matches, state] = [matcher(parameter('q')), parameter('state')];
+  const rows = vms.value.filter(
+    (vm) =>
+      (!state || state === (['running', 'stopped'].includes(vm.state) ? vm.state : 'other')) &&
+      matches(`${vm.name} ${vm.node ?? ''} ${addressesOf(vm)}`),
+  );
+  // What a filter hides is not acted on.
+  const selection = rows.filter((vm) => picked.has(vm.name));
+  const box = (label: string, all: Vm[]) => (
+    <input
+      type="checkbox"
+      aria-label={label}
+      checked={all.every((vm) => picked.has(vm.name))}
+      onChange={(event) => {
+        const next = new Set(picked);
+        for (const { name } of all) next[event.currentTarget.checked ? 'add' : 'delete'](name);
+        setPicked(next);
+      }}
+    />
+  );
+  const columns = useColumns();
+  if (may('operator'))
+    columns.unshift({
+      title: 'Select',
+      width: 44,
+      kind: 'control',
+      head: box('Select all', rows),
+      cell: (vm) => box(`Select ${vm.name}`, [vm]),
+    });
+  return (
+    <Page title="VMs" tools={<NewVmLink />}>
+      <OpenTasks where={(task) => task.kind.endsWith('-vm') || task.kind === 'restore'} />
+      <Card flush>
+        {vms.value.length ? (
+          <>
+            <div class="toolbar">
+              <Filter label="Filter by name, node or address" />
+              <UrlSwitch name="state" choices={STATES} />
+              <small class="end" role="status">
+                {selection.length ? `${figure(selection.length)} selected` : count(rows.length, 'VM')}
+              </small>
+              {Object.values(selectionActions(selection)).map((action) => (
+                <ActionButton key={action.label} action={action} />
+              ))}
+            </div>
+            <Table label="VMs" rows={rows} columns={columns} id={(vm) => vm.name} />
+          </>
+        ) : (
+          <Empty
+            icon="vm"
+            title="No VMs yet"
+            text="Begin with a cloud image, an installer, or the disk of a VM from elsewhere."
+          >
+            <NewVmLink />
+          </Empty>
+        )}
+      </Card>
+    </Page>
+  );
+}

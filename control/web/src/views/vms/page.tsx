@@ -1,0 +1,192 @@
+// One VM: its state, its controls, and its tabs.
+
+import { useMemo, useRef } from 'preact/hooks';
+import { addVolumeAction, removeVolumeAction, vmActions } from '../../actions/vms';
+import { protectionOf, volumeActions } from '../../actions/volumes';
+import { useGet } from '../../api/client';
+import type { Api, Spec, Vm, VmDetail } from '../../api/types';
+import { bytes, figure, url } from '../../format';
+import { allVolumes, may, vms } from '../../state';
+import { Card, Empty, Facts, Item, Loading, Missing, Page, Tabs } from '../../ui/layout';
+import { Badge, LinkTo, Notice } from '../../ui/marks';
+import { ActionButton, Menu } from '../../ui/menu';
+import { OpenTasks, ProgressBar } from '../../ui/progress';
+import { Events } from '../activity';
+import { LoadCard } from '../load';
+import { Timeline } from '../timeline';
+import { Definition } from './definition';
+import { VmBadge } from './list';
+import { Remote } from './remote';
+
+const UP: [string, string] = ['#/vms', 'VMs'];
+export const VMMS: Record<string, string> = { qemu: 'QEMU', 'cloud-hypervisor': 'Cloud Hypervisor' };
+
+/** A move can end between two updates, so the last one is asked for. Its outcome is shown if it is new. */
+function Move({ vm }: { vm: Vm }) {
+  const { data, error } = useGet<Api['MoveStatus']>(url`/v1/vms/${vm.name}/move`, 5, `${vm.node} ${!vm.moving}`);
+  const known = useRef<number>();
+  if (data || error) known.current ??= data && data.state !== 'moving' ? data.number : -1;
+  if (vm.moving) {
+    const { from, to, progress } = vm.moving;
+    const { sent = 0, left = 0 } = progress ?? {};
+    return (
+      <Card flush>
+        <Item
+          tone="busy"
+          title={`Moving from ${from} to ${to}`}
+          text={<ProgressBar label={`${bytes(sent)} sent, ${bytes(left)} left`} done={sent} total={sent + left} />}
+        >
+          <ActionButton action={vmActions(vm).cancelMove} />
+        </Item>
+      </Card>
+    );
+  }
+  if (!data || data.number === known.current || data.state === 'moving') return null;
+  const pause = data.progress?.pause_ms;
+  return data.state === 'moved' ? (
+    <Notice
+      tone="good"
+      text={`It has moved from ${data.from} to ${data.to}.${pause ? ` The guest paused for ${figure(pause)} ms.` : ''}`}
+    />
+  ) : (
+    <Notice tone="warn" text={`It has not moved to ${data.to}: ${data.error}`} />
+  );
+}
+
+function Drives({ vm, spec }: { vm: Vm; spec?: Spec }) {
+  const mine = useMemo(
+    () => allVolumes.value.filter((volume) => vm.volumes.includes(volume.name)),
+    [vm, allVolumes.value],
+  );
+  return (
+    <Card flush title="Volumes" tools={<ActionButton action={addVolumeAction(vm)} />}>
+      {mine.map((volume) => {
+        const isCdrom = !!spec?.cdroms?.includes(volume.name);
+        const remove = removeVolumeAction(vm, volume.name, isCdrom);
+        return (
+          <Item
+            key={volume.name}
+            icon={isCdrom ? 'image' : 'volume'}
+            title={<LinkTo list="volumes" name={volume.name} />}
+            text={`${isCdrom ? 'CD-ROM · ' : ''}${bytes(volume.size)} · ${protectionOf(volume)}`}
+          >
+            <Badge state={volume.state} />
+            {isCdrom ? (
+              <ActionButton action={remove} />
+            ) : (
+              may('operator') && (
+                <Menu of={`volume ${volume.name}`} actions={() => ({ ...volumeActions(volume), remove })} />
+              )
+            )}
+          </Item>
+        );
+      })}
+      {!mine.length && <Empty icon="volume" title="It has no volumes" />}
+    </Card>
+  );
+}
+
+function Summary({ vm, detail }: { vm: Vm; detail?: VmDetail }) {
+  const spec = detail?.definition.spec;
+  return (
+    <>
+      <div class="columns">
+        <Card title="Machine">
+          <Facts
+            of={{
+              Node: vm.node && vm.state !== 'stopped' && <LinkTo list="nodes" name={vm.node} />,
+              CPUs: spec?.vcpus,
+              Memory: bytes(vm.memory),
+              Networks:
+                vm.nics
+                  ?.map((nic) => [nic.network ?? nic.tap, nic.address ?? nic.mac].filter(Boolean).join(': '))
+                  .join(', ') || 'None',
+              'Published ports': vm.publish?.join(', '),
+              'Boots by': spec && (spec.boot?.kernel ? 'A kernel' : spec.boot?.uefi ? 'UEFI' : 'BIOS'),
+              Login: spec?.cloud_init?.user,
+              VMM: VMMS[detail?.process?.vmm ?? detail?.definition.vmm ?? ''],
+              'If its node dies': vm.ha === false ? 'It stays down' : 'It restarts on another',
+            }}
+          />
+        </Card>
+        <Drives vm={vm} spec={spec} />
+      </div>
+      <LoadCard of={`vm/${vm.name}`} />
+    </>
+  );
+}
+
+function Body({ vm, tab }: { vm: Vm; tab: string }) {
+  const { name } = vm;
+  const { data, error } = useGet<VmDetail>(url`/v1/vms/${name}`, 15, vm.state);
+  switch (tab) {
+    case 'screen':
+    case 'console':
+      return <Remote key={tab} name={name} kind={tab} />;
+    case 'history':
+      return <Timeline of={{ kind: 'vm', name }} />;
+    case 'definition':
+      return data ? <Definition vm={vm} stored={data.definition} /> : <Loading error={error} />;
+    case 'events':
+      return <Events about={name} />;
+    default:
+      return <Summary vm={vm} detail={data} />;
+  }
+}
+
+export function VmPage({ name, tab }: { name: string; tab: string }) {
+  const vm = vms.value.find((one) => one.name === name);
+  if (!vm) return <Missing name={name} up={UP} />;
+  const { start, resume, stop, move, ...others } = vmActions(vm);
+  const lacks = Object.entries(vm.waits_for ?? {}).map(([node, reasons]) => `${node}: ${reasons.join('; ')}`);
+  const remote = may('operator')
+    ? [
+        ['screen', 'Screen'],
+        ['console', 'Console'],
+      ]
+    : [];
+  return (
+    <Page
+      title={name}
+      up={UP}
+      badge={<VmBadge vm={vm} />}
+      tools={
+        may('operator') && (
+          <>
+            <ActionButton primary action={start} />
+            <ActionButton primary action={resume} />
+            <ActionButton action={stop} />
+            <ActionButton action={move} />
+            <Menu of={name} actions={() => others} />
+          </>
+        )
+      }
+    >
+      <Tabs
+        root={url`#/vms/${name}`}
+        current={tab}
+        tabs={[
+          ['', 'Summary'],
+          ...remote,
+          ['history', 'Snapshots and backups'],
+          ['definition', 'Definition'],
+          ['events', 'Events'],
+        ]}
+      />
+      <Notice tone="bad" text={vm.error} />
+      <Notice tone="bad" text={vm.cut_off} />
+      <Notice tone="warn" text={lacks.length > 0 && ['It waits, because it fits on no node.', ...lacks].join('\n')} />
+      <Notice
+        tone="warn"
+        text={vm.needs_operator && 'Its node is silent. It stays there until an admin asks for a failover.'}
+      >
+        <a class="button" href={url`#/nodes/${vm.node ?? ''}`}>
+          Show node
+        </a>
+      </Notice>
+      <Move vm={vm} />
+      <OpenTasks where={(task) => task.subject === name} />
+      <Body vm={vm} tab={tab} />
+    </Page>
+  );
+}

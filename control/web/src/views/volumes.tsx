@@ -1,0 +1,183 @@
+// Volumes and images: their lists, and one of them.
+
+import { useMemo } from 'preact/hooks';
+import { codeOf, protectionOf, storageActions, volumeActions } from '../actions/volumes';
+import type { Task, Volume } from '../api/types';
+import { bytes, count, duration, figure, MIB, matcher, url } from '../format';
+import { parameter } from '../router';
+import { allVolumes, images, loadOf, may, volumes } from '../state';
+import { Card, Empty, Facts, Filter, Missing, Page, UrlSwitch } from '../ui/layout';
+import { Badge, LinkTo, Notice } from '../ui/marks';
+import { ActionButton, Menu } from '../ui/menu';
+import { OpenTasks } from '../ui/progress';
+import { type Column, menuColumn, Table } from '../ui/table';
+import { Timeline } from './timeline';
+import { iopsOf } from './vms/list';
+
+const nameOf = (volume: Volume) => volume.name;
+const isImport = (task: Task) => task.kind === 'import';
+const iops = (volume: Volume) => iopsOf(loadOf(`volume/${volume.name}`));
+
+const COMMON: Column<Volume>[] = [
+  { title: 'Name', cell: (one) => <LinkTo list="volumes" name={one.name} />, sort: nameOf },
+  { title: 'State', width: 128, cell: (one) => <Badge state={one.state} />, sort: (one) => one.state ?? '' },
+  { title: 'Size', width: 100, from: 420, kind: 'number', cell: (one) => bytes(one.size), sort: (one) => one.size },
+  { title: 'Protection', width: 150, from: 720, cell: protectionOf, sort: (one) => codeOf(one) ?? String(one.mirror) },
+];
+const OF_VOLUMES: Column<Volume>[] = [
+  ...COMMON,
+  { title: 'VM', from: 560, cell: (one) => <LinkTo list="vms" name={one.vm} />, sort: (one) => one.vm ?? '' },
+  { title: 'Owner', width: 110, from: 860, cell: (one) => one.owner, sort: (one) => one.owner ?? '' },
+  {
+    title: 'Snapshots',
+    width: 110,
+    from: 1050,
+    kind: 'number',
+    cell: (one) => one.past?.snapshots,
+    sort: (one) => one.past?.snapshots ?? 0,
+  },
+  { title: 'IOPS', width: 90, from: 950, kind: 'number', cell: (one) => iops(one) && figure(iops(one)), sort: iops },
+  menuColumn(nameOf, volumeActions),
+];
+const OF_IMAGES: Column<Volume>[] = [
+  ...COMMON,
+  { title: 'Clones', width: 90, from: 820, kind: 'number', cell: (one) => one.past?.clones },
+  {
+    title: 'Use',
+    width: 110,
+    from: 540,
+    cell: (one) => may('operator') && <a href={url`#/new-vm?image=${one.name}`}>New VM</a>,
+  },
+  menuColumn(nameOf, volumeActions),
+];
+
+export function VolumeList() {
+  const [filter, state] = [parameter('q'), parameter('state')];
+  const rows = useMemo(() => {
+    const matches = matcher(filter);
+    return volumes.value.filter(
+      (one) =>
+        (state !== 'unused' || !one.vm) &&
+        (state !== 'trouble' || one.state !== 'healthy') &&
+        matches(`${one.name} ${one.vm ?? ''} ${one.owner ?? ''}`),
+    );
+  }, [volumes.value, filter, state]);
+  const create = <ActionButton primary action={storageActions().volume} />;
+  return (
+    <Page title="Volumes" tools={create}>
+      <OpenTasks where={isImport} />
+      <Card flush>
+        {volumes.value.length ? (
+          <>
+            <div class="toolbar">
+              <Filter label="Filter by name, VM or owner" />
+              <UrlSwitch
+                name="state"
+                choices={[
+                  ['', 'All'],
+                  ['unused', 'Without VM'],
+                  ['trouble', 'Not healthy'],
+                ]}
+              />
+              <small class="end" role="status">
+                {count(rows.length, 'volume')}
+              </small>
+            </div>
+            <Table label="Volumes" rows={rows} columns={OF_VOLUMES} id={nameOf} />
+          </>
+        ) : (
+          <Empty
+            icon="volume"
+            title="No volumes yet"
+            text="A volume is a virtual disk. Each new VM gets one by itself."
+          >
+            {create}
+          </Empty>
+        )}
+      </Card>
+    </Page>
+  );
+}
+
+export function ImageList() {
+  const add = <ActionButton primary action={storageActions().image} />;
+  return (
+    <Page title="Images" tools={add}>
+      <OpenTasks where={isImport} />
+      <Card flush>
+        {images.value.length ? (
+          <Table label="Images" rows={images.value} columns={OF_IMAGES} id={nameOf} />
+        ) : (
+          <Empty
+            icon="image"
+            title="No images yet"
+            text="Add a cloud image or an ISO once, and make any number of VMs from it in seconds."
+          >
+            {add}
+          </Empty>
+        )}
+      </Card>
+    </Page>
+  );
+}
+
+export function VolumePage({ name }: { name: string }) {
+  const volume = allVolumes.value.find((one) => one.name === name);
+  const up: [string, string] = volume?.past?.image ? ['#/images', 'Images'] : ['#/volumes', 'Volumes'];
+  if (!volume) return <Missing name={name} up={up} />;
+  const { past, layout, coded, regions_to_heal, heal_seconds } = volume;
+  const { grow, layout: protect, ...others } = volumeActions(volume);
+  return (
+    <Page
+      title={name}
+      up={up}
+      badge={<Badge state={volume.state} />}
+      tools={
+        may('operator') && (
+          <>
+            <ActionButton action={grow} />
+            <ActionButton action={protect} />
+            <Menu of={name} actions={() => others} />
+          </>
+        )
+      }
+    >
+      <Notice tone="bad" text={volume.reason} />
+      <Notice tone="plain" text={layout?.notes.join('\n')} />
+      <OpenTasks where={(task) => task.subject === name} />
+      <div class="columns">
+        <Card title="Use">
+          <Facts
+            of={{
+              Size: bytes(volume.size) + (volume.read_only ? ', read-only' : ''),
+              VM: <LinkTo list="vms" name={volume.vm} />,
+              Owner: <LinkTo list="nodes" name={volume.owner} />,
+              'Clone of':
+                past?.base &&
+                (past.base.startsWith('#') ? 'A deleted volume' : <LinkTo list="volumes" name={past.base} />),
+              Clones: past?.clones,
+            }}
+          />
+        </Card>
+        <Card title="Storage">
+          <Facts
+            of={{
+              Protection: protectionOf(volume),
+              'Replicas in sync': `${figure(volume.in_sync)} of ${figure(volume.replicas)}`,
+              'Left to heal':
+                regions_to_heal &&
+                bytes(regions_to_heal * MIB) + (heal_seconds ? `, about ${duration(heal_seconds)}` : ''),
+              'Class of disks': layout?.class ?? 'Any',
+              'For cold data': layout?.cold_class,
+              Coded:
+                coded &&
+                `${bytes(coded.coded)} of ${bytes(coded.data)}, which ${coded.saved < 0 ? 'costs' : 'saves'} ${bytes(Math.abs(coded.saved))}`,
+              'Can lose': layout && count(layout.survives, 'failure domain'),
+            }}
+          />
+        </Card>
+      </div>
+      {!past?.image && <Timeline of={{ kind: 'volume', name }} />}
+    </Page>
+  );
+}

@@ -1,0 +1,51 @@
+// A person runs a real cluster from the page. The steps build on each other, so the first failure ends the story.
+
+import assert from 'node:assert/strict';
+import { test } from 'node:test';
+import * as access from './story/access.mjs';
+import { commands } from './story/commands.mjs';
+import * as failures from './story/failures.mjs';
+import * as looks from './story/looks.mjs';
+import * as vms from './story/vms.mjs';
+import { faults, launch } from './support/browser.mjs';
+import { Cluster } from './support/cluster.mjs';
+
+const STORY = {
+  'an invitation sets the first password': access.firstLogin,
+  'an upload goes on after a reload': vms.upload,
+  'a new VM has a console and a screen': vms.create,
+  'a VM moves under its console': vms.move,
+  'a definition replaces only the one that was read': vms.define,
+  'a VM goes back to a snapshot, and is cloned': vms.snapshot,
+  'a deleted VM comes back from its backup': vms.backup,
+  'a volume is made, changed and deleted': vms.volumes,
+  'controls follow the role': access.roles,
+  'a login can need a one-time code': access.codes,
+  'tokens, alerts and settings are changed': access.settings,
+  'markup stays text': looks.markup,
+  'a drill ends with a certificate': failures.drill,
+  'the keyboard is enough': looks.keyboard,
+  'every screen is accessible: light, dark and on a phone': looks.screens,
+  'the program accepts every command that is shown': commands,
+  'a failed disk is replaced, and its data heals': failures.disk,
+  'the page outlives its node': failures.node,
+};
+
+test('the web console', async (t) => {
+  const world = { cluster: new Cluster(), browser: await launch() };
+  t.after(async () => {
+    world.cluster.stop();
+    await world.browser.close();
+  });
+  await world.cluster.start();
+  for (const [name, step] of Object.entries(STORY)) {
+    let hasPassed = false;
+    await t.test(name, async () => {
+      await step(world);
+      assert.deepEqual(faults, []);
+      hasPassed = true;
+    });
+    if (!hasPassed)
+      return t.diagnostic([...faults, await world.admin?.page.innerText('body'), world.cluster.logs()].join('\n'));
+  }
+});

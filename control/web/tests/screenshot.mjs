@@ -1,0 +1,25 @@
+// Makes the README's picture of the overview, from a real cluster with a few small guests.
+
+import assert from 'node:assert/strict';
+import { statSync } from 'node:fs';
+import { launch, visit } from './support/browser.mjs';
+import { Cluster, until } from './support/cluster.mjs';
+
+const path = '../../docs/using/console.png';
+const cluster = await new Cluster().start({ disk: '64G', disks: 2, memory: '8G' });
+const session = await cluster.user('ada', 'admin');
+const samples = async () => (await cluster.api('GET', '/v1/history?of=cluster&seconds=3600')).samples.length;
+for (const [index, name] of ['web', 'mail', 'files', 'erp', 'wiki'].entries()) {
+  await cluster.guest(name, { node: `n${(index % 3) + 1}`, memory: '1G', size: 2 ** 30 });
+  await until('the charts have grown', async () => (await samples()) > index + 2);
+}
+const browser = await launch();
+const ada = await visit(browser, `${cluster.origin}/#/session/${session}`);
+await ada.page.setViewportSize({ width: 1440, height: 1080 });
+await ada.press('Hide');
+await ada.sees('All data has two copies');
+await ada.page.locator('canvas').last().waitFor();
+await ada.page.screenshot({ path });
+await browser.close();
+cluster.stop();
+assert.ok(statSync(path).size < 300_000);

@@ -1,0 +1,65 @@
+// Rehearsed and real failures.
+
+import assert from 'node:assert/strict';
+import { readFileSync } from 'node:fs';
+import { echoes } from './vms.mjs';
+
+export async function drill({ admin, cluster }) {
+  await cluster.healed();
+  await admin.go('drills');
+  await admin.act('Start drill', {
+    'Seconds of load': '1',
+    'Size of its volume': '64',
+    'Unit of Size of its volume': 'M',
+    'Latency and speed': false,
+  });
+  await admin.button('Download').or(admin.main.getByRole('alert')).waitFor();
+  assert.deepEqual(await admin.main.getByRole('alert').allInnerTexts(), []);
+  const [file] = await Promise.all([admin.page.waitForEvent('download'), admin.press('Download')]);
+  assert.match(readFileSync(await file.path(), 'utf8'), /Drill: /);
+}
+
+export async function disk({ admin, cluster }) {
+  await cluster.api('POST', '/v1/volumes', { name: 'near', size: 64 << 20, near: 'n3' });
+  await cluster.healed();
+  await admin.go('nodes');
+  await admin.choose('n3-disk-a of n3', 'Take out of service');
+  await admin.go('');
+  await admin.sees('2 of 3 disks');
+  assert.equal(await admin.main.locator('.verdict.good').count(), 0);
+  await admin.audit();
+  await admin.main.getByRole('link', { name: 'Replace disk' }).click();
+  await admin.act('Add disk', { 'Blank device': '', Path: `${cluster.dir}/new-disk`, 'Size of a new file': '4' });
+  await admin.audit();
+  await admin.act('Remove disk');
+  await admin.sees('You can pull it now');
+  await admin.go('');
+  await admin.sees('All data has two copies');
+}
+
+export async function node({ admin, cluster }) {
+  const { page } = admin;
+  // This change is on its way when the node dies.
+  let sent = 0;
+  await page.route('**/v1/volumes', (route) => {
+    sent++;
+    cluster.kill('n1');
+    return route.continue();
+  });
+  await admin.go('volumes');
+  await assert.rejects(admin.act('Create volume', { Name: 'unsure' }), /not known whether/);
+  await admin.press('Cancel');
+  await admin.sees(/by way of n[23]/, page);
+  await admin.go('');
+  await admin.sees('2 of 3 nodes');
+  await admin.go('vms/echo/console');
+  await echoes(admin, 'alive');
+  assert.equal(sent, 1);
+
+  await admin.go('');
+  cluster.kill('n2');
+  cluster.kill('n3');
+  await admin.sees('No node can be reached');
+  await admin.sees('The present state is not known');
+  assert.equal(await admin.main.getByRole('link', { name: /^Open n/ }).count(), 2);
+}

@@ -1,0 +1,158 @@
+// The life of a VM and of its volumes.
+
+import assert from 'node:assert/strict';
+import { readFileSync } from 'node:fs';
+import { PASSWORD, PROGRAM, run, until } from '../support/cluster.mjs';
+import { writeImage } from '../support/guest.mjs';
+
+export async function upload({ admin, cluster }) {
+  const [file, other, copy] = ['tiny', 'other', 'copy'].map((name) => `${cluster.dir}/${name}.img`);
+  const image = writeImage(file, 9 << 20);
+  writeImage(other, 1 << 20);
+  // The second piece never leaves the browser, so the reload comes in the middle.
+  await admin.page.route(/offset=8388608/, () => {}, { times: 1 });
+  await admin.go('images');
+  await admin.press('Add image');
+  await admin.fill({ Name: 'tiny', File: file }, admin.dialog);
+  await admin.sees('unibody image create tiny --from ./tiny.img', admin.dialog);
+  await Promise.all([admin.page.waitForRequest(/offset=8388608/), admin.press('Add image', admin.dialog)]);
+  await admin.sees('8 MiB of 9 MiB uploaded');
+  await admin.page.reload();
+  const resume = admin.page.getByLabel('Pick tiny.img to resume');
+  await resume.setInputFiles(other);
+  await admin.sees('That is not the file', admin.page);
+  await admin.press('Dismiss');
+  const [next] = await Promise.all([admin.page.waitForRequest(/offset=/), resume.setInputFiles(file)]);
+  assert.match(next.url(), /offset=8388608/);
+  await admin.button('Actions for tiny').waitFor();
+  await run(PROGRAM, ['volume', 'export', 'tiny', copy, '--node-dir', `${cluster.dir}/n1`]);
+  assert.ok(readFileSync(copy).equals(image));
+}
+
+/** What is typed before the guest has booted, or while the console connects, is lost. */
+export const echoes = ({ page }, text) =>
+  until(`the guest echoes ${text}`, async () => {
+    await page.locator('.xterm textarea').focus();
+    await page.keyboard.type(`${text} `);
+    await page.locator('.xterm-rows').getByText(text).first().waitFor({ timeout: 3000 });
+    return true;
+  });
+
+export async function create({ admin }) {
+  await admin.main.getByRole('link', { name: 'New VM' }).click();
+  await admin.fill({
+    Name: 'echo',
+    CPUs: '1',
+    Memory: '64',
+    'Unit of Memory': 'M',
+    Disk: '64',
+    'Unit of Disk': 'M',
+    Network: 'none',
+  });
+  await assert.rejects(admin.submit(), /Nobody could log in/);
+  await admin.submit({ Password: PASSWORD });
+  await admin.sees('Connected');
+  await echoes(admin, 'serial');
+
+  const [own] = await Promise.all([admin.page.context().waitForEvent('page'), admin.press('Own window')]);
+  await admin.go('vms/echo/screen');
+  await until('the screen shows the text of the BIOS', () =>
+    admin.page.locator('.glass canvas').evaluate((canvas) =>
+      canvas
+        .getContext('2d')
+        .getImageData(0, 0, 300, 100)
+        .data.some((value) => value > 100 && value < 255),
+    ),
+  );
+  await admin.press('Paste');
+  await admin.fill({ Text: 'Keys:1' });
+  await admin.press('Type it');
+  await admin.sees('Keys:1', own.locator('.xterm-rows'));
+  await own.close();
+}
+
+export async function move({ admin, cluster }) {
+  const to = (await cluster.vm('echo')).node === 'n2' ? 'n3' : 'n2';
+  await admin.go('vms/echo/console');
+  // On a busy machine the guest may pause for too long, which ends a move.
+  await until('the VM has moved', async () => {
+    await Promise.all([
+      admin.page.waitForResponse((answer) => answer.request().method() === 'POST'),
+      admin.act('Move', { Node: to }),
+    ]);
+    await until('the move has ended', async () => !(await cluster.vm('echo')).moving);
+    return (await cluster.vm('echo')).node === to;
+  });
+  await admin.sees('It has moved');
+  await echoes(admin, 'moved');
+}
+
+export async function define({ admin, cluster }) {
+  await admin.go('vms/echo/definition');
+  await admin.fill({ Memory: '96' });
+  await run(PROGRAM, ['vm', 'set', 'echo', '--memory', '80M', '--node-dir', `${cluster.dir}/n1`]);
+  await assert.rejects(admin.act('Review changes'), /chang/);
+  await admin.press('Cancel');
+  await admin.sees('changed meanwhile');
+  const before = (await cluster.vm('echo')).definition;
+  await admin.press('Discard');
+  await admin.fill({ Memory: '96' });
+  await admin.press('TOML');
+  await admin.press('Review changes');
+  assert.deepEqual(await admin.dialog.locator('.diff :is(.good, .bad)').allInnerTexts(), [
+    '- memory = "80M"',
+    '+ memory = "96M"',
+  ]);
+  await admin.audit();
+  await admin.submit();
+  assert.deepEqual((await cluster.vm('echo')).definition, { ...before, spec: { ...before.spec, memory: '96M' } });
+}
+
+export async function snapshot({ admin }) {
+  await admin.go('vms/echo/history');
+  await admin.act('Take snapshot', { Name: 'first' });
+  await admin.act('Schedule snapshots', { 'Daily ones to keep': '7' });
+  await admin.sees('Keeps 7 daily');
+  await admin.choose('echo', 'Power off');
+  await admin.seesState('Stopped');
+  await admin.choose('first', 'Restore');
+  await admin.sees('before-restore');
+  await admin.choose('first', 'Clone', { 'Name of the clone': 'copy' });
+  await admin.act('Start', { Node: 'n2' });
+  await admin.seesState('Running');
+}
+
+export async function backup({ admin, cluster }) {
+  await admin.go('backups');
+  await admin.act('Connect repository', { Location: `${cluster.dir}/backups`, Password: PASSWORD });
+  await admin.sees('No backups yet');
+  await admin.go('vms');
+  await admin.fill({ 'Select copy': true });
+  await admin.act('Back up');
+  await admin.sees(/just now|ago/, admin.main.getByRole('row', { name: 'copy' }));
+  await admin.menu('copy', 'Delete');
+  assert.ok(await admin.button('Delete', admin.dialog).isDisabled());
+  await admin.submit({ 'Type “copy” to confirm': 'copy' });
+  await admin.go('backups?show=deleted');
+  await admin.choose('the backup of copy', 'Restore');
+  await admin.seesState('Stopped');
+  assert.deepEqual((await cluster.vm('copy')).volumes, ['copy']);
+}
+
+export async function volumes({ admin }) {
+  await admin.go('volumes');
+  await admin.act('Create volume', { Name: 'data', Size: '64', 'Unit of Size': 'M' });
+  await admin.choose('data', 'Grow', { 'New size': '128' });
+  await admin.choose('data', 'Change protection', { Protection: '3' });
+  await admin.main.getByRole('row', { name: /data.*128 MiB 3 copies/ }).waitFor();
+  await admin.go('vms/copy');
+  await admin.act('Add volume', { Volume: 'data' });
+  await admin.choose('volume data', 'Remove from VM');
+  await admin.go('volumes/data');
+  await admin.choose('data', 'Delete', { 'Type “data” to confirm': 'data' });
+  await admin.go('networks');
+  await admin.press('Create network');
+  // The tests leave the machine's network alone, so this one is refused.
+  await assert.rejects(admin.submit({ Name: 'lan', Bridged: true, 'Interface of the nodes': 'absent0' }), /absent0/);
+  await admin.press('Cancel');
+}
