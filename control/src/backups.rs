@@ -27,9 +27,14 @@ const WARNINGS_MAX: usize = 10;
 
 static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
 
-/// Names the `unibody` program. The nodes of a process that does not call this start no backups.
+/// Names the `unibody` program. The nodes of a process that does not call this start no backups and no tasks.
 pub fn set_program(path: PathBuf) {
     PROGRAM.get_or_init(|| path);
+}
+
+/// See [`set_program`].
+pub(crate) fn program() -> Option<&'static PathBuf> {
+    PROGRAM.get()
 }
 
 /// Carries out a request, and returns its answer.
@@ -203,7 +208,7 @@ impl Runs {
 }
 
 /// Why a run has failed, as one line.
-fn error_of(output: &Output) -> Option<String> {
+pub(crate) fn error_of(output: &Output) -> Option<String> {
     let said = String::from_utf8_lossy(&output.stderr);
     let last = said
         .rsplit_once("unibody: ")

@@ -5,10 +5,13 @@
 //! * `alone`: the flags and the control socket of a node by itself
 //! * `cluster`: a node of a cluster, and the leader; `api`: its HTTP API; `network`: the taps, bridges and fencing of its VMs
 //! * `snapshots`, `backups`, `verify`, `copies`, `layout`: requests and background work that both kinds of node have
+//! * `access`: users and their credentials; `alerts`: what is wrong, and who is told; `history`: the load over time
 //! * `address`: addresses as people write them; `durable`, `envelope`: files; `stream`: opens a stream at a node
 
+mod access;
 pub mod address;
 mod agent;
+mod alerts;
 pub mod alone;
 pub mod api;
 pub mod backups;
@@ -19,6 +22,7 @@ mod durable;
 mod envelope;
 mod error;
 pub mod health;
+mod history;
 mod layout;
 mod network;
 pub mod raft;

@@ -20,6 +20,8 @@ use crate::spawn::spawn;
 /// The header that marks a request as forwarded by a node. Such a request is never forwarded again, because a wrong
 /// address could lead it back to its sender.
 pub(crate) const PASSED_ON: &str = "x-unibody-passed-on";
+/// The header with which the sender of such a request proves that it is a node.
+pub(crate) const NODE_PROOF: &str = "x-unibody-node";
 /// Time after which an idle connection ends if the other machine answers no probes.
 const LOST: Duration = Duration::from_secs(60);
 /// Time for a node to open a stream for the program. It may have to ask another node, which asks the guest.
@@ -60,7 +62,12 @@ pub(crate) async fn open(
         let connector = TlsConnector::from(credentials.tls.clone());
         Box::new(connector.connect(tls::server_name(), tcp).await?)
     };
-    let passed_on = passed_on.map_or(String::new(), |value| format!("{PASSED_ON}: {value}\r\n"));
+    let passed_on = passed_on.map_or(String::new(), |value| {
+        format!(
+            "{PASSED_ON}: {value}\r\n{NODE_PROOF}: {}\r\n",
+            credentials.node_proof
+        )
+    });
     let head = format!(
         "GET {path} HTTP/1.1\r\nhost: {address}\r\nauthorization: {}\r\n{passed_on}\
          connection: upgrade\r\nupgrade: tcp\r\n\r\n",

@@ -55,7 +55,8 @@ impl Client {
         Client::with(address, Credentials::new(token))
     }
 
-    fn with(given: &str, credentials: Credentials) -> Self {
+    /// The same with credentials.
+    pub fn with(given: &str, credentials: Credentials) -> Self {
         let (security, address) = match given.split_once("://") {
             Some(("https", address)) => (Security::Tls, address),
             Some(("http", address)) => (Security::Plain, address),

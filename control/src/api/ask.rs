@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use unibody_client::api::Problem;
 use unibody_client::connection::{Credentials, Security, describe};
@@ -15,7 +17,7 @@ use unibody_client::vm_host::VmAct;
 use unibody_state::{NodeId, State};
 
 use super::Api;
-pub(super) use crate::stream::PASSED_ON;
+pub(super) use crate::stream::{NODE_PROOF, PASSED_ON};
 
 /// How long another node may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -30,6 +32,9 @@ const FORMAT_WITH_TLS: u32 = 9;
 
 /// The reports of the nodes that have answered.
 pub(super) type Reported = BTreeMap<NodeId, NodeStatus>;
+
+/// The body of a request, and the time for its answer.
+type Post = (Value, Duration);
 
 fn timeout(request: &LocalRequest) -> Duration {
     match request {
@@ -82,6 +87,49 @@ impl Api {
         node: NodeId,
         path: String,
         request: Option<LocalRequest>,
+    ) -> Result<T, String> {
+        let post = request.map(|request| (json!(request), timeout(&request)));
+        self.forward(state, node, path, post).await
+    }
+
+    /// Posts nothing to a path of another node's API.
+    pub(super) async fn post_empty<T: DeserializeOwned + Send + 'static>(
+        &self,
+        state: &State,
+        node: NodeId,
+        path: String,
+    ) -> Result<T, String> {
+        self.forward(state, node, path, Some((Value::Null, ACTION_TIMEOUT)))
+            .await
+    }
+
+    /// Gets a path from all other nodes but witnesses, concurrently.
+    pub(super) async fn get_from_others<T: DeserializeOwned + Send + 'static>(
+        &self,
+        state: &State,
+        path: &str,
+    ) -> Vec<(NodeId, Result<T, String>)> {
+        let others = Vec::from_iter(
+            state
+                .nodes
+                .keys()
+                .copied()
+                .filter(|node| *node != self.0.me && !state.is_witness(*node)),
+        );
+        join_all(
+            others
+                .into_iter()
+                .map(|node| async move { (node, self.call(state, node, path.into(), None).await) }),
+        )
+        .await
+    }
+
+    async fn forward<T: DeserializeOwned + Send + 'static>(
+        &self,
+        state: &State,
+        node: NodeId,
+        path: String,
+        request: Option<Post>,
     ) -> Result<T, String> {
         let Some(record) = state.nodes.get(&node) else {
             return Err(format!("there is no node {node}"));
@@ -150,11 +198,11 @@ fn send<T: DeserializeOwned>(
     credentials: &Credentials,
     format: u32,
     path: &str,
-    request: Option<&LocalRequest>,
+    request: Option<&Post>,
 ) -> Result<T, String> {
     let config = ureq::Agent::config_builder()
         .timeout_connect(Some(CONNECT_TIMEOUT))
-        .timeout_global(Some(request.map_or(STATUS_TIMEOUT, timeout)))
+        .timeout_global(Some(request.map_or(STATUS_TIMEOUT, |(_, timeout)| *timeout)))
         .http_status_as_error(false)
         .proxy(None);
     let security = match format >= FORMAT_WITH_TLS {
@@ -166,15 +214,17 @@ fn send<T: DeserializeOwned>(
     for address in addresses {
         let (url, bearer) = (format!("http://{address}{path}"), credentials.bearer());
         let answer = match request {
-            Some(request) => agent
+            Some((request, _)) => agent
                 .post(url)
                 .header("authorization", bearer)
                 .header(PASSED_ON, "1")
+                .header(NODE_PROOF, &credentials.node_proof)
                 .send_json(request),
             None => agent
                 .get(url)
                 .header("authorization", bearer)
                 .header(PASSED_ON, "1")
+                .header(NODE_PROOF, &credentials.node_proof)
                 .call(),
         };
         match answer {

@@ -61,10 +61,10 @@ pub(super) async fn schedule_backups(
     done(api, BackupRequest::Schedule(schedule)).await
 }
 
-/// While this node leads, starts the backups that are due. `address` is that of its API.
-pub(super) async fn run_schedules(api: Api, address: String) {
+/// While this node leads, starts the backups that are due.
+pub(super) async fn run_schedules(api: Api) {
     let node = vec![
-        ("UNIBODY_API", address.into()),
+        ("UNIBODY_API", api.0.address.clone().into()),
         ("UNIBODY_TOKEN", api.0.token.clone().into()),
     ];
     let mut runs = Runs::new(node.clone());

@@ -11,20 +11,23 @@ use unibody_client::vm_host::SECONDS_MAX;
 use unibody_dataplane::frontend::QUEUES_MAX;
 use unibody_dataplane::geometry::{UNIT_MAX, UNIT_MIN, WIDTH_MAX};
 use unibody_dataplane::ids::BLOCK;
-use unibody_state::{MIRROR_MAX, MTUS, NAME_BYTES_MAX, VLANS, VM_TIMEOUTS, VOLUME_BYTES_MAX};
+use unibody_state::{ALERT_DELAYS, MIRROR_MAX, MTUS, NAME_BYTES_MAX, VLANS, VM_TIMEOUTS, VOLUME_BYTES_MAX};
 use utoipa::openapi::path::Operation;
 use utoipa::openapi::schema::{AdditionalProperties, Object, OneOfBuilder, Schema, Type};
 use utoipa::openapi::{ContentBuilder, Ref, RefOr, ResponseBuilder};
 use utoipa::{Number, OpenApi};
 
+use super::roles::{self, Need};
+use super::tasks::data;
 use super::{
-    backups, balancer, disks, drills, events, metrics, moves, networks, nodes, relay, replicas, settings,
-    snapshots, status, usage, vm_process, vms, volumes, watch,
+    activity, alerts, backups, balancer, certificates, devices, disks, drills, events, history, live,
+    metrics, moves, networks, nodes, relay, replicas, sessions, settings, snapshots, status, tasks, usage,
+    users, vm_process, vms, volumes, watch,
 };
 
 #[derive(OpenApi)]
 #[openapi(
-    info(title = "Unibody", description = "Volumes, disks, VMs and nodes of a cluster. Every request carries the API token of the cluster."),
+    info(title = "Unibody", description = "Volumes, disks, VMs and nodes of a cluster. A request carries the API token, a named token or a session. `x-role` is the least role that it needs."),
     paths(
         openapi, status::status, watch::watch, metrics::metrics,
         volumes::create_volume, volumes::resize_volume, volumes::delete_volume, volumes::attach_volume,
@@ -43,9 +46,17 @@ use super::{
         snapshots::set_schedule, snapshots::find_changes, snapshots::clone_volume, snapshots::make_image, snapshots::delete_with_snapshots,
         backups::backup_settings, backups::connect_repository, backups::repository_secrets, backups::disconnect_repository, backups::schedule_backups,
         drills::begin_drill, drills::drill, drills::renew_drill, drills::end_drill, drills::drill_placement, drills::drill_probe,
+        sessions::who_am_i, sessions::log_in, sessions::log_out, sessions::accept_invitation, sessions::change_password,
+        sessions::set_totp, sessions::remove_totp, users::list_users, users::add_user, users::set_role, users::remove_user,
+        users::reset_user, users::list_tokens, users::add_token, users::remove_token, users::operator_rights,
+        users::set_operator_rights, certificates::list_certificates, certificates::set_certificate,
+        certificates::remove_certificate, certificates::renew_authority, alerts::conditions, alerts::alert_settings,
+        alerts::set_alert_delay, alerts::acknowledge, alerts::set_receiver, alerts::remove_receiver, alerts::test_receiver,
+        live::live, activity::activity, history::history, devices::devices, tasks::list_tasks, tasks::task, tasks::submit_task,
+        tasks::cancel_task, data::upload, data::read_volume, data::list_backups,
     ),
     components(schemas(api::Problem, api::Changes, unibody_client::snapshots::Kind)),
-    modifiers(&Tags, &Token, &Limits, &Nulls, &Variants, &Failures),
+    modifiers(&Tags, &Token, &Limits, &Nulls, &Variants, &Failures, &Roles),
     security(("token" = []))
 )]
 struct Document;
@@ -150,6 +161,11 @@ impl utoipa::Modify for Limits {
         set("NetworkEdit", "mtu", &range(MTUS));
         let (least, most) = VM_TIMEOUTS.into_inner();
         set("Settings", "vm_timeout", &within(least.into(), most.into()));
+        set(
+            "AlertDelay",
+            "delay",
+            &within((*ALERT_DELAYS.start()).into(), (*ALERT_DELAYS.end()).into()),
+        );
         set("VmVolume", "queues", &within(1, QUEUES_MAX.into()));
         for request in ["Swap", "VmStop", "VolumeOff"] {
             set(request, "seconds", &within(0, SECONDS_MAX));
@@ -205,15 +221,17 @@ impl utoipa::Modify for Variants {
             }
             schemas.insert(name.into(), RefOr::T(Schema::OneOf(variants)));
         }
-        // A fault is a string, or an object with one field.
-        let Some(RefOr::T(Schema::OneOf(faults))) = schemas.get_mut("Fault") else {
-            panic!("schema Fault is missing or has no variants")
-        };
-        for fault in &mut faults.items {
-            if let RefOr::T(Schema::Object(fault)) = fault
-                && !fault.properties.is_empty()
-            {
-                fault.additional_properties = Some(Box::new(AdditionalProperties::FreeForm(false)));
+        // Each of these is a string, or an object with one field.
+        for name in ["Fault", "Channel", "Source", "Work"] {
+            let Some(RefOr::T(Schema::OneOf(variants))) = schemas.get_mut(name) else {
+                panic!("schema {name} is missing or has no variants")
+            };
+            for variant in &mut variants.items {
+                if let RefOr::T(Schema::Object(variant)) = variant
+                    && !variant.properties.is_empty()
+                {
+                    variant.additional_properties = Some(Box::new(AdditionalProperties::FreeForm(false)));
+                }
             }
         }
     }
@@ -259,6 +277,28 @@ impl utoipa::Modify for Failures {
                 let response = ResponseBuilder::new().content("application/json", problem.clone());
                 let response = RefOr::T(response.build());
                 request.responses.responses.insert(status.into(), response);
+            }
+        }
+    }
+}
+
+/// Adds the least role to each request.
+struct Roles;
+
+impl utoipa::Modify for Roles {
+    fn modify(&self, document: &mut utoipa::openapi::OpenApi) {
+        for (route, item) in &mut document.paths.paths {
+            for (method, request) in [
+                ("GET", &mut item.get),
+                ("PUT", &mut item.put),
+                ("POST", &mut item.post),
+                ("DELETE", &mut item.delete),
+            ] {
+                if let (Some(request), Some(Need::Role(role) | Need::Fresh(role))) =
+                    (request, roles::need(method, route))
+                {
+                    request.extensions = Some([("x-role", role.to_string())].into_iter().collect());
+                }
             }
         }
     }

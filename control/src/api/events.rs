@@ -1,27 +1,32 @@
 //! Lists the events of the cluster, and records users' requests as events.
 
 use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::{ConnectInfo, Request, State};
+use axum::extract::{ConnectInfo, MatchedPath, Request, State};
 use axum::http::{StatusCode, Uri, header};
 use axum::middleware::Next;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use serde_json::Value;
 use unibody_client::api::EventRecord;
-use unibody_state::EventKind;
+use unibody_state::FORMAT_WITH_USERS;
 
 use super::Api;
-use super::ask::PASSED_ON;
+use super::admit::{BODY_MAX, UPLOAD};
+use super::ask::{NODE_PROOF, PASSED_ON};
 use super::failure::{Failure, bad_request};
 use super::propose::check_upgraded;
-use super::server::BODY_MAX;
+use crate::access::{Credential, Identity, digest, is_digest};
 
 /// Longest time that a request can wait for a new event, seconds.
 const WAIT_MAX: u64 = 60;
+/// While so many events wait to be recorded, users wait too, at most for so long. The rest of the queue is for the API token.
+const UNRECORDED_MAX: usize = 160;
+const ROOM_TIMEOUT: Duration = Duration::from_secs(10);
 /// The only keys of a body that are recorded. Others, such as the definition of a VM, can contain secrets.
-const RECORDED_KEYS: [&str; 14] = [
+const RECORDED_KEYS: [&str; 15] = [
     "command",
     "name",
     "node",
@@ -36,6 +41,7 @@ const RECORDED_KEYS: [&str; 14] = [
     "interface",
     "vlan",
     "vm_timeout",
+    "role",
 ];
 /// Commands to nodes that change nothing.
 const READING_COMMANDS: [&str; 10] = [
@@ -98,9 +104,14 @@ pub(super) async fn events(State(api): State<Api>, uri: Uri) -> Result<Json<Vec<
     Ok(Json(records.collect()))
 }
 
+/// In an answer: what the request has asked for, if its path does not say that.
+#[derive(Clone)]
+pub(super) struct Wording(pub(super) String);
+
 /// A request in progress. It is recorded when it is dropped, so also if the client disconnects before the answer.
 struct Pending {
     api: Api,
+    user: String,
     from: String,
     text: String,
     status: Option<StatusCode>,
@@ -115,31 +126,82 @@ impl Drop for Pending {
             None => "the client did not wait for the answer",
         };
         let text = format!("{}, asked from {}: {outcome}", self.text, self.from);
-        self.api.0.cluster.record(EventKind::Request, &self.from, text);
+        self.api.0.cluster.record_request(&self.user, &self.from, text);
+        self.api.0.unrecorded.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// Records requests that change something or open a connection to a VM. The token was checked and the body read before.
-pub(super) async fn record_request(State(api): State<Api>, request: Request, next: Next) -> Response {
-    let (is_read, headers) = (request.method().is_safe(), request.headers());
-    // The node that the user has asked records these.
-    let is_forwarded =
-        headers.contains_key(PASSED_ON) && (is_read || request.uri().path().ends_with("/command"));
-    if is_forwarded || is_read && !headers.contains_key(header::UPGRADE) {
+/// Whether a node has forwarded a request. The node that the user has asked records it. Older nodes send no proof.
+fn is_forwarded(api: &Api, request: &Request) -> bool {
+    let proof = request
+        .headers()
+        .get(NODE_PROOF)
+        .and_then(|proof| proof.to_str().ok());
+    let may_be_older = || {
+        api.0.cluster.view().state.format < FORMAT_WITH_USERS
+            && (request.method().is_safe() || request.uri().path().ends_with("/command"))
+    };
+    request.headers().contains_key(PASSED_ON)
+        && (proof.is_some_and(|proof| is_digest(proof, &digest(&api.0.relay.credentials.node_proof)))
+            || may_be_older())
+}
+
+/// Counts a request as unrecorded. A user waits until its event has room, so that no flood can hide one.
+async fn reserve(api: &Api, who: &Identity) -> bool {
+    let has_room = |open: usize| {
+        (who.credential == Credential::ApiToken || open + api.0.cluster.queued_events() < UNRECORDED_MAX)
+            .then_some(open + 1)
+    };
+    let waiting = async {
+        while api
+            .0
+            .unrecorded
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, has_room)
+            .is_err()
+        {
+            tokio::time::sleep(ROOM_TIMEOUT / 100).await;
+        }
+    };
+    tokio::time::timeout(ROOM_TIMEOUT, waiting).await.is_ok()
+}
+
+/// Records requests that change something, read secrets or open a connection to a VM. A task is recorded as one request.
+pub(super) async fn record_request(
+    State(api): State<Api>,
+    route: MatchedPath,
+    request: Request,
+    next: Next,
+) -> Response {
+    let matters = match route.as_str() {
+        UPLOAD => false,
+        "/v1/backups/repositories/{name}" => true,
+        _ => !request.method().is_safe() || request.headers().contains_key(header::UPGRADE),
+    };
+    let who = request
+        .extensions()
+        .get::<Identity>()
+        .filter(|who| matters && !matches!(who.credential, Credential::Task(_)));
+    let Some(who) = who.filter(|_| !is_forwarded(&api, &request)).cloned() else {
         return next.run(request).await;
-    }
+    };
     let (head, body) = request.into_parts();
     let bytes = axum::body::to_bytes(body, BODY_MAX).await.unwrap_or_default();
-    if head.uri.path().starts_with("/v1/drills/")
-        && head.uri.path().ends_with("/renew")
-        && bytes.len() <= "{}".len()
-    {
+    if route.as_str() == "/v1/drills/{name}/renew" && bytes.len() <= "{}".len() {
         // A renewal that changes nothing comes every few seconds.
         return next.run(Request::from_parts(head, bytes.into())).await;
     }
     let peer = head.extensions.get::<ConnectInfo<SocketAddr>>();
-    let mut pending = arguments(head.uri.path(), &bytes).map(|arguments| Pending {
+    let arguments = arguments(route.as_str(), &bytes);
+    if arguments.is_some() && !reserve(&api, &who).await {
+        return Failure(
+            StatusCode::TOO_MANY_REQUESTS,
+            "too many requests wait to be recorded: try again".into(),
+        )
+        .into_response();
+    }
+    let mut pending = arguments.map(|arguments| Pending {
         api,
+        user: who.user,
         from: peer.map_or("an unknown address".into(), |peer| {
             peer.ip().to_canonical().to_string()
         }),
@@ -149,6 +211,9 @@ pub(super) async fn record_request(State(api): State<Api>, request: Request, nex
     let response = next.run(Request::from_parts(head, bytes.into())).await;
     if let Some(pending) = &mut pending {
         pending.status = Some(response.status());
+        if let Some(Wording(text)) = response.extensions().get() {
+            pending.text.clone_from(text);
+        }
     }
     response
 }
@@ -157,7 +222,7 @@ pub(super) async fn record_request(State(api): State<Api>, request: Request, nex
 fn arguments(path: &str, body: &[u8]) -> Option<String> {
     let body: Value = serde_json::from_slice(body).unwrap_or_default();
     let only_reads = READING_COMMANDS.iter().any(|command| body["command"] == *command)
-        || READING_ACTS.iter().any(|act| body["act"]["do"] == *act);
+        || body["command"] == "vm" && READING_ACTS.iter().any(|act| body["act"]["do"] == *act);
     if path.starts_with("/v1/nodes/") && path.ends_with("/command") && only_reads {
         return None;
     }
@@ -194,6 +259,23 @@ fn wording(method: &str, path: &str) -> String {
     };
     match (method, &parts[..]) {
         (_, ["settings" | "balance"]) => "change the cluster's settings".into(),
+        (_, ["settings", "operators"]) => "change the rights of operators".into(),
+        (_, ["session"]) => "log out".into(),
+        (_, ["session", "password"]) => "change their password".into(),
+        ("DELETE", ["session", "totp"]) => "turn their one-time codes off".into(),
+        (_, ["session", "totp"]) => "turn their one-time codes on".into(),
+        ("PUT", ["users", name]) => format!("change user {name}"),
+        ("PUT", ["certificate"]) => "install a certificate".into(),
+        (_, ["certificate"]) => "remove the installed certificate".into(),
+        (_, ["certificate", "renew"]) => "renew the web authority".into(),
+        (_, ["alerts"]) => "change the delay of alerts".into(),
+        (_, ["alerts", "acknowledged"]) => "acknowledge a condition".into(),
+        ("PUT", ["alerts", _, name]) => format!("set the receiver {name}"),
+        (_, ["alerts", _, name]) => format!("remove the receiver {name}"),
+        (_, ["alerts", _, name, _]) => format!("test the receiver {name}"),
+        ("PUT", ["tasks", _]) => "begin a task".into(),
+        ("DELETE", ["tasks", _]) => "cancel a task".into(),
+        ("GET" | "HEAD", ["backups", "repositories", _]) => "read the secrets of a backup repository".into(),
         ("PUT", ["backups", "repositories"]) => "set up a backup repository".into(),
         ("DELETE", ["backups", "repositories", name]) => format!("remove the backup repository {name}"),
         (_, ["backups", "schedules"]) => "schedule backups".into(),

@@ -11,6 +11,7 @@ use unibody_client::text;
 
 use super::Api;
 use super::failure::Failure;
+use crate::access::{Credential, Identity};
 
 /// The names in the path of a request.
 pub(super) struct Path<T>(pub(super) T);
@@ -23,6 +24,37 @@ impl<T: DeserializeOwned + Send> FromRequestParts<Api> for Path<T> {
             Ok(axum::extract::Path(names)) => Ok(Path(names)),
             Err(rejection) => Err(Failure(rejection.status(), rejection.body_text())),
         }
+    }
+}
+
+/// The parameters after the path.
+pub(super) struct Query<T>(pub(super) T);
+
+impl<T: DeserializeOwned> FromRequestParts<Api> for Query<T> {
+    type Rejection = Failure;
+
+    async fn from_request_parts(head: &mut Parts, _: &Api) -> Result<Self, Failure> {
+        let parsed = axum::extract::Query::try_from_uri(&head.uri);
+        parsed
+            .map(|query| Query(query.0))
+            .map_err(|rejection| Failure(rejection.status(), rejection.body_text()))
+    }
+}
+
+/// The API for a request that makes a volume, an image or a VM. If a task asks, that becomes part of its attempt.
+pub(super) struct Making(pub(super) Api);
+
+impl FromRequestParts<Api> for Making {
+    type Rejection = Failure;
+
+    async fn from_request_parts(head: &mut Parts, api: &Api) -> Result<Self, Failure> {
+        Ok(Making(match head.extensions.get() {
+            Some(Identity {
+                credential: Credential::Task(attempt),
+                ..
+            }) => api.within(attempt.clone()),
+            _ => api.clone(),
+        }))
     }
 }
 

@@ -29,6 +29,11 @@ pub(super) fn conflict(why: impl Into<String>) -> Failure {
     Failure(StatusCode::CONFLICT, why.into())
 }
 
+/// Whoever asks may not do this.
+pub(super) fn forbidden(why: impl Into<String>) -> Failure {
+    Failure(StatusCode::FORBIDDEN, why.into())
+}
+
 /// The request cannot be fulfilled now, and may succeed later.
 pub(super) fn unavailable(why: impl Into<String>) -> Failure {
     Failure(StatusCode::SERVICE_UNAVAILABLE, why.into())

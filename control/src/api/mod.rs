@@ -5,8 +5,8 @@
 //! particular node can fulfil is forwarded to it.
 //!
 //! * `document`: the OpenAPI document; the JSON of requests and answers is in `unibody_client`
-//! * `server`: serves connections and checks requests; `connections`: limits their number; `extract`: reads path and
-//!   body
+//! * `server`: serves connections; `connections`: limits their number; `admit`, `roles`: who may ask what; `routes`: which
+//!   handler answers; `extract`: reads path and body
 //! * `propose`: reads and changes the control state; `ask`: sends requests to nodes; `failure`, `names`: turn refusals
 //!   and node numbers into messages for users
 //! * handlers: `status` and `watch` (the state and its changes), `volumes` (with `room`, the space for them), `disks`,
@@ -16,64 +16,80 @@
 //! * `placement`: what nodes lack for VMs; `pressure`: how much copying slows their guests down
 //! * `relay`: streams to VMs, with `console` and `publish` (published ports)
 //! * `moves`: moves of running VMs; `balancer`: measures the load, and moves VMs by it
+//! * for the web console: `page`, `sessions`, `users`, `certificates`, `websocket`, `live` (with `activity`), `history`,
+//!   `alerts`, `devices`, `tasks`
 //!
-//! Every request carries the cluster's API token (`authorization: Bearer TOKEN`). Without it only the head of the
-//! request is read. The size of heads and bodies, the number of connections and the time for a request are limited.
-//! The port speaks both TLS and plain HTTP.
+//! A request carries a credential (`authorization: Bearer TOKEN`), except for the page and the login. Without one only its
+//! head is read. The size of heads and bodies, the number of connections and the time for a request are limited. The port
+//! speaks both TLS and plain HTTP.
 
+mod activity;
+mod admit;
+mod alerts;
 mod ask;
 mod backups;
 mod balancer;
+mod certificates;
 mod connections;
 mod console;
+mod devices;
 mod disks;
 mod document;
 mod drills;
 mod events;
 mod extract;
 mod failure;
+mod history;
+mod live;
 mod metric_names;
 mod metrics;
 mod moves;
 mod names;
 mod networks;
 mod nodes;
+mod page;
 mod placement;
 mod pressure;
 mod propose;
 mod publish;
 mod relay;
 mod replicas;
+mod roles;
 mod room;
+mod routes;
 mod server;
+mod sessions;
 mod settings;
 mod site;
 mod snapshots;
 mod status;
+mod tasks;
 #[cfg(test)]
 mod tests;
 mod usage;
+mod users;
 mod vm_process;
 mod vms;
 mod volumes;
 mod watch;
+mod websocket;
 
-use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use axum::Router;
-use axum::extract::DefaultBodyLimit;
 use axum::http::StatusCode;
-use axum::middleware::from_fn_with_state;
-use axum::routing::{delete, get, post, put};
 pub use document::document;
 use failure::Failure;
+pub use page::PageFiles;
 use unibody_client::local_request::LocalRequest;
 use unibody_client::tls;
 use unibody_client::vm_host::VmHost;
-use unibody_state::NodeId;
+use unibody_state::{Attempt, NodeId};
 
+use crate::access::Keys;
 use crate::cluster::{Member, MemberHandle, Reports};
+use crate::history::{Loads, Recorder};
 use crate::raft::Cluster;
 pub use crate::stream::Stream;
 
@@ -93,11 +109,23 @@ struct Inner {
     cores: Vec<usize>,
     /// The balancer's last measurements.
     minutes: tokio::sync::watch::Sender<Vec<unibody_state::planner::load::Minute>>,
+    /// The address at which others reach this node.
+    address: String,
+    page: PageFiles,
+    keys: Keys,
+    logins: sessions::Logins,
+    /// The requests that are in progress, and become events.
+    unrecorded: AtomicUsize,
+    sampler: live::Sampler,
+    history: Mutex<Recorder>,
+    /// The last loads of this node and its VMs.
+    loads: tokio::sync::watch::Sender<Loads>,
+    running: tokio::sync::watch::Sender<activity::Running>,
 }
 
-/// The API of one node.
+/// The API of one node, and the attempt at a task for which it acts.
 #[derive(Clone)]
-struct Api(Arc<Inner>);
+struct Api(Arc<Inner>, Option<Attempt>);
 
 /// The result of a request whose answer has no content.
 type Done = Result<StatusCode, Failure>;
@@ -142,33 +170,90 @@ pub fn fuzz_body(bytes: &[u8]) {
     body::<unibody_client::replicas::VerifyRequest>(bytes);
     body::<unibody_client::moves::NewMove>(bytes);
     body::<unibody_client::moves::BalanceSetting>(bytes);
+    body::<unibody_client::access::Login>(bytes);
+    body::<unibody_client::access::Acceptance>(bytes);
+    body::<unibody_client::tasks::Work>(bytes);
+    body::<unibody_state::Channel>(bytes);
     body::<LocalRequest>(bytes);
+}
+
+/// For the fuzzer: takes `bytes` as each thing that a node parses before a login. None may let anybody in.
+#[doc(hidden)]
+pub fn fuzz_login(bytes: &[u8]) {
+    use axum::http::{HeaderValue, header};
+    use unibody_state::{Command, FORMAT, Proof, Role, Secret, State, UserChange};
+    static KEYS: std::sync::LazyLock<Keys> =
+        std::sync::LazyLock::new(|| Keys::new(&crate::access::draw(), [7; 32]));
+
+    let (mut state, text) = (State::default(), String::from_utf8_lossy(bytes));
+    let user = sessions::change(
+        "a",
+        UserChange::Add(Role::Admin, Proof::Password(Secret::default())),
+    );
+    for command in [Command::UseFormat { format: FORMAT }, user] {
+        state.apply(&command).expect("the commands are constant");
+    }
+    for name in [header::AUTHORIZATION, header::SEC_WEBSOCKET_PROTOCOL] {
+        let headers = HeaderValue::from_bytes(bytes)
+            .map(|value| (name, value))
+            .into_iter()
+            .collect();
+        assert_eq!(KEYS.identify(&state, admit::bearer(&headers), 0), None);
+    }
+    roles::need(&text, &text);
+    crate::access::passwords::step_of(&Secret(text.to_string()), &text, bytes.len() as u64);
+    fuzz_body(bytes);
 }
 
 /// Serves the API of a node for as long as the node runs.
 ///
 /// # Panics
 /// If the API of this agent is served already.
-pub fn serve(agent: &mut Member, host: Arc<dyn VmHost>) {
+pub fn serve(agent: &mut Member, host: Arc<dyn VmHost>, page: PageFiles) {
     let users = agent.users().expect("the API of this agent is already served");
     let cluster = agent.cluster();
     let (me, token) = (cluster.identity().node, agent.config().api_token());
-    let tls = tls::server(&token, server::hosts(agent.config()), Box::new(|_| None));
-    let api = Api(Arc::new(Inner {
-        agent: agent.handle(),
-        pressure: agent.pressure(),
-        cores: agent.config().cores.clone(),
-        minutes: Default::default(),
-        relay: relay::Relay::new(me, cluster.views(), Arc::clone(&host), &token),
-        me,
-        token,
-        cluster,
-        host,
-    }));
+
+    let api = Api(
+        Arc::new(Inner {
+            agent: agent.handle(),
+            pressure: agent.pressure(),
+            cores: agent.config().cores.clone(),
+            minutes: Default::default(),
+            relay: relay::Relay::new(
+                me,
+                cluster.views(),
+                Arc::clone(&host),
+                agent.config().credentials(),
+            ),
+            address: agent.config().address.clone(),
+            page,
+            keys: Keys::new(&token, agent.config().signing_key()),
+            logins: Default::default(),
+            unrecorded: Default::default(),
+            sampler: Default::default(),
+            history: Recorder::new(agent.dir().join("history")).into(),
+            loads: Default::default(),
+            running: Default::default(),
+            me,
+            token,
+            cluster,
+            host,
+        }),
+        None,
+    );
+    let tls = tls::server(
+        &api.0.token,
+        server::hosts(agent.config()),
+        certificates::for_browsers(&api),
+    );
     let runtime = agent.runtime();
     runtime.spawn(collect_disk_reports(api.clone(), agent.reports()));
     runtime.spawn(placement::survey_for_leader(api.clone(), agent.reports()));
-    runtime.spawn(server::run(users, router(api.clone()), tls.into()));
+    runtime.spawn(server::run(users, routes::router(api.clone()), tls.into()));
+    runtime.spawn(sessions::report_failures(api.clone()));
+    runtime.spawn(alerts::run(api.clone()));
+    runtime.spawn(certificates::keep(api.clone()));
     // A witness leads only for as long as a failover takes.
     if agent.config().witness {
         return;
@@ -176,8 +261,9 @@ pub fn serve(agent: &mut Member, host: Arc<dyn VmHost>) {
     runtime.spawn(balancer::run(api.clone(), agent.reports()));
     runtime.spawn(pressure::run(api.clone()));
     runtime.spawn(site::do_chores(api.clone()));
-    let own_address = agent.config().address.clone();
-    runtime.spawn(backups::run_schedules(api.clone(), own_address));
+    runtime.spawn(backups::run_schedules(api.clone()));
+    runtime.spawn(tasks::supervisor::run(api.clone()));
+    runtime.spawn(history::record(api.clone()));
     runtime.spawn(replicas::keep(api.clone(), agent.keeper()));
     runtime.spawn(console::keep(api.clone()));
     let address = publish::address(&agent.config().listen);
@@ -201,126 +287,4 @@ async fn collect_disk_reports(api: Api, reports: Arc<Reports>) {
             }
         }
     }
-}
-
-fn router(api: Api) -> Router {
-    Router::new()
-        .route("/v1/status", get(status::status))
-        .route("/v1/watch", get(watch::watch))
-        .route("/v1/volumes", post(volumes::create_volume))
-        .route("/v1/volumes/{name}", delete(volumes::delete_volume))
-        .route("/v1/volumes/{name}/resize", post(volumes::resize_volume))
-        .route("/v1/volumes/{name}/mirror", post(replicas::set_mirror))
-        .route("/v1/volumes/{name}/layout", post(replicas::set_layout))
-        .route(
-            "/v1/volumes/{name}/verify",
-            get(replicas::verification).post(replicas::verify_volume),
-        )
-        .route("/v1/volumes/{name}/attach", post(volumes::attach_volume))
-        .route(
-            "/v1/vms/{name}",
-            get(vm_process::vm).put(vms::define_vm).delete(vms::delete_vm),
-        )
-        .route("/v1/vms/{name}/start", post(vms::start_vm))
-        .route("/v1/vms/{name}/stop", post(vms::stop_vm))
-        .route("/v1/vms/{name}/kill", post(vm_process::kill_vm))
-        .route("/v1/vms/{name}/pause", post(vm_process::pause_vm))
-        .route("/v1/vms/{name}/resume", post(vm_process::resume_vm))
-        .route("/v1/vms/{name}/reboot", post(vm_process::reboot_vm))
-        .route("/v1/vms/{name}/swap", post(vm_process::swap_vm))
-        .route(
-            "/v1/vms/{name}/move",
-            get(moves::last_move)
-                .post(moves::move_vm)
-                .delete(moves::cancel_move),
-        )
-        .route("/v1/vms/{name}/arrival", get(moves::arrival))
-        .route("/v1/balance", get(balancer::advice).put(balancer::set_balancing))
-        .route("/v1/vms/{name}/console", get(relay::console))
-        .route("/v1/vms/{name}/vnc", get(relay::vnc))
-        .route("/v1/vms/{name}/port/{port}", get(relay::port))
-        .route("/v1/vms/{name}/volumes", post(vm_process::add_volume))
-        .route("/v1/vms/{name}/volumes/remove", post(vm_process::remove_volume))
-        .route("/v1/nodes/{node}", delete(nodes::remove_node))
-        .route("/v1/nodes/{node}/drain", post(nodes::drain_node))
-        .route("/v1/nodes/{node}/maintenance", post(nodes::maintain_node))
-        .route("/v1/nodes/{node}/memory", post(nodes::set_memory))
-        .route("/v1/nodes/{node}/fail-over", post(nodes::fail_over))
-        .route("/v1/nodes/{node}/command", post(nodes::command))
-        .route("/v1/disks/{disk}", delete(disks::remove_disk))
-        .route("/v1/disks/{disk}/give-up", post(disks::give_up_disk))
-        .route("/v1/disks/{disk}/accept-older", post(disks::accept_older_disk))
-        .route(
-            "/v1/networks",
-            get(networks::list_networks).post(networks::create_network),
-        )
-        .route("/v1/networks/{name}", delete(networks::delete_network))
-        .route("/v1/networks/{name}/edit", post(networks::edit_network))
-        .route(
-            "/v1/settings",
-            get(settings::settings).put(settings::set_settings),
-        )
-        .route(
-            "/v1/drills/{name}",
-            get(drills::drill)
-                .put(drills::begin_drill)
-                .delete(drills::end_drill),
-        )
-        .route("/v1/drills/{name}/renew", post(drills::renew_drill))
-        .route("/v1/drills/{name}/placement", get(drills::drill_placement))
-        .route("/v1/drills/{name}/probe", get(drills::drill_probe))
-        .route("/v1/volumes/{name}/clone", post(snapshots::clone_volume))
-        .route(
-            "/v1/volumes/{name}/changes/{since}/{snapshot}",
-            get(snapshots::find_changes),
-        )
-        .route("/v1/volumes/{name}/image", post(snapshots::make_image))
-        .route(
-            "/v1/volumes/{name}/with-snapshots",
-            delete(snapshots::delete_with_snapshots),
-        )
-        .route(
-            "/v1/snapshots/{kind}/{name}",
-            get(snapshots::list_snapshots).post(snapshots::take_snapshot),
-        )
-        .route(
-            "/v1/snapshots/{kind}/{name}/{snapshot}",
-            delete(snapshots::delete_snapshot),
-        )
-        .route(
-            "/v1/snapshots/{kind}/{name}/{snapshot}/restore",
-            post(snapshots::restore_snapshot),
-        )
-        .route("/v1/schedules/{kind}/{name}", put(snapshots::set_schedule))
-        .route(
-            "/v1/settings/code",
-            get(settings::default_code).put(settings::set_default_code),
-        )
-        .route("/v1/backups", get(backups::backup_settings))
-        .route("/v1/backups/repositories", put(backups::connect_repository))
-        .route(
-            "/v1/backups/repositories/{name}",
-            get(backups::repository_secrets).delete(backups::disconnect_repository),
-        )
-        .route("/v1/backups/schedules", put(backups::schedule_backups))
-        .route("/v1/events", get(events::events))
-        .route("/v1/openapi.json", get(document::openapi))
-        .route("/v1/usage", get(usage::usage))
-        .route("/metrics", get(metrics::metrics))
-        .route_layer(from_fn_with_state(api.clone(), events::record_request))
-        .fallback(async || {
-            Failure(
-                StatusCode::NOT_FOUND,
-                "the API has no such path: see /v1/openapi.json".into(),
-            )
-        })
-        .method_not_allowed_fallback(async || {
-            Failure(
-                StatusCode::METHOD_NOT_ALLOWED,
-                "this path does not support the method: see /v1/openapi.json".into(),
-            )
-        })
-        .layer(DefaultBodyLimit::max(server::BODY_MAX))
-        .layer(from_fn_with_state(api.clone(), server::admit))
-        .with_state(api)
 }

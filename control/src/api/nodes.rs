@@ -2,24 +2,27 @@
 
 use std::time::Duration;
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
+use axum::{Extension, Json};
 use serde_json::Value;
 use tokio::time::Instant;
 use unibody_client::api::{Drain, FailOver, Maintenance, NodeMemory};
 use unibody_client::local_request::LocalRequest;
 use unibody_client::socket::Answer;
 use unibody_client::status::NodeStatus;
+use unibody_client::vm_host::VmAct;
 use unibody_dataplane::disk::spec::{DiskSpec, SpecError};
-use unibody_state::{BATCH_MAX, Command, MigrationCommand, NodeId, State as Control};
+use unibody_state::{BATCH_MAX, Command, MigrationCommand, NodeId, Role, State as Control};
 
+use super::admit::require;
 use super::ask::{ACTION_TIMEOUT, PASSED_ON};
 use super::extract::{JsonBody, Path};
 use super::failure::{Failure, conflict, unavailable};
 use super::names::{find_node, name_of};
 use super::propose::check_has_moves;
 use super::{Api, Done, disks};
+use crate::access::Identity;
 use crate::disks::file_path;
 
 /// Pause between two checks of whether a new disk is in service.
@@ -164,14 +167,26 @@ fn in_use(state: &Control, node: NodeId) -> Option<String> {
     })
 }
 
-/// Sends a request to the named node, which alone can fulfil it. Any node accepts the request and forwards it.
+/// Sends a request to the named node, which alone can fulfil it. Any node accepts the request and forwards it. All but `vmms`
+/// and a VM's `last-killed` are for admins.
 #[utoipa::path(post, path = "/v1/nodes/{node}/command", params(("node" = String, Path)), request_body = LocalRequest, responses((status = 200, body = serde_json::Value), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn command(
     State(api): State<Api>,
     Path(node): Path<String>,
     headers: HeaderMap,
+    Extension(who): Extension<Identity>,
     JsonBody(request): JsonBody<LocalRequest>,
 ) -> Result<Json<Answer>, Failure> {
+    if !matches!(
+        request,
+        LocalRequest::Vmms
+            | LocalRequest::Vm {
+                act: VmAct::LastKilled,
+                ..
+            }
+    ) {
+        require(&who, Role::Admin)?;
+    }
     // This has to work without a leader too, so it uses the last state that this node knows.
     let view = api.0.cluster.view();
     let node = find_node(&view.state, &node)?;

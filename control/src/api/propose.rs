@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use unibody_state::{Applied, Command, FORMAT_WITH_MIGRATION, FORMAT_WITH_NETWORKS, Refused, State};
+use unibody_state::{
+    Applied, Attempt, Command, FORMAT_WITH_MIGRATION, FORMAT_WITH_NETWORKS, FORMAT_WITH_USERS, Refused, State,
+};
 
 use super::failure::{Failure, bad_request, conflict, explain, explain_timeout, unavailable};
 use super::{Api, Done};
@@ -31,6 +33,11 @@ pub(super) fn check_has_moves(state: &State) -> Result<(), Failure> {
     check_format(state, FORMAT_WITH_MIGRATION)
 }
 
+/// The same for format 17.
+pub(super) fn check_has_users(state: &State) -> Result<(), Failure> {
+    check_format(state, FORMAT_WITH_USERS)
+}
+
 fn check_format(state: &State, format: u32) -> Result<(), Failure> {
     match state.format >= format {
         true => Ok(()),
@@ -41,6 +48,11 @@ fn check_format(state: &State, format: u32) -> Result<(), Failure> {
 }
 
 impl Api {
+    /// The same API, whose new volumes, images and VMs belong to an attempt at a task.
+    pub(super) fn within(&self, attempt: Attempt) -> Api {
+        Api(Arc::clone(&self.0), Some(attempt))
+    }
+
     /// The control state, and whether a majority has confirmed that it is the newest.
     pub(super) async fn view(&self) -> (Arc<View>, bool) {
         let cluster = &self.0.cluster;
@@ -78,6 +90,13 @@ impl Api {
         if command.format() >= FORMAT_WITH_NETWORKS && cluster.view().state.format < FORMAT_WITH_NETWORKS {
             check_upgraded(&self.upgraded_view().await.0.state)?;
         }
+        if command.format() >= FORMAT_WITH_USERS {
+            check_has_users(&cluster.view().state)?;
+        }
+        let command = match &self.1 {
+            Some(attempt) => attempt.bind(crate::snapshots::now(), command),
+            None => command,
+        };
         if command.grows_state()
             && let Some(why) = cluster.growth_refusal().await
         {

@@ -15,6 +15,7 @@ use std::time::Duration;
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use futures_util::future::OptionFuture;
 use hyper_util::rt::TokioIo;
 use rustix::process::{Resource, getrlimit};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -25,13 +26,14 @@ use unibody_client::connection::{Credentials, Security, describe};
 use unibody_client::vm_host::VmHost;
 use unibody_state::{Nic, NodeId, State as Control};
 
-use super::Api;
+use super::admit::Permit;
 use super::ask::PASSED_ON;
 use super::console::Consoles;
 use super::extract::Path;
 use super::failure::{Failure, conflict, unavailable};
 use super::names::name_of;
 use super::vm_process::find;
+use super::{Api, websocket};
 use crate::state_store::View;
 use crate::stream::{self, Duplex};
 
@@ -95,7 +97,7 @@ impl Relay {
         me: NodeId,
         views: watch::Receiver<Arc<View>>,
         host: Arc<dyn VmHost>,
-        token: &str,
+        credentials: Credentials,
     ) -> Arc<Self> {
         // A connection takes two descriptors. Three quarters of all remain for disks, volumes and the API.
         let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
@@ -103,7 +105,7 @@ impl Relay {
             me,
             host,
             views,
-            credentials: Credentials::new(token),
+            credentials,
             consoles: Arc::default(),
             streams: Arc::new(Semaphore::new(STREAMS_MAX)),
             published: Arc::new(Semaphore::new(PUBLISHED_MAX.min(descriptors / 8) as usize)),
@@ -130,6 +132,12 @@ impl Relay {
         endpoint: Endpoint,
         request: Request,
     ) -> Result<Response, Failure> {
+        let permit = request.extensions().get::<Permit>().cloned();
+        if websocket::is_asked(&request) {
+            let (socket, user) = websocket::pipe();
+            let connected = self.connect(name, endpoint, permit, async { Some(user) }).await;
+            return websocket::answer(request, connected.map(|()| socket)).await;
+        }
         check_upgrade(&request)?;
         let node = self.node_of(&name)?;
         let passed_on = request.headers().get(PASSED_ON).cloned();
@@ -152,24 +160,43 @@ impl Relay {
                 drop(place);
             });
         } else {
-            let place = Arc::clone(&self.streams).try_acquire_owned().map_err(|_| {
-                let me = name_of(&self.state(), self.me);
-                unavailable(format!(
-                    "{STREAMS_MAX} consoles, screens and ports are open at node {me}: close one"
-                ))
-            })?;
-            let vm = match node == self.me {
-                true => self.open_here(&name, endpoint).await?,
-                false => self.open_at(node, &endpoint.path(&name), "1").await?,
-            };
-            tokio::spawn(async move {
-                if let Ok(user) = upgraded.await {
-                    self.copy(&name, node, TokioIo::new(user), vm).await;
-                }
-                drop(place);
-            });
+            self.connect(name, endpoint, permit, async {
+                upgraded.await.ok().map(TokioIo::new)
+            })
+            .await?;
         }
         Ok(self::upgraded())
+    }
+
+    /// Opens a stream for a user, and copies in the background until it or the permit ends.
+    async fn connect(
+        self: Arc<Self>,
+        name: String,
+        endpoint: Endpoint,
+        permit: Option<Permit>,
+        user: impl Future<Output = Option<impl Duplex + 'static>> + Send + 'static,
+    ) -> Result<(), Failure> {
+        let node = self.node_of(&name)?;
+        let place = Arc::clone(&self.streams).try_acquire_owned().map_err(|_| {
+            let me = name_of(&self.state(), self.me);
+            unavailable(format!(
+                "{STREAMS_MAX} consoles, screens and ports are open at node {me}: close one"
+            ))
+        })?;
+        let vm = match node == self.me {
+            true => self.open_here(&name, endpoint).await?,
+            false => self.open_at(node, &endpoint.path(&name), "1").await?,
+        };
+        tokio::spawn(async move {
+            if let Some(user) = user.await {
+                tokio::select! {
+                    () = self.copy(&name, node, user, vm) => {}
+                    Some(()) = OptionFuture::from(permit.map(Permit::ended)) => {}
+                }
+            }
+            drop(place);
+        });
+        Ok(())
     }
 
     /// Takes one of the places for connections of published ports.
@@ -363,7 +390,8 @@ async fn serve(api: Api, name: String, endpoint: Endpoint, request: Request) -> 
 }
 
 /// The first serial port of a VM, as a stream of bytes in both directions. The request needs `connection: upgrade` and
-/// `upgrade: tcp`.
+/// `upgrade: tcp`,
+/// or is a WebSocket with the subprotocols `unibody` and the token.
 #[utoipa::path(get, path = "/v1/vms/{name}/console", params(("name" = String, Path)), responses((status = 101, description = "From here on the connection is the serial port."), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn console(
     State(api): State<Api>,
@@ -373,7 +401,8 @@ pub(super) async fn console(
     serve(api, name, Endpoint::Console, request).await
 }
 
-/// The screen, keyboard and mouse of a VM. The request needs `connection: upgrade` and `upgrade: tcp`.
+/// The screen, keyboard and mouse of a VM. The request needs `connection: upgrade` and `upgrade: tcp`,
+/// or is a WebSocket with the subprotocols `unibody` and the token.
 #[utoipa::path(get, path = "/v1/vms/{name}/vnc", params(("name" = String, Path)), responses((status = 101, description = "From here on the connection speaks VNC."), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn vnc(
     State(api): State<Api>,
@@ -383,7 +412,8 @@ pub(super) async fn vnc(
     serve(api, name, Endpoint::Vnc, request).await
 }
 
-/// A TCP port of a guest in a `nat` network. The request needs `connection: upgrade` and `upgrade: tcp`.
+/// A TCP port of a guest in a `nat` network. The request needs `connection: upgrade` and `upgrade: tcp`,
+/// or is a WebSocket with the subprotocols `unibody` and the token.
 #[utoipa::path(get, path = "/v1/vms/{name}/port/{port}", params(("name" = String, Path), ("port" = u16, Path, minimum = 1, maximum = 65535)), responses((status = 101, description = "From here on the connection leads to the guest."), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn port(
     State(api): State<Api>,

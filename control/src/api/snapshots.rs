@@ -9,7 +9,7 @@ use unibody_client::snapshots::{
 };
 use unibody_state::Schedule;
 
-use super::extract::{JsonBody, OptionalBody, Path};
+use super::extract::{JsonBody, Making, OptionalBody, Path};
 use super::failure::Failure;
 use super::site::blocking;
 use super::{Api, Done};
@@ -77,7 +77,7 @@ pub(super) async fn set_schedule(
 /// Makes clones of a volume, of one of its snapshots, or of an image.
 #[utoipa::path(post, path = "/v1/volumes/{name}/clone", params(("name" = String, Path)), request_body = NewClones, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn clone_volume(
-    State(api): State<Api>,
+    Making(api): Making,
     Path(name): Path<String>,
     JsonBody(new): JsonBody<NewClones>,
 ) -> Done {
@@ -86,7 +86,7 @@ pub(super) async fn clone_volume(
 
 /// Makes a volume an image: it never changes again, and other snapshots of it are deleted.
 #[utoipa::path(post, path = "/v1/volumes/{name}/image", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
-pub(super) async fn make_image(State(api): State<Api>, Path(name): Path<String>) -> Done {
+pub(super) async fn make_image(Making(api): Making, Path(name): Path<String>) -> Done {
     done(api, Kind::Volume, name, Action::MakeImage).await
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
+use unibody_client::alerts::Condition;
 use unibody_client::api::{
     Balance, ClusterStatus, DiskSummary, NicSummary, NodeSummary, VmSummary, VolumeSummary,
 };
@@ -23,6 +24,7 @@ use unibody_state::{
 use super::ask::Reported;
 use super::names::name_of;
 use super::{Api, networks, placement, room};
+use crate::alerts::conditions;
 use crate::cluster::DiskReport;
 use crate::cluster::leader::{fit, vacate};
 use crate::raft;
@@ -60,6 +62,14 @@ pub(super) async fn status(State(api): State<Api>) -> Json<ClusterStatus> {
             })
         }),
     })
+}
+
+/// The status, and what is wrong according to it.
+pub(super) async fn with_conditions(api: &Api) -> (ClusterStatus, Vec<Condition>) {
+    let (Json(status), view) = (status(State(api.clone())).await, api.0.cluster.view());
+    let advice = warnings::advice(&view.state, &api.0.cluster.status());
+    let conditions = conditions::all(&status, &view.state, advice, crate::snapshots::now());
+    (status, conditions)
 }
 
 pub(super) fn nodes(state: &Control, raft: &raft::Status, reported: &Reported) -> Vec<NodeSummary> {

@@ -354,22 +354,34 @@ fn a_request_is_not_forwarded_in_a_circle_if_an_address_is_wrong() {
 
 /// Creates the value that the handlers of a node get.
 fn api(node: &Node) -> Api {
-    Api(Arc::new(Inner {
-        pressure: Default::default(),
-        agent: node.handle.clone(),
-        cluster: Arc::clone(&node.cluster),
-        host: node.vms.clone(),
-        token: String::new(),
-        me: node.cluster.identity().node,
-        relay: super::relay::Relay::new(
-            node.cluster.identity().node,
-            node.cluster.views(),
-            node.vms.clone(),
-            "",
-        ),
-        cores: Vec::new(),
-        minutes: Default::default(),
-    }))
+    Api(
+        Arc::new(Inner {
+            pressure: Default::default(),
+            agent: node.handle.clone(),
+            cluster: Arc::clone(&node.cluster),
+            host: node.vms.clone(),
+            token: String::new(),
+            me: node.cluster.identity().node,
+            relay: super::relay::Relay::new(
+                node.cluster.identity().node,
+                node.cluster.views(),
+                node.vms.clone(),
+                unibody_client::connection::Credentials::new(""),
+            ),
+            cores: Vec::new(),
+            minutes: Default::default(),
+            address: node.address.clone(),
+            page: &[],
+            keys: crate::access::Keys::new(&node.token, node.config.signing_key()),
+            logins: Default::default(),
+            unrecorded: Default::default(),
+            sampler: Default::default(),
+            history: Default::default(),
+            loads: Default::default(),
+            running: Default::default(),
+        }),
+        None,
+    )
 }
 
 /// A guest that the cluster does not manage may use the volume.

@@ -4,14 +4,14 @@
 
 use std::time::Duration;
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use serde_json::Value;
 use unibody_client::api::{Swap, VmDetail, VmStop, VolumeOff};
 use unibody_client::local_request::LocalRequest;
 use unibody_client::vm_host::{VmAct, VmChange, VmVolume, not_served};
-use unibody_state::{Command, DefinitionDigest, Refused, State as Control, Vm, VmSpec};
+use unibody_state::{Command, DefinitionDigest, Refused, Role, State as Control, Vm, VmSpec};
 
 use super::extract::{JsonBody, OptionalBody, Path};
 use super::failure::{Failure, bad_request, conflict, unavailable};
@@ -19,6 +19,7 @@ use super::names::name_of;
 use super::vms::{check_names, check_seconds, extend_schedule, stop};
 use super::volumes::attach;
 use super::{Api, Done, status};
+use crate::access::Identity;
 
 /// Most attempts to change a definition. An attempt fails if another request changes the definition at the same time.
 const AMEND_ATTEMPTS_MAX: u32 = 50;
@@ -142,9 +143,13 @@ async fn amend(api: &Api, name: &str, change: &VmChange) -> Result<(VmSpec, Defi
     )))
 }
 
-/// The state, the definition and the process of a VM.
+/// The state, the definition and the process of a VM. Viewers do not get `cloud_init` and `cmdline`.
 #[utoipa::path(get, path = "/v1/vms/{name}", params(("name" = String, Path)), responses((status = 200, body = VmDetail), (status = "4XX", body = unibody_client::api::Problem)))]
-pub(super) async fn vm(State(api): State<Api>, Path(name): Path<String>) -> Result<Json<VmDetail>, Failure> {
+pub(super) async fn vm(
+    State(api): State<Api>,
+    Extension(who): Extension<Identity>,
+    Path(name): Path<String>,
+) -> Result<Json<VmDetail>, Failure> {
     let (view, _) = api.view().await;
     let state = &view.state;
     let vm = find(state, &name)?;
@@ -158,9 +163,19 @@ pub(super) async fn vm(State(api): State<Api>, Path(name): Path<String>) -> Resu
     let mut vms = status::vms(state, Some(&reported)).into_iter();
     let mut summary = vms.find(|vm| vm.name == name);
     status::explain_waiting(&api, state, &reported, summary.as_mut_slice()).await;
+    let mut definition: Value = serde_json::from_str(&vm.spec.definition).unwrap_or_default();
+    for (table, secret) in [("/spec", "cloud_init"), ("/spec/boot", "cmdline")]
+        .into_iter()
+        .filter(|_| who.role == Role::Viewer)
+    {
+        definition
+            .pointer_mut(table)
+            .and_then(Value::as_object_mut)
+            .and_then(|table| table.remove(secret));
+    }
     Ok(Json(VmDetail {
         summary: summary.unwrap_or_default(),
-        definition: serde_json::from_str(&vm.spec.definition).unwrap_or_default(),
+        definition,
         // Null if the node does not answer. The summary then says that the VM's state is unknown.
         process: process.unwrap_or_default(),
     }))

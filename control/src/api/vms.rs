@@ -1,20 +1,22 @@
 //! Defines, starts, stops and deletes VMs. Each of these only changes the control state; the VM's node then acts on it.
 
+use axum::Extension;
 use axum::extract::State;
 use axum::http::StatusCode;
 use unibody_client::api::{OnNode, VmDefinition, VmStop};
 use unibody_client::vm_host::{NicLink, SECONDS_MAX, VmNeeds};
 use unibody_state::{
     Applied, Command, DefineVm, DefinitionDigest, EventKind, FORMAT_WITH_NETWORKS, Keep, Link, Named,
-    NicSpec, Publish, Refused, Replaces, Retained, Schedule, SnapshotCommand, State as Control, VmOptions,
-    VmSpec,
+    NicSpec, Publish, Refused, Replaces, Retained, Role, Schedule, SnapshotCommand, State as Control,
+    VmOptions, VmSpec,
 };
 
-use super::extract::{JsonBody, OptionalBody, Path};
-use super::failure::{Failure, bad_request, conflict, explain};
+use super::extract::{JsonBody, Making, OptionalBody, Path};
+use super::failure::{Failure, bad_request, conflict, explain, forbidden};
 use super::names::{find_optional, name_of};
 use super::propose::{check_has_moves, check_upgraded};
 use super::{Api, Done};
+use crate::access::Identity;
 
 /// Longest name in a VM's definition that every released version accepts, bytes.
 const SHORT_NAME_BYTES: usize = 48;
@@ -78,6 +80,50 @@ fn options(needs: &VmNeeds) -> Result<VmOptions, Failure> {
     Ok(options)
 }
 
+/// Refuses a definition by which somebody who is no admin would add a way to a node's files, ports or networks.
+pub(super) fn check_rights(
+    api: &Api,
+    state: &Control,
+    who: &Identity,
+    needs: &VmNeeds,
+    definition: &str,
+) -> Result<(), Failure> {
+    if who.role == Role::Admin {
+        return Ok(());
+    }
+    let (host, before) = (&api.0.host, state.vms.get(&needs.name));
+    let had = before
+        .and_then(|vm| host.privileges(&vm.spec.definition).ok())
+        .unwrap_or_default();
+    if let Some(new) = host
+        .privileges(definition)
+        .map_err(bad_request)?
+        .iter()
+        .find(|value| !had.contains(value))
+    {
+        return Err(forbidden(format!(
+            "only an admin may give a VM `{new}`, because that reaches the nodes"
+        )));
+    }
+    for nic in &needs.nics {
+        if let NicLink::Network(name) = &nic.link
+            && state
+                .networks
+                .get(name)
+                .ok_or_else(|| Refused::NoNetwork(name.clone()))?
+                .subnet()
+                .is_none()
+            && !state.access.operators.networks.contains(name)
+            && !before.is_some_and(|vm| vm.nics.iter().any(|nic| nic.network() == Some(name)))
+        {
+            return Err(forbidden(format!(
+                "the network {name} is bridged: an admin opens it to operators with `unibody cluster operators --networks {name}`"
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// The definition that a request may replace.
 fn replaces(state: &Control, name: &str, request: &VmDefinition) -> Result<Replaces, Failure> {
     let expected = match (&request.replaces, request.only_new) {
@@ -104,7 +150,8 @@ fn replaces(state: &Control, name: &str, request: &VmDefinition) -> Result<Repla
 /// Defines a VM, or replaces its definition. A running VM gets the new definition at its next start.
 #[utoipa::path(put, path = "/v1/vms/{name}", params(("name" = String, Path)), request_body = VmDefinition, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn define_vm(
-    State(api): State<Api>,
+    Making(api): Making,
+    Extension(who): Extension<Identity>,
     Path(name): Path<String>,
     JsonBody(request): JsonBody<VmDefinition>,
 ) -> Done {
@@ -118,7 +165,14 @@ pub(super) async fn define_vm(
     let (view, _) = api.upgraded_view().await;
     let state = &*view.state;
     check_names(state, &needs)?;
-    let replaces = replaces(state, &name, &request)?;
+    check_rights(&api, state, &who, &needs, &definition)?;
+    let replaces = match (replaces(state, &name, &request)?, state.vms.get(&name)) {
+        // The rights were checked against this definition, so no other may be replaced.
+        (Replaces::Any, present) if who.role < Role::Admin => present.map_or(Replaces::Nothing, |vm| {
+            Replaces::Only(DefinitionDigest::of(&vm.spec.definition))
+        }),
+        (asked, _) => asked,
+    };
     let before = state.vms.get(&name).map(|vm| &vm.spec);
     let is_taken = |text: &str| {
         let mut others = state.vms.iter().filter(|(other, _)| **other != name);

@@ -14,7 +14,7 @@ use unibody_dataplane::ids::VolumeId;
 use unibody_state::{Applied, Command, NodeId, Refused, State as Control, VOLUME_BYTES_MAX, Volume, planner};
 
 use super::ask::{ACTION_TIMEOUT, FORMAT_WITH_VOLUME_REQUEST};
-use super::extract::{JsonBody, Path};
+use super::extract::{JsonBody, Making, Path};
 use super::failure::{Failure, bad_request, conflict, unavailable};
 use super::names::{find_optional, name_of};
 use super::{Api, Done, room};
@@ -26,7 +26,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 /// Creates a volume.
 #[utoipa::path(post, path = "/v1/volumes", request_body = NewVolume, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
-pub(super) async fn create_volume(State(api): State<Api>, JsonBody(new): JsonBody<NewVolume>) -> Done {
+pub(super) async fn create_volume(Making(api): Making, JsonBody(new): JsonBody<NewVolume>) -> Done {
     for attempt in 1.. {
         let (view, _) = if new.layout.is_empty() {
             api.view().await

@@ -6,14 +6,17 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use futures_util::StreamExt;
 use unibody_client::api::{Changes, DiskSummary, NodeSummary, VmSummary, VolumeSummary};
 use unibody_state::Changed;
 
 use super::Api;
+use super::admit::Permit;
 use super::ask::Reported;
 use super::status::{disks, nodes, vm, volume};
 use crate::raft::{self};
@@ -153,9 +156,13 @@ fn line(changes: &Changes) -> serde_json::Value {
 /// may have several changes, or none. It leaves out what only the nodes know, such as which VMs run and what is being
 /// healed.
 #[utoipa::path(get, path = "/v1/watch", responses((status = 200, body = Changes, content_type = "application/x-ndjson")))]
-pub(super) async fn watch(State(api): State<Api>) -> Response {
+pub(super) async fn watch(State(api): State<Api>, Extension(permit): Extension<Permit>) -> Response {
     let kind = [(header::CONTENT_TYPE, "application/x-ndjson")];
-    (kind, Body::from_stream(lines(api, QUIET_MAX))).into_response()
+    (
+        kind,
+        Body::from_stream(lines(api, QUIET_MAX).take_until(permit.ended())),
+    )
+        .into_response()
 }
 
 /// The lines of [`watch`]. At least one is sent in each interval of `quiet_max`.

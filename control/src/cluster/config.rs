@@ -5,6 +5,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
+use unibody_client::connection::Credentials;
 use unibody_client::text;
 use unibody_dataplane::disk::spec::DiskSpec;
 use unibody_dataplane::wire::handshake::Token;
@@ -423,6 +424,22 @@ impl NodeConfig {
     /// The token that users of the API need.
     pub fn api_token(&self) -> String {
         hex(&blake3::derive_key("unibody 2026-11 api token", &self.secret()))
+    }
+
+    /// The API token, with the proof that its holder is a node.
+    pub(crate) fn credentials(&self) -> Credentials {
+        Credentials::of_node(
+            &self.api_token(),
+            &hex(&blake3::derive_key(
+                "unibody 2026-12 proof of a node",
+                &self.secret(),
+            )),
+        )
+    }
+
+    /// The key that signs sessions.
+    pub(crate) fn signing_key(&self) -> [u8; 32] {
+        blake3::derive_key("unibody 2026-12 sessions", &self.secret())
     }
 
     /// The token with which new nodes join. They connect to the nodes at `seeds`.

@@ -39,6 +39,8 @@ const RESIGN_TIMEOUT: Duration = Duration::from_secs(8);
 pub struct Cluster {
     core: Arc<Core>,
     runtime: Option<Runtime>,
+    /// When this node last got a lease.
+    leased: tokio::sync::watch::Sender<Option<Instant>>,
 }
 
 impl Cluster {
@@ -73,6 +75,7 @@ impl Cluster {
         Ok(Cluster {
             core,
             runtime: Some(runtime),
+            leased: Default::default(),
         })
     }
 
@@ -210,6 +213,16 @@ impl Cluster {
         self.core.record(kind, subject, text);
     }
 
+    /// The same for the request of a user, from an address.
+    pub(crate) fn record_request(&self, user: &str, from: &str, text: String) {
+        self.core.record_request(user, from, text);
+    }
+
+    /// The number of events that wait to be recorded.
+    pub(crate) fn queued_events(&self) -> usize {
+        self.core.recorder.queue().events.len()
+    }
+
     /// The applied state as this node has it. It may lag behind the leader's.
     pub fn view(&self) -> Arc<View> {
         self.core.views.borrow().clone()
@@ -264,6 +277,12 @@ impl Cluster {
     /// When no leader grants it. The lease that the node already has stays valid until its end.
     pub fn renew_lease(&self) -> Result<Lease, ProposeError> {
         self.block_on(self.core.renew_lease())
+            .inspect(|_| _ = self.leased.send_replace(Some(Instant::now())))
+    }
+
+    /// The time since this process last got a lease, and with it the newest state.
+    pub(crate) fn since_lease(&self) -> Option<Duration> {
+        self.leased.borrow().map(|at| at.elapsed())
     }
 
     /// On the leader: the time for which no leader has granted a node a lease.
@@ -331,6 +350,11 @@ impl Cluster {
     pub fn growth_refusal(&self) -> impl Future<Output = Option<String>> + Send + 'static {
         let core = Arc::clone(&self.core);
         async move { core.growth_refusal().await }
+    }
+
+    /// Whether this node is short of disk space for its control state.
+    pub(crate) fn is_short_of_space(&self) -> bool {
+        self.core.local_space_refusal().is_some()
     }
 
     /// Set this while the disks of a one-node cluster may have newer records than its control state. Meanwhile no other

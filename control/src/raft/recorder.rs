@@ -27,7 +27,17 @@ impl Core {
     }
 
     pub(super) fn record(&self, kind: EventKind, subject: &str, text: String) {
-        let event = self.event(kind, subject, text);
+        self.queue_event(self.event(kind, subject, text));
+    }
+
+    pub(super) fn record_request(&self, user: &str, from: &str, text: String) {
+        self.queue_event(Event {
+            user: user.into(),
+            ..self.event(EventKind::Request, from, text)
+        });
+    }
+
+    fn queue_event(&self, event: Event) {
         self.recorder.queue().push(event);
         self.recorder.added.notify_one();
     }

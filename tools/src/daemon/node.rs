@@ -127,7 +127,7 @@ pub(crate) fn run_node(
     if let Some(handover) = handover {
         agent.inherit(handover);
     }
-    api::serve(&mut agent, host);
+    api::serve(&mut agent, host, unibody_web::FILES);
     tracing::info!("node {} listens at {}", agent.config().name, agent.address());
     running.get_or_init(|| agent.handle());
     // One line in either form, for programs that wait for it.

@@ -1,4 +1,4 @@
-//! Warnings about the whole cluster: what it would not survive, and backups that are behind.
+//! Warnings about the whole cluster: what it would not survive, and backups, certificates and alerts that need a look.
 
 use std::collections::BTreeSet;
 
@@ -12,9 +12,21 @@ use crate::raft;
 const NAMES_MAX: usize = 5;
 
 pub(super) fn all(state: &Control, raft: &raft::Status) -> Vec<String> {
+    let (mut all, now) = (advice(state, raft), crate::snapshots::now());
+    all.extend(crate::backups::warnings(&state.backups, now));
+    all.extend(
+        crate::alerts::conditions::of_settings(state, now)
+            .iter()
+            .map(|one| format!("{}: {}", one.title, one.text)),
+    );
+    all
+}
+
+/// What the cluster would survive if it were set up in another way.
+pub(super) fn advice(state: &Control, raft: &raft::Status) -> Vec<String> {
     let mut all = Vec::from_iter(two_nodes(state, &Vec::from_iter(raft.voters.iter().copied())));
     all.extend(one_copy(state));
-    all.extend(crate::backups::warnings(&state.backups, crate::snapshots::now()));
+
     all
 }
 

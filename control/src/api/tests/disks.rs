@@ -142,7 +142,7 @@ fn a_disk_whose_node_does_not_answer_is_neither_removed_nor_given_up() {
     let mut inner = Arc::into_inner(api(&node).0).unwrap();
     // This agent belongs to a node that has ended, so it does not answer.
     inner.agent = Node::start().handle.clone();
-    let (api, name) = (Api(Arc::new(inner)), || Path(disk.to_string()));
+    let (api, name) = (Api(Arc::new(inner), None), || Path(disk.to_string()));
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let removed = runtime.block_on(remove_disk(State(api.clone()), name()));
     let given_up = runtime.block_on(give_up_disk(State(api), name()));

@@ -19,6 +19,7 @@ pub(super) struct Node {
     _dir: tempfile::TempDir,
     pub(super) address: String,
     pub(super) token: String,
+    pub(super) config: NodeConfig,
     pub(super) handle: MemberHandle,
     pub(super) cluster: Arc<Cluster>,
     pub(super) vms: Arc<FakeVms>,
@@ -33,12 +34,17 @@ impl Node {
         let config = NodeConfig::make(dir.path(), setup, None).unwrap();
         let token = config.api_token();
         let vms = Arc::new(FakeVms::default());
-        let mut agent = Member::start(dir.path(), config, &Start::Init, vms.clone()).unwrap();
-        serve(&mut agent, vms.clone());
+        let mut agent = Member::start(dir.path(), config.clone(), &Start::Init, vms.clone()).unwrap();
+        serve(
+            &mut agent,
+            vms.clone(),
+            &[("index.html", b"page"), ("app.js", b"code")],
+        );
         let node = Node {
             _dir: dir,
             address,
             token,
+            config,
             handle: agent.handle(),
             cluster: agent.cluster(),
             vms,

@@ -69,7 +69,12 @@ impl Pair {
         let (node, address) = (NodeId(number.into()), listener.local_addr().unwrap());
         let add = add_node(node, &format!("n{number}"), &address.to_string());
         self.change(|state| assert!(state.apply(&add).is_ok()));
-        let relay = Relay::new(node, self.views.subscribe(), Arc::new(FakeVms::default()), TOKEN);
+        let relay = Relay::new(
+            node,
+            self.views.subscribe(),
+            Arc::new(FakeVms::default()),
+            Credentials::new(TOKEN),
+        );
         relay
             .published
             .forget_permits(relay.published.available_permits() - PUBLISHED);
@@ -84,7 +89,7 @@ impl Pair {
         };
         let router = Router::new().route("/v1/vms/{name}/port/{port}", get(port));
         let (accepted, users) = tokio::sync::mpsc::channel(16);
-        let tls = unibody_client::tls::server(TOKEN, Vec::new());
+        let tls = unibody_client::tls::server(TOKEN, Vec::new(), Box::new(|_| None));
         self.runtime.spawn(server::run(users, router, tls.into()));
         self.runtime.spawn(async move {
             while let Ok((user, _)) = listener.accept().await {

@@ -126,7 +126,7 @@ fn a_saved_certificate_stays_valid() {
 #[test]
 fn names_that_no_certificate_can_have_are_left_out() {
     let hosts = ["", "größe", "fe80::1%eth0", "a..b", "7", "n_1"].map(String::from);
-    let server = unibody_client::tls::server("token", hosts.into());
+    let server = unibody_client::tls::server("token", hosts.into(), Box::new(|_| None));
     let (near, far) = tokio::io::duplex(1 << 16);
     let connector = tokio_rustls::TlsConnector::from(unibody_client::tls::client("token"));
     let connect = connector.connect("n_1".try_into().unwrap(), near);

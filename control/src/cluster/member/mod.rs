@@ -197,7 +197,7 @@ impl Member {
                 store: Arc::clone(&agent.context.store),
                 networks,
                 inputs: mailbox,
-                client: Client::new(&config.address, &config.api_token()),
+                client: Client::with(&config.address, config.credentials()),
                 runtime: runtime.handle().clone(),
                 faults: config.faults,
             },
@@ -252,6 +252,11 @@ impl Member {
             context.me,
             &context.state_dir,
         )
+    }
+
+    /// The node's directory.
+    pub(crate) fn dir(&self) -> &Path {
+        &self.context.state_dir
     }
 
     /// The node's configuration.

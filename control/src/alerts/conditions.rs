@@ -1,0 +1,404 @@
+//! What is wrong in a cluster, as a pure function. The web console and the alerts share it.
+
+use unibody_client::alerts::Condition;
+use unibody_client::alerts::Severity::{self, Critical, Notice, Warning};
+use unibody_client::api::{ClusterStatus, DiskSummary, VolumeSummary};
+use unibody_client::status::DiskHealth;
+use unibody_state::{BackupSchedule, State};
+
+use crate::access::certificates;
+
+/// The kinds that alerts treat differently from others.
+pub(crate) const MAINTENANCE: &str = "node-maintenance";
+pub(crate) const UNAVAILABLE: &str = "data-unavailable";
+/// A disk that is fuller needs a person, percent.
+const FULL: u64 = 85;
+/// Most names in one text, and most VMs that have a condition each.
+const NAMES_MAX: usize = 5;
+
+fn condition(
+    kind: &str,
+    severity: Severity,
+    subject: &str,
+    title: String,
+    text: impl Into<String>,
+) -> Condition {
+    let key = format!("{kind}/{subject}").trim_end_matches('/').into();
+    Condition {
+        key,
+        kind: kind.into(),
+        severity,
+        subject: subject.into(),
+        title,
+        text: text.into(),
+        parent: None,
+        acknowledged: false,
+    }
+}
+
+fn some(names: &[&str]) -> String {
+    match names.split_at_checked(NAMES_MAX) {
+        Some((first, rest)) if !rest.is_empty() => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
+}
+
+/// All conditions, the worst first. `advice` is what the status warns of beyond them.
+pub(crate) fn all(status: &ClusterStatus, state: &State, advice: Vec<String>, now: u64) -> Vec<Condition> {
+    let mut all = Vec::from_iter((!status.confirmed).then(|| no_majority(&status.node)));
+    for node in status.nodes.iter().filter(|node| !node.alive) {
+        let (name, kind) = (
+            &node.name,
+            if node.maintenance {
+                MAINTENANCE
+            } else {
+                "node-lost"
+            },
+        );
+        let text = format!(
+            "Check its power and network. If it is gone for good, `unibody node drain {name}` copies its data to the others now"
+        );
+        all.push(condition(
+            kind,
+            Warning,
+            name,
+            format!("Node {name} does not answer"),
+            text,
+        ));
+    }
+    let caused_by = |cause: Option<&Condition>| {
+        let parent = cause.map(|cause| cause.key.clone());
+        move |effect| Condition {
+            parent: parent.clone(),
+            ..effect
+        }
+    };
+    let (by_node, first_disk) = (caused_by(all.first()), all.len());
+    all.extend(
+        status
+            .disks
+            .iter()
+            .filter(|disk| disk.disk.state != "unreachable")
+            .flat_map(of_disk),
+    );
+    let by_failure = caused_by(
+        all[..first_disk]
+            .first()
+            .or(all.iter().find(|one| one.kind == "disk-failed")),
+    );
+    let (unavailable, degraded) = of_volumes(status);
+    all.extend(
+        unavailable
+            .into_iter()
+            .chain(degraded.into_iter().chain(headroom(status)).map(by_failure)),
+    );
+    all.extend(of_nodes(status).into_iter().map(by_node));
+    all.extend(of_vms(status));
+    all.extend(of_backups(state, now).into_iter().chain(of_settings(state, now)));
+    all.extend((!advice.is_empty()).then(|| {
+        condition(
+            "advice",
+            Notice,
+            "",
+            "The cluster could be safer".into(),
+            advice.join(". Also, "),
+        )
+    }));
+    for one in &mut all {
+        one.acknowledged = state.alerts.acknowledged.contains(&one.key);
+    }
+    all.sort_by_key(|one| (one.severity, one.parent.is_some()));
+    all
+}
+
+pub(crate) fn no_majority(node: &str) -> Condition {
+    let text =
+        "Nothing can be changed or fail over. Start the nodes that are off, or mend the network between them";
+    condition(
+        "no-majority",
+        Critical,
+        "",
+        format!("Node {node} reaches no majority of the cluster"),
+        text,
+    )
+}
+
+fn of_disk(summary: &DiskSummary) -> Vec<Condition> {
+    let (disk, mut all) = (&summary.disk, Vec::new());
+    let name = if disk.name.is_empty() {
+        "A disk".into()
+    } else {
+        format!("Disk {}", disk.name)
+    };
+    // A disk that could never be opened has no identity.
+    let subject = if disk.uuid.is_empty() {
+        format!("{}:{}", summary.node, disk.name)
+    } else {
+        disk.uuid.clone()
+    };
+    let mut add = |kind, what: &str, text: String| {
+        all.push(condition(
+            kind,
+            Warning,
+            &subject,
+            format!("{name} of node {} {what}", summary.node),
+            text,
+        ))
+    };
+    if !matches!(&*disk.state, "online" | "opening") {
+        add(
+            "disk-failed",
+            "is out of service",
+            format!(
+                "{}. Replace it, or put it back if it works",
+                disk.reason.as_deref().unwrap_or("It was not found")
+            ),
+        );
+    }
+    let fill = disk.free.map_or(0, |free| {
+        disk.capacity.saturating_sub(free) / disk.capacity.div_ceil(100).max(1)
+    });
+    let slow = summary.warning.clone().filter(|_| summary.leaving && fill < FULL);
+    if let Some(why) = disk.health.as_ref().and_then(DiskHealth::warning).or(slow) {
+        add("disk-health", "needs a look", why);
+    }
+    if fill >= FULL {
+        add(
+            "disk-full",
+            &format!("is {fill} % full"),
+            "Add disks, or delete data or snapshots".into(),
+        );
+    }
+    if summary.stuck {
+        add(
+            "disk-stuck",
+            "cannot be emptied",
+            "No other disk can take its data: add one".into(),
+        );
+    }
+    all
+}
+
+/// The conditions of the volumes that cannot be read, and of those that lack copies.
+fn of_volumes(status: &ClusterStatus) -> (Option<Condition>, Option<Condition>) {
+    let named = |is: &dyn Fn(&VolumeSummary) -> bool| {
+        Vec::from_iter(
+            status
+                .volumes
+                .iter()
+                .filter(|one| is(one))
+                .map(|one| one.volume.name.as_str()),
+        )
+    };
+    let is_silent = |owner: &String| status.nodes.iter().any(|node| node.name == *owner && !node.alive);
+    let lost = named(&|one| matches!(&*one.volume.state, "unavailable" | "failed"));
+    let waiting = named(&|one| {
+        one.volume.state == "degraded"
+            || one.volume.reason.is_some()
+            || one.owner.as_ref().is_some_and(is_silent)
+    });
+    let healing = named(&|one| one.volume.state == "healing");
+    let unavailable = (!lost.is_empty()).then(|| {
+        condition(
+            UNAVAILABLE,
+            Critical,
+            "",
+            "Some data cannot be read".into(),
+            format!(
+                "Bring back the disks and nodes that are missing. Volumes: {}",
+                some(&lost)
+            ),
+        )
+    });
+    let degraded = match (&waiting[..], &healing[..]) {
+        ([], []) => None,
+        ([], names) => Some(condition(
+            "data-degraded",
+            Notice,
+            "",
+            "Missing copies are being rebuilt".into(),
+            format!("Volumes: {}", some(names)),
+        )),
+        (names, _) => Some(condition(
+            "data-degraded",
+            Warning,
+            "",
+            "Some data lacks a copy".into(),
+            format!(
+                "It heals when its disk returns, or when another one can take it. Volumes: {}",
+                some(names)
+            ),
+        )),
+    };
+    (unavailable, degraded)
+}
+
+fn headroom(status: &ClusterStatus) -> Option<Condition> {
+    let mut reasons: Vec<_> = status
+        .risks
+        .iter()
+        .flatten()
+        .map(|(domain, why)| format!("If {domain} fails, {}", why.join(", and ")))
+        .collect();
+    let taken: u64 = status
+        .disks
+        .iter()
+        .filter_map(|one| Some(one.disk.capacity.saturating_sub(one.disk.free?)))
+        .sum();
+    if status.space.spare == Some(true) && taken / 2 > status.space.usable {
+        reasons
+            .push("The other disks have too little room to copy a lost node's data again: add disks".into());
+    }
+    // The advice for two nodes says what to do, and is no news.
+    let severity = if status.nodes.len() > 2 { Warning } else { Notice };
+    (!reasons.is_empty()).then(|| {
+        condition(
+            "headroom",
+            severity,
+            "",
+            "Not every node may fail".into(),
+            reasons.join(". "),
+        )
+    })
+}
+
+fn of_nodes(status: &ClusterStatus) -> Vec<Condition> {
+    let mut all = Vec::new();
+    for node in status.nodes.iter().filter(|node| node.alive) {
+        let name = &node.name;
+        all.extend((!node.notices.is_empty()).then(|| {
+            condition(
+                "node-notice",
+                Warning,
+                name,
+                format!("Node {name} reports a problem"),
+                node.notices.join(". "),
+            )
+        }));
+        all.extend(node.maintenance.then(|| {
+            condition(
+                MAINTENANCE,
+                Notice,
+                name,
+                format!("Node {name} is in maintenance"),
+                format!("It takes no VMs until `unibody node maintenance {name} --off`"),
+            )
+        }));
+    }
+    for network in status
+        .networks
+        .iter()
+        .filter(|network| !network.lacks.is_empty() && !network.vms.is_empty())
+    {
+        let reasons: Vec<_> = network
+            .lacks
+            .iter()
+            .map(|(node, why)| format!("Node {node}: {why}"))
+            .collect();
+        all.push(condition(
+            "network",
+            Warning,
+            &network.name,
+            format!("Some nodes lack the network {}", network.name),
+            reasons.join(". "),
+        ));
+    }
+    all
+}
+
+/// A VM that stays down is news beside its lost node, so it has no parent. Both begin together, and share a message.
+fn of_vms(status: &ClusterStatus) -> Vec<Condition> {
+    let troubled = status.vms.iter().filter_map(|vm| {
+        let (severity, what) = match &*vm.state {
+            "running" | "paused" | "stopping" => (Warning, "has a problem"),
+            "unknown" => (Critical, "is on a node that does not answer"),
+            _ => (Critical, "cannot start"),
+        };
+        Some(condition(
+            "vm",
+            severity,
+            &vm.name,
+            format!("VM {} {what}", vm.name),
+            vm.error.as_ref().or(vm.cut_off.as_ref())?,
+        ))
+    });
+    let mut all: Vec<_> = troubled.collect();
+    all.sort_by_key(|one| one.severity);
+    if all.len() <= NAMES_MAX {
+        return all;
+    }
+    let (names, first) = (
+        Vec::from_iter(all.iter().map(|one| one.subject.as_str())),
+        &all[0],
+    );
+    vec![condition(
+        "vm",
+        first.severity,
+        "",
+        format!("{} VMs have problems", names.len()),
+        format!("{}. {}: {}", some(&names), first.title, first.text),
+    )]
+}
+
+fn of_backups(state: &State, now: u64) -> Option<Condition> {
+    let is_behind = |schedule: &&BackupSchedule| schedule.has_failed() || schedule.is_overdue(now);
+    let behind: Vec<_> = state.backups.schedules.iter().filter(is_behind).collect();
+    let names: Vec<_> = behind.iter().map(|schedule| schedule.job.name.as_str()).collect();
+    let why = behind
+        .first()?
+        .last
+        .as_ref()?
+        .error
+        .as_deref()
+        .unwrap_or("it is overdue");
+    Some(condition(
+        "backup",
+        Warning,
+        "",
+        format!("Scheduled backups are behind: {}", some(&names)),
+        format!("{}: {why}", names[0]),
+    ))
+}
+
+/// The conditions of certificates and of alerts themselves. The status has them among its warnings.
+pub(crate) fn of_settings(state: &State, now: u64) -> Vec<Condition> {
+    let (mut all, outside) = (Vec::new(), certificates::outside(state));
+    if !outside.is_empty() {
+        all.push(condition(
+            "certificate",
+            Notice,
+            "authority",
+            format!("The web authority may not certify {}", some(&outside)),
+            "`unibody certificate renew` draws a new one, which browsers have to trust again",
+        ));
+    }
+    if let Some(own) = state
+        .access
+        .own
+        .as_ref()
+        .filter(|own| own.until < now + certificates::NOTICE_SECONDS)
+    {
+        let when = own.until.checked_sub(now).map_or("has expired".into(), |left| {
+            format!("expires in {} days", left / 86_400)
+        });
+        all.push(condition(
+            "certificate",
+            Warning,
+            "own",
+            format!("The installed certificate {when}"),
+            "`unibody certificate set` replaces it",
+        ));
+    }
+    for (name, receiver) in &state.alerts.receivers {
+        all.extend(receiver.told.failure.iter().map(|why| {
+            condition(
+                "alerts",
+                Warning,
+                name,
+                format!("Alerts do not reach {name}"),
+                why,
+            )
+        }));
+    }
+    all
+}

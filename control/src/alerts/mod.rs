@@ -1,0 +1,11 @@
+//! Finds out what is wrong, and tells people.
+//!
+//! * `conditions`: what is wrong, from the status and the state
+//! * `plan`: which receiver gets which message, and when
+//! * `send`: delivers one, by `curl`
+
+pub(crate) mod conditions;
+pub(crate) mod plan;
+pub(crate) mod send;
+#[cfg(test)]
+mod tests;

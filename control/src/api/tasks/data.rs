@@ -1,0 +1,236 @@
+//! Uploads, reads of volumes and lists of backups. A short process answers each request, on whichever node gets it.
+
+use std::net::SocketAddr;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use axum::body::Body;
+use axum::extract::{ConnectInfo, State};
+use axum::{Extension, Json};
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::sync::Semaphore;
+use unibody_client::api::NewVolume;
+use unibody_client::tasks::PIECE_BYTES;
+use unibody_client::tasks::runner::Assignment;
+use unibody_dataplane::ids::BLOCK;
+use unibody_state::{Refused, Secret, TaskState, TaskStep, planner, scratch_volume};
+
+use super::{attempt, find, order, process};
+use crate::access::Identity;
+use crate::api::admit::read_body;
+use crate::api::extract::{JsonBody, Making, Path, Query};
+use crate::api::failure::{Failure, bad_request, conflict, forbidden, unavailable};
+use crate::api::{Api, Done, volumes};
+use crate::snapshots::now;
+
+/// The pieces that the process holds at a time, and the repositories that it has listed at a time.
+static PIECES: Semaphore = Semaphore::const_new(8);
+static LISTINGS: Semaphore = Semaphore::const_new(2);
+/// Time for a piece to arrive: enough for 250 kbit/s.
+const PIECE_TIMEOUT: Duration = Duration::from_secs(300);
+/// Time for a repository to be listed.
+const LIST_TIMEOUT: Duration = Duration::from_secs(55);
+/// An upload is refused while one of its disks is so full, percent.
+const FULL: u64 = 85;
+/// The disks are asked for their fill after so many bytes.
+const FILL_INTERVAL: u64 = 32 << 20;
+/// The reads of one user in one volume are one event in this time.
+const READS_INTERVAL: Duration = Duration::from_secs(600);
+/// How often a socket is tried whose last client the node may not have seen off yet, and the pause in between.
+const TRIES: (u32, Duration) = (5, Duration::from_millis(100));
+
+/// Has a volume served on this node, and read or written.
+async fn transfer(
+    api: &Api,
+    verb: &str,
+    volume: &str,
+    (offset, length): (u64, usize),
+    input: &[u8],
+) -> Result<Vec<u8>, Failure> {
+    let socket = volumes::attach(api, volume, Some(&api.0.me.to_string()))
+        .await?
+        .socket;
+    for _ in 1..TRIES.0 {
+        match process::transfer(verb, &socket, offset, length, input).await {
+            Ok(bytes) => return Ok(bytes),
+            Err(_) => tokio::time::sleep(TRIES.1).await,
+        }
+    }
+    process::transfer(verb, &socket, offset, length, input)
+        .await
+        .map_err(unavailable)
+}
+
+async fn check_room(api: &Api, volume: &str) -> Result<(), Failure> {
+    let view = api.0.cluster.view();
+    let reported = api.disk_reports(&view.state).await;
+    let fills = crate::snapshots::fills(reported.values().flat_map(|node| &node.disks));
+    let is_full = |disk| fills.iter().any(|(other, fill)| *other == disk && *fill >= FULL);
+    match view
+        .state
+        .volumes
+        .get(volume)
+        .is_some_and(|volume| volume.is_on(is_full))
+    {
+        true => Err(conflict(format!(
+            "a disk is {FULL} % full, and the rest is left to guests: make room, and resume the upload"
+        ))),
+        false => Ok(()),
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(in crate::api) struct Offset {
+    offset: u64,
+}
+
+/// The next 8 MiB of a task's files, or their rest. The offset is the task's `received`. The answer comes when the piece is durable.
+#[utoipa::path(put, path = "/v1/tasks/{name}/data", params(("name" = String, Path), ("offset" = u64, Query)),
+    request_body(content_type = "application/octet-stream"), responses((status = 204)))]
+pub(in crate::api) async fn upload(
+    State(api): State<Api>,
+    Extension(who): Extension<Identity>,
+    Path(id): Path<String>,
+    Query(Offset { offset }): Query<Offset>,
+    body: Body,
+) -> Done {
+    let _turn = PIECES.acquire().await;
+    let piece = read_body(body, PIECE_BYTES, PIECE_TIMEOUT).await?;
+    let (view, _) = api.view().await;
+    let (state, volume) = (&*view.state, scratch_volume(&id));
+    let task = find(state, &id)?;
+    let length = (task.order.upload - task.received).min(PIECE_BYTES as u64);
+    if task.order.user != who.user {
+        return Err(forbidden("only the user of a task uploads its files"));
+    }
+    if task.state != TaskState::Uploading {
+        return Err(conflict(format!(
+            "task {id} waits for no upload: see `unibody task show {id}`"
+        )));
+    }
+    if (offset, piece.len() as u64) != (task.received, length) {
+        return Err(conflict(format!(
+            "the next piece has {length} bytes, at the offset {}",
+            task.received
+        )));
+    }
+    if state.task_making(&volume) != Some(&id) {
+        if offset > 0 {
+            return Err(conflict(
+                "the volume of the upload was deleted: cancel the task, and begin again",
+            ));
+        }
+        let copies = planner::classes::domains(state, None).clamp(1, 2) as u32;
+        let new = NewVolume {
+            near: Some(api.0.me.to_string()),
+            ..NewVolume::new(&volume, task.order.upload.next_multiple_of(BLOCK as u64), copies)
+        };
+        volumes::create_volume(Making(api.within(attempt(&id, 0))), JsonBody(new)).await?;
+    }
+    if offset.is_multiple_of(FILL_INTERVAL) {
+        check_room(&api, &volume).await?;
+    }
+    transfer(&api, "write", &volume, (offset, piece.len()), &piece).await?;
+    api.propose_no_content(attempt(&id, 0).step(
+        now(),
+        TaskStep::Receive(offset, offset + length, order::node(&api, state)),
+    ))
+    .await
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(in crate::api) struct Part {
+    offset: u64,
+    length: usize,
+}
+
+/// Whether a user has not read this volume lately.
+fn is_new_read(user: &str, volume: u32) -> bool {
+    static RECENT: Mutex<Vec<(String, u32, Instant)>> = Mutex::new(Vec::new());
+    let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
+    recent.retain(|(.., at)| at.elapsed() < READS_INTERVAL);
+    let is_new = !recent
+        .iter()
+        .any(|(reader, read, _)| reader == user && *read == volume);
+    recent.extend(is_new.then(|| (user.into(), volume, Instant::now())));
+    is_new
+}
+
+/// Whole sectors of a volume that nobody uses, at most 8 MiB. Read a temporary clone in place of one that is in use.
+#[utoipa::path(get, path = "/v1/volumes/{name}/data", params(("name" = String, Path), ("offset" = u64, Query), ("length" = u64, Query)),
+    responses((status = 200, content_type = "application/octet-stream")))]
+pub(in crate::api) async fn read_volume(
+    State(api): State<Api>,
+    Extension(who): Extension<Identity>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    Path(name): Path<String>,
+    Query(Part { offset, length }): Query<Part>,
+) -> Result<Vec<u8>, Failure> {
+    let (view, _) = api.view().await;
+    let volume = view
+        .state
+        .volumes
+        .get(&name)
+        .ok_or_else(|| Refused::NoVolume(name.clone()))?;
+    view.state.check_finished(&name)?;
+    if view.state.node_using(&name).is_some() {
+        return Err(conflict(format!(
+            "a VM uses volume {name}: stop it, or read a snapshot"
+        )));
+    }
+    if !(1..=PIECE_BYTES).contains(&length)
+        || !(offset | length as u64).is_multiple_of(512)
+        || offset.saturating_add(length as u64) > volume.size
+    {
+        return Err(bad_request(format!(
+            "read whole sectors of 512 bytes within the volume, at most {} MiB",
+            PIECE_BYTES >> 20
+        )));
+    }
+    if is_new_read(&who.user, volume.id) {
+        api.0.cluster.record_request(
+            &who.user,
+            &peer.ip().to_string(),
+            format!("read volume {name}, asked from {}: done", peer.ip()),
+        );
+    }
+    let _turn = PIECES.acquire().await;
+    transfer(&api, "read", &name, (offset, length), &[]).await
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(in crate::api) struct Repository {
+    repository: String,
+}
+
+/// The backups in a repository that the cluster knows, as `unibody backup list --json` prints them.
+#[utoipa::path(get, path = "/v1/backups/list", params(("repository" = String, Query, description = "Its location.")),
+    responses((status = 200, body = Vec<Object>)))]
+pub(in crate::api) async fn list_backups(
+    State(api): State<Api>,
+    Query(Repository { repository }): Query<Repository>,
+) -> Result<Json<Value>, Failure> {
+    api.0.cluster.view().state.backups.repository(&repository)?;
+    let _turn = LISTINGS.acquire().await;
+    let token = Secret(api.0.keys.lister(now() + LIST_TIMEOUT.as_secs()));
+    let assignment = Assignment {
+        task: String::new(),
+        work: repository,
+        address: api.0.address.clone(),
+        token,
+        import_hosts: None,
+    };
+    process::run(
+        "list-backups",
+        &assignment,
+        tokio::time::sleep(LIST_TIMEOUT),
+        drop,
+    )
+    .await
+    .map(Json)
+    .map_err(unavailable)
+}

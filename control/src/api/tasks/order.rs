@@ -1,0 +1,186 @@
+//! Checks the work that a user asks for, and describes it. What can be refused before an upload is refused here.
+
+use unibody_client::guest_password;
+use unibody_client::tasks::{BackingUp, BackupChoice, Restoring, Source, Work};
+use unibody_client::text::size;
+use unibody_state::{NAME_BYTES_MAX, NodeId, Refused, Secret, State, TaskOrder, is_name};
+
+use crate::access::Identity;
+use crate::api::failure::{Failure, bad_request, conflict};
+use crate::api::names::find_node;
+use crate::api::{Api, room, vms};
+use crate::snapshots::now;
+
+/// Longest work, bytes of JSON.
+const WORK_BYTES_MAX: usize = 96 << 10;
+/// Longest name and fingerprint of an uploaded file, bytes.
+const LABEL_BYTES_MAX: usize = 1024;
+
+/// The kind of some work, the beginning of its title, and its subject.
+fn describe(work: &Work) -> (&'static str, &'static str, &str) {
+    fn of(backup: &str) -> &str {
+        backup.split('@').next().unwrap_or_default()
+    }
+    match work {
+        Work::CreateVm(new) => ("create-vm", "Create VM", &new.name),
+        Work::Import(new) if new.image => ("import", "Import image", &new.name),
+        Work::Import(new) => ("import", "Import volume", &new.name),
+        Work::CloneVm(clones) => ("clone-vm", "Clone VM", &clones.name),
+        Work::DeleteVm(vm) => ("delete-vm", "Delete VM", &vm.name),
+        Work::Backup(backup) => ("backup", "Back up", &backup.name),
+        Work::Restore(restore) => (
+            "restore",
+            "Restore",
+            restore.name.as_deref().unwrap_or(of(&restore.backup)),
+        ),
+        Work::VerifyBackups(BackupChoice {
+            backup: Some(backup), ..
+        }) => ("verify-backups", "Verify backups of", of(backup)),
+        Work::VerifyBackups(_) => ("verify-backups", "Verify all backups", ""),
+        Work::ForgetBackup(BackupChoice {
+            backup: Some(backup), ..
+        }) => ("forget-backup", "Forget a backup of", of(backup)),
+        Work::ForgetBackup(_) => ("forget-backup", "Free unused space of backups", ""),
+        Work::ConnectRepository(_) => ("connect-repository", "Connect a backup repository", ""),
+        Work::Drill(drill) => ("drill", "Drill:", &drill.kind),
+        Work::AddDisk(disk) => ("add-disk", "Add a disk to node", &disk.node),
+    }
+}
+
+/// Refuses a new VM or volume whose name is not valid or taken.
+pub(super) fn check_names(state: &State, work: &Work) -> Result<(), Refused> {
+    let name = match work {
+        Work::CreateVm(new) if state.vms.contains_key(&new.name) => {
+            return Err(Refused::VmExists(new.name.clone()));
+        }
+        Work::CreateVm(new) => &new.name,
+        Work::Import(new) => &new.name,
+        _ => return Ok(()),
+    };
+    match name {
+        _ if !is_name(name) => Err(Refused::Name(name.clone())),
+        _ if state.volumes.contains_key(name) => Err(Refused::VolumeExists(name.clone())),
+        _ => Ok(()),
+    }
+}
+
+fn check_source(state: &State, source: &Source) -> Result<(), Failure> {
+    match source {
+        Source::Image(name) if !state.volumes.get(name).is_some_and(|volume| volume.past.image) => Err(
+            conflict(format!("there is no image {name}: see `unibody image list`")),
+        ),
+        Source::Url(url) if !url.starts_with("http://") && !url.starts_with("https://") => {
+            Err(bad_request("a URL begins with http:// or https://"))
+        }
+        Source::Upload(file) if file.file.len().max(file.fingerprint.len()) > LABEL_BYTES_MAX => {
+            Err(bad_request(format!(
+                "the name and the fingerprint of a file have at most {LABEL_BYTES_MAX} bytes"
+            )))
+        }
+        Source::Upload(file) if file.size == 0 => Err(bad_request(format!("{} is empty", file.file))),
+        _ => Ok(()),
+    }
+}
+
+/// The node for a task: this one, unless it is a witness or is being vacated.
+pub(super) fn node(api: &Api, state: &State) -> NodeId {
+    let silence = |id: NodeId| {
+        if id == api.0.me {
+            0
+        } else {
+            api.0
+                .cluster
+                .last_answer(id)
+                .map_or(u64::MAX, |at| at.elapsed().as_secs() / 5)
+        }
+    };
+    let best = state
+        .nodes
+        .iter()
+        .min_by_key(|(id, node)| (node.witness, silence(**id), node.is_vacating(), **id != api.0.me));
+    best.map_or(api.0.me, |(id, _)| *id)
+}
+
+/// The order for some work, and its node.
+pub(super) fn new(
+    api: &Api,
+    state: &State,
+    who: &Identity,
+    mut work: Work,
+) -> Result<(TaskOrder, NodeId), Failure> {
+    let mut node = node(api, state);
+    match &mut work {
+        Work::CreateVm(new) => {
+            let (needs, definition) = api.0.host.check(&new.definition).map_err(bad_request)?;
+            if needs.name != new.name {
+                return Err(bad_request(format!(
+                    "this is the definition of VM {}, not of VM {}",
+                    needs.name, new.name
+                )));
+            }
+            vms::check_rights(api, state, who, &needs, &definition)?;
+            if let Some(Secret(password)) = &mut new.password {
+                *password = guest_password::hash(password).map_err(|error| bad_request(error.to_string()))?;
+            }
+        }
+        Work::Backup(BackingUp { repository, .. })
+        | Work::Restore(Restoring { repository, .. })
+        | Work::VerifyBackups(BackupChoice { repository, .. })
+        | Work::ForgetBackup(BackupChoice { repository, .. }) => {
+            repository
+                .iter()
+                .try_for_each(|location| state.backups.repository(location).map(drop))?;
+        }
+        Work::AddDisk(disk) => {
+            node = find_node(state, &disk.node)?;
+            state.check_serves(node)?;
+        }
+        Work::Import(_)
+        | Work::CloneVm(_)
+        | Work::DeleteVm(_)
+        | Work::ConnectRepository(_)
+        | Work::Drill(_) => {}
+    }
+    work.sources()
+        .into_iter()
+        .try_for_each(|source| check_source(state, source))?;
+    let (upload, disks) = (
+        work.uploads()
+            .iter()
+            .fold(0u64, |sum, file| sum.saturating_add(file.size)),
+        room::space(state).disks,
+    );
+    // Zeros take no space, so a raw file may be larger than the disks.
+    if upload / 16 > disks {
+        return Err(conflict(format!(
+            "{} do not fit on disks of {}",
+            size(upload),
+            size(disks)
+        )));
+    }
+    let text = serde_json::json!(work).to_string();
+    if text.len() > WORK_BYTES_MAX {
+        return Err(bad_request(format!(
+            "the work of a task has at most {} KiB",
+            WORK_BYTES_MAX >> 10
+        )));
+    }
+    let (kind, title, subject) = describe(&work);
+    let subject = subject[..subject.floor_char_boundary(NAME_BYTES_MAX)].replace(char::is_control, " ");
+    let order = TaskOrder {
+        work: Secret(text),
+        kind: kind.into(),
+        title: format!("{title} {subject}").trim_end().into(),
+        subject,
+        user: who.user.clone(),
+        role: who.role,
+        time: now(),
+        upload,
+        // A second deletion could meet something else under the same name.
+        repeats: !matches!(
+            work,
+            Work::Drill(_) | Work::AddDisk(_) | Work::DeleteVm(_) | Work::ForgetBackup(_)
+        ),
+    };
+    Ok((order, node))
+}

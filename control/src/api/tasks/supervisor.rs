@@ -1,0 +1,218 @@
+//! Runs the tasks of this node. On the leader it also takes away those of lost nodes, and ends silent uploads.
+//!
+//! A runner is started only by the process that has begun its attempt. So a running task without a runner here was lost with an
+//! earlier process. A runner that goes on at a lost node does no harm: its credential has ended, and its volumes are deleted.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinHandle;
+use unibody_client::tasks::runner::{Assignment, Report};
+use unibody_client::tasks::{Source, Work};
+use unibody_state::{Attempt, RESULT_BYTES_MAX, Role, Secret, State, Task, TaskOutcome, TaskState, TaskStep};
+
+use super::{attempt, order, process, work};
+use crate::api::Api;
+use crate::snapshots::now;
+
+/// The runners of a node: so many that copy data, and as many others.
+const RUNNERS_MAX: usize = 2;
+/// A node that has had no lease for so long loses its tasks.
+const LOST_AFTER: Duration = Duration::from_secs(15);
+/// An upload that gets no piece for so many seconds ends.
+const SILENCE_SECONDS: u64 = 24 * 3600;
+/// The pause between two looks at the open tasks.
+const PAUSE: Duration = Duration::from_millis(200);
+/// Limits on what a runner reports: the bytes of a text, and the numbers of warnings and of steps.
+const TEXT_BYTES_MAX: usize = 1000;
+const NOTES_MAX: usize = 8;
+const STEPS_MAX: usize = 200;
+
+fn copies_data(task: &Task) -> bool {
+    match work(task) {
+        Some(work @ Work::CreateVm(_)) => !work
+            .sources()
+            .iter()
+            .all(|source| matches!(source, Source::Image(_))),
+        other => !matches!(
+            other,
+            Some(Work::CloneVm(_) | Work::DeleteVm(_) | Work::AddDisk(_) | Work::ConnectRepository(_))
+        ),
+    }
+}
+
+/// A text of a runner as viewers may read it. The login and the query of a URL are often secret.
+fn shown(text: &str, work: &Work) -> String {
+    let mut text = text.to_owned();
+    for source in work.sources() {
+        if let Source::Url(url) = source {
+            let login = url
+                .split('/')
+                .nth(2)
+                .and_then(|host| host.rfind('@').map(|at| &host[..=at]));
+            let query = url.split('#').next().and_then(|url| Some(&url[url.find('?')?..]));
+            text = login
+                .into_iter()
+                .chain(query)
+                .fold(text, |text, secret| text.replace(secret, ""));
+        }
+    }
+    text[..text.floor_char_boundary(TEXT_BYTES_MAX)].replace(char::is_control, " ")
+}
+
+async fn outcome(api: &Api, attempt: &Attempt, task: &Task) -> TaskOutcome {
+    let Some(work) = work(task) else {
+        return TaskOutcome::failed("its node runs an older version of the program: upgrade it");
+    };
+    let (id, mut views) = (&attempt.task, api.0.cluster.views());
+    let assignment = Assignment {
+        task: id.clone(),
+        work: &work,
+        address: api.0.address.clone(),
+        token: Secret(api.0.keys.task(attempt, task.number)),
+        import_hosts: (task.order.role < Role::Admin)
+            .then(|| api.0.cluster.view().state.access.operators.import_hosts.clone()),
+    };
+    let is_wanted = |task: &Arc<Task>| {
+        task.state == TaskState::Running && task.attempt == attempt.number && !task.is_cancelled
+    };
+    let stop = async {
+        views
+            .wait_for(|view| !view.state.tasks.get(id).is_some_and(is_wanted))
+            .await
+            .is_ok()
+    };
+    let hear = |report| {
+        api.0.running.send_modify(|running| {
+            let reports = running.entry(id.clone()).or_default();
+            match report {
+                Report::Progress(progress) => reports.progress = Some(progress),
+                Report::Note(text) if reports.notes.len() < NOTES_MAX => {
+                    reports.notes.push(shown(&text, &work))
+                }
+                Report::Step(text) if reports.steps.len() < STEPS_MAX => {
+                    reports.steps.push(shown(&text, &work))
+                }
+                _ => {}
+            }
+        })
+    };
+    let ended = process::run("run", &assignment, stop, hear).await;
+    TaskOutcome {
+        error: ended.as_ref().err().map(|why| shown(why, &work)),
+        result: ended
+            .ok()
+            .map(|result| result.to_string())
+            .filter(|result| result.len() <= RESULT_BYTES_MAX),
+        notes: api
+            .0
+            .running
+            .borrow()
+            .get(id)
+            .map(|reports| reports.notes.clone())
+            .unwrap_or_default(),
+    }
+}
+
+/// Begins the next attempt at a task, runs it, and commits its end.
+async fn carry_out(api: Api, id: String, task: Arc<Task>) {
+    if api
+        .propose(attempt(&id, task.attempt).step(now(), TaskStep::Begin(api.0.me)))
+        .await
+        .is_err()
+    {
+        return;
+    }
+    let attempt = attempt(&id, task.attempt + 1);
+    let end = TaskStep::End(outcome(&api, &attempt, &task).await);
+    while api.propose_raw(attempt.step(now(), end.clone())).await.is_err() {
+        tokio::time::sleep(PAUSE).await;
+    }
+    api.0.running.send_modify(|running| drop(running.remove(&id)));
+}
+
+/// What has to happen to an open task that has no runner here.
+fn upkeep(api: &Api, state: &State, task: &Task) -> Option<TaskStep> {
+    let (cluster, is_here) = (&api.0.cluster, task.node == api.0.me);
+    let is_lost = || {
+        !state.nodes.contains_key(&task.node)
+            || cluster.lease_age(task.node).is_ok_and(|age| age > LOST_AFTER)
+    };
+    match task.state {
+        TaskState::Running if is_here => Some(TaskStep::Lose(order::node(api, state))),
+        _ if !cluster.is_leader() => None,
+        TaskState::Uploading => (now() > task.changed + SILENCE_SECONDS)
+            .then(|| TaskStep::End(TaskOutcome::failed("its upload was not resumed within a day"))),
+        _ => (!is_here && is_lost())
+            .then(|| order::node(api, state))
+            .filter(|next| *next != task.node)
+            .map(TaskStep::Lose),
+    }
+}
+
+/// Looks after tasks for as long as the node runs.
+pub(in crate::api) async fn run(api: Api) {
+    let (mut views, mut runners) = (api.0.cluster.views(), BTreeMap::<String, JoinHandle<()>>::new());
+    // Whether each task copies data, by its number. Its work is read only once.
+    let mut copying = BTreeMap::new();
+    while views
+        .wait_for(|view| view.state.tasks.values().any(|task| !task.state.has_ended()))
+        .await
+        .is_ok()
+    {
+        // The state is read after this, so it shows the end of each runner that is gone.
+        runners.retain(|_, runner| !runner.is_finished());
+        let view = api.0.cluster.view();
+        let mut open: Vec<_> = view
+            .state
+            .tasks
+            .iter()
+            .filter(|(_, task)| !task.state.has_ended())
+            .collect();
+        open.sort_by_key(|(id, task)| (!runners.contains_key(*id), task.number));
+        let (known, mut counts) = (std::mem::take(&mut copying), [0; 2]);
+        for (id, task) in open {
+            if runners.contains_key(id) || task.state == TaskState::Waiting && task.node == api.0.me {
+                let copies = *copying.entry(task.number).or_insert_with(|| {
+                    known
+                        .get(&task.number)
+                        .copied()
+                        .unwrap_or_else(|| copies_data(task))
+                });
+                counts[usize::from(copies)] += 1;
+                if counts[usize::from(copies)] <= RUNNERS_MAX {
+                    runners.entry(id.clone()).or_insert_with(|| {
+                        tokio::spawn(carry_out(api.clone(), id.clone(), Arc::clone(task)))
+                    });
+                }
+            } else if let Some(step) = upkeep(&api, &view.state, task)
+                && api
+                    .propose(attempt(id, task.attempt).step(now(), step))
+                    .await
+                    .is_err()
+            {
+                // The next round tries again, with a newer state.
+                break;
+            }
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn viewers_do_not_read_the_secrets_of_a_url() {
+        let url = "https://me:pw@host/a.ova?signature=1#2";
+        let work =
+            serde_json::from_value(serde_json::json!({ "import": { "name": "v", "from": { "url": url } } }))
+                .unwrap();
+        assert_eq!(
+            shown(&format!("{url} is\x1bempty"), &work),
+            "https://host/a.ova#2 is empty"
+        );
+    }
+}
