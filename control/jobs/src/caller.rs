@@ -25,7 +25,7 @@ pub enum Event {
         what: String,
         /// The part that is done.
         done: u64,
-        /// The whole, in the same unit.
+        /// The whole, in the same unit. Zero if it is not known; `done` then counts bytes.
         total: u64,
     },
     /// That stage has ended.
@@ -37,6 +37,8 @@ pub enum Event {
         /// What has happened.
         what: String,
     },
+    /// A step of a task, as [`Event::step_line`] has written it on its node.
+    Relayed(String),
     /// An image is in its volume.
     Imported {
         /// The size of its disk.
@@ -48,6 +50,13 @@ pub enum Event {
     Serving(String),
     /// Whether killing the job would leave something behind from now on. If so, cancel it instead.
     NeedsCleanup(bool),
+}
+
+impl Event {
+    /// A step as people read it.
+    pub fn step_line(at: f64, what: &str) -> String {
+        format!("[{at:7.2} s] {what}")
+    }
 }
 
 /// Whoever runs a job. The default one ignores all events and never cancels.
@@ -73,7 +82,8 @@ impl Caller {
         }
     }
 
-    pub(crate) fn report(&self, event: Event) {
+    /// Passes an event on.
+    pub fn report(&self, event: Event) {
         (self.sink)(event);
     }
 

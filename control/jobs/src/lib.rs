@@ -6,7 +6,7 @@
 //!
 //! * jobs: `volumes`, `clones`, `image`, `backup`, `vm`, `drill`, `upgrade`
 //! * what they are made of: `volume_io` (a volume without a VM), `nbd`, `allocation`, `snapshot_reader`, `load`
-//! * `host`: runs the VMs of a node
+//! * `host`: runs the VMs of a node; `task`: runs jobs on a node for users who are elsewhere
 
 mod allocation;
 pub mod backup;
@@ -19,6 +19,7 @@ mod job;
 pub mod load;
 mod nbd;
 mod snapshot_reader;
+pub mod task;
 pub mod upgrade;
 pub mod vm;
 pub mod volume_io;
@@ -32,6 +33,12 @@ pub use job::Job;
 /// The time since 1970. Its nanoseconds make names unique.
 fn now() -> Duration {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
+/// Whether a program is in a directory of `PATH`.
+fn is_installed(program: &str) -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_else(|| "/bin:/usr/bin".into());
+    std::env::split_paths(&path).any(|dir| dir.join(program).is_file())
 }
 
 /// Seconds since 1970 as a local time, to the minute.

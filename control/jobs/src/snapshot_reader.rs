@@ -21,17 +21,28 @@ pub(crate) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// Serves a snapshot of a volume.
-    pub(crate) fn open(target: &'a Target, volume: &str, snapshot: &str, caller: &'a Caller) -> Result<Self> {
+    /// Only makes the clone, which expires after `seconds`.
+    pub(crate) fn unserved(
+        target: &'a Target,
+        volume: &str,
+        snapshot: &str,
+        seconds: u32,
+        caller: &'a Caller,
+    ) -> Result<Self> {
         let name = format!("{volume:.40}.read-{:x}", crate::now().as_nanos() as u64);
-        target.clone_volume(volume, vec![name.clone()], Some(snapshot), Some(SECONDS))?;
-        let mut reader = Reader {
+        target.clone_volume(volume, vec![name.clone()], Some(snapshot), Some(seconds))?;
+        Ok(Reader {
             target,
             caller,
             name,
             socket: PathBuf::new(),
             dir: None,
-        };
+        })
+    }
+
+    /// Serves a snapshot of a volume.
+    pub(crate) fn open(target: &'a Target, volume: &str, snapshot: &str, caller: &'a Caller) -> Result<Self> {
+        let mut reader = Reader::unserved(target, volume, snapshot, SECONDS, caller)?;
         if target.is_alone() {
             let dir = tempfile::Builder::new().prefix("unibody-").tempdir()?;
             let serving = Serving::at(Some(dir.path().join("volume.sock")));
@@ -40,6 +51,11 @@ impl<'a> Reader<'a> {
         }
         reader.socket = target.local_socket(&reader.name)?;
         Ok(reader)
+    }
+
+    /// The name of the clone.
+    pub(crate) fn name(&self) -> &str {
+        &self.name
     }
 
     /// Its vhost-user socket.

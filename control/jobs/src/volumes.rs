@@ -8,7 +8,7 @@ use unibody_client::status::VolumeStatus;
 use unibody_client::{Serving, Target};
 
 use crate::caller::Caller;
-use crate::image::{Format, Import};
+use crate::image::{Format, Import, Origin};
 
 /// Creates a volume. One whose import fails is deleted.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -52,22 +52,38 @@ pub struct CreatedVolume {
 impl CreateVolume {
     /// Runs the job.
     pub fn run(&self, target: &Target, caller: &Caller) -> Result<CreatedVolume> {
-        let (name, from) = (&self.name, self.from.as_deref());
-        if from.is_some() && self.read_only {
+        self.run_from(self.from.as_deref().map(Origin::Named), target, caller)
+    }
+
+    /// Refuses what can be known before the image is there, whose download or upload may take long.
+    pub fn check(&self, has_image: bool, target: &Target) -> Result<()> {
+        let name = &self.name;
+        if has_image && self.read_only {
             bail!(
                 "an image can not be written to a volume that refuses writes: leave out --read-only here, and give it to `unibody vm add-volume` (on a node by itself: to `unibody volume attach`)"
             );
         }
-        target.check_serving(&self.serving, from.is_some())?;
+        target.check_serving(&self.serving, has_image)?;
         ensure!(
             self.near.is_none() || !target.is_alone(),
             "--near names a node of a cluster, and this is a node by itself: leave it out"
         );
-        // The download of an image may take long, so the name is checked before it.
         ensure!(
-            from.is_none() || target.volume(name)?.is_none(),
+            !has_image || target.volume(name)?.is_none(),
             "there is a volume {name} already"
         );
+        Ok(())
+    }
+
+    /// Runs the job with this image in place of its own.
+    pub(crate) fn run_from(
+        &self,
+        from: Option<Origin<'_>>,
+        target: &Target,
+        caller: &Caller,
+    ) -> Result<CreatedVolume> {
+        let name = &self.name;
+        self.check(from.is_some(), target)?;
         let import = from
             .map(|from| Import::open(from, self.format, self.size, caller))
             .transpose()?;
@@ -167,19 +183,31 @@ pub struct CreatedImage {
 impl CreateImage {
     /// Runs the job.
     pub fn run(&self, target: &Target, caller: &Caller) -> Result<CreatedImage> {
+        self.run_from(Origin::Named(&self.from), target, caller)
+    }
+
+    /// Runs the job with this image in place of its own.
+    pub(crate) fn run_from(
+        &self,
+        from: Origin<'_>,
+        target: &Target,
+        caller: &Caller,
+    ) -> Result<CreatedImage> {
         // A node by itself serves the volume during the import.
-        let dir = tempfile::Builder::new().prefix("unibody-").tempdir()?;
+        let dir = target
+            .is_alone()
+            .then(|| tempfile::Builder::new().prefix("unibody-").tempdir())
+            .transpose()?;
         let volume = CreateVolume {
             name: self.name.clone(),
-            from: Some(self.from.clone()),
             format: self.format,
             mirror: Some(self.mirror),
-            serving: Serving::at(target.is_alone().then(|| dir.path().join("volume.sock"))),
+            serving: Serving::at(dir.as_ref().map(|dir| dir.path().join("volume.sock"))),
             ..CreateVolume::default()
         };
         let CreatedVolume {
             volume: name, size, ..
-        } = volume.run(target, caller)?;
+        } = volume.run_from(Some(from), target, caller)?;
         if let Err(error) = target.make_image(&name) {
             bail!(
                 "{name} is imported as a volume, and did not become an image: {error:#}. Delete it with `unibody volume delete {name} --snapshots`"

@@ -51,7 +51,7 @@ impl Access {
     }
 
     /// The location that was given, or else the only one.
-    fn location(&self, settings: &BackupSettings) -> Result<String> {
+    pub fn location(&self, settings: &BackupSettings) -> Result<String> {
         match (self.given()?, &settings.repositories[..]) {
             (Some(given), _) => Ok(given),
             (None, [only]) => Ok(only.clone()),
@@ -59,6 +59,14 @@ impl Access {
                 "no repository is known yet: name one with --to or --from, for example /mnt/nas/backups"
             ),
             (None, several) => bail!("name a repository with --to or --from: {}", several.join(", ")),
+        }
+    }
+
+    /// Whether this machine has the directory of a repository, or the program that reaches it.
+    pub fn is_within_reach(location: &str) -> bool {
+        match Location::parse(location) {
+            Ok(Location::Directory(path)) => path.join("config").exists(),
+            _ => crate::is_installed("rclone"),
         }
     }
 

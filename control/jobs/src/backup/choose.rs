@@ -63,6 +63,11 @@ impl Choice {
         self.when != When::Any
     }
 
+    /// Whether it depends on the time zone.
+    pub(super) fn is_local(&self) -> bool {
+        matches!(self.when, When::Time(_))
+    }
+
     /// The backups that it names, oldest first. There is at least one.
     pub(super) fn among<'a>(&self, backups: &'a [Backup]) -> Result<Vec<&'a Backup>> {
         let mut named: Vec<_> = backups

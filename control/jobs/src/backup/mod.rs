@@ -34,7 +34,7 @@ use unibody_state::{BackupJob, BackupSchedule};
 use crate::caller::Caller;
 
 /// Whether a name stands for a VM. Fails if there is no volume with it either.
-fn is_vm(target: &Target, name: &str, is_volume: bool) -> Result<bool> {
+pub fn is_vm(target: &Target, name: &str, is_volume: bool) -> Result<bool> {
     if let Ok(client) = target.cluster()
         && !is_volume
         && client.status()?.vms.iter().any(|vm| vm.name == name)
@@ -99,15 +99,19 @@ pub struct ListBackups {
 impl ListBackups {
     /// Returns them, oldest first.
     pub fn run(&self, target: &Target, caller: &Caller) -> Result<Vec<Backup>> {
-        let mut backups = self.repository.open(target, caller)?.backups()?;
+        Ok(self.among(self.repository.open(target, caller)?.backups()?))
+    }
+
+    /// Those of a repository's backups that it asks for.
+    pub fn among(&self, mut backups: Vec<Backup>) -> Vec<Backup> {
         backups.retain(|backup| self.name.as_ref().is_none_or(|name| *name == backup.label.name));
         backups.retain(|backup| !(self.volume && backup.label.vm));
-        Ok(backups)
+        backups
     }
 }
 
 /// The result of a verification that has found no damage.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct Verified {
     /// The number of backups.
     pub backups: usize,
@@ -201,6 +205,28 @@ pub fn prune(repository: &Access, target: &Target, caller: &Caller) -> Result<()
     Ok(())
 }
 
+/// Opens a repository, or makes it, and has the node keep its secrets. Returns its location.
+pub fn connect(repository: &Access, target: &Target, caller: &Caller) -> Result<String> {
+    Ok(repository.connect(target, true, caller)?.1)
+}
+
+/// What `NAME@WHEN` stands for in any time zone: itself, or for a local time each backup as `NAME@ID`, oldest first.
+pub fn without_local_time(
+    text: &str,
+    is_volume: bool,
+    list: impl FnOnce() -> Result<Vec<Backup>>,
+) -> Result<Vec<String>> {
+    let choice = Choice::parse(text, is_volume)?;
+    if !choice.is_local() {
+        return Ok(vec![text.to_owned()]);
+    }
+    Ok(choice
+        .among(&list()?)?
+        .iter()
+        .map(|backup| format!("{}@{}", backup.label.name, backup.id))
+        .collect())
+}
+
 /// What a schedule for this VM or volume backs up. The repository is made if needed, and the node keeps its secrets.
 pub fn prepare_schedule(
     repository: &Access,
@@ -210,7 +236,7 @@ pub fn prepare_schedule(
     caller: &Caller,
 ) -> Result<BackupJob> {
     let vm = is_vm(target, name, is_volume)?;
-    let (_, location) = repository.connect(target, true, caller)?;
+    let location = connect(repository, target, caller)?;
     Ok(BackupJob {
         name: name.to_owned(),
         vm,

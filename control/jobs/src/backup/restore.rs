@@ -54,7 +54,7 @@ pub struct RestoreBackup {
 }
 
 /// What was restored.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct Restored {
     /// The backup.
     pub backup: Backup,
@@ -65,12 +65,12 @@ pub struct Restored {
     /// What a salvage has not saved. It reads as zeros.
     pub lost: Vec<Lost>,
     /// The manifest was lost, so each volume ends with its last data. A warning says so.
-    #[serde(skip)]
+    #[serde(rename = "guessed", default, skip_serializing_if = "std::ops::Not::not")]
     pub is_guessed: bool,
 }
 
 /// A range of a volume that is lost.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct Lost {
     /// The volume.
     pub volume: String,

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context, Result, ensure};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use unibody_client::Target;
 use unibody_client::snapshots::Kind;
 use unibody_state::{BACKUP_PREFIX, BackupJob, IMAGE_SNAPSHOT, Keep};
@@ -26,7 +26,7 @@ use crate::{host, image};
 const SNAPSHOT_SECONDS: u32 = 35 * 24 * 3600;
 
 /// A backup that was made.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct Stored {
     /// The backup.
     pub backup: Backup,

@@ -231,6 +231,18 @@ pub struct Certificate {
 }
 
 impl Certificate {
+    /// An object with itself as `certificate`, its `text`, its `html` and the exit `status`.
+    pub fn in_all_forms(&self) -> serde_json::Value {
+        serde_json::json!({ "certificate": self, "text": self.text(), "html": super::html(self), "status": self.status() })
+    }
+
+    /// Drops every other point of the curves. Returns whether there was any to drop.
+    pub(crate) fn thin_out(&mut self) -> bool {
+        let before = self.curve.len();
+        self.curve = self.curve.iter().copied().step_by(2).collect();
+        self.curve.len() < before
+    }
+
     pub(super) fn new(name: &str, plan: &Plan, cluster: &ClusterStatus) -> Self {
         let (victim, work) = (&plan.victim, &plan.work);
         let what = match plan.kind {

@@ -189,7 +189,7 @@ impl Session {
             let curve = &mut self.certificate.curve;
             curve.push(point);
             if curve.len() == POINTS_MAX {
-                *curve = curve.iter().copied().step_by(2).collect();
+                self.certificate.thin_out();
                 self.point.2 *= 2;
             }
         }

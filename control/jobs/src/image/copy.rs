@@ -20,7 +20,7 @@ const PIECES: usize = 16;
 /// The granularity of zero detection. It equals an extent, the unit of allocation of a volume.
 const UNIT: usize = 64 << 10;
 /// Request lengths are multiples of the sector size.
-const SECTOR: usize = 512;
+pub(crate) const SECTOR: usize = 512;
 
 /// Most bytes of [`read_range`] and [`write_range`].
 pub(crate) const RANGE_MAX: usize = PIECES * PIECE;
@@ -34,14 +34,14 @@ pub(crate) fn connect(socket: &std::path::Path) -> Result<Client> {
 /// A reader of a raw image that may be able to skip holes.
 pub(super) trait Source: Read {
     /// Skips a hole at `at`, if the source can detect it. Returns the new offset, or `None` if only zeros remain.
-    fn data_from(&mut self, at: u64) -> Result<Option<u64>>;
-}
-
-impl Source for super::input::Stream {
     fn data_from(&mut self, at: u64) -> Result<Option<u64>> {
         Ok(Some(at))
     }
 }
+
+impl Source for super::input::Stream {}
+
+impl Source for super::container::Cursor<'_> {}
 
 impl Source for File {
     fn data_from(&mut self, at: u64) -> Result<Option<u64>> {
@@ -154,61 +154,72 @@ fn complete(volume: &mut Client, left: &mut [usize; PIECES]) -> Result<()> {
     Ok(())
 }
 
-/// Reads the parts of a volume that may have data, and passes them to `take` in order.
-fn export(
-    caller: &Caller,
-    volume: &mut Client,
-    allocation: &Allocation,
-    mut take: impl FnMut(u64, &[u8]) -> Result<()>,
-) -> Result<()> {
-    let size = volume.capacity();
-    let len = |at: u64| (size - at).min(PIECE as u64) as usize;
-    let (mut left, mut asked) = ([0; PIECES], VecDeque::new());
-    let (mut next, mut free) = (0, 0);
-    loop {
-        caller.check()?;
-        while next < size && asked.len() < PIECES {
-            if let (false, hole) = allocation.run(next, size) {
-                next += hole;
-                continue;
+/// Gets a piece of a volume, with its offset.
+pub(super) type Take<'a> = &'a mut dyn FnMut(u64, &[u8]) -> Result<()>;
+
+/// A volume on this machine or elsewhere.
+pub(super) trait Exportable {
+    fn size(&self) -> u64;
+
+    /// Reads the parts that may have data, and passes them to `take` in order.
+    fn export(&mut self, caller: &Caller, allocation: &Allocation, take: Take<'_>) -> Result<()>;
+}
+
+impl Exportable for Client {
+    fn size(&self) -> u64 {
+        self.capacity()
+    }
+
+    fn export(&mut self, caller: &Caller, allocation: &Allocation, take: Take<'_>) -> Result<()> {
+        let size = self.capacity();
+        let len = |at: u64| (size - at).min(PIECE as u64) as usize;
+        let (mut left, mut asked) = ([0; PIECES], VecDeque::new());
+        let (mut next, mut free) = (0, 0);
+        loop {
+            caller.check()?;
+            while next < size && asked.len() < PIECES {
+                if let (false, hole) = allocation.run(next, size) {
+                    next += hole;
+                    continue;
+                }
+                self.read(next, free * PIECE, len(next), free);
+                left[free] += 1;
+                asked.push_back((next, free));
+                (next, free) = (next + len(next) as u64, (free + 1) % PIECES);
             }
-            volume.read(next, free * PIECE, len(next), free);
-            left[free] += 1;
-            asked.push_back((next, free));
-            (next, free) = (next + len(next) as u64, (free + 1) % PIECES);
+            let Some((at, slot)) = asked.pop_front() else {
+                return Ok(());
+            };
+            while left[slot] > 0 {
+                complete(self, &mut left)?;
+            }
+            take(at, self.memory(slot * PIECE, len(at)))?;
         }
-        let Some((at, slot)) = asked.pop_front() else {
-            return Ok(());
-        };
-        while left[slot] > 0 {
-            complete(volume, &mut left)?;
-        }
-        take(at, volume.memory(slot * PIECE, len(at)))?;
     }
 }
 
 /// Exports a volume to a raw file that has holes where the volume has zeros.
 pub(super) fn to_file(
     caller: &Caller,
-    volume: &mut Client,
+    volume: &mut dyn Exportable,
     allocation: &Allocation,
     file: &File,
     mut progress: impl FnMut(u64),
 ) -> Result<()> {
-    export(caller, volume, allocation, |at, piece| {
+    volume.export(caller, allocation, &mut |at, piece| {
         for (number, unit) in piece.chunks(UNIT).enumerate().filter(|(_, unit)| !zeros(unit)) {
             file.write_all_at(unit, at + (number * UNIT) as u64)?;
         }
         progress(at + piece.len() as u64);
         Ok(())
     })?;
-    Ok(file.set_len(volume.capacity())?)
+    Ok(file.set_len(volume.size())?)
 }
 
 /// Exports a volume to a pipe, including its zeros.
 pub(super) fn to_pipe(
     caller: &Caller,
-    volume: &mut Client,
+    volume: &mut dyn Exportable,
     allocation: &Allocation,
     pipe: &mut impl Write,
 ) -> Result<()> {
@@ -220,7 +231,7 @@ pub(super) fn to_pipe(
         done = at + piece.len() as u64;
         Ok(pipe.write_all(piece)?)
     };
-    export(caller, volume, allocation, &mut write)?;
-    write(volume.capacity(), &[])?;
+    volume.export(caller, allocation, &mut write)?;
+    write(volume.size(), &[])?;
     Ok(pipe.flush()?)
 }

@@ -5,17 +5,18 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 use unibody_client::Target;
 use unibody_client::text::whole_path;
 
-use super::{Format, VOLUME, convert, copy};
+use super::copy::Exportable;
+use super::far::Far;
+use super::{Format, NO_QEMU_IMG, VOLUME, convert, copy, qemu_img};
 use crate::allocation::Allocation;
 use crate::caller::{Caller, Event, NOTICED, is_readable};
 use crate::nbd::{self, Offer};
 use crate::snapshot_reader::Reader;
-use crate::volume_io::Client;
 
 /// Writes a volume into a disk image.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -32,6 +33,9 @@ pub struct ExportVolume {
     /// Replace a file that exists.
     #[serde(default)]
     pub force: bool,
+    /// Read through the API, because the node is on another machine.
+    #[serde(default)]
+    pub far: bool,
 }
 
 /// An image that was written.
@@ -83,18 +87,23 @@ impl ExportVolume {
         if to != "-" {
             caller.needs_cleanup();
         }
-        let (_reader, socket) = open(target, &self.name, snapshot, caller)?;
-        let connect = |connect: fn(&Path) -> Result<Client>| {
-            let volume = connect(&socket)?;
-            let allocation = Allocation::of(target, &self.name, snapshot, volume.capacity(), caller);
-            anyhow::Ok((volume, allocation))
+        let near = (!self.far)
+            .then(|| open(target, &self.name, snapshot, caller))
+            .transpose()?;
+        let allocation = |size| Allocation::of(target, &self.name, snapshot, size, caller);
+        let connect = || {
+            let volume: Box<dyn Exportable> = match &near {
+                Some((_, socket)) => Box::new(copy::connect(socket)?),
+                None => Box::new(Far::open(target, &self.name, snapshot, caller)?),
+            };
+            anyhow::Ok((allocation(volume.size()), volume))
         };
         if to == "-" {
             if format != Format::Raw {
                 bail!("only raw goes to a pipe: name a file for other formats");
             }
-            let (mut volume, allocation) = connect(copy::connect)?;
-            return copy::to_pipe(caller, &mut volume, &allocation, &mut std::io::stdout().lock())
+            let (allocation, mut volume) = connect()?;
+            return copy::to_pipe(caller, &mut *volume, &allocation, &mut std::io::stdout().lock())
                 .map(|()| None);
         }
         let to = whole_path(Path::new(to))?;
@@ -120,17 +129,48 @@ impl ExportVolume {
             .create_new(true)
             .mode(0o600)
             .open(&part)?;
-        if format == Format::Raw {
-            let (mut volume, allocation) = connect(copy::connect)?;
-            let size = volume.capacity();
-            copy::to_file(caller, &mut volume, &allocation, &file, |at| {
+        let write_raw = |file: &File| {
+            let (allocation, mut volume) = connect()?;
+            let size = volume.size();
+            copy::to_file(caller, &mut *volume, &allocation, file, |at| {
                 caller.progress("export", at, size)
-            })?;
-        } else {
-            let (volume, allocation) = connect(nbd::connect)?;
-            let files = [VOLUME, part.to_str().context("the path is not UTF-8")?];
-            let how = [&["--image-opts", "-O", format.driver()], format.options(), &files].concat();
-            convert(volume, Some(allocation), &how, caller)?;
+            })
+        };
+        let output = [&["-O", format.driver()], format.options()].concat();
+        match &near {
+            _ if format == Format::Raw => write_raw(&file)?,
+            Some((_, socket)) => {
+                let volume = nbd::connect(socket)?;
+                let files = [
+                    "--image-opts",
+                    VOLUME,
+                    part.to_str().context("the path is not UTF-8")?,
+                ];
+                let allocation = allocation(volume.capacity());
+                convert(
+                    qemu_img(false)?,
+                    volume,
+                    Some(allocation),
+                    &[&output[..], &files].concat(),
+                    caller,
+                )?;
+            }
+            None => {
+                ensure!(crate::is_installed("qemu-img"), NO_QEMU_IMG);
+                let raw = tempfile::NamedTempFile::new_in(aside.path())?;
+                write_raw(raw.as_file())?;
+                let done = qemu_img(false)?
+                    .args(["convert", "-f", "raw"])
+                    .args(output)
+                    .args([raw.path(), &part])
+                    .output()?;
+                caller.check()?;
+                ensure!(
+                    done.status.success(),
+                    "{}",
+                    String::from_utf8_lossy(&done.stderr).trim()
+                );
+            }
         }
         // `qemu-img` does not flush its output.
         file.sync_all()?;

@@ -5,14 +5,11 @@
 //! `-flat.vmdk` that begins with `KDMV` is read as a VMDK, with a warning. An image that refers to other files is refused,
 //! because `qemu-img` would read them too. Only the module `vmdk` follows such references.
 
-use std::fs::File;
-use std::os::unix::fs::{FileExt, FileTypeExt};
-use std::path::Path;
-
 use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::container::{Bytes, Cursor};
 use crate::caller::Caller;
 
 /// The format of a disk image.
@@ -102,7 +99,8 @@ impl Format {
         }
     }
 
-    fn word(self) -> String {
+    /// Its name in `--format`.
+    pub fn word(self) -> String {
         json!(self).as_str().unwrap_or_default().to_owned()
     }
 
@@ -216,7 +214,7 @@ pub(super) struct Place {
 }
 
 /// The last sector of an image, if that is the footer of a VHD.
-fn footer(file: &File, place: &Place) -> Result<Option<[u8; 512]>> {
+fn footer(file: &dyn Bytes, place: &Place) -> Result<Option<[u8; 512]>> {
     let mut foot = [0; 512];
     if let Some(at) = place.size.checked_sub(512) {
         read_at(file, &mut foot, place.offset + at)?;
@@ -225,7 +223,13 @@ fn footer(file: &File, place: &Place) -> Result<Option<[u8; 512]>> {
 }
 
 /// Refuses an image that does not match `format` or refers to other files.
-pub(super) fn check(file: &File, format: Format, place: &Place, name: &str, caller: &Caller) -> Result<()> {
+pub(super) fn check(
+    file: &dyn Bytes,
+    format: Format,
+    place: &Place,
+    name: &str,
+    caller: &Caller,
+) -> Result<()> {
     let mut head = vec![0; VMDK_TEXT.end];
     let got = read_at(file, &mut head, place.offset)?;
     let is = |mark: &[u8]| head[..got].starts_with(mark);
@@ -293,34 +297,21 @@ pub(super) fn check(file: &File, format: Format, place: &Place, name: &str, call
 }
 
 /// Reads at `at` until `to` is full or the file ends. Returns the number of bytes read.
-pub(super) fn read_at(file: &File, to: &mut [u8], at: u64) -> std::io::Result<usize> {
-    let mut got = 0;
-    while got < to.len() {
-        match file.read_at(&mut to[got..], at + got as u64) {
-            Ok(0) => break,
-            Ok(more) => got += more,
-            Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(got)
+pub(super) fn read_at(file: &dyn Bytes, to: &mut [u8], at: u64) -> std::io::Result<usize> {
+    super::fill(&mut Cursor(file, at), to)
 }
 
-/// Builds the source argument for `qemu-img`, so that it takes the path literally and opens no other file.
-pub(super) fn source(path: &Path, format: Format, place: &Place) -> Result<String> {
-    let path = unibody_client::text::whole_path(path)?;
-    let opened = File::open(&path)?;
-    let is_device = opened.metadata()?.file_type().is_block_device();
-    let mut file = json!({ "driver": if is_device { "host_device" } else { "file" }, "filename": path });
+/// Builds the source argument for `qemu-img`, so that it opens nothing but `file`, which has the bytes `opened`.
+pub(super) fn source(mut file: Value, opened: &dyn Bytes, format: Format, place: &Place) -> Result<String> {
     if place.offset > 0 {
         file = json!({ "driver": "raw", "offset": place.offset, "size": place.size.next_multiple_of(512), "file": file });
     }
     // QEMU would take a header that the guest has written to a fixed VHD for that of the image.
     let mut mark = [0; 8];
-    read_at(&opened, &mut mark, place.offset)?;
+    read_at(opened, &mut mark, place.offset)?;
     if format.driver() == "vpc"
         && mark == *b"conectix"
-        && let Some(foot) = footer(&opened, place)?.filter(|foot| foot[63] == 2)
+        && let Some(foot) = footer(opened, place)?.filter(|foot| foot[63] == 2)
     {
         let size = u64::from_be_bytes(foot[48..56].try_into()?);
         return Ok(format!(
@@ -331,7 +322,7 @@ pub(super) fn source(path: &Path, format: Format, place: &Place) -> Result<Strin
     let mut image = json!({ "driver": format.driver(), "file": file, "backing": Value::Null });
     // Only Virtual PC and QEMU mean the geometry as the size. QEMU 7.2 takes it for that also in Azure's disks.
     let by_geometry = |foot: [u8; 512]| matches!(&foot[28..32], b"vpc " | b"qemu");
-    if format.driver() == "vpc" && !footer(&opened, place)?.is_some_and(by_geometry) {
+    if format.driver() == "vpc" && !footer(opened, place)?.is_some_and(by_geometry) {
         image["force_size_calc"] = "current_size".into();
     }
     Ok(format!("json:{image}"))
@@ -339,6 +330,8 @@ pub(super) fn source(path: &Path, format: Format, place: &Place) -> Result<Strin
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::FileExt;
+
     use super::*;
 
     #[test]

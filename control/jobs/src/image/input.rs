@@ -1,24 +1,33 @@
-//! Opens an image from a file, a block device, a pipe or a URL. `curl` downloads it, and `gzip`, `xz`, `zstd` or `bzip2`
+//! Opens an image from a file, a block device, a pipe, a URL or an upload. `gzip`, `xz`, `zstd` or `bzip2`
 //! decompresses it if needed.
 
-use std::fs::File;
-use std::io;
-use std::io::{Read, Seek, SeekFrom};
-use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::{FileExt, FileTypeExt};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::fs::{File, FileType};
+use std::io::{self, Read};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::fs::FileTypeExt;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use rustix::fs::{Mode, OFlags};
-use tempfile::{NamedTempFile, TempDir};
+use rustix::io::{FdFlags, fcntl_setfd};
+use serde_json::json;
+use tempfile::TempDir;
+use unibody_client::tasks::Upload;
+use unibody_client::text::whole_path;
 
+use super::children::Children;
+use super::container::{Bytes, Container, Spool};
 use super::format::{Format, Place};
+use super::quarantine::Quarantine;
+use super::url::{self, is_url};
 use super::whole::Span;
-use super::{fill, format, ova, vmdk};
+use super::{fill, format, ova, qemu_img, vmdk};
 use crate::caller::{Caller, NOTICED, is_readable};
-use crate::volume_io::zeros;
+use crate::nbd;
 
+pub(super) const SEVERAL_FILES: &str = "only describes other files, and a task takes one: give its -flat.vmdk or an OVA, or make one file with `qemu-img convert`";
 /// Bytes that are read at once.
 const PIECE: usize = 1 << 20;
 /// Extensions of compressed files, and the programs that decompress them.
@@ -30,6 +39,30 @@ const PACKED: [(&str, &str); 5] = [
     (".bz2", "bzip2"),
 ];
 
+/// Where an image comes from.
+#[derive(Clone, Copy)]
+pub(crate) enum Origin<'a> {
+    /// What a user of this machine has written: a file, a block device, a URL, or `-`. No other origin is ever taken for a path.
+    Named(&'a str),
+    /// In a task: an image of the cluster, which can only be cloned.
+    Image(&'a str),
+    /// In a task: a URL.
+    Url(&'a str, &'a Quarantine),
+    /// In a task: a file, and its offset in the upload.
+    Upload(&'a Upload, u64, &'a Quarantine),
+}
+
+impl Origin<'_> {
+    /// What messages call it.
+    pub(super) fn name(self) -> String {
+        match self {
+            Origin::Named(name) | Origin::Image(name) => name.to_owned(),
+            Origin::Url(url, _) => url::without_secrets(url),
+            Origin::Upload(upload, ..) => upload.file.clone(),
+        }
+    }
+}
+
 /// An image that is ready to be read.
 pub(super) enum Image {
     File(Stored),
@@ -37,9 +70,9 @@ pub(super) enum Image {
     Stream(Stream),
 }
 
-/// An image in a file or on a device.
+/// An image that can be read at any offset.
 pub(super) struct Stored {
-    pub(super) path: PathBuf,
+    pub(super) container: Container,
     /// Never that of an archive.
     pub(super) format: Format,
     /// A raw image has the whole file.
@@ -47,8 +80,46 @@ pub(super) struct Stored {
     /// Where its data is.
     pub(super) spans: Vec<Span>,
     /// Temporary files. They are deleted when the image is dropped.
-    spool: Option<NamedTempFile>,
     _dir: Option<TempDir>,
+}
+
+impl Stored {
+    /// Calls `run` with a command for `qemu-img`, and the argument with which that can open the image once.
+    pub(super) fn with_qemu_img<T>(
+        &self,
+        caller: &Caller,
+        run: impl FnOnce(Command, &str) -> Result<T>,
+    ) -> Result<T> {
+        let source = |file| format::source(file, self.container.bytes(), self.format, &self.place);
+        let part = match &self.container {
+            Container::Volume(part) => part,
+            Container::File { path, file, .. } => {
+                let driver = if file.metadata()?.file_type().is_block_device() {
+                    "host_device"
+                } else {
+                    "file"
+                };
+                return run(
+                    qemu_img(false)?,
+                    &source(json!({ "driver": driver, "filename": whole_path(path)? }))?,
+                );
+            }
+        };
+        let (command, (ours, theirs)) = (qemu_img(true)?, UnixStream::pair()?);
+        // The child inherits it. A task starts no other program meanwhile.
+        fcntl_setfd(&theirs, FdFlags::empty())?;
+        let server = json!({ "type": "fd", "str": theirs.as_raw_fd().to_string() });
+        let source = source(json!({ "driver": "nbd", "server": server }))?;
+        std::thread::scope(|scope| {
+            let server = scope.spawn(move || part.serve(&ours, caller));
+            let outcome = run(command, &source);
+            drop(theirs);
+            match server.join() {
+                Ok(Err(error)) if !nbd::is_of_client(&error) => Err(error),
+                _ => caller.check().and(outcome),
+            }
+        })
+    }
 }
 
 /// An image that is read from a pipe.
@@ -58,33 +129,6 @@ pub(super) struct Stream {
     pipe: File,
     children: Children,
     caller: Caller,
-}
-
-/// The child processes that feed a pipe. They are killed when this value is dropped.
-#[derive(Default)]
-struct Children(Vec<(&'static str, Child)>);
-
-impl Children {
-    /// Starts a program that reads `input`. Returns its standard output.
-    fn run(&mut self, program: &'static str, args: &[&str], input: Stdio) -> Result<OwnedFd> {
-        let mut command = Command::new(program);
-        command.args(args).stdin(input).stdout(Stdio::piped());
-        let child = command.spawn();
-        let mut child = child.with_context(|| format!("{program} is needed for this image: install it"))?;
-        let output = child.stdout.take().context("its output is piped")?;
-        self.0.push((program, child));
-        Ok(output.into())
-    }
-}
-
-impl Drop for Children {
-    fn drop(&mut self) {
-        for (_, child) in &mut self.0 {
-            // The child may have exited already.
-            child.kill().ok();
-            child.wait().ok();
-        }
-    }
 }
 
 impl Stream {
@@ -97,9 +141,9 @@ impl Stream {
         }
     }
 
-    /// Copies all of it to a temporary file.
-    fn spool(mut self) -> Result<NamedTempFile> {
-        let (mut spool, mut piece) = (Spool::new()?, vec![0; PIECE]);
+    /// Copies all of it to a temporary container.
+    fn spool(mut self, quarantine: Option<&Quarantine>) -> Result<Container> {
+        let (mut spool, mut piece) = (Spool::new(quarantine)?, vec![0; PIECE]);
         while let got @ 1.. = fill(&mut self, &mut piece)? {
             self.caller.check()?;
             spool.push(&piece[..got])?;
@@ -110,13 +154,7 @@ impl Stream {
 
     /// Checks that all child processes succeeded, so the image is complete. Call this after reading the last byte.
     pub(super) fn end(&mut self) -> Result<()> {
-        for (program, mut child) in self.children.0.drain(..) {
-            let status = child.wait()?;
-            if !status.success() {
-                bail!("{program} could not read the image to its end: {status}");
-            }
-        }
-        Ok(())
+        self.children.end()
     }
 }
 
@@ -136,7 +174,7 @@ impl Read for Stream {
 }
 
 /// The name of an image once it is unpacked, and the program that does that.
-fn plain_name(from: &str, is_url: bool) -> (String, Option<&'static str>) {
+pub(super) fn plain_name(from: &str, is_url: bool) -> (String, Option<&'static str>) {
     let name = match is_url {
         true => from.split(['?', '#']).next().unwrap_or(from),
         false => from,
@@ -153,43 +191,73 @@ fn plain_name(from: &str, is_url: bool) -> (String, Option<&'static str>) {
     }
 }
 
-fn is_archive(from: &str, is_url: bool, asked: Option<Format>) -> bool {
-    asked.or_else(|| Format::of_input(&plain_name(from, is_url).0)) == Some(Format::Ova)
+/// Splits `FILE.ova#2` into the archive and the choice of its disk.
+fn split_choice(from: &str, is_url: bool, asked: Option<Format>) -> (&str, Option<&str>) {
+    let is_archive =
+        |file| asked.or_else(|| Format::of_input(&plain_name(file, is_url).0)) == Some(Format::Ova);
+    match from.rsplit_once('#') {
+        Some((file, choice)) if is_archive(file) => (file, Some(choice)),
+        _ => (from, None),
+    }
 }
 
-/// Opens `from`. The size of a stream is known only at its end, so a stream is first copied to a temporary file, unless
-/// it is a raw image and `size` gives the size of the volume.
-pub(super) fn open(from: &str, asked: Option<Format>, size: Option<u64>, caller: &Caller) -> Result<Image> {
-    let is_url = from.starts_with("http://") || from.starts_with("https://");
-    let (from, choice) = match from.rsplit_once('#') {
-        Some((file, choice)) if !Path::new(from).exists() && is_archive(file, is_url, asked) => {
-            (file, Some(choice))
-        }
-        _ => (from, None),
-    };
-    let (plain, unpacker) = plain_name(from, is_url);
-    let is_pipe = || std::fs::metadata(from).is_ok_and(|found| found.file_type().is_fifo());
-    if unpacker.is_none() && !is_url && from != "-" && !is_pipe() {
-        return file(Path::new(from), asked, choice, caller).map(Image::File);
+/// The same, unless there is a file with the whole name.
+pub(super) fn split_named(from: &str, asked: Option<Format>) -> (&str, Option<&str>) {
+    match Path::new(from).exists() {
+        true => (from, None),
+        false => split_choice(from, is_url(from), asked),
     }
-    let mut children = Children::default();
-    let mut pipe = match from {
+}
+
+pub(super) fn is_pipe(path: &str) -> bool {
+    path == "-" || std::fs::metadata(path).is_ok_and(|found| found.file_type().is_fifo())
+}
+
+pub(super) fn open_named(path: &str) -> Result<OwnedFd> {
+    Ok(match path {
         "-" => io::stdin().as_fd().try_clone_to_owned()?,
-        _ if is_url => {
-            let quiet = [
-                "--fail",
-                "--location",
-                "--silent",
-                "--show-error",
-                "--globoff",
-                "--proto",
-                "=http,https",
-            ];
-            children.run("curl", &[&quiet[..], &["--", from]].concat(), Stdio::null())?
-        }
-        path => File::open(path)
+        _ => File::open(path)
             .with_context(|| format!("{path} can not be read"))?
             .into(),
+    })
+}
+
+/// Opens `from`. The size of a stream is known only at its end, so a stream is first copied to a temporary container, unless
+/// it is a raw image and `size` gives the size of the volume.
+pub(super) fn open(
+    from: Origin<'_>,
+    asked: Option<Format>,
+    size: Option<u64>,
+    caller: &Caller,
+) -> Result<Image> {
+    let ((name, choice), quarantine) = match from {
+        Origin::Named(name) => (split_named(name, asked), None),
+        Origin::Url(url, quarantine) => (split_choice(url, true, asked), Some(quarantine)),
+        Origin::Upload(upload, _, quarantine) => (split_choice(&upload.file, false, asked), Some(quarantine)),
+        Origin::Image(name) => bail!("an image is not imported again: use `unibody volume clone {name}`"),
+    };
+    let (plain, unpacker) = match from {
+        Origin::Url(..) => plain_name(&from.name(), true),
+        _ => plain_name(name, is_url(name)),
+    };
+    let choose = |head: &[u8]| format::choose(asked, Format::of_input(&plain), &plain, head, caller);
+    let store =
+        |container, format| stored(container, format, &plain, choice, quarantine, caller).map(Image::File);
+    let mut children = Children::new(quarantine.is_some());
+    let mut pipe = match from {
+        Origin::Upload(upload, offset, quarantine) => {
+            ensure!(upload.size > 0, "{name} is empty");
+            let container = Container::Volume(quarantine.upload(offset, upload.size)?);
+            if unpacker.is_none() {
+                let format = choose(&head_of(container.bytes(), 0)?)?;
+                return store(container, format);
+            }
+            children.feed(container)?
+        }
+        _ if is_url(name) => url::fetch(name, &mut children, quarantine, caller)?,
+        Origin::Named(_) if unpacker.is_some() || is_pipe(name) => open_named(name)?,
+        Origin::Named(_) => return file(name, asked, choice, caller).map(Image::File),
+        _ => bail!("a URL must begin with http:// or https://: upload a file instead"),
     };
     if let Some(program) = unpacker {
         pipe = children.run(program, &["-dc"], pipe.into())?;
@@ -202,141 +270,110 @@ pub(super) fn open(from: &str, asked: Option<Format>, size: Option<u64>, caller:
         // A failed download says more than the format of nothing.
         stream.end()?;
     }
-    let format = format::choose(asked, Format::of_input(&plain), &plain, &head, caller)?;
+    let format = choose(&head)?;
     stream.head = io::Cursor::new(head);
     match size {
         Some(_) if format == Format::Raw => Ok(Image::Stream(stream)),
-        _ => spooled(stream.spool()?, format, &plain, choice, caller).map(Image::File),
+        _ => store(stream.spool(quarantine)?, format),
     }
 }
 
-fn head_of(file: &File, at: u64) -> io::Result<Vec<u8>> {
+pub(super) fn head_of(file: &dyn Bytes, at: u64) -> io::Result<Vec<u8>> {
     let mut head = vec![0; format::HEAD];
     let got = format::read_at(file, &mut head, at)?;
     head.truncate(got);
     Ok(head)
 }
 
-fn file(path: &Path, asked: Option<Format>, choice: Option<&str>, caller: &Caller) -> Result<Stored> {
-    let name = path.display().to_string();
-    let file = File::open(path).with_context(|| format!("{name} can not be read"))?;
+/// Refuses what is neither a file nor a block device, and warns of a device that is in use.
+pub(super) fn check_kind(file: &File, name: &str, caller: &Caller) -> Result<FileType> {
     let kind = file.metadata()?.file_type();
-    if !kind.is_file() && !kind.is_block_device() {
-        bail!(
-            "{name} is {}",
-            if kind.is_dir() {
-                "a directory"
-            } else {
-                "neither a file nor a block device"
-            }
-        );
-    }
-    let open_alone = || rustix::fs::open(path, OFlags::RDONLY | OFlags::EXCL, Mode::empty());
+    ensure!(!kind.is_dir(), "{name} is a directory");
+    ensure!(
+        kind.is_file() || kind.is_block_device(),
+        "{name} is neither a file nor a block device"
+    );
+    let open_alone = || rustix::fs::open(name, OFlags::RDONLY | OFlags::EXCL, Mode::empty());
     if kind.is_block_device() && open_alone().is_err_and(|error| error == rustix::io::Errno::BUSY) {
         caller.warn(format!(
             "{name} is mounted or in use: if it is written meanwhile, its copy is not consistent"
         ));
     }
+    Ok(kind)
+}
+
+fn file(name: &str, asked: Option<Format>, choice: Option<&str>, caller: &Caller) -> Result<Stored> {
+    let (path, file) = (Path::new(name), File::from(open_named(name)?));
+    let kind = check_kind(&file, name, caller)?;
     let head = head_of(&file, 0).with_context(|| format!("{name} can not be read"))?;
-    let named = Format::of_input(&name).or(kind.is_block_device().then_some(Format::Raw));
-    let format = format::choose(asked, named, &name, &head, caller)?;
+    let named = Format::of_input(name).or(kind.is_block_device().then_some(Format::Raw));
+    let format = format::choose(asked, named, name, &head, caller)?;
     if format != Format::Vmdk || !format::is_descriptor(&head) {
-        return stored(path, format, &name, choice, caller);
+        return stored(Container::open(path)?, format, name, choice, None, caller);
     }
     let (dir, spans) = vmdk::open(path).with_context(|| format!("{name} can not be imported"))?;
     Ok(Stored {
-        path: dir.path().join(vmdk::DESCRIPTOR),
+        container: Container::open(&dir.path().join(vmdk::DESCRIPTOR))?,
         format,
         place: Place { offset: 0, size: 0 },
         spans,
-        spool: None,
         _dir: Some(dir),
     })
 }
 
-/// Checks an image in one file, or finds the disk in an archive.
+/// Checks an image in one container, or finds the disk in an archive.
 fn stored(
-    path: &Path,
+    container: Container,
     mut format: Format,
     name: &str,
     choice: Option<&str>,
+    quarantine: Option<&Quarantine>,
     caller: &Caller,
 ) -> Result<Stored> {
-    let (mut file, mut name) = (File::open(path)?, name.to_owned());
-    // The metadata of a device has no size.
-    let size = file.seek(SeekFrom::End(0))?;
-    let mut place = Place { offset: 0, size };
+    let (file, mut name) = (container.bytes(), name.to_owned());
+    let mut place = Place {
+        offset: 0,
+        size: file.size()?,
+    };
     if format == Format::Ova {
-        let disk = ova::disk(&file, &name, choice, caller)?;
+        let disk = ova::disk(file, &name, choice, caller)?;
         (format, name) = (disk.format, format!("{} in {name}", disk.name.escape_debug()));
-        let is_packed = |file: &File, at| head_of(file, at).is_ok_and(|head| head.starts_with(format::GZIP));
+        let is_packed =
+            |file: &dyn Bytes, at| head_of(file, at).is_ok_and(|head| head.starts_with(format::GZIP));
         match disk.place() {
-            Some(found) if format != Format::Raw && !is_packed(&file, found.offset) => place = found,
+            Some(found) if format != Format::Raw && !is_packed(file, found.offset) => place = found,
             _ => {
-                let mut spool = Spool::new()?;
-                disk.extract(caller, &file, |bytes| spool.push(bytes))?;
+                let mut spool = Spool::new(quarantine)?;
+                disk.extract(caller, file, |bytes| spool.push(bytes))?;
+                drop(container);
                 let mut spool = spool.end()?;
-                if is_packed(spool.as_file(), 0) && (format != Format::Raw || disk.is_named_packed()) {
-                    let mut children = Children::default();
-                    let pipe = children.run("gzip", &["-dc"], spool.reopen()?.into())?;
-                    spool = Stream::new(pipe, children, caller).spool()?;
+                if is_packed(spool.bytes(), 0) && (format != Format::Raw || disk.is_named_packed()) {
+                    let mut children = Children::new(quarantine.is_some());
+                    let packed = children.feed(spool)?;
+                    let pipe = children.run("gzip", &["-dc"], packed.into())?;
+                    spool = Stream::new(pipe, children, caller).spool(quarantine)?;
                 }
                 if format == Format::Raw {
-                    format = format::choose(None, Some(format), &name, &head_of(spool.as_file(), 0)?, caller)
+                    format = format::choose(None, Some(format), &name, &head_of(spool.bytes(), 0)?, caller)
                         .context("unpack the archive with `tar -xf`")?;
                 }
-                return spooled(spool, format, &name, None, caller);
+                return stored(spool, format, &name, None, quarantine, caller);
             }
         }
     }
-    format::check(&file, format, &place, &name, caller)?;
+    if quarantine.is_some() && format == Format::Vmdk && format::is_descriptor(&head_of(file, place.offset)?)
+    {
+        bail!("{name} {SEVERAL_FILES}");
+    }
+    format::check(file, format, &place, &name, caller)?;
     Ok(Stored {
-        path: path.to_owned(),
+        container,
         format,
         spans: vec![Span {
             end: u64::MAX,
             place: place.clone(),
         }],
         place,
-        spool: None,
         _dir: None,
     })
-}
-
-fn spooled(
-    spool: NamedTempFile,
-    format: Format,
-    name: &str,
-    choice: Option<&str>,
-    caller: &Caller,
-) -> Result<Stored> {
-    let mut stored = stored(spool.path(), format, name, choice, caller)?;
-    // A disk that was extracted needs its archive no more.
-    stored.spool.get_or_insert(spool);
-    Ok(stored)
-}
-
-/// A sparse temporary file, and how many bytes it has got.
-struct Spool(NamedTempFile, u64);
-
-const NO_ROOM: &str =
-    "there is no room for the image: TMPDIR names a directory with more, or --size spares it for a raw disk";
-
-impl Spool {
-    fn new() -> Result<Self> {
-        Ok(Spool(NamedTempFile::new().context(NO_ROOM)?, 0))
-    }
-
-    fn push(&mut self, bytes: &[u8]) -> Result<()> {
-        if !zeros(bytes) {
-            self.0.as_file().write_all_at(bytes, self.1).context(NO_ROOM)?;
-        }
-        self.1 += bytes.len() as u64;
-        Ok(())
-    }
-
-    fn end(self) -> Result<NamedTempFile> {
-        self.0.as_file().set_len(self.1).context(NO_ROOM)?;
-        Ok(self.0)
-    }
 }

@@ -1,13 +1,19 @@
 //! Imports disk images to volumes, and exports volumes as images.
 //!
 //! `qemu-img` converts the formats, and accesses the volume through a small NBD server, `nbd`. Raw images are copied
-//! directly.
+//! directly. In a task, `quarantine` takes the place of temporary files, and `children` are confined.
 
+mod children;
+mod container;
 mod copy;
 mod export;
+mod far;
 mod format;
 mod input;
+mod outgoing;
 mod ova;
+mod quarantine;
+mod url;
 mod vmdk;
 mod whole;
 
@@ -15,18 +21,23 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
-pub(crate) use copy::{RANGE_MAX, connect, read_range, write_range};
+use container::{Container, Cursor};
+pub(crate) use copy::{RANGE_MAX, SECTOR, connect, read_range, write_range};
 pub(crate) use export::serve_read_only;
 pub use export::{ExportVolume, Exported, ServeNbd};
 pub use format::Format;
+pub(crate) use input::Origin;
 use input::{Image, Stored};
+pub(crate) use outgoing::open_outgoing;
+pub(crate) use quarantine::Quarantine;
 use serde_json::Value;
 use unibody_client::text;
 use unibody_dataplane::ids::BLOCK;
+pub(crate) use url::is_url;
 
 use crate::allocation::Allocation;
 use crate::caller::{Caller, Event};
@@ -51,17 +62,17 @@ impl Import {
     /// Opens and validates the image before its volume is created. `size` requests a larger volume than the image
     /// needs.
     pub(crate) fn open(
-        from: &str,
+        from: Origin<'_>,
         format: Option<Format>,
         size: Option<u64>,
         caller: &Caller,
     ) -> Result<Self> {
         caller.needs_cleanup();
-        let image = input::open(from, format, size, caller)?;
+        let (image, from) = (input::open(from, format, size, caller)?, from.name());
         let own = match &image {
             Image::Stream(_) => size.unwrap_or_default(),
             Image::File(file) if file.format == Format::Raw => file.place.size,
-            Image::File(file) => checked_size(file, from, caller)?,
+            Image::File(file) => checked_size(file, &from, caller)?,
         };
         if own == 0 {
             bail!("{from} is empty");
@@ -74,7 +85,6 @@ impl Import {
             );
         }
         let size = size.unwrap_or(own.next_multiple_of(BLOCK as u64));
-        let from = from.to_owned();
         Ok(Import {
             image,
             from,
@@ -103,14 +113,21 @@ impl Import {
                 }
             }
             Image::File(file) if file.format == Format::Raw => {
-                copy::import(caller, &mut volume, &mut File::open(&file.path)?, |at| {
-                    caller.progress("import", at, size)
-                })?;
+                let progress = |at| caller.progress("import", at, size);
+                match &file.container {
+                    Container::File { path, .. } => {
+                        copy::import(caller, &mut volume, &mut File::open(path)?, progress)?
+                    }
+                    Container::Volume(part) => {
+                        copy::import(caller, &mut volume, &mut Cursor(part, 0), progress)?
+                    }
+                };
             }
             Image::File(file) => {
-                let source = format::source(&file.path, file.format, &file.place)?;
-                let args = ["--target-image-opts", "-n", "--target-is-zero", &source, VOLUME];
-                volume = convert(volume, None, &args, caller)?;
+                volume = file.with_qemu_img(caller, |command, source| {
+                    let args = ["--target-image-opts", "-n", "--target-is-zero", source, VOLUME];
+                    convert(command, volume, None, &args, caller)
+                })?;
             }
         }
         caller.end_stage();
@@ -130,8 +147,15 @@ impl Import {
 
 /// The size of the disk in an image that is not raw. Refuses one that is damaged.
 fn checked_size(file: &Stored, from: &str, caller: &Caller) -> Result<u64> {
-    let source = format::source(&file.path, file.format, &file.place)?;
-    let info = inspect(&["info", "--output=json", &source])?;
+    let inspect = |args: &[&str]| {
+        file.with_qemu_img(caller, |mut command, source| {
+            Ok((
+                command.args(args).arg(source).output().context(NO_QEMU_IMG)?,
+                source.to_owned(),
+            ))
+        })
+    };
+    let (info, source) = inspect(&["info", "--output=json"])?;
     if !info.status.success() {
         let said = String::from_utf8_lossy(&info.stderr).replace(&format!("Could not open '{source}': "), "");
         bail!(
@@ -139,10 +163,11 @@ fn checked_size(file: &Stored, from: &str, caller: &Caller) -> Result<u64> {
             said.trim()
         );
     }
-    let has_its_data = whole::has_its_data(&source, &file.spans, caller)?;
+    let has_its_data = file.with_qemu_img(caller, |command, source| {
+        whole::has_its_data(command, source, &file.spans, caller)
+    })?;
     // The check of qcow2 finds all but a last cluster that is cut short, which the format allows.
-    if inspect(&["check", &source])?.status.code() == Some(DAMAGED)
-        || !has_its_data && file.format != Format::Qcow2
+    if inspect(&["check"])?.0.status.code() == Some(DAMAGED) || !has_its_data && file.format != Format::Qcow2
     {
         bail!("{from} is damaged or incomplete: fetch it again");
     }
@@ -161,18 +186,18 @@ const NO_QEMU_IMG: &str = "this format needs qemu-img: on Debian, `apt install q
 /// The exit code of `qemu-img check` for a damaged image. Some formats cannot be checked.
 const DAMAGED: i32 = 2;
 
-fn inspect(args: &[&str]) -> Result<Output> {
-    qemu_img().args(args).output().context(NO_QEMU_IMG)
-}
-
-fn qemu_img() -> Command {
-    let mut command = Command::new("qemu-img");
-    command.stdin(Stdio::null());
-    command
+fn qemu_img(is_confined: bool) -> Result<Command> {
+    children::command("qemu-img", is_confined).context(NO_QEMU_IMG)
 }
 
 /// Runs `qemu-img convert` with a volume as its source, which has this allocation, or else as its target.
-fn convert(mut volume: Client, source: Option<Allocation>, args: &[&str], caller: &Caller) -> Result<Client> {
+fn convert(
+    mut command: Command,
+    mut volume: Client,
+    source: Option<Allocation>,
+    args: &[&str],
+    caller: &Caller,
+) -> Result<Client> {
     let (ours, theirs) = UnixStream::pair()?;
     let stage = if source.is_some() { "export" } else { "import" };
     let offer = Offer {
@@ -182,7 +207,6 @@ fn convert(mut volume: Client, source: Option<Allocation>, args: &[&str], caller
         probes: false,
         allocation: source.unwrap_or_default(),
     };
-    let mut command = qemu_img();
     command.args(["convert", "-p", "-W"]).args(args);
     command.stdin(std::os::fd::OwnedFd::from(theirs));
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -213,7 +237,10 @@ fn convert(mut volume: Client, source: Option<Allocation>, args: &[&str], caller
         caller.check()?;
         if !done.status.success() {
             served?;
-            bail!("{}", String::from_utf8_lossy(&done.stderr).trim());
+            match String::from_utf8_lossy(&done.stderr).trim() {
+                "" => bail!("qemu-img has ended with {}", done.status),
+                said => bail!("{said}"),
+            }
         }
         served
     })

@@ -4,13 +4,13 @@
 //! with gzip, and cut into chunks whose names end in nine digits.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::io;
 use std::io::{Read, Seek, SeekFrom};
 
 use anyhow::{Context, Result, bail, ensure};
 use sha2::Digest;
 
+use super::container::{Bytes, Cursor};
 use super::fill;
 use super::format::{Format, Place};
 use crate::caller::Caller;
@@ -58,7 +58,7 @@ struct Contents {
 }
 
 /// A file of which only so many bytes are read.
-struct Limited<'a>(io::Take<&'a File>);
+struct Limited<'a>(io::Take<Cursor<'a>>);
 
 impl Read for Limited<'_> {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
@@ -93,11 +93,10 @@ fn unpacked(path: &str) -> &str {
     path.strip_suffix(".gz").unwrap_or(path)
 }
 
-fn contents(mut file: &File) -> Result<Contents> {
-    let len = file.seek(SeekFrom::End(0))?;
-    file.rewind()?;
+fn contents(file: &dyn Bytes) -> Result<Contents> {
+    let len = file.size()?;
     let (mut archive, mut found) = (
-        tar::Archive::new(Limited(file.take(TEXT_BYTES_MAX))),
+        tar::Archive::new(Limited(Cursor(file, 0).take(TEXT_BYTES_MAX))),
         Contents::default(),
     );
     for (number, entry) in archive.entries_with_seek()?.enumerate() {
@@ -285,14 +284,13 @@ fn disks(contents: &Contents, caller: &Caller) -> Result<Vec<Disk>> {
 /// Passes the bytes of files to `take`.
 fn feed(
     caller: &Caller,
-    mut file: &File,
+    file: &dyn Bytes,
     members: &[Member],
     mut take: impl FnMut(&[u8]) -> Result<()>,
 ) -> Result<()> {
     let mut piece = vec![0; 1 << 20];
     for member in members {
-        file.rewind()?;
-        let mut archive = tar::Archive::new(file);
+        let mut archive = tar::Archive::new(Cursor(file, 0));
         let mut entry = archive
             .entries_with_seek()?
             .nth(member.number)
@@ -312,7 +310,7 @@ fn feed(
     Ok(())
 }
 
-fn checksum<D: Digest>(file: &File, members: &[Member], caller: &Caller) -> Result<String> {
+fn checksum<D: Digest>(file: &dyn Bytes, members: &[Member], caller: &Caller) -> Result<String> {
     let mut digest = D::new();
     feed(caller, file, members, |bytes| {
         digest.update(bytes);
@@ -350,14 +348,14 @@ impl Disk {
     pub(super) fn extract(
         &self,
         caller: &Caller,
-        file: &File,
+        file: &dyn Bytes,
         take: impl FnMut(&[u8]) -> Result<()>,
     ) -> Result<()> {
         feed(caller, file, &self.chunks, take)
     }
 
     /// Compares it with each checksum that the manifest has for it or a chunk of it.
-    fn check(&self, file: &File, manifest: &str, caller: &Caller) -> Result<()> {
+    fn check(&self, file: &dyn Bytes, manifest: &str, caller: &Caller) -> Result<()> {
         let whole = last_part(split_chunk(&self.chunks[0].path).0);
         let lines: BTreeMap<_, _> = manifest.lines().filter_map(manifest_line).collect();
         for (name, sum) in lines.into_iter().filter(|(name, _)| split_chunk(name).0 == whole) {
@@ -380,7 +378,7 @@ impl Disk {
 }
 
 /// Finds the only disk of an archive, or the one with this number or name.
-pub(super) fn disk(file: &File, name: &str, choice: Option<&str>, caller: &Caller) -> Result<Disk> {
+pub(super) fn disk(file: &dyn Bytes, name: &str, choice: Option<&str>, caller: &Caller) -> Result<Disk> {
     let damaged = |why: anyhow::Error| match caller.check() {
         Ok(()) => anyhow::anyhow!(
             "{name} is damaged, incomplete or not an OVA: {why:#}. Fetch it again, or unpack it with `tar -xf` and import its disk"
@@ -414,6 +412,7 @@ pub(super) fn disk(file: &File, name: &str, choice: Option<&str>, caller: &Calle
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
     use std::os::unix::fs::FileExt;
 
     use super::*;

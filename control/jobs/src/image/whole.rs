@@ -1,14 +1,14 @@
 //! Finds out whether an image is cut off. `qemu-img` would read its missing end as zeros.
 
 use std::io::{BufRead, BufReader};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result};
 use serde::Deserialize;
 use unibody_client::text::size;
 
+use super::NO_QEMU_IMG;
 use super::format::Place;
-use super::{NO_QEMU_IMG, qemu_img};
 use crate::caller::Caller;
 
 /// The bytes at the beginning of a disk that [`warning`] looks at.
@@ -21,7 +21,12 @@ pub(super) struct Span {
 }
 
 /// Whether the tables of an image can be read, and point to nothing beyond the end of its files.
-pub(super) fn has_its_data(source: &str, spans: &[Span], caller: &Caller) -> Result<bool> {
+pub(super) fn has_its_data(
+    mut command: Command,
+    source: &str,
+    spans: &[Span],
+    caller: &Caller,
+) -> Result<bool> {
     #[derive(Deserialize)]
     struct Range {
         start: u64,
@@ -30,7 +35,6 @@ pub(super) fn has_its_data(source: &str, spans: &[Span], caller: &Caller) -> Res
         /// Compressed data has none. It cannot be unpacked if it is cut off.
         offset: Option<u64>,
     }
-    let mut command = qemu_img();
     command
         .args(["map", "--output=json", source])
         .stdout(Stdio::piped())

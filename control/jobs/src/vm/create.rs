@@ -14,7 +14,7 @@ use unibody_vmm_adapter::spec::{Publish, SpecError, VmSpec};
 
 use crate::caller::Caller;
 use crate::host::{self, VARIABLES_BYTES};
-use crate::image::{Format, Import};
+use crate::image::{Format, Import, Origin};
 use crate::volumes::{explain_layout, fill};
 
 /// Room in a definition for the UUID that the cluster adds, bytes.
@@ -30,7 +30,7 @@ pub struct CreateVm {
     pub image: Option<String>,
     /// The image's format. Without it, what its name says.
     pub format: Option<Format>,
-    /// The image of each of its CD-ROMs.
+    /// The image of each of its CD-ROMs, in the same forms.
     #[serde(default)]
     pub isos: Vec<String>,
     /// The size of its disk in bytes. Without it, that of the image.
@@ -45,25 +45,53 @@ pub struct CreateVm {
 impl CreateVm {
     /// Runs the job.
     pub fn run(&self, target: &Target, caller: &Caller) -> Result<()> {
+        let isos: Vec<_> = self.isos.iter().map(|iso| Origin::Named(iso)).collect();
+        self.run_from(self.image.as_deref().map(Origin::Named), &isos, target, caller)
+    }
+
+    /// Refuses what can be known before the images are there. Returns the definition.
+    pub fn check(&self, status: &ClusterStatus) -> Result<String> {
+        check_format(status)?;
+        let definition = self.spec.to_toml()?;
+        check(&definition)?;
+        check_cluster(status, &self.spec).map(|()| definition)
+    }
+
+    /// Runs the job with these images in place of its own.
+    pub(crate) fn run_from(
+        &self,
+        image: Option<Origin<'_>>,
+        isos: &[Origin<'_>],
+        target: &Target,
+        caller: &Caller,
+    ) -> Result<()> {
         let (client, name) = (target.cluster()?, &self.spec.name);
         ensure!(
             self.spec.volumes.iter().map(|volume| &volume.name).eq([name])
-                && self.spec.cdroms.len() == self.isos.len(),
+                && self.spec.cdroms.len() == isos.len(),
             "a new VM has one disk, with its own name, and an image for each CD-ROM"
         );
         let status = client.status()?;
-        check_format(&status)?;
-        let definition = self.spec.to_toml()?;
-        check(&definition)?;
-        check_cluster(&status, &self.spec)?;
-        let base = find_image(&status, self)?;
+        let definition = self.check(&status)?;
+        let base = image
+            .map(|image| find_image(&status, image))
+            .transpose()?
+            .flatten();
+        base.iter().try_for_each(|base| check_base(base, self))?;
+        let (mut cloned, mut imported) = (Vec::new(), Vec::new());
+        for (cdrom, &iso) in self.spec.cdroms.iter().zip(isos) {
+            match find_image(&status, iso)? {
+                Some(base) => cloned.push((cdrom, base)),
+                None => imported.push((cdrom, iso)),
+            }
+        }
         let code = self
             .layout
             .code
             .or_else(|| client.default_code().ok())
             .unwrap_or_default();
         let copies = self.mirror.or(code.0.map(|scheme| scheme.copies())).unwrap_or(2);
-        let volumes = open_volumes(self, copies, base.is_some(), caller)?;
+        let volumes = open_volumes(self, image, &imported, copies, base.is_some(), caller)?;
         caller.needs_cleanup();
         let mut created = Vec::new();
         let make = || {
@@ -89,6 +117,10 @@ impl CreateVm {
                 if let Some(size) = self.disk.filter(|&size| size > base.size) {
                     target.resize_volume(name, size)?;
                 }
+            }
+            for (cdrom, base) in cloned {
+                target.clone_volume(&base.name, vec![cdrom.clone()], None, None)?;
+                created.push(cdrom.clone());
             }
             for (new, import) in volumes {
                 let refused = || {
@@ -125,13 +157,26 @@ impl CreateVm {
     }
 }
 
-/// The image of the cluster that `--image` names. A file comes first.
-fn find_image<'a>(status: &'a ClusterStatus, args: &CreateVm) -> Result<Option<&'a VolumeStatus>> {
-    let name = args.image.as_deref().filter(|name| !Path::new(name).is_file());
-    let mut volumes = status.volumes.iter().map(|volume| &volume.volume);
-    let Some(image) = volumes.find(|volume| Some(&*volume.name) == name && volume.is_image()) else {
-        return Ok(None);
-    };
+/// Whether a value of `--image` or `--iso` names an image of the cluster.
+pub fn names_image(status: &ClusterStatus, name: &str) -> bool {
+    matches!(find_image(status, Origin::Named(name)), Ok(Some(_)))
+}
+
+/// The image of the cluster that is meant, if any is. On the command line a file comes first.
+fn find_image<'a>(status: &'a ClusterStatus, from: Origin<'_>) -> Result<Option<&'a VolumeStatus>> {
+    let volumes = || status.volumes.iter().map(|volume| &volume.volume);
+    let find = |name| volumes().find(|volume| volume.name == name && volume.is_image());
+    match from {
+        Origin::Named(name) if !Path::new(name).is_file() => Ok(find(name)),
+        Origin::Image(name) => find(name)
+            .map(Some)
+            .with_context(|| format!("there is no image {name}: see `unibody image list`")),
+        _ => Ok(None),
+    }
+}
+
+/// Refuses what a clone of this image cannot be.
+fn check_base(image: &VolumeStatus, args: &CreateVm) -> Result<()> {
     if args.disk.is_some_and(|size| size < image.size) {
         bail!(
             "the image {} has {}: give --disk at least that",
@@ -145,12 +190,14 @@ fn find_image<'a>(status: &'a ClusterStatus, args: &CreateVm) -> Result<Option<&
             image.mirror
         );
     }
-    Ok(Some(image))
+    Ok(())
 }
 
 /// The volumes to create, each with its opened image if it has one. With `is_clone` the disk is not among them.
 fn open_volumes(
     args: &CreateVm,
+    image: Option<Origin<'_>>,
+    isos: &[(&String, Origin<'_>)],
     copies: u32,
     is_clone: bool,
     caller: &Caller,
@@ -168,12 +215,12 @@ fn open_volumes(
         let import = Import::open(image, format, size, caller)?;
         anyhow::Ok((new(name, import.size), Some(import)))
     };
-    let mut volumes = match &args.image {
+    let mut volumes = match image {
         Some(_) if is_clone => Vec::new(),
         Some(image) => vec![filled(&spec.name, image, args.format, args.disk)?],
         None => vec![(new(&spec.name, args.disk.context("--disk is needed")?), None)],
     };
-    for (name, image) in spec.cdroms.iter().zip(&args.isos) {
+    for &(name, image) in isos {
         volumes.push(filled(name, image, Some(Format::Raw), None)?);
     }
     if let Some(name) = &spec.boot.variables {

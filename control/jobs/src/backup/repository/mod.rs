@@ -29,7 +29,7 @@ use rustic_core::{
     BackupOptions, ConfigOptions, Credentials, FileType, KeyOptions, OpenStatus, RepositoryBackends,
     RepositoryOptions, TreeId,
 };
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 pub(super) use source::{Content, NewFile};
 use unibody_state::BackupRepository;
 
@@ -42,7 +42,7 @@ const SCHEDULED: &str = "scheduled";
 const ORDER: &str = "order=";
 
 /// What is said about a backup when it is made.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Label {
     /// The VM or volume.
     pub name: String,
@@ -55,7 +55,7 @@ pub struct Label {
 }
 
 /// A backup in a repository.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Backup {
     /// The identity of restic's snapshot.
     pub id: String,

@@ -1,0 +1,16 @@
+//! Tasks: jobs that a node runs for a user who is elsewhere.
+//!
+//! * on the node: `runner` talks to the node that has started it; `work` chooses the job; `pieces` writes and reads volumes
+//! * at the user: `files` are what is uploaded; `remote` submits and follows a task
+
+mod files;
+mod pieces;
+mod remote;
+mod runner;
+mod work;
+
+pub use files::Files;
+pub use pieces::{read, write};
+pub use remote::Remote;
+pub use runner::{list_backups, run};
+pub use work::FormatDisk;

@@ -1,0 +1,55 @@
+//! Moves one piece of an upload or an export between a volume and a pipe of its node.
+
+use std::io::{Read, Write};
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::image::{self, RANGE_MAX, SECTOR};
+use crate::volume_io::Client;
+
+/// Also returns the length in whole sectors.
+fn connect(socket: &Path, offset: u64, length: usize) -> Result<(Client, usize)> {
+    ensure!(
+        offset.is_multiple_of(SECTOR as u64) && length <= RANGE_MAX,
+        "a piece begins at a sector, and has at most {RANGE_MAX} bytes"
+    );
+    let (volume, whole) = (image::connect(socket)?, length.next_multiple_of(SECTOR));
+    ensure!(
+        offset.saturating_add(whole as u64) <= volume.capacity(),
+        "the piece ends beyond its volume"
+    );
+    Ok((volume, whole))
+}
+
+/// Writes `length` bytes to the volume at `socket`, and flushes it. Zeros fill the last sector.
+pub fn write(socket: &Path, offset: u64, length: usize, mut from: impl Read) -> Result<()> {
+    let (mut volume, whole) = connect(socket, offset, length)?;
+    let mut piece = vec![0; whole];
+    from.read_exact(&mut piece[..length])
+        .context("the piece is incomplete: send it again")?;
+    // Zeros are not written, and an attempt that has failed may have left other bytes.
+    let (end, step) = (offset + whole as u64, volume.range_max().max(SECTOR as u64));
+    for at in (offset..end).step_by(step as usize) {
+        volume.zero(at, step.min(end - at), 0);
+        finish(&mut volume)?;
+    }
+    image::write_range(&mut volume, offset, &piece)?;
+    volume.flush(0);
+    finish(&mut volume)
+}
+
+/// Waits for one request without spinning: the node needs the core.
+fn finish(volume: &mut Client) -> Result<()> {
+    let mut result = 0;
+    volume.wait(|_, ended| result = ended)?;
+    ensure!(result >= 0, "the piece can not be stored: see `unibody status`");
+    Ok(())
+}
+
+/// Reads `length` bytes of the volume at `socket`.
+pub fn read(socket: &Path, offset: u64, length: usize, mut to: impl Write) -> Result<()> {
+    let (mut volume, whole) = connect(socket, offset, length)?;
+    to.write_all(&image::read_range(&mut volume, offset, whole)?[..length])?;
+    Ok(to.flush()?)
+}
