@@ -24,7 +24,7 @@ mod signals;
 use std::process::ExitCode;
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
-use commands::{backup, drill, image, snapshot};
+use commands::{alert, backup, certificate, drill, history, image, snapshot, task, token, user};
 use daemon::log::LogArgs;
 use output::Out;
 
@@ -57,6 +57,8 @@ enum Command {
     Status(StatusArgs),
     /// Show the current load of VMs and volumes: requests, bandwidth, latency, CPU and memory.
     Top(top::TopArgs),
+    /// Show the load of the cluster, a node or a VM in the last hours or days.
+    History(history::HistoryArgs),
     /// List what happened in the cluster: lost nodes, failed disks, moved VMs, requests.
     Events(events::EventsArgs),
     /// Show and change the settings of the cluster, ask its balancer, or upgrade it.
@@ -78,6 +80,16 @@ enum Command {
     Network(network::NetworkArgs),
     /// Start, stop, watch and swap virtual machines.
     Vm(vm::VmArgs),
+    /// List, follow and cancel the imports, backups and drills that nodes run for users.
+    Task(task::TaskArgs),
+    /// Add, list, reset and remove the users of the web console.
+    User(user::UserArgs),
+    /// Make, list and revoke named tokens, each with a role.
+    Token(token::TokenArgs),
+    /// Show, install and renew the certificates for browsers.
+    Certificate(certificate::CertificateArgs),
+    /// Show what is wrong, and say who gets alerts by mail or webhook.
+    Alert(alert::AlertArgs),
     /// Put load on volumes and measure, or write and verify their contents.
     Bench(bench::BenchArgs),
     /// Rehearse a failure under a verified load, and certify that nothing was lost.
@@ -142,6 +154,12 @@ fn main() -> ExitCode {
         Command::Image(args) => image::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Network(args) => network::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Vm(args) => vm::run(args, out).map(|()| ExitCode::SUCCESS),
+        Command::Task(args) => task::run(args, out),
+        Command::Alert(args) => alert::run(args, out),
+        Command::User(args) => user::run(args, out).map(|()| ExitCode::SUCCESS),
+        Command::Token(args) => token::run(args, out).map(|()| ExitCode::SUCCESS),
+        Command::Certificate(args) => certificate::run(args, out).map(|()| ExitCode::SUCCESS),
+        Command::History(args) => history::run(&args, out).map(|()| ExitCode::SUCCESS),
         Command::Bench(args) => bench::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Drill(args) => drill::run(args, out),
         Command::Setup(args) => setup::run(&args, out).map(|()| ExitCode::SUCCESS),

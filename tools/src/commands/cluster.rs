@@ -8,7 +8,7 @@ use unibody_client::api::Settings;
 use unibody_client::layout::Code;
 use unibody_client::moves::Advice;
 use unibody_jobs::upgrade::Upgrade;
-use unibody_state::Balancing;
+use unibody_state::{Balancing, OperatorRights};
 
 use crate::flags::node::NodeArgs;
 use crate::output::Out;
@@ -33,6 +33,17 @@ pub(crate) enum ClusterCommand {
         /// The erasure code of new volumes without --code and --mirror: 2+1, 4+1, 4+2 or off.
         #[arg(long, group = "setting")]
         code: Option<Code>,
+        #[command(flatten)]
+        node: NodeArgs,
+    },
+    /// Show or change what is open to users and tokens with the role operator. Each flag replaces its list; '' empties it.
+    Operators {
+        /// Hosts without a public address from which they may import images, each as HOST or HOST:PORT.
+        #[arg(long, value_name = "A,B", value_delimiter = ',')]
+        import_hosts: Option<Vec<String>>,
+        /// The bridged networks to which they may connect VMs.
+        #[arg(long, value_name = "A,B", value_delimiter = ',')]
+        networks: Option<Vec<String>>,
         #[command(flatten)]
         node: NodeArgs,
     },
@@ -72,6 +83,11 @@ pub(crate) fn run(command: ClusterCommand, out: Out) -> Result<()> {
             }
             show(&client, out)
         }
+        ClusterCommand::Operators {
+            import_hosts,
+            networks,
+            node,
+        } => operators(&node.cluster()?, import_hosts, networks, out),
         ClusterCommand::Balance { node } => {
             let advice = node.cluster()?.advice()?;
             out.done(&advice_text(&advice), &json!(advice))
@@ -93,6 +109,40 @@ fn show(client: &Client, out: Out) -> Result<()> {
         text += &format!("\ncode: {code}");
     }
     out.done(&text, &settings)
+}
+
+fn operators(
+    client: &Client,
+    hosts: Option<Vec<String>>,
+    networks: Option<Vec<String>>,
+    out: Out,
+) -> Result<()> {
+    let names = |given: Vec<String>| {
+        given
+            .iter()
+            .map(|name| name.trim().to_owned())
+            .filter(|name| !name.is_empty())
+            .collect()
+    };
+    let (old, changes) = (client.operator_rights()?, hosts.is_some() || networks.is_some());
+    let new = OperatorRights {
+        import_hosts: hosts.map_or(old.import_hosts, names),
+        networks: networks.map_or(old.networks, names),
+    };
+    if changes {
+        client.set_operator_rights(&new)?;
+    }
+    let [hosts, networks] = [&new.import_hosts, &new.networks].map(|list| {
+        if list.is_empty() {
+            "none".into()
+        } else {
+            list.join(",")
+        }
+    });
+    out.done(
+        &format!("import-hosts: {hosts}\nnetworks: {networks}"),
+        &json!(new),
+    )
 }
 
 fn advice_text(advice: &Advice) -> String {

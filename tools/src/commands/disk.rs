@@ -3,12 +3,17 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use unibody_client::local_request::Fault;
+use unibody_client::tasks::{Device, DiskAdding, Work};
+use unibody_client::text::size;
+use unibody_dataplane::disk::spec::{Backend, DiskSpec};
 use unibody_dataplane::store::Verdict;
+use unibody_jobs::task::Files;
 
+use crate::flags::detach::DetachArgs;
 use crate::flags::node::NodeArgs;
 use crate::flags::text_path;
 use crate::output;
@@ -43,16 +48,16 @@ pub(crate) enum DiskCommand {
         #[command(flatten)]
         node: NodeArgs,
     },
-    /// Add a disk to a node.
-    Add {
-        /// A formatted file or block device (`./d2.img`, `/dev/sdb,domain=b`), or `mem:2G` for a disk in memory.
-        spec: String,
-        /// In a cluster: the node that gets it [default: the node that the command talks to].
+    /// List the block devices of a cluster's node, and which of them are blank.
+    Devices {
+        /// The node [default: the node that the command talks to].
         #[arg(long, value_name = "NODE")]
         on: Option<String>,
         #[command(flatten)]
         node: NodeArgs,
     },
+    /// Add a disk to a node.
+    Add(AddArgs),
     /// Take a disk out of service at once, as if it had failed.
     Fail {
         /// Its name in `disk list`.
@@ -116,6 +121,26 @@ pub(crate) enum DiskCommand {
 }
 
 #[derive(Args)]
+#[command(mut_arg("detach", |flag| flag.requires("format")))]
+pub(crate) struct AddArgs {
+    /// A formatted file or block device (`./d2.img`, `/dev/sdb,domain=b`), or `mem:2G` for a disk in memory.
+    spec: String,
+    /// In a cluster: the node that gets it [default: the node that the command talks to].
+    #[arg(long, value_name = "NODE")]
+    on: Option<String>,
+    /// Format it first, on its node. Refused if it has any data.
+    #[arg(long)]
+    format: bool,
+    /// With --format: create a file of this size.
+    #[arg(long, value_parser = parse_size, requires = "format")]
+    size: Option<u64>,
+    #[command(flatten)]
+    detach: DetachArgs,
+    #[command(flatten)]
+    node: NodeArgs,
+}
+
+#[derive(Args)]
 pub(crate) struct DiskNode {
     /// In a cluster: the node of the disk [default: found by the disk's name].
     #[arg(long, value_name = "NODE")]
@@ -173,11 +198,8 @@ pub(crate) fn run(command: DiskCommand, out: Out) -> Result<ExitCode> {
         }
         DiskCommand::Check { path } => return check(&path, out),
         DiskCommand::List { node } => output::disks(&node, out)?,
-        DiskCommand::Add { spec, on, node } => {
-            let spec = super::node::absolute(&spec)?;
-            let added = node.target()?.add_disk(on.as_deref(), spec)?;
-            out.done("", &added)?;
-        }
+        DiskCommand::Devices { on, node } => devices(&node, on, out)?,
+        DiskCommand::Add(args) => add(args, out)?,
         DiskCommand::Fail { disk, force, at } => {
             at.node.target()?.fail_disk(at.on.as_deref(), &disk, force)?;
             out.done("", &json!({ "disk": disk, "failed": true }))?;
@@ -219,6 +241,74 @@ pub(crate) fn run(command: DiskCommand, out: Out) -> Result<ExitCode> {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn devices(node: &NodeArgs, on: Option<String>, out: Out) -> Result<()> {
+    let client = node.cluster()?;
+    let devices = client.devices(&on.map_or_else(|| client.status().map(|status| status.node), Ok)?)?;
+    let row = |device: &Device| {
+        let content = match &device.disk {
+            Some(disk) => format!("disk {disk}"),
+            None => if device.blank { "blank" } else { "other data" }.into(),
+        };
+        let [model, serial] =
+            [&device.model, &device.serial].map(|text| text.as_deref().unwrap_or("-").to_owned());
+        vec![device.path.clone(), size(device.size), model, serial, content]
+    };
+    let headings = ["DEVICE", "SIZE", "MODEL", "SERIAL", "CONTENT"];
+    out.done(
+        &output::list(&headings, devices.iter().map(row), "no block devices"),
+        &json!(devices),
+    )
+}
+
+/// Formats the disk that `disk add` names, unless it has any data.
+pub(super) fn format_blank(spec: &str, size: Option<u64>, progress: &mut dyn FnMut(u64, u64)) -> Result<()> {
+    let Backend::Path(path) = spec.parse::<DiskSpec>()?.backend else {
+        bail!("only a file or a device is formatted: leave out --format");
+    };
+    ensure!(
+        crate::flags::whole_disk_path(&path)? == path,
+        "give the whole path that {spec} has on its node"
+    );
+    let formatted = unibody_control::disks::format_with_progress(&path, size, None, false, progress);
+    formatted
+        .map(drop)
+        .with_context(|| format!("{} was not formatted", path.display()))
+}
+
+fn add(args: AddArgs, out: Out) -> Result<()> {
+    let (spec, target) = (super::node::absolute(&args.spec)?, args.node.target()?);
+    if args.format {
+        if !target.is_alone() || args.on.is_some() || args.detach.detach {
+            // Only the node knows for sure which machine it is on: an address of this one may be a tunnel.
+            let mut client = target.cluster()?.clone();
+            let node = args
+                .on
+                .map_or_else(|| client.status().map(|status| status.node), Ok)?;
+            let path = if args.node.far().is_some() {
+                args.spec
+            } else {
+                spec
+            };
+            let work = Work::AddDisk(DiskAdding {
+                node,
+                path,
+                size: args.size,
+            });
+            let added = args
+                .detach
+                .run(&mut client, &work, &Files::default(), &out.caller(), out)?;
+            return added.map_or(Ok(()), |added| out.done("", &added));
+        }
+        // Nothing is formatted for a node that does not answer.
+        target.volumes()?;
+        let mut bar = Bar::new("format", out);
+        let formatted = format_blank(&spec, args.size, &mut |done, total| bar.show(done, total));
+        bar.end();
+        formatted?;
+    }
+    out.done("", &target.add_disk(args.on.as_deref(), spec)?)
 }
 
 fn check(path: &std::path::Path, out: Out) -> Result<ExitCode> {

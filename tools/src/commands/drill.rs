@@ -3,17 +3,21 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::builder::TypedValueParser;
 use clap::{Args, ValueEnum};
-use unibody_client::layout::Scheme;
-use unibody_jobs::drill::{Drill, INTERRUPTED, Kind, Machines, check_work, html};
+use serde_json::Value;
+use unibody_client::layout::{Code, Scheme};
+use unibody_client::tasks::{self, Drilling};
+use unibody_jobs::drill::{Drill, INTERRUPTED, Kind, Machines, check_work};
 use unibody_jobs::load::work::Work;
+use unibody_jobs::task::Files;
 
 use crate::bench::job_file;
 use crate::demo::nodes::Cluster;
+use crate::flags::detach::DetachArgs;
 use crate::flags::node::NodeArgs;
-use crate::output::{Out, parse_size};
+use crate::output::{self, Out, parse_size};
 use crate::{demo, flags, signals};
 
 fn kind() -> impl TypedValueParser<Value = Kind> {
@@ -47,7 +51,7 @@ pub(crate) struct DrillArgs {
     #[arg(value_parser = kind())]
     kind: Kind,
     /// Start three nodes on this machine for the drill, and make one of them fail for real.
-    #[arg(long, conflicts_with_all = ["volumes", "api", "node_dir", "control"])]
+    #[arg(long, conflicts_with_all = ["volumes", "api", "node_dir", "control", "detach"])]
     demo: bool,
     /// With --demo: the directory for disks and state [default: a new one, which is removed at the end].
     #[arg(long, requires = "demo")]
@@ -99,8 +103,10 @@ pub(crate) struct DrillArgs {
     #[arg(long, default_value = "cloud-hypervisor", value_parser = ["cloud-hypervisor", "qemu"])]
     via: String,
     /// Also write the certificate as one HTML page, with curves.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", conflicts_with = "detach")]
     html: Option<PathBuf>,
+    #[command(flatten)]
+    detach: DetachArgs,
     #[command(flatten)]
     node: NodeArgs,
 }
@@ -146,6 +152,17 @@ pub(crate) fn run(args: DrillArgs, out: Out) -> Result<ExitCode> {
         let opened = std::fs::File::options().create(true).append(true).open(path);
         opened.with_context(|| format!("{} can not be written", path.display()))?;
     }
+    let caller = out.caller_with(signals::catch_for_drill);
+    if !args.demo
+        && let Some(mut client) = args.detach.cluster(&args.node)?
+    {
+        let result = args
+            .detach
+            .run(&mut client, &as_task(drill)?, &Files::default(), &caller, out)?;
+        return result.map_or(Ok(ExitCode::SUCCESS), |result| {
+            report(&result, args.html.as_deref(), out)
+        });
+    }
     let place = args
         .demo
         .then(|| demo::begin(args.dir.as_deref(), INTERRUPTED.into()))
@@ -160,13 +177,48 @@ pub(crate) fn run(args: DrillArgs, out: Out) -> Result<ExitCode> {
         None => args.node.cluster()?,
     };
     let machines = demo.as_mut().map(|demo| demo as &mut dyn Machines);
-    let certificate = drill.run(&client, machines, &out.caller_with(signals::catch_for_drill))?;
-    out.done(&certificate.text(), &serde_json::to_value(&certificate)?)?;
-    if let Some(path) = &args.html
-        && let Err(error) = std::fs::write(path, html(&certificate))
+    report(
+        &drill.run(&client, machines, &caller)?.in_all_forms(),
+        args.html.as_deref(),
+        out,
+    )
+}
+
+fn as_task(drill: Drill) -> Result<tasks::Work> {
+    ensure!(
+        drill.work.is_none(),
+        "a drill that runs as a task has the default load: leave out --load, or run it on a node without --detach"
+    );
+    Ok(tasks::Work::Drill(Drilling {
+        kind: output::word(drill.kind),
+        victim: drill.victim,
+        volumes: drill.volumes,
+        accept_one_copy: drill.accept_one_copy,
+        size: drill.size,
+        mirror: Some(drill.mirror),
+        code: drill.code.map(|scheme| Code(Some(scheme))),
+        seconds: drill.seconds,
+        back: drill.back,
+        idle: drill.idle,
+        judges_times: drill.judges_times,
+        via: Some(drill.via),
+        to: drill.to,
+        vmm: drill.vmm,
+        network: drill.network,
+    }))
+}
+
+/// Prints a certificate, given in all its forms. Returns the exit status.
+pub(super) fn report(forms: &Value, html: Option<&Path>, out: Out) -> Result<ExitCode> {
+    let status = forms["status"]
+        .as_u64()
+        .context("the certificate is gone: the cluster keeps the last five")? as u8;
+    out.done(forms["text"].as_str().unwrap_or_default(), &forms["certificate"])?;
+    if let Some(path) = html
+        && let Err(error) = std::fs::write(path, forms["html"].as_str().unwrap_or_default())
     {
         eprintln!("unibody: {} can not be written: {error}", path.display());
-        return Ok(ExitCode::from(certificate.status().max(1)));
+        return Ok(ExitCode::from(status.max(1)));
     }
-    Ok(ExitCode::from(certificate.status()))
+    Ok(ExitCode::from(status))
 }

@@ -64,5 +64,10 @@ fn line(event: &EventRecord) -> String {
         .ok()
         .and_then(DateTime::from_timestamp_secs);
     let time = time.unwrap_or_default().with_timezone(&Local).format("%F %T");
-    format!("{time}  {}  {:11}  {}", event.node, event.kind, event.text)
+    let by = if event.user.is_empty() {
+        String::new()
+    } else {
+        format!(" (by {})", event.user)
+    };
+    format!("{time}  {}  {:11}  {}{by}", event.node, event.kind, event.text)
 }

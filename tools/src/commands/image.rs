@@ -6,9 +6,10 @@ use serde_json::json;
 use unibody_client::status::VolumeStatus;
 use unibody_client::text::size;
 use unibody_jobs::image::Format;
-use unibody_jobs::volumes::CreateImage;
+use unibody_jobs::volumes::{CreateImage, CreateVolume};
 
 use crate::flags;
+use crate::flags::detach::DetachArgs;
 use crate::flags::node::NodeArgs;
 use crate::output::{self, Out};
 
@@ -36,6 +37,8 @@ enum ImageCommand {
         /// Number of copies of the image and of its clones, 1 to 3.
         #[arg(long, default_value_t = 2)]
         mirror: u32,
+        #[command(flatten)]
+        detach: DetachArgs,
     },
     /// List the images.
     #[command(visible_alias = "ls")]
@@ -56,7 +59,18 @@ pub(crate) fn run(args: ImageArgs, out: Out) -> Result<()> {
             from,
             format,
             mirror,
+            detach,
         } => {
+            if let Some(client) = detach.cluster(&args.node)? {
+                let job = CreateVolume {
+                    name,
+                    from: Some(from),
+                    format,
+                    mirror: Some(mirror),
+                    ..CreateVolume::default()
+                };
+                return super::volume::import_as_task(client, job, true, detach, out);
+            }
             let job = CreateImage {
                 name,
                 from,

@@ -249,9 +249,18 @@ pub(crate) fn run(args: &WizardArgs, out: Out) -> Result<()> {
         false => format!("is set up: `unibody node run --dir {}` runs it", args.dir),
     };
     let text = format!("node {name} {state}\nother machines join by `unibody setup` with this token: {join}");
+    let flag = if is_system {
+        String::new()
+    } else {
+        format!(" --node-dir {}", args.dir)
+    };
+    let web = format!("https://{address}/");
+    let text = format!(
+        "{text}\nthe web console is at {web} and `unibody user add NAME --role admin{flag}` makes a login for it"
+    );
     out.done(
         &text,
-        &serde_json::json!({ "node": name, "address": address, "join": join, "running": start }),
+        &serde_json::json!({ "node": name, "address": address, "join": join, "running": start, "web": web }),
     )
 }
 

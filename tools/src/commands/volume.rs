@@ -2,19 +2,24 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Instant;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use serde_json::json;
-use unibody_client::{Serving, Target};
+use unibody_client::tasks::{Importing, Work};
+use unibody_client::{Client, Serving, Target};
 use unibody_dataplane::frontend::QUEUES_MAX;
+use unibody_jobs::Event;
 use unibody_jobs::clones::Clones;
 use unibody_jobs::image::{ExportVolume, Format, ServeNbd};
+use unibody_jobs::task::Files;
 use unibody_jobs::volumes::CreateVolume;
 
 use super::layout::LayoutArgs;
 use super::replicas;
 use crate::flags;
+use crate::flags::detach::DetachArgs;
 use crate::flags::node::NodeArgs;
 use crate::output::{self, Out, parse_size};
 
@@ -127,6 +132,7 @@ impl ServeArgs {
 }
 
 #[derive(Args)]
+#[command(mut_arg("detach", |flag| flag.requires("from")))]
 pub(crate) struct CreateArgs {
     /// Its name.
     name: String,
@@ -156,6 +162,8 @@ pub(crate) struct CreateArgs {
     /// In a cluster: the node that will use it. Its disks get one copy if they have room.
     #[arg(long, value_name = "NODE")]
     near: Option<String>,
+    #[command(flatten)]
+    detach: DetachArgs,
     #[command(flatten)]
     node: NodeArgs,
 }
@@ -267,12 +275,55 @@ fn create(args: CreateArgs, out: Out) -> Result<()> {
         serving: args.serve.serving(),
         near: args.near,
     };
+    if job.from.is_some()
+        && let Some(client) = args.detach.cluster(&args.node)?
+    {
+        return import_as_task(client, job, false, args.detach, out);
+    }
     out.done("", &json!(job.run(&args.node.target()?, &out.caller())?))
+}
+
+/// Has a node import a volume or an image.
+pub(super) fn import_as_task(
+    mut client: Client,
+    job: CreateVolume,
+    image: bool,
+    detach: DetachArgs,
+    out: Out,
+) -> Result<()> {
+    job.check(true, &Target::from(&client))?;
+    let (begun, caller) = (Instant::now(), out.caller());
+    let mut files = Files::new(&client, &json!([job, image]).to_string());
+    let work = Work::Import(Importing {
+        name: job.name,
+        from: files.add(&job.from.unwrap_or_default(), job.format, &caller)?,
+        format: job.format.map(Format::word),
+        image,
+        mirror: job.mirror,
+        size: job.size,
+        layout: job.layout,
+        stripe_width: job.stripe_width,
+        stripe_unit: job.stripe_unit,
+        near: job.near,
+    });
+    let Some(created) = detach.run(&mut client, &work, &files, &caller, out)? else {
+        return Ok(());
+    };
+    caller.report(Event::Imported {
+        bytes: created["size"].as_u64().unwrap_or_default(),
+        seconds: begun.elapsed().as_secs_f64(),
+    });
+    out.done("", &created)
 }
 
 fn export(args: ExportArgs, out: Out) -> Result<()> {
     let (target, caller, name, snapshot) = (args.node.target()?, out.caller(), args.name, args.snapshot);
+    let far = DetachArgs::default().cluster(&args.node)?.is_some();
     if let Some(socket) = args.nbd {
+        ensure!(
+            !far,
+            "--nbd works only on a node, without a named token: run it there, or export to a file"
+        );
         let writable = args.writable;
         return ServeNbd {
             name,
@@ -289,6 +340,7 @@ fn export(args: ExportArgs, out: Out) -> Result<()> {
         to,
         format,
         force,
+        far,
     }
     .run(&target, &caller)?;
     exported.map_or(Ok(()), |exported| out.done("", &json!(exported)))

@@ -1,5 +1,7 @@
-//! Values of the command line that several commands take: paths, formats, and the size of a VM. `node` finds the node.
+//! Values of the command line that several commands take: paths, formats, and the size of a VM. `node` finds the node,
+//! and `detach` has it run a command as a task.
 
+pub(crate) mod detach;
 pub(crate) mod node;
 
 use std::path::{Path, PathBuf};
@@ -46,6 +48,18 @@ where
         .iter()
         .map(|&(word, help)| PossibleValue::new(word).help(help));
     PossibleValuesParser::new(values).try_map(|word| serde_json::from_value::<T>(word.into()))
+}
+
+/// A parser for the role of a user or a named token.
+pub(crate) fn role() -> impl TypedValueParser<Value = unibody_state::Role> {
+    one_of(&[
+        ("viewer", "Reads status, events, history and metrics"),
+        (
+            "operator",
+            "Also runs VMs and volumes, and makes and restores backups",
+        ),
+        ("admin", "Everything. This equals root on every node"),
+    ])
 }
 
 /// A parser for the format of a disk image.

@@ -10,6 +10,8 @@ use clap::Args;
 use unibody_client::{Client, Target};
 use unibody_control::cluster::NodeConfig;
 
+use crate::daemon::node::is_here;
+
 /// The default directory of a cluster's node.
 pub(crate) const NODE_DIR: &str = "./node";
 /// The directory of the node that systemd runs.
@@ -30,7 +32,7 @@ pub(crate) struct NodeArgs {
     #[arg(long, global = true, value_name = "DIR")]
     node_dir: Option<PathBuf>,
     /// The address of any node of a cluster, HOST:PORT. With https:// in front, a node without TLS is refused.
-    /// UNIBODY_TOKEN must have the API token [env: UNIBODY_API].
+    /// UNIBODY_TOKEN must have the API token, or one of `unibody token add` [env: UNIBODY_API].
     #[arg(long, global = true, value_name = "ADDRESS")]
     api: Option<String>,
 }
@@ -95,6 +97,17 @@ impl NodeArgs {
     /// The same for commands that only a cluster has.
     pub(crate) fn cluster(&self) -> Result<Client> {
         self.target()?.cluster().cloned()
+    }
+
+    /// The cluster, if this process cannot use the sockets of its volumes: the node is elsewhere, or the token is a named one.
+    pub(crate) fn far(&self) -> Option<Client> {
+        let Ok(Named::Api(_)) = self.named(variable) else {
+            return None;
+        };
+        self.cluster().ok().filter(|client| {
+            let (credentials, address, _) = client.connection();
+            !credentials.is_api_token() || !is_here(address)
+        })
     }
 
     /// Makes this program talk to the same node when `command` starts it. It finds the token where this process did.

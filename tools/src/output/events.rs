@@ -33,8 +33,9 @@ impl Out {
                     bar.get_or_insert_with(|| Bar::new(&what, self)).show(done, total)
                 }
                 Event::StageEnded => bar.take().into_iter().for_each(Bar::end),
-                Event::Step { .. } | Event::Imported { .. } if self.json => {}
-                Event::Step { at, what } => eprintln!("[{at:7.2} s] {what}"),
+                Event::Step { .. } | Event::Relayed(_) | Event::Imported { .. } if self.json => {}
+                Event::Step { at, what } => eprintln!("{}", Event::step_line(at, &what)),
+                Event::Relayed(line) => eprintln!("{line}"),
                 Event::Imported { bytes, seconds } => {
                     println!(
                         "{} in {seconds:.1} s, {}/s",
@@ -45,6 +46,7 @@ impl Out {
                 Event::Serving(uri) if self.json => println!("{:#}", json!({ "uri": uri })),
                 Event::Serving(uri) => println!("{uri}"),
                 Event::NeedsCleanup(true) => {
+                    is_clean.store(false, Ordering::Relaxed);
                     warn(
                         catch(&cancel, &is_clean)
                             .err()

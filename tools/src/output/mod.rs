@@ -34,6 +34,19 @@ pub(crate) fn warn(warnings: impl IntoIterator<Item = impl std::fmt::Display>) {
     }
 }
 
+/// A table without its last line feed, or the text `none` if it has no rows.
+pub(crate) fn list(headings: &[&str], rows: impl Iterator<Item = Vec<String>>, none: &str) -> String {
+    match &rows.collect::<Vec<_>>()[..] {
+        [] => none.to_owned(),
+        rows => table(headings, rows).trim_end().to_owned(),
+    }
+}
+
+/// The name that the variant of an enum has in JSON.
+pub(crate) fn word(variant: impl serde::Serialize) -> String {
+    serde_json::json!(variant).as_str().unwrap_or_default().to_owned()
+}
+
 /// Reads a size: `4096`, `64K`, `10G`.
 pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
     unibody_dataplane::disk::spec::parse_size(text).map_err(|error| error.to_string())

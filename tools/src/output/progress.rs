@@ -56,6 +56,9 @@ impl Bar {
 }
 
 fn picture(what: &str, done: u64, total: u64) -> String {
+    if total == 0 && done > 0 {
+        return format!("{what} {:10}", unibody_client::text::size(done));
+    }
     let part = |of: u64| (u128::from(done.min(total)) * u128::from(of) / u128::from(total.max(1))) as u64;
     let full = part(WIDTH) as usize;
     let (full, empty) = ("#".repeat(full), "-".repeat(WIDTH as usize - full));

@@ -1,5 +1,7 @@
 //! `unibody backup`: backups of VMs and volumes in restic repositories.
 
+mod far;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
@@ -10,13 +12,14 @@ use unibody_client::Target;
 use unibody_client::backups::BackupSettings;
 use unibody_client::text::{read_file, size};
 use unibody_jobs::backup::{
-    Access, Backup, ForgetBackup, ListBackups, MakeBackup, RestoreBackup, Restored, VerifyBackups,
-    prepare_schedule, prune, run_scheduled,
+    Access, Backup, ForgetBackup, ListBackups, MakeBackup, RestoreBackup, Restored, Stored, Verified,
+    VerifyBackups, connect, prepare_schedule, prune, run_scheduled,
 };
 use unibody_jobs::{Caller, local_time};
-use unibody_state::{BackupSchedule, Schedule};
+use unibody_state::{BackupJob, BackupSchedule, Schedule};
 
 use super::layout::LayoutArgs;
+use crate::flags::detach::DetachArgs;
 use crate::flags::node::NodeArgs;
 use crate::output::{self, Out};
 
@@ -50,6 +53,8 @@ enum BackupCommand {
         /// Read all data, not only what has changed.
         #[arg(long)]
         full: bool,
+        #[command(flatten)]
+        detach: DetachArgs,
     },
     /// List the backups in a repository.
     #[command(visible_alias = "ls")]
@@ -64,18 +69,32 @@ enum BackupCommand {
         /// Read only this part of the data, chosen at random.
         #[arg(long, value_name = "PERCENT", value_parser = parse_percent, default_value = "100")]
         sample: u8,
+        #[command(flatten)]
+        detach: DetachArgs,
     },
     /// Restore a backup as a new VM or volume. Nothing is overwritten, and a VM is not started.
-    Restore(RestoreArgs),
+    Restore {
+        #[command(flatten)]
+        restore: RestoreArgs,
+        #[command(flatten)]
+        detach: DetachArgs,
+    },
     /// Back up regularly, and keep so many backups of each kind. Without a number, show schedules and their last runs.
     Schedule(ScheduleArgs),
     /// Remove a backup from its repository, and free its space.
     Forget {
         /// NAME@WHEN, as for restore. It must name only one.
         backup: String,
+        #[command(flatten)]
+        detach: DetachArgs,
     },
     /// Free the space of data that no backup needs, such as that of a run that has failed.
-    Prune,
+    Prune {
+        #[command(flatten)]
+        detach: DetachArgs,
+    },
+    /// Open or make the repository at --to, and have the node keep its password. Operators and the web console can then use it.
+    Connect,
     /// Have the node drop the password and the schedules of a repository. Its backups stay.
     Disconnect,
     /// One run of a schedule, which a node starts.
@@ -199,6 +218,9 @@ impl RepositoryArgs {
 }
 
 pub(crate) fn run(args: BackupArgs, out: Out) -> Result<()> {
+    if let Some(far) = far::Far::of(&args, out)? {
+        return far.run();
+    }
     let (volume, caller, access) = (args.volume, &out.caller(), || args.repository.access());
     // What needs only the repository also works if the node cannot be found. No node answers at an empty path.
     let any_target = || match args.node.target() {
@@ -206,18 +228,14 @@ pub(crate) fn run(args: BackupArgs, out: Out) -> Result<()> {
         found => found,
     };
     match &args.command {
-        BackupCommand::Run { name, full } => {
+        BackupCommand::Run { name, full, .. } => {
             let job = MakeBackup {
                 repository: access()?,
                 name: name.clone(),
                 volume,
                 full: *full,
             };
-            let stored = job.run(&args.node.target()?, caller)?;
-            let (id, read) = (stored.backup.short_id(), size(stored.read));
-            let (added, location) = (size(stored.backup.added), &stored.location);
-            let text = format!("{name}@{id}: {read} read, {added} added to {location}");
-            out.done(&text, &json!(stored))
+            report_run(&job.run(&args.node.target()?, caller)?, out)
         }
         BackupCommand::List { name } => {
             let job = ListBackups {
@@ -225,22 +243,18 @@ pub(crate) fn run(args: BackupArgs, out: Out) -> Result<()> {
                 name: name.clone(),
                 volume,
             };
-            let backups = job.run(&any_target()?, caller)?;
-            out.done(list_text(&backups).trim_end(), &json!(backups))
+            report_list(&job.run(&any_target()?, caller)?, out)
         }
-        BackupCommand::Verify { backup, sample } => {
+        BackupCommand::Verify { backup, sample, .. } => {
             let job = VerifyBackups {
                 repository: access()?,
                 backup: backup.clone(),
                 volume,
                 sample: *sample,
             };
-            let verified = job.run(&any_target()?, caller)?;
-            let (count, read) = (verified.backups, size(verified.read));
-            let text = format!("backups verified: {count}; {read} read");
-            out.done(&text, &json!(verified))
+            report_verify(&job.run(&any_target()?, caller)?, out)
         }
-        BackupCommand::Restore(restore) => {
+        BackupCommand::Restore { restore, .. } => {
             let job = RestoreBackup {
                 repository: access()?,
                 backup: restore.backup.clone(),
@@ -254,11 +268,11 @@ pub(crate) fn run(args: BackupArgs, out: Out) -> Result<()> {
             };
             report_restore(&job.run(&args.node.target()?, caller)?, out)
         }
-        BackupCommand::Prune => {
+        BackupCommand::Prune { .. } => {
             prune(&access()?, &any_target()?, caller)?;
             out.done("", &json!({ "pruned": true }))
         }
-        BackupCommand::Forget { backup } => {
+        BackupCommand::Forget { backup, .. } => {
             let job = ForgetBackup {
                 repository: access()?,
                 backup: backup.clone(),
@@ -266,7 +280,16 @@ pub(crate) fn run(args: BackupArgs, out: Out) -> Result<()> {
             };
             out.done("", &json!({ "forgotten": [job.run(&any_target()?, caller)?] }))
         }
-        BackupCommand::Schedule(new) => schedule(&args.node.target()?, &args, new, out),
+        BackupCommand::Schedule(new) => {
+            let target = args.node.target()?;
+            schedule(&target, &args, new, out, |name| {
+                prepare_schedule(&access()?, name, volume, &target, caller)
+            })
+        }
+        BackupCommand::Connect => {
+            let location = connect(&access()?, &args.node.target()?, caller)?;
+            out.done("", &json!({ "connected": location }))
+        }
         BackupCommand::Disconnect => {
             let location = args
                 .repository
@@ -278,6 +301,31 @@ pub(crate) fn run(args: BackupArgs, out: Out) -> Result<()> {
         }
         BackupCommand::Scheduled => scheduled(&args.node.target()?, caller),
     }
+}
+
+fn report_run(stored: &Stored, out: Out) -> Result<()> {
+    let (name, id, read) = (
+        &stored.backup.label.name,
+        stored.backup.short_id(),
+        size(stored.read),
+    );
+    let (added, location) = (size(stored.backup.added), &stored.location);
+    out.done(
+        &format!("{name}@{id}: {read} read, {added} added to {location}"),
+        &json!(stored),
+    )
+}
+
+fn report_list(backups: &[Backup], out: Out) -> Result<()> {
+    out.done(list_text(backups).trim_end(), &json!(backups))
+}
+
+fn report_verify(verified: &Verified, out: Out) -> Result<()> {
+    let (count, read) = (verified.backups, size(verified.read));
+    out.done(
+        &format!("backups verified: {count}; {read} read"),
+        &json!(verified),
+    )
 }
 
 fn report_restore(restored: &Restored, out: Out) -> Result<()> {
@@ -338,8 +386,14 @@ fn list_text(backups: &[Backup]) -> String {
     }
 }
 
-/// `unibody backup schedule`.
-fn schedule(target: &Target, args: &BackupArgs, new: &ScheduleArgs, out: Out) -> Result<()> {
+/// `unibody backup schedule`. `prepare` connects the repository, and says what a name stands for.
+fn schedule(
+    target: &Target,
+    args: &BackupArgs,
+    new: &ScheduleArgs,
+    out: Out,
+    prepare: impl FnOnce(&str) -> Result<BackupJob>,
+) -> Result<()> {
     let given = args.repository.place().given()?;
     let settings = || {
         let mut settings = target.backup_settings()?;
@@ -364,8 +418,7 @@ fn schedule(target: &Target, args: &BackupArgs, new: &ScheduleArgs, out: Out) ->
             }
         }
         Some(name) if new.hourly.or(new.daily).or(new.weekly).is_some() => {
-            let access = args.repository.access()?;
-            let job = prepare_schedule(&access, name, args.volume, target, &out.caller())?;
+            let job = prepare(name)?;
             let old = old
                 .iter()
                 .find(|old| old.job == job)

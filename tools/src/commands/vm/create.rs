@@ -7,11 +7,15 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
+use serde_json::json;
+use unibody_client::api::ClusterStatus;
+use unibody_client::tasks::{Source, VmCreation, Work};
 use unibody_client::text::read_file;
 use unibody_client::{Client, guest_password};
 use unibody_jobs::Caller;
 use unibody_jobs::image::Format;
-use unibody_jobs::vm::create::{CreateVm, check_format};
+use unibody_jobs::task::Files;
+use unibody_jobs::vm::create::{CreateVm, check_format, names_image};
 use unibody_jobs::vm::{keys, user_data};
 use unibody_state::DEFAULT_NETWORK;
 use unibody_vmm_adapter::spec::{
@@ -22,6 +26,8 @@ use unibody_vmm_adapter::{CloudInit, VmmKind};
 
 use crate::commands::layout::LayoutArgs;
 use crate::flags;
+use crate::flags::detach::DetachArgs;
+use crate::flags::node::NodeArgs;
 use crate::output::{Out, parse_size};
 
 /// The value of `--network` for a VM without a network.
@@ -38,7 +44,7 @@ pub(crate) struct CreateArgs {
     /// The image's format [default: from the file extension].
     #[arg(long, value_parser = flags::format(), requires = "image")]
     format: Option<Format>,
-    /// The image of a CD-ROM, such as an installer: a file or a URL. Several can be given.
+    /// The image of a CD-ROM, such as an installer: one of `unibody image list`, a file or a URL. Several can be given.
     #[arg(long, value_name = "IMAGE")]
     iso: Vec<String>,
     /// Size of its disk, for example 20G. Without --image the disk is empty [default: the size of the image].
@@ -97,6 +103,8 @@ pub(crate) struct CreateArgs {
     /// Create it without starting it.
     #[arg(long)]
     no_start: bool,
+    #[command(flatten)]
+    detach: DetachArgs,
 }
 
 fn accelerator(text: &str) -> Result<Accelerator, serde_json::Error> {
@@ -214,8 +222,8 @@ impl CreateArgs {
     }
 }
 
-/// Makes the volumes and the VM, or nothing. Returns whether the VM is to be started now.
-pub(crate) fn create(client: &Client, args: &CreateArgs, out: Out) -> Result<bool> {
+/// Makes the volumes and the VM, or nothing, and starts the VM.
+pub(crate) fn create(mut client: Client, node: &NodeArgs, args: &CreateArgs, out: Out) -> Result<()> {
     if args.image.is_some() && args.iso.is_empty() && !args.has_login() {
         bail!("nobody could log in: give --ssh-key ~/.ssh/id_ed25519.pub, --password, or --user-data");
     }
@@ -231,7 +239,8 @@ pub(crate) fn create(client: &Client, args: &CreateArgs, out: Out) -> Result<boo
         );
     }
     // Before anybody is asked for a password.
-    check_format(&client.status()?)?;
+    let status = client.status()?;
+    check_format(&status)?;
     let caller = out.caller();
     let job = CreateVm {
         spec: args.spec(&caller)?,
@@ -242,8 +251,68 @@ pub(crate) fn create(client: &Client, args: &CreateArgs, out: Out) -> Result<boo
         mirror: args.mirror,
         layout: args.layout.clone().into(),
     };
-    job.run(&client.into(), &caller)?;
-    Ok(!args.no_start)
+    // Clones can be made from any machine, so they need not wait for the turn of a task.
+    let imports = args
+        .image
+        .iter()
+        .chain(&args.iso)
+        .any(|name| !names_image(&status, name));
+    if (imports || args.detach.is_bound(&client)) && args.detach.cluster(node)?.is_some() {
+        let (work, files) = as_task(job, !args.no_start, &client, &status, &caller)?;
+        if args
+            .detach
+            .run(&mut client, &work, &files, &caller, out)?
+            .is_none()
+        {
+            return Ok(());
+        }
+    } else {
+        job.run(&(&client).into(), &caller)?;
+        if !args.no_start {
+            client.start_vm(&args.name, None)?;
+        }
+    }
+    match args.no_start {
+        true => out.done("", &json!({ "vm": args.name })),
+        false => super::state::report_start(&client, &args.name, out),
+    }
+}
+
+fn as_task(
+    mut job: CreateVm,
+    start: bool,
+    client: &Client,
+    status: &ClusterStatus,
+    caller: &Caller,
+) -> Result<(Work, Files)> {
+    let definition = job.check(status)?;
+    // These differ in each run of the same command, which is to resume its upload.
+    if let Some(cloud_init) = &mut job.spec.cloud_init {
+        cloud_init.instance.clear();
+        cloud_init.password.iter_mut().for_each(String::clear);
+    }
+    let mut files = Files::new(client, &json!([job, start]).to_string());
+    let mut source = |name: String, format| match names_image(status, &name) {
+        true => Ok(Source::Image(name)),
+        false => files.add(&name, format, caller),
+    };
+    let new = VmCreation {
+        name: job.spec.name,
+        definition,
+        image: job.image.map(|image| source(image, job.format)).transpose()?,
+        format: job.format.map(Format::word),
+        isos: job
+            .isos
+            .into_iter()
+            .map(|iso| source(iso, Some(Format::Raw)))
+            .collect::<Result<_>>()?,
+        disk: job.disk,
+        mirror: job.mirror,
+        layout: job.layout,
+        password: None,
+        start,
+    };
+    Ok((Work::CreateVm(Box::new(new)), files))
 }
 
 /// The hash of a password that is asked for, or read from a file.

@@ -390,10 +390,7 @@ fn in_cluster(client: Client, node: &NodeArgs, command: VmCommand, out: Out) -> 
         state::report_start(&client, name, out)
     };
     match command {
-        VmCommand::Create(args) => match create(&client, &args, out)? {
-            true => start(&args.name, None)?,
-            false => out.done("", &json!({ "vm": args.name }))?,
-        },
+        VmCommand::Create(args) => create(client.clone(), node, &args, out)?,
         VmCommand::Worker(task) => worker::run(task)?,
         VmCommand::Clone { clones, start } => {
             let clones = Clones::from(clones);

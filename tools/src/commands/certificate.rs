@@ -1,0 +1,90 @@
+//! `unibody certificate`: the certificates that nodes show to browsers.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result};
+use clap::{Args, Subcommand};
+use serde_json::json;
+use unibody_client::access::{CertificateSummary, NewCertificate};
+use unibody_client::text::read_file;
+use unibody_jobs::local_time;
+use unibody_state::Secret;
+
+use crate::flags::node::NodeArgs;
+use crate::output::{self, Out};
+
+const NONE_YET: &str =
+    "the cluster has no certificate for browsers yet: all nodes need this version, see `unibody status`";
+
+#[derive(Args)]
+pub(crate) struct CertificateArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    #[command(subcommand)]
+    command: CertificateCommand,
+}
+
+#[derive(Subcommand)]
+enum CertificateCommand {
+    /// Show the names, ends and fingerprints of the certificates.
+    Show,
+    /// Print the cluster's web authority as PEM, to be installed as trusted.
+    Authority,
+    /// Install your own certificate on all nodes. It is served for its names.
+    Set {
+        /// A file with the certificate, followed by any intermediate ones, as PEM.
+        chain: PathBuf,
+        /// A file with its private key as PEM, without a passphrase.
+        key: PathBuf,
+    },
+    /// Remove your own certificate.
+    Remove,
+    /// Make a new web authority for the present nodes. Users have to install it again.
+    Renew,
+}
+
+pub(crate) fn run(args: CertificateArgs, out: Out) -> Result<()> {
+    let client = args.node.cluster()?;
+    match args.command {
+        CertificateCommand::Show => {}
+        CertificateCommand::Authority => {
+            let authority = client.certificates()?.authority.context(NONE_YET)?;
+            return out.done(authority.pem.trim_end(), &json!(authority));
+        }
+        CertificateCommand::Set { chain, key } => {
+            let read = |path| read_file(path).context("a file in PEM is needed");
+            client.set_certificate(Some(&NewCertificate {
+                chain: read(&chain)?,
+                key: Secret(read(&key)?),
+            }))?;
+        }
+        CertificateCommand::Remove => client.set_certificate(None)?,
+        CertificateCommand::Renew => {
+            client.renew_authority()?;
+            output::warn([
+                "browsers do not trust the new authority yet: `unibody certificate authority` prints it",
+            ]);
+        }
+    }
+    let all = client.certificates()?;
+    let text = |(what, found): (&str, &Option<CertificateSummary>)| {
+        let CertificateSummary {
+            names,
+            until,
+            fingerprint,
+            ..
+        } = found.as_ref()?;
+        Some(format!(
+            "{what}: until {}, for {}\n  SHA-256 {fingerprint}",
+            local_time(*until),
+            names.join(", ")
+        ))
+    };
+    let kinds = [
+        ("authority", &all.authority),
+        ("nodes", &all.nodes),
+        ("own", &all.own),
+    ];
+    let text = kinds.into_iter().filter_map(text).collect::<Vec<_>>().join("\n");
+    out.done(if text.is_empty() { NONE_YET } else { &text }, &json!(all))
+}

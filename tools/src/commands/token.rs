@@ -1,0 +1,87 @@
+//! `unibody token`: named tokens, which give a script or a command line on another machine one role.
+
+use std::time::SystemTime;
+
+use anyhow::Result;
+use clap::{Args, Subcommand};
+use serde_json::json;
+use unibody_client::access::TokenSummary;
+use unibody_jobs::local_time;
+use unibody_state::Role;
+
+use crate::flags;
+use crate::flags::node::NodeArgs;
+use crate::output::{self, Out};
+
+#[derive(Args)]
+pub(crate) struct TokenArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    #[command(subcommand)]
+    command: TokenCommand,
+}
+
+#[derive(Subcommand)]
+enum TokenCommand {
+    /// Make a token for UNIBODY_TOKEN, and print it. It cannot be shown again.
+    Add {
+        /// Its name.
+        #[arg(value_parser = flags::name)]
+        name: String,
+        /// What it may do.
+        #[arg(long, value_parser = flags::role())]
+        role: Role,
+        /// It ends after so many days [default: never].
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=36_500))]
+        days: Option<u64>,
+    },
+    /// List the named tokens.
+    #[command(visible_alias = "ls")]
+    List,
+    /// Revoke a token. Its tasks are cancelled.
+    Remove {
+        /// Its name.
+        name: String,
+    },
+}
+
+pub(crate) fn run(args: TokenArgs, out: Out) -> Result<()> {
+    let client = args.node.cluster()?;
+    match args.command {
+        TokenCommand::Add { name, role, days } => {
+            let now = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
+            let new = TokenSummary {
+                name,
+                role,
+                until: days.map(|days| now + days * 86_400),
+            };
+            let token = client.add_token(&new)?.token.0;
+            out.done(
+                &token,
+                &json!({ "name": new.name, "role": role, "until": new.until, "token": token }),
+            )
+        }
+        TokenCommand::List => {
+            let tokens = client.tokens()?;
+            let row = |token: &TokenSummary| {
+                vec![
+                    token.name.clone(),
+                    token.role.to_string(),
+                    token.until.map_or("never".into(), local_time),
+                ]
+            };
+            out.done(
+                &output::list(
+                    &["TOKEN", "ROLE", "ENDS"],
+                    tokens.iter().map(row),
+                    "no named tokens",
+                ),
+                &json!(tokens),
+            )
+        }
+        TokenCommand::Remove { name } => {
+            client.remove_token(&name)?;
+            out.done("", &json!({ "name": name, "removed": true }))
+        }
+    }
+}
