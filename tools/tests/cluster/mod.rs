@@ -10,6 +10,7 @@ mod load;
 pub(crate) mod moves;
 mod networks;
 mod sick;
+mod tasks;
 mod upgrade;
 mod vm;
 

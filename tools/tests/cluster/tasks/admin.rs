@@ -1,0 +1,113 @@
+//! Backups, drills, disks and settings: what an admin does from afar, and an operator cannot.
+
+use std::path::Path;
+
+use serde_json::{Value, json};
+use unibody_harness::{Plan, each};
+
+use super::User;
+
+#[test]
+fn an_operator_restores_backups_and_gains_no_rights_by_it() {
+    let cluster = Plan::with(&[]).start(1, 1);
+    let (user, admin) = (User::new(&cluster, "operator"), User::new(&cluster, "admin"));
+    user.disk("a.raw", 3);
+    user.shell("echo secret > password");
+    user.run("volume create m --from a.raw --mirror 1");
+    let define = |line: String| {
+        let text = format!("name = 'm'\nmemory = '64M'\n{line}\n[[volumes]]\nname = 'm'\n");
+        std::fs::write(cluster.str("m.toml"), text).unwrap();
+        admin.run("vm define m.toml");
+    };
+    define(format!("[boot]\nkernel = '{}'", cluster.str("a.raw")));
+    user.refuses("vm clone m c", "kernel");
+    let work = serde_json::from_value(json!({ "clone-vm": { "name": "m", "clones": ["c"] } })).unwrap();
+    user.client().submit_task("clone", &work).unwrap();
+    user.refuses("task follow clone", "kernel");
+    define(format!("serial_log = '{}'", cluster.str("serial")));
+
+    admin.run("backup connect --to repository --password-file password");
+    user.refuses("backup run m --to other --password-file password", "admin");
+    user.refuses("backup restore m --from other", "other");
+    assert!(!Path::new(&cluster.str("other")).exists());
+    assert!(user.run("backup run m").ends_with("/repository"));
+    let backups = user.json("backup list");
+    assert_eq!(backups, cluster.json(1, &["backup", "list"]));
+    user.refuses("backup forget m@latest", "admin");
+
+    user.run("vm clone m c");
+    user.run("vm delete m");
+    user.run("volume delete m --snapshots");
+    user.refuses("backup restore m", "serial_log");
+    assert!(!user.volumes().contains(&"m".to_owned()));
+    // A time is that of the user's zone.
+    let time =
+        chrono::DateTime::from_timestamp_secs(backups[0]["time"].as_i64().unwrap() + 11 * 3600).unwrap();
+    let mut restore = user.command(&format!("backup restore m@{} --as r", time.format("%FT%H:%M")));
+    assert!(unibody_harness::stdout(restore.env("TZ", "FAR-11")).contains("and verified"));
+    user.compare("r", "a.raw");
+    for copy in ["c", "r"] {
+        assert!(!user.run(&format!("vm show {copy} --toml")).contains("serial_log"));
+    }
+    assert_eq!(user.json("backup verify")["backups"], 1);
+    assert_eq!(admin.json("backup forget m@latest")["forgotten"], backups);
+    assert!(admin.run("backup schedule r --daily 2").contains("LAST RUN"));
+}
+
+#[test]
+fn an_admin_runs_a_drill_adds_a_disk_and_changes_settings() {
+    let cluster = Plan::with(&[]).start(3, 3);
+    let admin = User::new(&cluster, "admin");
+    let output = admin
+        .command("drill disk --size 64M --seconds 1 --timing report --html first.html")
+        .output()
+        .unwrap();
+    let id = admin.client().tasks().unwrap().pop().unwrap().id;
+    let result = &admin.json(&format!("task show {id} --html second.html"))["result"];
+    admin.shell("grep -q '<svg' first.html; cmp first.html second.html");
+    assert_eq!(result["certificate"]["interrupted"], Value::Null);
+    // On a busy machine there may be too few requests for a verdict.
+    assert!(
+        result["status"] != 1 && result["status"] == output.status.code().unwrap(),
+        "{output:?}"
+    );
+    assert_eq!(
+        String::from_utf8_lossy(&output.stdout).trim(),
+        result["text"].as_str().unwrap().trim()
+    );
+    assert_eq!(
+        String::from_utf8_lossy(&output.stderr).matches(" s] ").count(),
+        each(&result["certificate"]["steps"]).count()
+    );
+
+    admin.shell("yes | head -c 1M > used.img");
+    let add = |file| format!("disk add {} --format --size 128M --on n2", cluster.str(file));
+    admin.refuses(&add("used.img"), "was not formatted");
+    admin.run(&add("new.img"));
+    cluster.wait(1, "n2 has the disk", |status| {
+        each(&status["disks"]).filter(|disk| disk["node"] == "n2").count() == 2
+    });
+
+    let invitation = admin.run("user add ada --role viewer");
+    let certificates = admin.json("certificate show");
+    assert!(
+        invitation.contains("/#/invitation/")
+            && invitation.contains(certificates["nodes"]["fingerprint"].as_str().unwrap())
+    );
+    for (line, answer) in [
+        ("user set ada --role operator", ""),
+        ("user list", "operator"),
+        ("user remove ada", ""),
+        ("token list", "never"),
+        ("certificate authority", "BEGIN CERTIFICATE"),
+        ("cluster operators --import-hosts a,b:80", "hosts: a,b:80"),
+        ("cluster operators --import-hosts=", "hosts: none"),
+        ("alert delay 3600", ""),
+        ("alert list", "delay: 3600 s"),
+        ("history node/n1 --json", "samples"),
+        ("events", "token:admin"),
+    ] {
+        assert!(admin.run(line).contains(answer), "{line}");
+    }
+    admin.refuses("alert add it --mail it@example.com", "--server");
+}
