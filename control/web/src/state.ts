@@ -21,6 +21,8 @@ export const nodes = computed(() => (live.value?.status.nodes ?? []).toSorted((a
 export const disks = computed(() => live.value?.status.disks ?? []);
 export const networks = computed(() => live.value?.status.networks ?? []);
 export const conditions = computed(() => live.value?.conditions ?? []);
+/** The conditions that need a person, without their effects. */
+export const problems = computed(() => conditions.value.filter((one) => one.severity !== 'notice' && !one.parent));
 export const lastEvent = computed(() => live.value?.last_event);
 export const repositories = computed(() => backupSettings.value?.repositories ?? []);
 export const isOpen = (task: Task) => ['uploading', 'waiting', 'running'].includes(task.state);

@@ -36,7 +36,7 @@ async function reportCpu(when) {
     );
 }
 
-const cluster = await new Cluster().start({ disk: '1T' });
+const cluster = await new Cluster().start({ disk: '16G' });
 const queue = Array(VMS).keys();
 await Promise.all(
   Array.from({ length: 8 }, async () => {

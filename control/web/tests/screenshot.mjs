@@ -6,7 +6,7 @@ import { launch, visit } from './support/browser.mjs';
 import { Cluster, until } from './support/cluster.mjs';
 
 const path = '../../docs/using/console.png';
-const cluster = await new Cluster().start({ disk: '64G', disks: 2, memory: '8G' });
+const cluster = await new Cluster().start({ disk: '4G', disks: 2, memory: '8G' });
 const session = await cluster.user('ada', 'admin');
 const samples = async () => (await cluster.api('GET', '/v1/history?of=cluster&seconds=3600')).samples.length;
 for (const [index, name] of ['web', 'mail', 'files', 'erp', 'wiki'].entries()) {

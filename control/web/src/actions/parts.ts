@@ -72,7 +72,6 @@ export const sourceFields = (): Field[] => [
   {
     key: 'format',
     label: 'Format',
-    more: true,
     optional: true,
     hint: 'Cloud images that end in .img are usually qcow2.',
     choices: [['', 'Automatic'], 'raw', 'qcow2', 'vmdk', 'vhd', 'vhdx', 'vdi', 'ova'],

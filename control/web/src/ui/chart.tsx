@@ -127,9 +127,7 @@ function Chart<T extends Timed>({ curve, points, step }: Series<T> & { curve: Cu
 export function Charts<T extends Timed>({ curves, points, step }: Series<T> & { curves: Curve<T>[] }) {
   const [hasTable, setTable] = useState(false);
   if (points.length < 2)
-    return (
-      <Empty icon="activity" title="No measurements yet" text={`There is one every ${duration(step)} while it runs.`} />
-    );
+    return <Empty icon="activity" title="No measurements yet" text={`One is taken every ${duration(step)}.`} />;
   const columns = curves.flatMap(({ lines, format }) =>
     Object.entries(lines).map(
       ([title, of]): Column<T> => ({ title, kind: 'number', width: 120, cell: (point) => format(of(point)) }),

@@ -12,7 +12,7 @@ export type Tone = 'good' | 'warn' | 'bad' | 'busy' | 'plain';
 const STATES: Record<Tone, string> = {
   good: 'running healthy online done holds ready active',
   warn: 'degraded waiting paused maintenance draining unknown older not-judged',
-  bad: 'failed fails unavailable missing lost offline fenced',
+  bad: 'failed fails unavailable missing lost offline unreachable fenced',
   busy: 'starting stopping healing moving attaching opening leaving uploading working cancelling invited',
   plain: '',
 };
@@ -85,7 +85,17 @@ export function Copyable({ label, text }: { label: string; text: string }) {
     <div class="copyable">
       <div class="grow">
         <small>{label}</small>
-        <pre>{text}</pre>
+        <pre>
+          {text.split(/(?<= )(--[a-z-]+)/).map((part, index) =>
+            index % 2 ? (
+              <span key={index} class="flag">
+                {part}
+              </span>
+            ) : (
+              part
+            ),
+          )}
+        </pre>
       </div>
       <button
         type="button"

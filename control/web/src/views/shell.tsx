@@ -6,7 +6,7 @@ import { originsOf, unreachable } from '../api/follow';
 import { logOut } from '../api/session';
 import { capital, messageOf } from '../format';
 import { route } from '../router';
-import { conditions, isOld, live, me, nodes, openTasks } from '../state';
+import { isOld, live, me, nodes, openTasks, problems } from '../state';
 import { closeDialog, Dialogs } from '../ui/dialog';
 import { Brand, Icon } from '../ui/icon';
 import { Missing, Page } from '../ui/layout';
@@ -16,7 +16,7 @@ import { Activity } from './activity';
 import { BackupList } from './backups';
 import { Drills } from './drills';
 import { NetworkList } from './networks';
-import { NodePage } from './nodes/page';
+import { AllNodes, NodePage } from './nodes/page';
 import { ReplaceDisk } from './nodes/replace';
 import { Overview } from './overview/page';
 import { openPalette } from './palette';
@@ -30,7 +30,7 @@ import { ImageList, VolumeList, VolumePage } from './volumes';
 
 function View() {
   const [place = '', name = '', tab = '', part = ''] = route.value;
-  const [error] = useErrorBoundary(reportError);
+  const [error] = useErrorBoundary((cause) => reportError(cause));
   if (error) return <Notice tone="bad" text={`This view cannot be shown: ${messageOf(error)}`} />;
   switch (place) {
     case '':
@@ -47,7 +47,7 @@ function View() {
       );
     case 'nodes':
       if (tab === 'replace') return <ReplaceDisk name={name} uuid={part} />;
-      return name ? <NodePage name={name} /> : <NodeList />;
+      return name ? <NodePage name={name} /> : <AllNodes />;
     case 'volumes':
       return name ? <VolumePage name={name} /> : <VolumeList />;
     case 'images':
@@ -99,8 +99,8 @@ function Connection() {
 function Navigation() {
   const [isUnfolded, setUnfolded] = useState(false);
   const place = (route.value[0] ?? '').replace('new-vm', 'vms');
-  const problems = conditions.value.filter((one) => one.severity !== 'notice' && !one.parent).length;
-  const counts: Record<string, number> = { '': problems, activity: openTasks.value.length };
+
+  const counts: Record<string, number> = { '': problems.value.length, activity: openTasks.value.length };
   return (
     <header class={isUnfolded ? 'side unfolded' : 'side'}>
       <Brand />

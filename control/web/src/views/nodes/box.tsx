@@ -46,7 +46,7 @@ export function DiskRow({ disk, device, isPlain }: { disk: Disk; device?: Api['D
       <Meter value={usedOf(disk)} of={disk.capacity} />
       <div class="spread">
         <small>{facts.filter(Boolean).join(' · ')}</small>
-        {hasControls && (
+        {hasControls && disk.uuid && (
           <a href={url`#/nodes/${disk.node}/replace/${disk.uuid}`}>
             Replace
             <span class="unseen">
@@ -117,7 +117,7 @@ export function NodeBox({ node }: { node: Host }) {
         ))}
       </div>
       {disksOf(node).map((disk) => (
-        <DiskRow key={disk.uuid} disk={disk} device={devices?.find((one) => one.disk === disk.uuid)} />
+        <DiskRow key={disk.uuid || disk.name} disk={disk} device={devices?.find((one) => one.disk === disk.uuid)} />
       ))}
     </section>
   );

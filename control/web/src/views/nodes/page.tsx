@@ -55,7 +55,7 @@ function Space() {
   );
 }
 
-export function NodeList() {
+export function AllNodes() {
   const domains = [...new Set(nodes.value.map((node) => node.domain))];
   const boxes = (all: Host[]) => (
     <div class="boxes">

@@ -20,7 +20,8 @@ function remedy({ kind, subject }: Api['Condition']): string[] | undefined {
   if (disk || kind.startsWith('node-')) return ['Show node', url`#/nodes/${disk?.node ?? subject}`];
   if (kind.startsWith('data-')) return ['Show volumes', '#/volumes?state=trouble'];
   return {
-    vm: ['Show VM', url`#/vms/${subject}`],
+    vm: subject ? ['Show VM', url`#/vms/${subject}`] : ['Show VMs', '#/vms?state=other'],
+    'disk-failed': ['Show nodes', '#/nodes'],
     network: ['Show networks', '#/networks'],
     backup: ['Show backups', '#/backups'],
     certificate: ['Show certificate', '#/settings/certificate'],

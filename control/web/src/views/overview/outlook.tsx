@@ -27,8 +27,8 @@ function Domain({ domain }: { domain: string }) {
     'covered',
     [
       'All data stays available.',
-      restart.length ? `${some(restart, 2)} would restart elsewhere.` : '',
-      stay.length ? `${some(stay, 2)} would stay down, as defined.` : '',
+      restart.length ? `Restarts elsewhere: ${some(restart, 2)}.` : '',
+      stay.length ? `Stays down, as defined: ${some(stay, 2)}.` : '',
     ].join(' '),
   );
 }

@@ -52,10 +52,10 @@ function Totals() {
         text={`${figure(inState('stopped'))} stopped${others ? `, ${figure(others)} in other states` : ''}`}
       />
       <Tile
-        label="Disks"
+        label="Raw disk space"
         value={bytes(size - used)}
         unit="free"
-        text={`${bytes(used)} of ${bytes(size)} used, with all copies`}
+        text={`${bytes(used)} of ${bytes(size)} used`}
       >
         <Meter value={used} of={size} />
       </Tile>

@@ -3,7 +3,7 @@
 import { computed } from '@preact/signals';
 import { codeOf } from '../../actions/volumes';
 import { bytes, capital, count, duration, MIB, sum } from '../../format';
-import { allVolumes, conditions, disks, isOld, live, nodes } from '../../state';
+import { allVolumes, conditions, disks, isOld, live, nodes, problems } from '../../state';
 import { Icon } from '../../ui/icon';
 import type { Tone } from '../../ui/marks';
 
@@ -21,9 +21,17 @@ const redundancy = computed(() => {
   };
 });
 
+function protection() {
+  const { single, copies } = redundancy.value;
+  if (single) return `All data is readable (${count(single, 'volume is', 'volumes are')} set to one copy)`;
+  if (!copies.size) return 'The cluster is ready';
+  if (copies.has(0)) return 'All data is protected';
+  return `All data has ${copies.size > 1 ? 'at least ' : ''}${copies.has(2) ? 'two' : 'three'} copies`;
+}
+
 function judge(): [Tone, string] {
-  const { unreadable, healing, degraded, toHeal, seconds, single, copies } = redundancy.value;
-  const worst = conditions.value.find((one) => one.severity !== 'notice');
+  const { unreadable, healing, degraded, toHeal, seconds, single } = redundancy.value;
+  const worst = conditions.value.at(0);
   if (isOld.value) return ['warn', 'The present state is not known'];
   if (!live.value?.status.confirmed) return ['bad', 'No majority of the nodes answers'];
   if (unreadable) return ['bad', `Data of ${count(unreadable, 'volume')} cannot be read`];
@@ -34,11 +42,9 @@ function judge(): [Tone, string] {
       `Healing ${count(healing, 'volume')}${toHeal ? `: ${bytes(toHeal)} to go` : ''}${seconds ? `, about ${duration(seconds)} left` : ''}`,
     ];
   if (degraded) return ['warn', `${count(degraded, 'volume lacks', 'volumes lack')} a copy`];
-  if (worst) return ['warn', capital(worst.title)];
-  if (single) return ['plain', `Nothing has failed. ${count(single, 'volume is', 'volumes are')} set to one copy`];
-  if (!copies.size) return ['good', 'The cluster is ready'];
-  if (copies.has(0)) return ['good', 'All data is protected'];
-  return ['good', `All data has ${copies.size > 1 ? 'at least ' : ''}${copies.has(2) ? 'two' : 'three'} copies`];
+  const open = problems.value.length;
+  if (open) return ['warn', `${protection()}, but ${count(open, 'problem needs', 'problems need')} you`];
+  return [single ? 'plain' : 'good', protection()];
 }
 
 export function Verdict() {
