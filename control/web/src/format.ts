@@ -16,9 +16,12 @@ export const capital = (text: string) => text.charAt(0).toUpperCase() + text.sli
 export const words = (text: string) => text.split(/[\s,]+/).filter(Boolean);
 export const now = () => Math.floor(Date.now() / 1000);
 export const date = (seconds: number) => dates.format(seconds * 1000);
+/** For columns: with the time within half a year, and with the year otherwise. */
+export const shortDate = (seconds: number) =>
+  date(seconds).replace(Math.abs(now() - seconds) < 182 * 86400 ? / \d{4}/ : /(?<=\d{4}).*/, '');
 export const rate = (value: number) => `${bytes(value)}/s`;
 export const cores = (thousandths: number) =>
-  `${Number((thousandths / 1000).toFixed(thousandths < 100 ? 3 : 2))} cores`;
+  `${Number((thousandths / 1000).toFixed(2))} cores`.replace(/^1 cores/, '1 core');
 export const latency = (us: number) => (us < 1000 ? `${figure(us)} µs` : `${figure(us / 1000)} ms`);
 export const messageOf = (error: unknown) => (error instanceof Error ? error.message : String(error));
 

@@ -6,9 +6,10 @@ import * as access from './story/access.mjs';
 import { commands } from './story/commands.mjs';
 import * as failures from './story/failures.mjs';
 import * as looks from './story/looks.mjs';
+import * as rarer from './story/rarer.mjs';
 import * as vms from './story/vms.mjs';
 import { faults, launch } from './support/browser.mjs';
-import { Cluster } from './support/cluster.mjs';
+import { Cluster, IS_FULL } from './support/cluster.mjs';
 
 const STORY = {
   'an invitation sets the first password': access.firstLogin,
@@ -27,6 +28,14 @@ const STORY = {
   'the keyboard is enough': looks.keyboard,
   'every screen is accessible: light, dark and on a phone': looks.screens,
   'the program accepts every command that is shown': commands,
+  ...(IS_FULL && {
+    'an ISO is recognised, and ejected': rarer.installer,
+    'an image comes from a URL, and a task is cancelled': rarer.download,
+    'backups are scheduled, verified and deleted': rarer.backups,
+    'nodes and the cluster are managed': rarer.upkeep,
+    'a long list draws only the rows in view': rarer.longList,
+    'an old session is asked for its password': rarer.passwordAgain,
+  }),
   'a failed disk is replaced, and its data heals': failures.disk,
   'the page outlives its node': failures.node,
 };

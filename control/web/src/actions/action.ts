@@ -56,6 +56,8 @@ export interface Action {
   confirm?: string;
   /** The dialog does not wait for the end. */
   background?: boolean;
+  /** Each step needs the one before it. */
+  inOrder?: boolean;
   plan: (values: Values, files: Files) => Step | Step[];
   /** The view to open afterwards. */
   next?: (values: Values) => string;

@@ -10,7 +10,7 @@ import { layoutFields, layoutOf, NAME, namesOf, sourceFields, sourceOf } from '.
 const hasImage = (v: Values) => v.kind === 'image';
 
 function fields(): Field[] {
-  const known = namesOf(networks.value).filter((name) => name !== 'default');
+  const known = namesOf(networks.value);
   return [
     NAME,
     {
@@ -47,7 +47,13 @@ function fields(): Field[] {
       optional: true,
       hint: 'It takes only the space that is written.',
     },
-    { key: 'network', label: 'Network', choices: ['default', ...known, ['none', 'No network']], half: true },
+    {
+      key: 'network',
+      label: 'Network',
+      value: known.find((name) => name === 'default'),
+      choices: [...known, ['none', 'No network']],
+      half: true,
+    },
     { key: 'user', section: 'Login', label: 'User', type: 'name', value: 'vm', half: true, when: hasImage },
     { key: 'password', label: 'Password', type: 'password', optional: true, half: true, when: hasImage },
     {
@@ -79,6 +85,14 @@ function fields(): Field[] {
       when: (v) => may('admin') && v.network !== 'none',
     },
     { key: 'data', label: 'User data for cloud-init', type: 'lines', more: true, optional: true, when: hasImage },
+    {
+      key: 'qemu',
+      label: 'Always use QEMU',
+      type: 'check',
+      more: true,
+      hint: 'Only QEMU gives it a screen.',
+      when: (v) => v.kind !== 'iso',
+    },
     { key: 'uefi', label: 'Boot by UEFI', type: 'check', more: true },
     { key: 'windows', label: 'The guest is Windows', type: 'check', more: true },
     { key: 'ha', label: 'Restart it on another node if its node dies', type: 'check', value: 'on', more: true },
@@ -92,7 +106,7 @@ function specOf(v: Values, isos: unknown[]): Spec {
     name: v.name,
     vcpus: Number(v.cpus),
     memory: v.memory,
-    vmm: isos.length ? 'qemu' : undefined,
+    vmm: isos.length || v.qemu ? 'qemu' : undefined,
     ha: !!v.ha,
     display: true,
     cdroms: isos.map((_, index) => volume(`.iso${index + 1}`)),
@@ -128,6 +142,7 @@ function plan(v: Values, files: Files) {
       [flag('user', v.user), !!v.password && '--password', flag('ssh-key', v.keys && 'KEY_FILE')],
       flag('user-data', v.data && 'USER_DATA_FILE'),
       words(v.publish).map((ports) => flag('publish', ports)),
+      flag('vmm', v.qemu && 'qemu'),
       [!!v.uefi && '--uefi', !!v.windows && '--windows', !v.ha && '--no-ha', !v.start && '--no-start'],
     ],
     {

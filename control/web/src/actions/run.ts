@@ -27,13 +27,17 @@ async function runStep(step: Step, onTask?: (id: string) => void) {
   return awaitTask(id);
 }
 
-/** Steps are independent of each other. Browsers open six connections to a node, and following it needs two. */
+/** For independent steps. Browsers open six connections to a node, and following it needs two. */
 const AT_ONCE = 3;
 
-export async function runSteps(plan: Step | Step[], onTask: (id: string) => void): Promise<unknown> {
+export async function runSteps(plan: Step | Step[], inOrder: boolean, onTask: (id: string) => void): Promise<unknown> {
   const steps = [plan].flat();
   try {
-    if (steps.length === 1) return await runStep(steps[0], onTask);
+    if (inOrder || steps.length === 1) {
+      let answer: unknown;
+      for (const step of steps) answer = await runStep(step, onTask);
+      return answer;
+    }
     const errors: string[] = [];
     const queue = steps.values();
     await Promise.all(

@@ -1,11 +1,11 @@
 // What can be done with a VM, or with several.
 
 import type { Api, Vm } from '../api/types';
-import { count, some, url } from '../format';
+import { count, parseSize, some, url } from '../format';
 import { volumes } from '../state';
 import { type Action, call, type Field, flag, job, type Step, table, type Values } from './action';
 import { backupStep, cloneAction, historyActions, snapshotName, snapshotStep } from './history';
-import { namesOf, nodeField, repositoryField } from './parts';
+import { NAME, namesOf, nodeField, repositoryField } from './parts';
 
 const power = (name: string, verb: string) => call(['vm', verb, name], 'POST', url`/v1/vms/${name}/${verb}`);
 const start = (name: string, node?: string) =>
@@ -95,9 +95,9 @@ export function vmActions(vm: Vm) {
       label: 'Delete',
       title: `Delete ${name}`,
       role,
-      applies: isOff,
       confirm: name,
-      text: 'This cannot be undone. Its backups stay.',
+      text: `${isOff ? '' : 'It has to be shut down first. '}This cannot be undone. Its backups stay.`,
+      problem: () => !isOff && 'Shut it down first.',
       next: () => '#/vms',
       fields: [
         {
@@ -137,27 +137,37 @@ export function selectionActions(all: Vm[]) {
   });
 }
 
-export const addVolumeAction = ({ name }: Vm): Action => ({
+export const addVolumeAction = ({ name, volumes: present }: Vm): Action => ({
   label: 'Add volume',
   title: `Add a volume to ${name}`,
   role,
   text: 'A running guest gets it at once.',
+  inOrder: true,
   fields: [
     {
       key: 'volume',
       label: 'Volume',
-      hint: 'These are the volumes that no VM uses.',
-      choices: namesOf(volumes.value.filter((volume) => !volume.vm)),
+      optional: true,
+      choices: [['', 'A new one'], ...namesOf(volumes.value.filter((volume) => !volume.vm))],
     },
-    { key: 'readonly', label: 'Read-only', type: 'check' },
+    { ...NAME, value: `${name}-disk${present.length + 1}`, half: true, when: (v) => !v.volume },
+    { key: 'size', label: 'Size', type: 'size', value: '10G', half: true, when: (v) => !v.volume },
+    { key: 'readonly', label: 'Read-only', type: 'check', when: (v) => v.volume },
   ],
-  plan: (v) =>
-    call<'VmVolume'>(
-      ['vm', 'add-volume', name, v.volume, !!v.readonly && '--readonly'],
+  plan(v) {
+    const volume = v.volume || v.name;
+    const create = call<'NewVolume'>(['volume', 'create', volume, '--size', v.size], 'POST', '/v1/volumes', {
+      name: volume,
+      size: parseSize(v.size),
+    });
+    const add = call<'VmVolume'>(
+      ['vm', 'add-volume', name, volume, !!v.readonly && '--readonly'],
       'POST',
       url`/v1/vms/${name}/volumes`,
-      { volume: v.volume, readonly: !!v.readonly },
-    ),
+      { volume, readonly: !!v.readonly },
+    );
+    return v.volume ? add : [create, add];
+  },
 });
 
 export const removeVolumeAction = ({ name }: Vm, volume: string, isCdrom: boolean): Action => ({

@@ -19,8 +19,14 @@ export const originsOf = (node: Host) =>
     location.protocol === 'http:' ? `http://localhost:${address.split(':').pop()}` : `https://${address}`,
   );
 
+/** The node that has served the page. */
+let home: string | undefined;
+/** Where to open another window. Only the page's own origin has the session. */
+export const pageOrigin = () => (nodes.value.some((node) => node.name === home && node.alive) ? '' : base.value);
+
 function show(update: Api['Live']) {
   const start = performance.now();
+  home ??= update.status.node;
   applyUpdate(update);
   unreachable.value = '';
   // Preact has drawn by the time of this microtask. The benchmark observes the measure.

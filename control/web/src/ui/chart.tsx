@@ -10,6 +10,8 @@ import { isDark } from './theme';
 export interface Curve<T> {
   title: string;
   format: (value: number) => string;
+  /** The axis reaches at least this, so that noise stays flat. */
+  least?: number;
   lines: Record<string, (point: T) => number>;
 }
 interface Timed {
@@ -19,16 +21,21 @@ interface Timed {
 interface Series<T> {
   points: T[];
   step: number;
+  /** It has ended, so its peak says more than its last value. */
+  isOver?: boolean;
 }
 
 const HEIGHT = 140;
+const TICK_SECONDS = [
+  1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1200, 1800, 3600, 7200, 14400, 28800, 43200, 86400, 172800, 345600,
+];
 const POWERS = Array.from({ length: 54 }, (_, power) => 2 ** power);
 const clock = (time: number, parts: Intl.DateTimeFormatOptions) => new Date(time * 1000).toLocaleString('en-GB', parts);
 const exact = (time: number) =>
   clock(time, { weekday: 'short', hour: '2-digit', minute: '2-digit', second: '2-digit' });
 
 function optionsOf<T>(
-  { format, lines }: Curve<T>,
+  { format, lines, least = 10 }: Curve<T>,
   element: HTMLElement,
   onPoint: (time?: number) => void,
 ): uPlot.Options {
@@ -37,15 +44,16 @@ function optionsOf<T>(
   return {
     width: element.clientWidth,
     height: HEIGHT,
-    padding: [8, 20, 0, 0],
+    padding: [8, 24, 0, 0],
     legend: { show: false },
     cursor: { y: false, drag: { x: false } },
-    scales: { y: { range: (_, __, max) => [0, Math.max(max * 1.15, 4)] } },
+    scales: { y: { range: (_, __, max) => [0, Math.max(max * 1.15, least)] } },
     axes: [
       {
         ...axis,
         size: 24,
-        space: 72,
+        space: 60,
+        incrs: TICK_SECONDS,
         grid: { show: false },
         values: (_, times, __, ___, step) =>
           times.map((time) =>
@@ -57,7 +65,7 @@ function optionsOf<T>(
       },
       {
         ...axis,
-        size: 68,
+        size: 64,
         space: 28,
         grid: { stroke: colour('--line'), width: 1 },
         ...([bytes, rate].includes(format) && { incrs: POWERS }),
@@ -78,7 +86,7 @@ function optionsOf<T>(
   };
 }
 
-function Chart<T extends Timed>({ curve, points, step }: Series<T> & { curve: Curve<T> }) {
+function Chart<T extends Timed>({ curve, points, step, isOver }: Series<T> & { curve: Curve<T> }) {
   const frame = useRef<HTMLDivElement>(null);
   const [plot, setPlot] = useState<uPlot>();
   const [time, setTime] = useState<number>();
@@ -115,7 +123,7 @@ function Chart<T extends Timed>({ curve, points, step }: Series<T> & { curve: Cu
         {lines.map(([name, of], index) => (
           <span key={name} class={lines.length > 1 ? `key key${index}` : 'muted'}>
             {lines.length > 1 && `${name} `}
-            {curve.format(of(point))}
+            {isOver && !time ? `at most ${curve.format(Math.max(...points.map(of)))}` : curve.format(of(point))}
           </span>
         ))}
       </figcaption>
@@ -124,7 +132,7 @@ function Chart<T extends Timed>({ curve, points, step }: Series<T> & { curve: Cu
   );
 }
 
-export function Charts<T extends Timed>({ curves, points, step }: Series<T> & { curves: Curve<T>[] }) {
+export function Charts<T extends Timed>({ curves, points, step, isOver }: Series<T> & { curves: Curve<T>[] }) {
   const [hasTable, setTable] = useState(false);
   if (points.length < 2)
     return <Empty icon="activity" title="No measurements yet" text={`One is taken every ${duration(step)}.`} />;
@@ -137,7 +145,7 @@ export function Charts<T extends Timed>({ curves, points, step }: Series<T> & { 
     <>
       <div class="charts">
         {curves.map((curve) => (
-          <Chart key={curve.title} curve={curve} points={points} step={step} />
+          <Chart key={curve.title} curve={curve} points={points} step={step} isOver={isOver} />
         ))}
       </div>
       <details onToggle={(event) => setTable(event.currentTarget.open)}>

@@ -53,7 +53,9 @@ function useRun({ action, onClose }: Props) {
         leave();
         toast('busy', `Begun: ${action.title}`);
       }
-      const answer = await runSteps(action.plan(values, files), (task) => setRun({ busy: true, task }));
+      const answer = await runSteps(action.plan(values, files), !!action.inOrder, (task) =>
+        setRun({ busy: true, task }),
+      );
       const result = action.result?.(answer as never);
       if (result) return openDialog(action.title, <Outcome>{result}</Outcome>);
       if (!action.background) toast('good', `Done: ${action.title}`);

@@ -4,7 +4,7 @@ import type { ComponentChildren } from 'preact';
 import { cancelAction } from '../actions/tasks';
 import { useGet } from '../api/client';
 import type { Api, Task } from '../api/types';
-import { capital, date, duration, matcher } from '../format';
+import { capital, date, duration, matcher, shortDate } from '../format';
 import { parameter, setParameter } from '../router';
 import { isOpen, lastEvent, tasks } from '../state';
 import { openDialog } from '../ui/dialog';
@@ -67,8 +67,12 @@ const TONES: Record<string, Tone> = {
   reconnected: 'good',
 };
 
+/** The address of a request has a column of its own, and success goes without saying. */
+const gist = ({ kind, text }: Happening) =>
+  readable(kind === 'request' ? capital(text.replace(/, asked from \S+(?=: )/, '').replace(/: done$/, '')) : text);
+
 const OF_EVENTS: Column<Happening>[] = [
-  { title: 'Time', width: 156, from: 480, cell: (one) => date(one.time), sort: (one) => one.number },
+  { title: 'Time', width: 130, cell: (one) => shortDate(one.time), sort: (one) => one.number },
   {
     title: 'Kind',
     width: 130,
@@ -80,7 +84,7 @@ const OF_EVENTS: Column<Happening>[] = [
     title: 'Event',
     cell: (one) =>
       opener(
-        readable(one.text),
+        gist(one),
         'Event',
         <Facts
           of={{
@@ -121,7 +125,7 @@ export function Events({ about }: { about?: string }) {
   const { data, error } = useGet<Happening[]>('/v1/events', 60, lastEvent.value);
   if (!data) return <Loading error={error} />;
   const all = data
-    .filter((one) => !about || one.subject === about || one.text.split(/[\s/:,]/).includes(about))
+    .filter((one) => !about || one.subject === about || one.text.split(/[\s/:,"()]/).includes(about))
     .reverse();
   const matches = matcher(parameter('q'));
   return (

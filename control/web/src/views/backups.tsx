@@ -5,7 +5,7 @@ import { backupActions, backupScheduleAction, connectAction, repositoryActions }
 import { namesOf } from '../actions/parts';
 import { useBackups } from '../api/backups';
 import type { Api, Backup } from '../api/types';
-import { bytes, count, date, matcher, scheduleText } from '../format';
+import { bytes, count, matcher, scheduleText, shortDate } from '../format';
 import { parameter } from '../router';
 import { allVolumes, backupSettings, conditions, may, repositories, vms } from '../state';
 import { Card, Empty, Filter, Item, Loading, Page, UrlSwitch } from '../ui/layout';
@@ -28,9 +28,9 @@ const subject = (one: Named) =>
   );
 
 const COLUMNS: Column<Backup>[] = [
-  { title: 'Of', cell: subject, sort: (one) => one.name },
+  { title: 'Name', cell: subject, sort: (one) => one.name },
   { title: 'Kind', width: 90, from: 520, cell: (one) => (one.vm ? 'VM' : 'Volume') },
-  { title: 'Taken', width: 156, cell: (one) => date(one.time), sort: (one) => one.time },
+  { title: 'Taken', width: 130, cell: (one) => shortDate(one.time), sort: (one) => one.time },
   { title: 'Repository', from: 900, cell: (one) => one.repository },
   { title: 'Data', width: 100, from: 620, kind: 'number', cell: (one) => bytes(one.data), sort: (one) => one.data },
   { title: 'Added', width: 100, from: 720, kind: 'number', cell: (one) => bytes(one.added), sort: (one) => one.added },
@@ -38,7 +38,7 @@ const COLUMNS: Column<Backup>[] = [
 ];
 
 const OF_SCHEDULES: Column<Api['BackupSchedule']>[] = [
-  { title: 'Of', cell: ({ job }) => subject(job) },
+  { title: 'Name', cell: ({ job }) => subject(job) },
   { title: 'Keeps', from: 500, cell: ({ keep }) => scheduleText(keep) },
   { title: 'Repository', from: 900, cell: ({ job }) => job.location },
   {
@@ -122,7 +122,7 @@ export function BackupList() {
                 name="show"
                 choices={[
                   ['', 'All'],
-                  ['deleted', 'Of what is deleted'],
+                  ['deleted', 'Deleted VMs and volumes'],
                 ]}
               />
               <small class="end" role="status">

@@ -25,9 +25,19 @@ const CHUNK = 64 * MIB;
 const curves = (latencyTitle: string): Curve<Point>[] => [
   { title: latencyTitle, format: latency, lines: { Latency: (at) => at.us } },
   { title: 'IOPS', format: figure, lines: { IOPS: (at) => at.iops } },
-  { title: 'Data with one copy', format: bytes, lines: { 'One copy': (at) => at.exposed } },
+  { title: 'Data with one copy', format: bytes, least: CHUNK, lines: { 'One copy': (at) => at.exposed } },
 ];
 const [LIVE, MEASURED] = [curves('Mean latency'), curves('Latency, 99th percentile')];
+
+function LogLine({ step }: { step: string }) {
+  const [, time, text = step] = /^\[\s*(.*?)\]\s*(.*)/.exec(step) ?? [];
+  return (
+    <p class="spread">
+      {capital(readable(text).replace(/volume drill-\w+/, 'its volume'))}
+      <small>{time}</small>
+    </p>
+  );
+}
 
 function Running({ task }: { task: Task }) {
   const [points, setPoints] = useState<Point[]>([]);
@@ -53,7 +63,7 @@ function Running({ task }: { task: Task }) {
       <Charts curves={LIVE} points={points} step={5} />
       <div class="log" role="log">
         {task.steps.map((step, index) => (
-          <p key={index}>{readable(step)}</p>
+          <LogLine key={index} step={step} />
         ))}
       </div>
     </Card>
@@ -115,14 +125,14 @@ function Certificate({ task }: { task: Task }) {
         }
       >
         {certificate.rows.map((row) => (
-          <Item key={row.name} title={capital(row.name)} text={row.text}>
+          <Item key={row.name} title={capital(row.name)} text={readable(row.text).replace(/; drill-\w+ is \w+/, '')}>
             <Badge state={row.verdict} />
           </Item>
         ))}
       </Card>
       {points.length > 1 && (
-        <Card title="Course">
-          <Charts curves={MEASURED} points={points} step={Infinity} />
+        <Card title="During the drill">
+          <Charts isOver curves={MEASURED} points={points} step={Infinity} />
         </Card>
       )}
     </>

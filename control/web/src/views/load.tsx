@@ -8,9 +8,14 @@ import { Charts, type Curve } from '../ui/chart';
 import { Card, Loading, UrlSwitch } from '../ui/layout';
 
 const CURVES: Curve<Api['Sample']>[] = [
-  { title: 'CPU', format: cores, lines: { CPU: (at) => at.cpu } },
+  { title: 'CPU', format: cores, least: 200, lines: { CPU: (at) => at.cpu } },
   { title: 'Memory', format: bytes, lines: { Memory: (at) => at.memory } },
-  { title: 'Throughput', format: rate, lines: { Read: (at) => at.bytes_read, Written: (at) => at.bytes_written } },
+  {
+    title: 'Throughput',
+    format: rate,
+    least: 65536,
+    lines: { Read: (at) => at.bytes_read, Written: (at) => at.bytes_written },
+  },
   { title: 'IOPS', format: figure, lines: { Reads: (at) => at.reads, Writes: (at) => at.writes } },
   { title: 'Latency', format: latency, lines: { Latency: (at) => at.latency_us } },
   { title: 'Stored', format: bytes, lines: { Stored: (at) => at.stored } },

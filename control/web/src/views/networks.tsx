@@ -51,7 +51,7 @@ export function NetworkList() {
           <Empty
             icon="network"
             title="No networks yet"
-            text="The private network “default” is made for the first VM that uses it. A bridged one puts guests into your own network."
+            text="A private network gives guests addresses by itself. A bridged one puts guests into your own network."
           >
             {create}
           </Empty>

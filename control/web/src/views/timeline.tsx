@@ -12,7 +12,7 @@ import {
 import { useBackups } from '../api/backups';
 import { useGet } from '../api/client';
 import type { Api, Subject } from '../api/types';
-import { bytes, capital, date, duration, now, scheduleText } from '../format';
+import { bytes, capital, date, duration, now, scheduleText, shortDate } from '../format';
 import { backupSettings } from '../state';
 import { Icon } from '../ui/icon';
 import { Card, Empty, Item, Loading } from '../ui/layout';
@@ -32,7 +32,7 @@ interface Moment {
 }
 
 const keptText = (keep: Api['Keep']) =>
-  keep === 'forever' ? 'Until deleted' : 'until' in keep ? `Until ${date(keep.until)}` : 'By schedule';
+  keep === 'forever' ? 'Until deleted' : 'until' in keep ? `Until ${shortDate(keep.until)}` : 'By schedule';
 const amount = (value?: number | null) => typeof value === 'number' && bytes(value);
 
 const COLUMNS: Column<Moment>[] = [
@@ -46,7 +46,7 @@ const COLUMNS: Column<Moment>[] = [
     ),
   },
   { title: 'Kind', width: 100, from: 560, cell: (one) => capital(one.kind), sort: (one) => one.kind },
-  { title: 'Taken', width: 156, cell: (one) => date(one.time), sort: (one) => one.time },
+  { title: 'Taken', width: 130, cell: (one) => shortDate(one.time), sort: (one) => one.time },
   { title: 'Kept', width: 190, from: 950, cell: (one) => one.kept },
   {
     title: 'Added',

@@ -25,7 +25,7 @@ function subjects({ vms, volumes, tasks, status }, repository) {
   const each = (...all) => all.map((one) => [one]);
   const user = each({ name: 'ada', role: 'admin' });
   return {
-    vmActions: each(vms[0]),
+    vmActions: each({ ...vms[0], state: 'stopped' }),
     selectionActions: each(vms),
     addVolumeAction: each(vms[0]),
     removeVolumeAction: [[vms[0], 'data', false]],

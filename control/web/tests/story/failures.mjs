@@ -13,8 +13,7 @@ export async function drill({ admin, cluster }) {
     'Unit of Size of its volume': 'M',
     'Latency and speed': false,
   });
-  await admin.button('Download').or(admin.main.getByRole('alert')).waitFor();
-  assert.deepEqual(await admin.main.getByRole('alert').allInnerTexts(), []);
+  await admin.sees('Acknowledged writes');
   const [file] = await Promise.all([admin.page.waitForEvent('download'), admin.press('Download')]);
   assert.match(readFileSync(await file.path(), 'utf8'), /Drill: /);
 }
@@ -40,25 +39,24 @@ export async function disk({ admin, cluster }) {
 export async function node({ admin, cluster }) {
   const { page } = admin;
   // This change is on its way when the node dies.
-  let sent = 0;
+  const asked = [];
   await page.route('**/v1/volumes', (route) => {
-    sent++;
-    cluster.kill('n1');
+    asked.push(cluster.nodes.find((one) => route.request().url().startsWith(one.origin)).name);
+    cluster.kill(asked[0]);
     return route.continue();
   });
   await admin.go('volumes');
   await assert.rejects(admin.act('Create volume', { Name: 'unsure' }), /not known whether/);
   await admin.press('Cancel');
-  await admin.sees(/by way of n[23]/, page);
+  await admin.sees(new RegExp(`by way of (?!${asked[0]})`), page);
   await admin.go('');
   await admin.sees('2 of 3 nodes');
   await admin.go('vms/echo/console');
   await echoes(admin, 'alive');
-  assert.equal(sent, 1);
+  assert.equal(asked.length, 1);
 
   await admin.go('');
-  cluster.kill('n2');
-  cluster.kill('n3');
+  for (const { name } of cluster.nodes) cluster.kill(name);
   await admin.sees('No node can be reached');
   await admin.sees('The present state is not known');
   assert.equal(await admin.main.getByRole('link', { name: /^Open n/ }).count(), 2);

@@ -40,6 +40,9 @@ export async function visit(browser, address) {
 class Person {
   constructor(page) {
     this.page = page;
+    page.on('response', (answer) => {
+      if (answer.url().endsWith('/v1/session') && answer.request().method() === 'POST') this.loggedIn = Date.now();
+    });
     this.dialog = page.locator('dialog');
     this.main = page.locator('main');
   }

@@ -9,6 +9,7 @@ import { conditions, disks, may } from '../../state';
 import { Card, Item } from '../../ui/layout';
 import { Badge, Prose } from '../../ui/marks';
 import { Menu } from '../../ui/menu';
+import { readable } from '../readable';
 
 const TONES = { critical: 'bad', warning: 'warn', notice: 'plain' } as const;
 const SHOWN = 5;
@@ -33,7 +34,9 @@ function remedy({ kind, subject }: Api['Condition']): string[] | undefined {
 
 function Row({ condition }: { condition: Api['Condition'] }) {
   const [label, href] = remedy(condition) ?? [];
-  const effects = conditions.value.filter((one) => one.parent === condition.key).map((one) => one.title);
+  const effects = conditions.value
+    .filter((one) => one.parent === condition.key)
+    .map((one) => one.title.replace(/^[A-Z](?=[a-z])/, (first) => first.toLowerCase()));
   const acknowledge = acknowledgeAction(condition);
   return (
     <Item
@@ -41,12 +44,12 @@ function Row({ condition }: { condition: Api['Condition'] }) {
       title={
         <>
           <span class="unseen">{condition.severity}: </span>
-          {capital(condition.title)} {condition.acknowledged && <Badge state="acknowledged" />}
+          {capital(readable(condition.title))} {condition.acknowledged && <Badge state="acknowledged" />}
         </>
       }
       text={
         <>
-          <Prose text={condition.text} />
+          <Prose text={readable(condition.text)} />
           {effects.length > 0 && <p>As a result: {some(effects)}.</p>}
         </>
       }

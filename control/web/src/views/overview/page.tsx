@@ -1,6 +1,7 @@
 // The overview: is all well, what to do, what if a node dies, and how much is left.
 
 import type { ComponentChildren } from 'preact';
+import type { Host } from '../../api/types';
 import { bytes, count, figure, latency, rate, sum } from '../../format';
 import { disks, loadOf, may, nodes, servers, usedOf, vms } from '../../state';
 import { Card, Item, Page } from '../../ui/layout';
@@ -77,21 +78,41 @@ function Totals() {
   );
 }
 
+const Gauge = ({ label, value, of }: { label: string; value: number; of: number }) => (
+  <div class="gauge">
+    <small>
+      {label} {of ? `${Math.round((100 * value) / of)} %` : '–'}
+    </small>
+    <Meter value={value} of={of} />
+  </div>
+);
+
+function NodeRow({ node }: { node: Host }) {
+  const online = disksOf(node).filter((disk) => disk.state === 'online');
+  return (
+    <Item
+      title={<LinkTo list="nodes" name={node.name} />}
+      text={
+        node.witness
+          ? 'A witness, which only votes'
+          : `${count(vmsOn(node).length, 'VM')} · ${count(disksOf(node).length, 'disk')}`
+      }
+    >
+      {node.alive && !node.witness && (
+        <>
+          <Gauge label="Memory" value={node.memory - node.memory_free} of={node.memory} />
+          <Gauge label="Disks" value={sum(online, usedOf)} of={sum(online, (disk) => disk.capacity)} />
+        </>
+      )}
+      <NodeBadge node={node} />
+    </Item>
+  );
+}
+
 const Nodes = () => (
   <Card flush title="Nodes">
     {nodes.value.map((node) => (
-      <Item
-        key={node.name}
-        icon="node"
-        title={<LinkTo list="nodes" name={node.name} />}
-        text={
-          node.witness
-            ? 'A witness, which only votes'
-            : `${count(vmsOn(node).length, 'VM')} · ${count(disksOf(node).length, 'disk')} · ${bytes(node.memory_free)} of memory free`
-        }
-      >
-        <NodeBadge node={node} />
-      </Item>
+      <NodeRow key={node.name} node={node} />
     ))}
   </Card>
 );

@@ -36,7 +36,7 @@ const fieldsOf = (spec: Spec): Field[] => [
     optional: true,
     half: true,
     value: spec.networks?.flatMap((nic) => nic.network ?? []).join(', '),
-    hint: `The cluster has ${some(namesOf(networks.value), 6) || 'none yet'}.`,
+    hint: `One for each interface. There are: ${some(namesOf(networks.value), 6) || 'none yet'}.`,
   },
   {
     key: 'vmm',
@@ -53,6 +53,13 @@ const fieldsOf = (spec: Spec): Field[] => [
     value: spec.publish?.join(', '),
     hint: 'With `2222:22`, port 2222 of every node leads to port 22 of the guest.',
     when: () => may('admin'),
+  },
+  {
+    key: 'cdroms',
+    label: 'CD-ROMs',
+    optional: true,
+    value: spec.cdroms?.join(', '),
+    hint: 'The names of volumes that hold an ISO.',
   },
   { key: 'display', label: 'It has a screen', type: 'check', value: spec.display ? 'on' : '' },
   { key: 'nodes', section: 'Placement', label: 'Only on these nodes', optional: true, value: spec.nodes?.join(', ') },
@@ -99,6 +106,7 @@ function changeOf(spec: Spec, key: string, value: string): Partial<Spec> {
       );
       return { networks: [...kept, ...wanted.map((network) => ({ network }))] };
     }
+    case 'cdroms':
     case 'publish':
     case 'nodes':
       return { [key]: value ? words(value) : undefined };

@@ -3,6 +3,7 @@
 import { useEffect, useRef, useState } from 'preact/hooks';
 import { vmActions } from '../../actions/vms';
 import { base, openSocket } from '../../api/client';
+import { pageOrigin } from '../../api/follow';
 import type { Vm } from '../../api/types';
 import { url } from '../../format';
 import { go, route } from '../../router';
@@ -14,13 +15,15 @@ import { ActionButton } from '../../ui/menu';
 import { complain } from '../../ui/toasts';
 import { type Device, screenIn, terminalIn } from './devices';
 
-const RETRY_MS = 2000;
+/** Each attempt is an event of the cluster, so the pauses grow. */
+const pauseMs = (failures: number) => Math.min(60_000, 1000 * 1.5 ** failures);
 
 function useDevice(vm: Vm, isScreen: boolean) {
   const frame = useRef<HTMLDivElement>(null);
   const [device, setDevice] = useState<Device>();
   const [link, setLink] = useState({ isUp: false, reason: '' });
   const [attempt, setAttempt] = useState(0);
+  const failures = useRef(0);
   const reconnect = () => setAttempt((n) => n + 1);
   useEffect(() => {
     const made = (isScreen ? screenIn : terminalIn)(frame.current as HTMLElement);
@@ -36,7 +39,10 @@ function useDevice(vm: Vm, isScreen: boolean) {
     socket.addEventListener(
       'open',
       () => {
-        timer = setTimeout(() => setLink({ isUp: true, reason: '' }), 300);
+        timer = setTimeout(() => {
+          failures.current = 0;
+          setLink({ isUp: true, reason: '' });
+        }, 300);
       },
       ended,
     );
@@ -45,7 +51,7 @@ function useDevice(vm: Vm, isScreen: boolean) {
       ({ reason }) => {
         clearTimeout(timer);
         setLink({ isUp: false, reason });
-        timer = setTimeout(reconnect, RETRY_MS);
+        timer = setTimeout(reconnect, pauseMs(failures.current++));
       },
       ended,
     );
@@ -56,7 +62,7 @@ function useDevice(vm: Vm, isScreen: boolean) {
       socket.close();
       setLink((old) => ({ ...old, isUp: false }));
     };
-  }, [device, attempt, vm.node, base.value]);
+  }, [device, attempt, vm.node, vm.state === 'starting', base.value]);
   return { frame, device, reconnect, ...link };
 }
 
@@ -129,7 +135,7 @@ function Connected({ vm, kind }: { vm: Vm; kind: string }) {
           <button
             type="button"
             onClick={() => {
-              window.open(base.value + url`/#/window/${vm.name}/${kind}`, '_blank', 'noopener,width=1100,height=850');
+              window.open(pageOrigin() + url`/#/window/${vm.name}/${kind}`, '_blank', 'noopener,width=1100,height=850');
               go(url`#/vms/${vm.name}`);
             }}
           >
