@@ -23,6 +23,8 @@ use crate::volume_io::{Client, TAKE, TIMEOUT, zeros};
 const FIRST_SIZE: u64 = 64 << 20;
 /// Nothing is spooled while a disk is this full, percent.
 const FULL: u64 = 85;
+/// An image may be so many times as large as all disks. Zeros take no space, but their chunks fill the tables of disks.
+const THIN: u64 = 16;
 /// Most bytes between two looks at the disks. Guests fill them too.
 const UNCHECKED_MAX: u64 = 1 << 30;
 
@@ -247,6 +249,11 @@ impl Growing {
             Some(volume) => volume,
             None => {
                 if end > FIRST_SIZE {
+                    let disks = target.cluster()?.status()?.space.disks;
+                    ensure!(
+                        end / THIN <= disks,
+                        "the image is over {THIN} times as large as all disks: check that it is the right file, or give --size for a raw disk"
+                    );
                     let grown = target.resize_volume(name, end.next_power_of_two());
                     grown.context("the scratch volume for the image can not grow")?;
                 }

@@ -32,7 +32,7 @@ pub fn run(format_disk: FormatDisk) -> Result<()> {
 /// `unibody task list-backups`.
 pub fn list_backups() -> Result<()> {
     serve(|assignment: Assignment<String>, target, caller| {
-        let repository = work::known(Some(assignment.work).filter(|location| !location.is_empty()));
+        let repository = work::known(Some(assignment.work));
         Ok(json!(
             ListBackups {
                 repository,
@@ -63,14 +63,9 @@ fn serve<W: DeserializeOwned>(
     });
     let target = Target::Cluster(Client::new(&assignment.address, &assignment.token.0));
     send(&Report::End(
-        job(assignment, &target, &caller).map_err(|error| printable(&format!("{error:#}"))),
+        job(assignment, &target, &caller).map_err(|error| format!("{error:#}")),
     ));
     Ok(())
-}
-
-/// Messages quote names and files of one user, and reach the terminals of others.
-fn printable(text: &str) -> String {
-    text.replace(|letter: char| letter.is_control() && letter != '\n', " ")
 }
 
 fn send(report: &Report) {
@@ -81,7 +76,7 @@ fn send(report: &Report) {
 fn caller(cancel: Arc<AtomicBool>) -> Caller {
     let next = Mutex::new(Instant::now());
     Caller::new(cancel, move |event| match event {
-        Event::Warning(text) => send(&Report::Note(printable(&text))),
+        Event::Warning(text) => send(&Report::Note(text)),
         Event::Step { at, what } => send(&Report::Step(Event::step_line(at, &what))),
         Event::Progress { what, done, total } => {
             let (mut next, now) = (
