@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use serde_json::{Value, json};
-use unibody_harness::{Plan, each};
+use unibody_harness::net::Net;
+use unibody_harness::{Plan, each, stdout, words};
 
 use super::User;
 
@@ -44,7 +45,7 @@ fn an_operator_restores_backups_and_gains_no_rights_by_it() {
     let time =
         chrono::DateTime::from_timestamp_secs(backups[0]["time"].as_i64().unwrap() + 11 * 3600).unwrap();
     let mut restore = user.command(&format!("backup restore m@{} --as r", time.format("%FT%H:%M")));
-    assert!(unibody_harness::stdout(restore.env("TZ", "FAR-11")).contains("and verified"));
+    assert!(stdout(restore.env("TZ", "FAR-11")).contains("and verified"));
     user.compare("r", "a.raw");
     for copy in ["c", "r"] {
         assert!(!user.run(&format!("vm show {copy} --toml")).contains("serial_log"));
@@ -110,4 +111,34 @@ fn an_admin_runs_a_drill_adds_a_disk_and_changes_settings() {
         assert!(admin.run(line).contains(answer), "{line}");
     }
     admin.refuses("alert add it --mail it@example.com", "--server");
+}
+
+#[test]
+fn with_the_api_token_another_machine_uses_tasks_only_for_what_needs_a_node() {
+    let Some(net) = Net::new(2) else { return };
+    let cluster = Plan::on(net).start(1, 1);
+    let token = cluster.token(&["--api"]);
+    let far = |line: &str| {
+        let mut command = cluster.command(2, &words(line));
+        command
+            .env("UNIBODY_API", cluster.address(1))
+            .env("UNIBODY_TOKEN", &token);
+        stdout(
+            command
+                .env("RESTIC_PASSWORD", "secret")
+                .current_dir(cluster.str("")),
+        )
+    };
+    let data = "data".repeat(1024);
+    std::fs::write(cluster.str("a.raw"), &data).unwrap();
+    far("image create i --from a.raw --mirror 1");
+    far("vm create m --image i --iso i --network none --no-start");
+    assert_eq!(far("volume export m -"), data);
+    far("backup run m --to repository");
+    far("backup verify");
+    std::fs::rename(cluster.str("repository"), cluster.str("copy")).unwrap();
+    assert!(far("backup list --from copy").contains("m@"));
+    let tasks = cluster.json(1, &["task", "list"]);
+    let kinds: Vec<_> = each(&tasks).map(|task| &task["kind"]).collect();
+    assert_eq!(kinds, ["import", "connect-repository", "backup"]);
 }

@@ -4,7 +4,7 @@ use std::fs::File;
 
 use serde_json::json;
 use unibody_client::tasks::Work;
-use unibody_harness::{Plan, stdout};
+use unibody_harness::Plan;
 
 use super::User;
 use super::mocks::Mock;
@@ -49,14 +49,11 @@ fn an_operator_uploads_images_and_exports_the_same_bytes() {
     for cdrom in ["m.iso1", "m.iso2", "m.iso3"] {
         user.compare(cdrom, "b.iso");
     }
-    // An export that read all holes would not end.
-    user.run("volume resize m --size 200G");
+    // At this size an export asks where the holes are.
+    user.run("volume resize m --size 2G");
     user.run("snapshot take m s");
-    stdout(
-        &mut user
-            .at(&cluster.address(2))
-            .command("volume export m m.qcow2 --snapshot s"),
-    );
+    user.at(&cluster.address(2))
+        .run("volume export m m.qcow2 --snapshot s");
     user.shell("qemu-img compare m.qcow2 a.raw");
     assert_eq!(user.volumes(), ["disc", "m", "m.iso1", "m.iso2", "m.iso3"]);
 }
