@@ -43,6 +43,8 @@ export const ROLES: Role[] = ['viewer', 'operator', 'admin'];
 export const may = (role: Role) => !!me.value && ROLES.indexOf(me.value.role) >= ROLES.indexOf(role);
 export const loadOf = (subject: string): Api['Load'] | undefined => live.value?.loads[subject];
 export const usedOf = (disk: Disk) => disk.capacity - (disk.free ?? disk.capacity);
+/** The cluster does not know it, or no longer, but its node lists it. */
+export const isLeftOver = (disk: Disk) => disk.state === 'failed' && !disk.capacity && !disk.replicas;
 export const diskName = (disk: Disk) => disk.name?.split('/').pop() || `${bytes(disk.capacity)} disk`;
 
 function merge<T>(

@@ -2,7 +2,7 @@
 
 import type { Api, Disk, Host } from '../api/types';
 import { bytes, sizeText, url, words } from '../format';
-import { diskName } from '../state';
+import { diskName, isLeftOver } from '../state';
 import { type Action, type Choice, call, type Field, flag, job, numberOf, sizeOf, table, type Values } from './action';
 import { NAME } from './parts';
 
@@ -141,7 +141,9 @@ export const addDiskAction = (node: Host, devices: Api['Device'][] = []): Action
 
 export function diskActions(disk: Disk) {
   const what = `${diskName(disk)} of ${disk.node}`;
-  const path = url`/v1/disks/${disk.uuid}`;
+  // A disk that could never be opened has no identity.
+  const id = disk.uuid || disk.name || '';
+  const path = url`/v1/disks/${id}`;
   const isOnline = disk.state === 'online';
   const local = (verb: 'fail' | 'return') => () =>
     call<'LocalRequest'>(
@@ -172,16 +174,24 @@ export function diskActions(disk: Disk) {
       label: 'Remove disk',
       title: `Remove ${what}`,
       role,
-      applies: !disk.leaving,
+      applies: !disk.leaving && !isLeftOver(disk),
       danger: true,
       text: 'Its data is copied to other disks, and the cluster then forgets it. This is refused if anything would be lost.',
       plan: () => call(['disk', 'remove', disk.uuid], 'DELETE', path),
+    },
+    forget: {
+      label: 'Forget disk',
+      title: `Forget ${what}`,
+      role,
+      applies: isLeftOver(disk),
+      text: 'The cluster has no data on it. Its node stops listing it, and the warning ends.',
+      plan: () => call(['disk', 'remove', id], 'DELETE', path),
     },
     giveUp: {
       label: 'Give up its data',
       title: `Give up ${what}`,
       role,
-      applies: !isOnline,
+      applies: !isOnline && !isLeftOver(disk),
       confirm: diskName(disk),
       text: 'Only for a disk that is gone for good. Data that has no other copy is lost.',
       plan: () => call(['disk', 'remove', disk.uuid, '--lost'], 'POST', `${path}/give-up`),

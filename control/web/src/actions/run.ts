@@ -7,13 +7,16 @@ import { messageOf, randomId, url } from '../format';
 import { isOpen } from '../state';
 import { commandsOf, type Step } from './action';
 
+export class Cancelled extends Error {}
+
 async function awaitTask(id: string) {
   for (;;) {
     const task = await get<Task>(url`/v1/tasks/${id}`, { seconds: 15 }).catch((error) => {
       if (hasStatus(error, 401, 403, 404)) throw error;
     });
     if (task?.state === 'done') return task.result;
-    if (task && !isOpen(task)) throw new Error(task.error ?? 'The task was cancelled.');
+    if (task?.state === 'cancelled') throw new Cancelled('The task was cancelled.');
+    if (task && !isOpen(task)) throw new Error(task.error ?? 'The task has failed.');
     await sleep(700);
   }
 }

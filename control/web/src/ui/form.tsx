@@ -3,7 +3,7 @@
 import type { ComponentChildren } from 'preact';
 import { useEffect, useLayoutEffect, useRef, useState } from 'preact/hooks';
 import { type Action, commandsOf, type Files, type Values, valuesOf } from '../actions/action';
-import { runSteps } from '../actions/run';
+import { Cancelled, runSteps } from '../actions/run';
 import { hasStatus } from '../api/client';
 import { logIn } from '../api/session';
 import type { Picked } from '../api/uploads';
@@ -61,7 +61,8 @@ function useRun({ action, onClose }: Props) {
       if (!action.background) toast('good', `Done: ${action.title}`);
       leave();
     } catch (error) {
-      if (!isThere.current) return toast('bad', `${action.title}: ${messageOf(error)}`);
+      if (!isThere.current)
+        return toast(error instanceof Cancelled ? 'plain' : 'bad', `${action.title}: ${messageOf(error)}`);
       const asks = hasStatus(error, 428) && !needsLogin;
       if (asks) setNeedsLogin(true);
       setRun({ error: asks ? undefined : messageOf(error) });

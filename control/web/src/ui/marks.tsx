@@ -43,7 +43,7 @@ export function Notice({
 }) {
   if (!text) return null;
   return (
-    <div class={`notice ${tone}`} role={tone === 'bad' ? 'alert' : 'status'}>
+    <div class={`notice ${tone}`} role={tone === 'bad' ? 'alert' : tone === 'busy' ? undefined : 'status'}>
       <Icon name={tone} />
       <div class="grow">
         <Prose text={text} />

@@ -32,8 +32,10 @@ export async function disk({ admin, cluster }) {
   await admin.audit();
   await admin.act('Remove disk');
   await admin.sees('You can pull it now');
+  await admin.act('Forget disk');
   await admin.go('');
   await admin.sees('All data has two copies');
+  await admin.sees('3 of 3 disks');
 }
 
 export async function node({ admin, cluster }) {

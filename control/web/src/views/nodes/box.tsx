@@ -3,8 +3,8 @@
 import { addDiskAction, diskActions, nodeActions } from '../../actions/hardware';
 import { useGet } from '../../api/client';
 import type { Api, Disk, Host } from '../../api/types';
-import { bytes, compareNames, cores, count, figure, rate, url } from '../../format';
-import { diskName, disks, healRates, loadOf, may, usedOf, vms } from '../../state';
+import { bytes, capital, compareNames, cores, count, figure, rate, url } from '../../format';
+import { diskName, disks, healRates, isLeftOver, loadOf, may, usedOf, vms } from '../../state';
 import { Icon } from '../../ui/icon';
 import { Badge, LinkTo, Meter, Notice } from '../../ui/marks';
 import { Menu } from '../../ui/menu';
@@ -24,7 +24,11 @@ export function DiskRow({ disk, device, isPlain }: { disk: Disk; device?: Api['D
   const { celsius, wear_percent, media_errors } = disk.health ?? {};
   const healing = healRates.value.get(disk.uuid);
   const facts = [
-    typeof disk.free === 'number' ? `${bytes(usedOf(disk))} of ${bytes(disk.capacity)}` : bytes(disk.capacity),
+    typeof disk.free === 'number'
+      ? `${bytes(usedOf(disk))} of ${bytes(disk.capacity)}`
+      : isLeftOver(disk)
+        ? 'It has no data of the cluster'
+        : bytes(disk.capacity),
     disk.class,
     device?.model,
     device?.serial && `serial ${device.serial}`,
@@ -39,7 +43,7 @@ export function DiskRow({ disk, device, isPlain }: { disk: Disk; device?: Api['D
         <strong class="grow" title={disk.name}>
           {diskName(disk)}
         </strong>
-        {!!healing && <Badge tone="busy" state={`receives ${rate(healing)}`} />}
+
         <Badge state={disk.leaving && disk.state === 'online' ? 'leaving' : disk.state} />
         {hasControls && <Menu of={`${diskName(disk)} of ${disk.node}`} actions={() => diskActions(disk)} />}
       </div>
@@ -56,7 +60,9 @@ export function DiskRow({ disk, device, isPlain }: { disk: Disk; device?: Api['D
           </a>
         )}
       </div>
-      <Notice tone="warn" text={disk.warning ?? disk.reason} />
+      <Notice tone="busy" text={!!healing && `Receives ${rate(healing)} of copies`} />
+      <Notice tone="busy" text={disk.leaving && `Being removed: ${count(disk.replicas, 'replica')} left`} />
+      <Notice tone="warn" text={capital(disk.warning ?? disk.reason ?? '')} />
     </div>
   );
 }

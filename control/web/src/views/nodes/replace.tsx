@@ -3,7 +3,7 @@
 import { addDiskAction, diskActions } from '../../actions/hardware';
 import type { Api, Disk } from '../../api/types';
 import { count, url } from '../../format';
-import { diskName, disks, nodes } from '../../state';
+import { diskName, disks, isLeftOver, nodes } from '../../state';
 import { Card, Missing, Page } from '../../ui/layout';
 import { Notice } from '../../ui/marks';
 import { ActionButton } from '../../ui/menu';
@@ -35,10 +35,11 @@ function note(uuid: string, disk?: Disk, device?: Api['Device']): Noted | undefi
 
 export function ReplaceDisk({ name, uuid }: { name: string; uuid: string }) {
   const node = nodes.value.find((one) => one.name === name);
-  const disk = disks.value.find((one) => one.uuid === uuid);
+  const listed = disks.value.find((one) => one.uuid === uuid);
+  const disk = listed && isLeftOver(listed) ? undefined : listed;
   const devices = useDevices(node);
   const device = devices?.find((one) => one.disk === uuid);
-  const noted = note(uuid, disk, device);
+  const noted = note(uuid, listed, device);
   const up: [string, string] = [url`#/nodes/${name}`, name];
   if (!node || !noted) return <Missing name="Replace a disk" up={up} />;
   const hasNew = disksOf(node).some((one) => !noted.others.includes(one.uuid));
@@ -94,6 +95,11 @@ export function ReplaceDisk({ name, uuid }: { name: string; uuid: string }) {
             </StepItem>
             <StepItem number={4} title="Pull the old disk" text={which}>
               <Notice tone="good" text={!disk && 'The cluster no longer needs it. You can pull it now.'} />
+              {listed && !disk && (
+                <div>
+                  <ActionButton primary action={diskActions(listed).forget} />
+                </div>
+              )}
             </StepItem>
           </ol>
         </Card>

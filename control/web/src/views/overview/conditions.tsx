@@ -5,7 +5,7 @@ import { isOffered } from '../../actions/action';
 import { acknowledgeAction } from '../../actions/settings';
 import type { Api } from '../../api/types';
 import { capital, some, url } from '../../format';
-import { conditions, disks, may } from '../../state';
+import { conditions, disks, isLeftOver, may } from '../../state';
 import { Card, Item } from '../../ui/layout';
 import { Badge, Prose } from '../../ui/marks';
 import { Menu } from '../../ui/menu';
@@ -15,9 +15,12 @@ const TONES = { critical: 'bad', warning: 'warn', notice: 'plain' } as const;
 const SHOWN = 5;
 
 function remedy({ kind, subject }: Api['Condition']): string[] | undefined {
-  const disk = disks.value.find((one) => one.uuid === subject);
+  const disk = disks.value.find((one) => one.uuid && one.uuid === subject);
   if (disk && may('admin') && ['disk-failed', 'disk-health'].includes(kind))
-    return ['Replace disk', url`#/nodes/${disk.node}/replace/${disk.uuid}`];
+    return [
+      disk.leaving || isLeftOver(disk) ? 'Finish replacing' : 'Replace disk',
+      url`#/nodes/${disk.node}/replace/${disk.uuid}`,
+    ];
   if (disk || kind.startsWith('node-')) return ['Show node', url`#/nodes/${disk?.node ?? subject}`];
   if (kind.startsWith('data-')) return ['Show volumes', '#/volumes?state=trouble'];
   return {
@@ -31,6 +34,10 @@ function remedy({ kind, subject }: Api['Condition']): string[] | undefined {
     'no-majority': ['Show nodes', '#/nodes'],
   }[kind];
 }
+
+/** The text about backups begins with a name. */
+const sentence = ({ kind, text }: Api['Condition']) =>
+  (kind === 'backup' ? text : capital(readable(text))).replace(/\.?$/, '.');
 
 function Row({ condition }: { condition: Api['Condition'] }) {
   const [label, href] = remedy(condition) ?? [];
@@ -49,7 +56,7 @@ function Row({ condition }: { condition: Api['Condition'] }) {
       }
       text={
         <>
-          <Prose text={readable(condition.text)} />
+          <Prose text={sentence(condition)} />
           {effects.length > 0 && <p>As a result: {some(effects)}.</p>}
         </>
       }
