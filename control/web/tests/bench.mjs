@@ -52,11 +52,25 @@ await sleep(10_000);
 await reportCpu('without a viewer');
 
 const browser = await launch();
-const ada = await visit(browser, `${cluster.origin}/#/session/${await cluster.user('ada', 'admin')}`);
+const ada = await visit(browser, 'about:blank');
 const { page } = ada;
+await page.addInitScript(() =>
+  new MutationObserver((_, observer) => {
+    if (!document.querySelector('.verdict, td a')) return;
+    observer.disconnect();
+    requestAnimationFrame(() =>
+      setTimeout(() => {
+        window.firstView = performance.now();
+      }),
+    );
+  }).observe(document, { childList: true, subtree: true }),
+);
+await page.goto(`${cluster.origin}/#/session/${await cluster.user('ada', 'admin')}`);
 /** Milliseconds from the navigation to the frame that has the data. */
-const shown = async (selector) =>
-  (await page.waitForFunction((wanted) => document.querySelector(wanted) && performance.now(), selector)).jsonValue();
+const shown = async (selector) => {
+  await page.locator(selector).first().waitFor();
+  return (await page.waitForFunction(() => window.firstView)).jsonValue();
+};
 report('first view, with a new browser and nobody watching before', [await shown('.verdict')], 'ms');
 for (const [name, [path, selector]] of Object.entries(VIEWS)) {
   await ada.go(path);

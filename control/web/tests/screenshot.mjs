@@ -1,9 +1,9 @@
-// Makes the README's picture of the overview, from a real cluster with a few small guests.
+// Makes the README's picture of the overview, from a real cluster with a few small guests and some load.
 
 import assert from 'node:assert/strict';
 import { statSync } from 'node:fs';
 import { launch, visit } from './support/browser.mjs';
-import { Cluster, until } from './support/cluster.mjs';
+import { Cluster, PROGRAM, run, until } from './support/cluster.mjs';
 
 const path = '../../docs/using/console.png';
 const cluster = await new Cluster().start({ disk: '4G', disks: 2, memory: '8G' });
@@ -11,6 +11,12 @@ const session = await cluster.user('ada', 'admin');
 const samples = async () => (await cluster.api('GET', '/v1/history?of=cluster&seconds=3600')).samples.length;
 for (const [index, name] of ['web', 'mail', 'files', 'erp', 'wiki'].entries()) {
   await cluster.guest(name, { node: `n${(index % 3) + 1}`, memory: '1G', size: 2 ** 30 });
+  await cluster.api('POST', '/v1/volumes', { name: `${name}-data`, size: 2 ** 29 });
+  const { socket } = await cluster.api('POST', `/v1/volumes/${name}-data/attach`, {});
+  // It ends with the cluster.
+  run(PROGRAM, ['bench', socket, '--rw=randrw', '--bs=16K', '--rate=250', '--runtime=600']).catch(
+    (error) => error.signal || console.error(error.message),
+  );
   await until('the charts have grown', async () => (await samples()) > index + 2);
 }
 const browser = await launch();

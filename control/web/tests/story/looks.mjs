@@ -75,7 +75,8 @@ async function tabThrough({ page, main }) {
     view.focus();
     return left;
   });
-  const missed = () => left.evaluate((all) => [...all].filter((one) => one.isConnected).map((one) => one.outerHTML));
+  const missed = () =>
+    left.evaluate((all) => [...all].filter((one) => one.isConnected && !one.disabled).map((one) => one.outerHTML));
   for (let round = 0; round < 50 && (await missed()).length; round++)
     for (const _ of await missed()) await page.keyboard.press('Tab');
   assert.deepEqual(await missed(), [], page.url());

@@ -74,6 +74,7 @@ export async function create({ admin }) {
 export async function move({ admin, cluster }) {
   const to = (await cluster.vm('echo')).node === 'n2' ? 'n3' : 'n2';
   await admin.go('vms/echo/console');
+  await admin.sees('Connected');
   // On a busy machine the guest may pause for too long, which ends a move.
   await until('the VM has moved', async () => {
     await Promise.all([
