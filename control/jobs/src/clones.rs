@@ -47,6 +47,9 @@ impl Clones {
 fn expand(patterns: &[String]) -> Result<Vec<String>> {
     let mut names = Vec::new();
     for pattern in patterns {
+        if pattern.len() > 2 * NAME_BYTES_MAX {
+            bail!("{pattern:.64}... is not a valid name: use at most {NAME_BYTES_MAX} bytes");
+        }
         let range = pattern.split_once('{').and_then(|(before, rest)| {
             let (range, after) = rest.split_once('}')?;
             let (first, last) = range.split_once("..")?;

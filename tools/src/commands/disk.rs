@@ -13,7 +13,7 @@ use unibody_dataplane::disk::spec::{Backend, DiskSpec};
 use unibody_dataplane::store::Verdict;
 use unibody_jobs::task::Files;
 
-use crate::flags::detach::DetachArgs;
+use crate::commands::detach::DetachArgs;
 use crate::flags::node::NodeArgs;
 use crate::flags::text_path;
 use crate::output;

@@ -14,8 +14,8 @@ use unibody_jobs::load::work::Work;
 use unibody_jobs::task::Files;
 
 use crate::bench::job_file;
+use crate::commands::detach::DetachArgs;
 use crate::demo::nodes::Cluster;
-use crate::flags::detach::DetachArgs;
 use crate::flags::node::NodeArgs;
 use crate::output::{self, Out, parse_size};
 use crate::{demo, flags, signals};

@@ -8,8 +8,8 @@ use unibody_client::text::size;
 use unibody_jobs::image::Format;
 use unibody_jobs::volumes::{CreateImage, CreateVolume};
 
+use crate::commands::detach::DetachArgs;
 use crate::flags;
-use crate::flags::detach::DetachArgs;
 use crate::flags::node::NodeArgs;
 use crate::output::{self, Out};
 

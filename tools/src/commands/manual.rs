@@ -33,6 +33,12 @@ pub(crate) fn run(args: &ManualArgs, program: &clap::Command, out: Out) -> Resul
             clap_complete::generate(shell, &mut program.clone(), "unibody", &mut text);
             std::fs::write(directory(dir)?.join(file), text)?;
         }
+        for (_, text) in unibody_web::FILES
+            .iter()
+            .filter(|(name, _)| *name == "licences.txt")
+        {
+            std::fs::write(directory("doc/unibody")?.join("web-console-licences.txt"), text)?;
+        }
         clap_mangen::generate_to(program.clone(), directory("man/man1")?)
     };
     write().with_context(|| format!("the manual can not be written to {}", args.dir.display()))?;

@@ -4,6 +4,7 @@ pub(crate) mod alert;
 pub(crate) mod backup;
 pub(crate) mod certificate;
 pub(crate) mod cluster;
+mod detach;
 pub(crate) mod disk;
 mod drain;
 pub(crate) mod drill;

@@ -16,8 +16,8 @@ use unibody_state::{Refused, is_name};
 
 use super::node;
 use super::node::PORT;
-use crate::daemon::node::{is_here, join_token};
-use crate::flags::node::SYSTEM_DIR;
+use crate::daemon::node::join_token;
+use crate::flags::node::{SYSTEM_DIR, is_here};
 use crate::output::Out;
 
 /// Longest answer, bytes.

@@ -18,8 +18,8 @@ use unibody_jobs::volumes::CreateVolume;
 
 use super::layout::LayoutArgs;
 use super::replicas;
+use crate::commands::detach::DetachArgs;
 use crate::flags;
-use crate::flags::detach::DetachArgs;
 use crate::flags::node::NodeArgs;
 use crate::output::{self, Out, parse_size};
 

@@ -1,6 +1,6 @@
 //! Runs a node of a cluster.
 
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, ToSocketAddrs};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -17,7 +17,7 @@ use unibody_jobs::host::Host;
 use unibody_vmm_adapter::RuntimeRoot;
 
 use super::{in_place, ready, systemd};
-use crate::flags::node::runtime;
+use crate::flags::node::{is_here, runtime};
 use crate::output::{self, Out};
 
 /// How to make a node reachable that listens only on the loopback address.
@@ -44,15 +44,6 @@ pub(crate) fn reaches_far(listen: &str, address: &str) -> Result<bool> {
         ip => ip,
     };
     Ok(host != "localhost" && !ip.is_some_and(|ip| ip.is_loopback()))
-}
-
-/// Whether an address belongs to this machine.
-pub(crate) fn is_here(address: &str) -> bool {
-    // The system refuses to bind a socket to a foreign address.
-    let is_ours = |there: SocketAddr| UdpSocket::bind((there.ip(), 0)).is_ok();
-    address
-        .to_socket_addrs()
-        .is_ok_and(|mut found| found.any(is_ours))
 }
 
 /// The join token with the address of the node in this directory.

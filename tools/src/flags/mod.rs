@@ -1,7 +1,5 @@
-//! Values of the command line that several commands take: paths, formats, and the size of a VM. `node` finds the node,
-//! and `detach` has it run a command as a task.
+//! Values of the command line that several commands take: paths, formats, and the size of a VM. `node` finds the node.
 
-pub(crate) mod detach;
 pub(crate) mod node;
 
 use std::path::{Path, PathBuf};

@@ -2,6 +2,7 @@
 //! its nodes.
 
 use std::ffi::OsString;
+use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -9,8 +10,6 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use unibody_client::{Client, Target};
 use unibody_control::cluster::NodeConfig;
-
-use crate::daemon::node::is_here;
 
 /// The default directory of a cluster's node.
 pub(crate) const NODE_DIR: &str = "./node";
@@ -119,6 +118,15 @@ impl NodeArgs {
         };
         Ok(())
     }
+}
+
+/// Whether an address belongs to this machine.
+pub(crate) fn is_here(address: &str) -> bool {
+    // The system refuses to bind a socket to a foreign address.
+    let is_ours = |there: SocketAddr| UdpSocket::bind((there.ip(), 0)).is_ok();
+    address
+        .to_socket_addrs()
+        .is_ok_and(|mut found| found.any(is_ours))
 }
 
 /// The runtime directory for the VMs of a cluster's node.

@@ -11,6 +11,33 @@ const TEXT: &str = r#"
     name = "root"
 "#;
 
+#[test]
+fn each_key_that_reaches_a_node_is_a_privilege() {
+    let privileges = |keys: &str| {
+        let (_, kept) = check(&format!(
+            "name = 'a'\nmemory = '1G'\nvolumes = [{{ name = 'a' }}]\n{keys}"
+        ))
+        .unwrap();
+        Definition::parse(&kept).unwrap().privileges().len()
+    };
+    assert_eq!(
+        privileges("boot = { kernel = '/dev/unibody-guest', cmdline = 'x' }\nnetworks = [{ network = 'n' }]"),
+        0
+    );
+    for keys in [
+        "serial_log = '/f'",
+        "boot.kernel = '/f'",
+        "boot = { kernel = '/dev/unibody-guest', initramfs = '/f' }",
+        "boot.firmware.qemu = '/f'",
+        "boot.firmware.cloud-hypervisor = '/f'",
+        "networks = [{ tap = 't' }]",
+        "networks = [{ network = 'n', mac = '52:54:00:00:00:01' }]",
+        "networks = [{ network = 'n' }]\npublish = ['22']",
+    ] {
+        assert_eq!(privileges(keys), 1, "{keys}");
+    }
+}
+
 /// The code block of a document that starts with this line.
 fn example(document: &str, first: &str) -> String {
     let lines = document.lines().skip_while(|line| line.trim() != first);

@@ -11,7 +11,8 @@ use std::thread::JoinHandle;
 
 use anyhow::{Context, Result, anyhow, ensure};
 
-use super::container::{Container, Cursor};
+use super::bytes::Cursor;
+use super::container::Container;
 use crate::is_installed;
 
 /// The limit on the memory of a confined program.

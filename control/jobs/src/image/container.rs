@@ -1,58 +1,19 @@
 //! What holds an image while it is read: a file, or in a task a part of a scratch volume.
 
 use std::fs::File;
-use std::io::{self, Read, Seek, SeekFrom};
+use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use tempfile::{NamedTempFile, TempPath};
 
+use super::bytes::Bytes;
 use super::quarantine::{Growing, Part, Quarantine};
 use crate::volume_io::zeros;
 
 const NO_ROOM: &str =
     "there is no room for the image: TMPDIR names a directory with more, or --size spares it for a raw disk";
-
-/// Bytes that can be read at any offset.
-pub(super) trait Bytes {
-    /// Reads at least one byte, unless `at` is at the end or beyond.
-    fn read_some(&self, to: &mut [u8], at: u64) -> io::Result<usize>;
-
-    fn size(&self) -> io::Result<u64>;
-}
-
-impl Bytes for File {
-    fn read_some(&self, to: &mut [u8], at: u64) -> io::Result<usize> {
-        self.read_at(to, at)
-    }
-
-    fn size(&self) -> io::Result<u64> {
-        // The metadata of a device has no size.
-        Seek::seek(&mut &*self, SeekFrom::End(0))
-    }
-}
-
-/// Reads [`Bytes`] in order, from an offset on.
-pub(super) struct Cursor<'a>(pub(super) &'a dyn Bytes, pub(super) u64);
-
-impl Read for Cursor<'_> {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        self.0.read_some(to, self.1).inspect(|got| self.1 += *got as u64)
-    }
-}
-
-impl Seek for Cursor<'_> {
-    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        let at = match to {
-            SeekFrom::Start(at) => Some(at),
-            SeekFrom::Current(by) => self.1.checked_add_signed(by),
-            SeekFrom::End(by) => self.0.size()?.checked_add_signed(by),
-        };
-        self.1 = at.ok_or(io::ErrorKind::InvalidInput)?;
-        Ok(self.1)
-    }
-}
 
 /// A temporary one is deleted when it is dropped.
 pub(super) enum Container {

@@ -18,7 +18,7 @@ use crate::volume_io::{Client, zeros};
 const PIECE: usize = 1 << 20;
 const PIECES: usize = 16;
 /// The granularity of zero detection. It equals an extent, the unit of allocation of a volume.
-const UNIT: usize = 64 << 10;
+pub(crate) const UNIT: usize = 64 << 10;
 /// Request lengths are multiples of the sector size.
 pub(crate) const SECTOR: usize = 512;
 
@@ -39,9 +39,7 @@ pub(super) trait Source: Read {
     }
 }
 
-impl Source for super::input::Stream {}
-
-impl Source for super::container::Cursor<'_> {}
+impl Source for super::bytes::Cursor<'_> {}
 
 impl Source for File {
     fn data_from(&mut self, at: u64) -> Result<Option<u64>> {

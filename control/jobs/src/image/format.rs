@@ -9,7 +9,7 @@ use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::container::{Bytes, Cursor};
+use super::bytes::{Bytes, Cursor};
 use crate::caller::Caller;
 
 /// The format of a disk image.

@@ -17,8 +17,9 @@ use tempfile::TempDir;
 use unibody_client::tasks::Upload;
 use unibody_client::text::whole_path;
 
+use super::bytes::Bytes;
 use super::children::Children;
-use super::container::{Bytes, Container, Spool};
+use super::container::{Container, Spool};
 use super::format::{Format, Place};
 use super::quarantine::Quarantine;
 use super::url::{self, is_url};
@@ -158,6 +159,8 @@ impl Stream {
     }
 }
 
+impl super::copy::Source for Stream {}
+
 impl Read for Stream {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
         match self.head.read(to)? {
@@ -254,7 +257,7 @@ pub(super) fn open(
             }
             children.feed(container)?
         }
-        _ if is_url(name) => url::fetch(name, &mut children, quarantine, caller)?,
+        _ if is_url(name) => super::download::fetch(name, &mut children, quarantine, caller)?,
         Origin::Named(_) if unpacker.is_some() || is_pipe(name) => open_named(name)?,
         Origin::Named(_) => return file(name, asked, choice, caller).map(Image::File),
         _ => bail!("a URL must begin with http:// or https://: upload a file instead"),

@@ -3,9 +3,11 @@
 //! `qemu-img` converts the formats, and accesses the volume through a small NBD server, `nbd`. Raw images are copied
 //! directly. In a task, `quarantine` takes the place of temporary files, and `children` are confined.
 
+mod bytes;
 mod children;
 mod container;
 mod copy;
+mod download;
 mod export;
 mod far;
 mod format;
@@ -25,8 +27,9 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
-use container::{Container, Cursor};
-pub(crate) use copy::{RANGE_MAX, SECTOR, connect, read_range, write_range};
+use bytes::Cursor;
+use container::Container;
+pub(crate) use copy::{RANGE_MAX, SECTOR, UNIT, connect, read_range, write_range};
 pub(crate) use export::serve_read_only;
 pub use export::{ExportVolume, Exported, ServeNbd};
 pub use format::Format;

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileTypeExt;
 
 use anyhow::{Context, Result, ensure};
 
-use super::container::Bytes;
+use super::bytes::Bytes;
 use super::format::{self, Format};
 use super::input::{self, SEVERAL_FILES};
 use crate::caller::Caller;

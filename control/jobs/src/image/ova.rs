@@ -10,7 +10,7 @@ use std::io::{Read, Seek, SeekFrom};
 use anyhow::{Context, Result, bail, ensure};
 use sha2::Digest;
 
-use super::container::{Bytes, Cursor};
+use super::bytes::{Bytes, Cursor};
 use super::fill;
 use super::format::{Format, Place};
 use crate::caller::Caller;

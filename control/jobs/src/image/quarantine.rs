@@ -11,7 +11,7 @@ use unibody_client::api::NewVolume;
 use unibody_client::{Serving, Target};
 use unibody_state::scratch_volume;
 
-use super::container::Bytes;
+use super::bytes::Bytes;
 use super::copy::{RANGE_MAX, SECTOR, read_range, write_range};
 use super::url::Guard;
 use crate::allocation::Allocation;

@@ -1,43 +1,13 @@
-//! Downloads an image with `curl`.
+//! Takes URLs apart, and checks those of operators.
 //!
 //! An operator must not reach through a node what only nodes can reach. So their URL, and each one that it redirects to, must
 //! lead to a public address or to a host that an admin has opened. `curl` connects only to the addresses that were checked,
 //! however it reads the URL, and whatever the name resolves to by then.
 
 use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
-use std::os::fd::OwnedFd;
-use std::process::Stdio;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use unibody_client::api::ClusterStatus;
-
-use super::children::{Children, failure};
-use super::quarantine::Quarantine;
-use crate::caller::Caller;
-
-const QUIET: [&str; 7] = [
-    "--fail",
-    "--location",
-    "--silent",
-    "--show-error",
-    "--globoff",
-    "--proto",
-    "=http,https",
-];
-/// A task reads no `.curlrc`, and does not keep its turn for ever if a server stalls.
-const IN_TASK: [&str; 7] = [
-    "--disable",
-    "--noproxy",
-    "*",
-    "--connect-timeout",
-    "30",
-    "--speed-time",
-    "600",
-];
-/// At a redirect `curl` writes nothing, names the new URL in its last message, and exits with [`REDIRECTED`].
-const ONE_STEP: [&str; 4] = ["--max-redirs", "0", "--write-out", "%{stderr}%{redirect_url}"];
-const REDIRECTED: i32 = 47;
-const REDIRECTS_MAX: usize = 5;
 
 /// Public addresses are in these networks. That leaves out IPv4 in IPv6 by mapping and by NAT64.
 const UNICAST: [&str; 2] = ["0.0.0.0/0", "2000::/3"];
@@ -143,7 +113,7 @@ impl Guard {
     }
 
     /// The values of `--connect-to` and `--resolve` for the addresses of a URL that may be used.
-    fn pin(&self, url: &str) -> Result<(String, String)> {
+    pub(super) fn pin(&self, url: &str) -> Result<(String, String)> {
         let (host, port) = host_and_port(url)
             .context("the URL, or one that it redirects to, is not like https://HOST/PATH")?;
         let found = format!("{host}:{port}").to_socket_addrs();
@@ -175,44 +145,6 @@ impl Guard {
             format!("server.invalid:{port}:{}", allowed.join(",")),
         ))
     }
-}
-
-/// Begins a download. Returns the pipe with its bytes.
-pub(super) fn fetch(
-    url: &str,
-    children: &mut Children,
-    quarantine: Option<&Quarantine>,
-    caller: &Caller,
-) -> Result<OwnedFd> {
-    let Some(guard) = quarantine.and_then(|quarantine| quarantine.guard.as_ref()) else {
-        let first = quarantine.map_or(&[][..], |_| &IN_TASK);
-        return children.run("curl", &[first, &QUIET, &["--", url]].concat(), Stdio::null());
-    };
-    let mut url = url.to_owned();
-    for _ in 0..=REDIRECTS_MAX {
-        let (name, addresses) = guard.pin(&url)?;
-        let pinned = ["--connect-to", &name, "--resolve", &addresses, "--", &url];
-        let pipe = children.run(
-            "curl",
-            &[&IN_TASK[..], &QUIET, &ONE_STEP, &pinned].concat(),
-            Stdio::null(),
-        )?;
-        caller.await_input(&pipe)?;
-        if rustix::io::ioctl_fionread(&pipe)? > 0 {
-            return Ok(pipe);
-        }
-        let (status, said) = children.wait_for_last()?;
-        match status.code() {
-            Some(0) => return Ok(pipe),
-            Some(REDIRECTED) => url = said.lines().last().unwrap_or_default().to_owned(),
-            _ => bail!(failure(
-                "curl",
-                status,
-                &said.replace("server.invalid", "the server")
-            )),
-        }
-    }
-    bail!("the URL redirects more than {REDIRECTS_MAX} times: give the one at which it ends")
 }
 
 #[cfg(test)]

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::image::{self, RANGE_MAX, SECTOR};
-use crate::volume_io::Client;
+use crate::image::{self, RANGE_MAX, SECTOR, UNIT};
+use crate::volume_io::{Client, zeros};
 
 /// Also returns the length in whole sectors.
 fn connect(socket: &Path, offset: u64, length: usize) -> Result<(Client, usize)> {
@@ -28,10 +28,14 @@ pub fn write(socket: &Path, offset: u64, length: usize, mut from: impl Read) -> 
     let mut piece = vec![0; whole];
     from.read_exact(&mut piece[..length])
         .context("the piece is incomplete: send it again")?;
-    // Zeros are not written, and an attempt that has failed may have left other bytes.
-    let (end, step) = (offset + whole as u64, volume.range_max().max(SECTOR as u64));
-    for at in (offset..end).step_by(step as usize) {
-        volume.zero(at, step.min(end - at), 0);
+    // `write_range` skips zeros, where a failed attempt may have left other bytes. Nothing else is zeroed: this may repeat a piece
+    // that is acknowledged by now, and be killed.
+    for (unit, at) in piece
+        .chunks(UNIT)
+        .zip((offset..).step_by(UNIT))
+        .filter(|(unit, _)| zeros(unit))
+    {
+        volume.zero(at, unit.len() as u64, 0);
         finish(&mut volume)?;
     }
     image::write_range(&mut volume, offset, &piece)?;

@@ -10,7 +10,7 @@ use unibody_jobs::task::{Files, Remote};
 use unibody_state::{BackupJob, Secret};
 
 use super::{BackupArgs, BackupCommand, report_list, report_restore, report_run, report_verify, schedule};
-use crate::flags::detach::DetachArgs;
+use crate::commands::detach::DetachArgs;
 use crate::output::Out;
 
 /// A repository that is used through a node.

@@ -19,7 +19,7 @@ use unibody_jobs::{Caller, local_time};
 use unibody_state::{BackupJob, BackupSchedule, Schedule};
 
 use super::layout::LayoutArgs;
-use crate::flags::detach::DetachArgs;
+use crate::commands::detach::DetachArgs;
 use crate::flags::node::NodeArgs;
 use crate::output::{self, Out};
 

@@ -24,9 +24,9 @@ use unibody_vmm_adapter::spec::{
 };
 use unibody_vmm_adapter::{CloudInit, VmmKind};
 
+use crate::commands::detach::DetachArgs;
 use crate::commands::layout::LayoutArgs;
 use crate::flags;
-use crate::flags::detach::DetachArgs;
 use crate::flags::node::NodeArgs;
 use crate::output::{Out, parse_size};
 

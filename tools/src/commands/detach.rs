@@ -9,7 +9,7 @@ use unibody_jobs::Caller;
 use unibody_jobs::task::{Files, Remote};
 use unibody_state::FORMAT_WITH_USERS;
 
-use super::node::NodeArgs;
+use crate::flags::node::NodeArgs;
 use crate::output::Out;
 
 #[derive(Args, Clone, Copy, Default)]
