@@ -15,6 +15,7 @@ pub(crate) type Target = fn(&[u8]);
 pub(crate) const TARGETS: &[(&str, Target)] = &[
     ("address", unibody_control::address::fuzz_address),
     ("api_body", unibody_control::api::fuzz_body),
+    ("api_login", unibody_control::api::fuzz_login),
     ("control_call", unibody_control::raft::fuzz_call),
     ("control_log", unibody_control::raft::fuzz_log),
     ("control_snapshot", unibody_control::raft::fuzz_snapshot),

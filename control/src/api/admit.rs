@@ -216,7 +216,7 @@ async fn check(api: Api, request: Request) -> Result<Request, Failure> {
 
 /// Refuses a request, or calls its handler.
 pub(super) async fn admit(State(api): State<Api>, request: Request, next: Next) -> Response {
-    let request = match check(api, request).await {
+    let request = match check(api.clone(), request).await {
         Ok(request) => request,
         // The connection is closed for two reasons: the unread rest of the body would be taken for the next request, and
         // clients without a credential must not occupy connections.
@@ -224,6 +224,24 @@ pub(super) async fn admit(State(api): State<Api>, request: Request, next: Next) 
     };
     let extensions = request.extensions();
     let who = extensions.get::<Identity>();
+    let is_upload = extensions
+        .get::<MatchedPath>()
+        .is_some_and(|route| route.as_str() == UPLOAD);
+    let person = who.filter(|who| {
+        matches!(
+            who.credential,
+            Credential::NamedToken | Credential::Session { .. }
+        )
+    });
+    let share = person.map(|who| api.0.shares.take(&who.user, is_upload));
+    if let Some(None) = share {
+        let why = "you have too many requests in progress at this node: wait for their answers";
+        return (
+            [(header::CONNECTION, "close")],
+            Failure(StatusCode::TOO_MANY_REQUESTS, why.into()),
+        )
+            .into_response();
+    }
     let _busy = who
         .and(extensions.get::<Arc<Connection>>())
         .map(|connection| connection.mark_busy());

@@ -124,6 +124,7 @@ pub(super) async fn run(api: Api) {
         let (delay, is_minute) = (alerts.delay(), round.is_multiple_of(LOOKS_PER_MINUTE));
         let is_alone = api.0.cluster.since_lease().unwrap_or(started.elapsed())
             > Duration::from_secs(delay.into()).max(ALONE_MIN);
+        called.take_if(|_| !is_alone);
         if is_alone
             && is_minute
             && called.is_none_or(|at| at.elapsed() > ALONE_INTERVAL)

@@ -269,7 +269,7 @@ mod tests {
             &Credentials::new("token"),
             format,
             "/",
-            Some(&LocalRequest::Status),
+            Some(&(json!(LocalRequest::Status), timeout(&LocalRequest::Status))),
         )
     }
 

@@ -41,7 +41,7 @@ impl<T: DeserializeOwned> FromRequestParts<Api> for Query<T> {
     }
 }
 
-/// The API for a request that makes a volume, an image or a VM. If a task asks, that becomes part of its attempt.
+/// The API for a request that makes or uses a volume, an image or a VM. If a task asks, that becomes part of its attempt.
 pub(super) struct Making(pub(super) Api);
 
 impl FromRequestParts<Api> for Making {

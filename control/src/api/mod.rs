@@ -5,7 +5,7 @@
 //! particular node can fulfil is forwarded to it.
 //!
 //! * `document`: the OpenAPI document; the JSON of requests and answers is in `unibody_client`
-//! * `server`: serves connections; `connections`: limits their number; `admit`, `roles`: who may ask what; `routes`: which
+//! * `server`: serves connections; `connections`, `shares`: limit them; `admit`, `roles`: who may ask what; `routes`: which
 //!   handler answers; `extract`: reads path and body
 //! * `propose`: reads and changes the control state; `ask`: sends requests to nodes; `failure`, `names`: turn refusals
 //!   and node numbers into messages for users
@@ -60,6 +60,7 @@ mod routes;
 mod server;
 mod sessions;
 mod settings;
+mod shares;
 mod site;
 mod snapshots;
 mod status;
@@ -114,6 +115,7 @@ struct Inner {
     page: PageFiles,
     keys: Keys,
     logins: sessions::Logins,
+    shares: shares::Shares,
     /// The requests that are in progress, and become events.
     unrecorded: AtomicUsize,
     sampler: live::Sampler,
@@ -230,6 +232,7 @@ pub fn serve(agent: &mut Member, host: Arc<dyn VmHost>, page: PageFiles) {
             page,
             keys: Keys::new(&token, agent.config().signing_key()),
             logins: Default::default(),
+            shares: Default::default(),
             unrecorded: Default::default(),
             sampler: Default::default(),
             history: Recorder::new(agent.dir().join("history")).into(),

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use unibody_state::{
-    Applied, Attempt, Command, FORMAT_WITH_MIGRATION, FORMAT_WITH_NETWORKS, FORMAT_WITH_USERS, Refused, State,
+    Applied, Attempt, Command, FORMAT_WITH_MIGRATION, FORMAT_WITH_NETWORKS, FORMAT_WITH_USERS, Refused,
+    State, TaskState,
 };
 
 use super::failure::{Failure, bad_request, conflict, explain, explain_timeout, unavailable};
@@ -51,6 +52,34 @@ impl Api {
     /// The same API, whose new volumes, images and VMs belong to an attempt at a task.
     pub(super) fn within(&self, attempt: Attempt) -> Api {
         Api(Arc::clone(&self.0), Some(attempt))
+    }
+
+    /// Refuses a volume that another than this attempt has not finished, and an attempt that is over in this state. With `deletes`, a
+    /// task that cleans up may name only its own volumes: another one may have that name by now.
+    pub(super) fn check_maker(&self, state: &State, volume: &str, deletes: bool) -> Result<(), Failure> {
+        let Some(attempt) = &self.1 else {
+            return if deletes {
+                Ok(())
+            } else {
+                Ok(state.check_finished(volume)?)
+            };
+        };
+        let task = state
+            .tasks
+            .get(&attempt.task)
+            .filter(|task| task.state == TaskState::Running && task.attempt == attempt.number);
+        let task = task.ok_or_else(|| conflict("the task has ended"))?;
+        let is_lasting = state
+            .volumes
+            .get(volume)
+            .is_some_and(|volume| volume.past.until.is_none());
+        match &*task.order.kind {
+            _ if state.task_making(volume) == Some(&attempt.task) => Ok(()),
+            kind if deletes && is_lasting && !matches!(kind, "delete-vm" | "drill") => {
+                Err(conflict(format!("volume {volume} is not one of this task")))
+            }
+            _ => Ok(state.check_finished(volume)?),
+        }
     }
 
     /// The control state, and whether a majority has confirmed that it is the newest.

@@ -16,6 +16,14 @@ use super::{Api, Done};
 use crate::snapshots::perform;
 
 async fn answer(api: Api, kind: Kind, name: String, action: Action) -> Result<Json<Value>, Failure> {
+    if kind != Kind::Vm
+        && matches!(
+            action,
+            Action::Take(_) | Action::Clone(_) | Action::MakeImage | Action::Schedule(_)
+        )
+    {
+        api.check_maker(&api.view().await.0.state, &name, false)?;
+    }
     let request = SnapshotRequest { kind, name, action };
     blocking(api, move |site| perform(site, &request)).await.map(Json)
 }

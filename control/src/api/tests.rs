@@ -1,10 +1,12 @@
 //! Tests of the API over HTTP, against a cluster of one node.
 
+mod access;
 mod alone;
 mod disks;
 mod document;
 mod fake_vms;
 mod hosting;
+mod live;
 mod metrics;
 mod node;
 mod relay;
@@ -178,7 +180,7 @@ fn invalid_requests_are_refused_and_change_nothing() {
             "{path}: {problem}"
         );
     }
-    let long = "x".repeat(server::BODY_MAX + 1);
+    let long = "x".repeat(admit::BODY_MAX + 1);
     assert_eq!(node.ask("POST", "/v1/volumes", &node.token, Some(&long)).0, 413);
     assert_eq!(node.ask("POST", "/v1/volumes", &node.token, Some("{")).0, 400);
     let after = node.get("/v1/status");
@@ -374,6 +376,7 @@ fn api(node: &Node) -> Api {
             page: &[],
             keys: crate::access::Keys::new(&node.token, node.config.signing_key()),
             logins: Default::default(),
+            shares: Default::default(),
             unrecorded: Default::default(),
             sampler: Default::default(),
             history: Default::default(),

@@ -16,7 +16,7 @@ use super::failure::{Failure, bad_request, conflict, explain, forbidden};
 use super::names::{find_optional, name_of};
 use super::propose::{check_has_moves, check_upgraded};
 use super::{Api, Done};
-use crate::access::Identity;
+use crate::access::{Credential, Identity};
 
 /// Longest name in a VM's definition that every released version accepts, bytes.
 const SHORT_NAME_BYTES: usize = 48;
@@ -95,11 +95,14 @@ pub(super) fn check_rights(
     let had = before
         .and_then(|vm| host.privileges(&vm.spec.definition).ok())
         .unwrap_or_default();
+    // A backup has the MACs that the cluster had given the VM.
+    let is_restore = matches!(&who.credential, Credential::Task(attempt) if state.tasks.get(&attempt.task).is_some_and(|task| task.order.kind == "restore"));
+    let is_allowed = |value: &String| had.contains(value) || is_restore && value.starts_with("mac =");
     if let Some(new) = host
         .privileges(definition)
         .map_err(bad_request)?
         .iter()
-        .find(|value| !had.contains(value))
+        .find(|value| !is_allowed(value))
     {
         return Err(forbidden(format!(
             "only an admin may give a VM `{new}`, because that reaches the nodes"

@@ -136,8 +136,9 @@ pub(super) async fn resize_volume(
 
 /// Deletes a volume and all of its data.
 #[utoipa::path(delete, path = "/v1/volumes/{name}", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
-pub(super) async fn delete_volume(State(api): State<Api>, Path(name): Path<String>) -> Done {
+pub(super) async fn delete_volume(Making(api): Making, Path(name): Path<String>) -> Done {
     let (view, _) = api.view().await;
+    api.check_maker(&view.state, &name, true)?;
     check_unused(&api, &view.state, &name).await?;
     let delete = view.state.bind(Command::DeleteVolume { name });
     api.propose_no_content(delete).await
@@ -185,10 +186,11 @@ pub(super) async fn status_at(
 /// Attaches a volume to a node, or moves it there, and waits until it is served.
 #[utoipa::path(post, path = "/v1/volumes/{name}/attach", params(("name" = String, Path)), request_body = OnNode, responses((status = 200, body = Attached), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn attach_volume(
-    State(api): State<Api>,
+    Making(api): Making,
     Path(name): Path<String>,
     JsonBody(on): JsonBody<OnNode>,
 ) -> Result<Json<Attached>, Failure> {
+    api.check_maker(&api.view().await.0.state, &name, false)?;
     attach(&api, &name, on.node.as_deref()).await.map(Json)
 }
 

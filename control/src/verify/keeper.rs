@@ -238,6 +238,7 @@ mod tests {
             kind: EventKind::DiskFailed.name().into(),
             subject: Disk(DiskUuid(disk)).to_string(),
             text: String::new(),
+            user: String::new(),
         };
         state
             .apply(&Command::RecordEvents(vec![failed(1), failed(2)]))

@@ -454,3 +454,18 @@ pub fn fault(disks: &[DiskUuid]) -> Command {
         step: Some(step),
     })
 }
+
+/// A task of the operator `ada`, with an upload of so many bytes.
+pub fn task_order(upload: u64) -> crate::TaskOrder {
+    crate::TaskOrder {
+        work: crate::Secret("{}".into()),
+        kind: "import".into(),
+        subject: "v".into(),
+        title: "Import volume v".into(),
+        user: "ada".into(),
+        role: crate::Role::Operator,
+        time: 0,
+        upload,
+        repeats: true,
+    }
+}

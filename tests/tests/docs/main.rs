@@ -80,7 +80,10 @@ fn files() -> Vec<String> {
             let name = entry.file_name().to_string_lossy().into_owned();
             let kind = entry.file_type().expect("the type of a file should be readable");
             // Skip build outputs, git's own files, and the inputs of fuzz targets.
-            if matches!(name.as_str(), "target" | ".git" | "corpus" | "artifacts") {
+            if matches!(
+                name.as_str(),
+                "target" | ".git" | "corpus" | "artifacts" | "node_modules" | "dist" | "generated"
+            ) {
                 continue;
             }
             if kind.is_dir() {

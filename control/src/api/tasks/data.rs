@@ -25,7 +25,7 @@ use crate::api::{Api, Done, volumes};
 use crate::snapshots::now;
 
 /// The pieces that the process holds at a time, and the repositories that it has listed at a time.
-static PIECES: Semaphore = Semaphore::const_new(8);
+static PIECES: Semaphore = Semaphore::const_new(16);
 static LISTINGS: Semaphore = Semaphore::const_new(2);
 /// Time for a piece to arrive: enough for 250 kbit/s.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(300);

@@ -42,8 +42,8 @@ fn attempt(id: &str, number: u32) -> Attempt {
     }
 }
 
-/// The work of an open task. `None` also if a later version has submitted it.
-fn work(task: &Task) -> Option<Work> {
+/// The work of an open task, and [`order::doomed`]. `None` also if a later version has submitted it.
+fn work(task: &Task) -> Option<(Work, Vec<u32>)> {
     serde_json::from_str(&task.order.work.0).ok()
 }
 
@@ -70,7 +70,11 @@ fn summary(state: &Control, id: &str, task: &Task, running: &Running) -> TaskSum
         attempt: task.attempt,
         time: order.time,
         ended: task.state.has_ended().then_some(task.changed),
-        uploads: awaited.iter().flat_map(Work::uploads).cloned().collect(),
+        uploads: awaited
+            .iter()
+            .flat_map(|(work, _)| work.uploads())
+            .cloned()
+            .collect(),
         received: task.received,
         volumes: task.volumes.keys().cloned().collect(),
         progress: reports.progress,

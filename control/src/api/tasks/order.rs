@@ -82,6 +82,19 @@ fn check_source(state: &State, source: &Source) -> Result<(), Failure> {
     }
 }
 
+/// The numbers of the volumes of a VM that is to be deleted. They are stored beside the work, since another VM may have its name
+/// when the task begins.
+pub(super) fn doomed(state: &State, work: &Work) -> Vec<u32> {
+    let vm = match work {
+        Work::DeleteVm(deletion) => state.vms.get(&deletion.name),
+        _ => None,
+    };
+    vm.iter()
+        .flat_map(|vm| &vm.spec.volumes)
+        .filter_map(|name| Some(state.volumes.get(name)?.id))
+        .collect()
+}
+
 /// The node for a task: this one, unless it is a witness or is being vacated.
 pub(super) fn node(api: &Api, state: &State) -> NodeId {
     let silence = |id: NodeId| {
@@ -158,7 +171,7 @@ pub(super) fn new(
             size(disks)
         )));
     }
-    let text = serde_json::json!(work).to_string();
+    let text = serde_json::json!([work, doomed(state, &work)]).to_string();
     if text.len() > WORK_BYTES_MAX {
         return Err(bad_request(format!(
             "the work of a task has at most {} KiB",

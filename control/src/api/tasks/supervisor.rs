@@ -30,7 +30,7 @@ const NOTES_MAX: usize = 8;
 const STEPS_MAX: usize = 200;
 
 fn copies_data(task: &Task) -> bool {
-    match work(task) {
+    match work(task).map(|(work, _)| work) {
         Some(work @ Work::CreateVm(_)) => !work
             .sources()
             .iter()
@@ -62,9 +62,14 @@ fn shown(text: &str, work: &Work) -> String {
 }
 
 async fn outcome(api: &Api, attempt: &Attempt, task: &Task) -> TaskOutcome {
-    let Some(work) = work(task) else {
+    let Some((work, doomed)) = work(task) else {
         return TaskOutcome::failed("its node runs an older version of the program: upgrade it");
     };
+    if doomed != order::doomed(&api.0.cluster.view().state, &work) {
+        return TaskOutcome::failed(
+            "the VM has other volumes by now, and nothing was deleted: check it, then try again",
+        );
+    }
     let (id, mut views) = (&attempt.task, api.0.cluster.views());
     let assignment = Assignment {
         task: id.clone(),
@@ -99,12 +104,18 @@ async fn outcome(api: &Api, attempt: &Attempt, task: &Task) -> TaskOutcome {
         })
     };
     let ended = process::run("run", &assignment, stop, hear).await;
+    // Long results share a few places with the certificates of drills.
+    let longest = if matches!(work, Work::CloneVm(_)) {
+        TEXT_BYTES_MAX
+    } else {
+        RESULT_BYTES_MAX
+    };
     TaskOutcome {
         error: ended.as_ref().err().map(|why| shown(why, &work)),
         result: ended
             .ok()
             .map(|result| result.to_string())
-            .filter(|result| result.len() <= RESULT_BYTES_MAX),
+            .filter(|result| result.len() <= longest),
         notes: api
             .0
             .running

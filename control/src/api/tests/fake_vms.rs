@@ -129,6 +129,14 @@ impl VmHost for FakeVms {
         Ok((needs(&definition), definition.to_string()))
     }
 
+    fn privileges(&self, definition: &str) -> Result<Vec<String>, String> {
+        Ok(definition
+            .split('"')
+            .filter(|word| word.starts_with("tap="))
+            .map(str::to_owned)
+            .collect())
+    }
+
     fn lacks(&self, _: &str) -> Vec<String> {
         self.lock().lacks.clone()
     }

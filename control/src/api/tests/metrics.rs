@@ -192,3 +192,27 @@ fn standard_names_follow_the_conventions_of_prometheus() {
         assert!(name == released_name || !metric_names::METRICS.iter().any(|other| other.0 == name));
     }
 }
+
+#[test]
+fn the_shipped_rules_and_dashboard_use_metrics_that_exist() {
+    use crate::api::metric_names::{METRICS, standard};
+    let known: Vec<_> = METRICS
+        .iter()
+        .map(|(name, kind, _)| standard(name, *kind).0)
+        .collect();
+    for file in ["prometheus-rules.yml", "grafana-dashboard.json"] {
+        let text = std::fs::read_to_string(format!(
+            "{}/../tools/monitoring/{file}",
+            env!("CARGO_MANIFEST_DIR")
+        ))
+        .unwrap();
+        let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        let used: Vec<_> = words.filter_map(|word| word.strip_prefix("unibody_")).collect();
+        assert!(used.len() > 10, "{file}");
+        assert_eq!(
+            used.iter().find(|name| !known.iter().any(|known| known == *name)),
+            None,
+            "{file}"
+        );
+    }
+}

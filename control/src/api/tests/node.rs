@@ -6,6 +6,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use unibody_client::connection::{Credentials, Security};
 use unibody_state::{Command, Disk};
 
 use super::fake_vms::FakeVms;
@@ -75,6 +76,45 @@ impl Node {
         .unwrap();
         let text = answer.body_mut().read_to_string().unwrap();
         (answer.status().as_u16(), text)
+    }
+
+    /// Sends a request over TLS with further headers. The answer is null if it is not JSON.
+    pub(super) fn ask_with(
+        &self,
+        token: &str,
+        line: &str,
+        headers: &[(&str, &str)],
+        body: &Value,
+    ) -> (u16, Value) {
+        let (method, path) = line.split_once(' ').unwrap();
+        let config = ureq::Agent::config_builder()
+            .http_status_as_error(false)
+            .proxy(None)
+            .build();
+        let agent =
+            Credentials::new(if token.is_empty() { &self.token } else { token }).agent(config, Security::Tls);
+        let request = ureq::http::Request::builder()
+            .method(method)
+            .uri(format!("http://{}{path}", self.address))
+            .header("authorization", format!("Bearer {token}"))
+            .header("content-type", "application/json");
+        let request = headers
+            .iter()
+            .fold(request, |request, (name, value)| request.header(*name, *value));
+        let mut answer = match body {
+            Value::Null => agent.run(request.body(()).unwrap()),
+            _ => agent.run(request.body(body.to_string()).unwrap()),
+        }
+        .unwrap();
+        let is_json = answer.body().mime_type() == Some("application/json");
+        (
+            answer.status().as_u16(),
+            if is_json {
+                answer.body_mut().read_json().unwrap()
+            } else {
+                Value::Null
+            },
+        )
     }
 
     /// Sends a GET request, which has to succeed, and returns the answer.

@@ -2,6 +2,8 @@
 
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener};
 
+use axum::Router;
+use axum::routing::get;
 use tokio::sync::watch;
 use unibody_client::connection::{Credentials, Security};
 use unibody_state::{Network, NetworkKind, Publish, Subnet, Vm};

@@ -3,6 +3,7 @@
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use axum::Router;
 use unibody_client::connection::{Credentials, Security, Untrusted};
 use unibody_client::tls::{FIRST_BYTE, certificate};
 

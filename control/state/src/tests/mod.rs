@@ -5,3 +5,4 @@ mod moves;
 mod moves_model;
 mod rules;
 mod snapshots;
+mod tasks;
