@@ -190,7 +190,7 @@ mod tests {
         let demos: Vec<_> = lines
             .filter_map(|line| line.strip_prefix("    cargo demo"))
             .collect();
-        assert_eq!(demos.len(), 2);
+        assert_eq!(demos.len(), 3);
         for demo in demos {
             let typed = demo.split('#').next().unwrap_or_default();
             let line = format!("{alias} {typed}");

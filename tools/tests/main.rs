@@ -7,5 +7,6 @@ mod guest;
 mod nested;
 mod node;
 mod vms;
+mod web;
 
 use unibody_jobs::volume_io as client;

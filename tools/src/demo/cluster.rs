@@ -8,10 +8,10 @@ use anyhow::{Context, Result, ensure};
 use unibody_client::api::{ClusterStatus, NewVolume, VmDefinition, VmSummary};
 use unibody_client::{Serving, Target};
 use unibody_jobs::load::Load;
-use unibody_vmm_adapter::{RuntimeRoot, VmmKind, find, guest};
+use unibody_vmm_adapter::{RuntimeRoot, find, guest};
 
 use super::nodes::{Cluster, NODES, disk, home, name};
-use super::{Story, check_disk, guest_says, wait};
+use super::{Story, check_disk, guest_says, wait, why_no_vms};
 use crate::flags::node::runtime;
 
 /// The volume of the client, and that of the VM.
@@ -22,7 +22,7 @@ const VM: &str = "web1";
 
 impl Cluster {
     /// Creates a volume with two copies and attaches it to a node. Returns its socket.
-    fn volume(&self, name: &str, size: u64, node: usize) -> Result<PathBuf> {
+    pub(super) fn volume(&self, name: &str, size: u64, node: usize) -> Result<PathBuf> {
         let near = Some(self::name(node));
         let new = NewVolume {
             near,
@@ -56,19 +56,8 @@ impl Cluster {
 
     /// Defines the VM and starts it. Returns the guest's result, or why there is no VM.
     fn start_vm(&self, node: usize) -> Result<Result<String, String>> {
-        if guest::KERNEL.is_empty() {
-            return Ok(Err(
-                "the demo's guest was not built, because gcc or ld was missing".into(),
-            ));
-        }
-        let root = RuntimeRoot::new(self.dir.join("none"));
-        let probes = VmmKind::ALL.map(|kind| kind.adapter(root.clone()).probe());
-        if probes.iter().all(Result::is_err) {
-            let missing: Vec<_> = probes
-                .iter()
-                .filter_map(|probe| Some(probe.as_ref().err()?.to_string()))
-                .collect();
-            return Ok(Err(missing.join("; ")));
+        if let Some(why) = why_no_vms(&self.dir) {
+            return Ok(Err(why));
         }
         let text = |path: PathBuf| toml::Value::String(path.display().to_string());
         let definition = format!(

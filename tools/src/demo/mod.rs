@@ -5,6 +5,7 @@
 //!
 //! * `cluster`: three nodes. Nodes are killed under load, and a VM restarts on another node.
 //! * `alone`: a node by itself. Disks fail and are replaced under load.
+//! * `web`: three nodes and some VMs, which keep running for the web console.
 //! * `nodes`: the three nodes, which drills use too.
 //! * `process`: starts the processes, and ends all of them.
 
@@ -12,6 +13,7 @@ mod alone;
 mod cluster;
 pub(crate) mod nodes;
 mod process;
+mod web;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -19,7 +21,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use unibody_jobs::load::work::{Pattern, Size, Work};
-use unibody_vmm_adapter::guest;
+use unibody_vmm_adapter::{RuntimeRoot, VmmKind, guest};
 
 /// Time for each step.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -31,6 +33,9 @@ pub(crate) struct DemoArgs {
     /// Show a node by itself whose disks fail, instead of a cluster whose nodes fail.
     #[arg(long)]
     alone: bool,
+    /// Leave three nodes with a few VMs running until Ctrl-C, and print a link to their web console.
+    #[arg(long, conflicts_with = "alone")]
+    web: bool,
     /// Directory for disks and state [default: a new one, which is removed at the end].
     #[arg(long)]
     dir: Option<PathBuf>,
@@ -82,6 +87,7 @@ pub(crate) fn run(args: DemoArgs) -> Result<()> {
     let story = Story(Instant::now());
     match args.alone {
         true => alone::play(&dir, cores[0], &story),
+        false if args.web => web::play(&dir, &cores, &story),
         false => cluster::play(&dir, &cores, &story),
     }
 }
@@ -109,6 +115,28 @@ fn wait<T>(what: &str, mut look: impl FnMut() -> Result<Option<T>>) -> Result<(f
         );
         std::thread::sleep(PAUSE);
     }
+}
+
+/// Why this machine cannot run the demo's guest.
+fn why_no_vms(dir: &Path) -> Option<String> {
+    if guest::KERNEL.is_empty() {
+        return Some("the demo's guest was not built, because gcc or ld was missing".into());
+    }
+    let probe = |kind: VmmKind| {
+        Some(
+            kind.adapter(RuntimeRoot::new(dir.join("none")))
+                .probe()
+                .err()?
+                .to_string(),
+        )
+    };
+    Some(
+        VmmKind::ALL
+            .into_iter()
+            .map(probe)
+            .collect::<Option<Vec<_>>>()?
+            .join("; "),
+    )
 }
 
 /// The result that the guest writes to its serial port.

@@ -33,6 +33,16 @@ const FILES: &[(&str, &str, &str)] = &[
         "usr/lib/NetworkManager/conf.d",
         "644",
     ),
+    (
+        "tools/monitoring/prometheus-rules.yml",
+        "usr/share/unibody",
+        "644",
+    ),
+    (
+        "tools/monitoring/grafana-dashboard.json",
+        "usr/share/unibody",
+        "644",
+    ),
     ("CHANGELOG.md", "usr/share/doc/unibody", "644"),
 ];
 

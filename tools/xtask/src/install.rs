@@ -11,6 +11,9 @@ use crate::step::{cargo, run, source, target};
 /// The commits of the releases from which a cluster can be upgraded.
 const RELEASES: &[&str] = &["548359f", "382bbf0"];
 
+/// The oldest version of Node that runs the checks of the page.
+const NODE: u32 = 20;
+
 /// Debian packages the tests use, and the program or file that shows that they are there.
 const PACKAGES: &[(&str, &str)] = &[
     ("gcc", "/usr/bin/gcc"),
@@ -48,6 +51,8 @@ const PACKAGES: &[(&str, &str)] = &[
     ("fdisk", "/sbin/sfdisk"),
     ("libfaketime", "/usr/lib/x86_64-linux-gnu/faketime"),
     ("dpkg-dev", "/usr/bin/dpkg-shlibdeps"),
+    ("chromium", "/usr/bin/chromium"),
+    ("python3-aiosmtpd", "/usr/lib/python3/dist-packages/aiosmtpd"),
 ];
 
 pub(crate) fn works(program: &str, argument: &str) -> bool {
@@ -95,6 +100,46 @@ fn install(missing: &[&str]) -> Result<()> {
         .args(["install", "-y", "-qq", "--no-install-recommends"])
         .args(missing)
         .env("DEBIAN_FRONTEND", "noninteractive"))
+}
+
+/// Installs npm if it is missing. The page is built with it.
+pub(crate) fn npm() -> Result<()> {
+    if works("npm", "--version") {
+        return Ok(());
+    }
+    if !rustix::process::geteuid().is_root() {
+        bail!("npm is needed for the web console: install it, or run this as root");
+    }
+    run(Command::new("apt-get").args(["update", "-qq"]))?;
+    install(&["npm"])
+}
+
+/// A `PATH` with a Node that is new enough for the page's tools. That of Debian 12 is not, so npm's package `node` is taken then.
+pub(crate) fn path_with_node() -> Result<OsString> {
+    let (path, dir) = (
+        std::env::var_os("PATH").unwrap_or_default(),
+        target().join("node"),
+    );
+    if works(
+        "node",
+        &format!("--eval=process.exit(+(parseInt(process.versions.node) < {NODE}))"),
+    ) {
+        return Ok(path);
+    }
+    run(Command::new("npm")
+        .args([
+            "install",
+            "--no-audit",
+            "--no-fund",
+            &format!("node@{NODE}"),
+            "--prefix",
+        ])
+        .arg(&dir))?;
+    Ok(std::env::join_paths(
+        [dir.join("node_modules/.bin")]
+            .into_iter()
+            .chain(std::env::split_paths(&path)),
+    )?)
 }
 
 /// Installs conda-forge's package `name` beside this program, if micromamba is there and has it. Returns its `program`.

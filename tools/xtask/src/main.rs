@@ -58,6 +58,7 @@ fn main() -> ExitCode {
 /// Packages the given program, or else a release build. Prints the path of the package.
 fn package(program: Option<&str>) -> Result<()> {
     if program.is_none() {
+        install::npm()?;
         run(cargo("build --release --locked --package unibody-tools --target-dir").arg(target()))?;
     }
     let package = deb::Package {
@@ -72,7 +73,8 @@ fn package(program: Option<&str>) -> Result<()> {
 
 fn test(amount: Amount) -> Result<()> {
     std::env::set_current_dir(source())?;
-    // This is the only package that the compilation needs.
+    // These are the only packages that the compilation needs.
+    install::npm()?;
     if !works("gcc", "--version") {
         install::packages()?;
     }
@@ -106,6 +108,18 @@ fn prepare(amount: Amount, nextest: &mut Command) -> Result<()> {
     step("packages, beside the compilation", || {
         nextest.envs(prebuilt("minio-server", "minio").map(|minio| ("UNIBODY_MINIO", minio)));
         install::packages()
+    })?;
+    step("types and lints of the page, beside the compilation", || {
+        let path = install::path_with_node()?;
+        nextest.env("PATH", &path);
+        let npm = |arguments: &str| {
+            run(Command::new("npm")
+                .args(arguments.split(' '))
+                .env("PATH", &path)
+                .current_dir("control/web"))
+        };
+        npm("ci --ignore-scripts --no-audit --no-fund --prefer-offline")
+            .and_then(|()| npm("run --silent check"))
     })?;
     if amount >= Amount::Full {
         step("Debian image, beside the compilation", install::debian_image)?;

@@ -18,6 +18,7 @@ pub(crate) const FULL_ONLY: &[&str] = &[
     "unibody-tools::program node::coded::more_is_written",
     "unibody-tools::program vms::balance::",
     "unibody-tools::program vms::boot::the_debian_installer",
+    "unibody-tools::program web::alerts::a_node_without",
 ];
 
 const TREE: &[&str] = &["unibody-tests::docs"];
@@ -59,6 +60,7 @@ const AFFECTED: &[(&str, &[&[&str]])] = &[
     ("benches/", &[&["unibody-benches"]]),
     ("control/jobs/", &[COMMANDS, JOBS]),
     ("control/state/", &[&["unibody-state"], CONTROL, SEEDS, DRILLS]),
+    ("control/web/", &[&["unibody-tools::program web::the_page"]]),
     ("control/", &[CONTROL, COMMANDS, DRILLS]),
     (
         "dataplane/spdk/",
@@ -88,6 +90,8 @@ const AFFECTED: &[(&str, &[&[&str]])] = &[
     ("tools/tests/guest/", &[&["unibody-tools::program guest::"]]),
     ("tools/tests/node/", &[COMMANDS]),
     ("tools/tests/vms/", &[&["unibody-tools::program vms::"]]),
+    ("tools/tests/web/", &[&["unibody-tools::program web::"]]),
+    ("tools/monitoring/", &[&["unibody-control api::tests::metrics::"]]),
     ("tools/xtask/", &[&["xtask"]]),
     (
         "vmm-adapter/",

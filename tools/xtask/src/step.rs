@@ -88,6 +88,6 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
 /// A command of cargo, with arguments that are separated by spaces.
 pub(crate) fn cargo(arguments: &str) -> Command {
     let mut command = Command::new("cargo");
-    command.args(arguments.split(' '));
+    command.args(arguments.split(' ')).env("UNIBODY_NEEDS_PAGE", "1");
     command
 }

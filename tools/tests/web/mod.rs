@@ -1,0 +1,61 @@
+//! The web console in a real browser, its demo, and alerts.
+
+mod alerts;
+
+use std::process::Command;
+use std::time::Duration;
+
+use serde_json::Value;
+use unibody_harness::{Owned, Place, each, program, program_path, wait_within};
+
+/// Runs `control/web/tests`. `cargo xtask test` has installed their tools.
+#[test]
+fn the_page_works_in_chromium() {
+    let mut npm = Command::new("npm");
+    npm.arg("test")
+        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../control/web"))
+        .env("UNIBODY", program_path());
+    assert!(npm.status().expect("npm should be installed").success());
+}
+
+#[test]
+fn the_link_of_the_demo_logs_in_and_shows_the_load() {
+    /// The demo ends its nodes only if it is not killed.
+    struct Demo(Owned);
+    impl Drop for Demo {
+        fn drop(&mut self) {
+            self.0.terminate(Duration::from_secs(60));
+        }
+    }
+    let place = Place::new();
+    let (demo, mut lines) = Owned::spawn(program().args(["demo", "--web", "--dir", &place.str("demo")]));
+    let (_demo, link) = (
+        Demo(demo),
+        lines
+            .find(|line| line.contains("http://"))
+            .expect("the demo should print a link"),
+    );
+    let (page, session) = link.trim().split_once("#/session/").unwrap();
+    let get = |path: &str| {
+        let request = ureq::get(format!("{page}{path}")).config().proxy(None).build();
+        request
+            .header("authorization", format!("Bearer {session}"))
+            .call()
+            .unwrap()
+            .body_mut()
+            .read_to_string()
+            .unwrap()
+    };
+    let json = |path| serde_json::from_str::<Value>(&get(path)).unwrap();
+    assert!(get("").contains("app.js"));
+    assert_eq!(each(&json("v1/live")["vms"]).count(), 3);
+    wait_within(Duration::from_secs(120), "the load is in the history", || {
+        std::thread::sleep(Duration::from_secs(1));
+        let is_recorded = each(&json("v1/history?of=cluster&seconds=600")["samples"])
+            .any(|sample| sample["writes"] != 0 && sample["stored"] != 0);
+        (is_recorded
+            && json("v1/live")["loads"]["volume/data"].is_object()
+            && json("v1/history?of=node/n3&seconds=600")["samples"][0].is_object())
+        .then_some(())
+    });
+}
