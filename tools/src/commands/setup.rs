@@ -248,15 +248,16 @@ pub(crate) fn run(args: &WizardArgs, out: Out) -> Result<()> {
         true => "runs: see `unibody status`".to_owned(),
         false => format!("is set up: `unibody node run --dir {}` runs it", args.dir),
     };
-    let text = format!("node {name} {state}\nother machines join by `unibody setup` with this token: {join}");
     let flag = if is_system {
         String::new()
     } else {
         format!(" --node-dir {}", args.dir)
     };
     let web = format!("https://{address}/");
+    // Scripts take the last word for the token.
     let text = format!(
-        "{text}\nthe web console is at {web} and `unibody user add NAME --role admin{flag}` makes a login for it"
+        "node {name} {state}\nthe web console is at {web} and `unibody user add NAME --role admin{flag}` makes a login for it\n\
+         other machines join by `unibody setup` with this token: {join}"
     );
     out.done(
         &text,
