@@ -8,6 +8,8 @@ use super::set::Turns;
 const COMPARES_MAX: u64 = 1_024;
 /// How far the scrub may lag behind its schedule: a few ticks.
 const DEBT_US: u64 = 1_000_000;
+/// For so long the scrub keeps its schedule while paced work waits.
+const PRECEDENCE_US: u64 = 30_000_000;
 
 /// Paces the routine comparison of regions that are not in doubt.
 #[derive(Debug)]
@@ -71,6 +73,8 @@ pub(super) struct Scrub {
     at: u64,
     /// How often it has passed the end of the volume.
     rounds: u64,
+    /// Since when paced work has been waiting.
+    backlog_since: Option<u64>,
 }
 
 impl Scrub {
@@ -89,6 +93,13 @@ impl Scrub {
     /// When the next region is due, in milliseconds.
     pub(super) fn due_ms(&self) -> u64 {
         self.at.div_ceil(1_000)
+    }
+
+    /// Notes whether paced work waits. Returns whether it has waited for so long that the scrub has to leave it room.
+    pub(super) fn yields(&mut self, now: u64, has_backlog: bool) -> bool {
+        self.backlog_since = has_backlog.then(|| self.backlog_since.unwrap_or(now));
+        self.backlog_since
+            .is_some_and(|since| now > since + PRECEDENCE_US)
     }
 
     /// Limits the backlog, so that a process pause or an attach is not followed by a burst.

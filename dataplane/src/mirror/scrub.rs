@@ -77,6 +77,13 @@ impl Mirror {
         }
         let delay = if self.ops.live() > 0 { share } else { 0 };
         self.scrub.forgive(now, delay);
+        // Its regions come before all paced work. On disks too slow for its period, no rebuild would ever begin.
+        if self.scrub.yields(now, self.backlog().is_some())
+            && (!self.sync_queue.chunks.is_empty()
+                || self.tasks.iter().any(|task| task.works() && task.verify))
+        {
+            return;
+        }
         for _ in 0..self.limits.sync {
             let Some(region) = self.scrub.next(now, share, delay, regions) else {
                 return;
