@@ -91,7 +91,7 @@ pub(super) struct State {
     /// The rows whose mend has failed within the last second.
     pub(super) paused: u64,
     /// Its part of [`Groups::tally`].
-    pub(super) counted: [u8; 3],
+    pub(super) counted: [u8; 4],
 }
 
 impl State {
@@ -125,8 +125,8 @@ pub(super) struct Groups {
     pub(super) next_to_sweep: u32,
     /// Requests that create, map or close homes.
     pub(super) asking: u32,
-    /// The groups with exactly k readable columns, those with fewer, and the rows to build.
-    pub(super) tally: [u32; 3],
+    /// The groups with exactly k readable columns, those with fewer, the rows to build, and the columns without a home.
+    pub(super) tally: [u32; 4],
 }
 
 impl Default for Groups {
@@ -145,7 +145,7 @@ impl Default for Groups {
             troubled: BTreeMap::new(),
             next_to_sweep: 0,
             asking: 0,
-            tally: [0; 3],
+            tally: [0; 4],
         }
     }
 }
@@ -174,14 +174,14 @@ impl Groups {
             .resize(self.states.len().max(columns / NARROWEST), State::default());
     }
 
-    pub(super) fn count(&mut self, group: Group, new: [u8; 3]) {
+    pub(super) fn count(&mut self, group: Group, new: [u8; 4]) {
         let old = std::mem::replace(&mut self[group].counted, new);
         self.tally = std::array::from_fn(|n| self.tally[n] + u32::from(new[n]) - u32::from(old[n]));
     }
 
     /// Forgets a group whose columns were dropped.
     pub(super) fn remove(&mut self, group: Group) {
-        self.count(group, [0; 3]);
+        self.count(group, [0; 4]);
         self[group] = State {
             turn: self[group].turn + 1,
             ..State::default()

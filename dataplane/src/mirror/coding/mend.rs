@@ -196,11 +196,13 @@ impl Mirror {
                 lacks(job, n) & job.sheet.good[member.column],
                 lacks(job, n) & !job.sheet.good[member.column],
             );
+            // A whole column that has its record loses nothing if the mend ends now.
+            let may_gain = !member.is_whole || member.is_suspect && part.is_none();
             if stripe::stored(scheme, version) >> member.column & 1 == 0 {
                 if is_decoded || !member.is_whole {
                     self.put_part(j, n, None, out);
                 }
-            } else if left != 0 && !member.is_sure() && !self.is_hopeless(j, Trouble::Mending) {
+            } else if left != 0 && may_gain && !self.is_hopeless(j, Trouble::Mending) {
                 self.coding.jobs[j].is_partial = true;
             } else if part.map_or(left == 0 || !member.is_sure(), |_| write != 0) {
                 let mut image = part.unwrap_or(ExtentImage {

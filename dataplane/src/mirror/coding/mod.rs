@@ -146,6 +146,12 @@ impl Mirror {
             heat, groups, jobs, ..
         } = &self.coding;
         let mut status = self.coding.counts;
+        [
+            status.exposed,
+            status.unavailable,
+            status.rows_to_build,
+            status.away,
+        ] = groups.tally;
         for (home, count) in self.config.code.columns.all_homes() {
             let is_away = !self.disks[usize::from(self.disks.known(home.disk))].sealed;
             *match home.state {
@@ -162,7 +168,7 @@ impl Mirror {
         (status.is_working, status.is_full) =
             (heat.queued() > 0 || visits > 0, heat.fill >= super::limits::FULL);
         status.is_surveyed = heat.unmapped.is_empty() && !groups.is_busy();
-        [status.exposed, status.unavailable, status.rows_to_build] = groups.tally;
+
         let has_column = |uuid| {
             self.config
                 .code

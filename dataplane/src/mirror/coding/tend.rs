@@ -94,6 +94,11 @@ impl Mirror {
                 continue;
             };
             self.coding.groups[group].is_known |= new.is_new(group);
+            // The scheme may have changed and changed back in configurations that this owner has skipped.
+            let band = column / crate::code::COLUMNS_MAX as u32;
+            if Some(group.scheme) != self.config.code.scheme && old.scheme(band) != Some(group.scheme) {
+                self.coding.next_band = self.coding.next_band.min(band);
+            }
             for is_whole in [true, false] {
                 let [before, now] =
                     [before, now].map(|homes| homes.iter().find(|home| home.is_whole() == is_whole));
@@ -328,6 +333,10 @@ impl Mirror {
             .iter()
             .filter(|(_, home, ..)| home.state == HomeState::Unbuilt)
             .count() as u8;
+        // A restored control state knows only the columns that its disks have.
+        let homeless = group
+            .columns()
+            .filter(|&column| self.config.code.columns.homes(column).is_empty());
         let has_stripes = groups[group].rows() != 0;
         let [is_exposed, is_unavailable] = [readable == group.scheme.data(), readable < group.scheme.data()]
             .map(|is| u8::from(is && has_stripes));
@@ -337,6 +346,7 @@ impl Mirror {
                 is_exposed,
                 is_unavailable,
                 unbuilt.saturating_mul(to_build.count_ones() as u8),
+                homeless.count() as u8,
             ],
         );
     }

@@ -102,6 +102,24 @@ fn a_column_is_whole_when_it_is_durable() {
 }
 
 #[test]
+fn a_column_without_a_home_counts_as_away() {
+    let mut scene = Scene::new();
+    let mut homes: Vec<_> = columns(HomeState::Whole).iter().map(<[_]>::to_vec).collect();
+    homes[2].clear();
+    scene.records = Some(Records(Default::default()));
+    (scene.config.code.scheme, scene.config.code.columns) =
+        (Some(Scheme::TwoOne), homes.into_iter().collect());
+    Arc::make_mut(&mut scene.config.history).is_coded = true;
+    scene.follow();
+    scene.pass(100, 500);
+    let status = scene.mirror.status();
+    assert_eq!(
+        (status.coding.whole, status.coding.away, status.degraded),
+        (2, 1, true)
+    );
+}
+
+#[test]
 fn a_lift_that_one_replica_refuses_unsettles_its_region() {
     holds(Bug::ShedLeavesUnequal, || {
         let mut scene = Scene::striped(None, HomeState::Whole);
