@@ -25,6 +25,24 @@ fn seeds() {
 }
 
 #[test]
+fn regressions() {
+    CLUSTER.regressions(&[
+        (
+            1_008_488,
+            "an older copy of a disk brought a column back, which the model of the agent did not drop",
+        ),
+        (
+            1_009_046,
+            "the code was on only in configurations that the owner skipped, and its columns stayed",
+        ),
+        (
+            1_015_394,
+            "a scrub that could not keep its period kept all paced work from beginning",
+        ),
+    ]);
+}
+
+#[test]
 fn replay() {
     CLUSTER.replay();
 }

@@ -26,6 +26,21 @@ fn seeds() {
 }
 
 #[test]
+fn regressions() {
+    NODE.regressions(&[
+        (
+            1_009_973,
+            "the code was on only in configurations that the owner skipped, and its columns stayed",
+        ),
+        (1_012_457, "the oracle read a stripe that a scrub was rewriting"),
+        (
+            1_013_046,
+            "a sweep and a repair took turns in waiting for an undecodable stripe",
+        ),
+    ]);
+}
+
+#[test]
 fn replay() {
     NODE.replay();
 }

@@ -203,6 +203,20 @@ mod tests {
     }
 
     #[test]
+    fn a_disk_is_compared_only_with_its_class() {
+        let found = |hard: &[u128]| {
+            let mut cluster = Cluster::new(6);
+            for &n in hard {
+                cluster.state.disks.get_mut(&disk(n)).unwrap().class = Some("hdd".into());
+            }
+            let mut work = [HEALTHY; 6];
+            work[0] = (1_000_000, 20);
+            cluster.pass(300, &work).map(|(_, slow)| slow)
+        };
+        assert_eq!([found(&[1]), found(&[1, 2, 3])], [None, Some(disk(1))]);
+    }
+
+    #[test]
     fn disks_that_only_seem_slow_are_left_alone() {
         let is_fine = |work: &[(u64, u64)]| Cluster::new(work.len() as u128).pass(300, work).is_none();
         assert!(

@@ -228,8 +228,24 @@ impl Cluster {
         })
     }
 
+    /// Drops a volume's orphaned columns, as the agent does.
+    fn drop_orphaned_columns(&mut self, tenant: usize) {
+        let id = self.record(tenant).to_config().id;
+        for drive in 0..self.drives.len() {
+            let there = &self.drives[drive];
+            let store = there.store.as_ref().filter(|_| !there.failed);
+            for column in coded::orphans(&self.raft.state, id, there.uuid, store) {
+                // If the disk is away, the column stays for the offline check.
+                self.answer_of(tenant, drive, Request::Seal)
+                    .and_then(|_| self.answer_of(tenant, drive, Request::DropChunk(column)))
+                    .ok();
+            }
+        }
+    }
+
     /// Detaches the volumes, closes all disks, and checks each of them offline.
     fn close_and_check(&mut self) -> Checked {
+        (0..self.tenants.len()).for_each(|tenant| self.drop_orphaned_columns(tenant));
         let ids: Option<Vec<u64>> = (0..self.tenants.len())
             .map(|tenant| self.serving(tenant))
             .collect();

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use unibody_dataplane::code::Scheme;
+use unibody_dataplane::code::{Scheme, is_column};
 use unibody_dataplane::config::VolumeConfig;
 use unibody_dataplane::history::HEAD;
-use unibody_dataplane::ids::{ChunkKey, DiskUuid, EXTENT, Version};
+use unibody_dataplane::ids::{ChunkKey, DiskUuid, EXTENT, Version, VolumeId};
 use unibody_dataplane::mirror::{CodingStatus, Mirror};
 use unibody_dataplane::replica::{ChunkRef, Reply, Request, Span, View};
+use unibody_dataplane::store::Store;
 use unibody_state::{Command, Layout, LayoutCommand, Named, State, Volume};
 
 use super::SECTOR;
@@ -73,6 +74,25 @@ pub(crate) fn is_settled(state: &State, volume: &Volume) -> bool {
                 .columns
                 .all_homes()
                 .all(|(home, _)| !state.leaves(home.disk))
+}
+
+/// The columns of a volume on a disk that the control state does not know. An older copy of a disk brings some back.
+pub(crate) fn orphans(
+    state: &State,
+    volume: VolumeId,
+    disk: DiskUuid,
+    store: Option<&Store>,
+) -> Vec<ChunkRef> {
+    let all = store
+        .into_iter()
+        .flat_map(Store::replicas)
+        .map(|(chunk, _)| chunk);
+    let columns = all.filter(|chunk| chunk.key.volume == volume && is_column(chunk.key.layer));
+    state
+        .orphans(disk, columns.collect())
+        .into_values()
+        .flatten()
+        .collect()
 }
 
 /// Whether an owner has no visit to make.

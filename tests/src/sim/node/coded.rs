@@ -160,10 +160,7 @@ impl World {
         else {
             return Ok(());
         };
-        self.await_rest()?;
-        coded::check_stripes(&self.config(), &self.checker.touched(), |disk, request| {
-            self.ask_disk(disk, request)
-        })?;
+        self.check_stripes()?;
         let volumes = self
             .control
             .volumes
@@ -183,17 +180,35 @@ impl World {
         self.await_rest()
     }
 
+    /// Checks the stripes at rest. A late scrub may rewrite one while it is read; the check then begins again.
+    fn check_stripes(&mut self) -> Checked {
+        loop {
+            self.await_rest()?;
+            let before = self.coding_work();
+            let checked = coded::check_stripes(&self.config(), &self.checker.touched(), |disk, request| {
+                self.ask_disk(disk, request)
+            });
+            if checked.is_ok() || self.profile.scrub_ms == 0 || self.coding_work() == before {
+                return checked;
+            }
+        }
+    }
+
+    /// The counters of all owners.
+    fn coding_work(&self) -> Vec<(&'static str, u64)> {
+        let owners = self.mirror.iter().chain(self.snapshots.owners());
+        owners
+            .flat_map(|mirror| coded::counters(&mirror.status().coding))
+            .collect()
+    }
+
     /// Waits until the node has healed, and no owner has had anything to code for a second, or through a scrub.
     pub(super) fn await_rest(&mut self) -> Checked {
         let (until, mut since, mut last) = (self.now + 120_000_000, self.now, None);
         loop {
             self.pass(100_000)?;
             let owners = || self.mirror.iter().chain(self.snapshots.owners());
-            let work = Some(
-                owners()
-                    .flat_map(|mirror| coded::counters(&mirror.status().coding))
-                    .collect::<Vec<_>>(),
-            );
+            let work = Some(self.coding_work());
             if std::mem::replace(&mut last, work) != last || !self.healed() {
                 since = self.now;
             }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use unibody_dataplane::code::is_column;
 use unibody_dataplane::config::SlotState;
 use unibody_dataplane::ids::{ChunkKey, DiskUuid, EXTENTS_PER_REGION, Version};
 use unibody_dataplane::mirror::{OpKind, Phase};
@@ -11,6 +10,7 @@ use unibody_dataplane::store::Tag;
 
 use super::World;
 use super::event::Event;
+use crate::sim::common::coded;
 use crate::sim::common::equal::{check_offline, compare_bytes, compare_records};
 use crate::sim::common::events::Timeline;
 use crate::sim::common::load::reads_of;
@@ -110,8 +110,7 @@ impl World {
     }
 
     fn all_in_sync(&self) -> bool {
-        (self.control.volumes.values())
-            .all(|volume| crate::sim::common::coded::is_settled(&self.control, volume))
+        (self.control.volumes.values()).all(|volume| coded::is_settled(&self.control, volume))
             && self
                 .configs()
                 .iter()
@@ -238,24 +237,13 @@ impl World {
         self.ask(self.node(disk).ok_or("a slot on an unknown disk")?, request)
     }
 
-    /// Drops the volume's columns that the control state does not know, as the agent does. An older copy of a disk brings some back.
+    /// Drops the volume's orphaned columns, as the agent does.
     fn drop_orphaned_columns(&mut self) {
         let id = self.config().id;
         for node in 0..self.nodes.len() {
             let there = &self.nodes[node];
-            let all = there
-                .store
-                .iter()
-                .filter(|_| !there.failed)
-                .flat_map(|store| store.replicas())
-                .map(|(chunk, _)| chunk);
-            let columns = all.filter(|chunk| chunk.key.volume == id && is_column(chunk.key.layer));
-            for column in self
-                .control
-                .orphans(there.uuid, columns.collect())
-                .into_values()
-                .flatten()
-            {
+            let store = there.store.as_ref().filter(|_| !there.failed);
+            for column in coded::orphans(&self.control, id, there.uuid, store) {
                 // If the disk is away, the column stays for the offline check.
                 self.ask(node, Request::Seal)
                     .and_then(|_| self.ask(node, Request::DropChunk(column)))
