@@ -12,7 +12,7 @@
 //! token cannot act in another's name. BLAKE3 hashes are compared in constant time.
 
 use unibody_client::tls;
-use unibody_state::{Attempt, Role, Secret, State, TaskState, User, token_user};
+use unibody_state::{Attempt, Role, Secret, State, User, token_user};
 
 /// How long a session lasts.
 pub(crate) const SESSION_SECONDS: u64 = 12 * 3600;
@@ -123,13 +123,13 @@ impl Keys {
             }
             ("task", rest) => {
                 let (id, number) = rest.split_once('.')?;
-                let (task, number) = (state.tasks.get(id)?, number.parse().ok()?);
-                let credential = Credential::Task(Attempt {
+                let attempt = Attempt {
                     task: id.into(),
-                    number,
-                });
-                (is_signed(task.number) && task.state == TaskState::Running && task.attempt == number)
-                    .then(|| identity(&task.order.user, task.order.role, credential))
+                    number: number.parse().ok()?,
+                };
+                let task = state.running_task(&attempt)?;
+                is_signed(task.number)
+                    .then(|| identity(&task.order.user, task.order.role, Credential::Task(attempt)))
             }
             ("lister", until) => (is_signed(0) && now < until.parse::<u64>().ok()?).then(|| {
                 identity(

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use unibody_state::{
-    Applied, Attempt, Command, FORMAT_WITH_MIGRATION, FORMAT_WITH_NETWORKS, FORMAT_WITH_USERS, Refused,
-    State, TaskState,
+    Applied, Attempt, Command, FORMAT_WITH_MIGRATION, FORMAT_WITH_NETWORKS, FORMAT_WITH_USERS, Refused, State,
 };
 
 use super::failure::{Failure, bad_request, conflict, explain, explain_timeout, unavailable};
@@ -54,8 +53,12 @@ impl Api {
         Api(Arc::clone(&self.0), Some(attempt))
     }
 
-    /// Refuses a volume that another than this attempt has not finished, and an attempt that is over in this state. With `deletes`, a
-    /// task that cleans up may name only its own volumes: another one may have that name by now.
+    /// Checks that this request may use a volume, or delete it.
+    ///
+    /// * An attempt that is over may do neither.
+    /// * Only its maker uses an unfinished volume. A user may delete it.
+    /// * A task deletes only its own and temporary volumes, unless deleting is its work. When it cleans up, the name may belong
+    ///   to another volume.
     pub(super) fn check_maker(&self, state: &State, volume: &str, deletes: bool) -> Result<(), Failure> {
         let Some(attempt) = &self.1 else {
             return if deletes {
@@ -65,10 +68,8 @@ impl Api {
             };
         };
         let task = state
-            .tasks
-            .get(&attempt.task)
-            .filter(|task| task.state == TaskState::Running && task.attempt == attempt.number);
-        let task = task.ok_or_else(|| conflict("the task has ended"))?;
+            .running_task(attempt)
+            .ok_or_else(|| conflict("the task has ended"))?;
         let is_lasting = state
             .volumes
             .get(volume)

@@ -214,6 +214,12 @@ impl TaskOutcome {
 }
 
 impl State {
+    /// The task of an attempt, while that attempt runs. A cancelled one runs until its node has stopped it.
+    pub fn running_task(&self, attempt: &Attempt) -> Option<&Task> {
+        let task = self.tasks.get(&attempt.task)?;
+        (task.state == TaskState::Running && task.attempt == attempt.number).then_some(task)
+    }
+
     /// The task for which a volume is unfinished.
     pub fn task_making(&self, volume: &str) -> Option<&str> {
         let id = self.volumes.get(volume)?.id;

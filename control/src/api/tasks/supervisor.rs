@@ -79,12 +79,13 @@ async fn outcome(api: &Api, attempt: &Attempt, task: &Task) -> TaskOutcome {
         import_hosts: (task.order.role < Role::Admin)
             .then(|| api.0.cluster.view().state.access.operators.import_hosts.clone()),
     };
-    let is_wanted = |task: &Arc<Task>| {
-        task.state == TaskState::Running && task.attempt == attempt.number && !task.is_cancelled
-    };
     let stop = async {
         views
-            .wait_for(|view| !view.state.tasks.get(id).is_some_and(is_wanted))
+            .wait_for(|view| {
+                view.state
+                    .running_task(attempt)
+                    .is_none_or(|task| task.is_cancelled)
+            })
             .await
             .is_ok()
     };
