@@ -4,15 +4,13 @@ use unibody_client::alerts::Condition;
 use unibody_client::alerts::Severity::{self, Critical, Notice, Warning};
 use unibody_client::api::{ClusterStatus, DiskSummary, VolumeSummary};
 use unibody_client::status::DiskHealth;
-use unibody_state::{BackupSchedule, State};
+use unibody_state::{BackupSchedule, FULL_PERCENT, State};
 
 use crate::access::certificates;
 
 /// The kinds that alerts treat differently from others.
 pub(crate) const MAINTENANCE: &str = "node-maintenance";
 pub(crate) const UNAVAILABLE: &str = "data-unavailable";
-/// A disk that is fuller needs a person, percent.
-const FULL: u64 = 85;
 /// Most names in one text, and most VMs that have a condition each.
 const NAMES_MAX: usize = 5;
 
@@ -158,11 +156,14 @@ fn of_disk(summary: &DiskSummary) -> Vec<Condition> {
     let fill = disk.free.map_or(0, |free| {
         disk.capacity.saturating_sub(free) / disk.capacity.div_ceil(100).max(1)
     });
-    let slow = summary.warning.clone().filter(|_| summary.leaving && fill < FULL);
+    let slow = summary
+        .warning
+        .clone()
+        .filter(|_| summary.leaving && fill < FULL_PERCENT);
     if let Some(why) = disk.health.as_ref().and_then(DiskHealth::warning).or(slow) {
         add("disk-health", "needs a look", why);
     }
-    if fill >= FULL {
+    if fill >= FULL_PERCENT {
         add(
             "disk-full",
             &format!("is {fill} % full"),

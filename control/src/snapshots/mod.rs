@@ -18,7 +18,7 @@ use std::time::SystemTime;
 pub(crate) use chores::{CHORES_INTERVAL, Chores};
 pub(crate) use cut::{Cutting, NOT_SERVED};
 pub(crate) use requests::perform;
-pub(crate) use space::fills;
+pub(crate) use space::{check_fill, fills};
 pub(crate) use survey::Surveyed;
 use unibody_client::snapshots::Survey;
 use unibody_dataplane::ids::DiskUuid;

@@ -4,12 +4,10 @@ use unibody_client::status::DiskStatus;
 use unibody_dataplane::history::{Epochs, History};
 use unibody_dataplane::ids::{EXTENT, Version};
 use unibody_dataplane::store::EpochUsage;
-use unibody_state::{Disk, Refused, Volume};
-
-use super::Failed;
+use unibody_state::{Disk, FULL_PERCENT, Refused, Volume};
 
 /// From this fill of a disk on, in percent, clones and snapshots that are kept for ever are refused.
-pub(super) const TIGHT: u64 = 85;
+pub(super) const TIGHT: u64 = FULL_PERCENT;
 /// From this fill on all snapshots are refused, and those that expire are deleted, the oldest first.
 pub(super) const CRITICAL: u64 = 90;
 /// From this fill on the newest are deleted first, because that lets the guest overwrite in place at once.
@@ -34,20 +32,19 @@ pub(super) fn fullest(fills: &[(Disk, u64)], volume: &Volume, limit: u64) -> Opt
 }
 
 /// Refuses `what` if a disk of the volume has reached `limit`.
-pub(super) fn check_fill(
+pub(crate) fn check_fill(
     fills: &[(Disk, u64)],
     name: &str,
     volume: &Volume,
     limit: u64,
     what: &str,
-) -> Result<(), Failed> {
+) -> Result<(), Refused> {
     let Some((disk, fill)) = fullest(fills, volume, limit) else {
         return Ok(());
     };
     Err(Refused::Conflict(format!(
         "disk {disk} of volume {name} is {fill} % full, and {what} are refused from {limit} % on: delete snapshots or volumes, or add disks"
-    ))
-    .into())
+    )))
 }
 
 /// For each retained version: the bytes that it holds and no earlier one does, and the bytes that its deletion frees.

@@ -13,6 +13,8 @@ use super::{Applied, Disk, NodeId, Refused, Replica, ReplicaState, State};
 
 /// Limit on the number of disks.
 pub const DISKS_MAX: usize = 1 << 12;
+/// The fill at which a disk counts as full. The rest is left to the writes of guests, so other work must not take it.
+pub const FULL_PERCENT: u64 = crate::planner::balance::FULL.0;
 
 /// The first format in which all nodes know disk format 3, whose disks may have a log and a larger chunk table.
 pub const FORMAT_WITH_LOGS: u32 = 14;

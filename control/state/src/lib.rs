@@ -75,7 +75,7 @@ pub use backups::{
 pub use changed::Changed;
 pub use command::{BATCH_MAX, COMMAND_MAX, Command};
 pub use counts::{Load, Placed, VmCounts, VolumeCounts};
-pub use disks::{DISKS_MAX, DiskRecord, FORMAT_WITH_LOGS, parts};
+pub use disks::{DISKS_MAX, DiskRecord, FORMAT_WITH_LOGS, FULL_PERCENT, parts};
 pub use drill::{Cut, DRILL_VOLUMES_MAX, Drill, DrillCommand, DrillStep, FORMAT_WITH_DRILLS};
 pub use events::{EVENT_BYTES_MAX, EVENTS_KEPT, Event, EventKind};
 pub use ha::{Fence, HA_NODES_MIN, VM_TIMEOUT, VM_TIMEOUTS};

@@ -9,14 +9,13 @@ use unibody_client::api::{ClusterStatus, DiskSummary};
 use unibody_client::drills::NewDrill;
 use unibody_client::layout::{Code, NewLayout};
 use unibody_dataplane::ids::CHUNK;
+use unibody_state::FULL_PERCENT;
 
 use super::{Drill, Kind};
 use crate::load::work::{Pattern, Work};
 
 /// The default size of the volume is not above this.
 const SIZE_MAX: u64 = 16 << 30;
-/// The drill fills no disk beyond this, percent.
-const FULL: u64 = 85;
 
 /// What a drill does.
 pub(super) struct Plan {
@@ -93,7 +92,8 @@ pub(super) fn plan(args: &Drill, is_demo: bool, status: &ClusterStatus) -> Resul
     };
     let left: Vec<_> = status.disks.iter().filter(is_left).collect();
     let free = |disk: &DiskSummary| disk.disk.free.unwrap_or(0);
-    let room = |disk: &&DiskSummary| free(disk).saturating_sub(disk.disk.capacity / 100 * (100 - FULL));
+    let room =
+        |disk: &&DiskSummary| free(disk).saturating_sub(disk.disk.capacity / 100 * (100 - FULL_PERCENT));
     let tenth = status.disks.iter().map(free).sum::<u64>() / 10 / u64::from(args.mirror);
     let size = match (args.size, args.kind) {
         (Some(size), _) => size.checked_next_multiple_of(CHUNK).unwrap_or(size),
@@ -146,7 +146,7 @@ pub(super) fn plan(args: &Drill, is_demo: bool, status: &ClusterStatus) -> Resul
             .saturating_add(stripes)
     {
         reasons.push(format!(
-            "the disks would be more than {FULL} % full: use a smaller --size, or wait until `unibody disk list` shows the \
+            "the disks would be more than {FULL_PERCENT} % full: use a smaller --size, or wait until `unibody disk list` shows the \
              space of deleted volumes as free"
         ));
     }

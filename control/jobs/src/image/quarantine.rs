@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use unibody_client::api::NewVolume;
 use unibody_client::{Serving, Target};
-use unibody_state::scratch_volume;
+use unibody_state::{FULL_PERCENT, scratch_volume};
 
 use super::bytes::Bytes;
 use super::copy::{RANGE_MAX, SECTOR, read_range, write_range};
@@ -21,8 +21,6 @@ use crate::volume_io::{Client, TAKE, TIMEOUT, zeros};
 
 /// The size of a new scratch volume. It doubles whenever it is full.
 const FIRST_SIZE: u64 = 64 << 20;
-/// Nothing is spooled while a disk is this full, percent.
-const FULL: u64 = 85;
 /// An image may be so many times as large as all disks. Zeros take no space, but their chunks fill the tables of disks.
 const THIN: u64 = 16;
 /// Most bytes between two looks at the disks. Guests fill them too.
@@ -278,10 +276,10 @@ fn room(target: &Target) -> Result<u64> {
         else {
             continue;
         };
-        least = least.min(free.saturating_sub(found.disk.capacity / 100 * (100 - FULL)));
+        least = least.min(free.saturating_sub(found.disk.capacity / 100 * (100 - FULL_PERCENT)));
         if least == 0 {
             bail!(
-                "there is no room to unpack the image, because disk {} of node {} is {FULL} % full: add a disk, or delete volumes or snapshots",
+                "there is no room to unpack the image, because disk {} of node {} is {FULL_PERCENT} % full: add a disk, or delete volumes or snapshots",
                 found.disk.name,
                 found.node
             );

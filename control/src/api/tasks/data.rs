@@ -14,7 +14,7 @@ use unibody_client::api::NewVolume;
 use unibody_client::tasks::PIECE_BYTES;
 use unibody_client::tasks::runner::Assignment;
 use unibody_dataplane::ids::BLOCK;
-use unibody_state::{Refused, Secret, TaskState, TaskStep, planner, scratch_volume};
+use unibody_state::{FULL_PERCENT, Refused, Secret, TaskState, TaskStep, planner, scratch_volume};
 
 use super::{attempt, find, order, process};
 use crate::access::Identity;
@@ -22,7 +22,7 @@ use crate::api::admit::read_body;
 use crate::api::extract::{JsonBody, Making, Path, Query};
 use crate::api::failure::{Failure, bad_request, conflict, forbidden, unavailable};
 use crate::api::{Api, Done, volumes};
-use crate::snapshots::now;
+use crate::snapshots::{check_fill, fills, now};
 
 /// The pieces that the process holds at a time, and the repositories that it has listed at a time.
 static PIECES: Semaphore = Semaphore::const_new(16);
@@ -31,8 +31,6 @@ static LISTINGS: Semaphore = Semaphore::const_new(2);
 const PIECE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time for a repository to be listed.
 const LIST_TIMEOUT: Duration = Duration::from_secs(55);
-/// An upload is refused while one of its disks is so full, percent.
-const FULL: u64 = 85;
 /// The disks are asked for their fill after so many bytes.
 const FILL_INTERVAL: u64 = 32 << 20;
 /// The reads of one user in one volume are one event in this time.
@@ -65,19 +63,19 @@ async fn transfer(
 async fn check_room(api: &Api, volume: &str) -> Result<(), Failure> {
     let view = api.0.cluster.view();
     let reported = api.disk_reports(&view.state).await;
-    let fills = crate::snapshots::fills(reported.values().flat_map(|node| &node.disks));
-    let is_full = |disk| fills.iter().any(|(other, fill)| *other == disk && *fill >= FULL);
-    match view
+    let fills = fills(reported.values().flat_map(|node| &node.disks));
+    let record = view
         .state
         .volumes
         .get(volume)
-        .is_some_and(|volume| volume.is_on(is_full))
-    {
-        true => Err(conflict(format!(
-            "a disk is {FULL} % full, and the rest is left to guests: make room, and resume the upload"
-        ))),
-        false => Ok(()),
-    }
+        .ok_or_else(|| Refused::NoVolume(volume.into()))?;
+    Ok(check_fill(
+        &fills,
+        volume,
+        record,
+        FULL_PERCENT,
+        "further pieces of uploads",
+    )?)
 }
 
 #[derive(Deserialize)]
