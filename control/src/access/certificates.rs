@@ -145,20 +145,38 @@ fn issue(authority: Certified, names: Vec<String>, now: u64) -> Result<WebCertif
     Ok(WebCertificates { authority, nodes })
 }
 
-/// New certificates, if they are due. The authority is replaced only while nobody can have installed it, or after its end.
-pub(crate) fn due(state: &State, now: u64) -> Option<Result<WebCertificates, rcgen::Error>> {
+/// What has to be renewed.
+pub(crate) enum Due<'a> {
+    /// The authority, and with it the nodes' certificate.
+    Authority,
+    /// The nodes' certificate, from this authority and for these names.
+    Nodes(&'a Certified, Vec<String>),
+}
+
+impl Due<'_> {
+    /// Draws the keys, and signs the certificates.
+    pub(crate) fn make(self, state: &State, now: u64) -> Result<WebCertificates, rcgen::Error> {
+        match self {
+            Due::Authority => found(state, now),
+            Due::Nodes(authority, names) => issue(authority.clone(), names, now),
+        }
+    }
+}
+
+/// What is due, if anything. The authority is replaced only while nobody can have installed it, or after its end.
+pub(crate) fn due(state: &State, now: u64) -> Option<Due<'_>> {
     let Some(web) = state.access.web.as_ref().filter(|web| now < web.authority.until) else {
-        return Some(found(state, now));
+        return Some(Due::Authority);
     };
     let (permitted, others): (Vec<_>, Vec<_>) = names(state)
         .into_iter()
         .partition(|name| permits(&web.authority, name));
     if !others.is_empty() && state.access.users.is_empty() {
-        return Some(found(state, now));
+        return Some(Due::Authority);
     }
     let is_valid = (now + NOTICE_SECONDS..now + LIFETIMES.1 + DAY).contains(&web.nodes.until);
     (!is_valid || permitted.iter().any(|name| !web.nodes.names.contains(name)))
-        .then(|| issue(web.authority.clone(), permitted, now))
+        .then_some(Due::Nodes(&web.authority, permitted))
 }
 
 /// The nodes that the authority may not certify.

@@ -45,10 +45,9 @@ pub(super) async fn renew_if_due(api: &Api) -> Result<(), Failure> {
     static TURN: Mutex<()> = Mutex::const_new(());
     let _turn = TURN.lock().await;
     // An older state could bring back an authority that was replaced.
-    match api.view().await {
-        (view, true) if let Some(made) = certificates::due(&view.state, now()) => {
-            install(api, made).await.map(drop)
-        }
+    let (view, is_confirmed) = api.view().await;
+    match certificates::due(&view.state, now()) {
+        Some(due) if is_confirmed => install(api, due.make(&view.state, now())).await.map(drop),
         _ => Ok(()),
     }
 }

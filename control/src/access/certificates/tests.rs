@@ -39,7 +39,7 @@ fn join(state: &mut State, number: u64, address: &str) -> WebCertificates {
     state
         .apply(&add_node(NodeId(number), &format!("n{number}"), address))
         .unwrap();
-    if let Some(web) = due(state, NOW) {
+    if let Some(web) = due(state, NOW).map(|due| due.make(state, NOW)) {
         state
             .apply(&Command::Access(AccessCommand::Web(web.unwrap().into())))
             .unwrap();
@@ -74,7 +74,8 @@ fn the_authority_certifies_the_nodes_and_nothing_else() {
             "{name}"
         );
     }
-    let renewed = due(&state, NOW + 370 * DAY).unwrap().unwrap();
+    let later = NOW + 370 * DAY;
+    let renewed = due(&state, later).unwrap().make(&state, later).unwrap();
     assert_eq!(renewed.authority, first.authority);
     assert_eq!(
         [&web, &renewed].map(|web| is_trusted(web, "10.1.2.3", NOW + 400 * DAY)),
