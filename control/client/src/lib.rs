@@ -7,6 +7,7 @@
 //! * `connection`, `tls`: the token, the certificates, and connections to the API
 //! * `vm_host`: the interface through which a node runs and moves VMs
 //! * `text`: input that people write, and sizes as they read them; `guest_password`: its hash
+//! * `url`: hides the secrets of URLs
 
 pub mod access;
 pub mod alerts;
@@ -29,6 +30,7 @@ mod target;
 pub mod tasks;
 pub mod text;
 pub mod tls;
+pub mod url;
 pub mod usage;
 pub mod vm_host;
 

@@ -11,6 +11,7 @@ use ring::hmac;
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
+use unibody_client::url::curl_option;
 use unibody_state::{Channel, Mail};
 
 use super::plan::Message;
@@ -45,28 +46,22 @@ fn letter(mail: &Mail, message: &Message, now: u64) -> String {
 
 /// The configuration of `curl`, and the body that it reads from `file`.
 fn request(channel: &Channel, message: &Message, file: &str, now: u64) -> (String, String) {
-    let line = |key: &str, value: &str| {
-        format!(
-            "{key} = \"{}\"\n",
-            value.replace('\\', "\\\\").replace('"', "\\\"")
-        )
-    };
     match channel {
-        Channel::Heartbeat(url) => (line("url", &url.0), String::new()),
+        Channel::Heartbeat(url) => (curl_option("url", &url.0), String::new()),
         Channel::Mail(mail) => {
             // The path is the name with which curl greets. Without one it would take that of the file.
             let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
             let url = format!("{}/{host}", mail.server.trim_end_matches('/'));
             let login = mail.user.as_ref().zip(mail.password.as_ref());
             let security = login.map_or("ssl\n".into(), |(user, password)| {
-                line("user", &format!("{user}:{}", password.0)) + "ssl-reqd\n"
+                curl_option("user", &format!("{user}:{}", password.0)) + "ssl-reqd\n"
             });
             (
                 [
-                    line("url", &url),
-                    line("mail-from", &mail.from),
-                    line("mail-rcpt", &mail.to),
-                    line("upload-file", file),
+                    curl_option("url", &url),
+                    curl_option("mail-from", &mail.from),
+                    curl_option("mail-rcpt", &mail.to),
+                    curl_option("upload-file", file),
                     security,
                 ]
                 .concat(),
@@ -76,16 +71,16 @@ fn request(channel: &Channel, message: &Message, file: &str, now: u64) -> (Strin
         Channel::Webhook(hook) => {
             let body = json!({ "subject": message.subject, "text": message.text, "time": now, "open": message.open, "ended": message.ended }).to_string();
             let mut lines = vec![
-                line("url", &hook.url.0),
-                line("data-binary", &format!("@{file}")),
-                line("header", "content-type: application/json"),
+                curl_option("url", &hook.url.0),
+                curl_option("data-binary", &format!("@{file}")),
+                curl_option("header", "content-type: application/json"),
             ];
             if let Some(secret) = &hook.secret {
                 let tag = hmac::sign(
                     &hmac::Key::new(hmac::HMAC_SHA256, secret.0.as_bytes()),
                     body.as_bytes(),
                 );
-                lines.push(line(
+                lines.push(curl_option(
                     "header",
                     &format!("x-unibody-signature: sha256={}", HEXLOWER.encode(tag.as_ref())),
                 ));

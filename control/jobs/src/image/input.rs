@@ -16,13 +16,14 @@ use serde_json::json;
 use tempfile::TempDir;
 use unibody_client::tasks::Upload;
 use unibody_client::text::whole_path;
+use unibody_client::url::Url;
 
 use super::bytes::Bytes;
 use super::children::Children;
 use super::container::{Container, Spool};
 use super::format::{Format, Place};
 use super::quarantine::Quarantine;
-use super::url::{self, is_url};
+use super::url::is_url;
 use super::whole::Span;
 use super::{fill, format, ova, qemu_img, vmdk};
 use crate::caller::{Caller, NOTICED, is_readable};
@@ -58,7 +59,7 @@ impl Origin<'_> {
     pub(super) fn name(self) -> String {
         match self {
             Origin::Named(name) | Origin::Image(name) => name.to_owned(),
-            Origin::Url(url, _) => url::without_secrets(url),
+            Origin::Url(url, _) => Url::split(url).without_secrets(),
             Origin::Upload(upload, ..) => upload.file.clone(),
         }
     }

@@ -1,4 +1,4 @@
-//! Takes URLs apart, and checks those of operators.
+//! Checks the URLs of operators.
 //!
 //! An operator must not reach through a node what only nodes can reach. So their URL, and each one that it redirects to, must
 //! lead to a public address or to a host that an admin has opened. `curl` connects only to the addresses that were checked,
@@ -8,6 +8,7 @@ use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
 
 use anyhow::{Context, Result, ensure};
 use unibody_client::api::ClusterStatus;
+use unibody_client::url::Url;
 
 /// Public addresses are in these networks. That leaves out IPv4 in IPv6 by mapping and by NAT64.
 const UNICAST: [&str; 2] = ["0.0.0.0/0", "2000::/3"];
@@ -38,23 +39,9 @@ pub(crate) fn is_url(text: &str) -> bool {
     text.starts_with("http://") || text.starts_with("https://")
 }
 
-/// The scheme, the host with its port, and the path.
-fn split(url: &str) -> (&str, &str, &str) {
-    let (scheme, rest) = url.split_once("://").unwrap_or_default();
-    let rest = rest.split(['?', '#']).next().unwrap_or_default();
-    let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-    (scheme, authority.rsplit('@').next().unwrap_or_default(), path)
-}
-
-/// A URL without its login and its query. All users can read the messages of a task.
-pub(super) fn without_secrets(url: &str) -> String {
-    let (scheme, server, path) = split(url);
-    format!("{scheme}://{server}{path}")
-}
-
 /// An IPv6 address keeps its brackets.
 fn host_and_port(url: &str) -> Option<(&str, u16)> {
-    let (scheme, server, _) = split(url);
+    let Url { scheme, server, .. } = Url::split(url);
     let (host, port) = match server.rsplit_once(':').filter(|_| !server.ends_with(']')) {
         Some((host, port)) => (host, port.parse().ok()?),
         None => (server, if scheme == "https" { 443 } else { 80 }),
@@ -206,9 +193,5 @@ mod tests {
         ] {
             assert!(!is_opened(url), "{url}");
         }
-        assert_eq!(
-            without_secrets("https://a:b@nas:1/x.img?key=c"),
-            "https://nas:1/x.img"
-        );
     }
 }

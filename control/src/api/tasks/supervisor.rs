@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use unibody_client::tasks::runner::{Assignment, Report};
 use unibody_client::tasks::{Source, Work};
+use unibody_client::url::Url;
 use unibody_state::{Attempt, RESULT_BYTES_MAX, Role, Secret, State, Task, TaskOutcome, TaskState, TaskStep};
 
 use super::{attempt, order, process, work};
@@ -42,20 +43,12 @@ fn copies_data(task: &Task) -> bool {
     }
 }
 
-/// A text of a runner as viewers may read it. The login and the query of a URL are often secret.
+/// A text of a runner as viewers may read it.
 fn shown(text: &str, work: &Work) -> String {
     let mut text = text.to_owned();
     for source in work.sources() {
         if let Source::Url(url) = source {
-            let login = url
-                .split('/')
-                .nth(2)
-                .and_then(|host| host.rfind('@').map(|at| &host[..=at]));
-            let query = url.split('#').next().and_then(|url| Some(&url[url.find('?')?..]));
-            text = login
-                .into_iter()
-                .chain(query)
-                .fold(text, |text, secret| text.replace(secret, ""));
+            text = Url::split(url).hide_secrets_in(&text);
         }
     }
     text[..text.floor_char_boundary(TEXT_BYTES_MAX)].replace(char::is_control, " ")
