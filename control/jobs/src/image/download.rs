@@ -1,9 +1,12 @@
 //! Downloads an image with `curl`. For an operator, `url` checks each redirect.
 
+use std::fs::File;
 use std::os::fd::OwnedFd;
-use std::process::Stdio;
+use std::os::unix::fs::FileExt;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
+use rustix::fs::{MemfdFlags, memfd_create};
+use unibody_client::url::curl_option;
 
 use super::children::{Children, failure};
 use super::quarantine::Quarantine;
@@ -33,6 +36,18 @@ const ONE_STEP: [&str; 4] = ["--max-redirs", "0", "--write-out", "%{stderr}%{red
 const REDIRECTED: i32 = 47;
 const REDIRECTS_MAX: usize = 5;
 
+/// Starts `curl` with the URL on its input, where `ps` does not show it.
+fn curl(children: &mut Children, options: &[&str], url: &str) -> Result<OwnedFd> {
+    ensure!(
+        !url.contains(char::is_control),
+        "the URL has a control character: remove it"
+    );
+    // A long URL would not fit into a pipe.
+    let input = File::from(memfd_create("url", MemfdFlags::CLOEXEC)?);
+    input.write_all_at(curl_option("url", url).as_bytes(), 0)?;
+    children.run("curl", &[options, &["--config", "-"]].concat(), input.into())
+}
+
 /// Begins a download. Returns the pipe with its bytes.
 pub(super) fn fetch(
     url: &str,
@@ -42,16 +57,16 @@ pub(super) fn fetch(
 ) -> Result<OwnedFd> {
     let Some(guard) = quarantine.and_then(|quarantine| quarantine.guard.as_ref()) else {
         let first = quarantine.map_or(&[][..], |_| &IN_TASK);
-        return children.run("curl", &[first, &QUIET, &["--", url]].concat(), Stdio::null());
+        return curl(children, &[first, &QUIET].concat(), url);
     };
     let mut url = url.to_owned();
     for _ in 0..=REDIRECTS_MAX {
         let (name, addresses) = guard.pin(&url)?;
-        let pinned = ["--connect-to", &name, "--resolve", &addresses, "--", &url];
-        let pipe = children.run(
-            "curl",
+        let pinned = ["--connect-to", &name, "--resolve", &addresses];
+        let pipe = curl(
+            children,
             &[&IN_TASK[..], &QUIET, &ONE_STEP, &pinned].concat(),
-            Stdio::null(),
+            &url,
         )?;
         caller.await_input(&pipe)?;
         if rustix::io::ioctl_fionread(&pipe)? > 0 {

@@ -4,7 +4,7 @@ use std::fs::File;
 
 use serde_json::json;
 use unibody_client::tasks::Work;
-use unibody_harness::Plan;
+use unibody_harness::{Plan, wait};
 
 use super::User;
 use super::mocks::Mock;
@@ -35,7 +35,7 @@ fn an_operator_uploads_images_and_exports_the_same_bytes() {
         user.run(&format!("volume create v --from {from}"));
         user.compare("v", original);
         assert_eq!(user.volumes(), ["v"]);
-        unibody_harness::wait("the volume is deleted", || {
+        wait("the volume is deleted", || {
             cluster.try_run(1, &["volume", "delete", "v"]).ok()
         });
     }
@@ -97,6 +97,24 @@ fn an_operator_imports_only_from_opened_hosts_and_fills_no_disk() {
 
     user.refuses(&import("x", open.url("endless.raw")), "85 % full");
     assert_eq!(user.volumes(), ["v", "w"]);
+}
+
+#[test]
+fn no_process_of_a_task_shows_its_url() {
+    let cluster = Plan::with(&[]).start(1, 1);
+    for role in ["operator", "admin"] {
+        let (user, server) = (User::new(&cluster, role), Mock::silent());
+        cluster.run(1, &["cluster", "operators", "--import-hosts", &server.address]);
+        let url = server.url("a.raw?key=hidden");
+        let id = user.run(&format!("volume create {role} --mirror 1 --detach --from {url}"));
+        wait("curl has connected", || (server.connections() > 0).then_some(()));
+        let processes = std::fs::read_dir("/proc").unwrap().flatten();
+        let mut lines =
+            processes.filter_map(|process| std::fs::read_to_string(process.path().join("cmdline")).ok());
+        assert_eq!(lines.find(|line| line.contains(&url)), None);
+        user.client().cancel_task(&id).unwrap();
+        user.task(role, |task| task.state.has_ended());
+    }
 }
 
 /// The command line would upload the file, so this uses the API.

@@ -1,4 +1,4 @@
-//! Servers on loopback: one with images, and one that passes requests on to a node.
+//! Servers on loopback: one with images, one that never answers, and one that passes requests on to a node.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -58,6 +58,10 @@ impl Mock {
             stream.write_all(&file[..file.len() / if number < stalls { 2 } else { 1 }])?;
             io::copy(&mut stream, &mut io::sink()).map(drop)
         })
+    }
+
+    pub(super) fn silent() -> Self {
+        Mock::new(|mut stream, _| io::copy(&mut stream, &mut io::sink()).map(drop))
     }
 
     /// Leads to a node. It cuts a connection when clients have sent `cut` bytes in all, and loses all that follows `stall`.
