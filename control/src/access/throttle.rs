@@ -19,6 +19,8 @@ struct Count {
     failures: u32,
     since: u64,
     last: u64,
+    /// The time of the failure before the last.
+    previous: u64,
 }
 
 /// The count of a key within a window of seconds. A full table forgets the entry that says least.
@@ -82,23 +84,30 @@ impl Throttle {
             return Err(wait);
         }
         for count in [address, pair, name] {
-            (count.failures, count.last) = (count.failures + 1, now);
+            (count.failures, count.previous, count.last) = (count.failures + 1, count.last, now);
         }
         Ok(())
     }
 
-    /// Takes back the failure that [`Throttle::begin`] has counted.
+    /// Takes back the failure that [`Throttle::begin`] has counted. Earlier ones stay, or a password would allow any number of
+    /// guesses at the one-time code.
+    pub(crate) fn take_back(&mut self, name: &str, from: IpAddr) {
+        let key = (name.to_owned(), network(from));
+        let counts = [
+            self.addresses.get_mut(&key.1),
+            self.pairs.get_mut(&key),
+            self.names.get_mut(name),
+        ];
+        for count in counts.into_iter().flatten() {
+            (count.failures, count.last) = (count.failures.saturating_sub(1), count.previous);
+        }
+    }
+
+    /// Ends an attempt with a login. That also forgets the earlier failures of its pair.
     pub(crate) fn succeed(&mut self, name: &str, from: IpAddr, now: u64) {
+        self.take_back(name, from);
         let key = (name.to_owned(), network(from));
         self.pairs.remove(&key);
-        for count in self
-            .addresses
-            .get_mut(&key.1)
-            .into_iter()
-            .chain(self.names.get_mut(name))
-        {
-            count.failures = count.failures.saturating_sub(1);
-        }
         count(&mut self.known, key, 0, now);
     }
 }
@@ -132,6 +141,22 @@ mod tests {
                 .count(),
             5
         );
+    }
+
+    #[test]
+    fn an_attempt_that_is_taken_back_neither_adds_to_the_wait_nor_ends_it() {
+        let (mut throttle, mut now) = (Throttle::default(), NOW);
+        for wait in [0, 0, 0, 0, 1, 2, 4] {
+            for _ in 0..30 {
+                assert_eq!(throttle.begin("a", address(1), now), Ok(()));
+                throttle.take_back("a", address(1));
+            }
+            assert_eq!(throttle.begin("a", address(1), now), Ok(()));
+            if wait > 0 {
+                assert_eq!(throttle.begin("a", address(1), now), Err(wait));
+            }
+            now += wait;
+        }
     }
 
     #[test]

@@ -148,10 +148,13 @@ pub(super) async fn log_in(
         .filter(|_| is_right)
         .ok_or_else(|| logins.refuse(from, "the name or the password is wrong"))?;
     if let Some(key) = &user.totp {
-        let code = code.ok_or(Failure(
-            StatusCode::PRECONDITION_REQUIRED,
-            "a one-time code is needed too".into(),
-        ))?;
+        let Some(code) = code else {
+            logins.lock().throttle.take_back(&name, from);
+            return Err(Failure(
+                StatusCode::PRECONDITION_REQUIRED,
+                "a one-time code is needed too".into(),
+            ));
+        };
         match passwords::step_of(key, &code, now()) {
             Some(step) if step > user.totp_step && use_code(&api, &name, step).await => {}
             _ => {

@@ -343,7 +343,11 @@ fn a_one_time_code_counts_once() {
         .0
     };
     assert_eq!([turn_on(1), turn_on(step)], [400, 204]);
-    let statuses = [None, Some(step), Some(step + 1), Some(step + 1)].map(|step| {
+    // The question for the code is no failure, so nobody has to wait after it.
+    for _ in 0..8 {
+        assert_eq!(node.log_in("viewer", PASSWORD, None).0, 428);
+    }
+    let statuses = [Some(step), Some(step + 1), Some(step + 1)].map(|step| {
         node.log_in(
             "viewer",
             PASSWORD,
@@ -351,7 +355,7 @@ fn a_one_time_code_counts_once() {
         )
         .0
     });
-    assert_eq!(statuses, [428, 401, 200, 401]);
+    assert_eq!(statuses, [401, 200, 401]);
 }
 
 #[test]
