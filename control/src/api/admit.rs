@@ -13,6 +13,7 @@ use unibody_state::Role;
 
 use super::Api;
 use super::connections::Connection;
+use super::events::record_refusal;
 use super::failure::{Failure, forbidden};
 use super::roles::{self, Need};
 use super::server::Plain;
@@ -45,9 +46,9 @@ pub(super) struct Permit {
 }
 
 impl Permit {
-    fn check(&self) -> Result<Identity, Failure> {
+    fn identify(&self) -> Result<Identity, Failure> {
         let cluster = &self.api.0.cluster;
-        let who = self.api.0.keys.identify(&cluster.view().state, &self.token, now()).ok_or_else(|| {
+        self.api.0.keys.identify(&cluster.view().state, &self.token, now()).ok_or_else(|| {
             let why = match self.token.split_once('.') {
                 Some(("session", _)) => "the session has ended: log in again",
                 Some(("token", _)) => "the token is wrong, has expired or was removed: an admin makes another with `unibody token add`",
@@ -55,7 +56,11 @@ impl Permit {
                 _ => "the API token is missing or wrong: `unibody node token --api` prints it on a node",
             };
             Failure(StatusCode::UNAUTHORIZED, why.into())
-        })?;
+        })
+    }
+
+    fn check(&self) -> Result<Identity, Failure> {
+        let (cluster, who) = (&self.api.0.cluster, self.identify()?);
         require(&who, self.role)?;
         match cluster.since_lease().is_none_or(|time| time > OUT_OF_TOUCH)
             && who.credential != Credential::ApiToken
@@ -163,7 +168,13 @@ fn authorize(api: Api, head: &mut Parts, route: &str) -> Result<(), Failure> {
         None => Role::Viewer,
     };
     let permit = Permit { api, token, role };
-    let who = permit.check()?;
+    let who = permit.check().inspect_err(|_| {
+        if let Ok(who) = permit.identify()
+            && who.role < role
+        {
+            record_refusal(&permit.api, &who, head, route);
+        }
+    })?;
     match (need, &who.credential) {
         (None, _) if route.is_empty() => {
             return Err(Failure(

@@ -1,17 +1,20 @@
 //! Lists the events of the cluster, and records users' requests as events.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use axum::Json;
 use axum::extract::{ConnectInfo, MatchedPath, Request, State};
-use axum::http::{StatusCode, Uri, header};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use serde_json::Value;
 use unibody_client::api::EventRecord;
-use unibody_state::FORMAT_WITH_USERS;
+use unibody_state::{EVENT_BYTES_MAX, FORMAT_WITH_USERS};
 
 use super::Api;
 use super::admit::{BODY_MAX, UPLOAD};
@@ -25,6 +28,8 @@ const WAIT_MAX: u64 = 60;
 /// While so many events wait to be recorded, users wait too, at most for so long. The rest of the queue is for the API token.
 const UNRECORDED_MAX: usize = 160;
 const ROOM_TIMEOUT: Duration = Duration::from_secs(10);
+/// A node records so many requests of one user that their role forbids, in so many minutes.
+const REFUSALS: (u32, u64) = (10, 10);
 /// The only keys of a body that are recorded. Others, such as the definition of a VM, can contain secrets.
 const RECORDED_KEYS: [&str; 15] = [
     "command",
@@ -165,22 +170,73 @@ async fn reserve(api: &Api, who: &Identity) -> bool {
     tokio::time::timeout(ROOM_TIMEOUT, waiting).await.is_ok()
 }
 
-/// Records requests that change something, read secrets or open a connection to a VM. A task is recorded as one request.
+/// Whether a request changes something, reads secrets or opens a connection to a VM. A task is recorded as one request.
+fn matters(who: &Identity, method: &Method, route: &str, headers: &HeaderMap) -> bool {
+    match route {
+        _ if matches!(who.credential, Credential::Task(_)) => false,
+        UPLOAD => false,
+        "/v1/backups/repositories/{name}" => true,
+        _ => !method.is_safe() || headers.contains_key(header::UPGRADE),
+    }
+}
+
+fn sender(head: &Parts) -> String {
+    let peer = head.extensions.get::<ConnectInfo<SocketAddr>>();
+    peer.map_or("an unknown address".into(), |peer| {
+        peer.ip().to_canonical().to_string()
+    })
+}
+
+/// For each user who was refused lately: since when, and how many more refusals are recorded.
+#[derive(Default)]
+pub(super) struct Refusals(Mutex<BTreeMap<String, (Instant, u32)>>);
+
+impl Refusals {
+    /// Counts a refusal. Returns how many more are recorded, or `None` if this one is not.
+    fn count(&self, user: &str) -> Option<u32> {
+        let mut users = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        users.retain(|_, (since, _)| since.elapsed().as_secs() < REFUSALS.1 * 60);
+        let (_, left) = users.entry(user.into()).or_insert((Instant::now(), REFUSALS.0));
+        *left = left.checked_sub(1)?;
+        Some(*left)
+    }
+}
+
+/// Records a request to a route that the user's role does not have. It has changed nothing, so it does not wait for room.
+pub(super) fn record_refusal(api: &Api, who: &Identity, head: &Parts, route: &str) {
+    if matters(who, &head.method, route, &head.headers)
+        && api.0.unrecorded.load(Ordering::Relaxed) + api.0.cluster.queued_events() < UNRECORDED_MAX
+        && let Some(left) = api.0.refusals.count(&who.user)
+    {
+        let (what, from) = (wording(head.method.as_str(), head.uri.path()), sender(head));
+        // A long path must not push the outcome out of the event.
+        let what = &what[..what.floor_char_boundary(EVENT_BYTES_MAX / 2)];
+        let more = match left {
+            0 => format!(
+                "; further refusals are not recorded for up to {} minutes",
+                REFUSALS.1
+            ),
+            _ => String::new(),
+        };
+        let text = format!(
+            "{what}, asked from {from}: refused to the role {}{more}",
+            who.role
+        );
+        api.0.cluster.record_request(&who.user, &from, text);
+    }
+}
+
+/// Records each admitted request that [`matters`].
 pub(super) async fn record_request(
     State(api): State<Api>,
     route: MatchedPath,
     request: Request,
     next: Next,
 ) -> Response {
-    let matters = match route.as_str() {
-        UPLOAD => false,
-        "/v1/backups/repositories/{name}" => true,
-        _ => !request.method().is_safe() || request.headers().contains_key(header::UPGRADE),
-    };
     let who = request
         .extensions()
         .get::<Identity>()
-        .filter(|who| matters && !matches!(who.credential, Credential::Task(_)));
+        .filter(|who| matters(who, request.method(), route.as_str(), request.headers()));
     let Some(who) = who.filter(|_| !is_forwarded(&api, &request)).cloned() else {
         return next.run(request).await;
     };
@@ -190,7 +246,6 @@ pub(super) async fn record_request(
         // A renewal that changes nothing comes every few seconds.
         return next.run(Request::from_parts(head, bytes.into())).await;
     }
-    let peer = head.extensions.get::<ConnectInfo<SocketAddr>>();
     let arguments = arguments(route.as_str(), &bytes);
     if arguments.is_some() && !reserve(&api, &who).await {
         return Failure(
@@ -202,9 +257,7 @@ pub(super) async fn record_request(
     let mut pending = arguments.map(|arguments| Pending {
         api,
         user: who.user,
-        from: peer.map_or("an unknown address".into(), |peer| {
-            peer.ip().to_canonical().to_string()
-        }),
+        from: sender(&head),
         text: wording(head.method.as_str(), head.uri.path()) + &arguments,
         status: None,
     });

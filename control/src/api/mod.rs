@@ -115,6 +115,7 @@ struct Inner {
     page: PageFiles,
     keys: Keys,
     logins: sessions::Logins,
+    refusals: events::Refusals,
     shares: shares::Shares,
     /// The requests that are in progress, and become events.
     unrecorded: AtomicUsize,
@@ -232,6 +233,7 @@ pub fn serve(agent: &mut Member, host: Arc<dyn VmHost>, page: PageFiles) {
             page,
             keys: Keys::new(&token, agent.config().signing_key()),
             logins: Default::default(),
+            refusals: Default::default(),
             shares: Default::default(),
             unrecorded: Default::default(),
             sampler: Default::default(),

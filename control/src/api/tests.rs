@@ -376,6 +376,7 @@ fn api(node: &Node) -> Api {
             page: &[],
             keys: crate::access::Keys::new(&node.token, node.config.signing_key()),
             logins: Default::default(),
+            refusals: Default::default(),
             shares: Default::default(),
             unrecorded: Default::default(),
             sampler: Default::default(),

@@ -411,6 +411,34 @@ fn nobody_keeps_a_request_out_of_the_events() {
 }
 
 #[test]
+fn changes_that_a_role_forbids_are_recorded_up_to_a_limit() {
+    let node = Node::start();
+    let (viewer, operator) = (node.token_of("viewer"), node.token_of("operator"));
+    assert_eq!(node.status_for(&viewer, "GET /v1/users"), 403);
+    for _ in 0..15 {
+        assert_eq!(node.status_for(&viewer, "DELETE /v1/vms/m"), 403);
+    }
+    assert_eq!(node.status_for(&operator, "DELETE /v1/nodes/n1"), 403);
+    node.wait_for_event("token:operator", "remove node n1");
+    let view = node.cluster.view();
+    let events: Vec<_> = view
+        .state
+        .events
+        .values()
+        .filter(|event| event.user == "token:viewer")
+        .collect();
+    assert_eq!(events.len(), 10);
+    assert_eq!(
+        events[0].text,
+        format!(
+            "delete VM m, asked from {}: refused to the role viewer",
+            events[0].subject
+        )
+    );
+    assert!(events[9].text.contains("not recorded"), "{events:?}");
+}
+
+#[test]
 fn browsers_get_the_page_and_no_credential_travels_in_the_clear() {
     let node = Node::start();
     let has = |line, headers: &str, expected: &str| {
