@@ -15,17 +15,12 @@ fn an_operator_restores_backups_and_gains_no_rights_by_it() {
     user.disk("a.raw", 3);
     user.shell("echo secret > password");
     user.run("volume create m --from a.raw --mirror 1");
-    let define = |line: String| {
-        let text = format!("name = 'm'\nmemory = '64M'\n{line}\n[[volumes]]\nname = 'm'\n");
-        std::fs::write(cluster.str("m.toml"), text).unwrap();
-        admin.run("vm define m.toml");
-    };
-    define(format!("[boot]\nkernel = '{}'", cluster.str("a.raw")));
+    admin.define("m", &format!("[boot]\nkernel = '{}'", cluster.str("a.raw")));
     user.refuses("vm clone m c", "kernel");
     let work = serde_json::from_value(json!({ "clone-vm": { "name": "m", "clones": ["c"] } })).unwrap();
     user.client().submit_task("clone", &work).unwrap();
     user.refuses("task follow clone", "kernel");
-    define(format!("serial_log = '{}'", cluster.str("serial")));
+    admin.define("m", &format!("serial_log = '{}'", cluster.str("serial")));
 
     admin.run("backup connect --to repository --password-file password");
     user.refuses("backup run m --to other --password-file password", "admin");
@@ -53,6 +48,29 @@ fn an_operator_restores_backups_and_gains_no_rights_by_it() {
     assert_eq!(user.json("backup verify")["backups"], 1);
     assert_eq!(admin.json("backup forget m@latest")["forgotten"], backups);
     assert!(admin.run("backup schedule r --daily 2").contains("LAST RUN"));
+}
+
+#[test]
+fn an_operator_restores_the_macs_of_a_vm_and_chooses_none() {
+    let cluster = Plan::with(&[]).start(1, 1);
+    let (user, admin) = (User::new(&cluster, "operator"), User::new(&cluster, "admin"));
+    user.shell("echo secret > password");
+    admin.run("backup connect --to repository --password-file password");
+    user.run("volume create m --size 1M --mirror 1");
+    user.define("m", "[[networks]]\nnetwork = 'default'");
+    let mac_of = |vm| user.client().vm(vm).unwrap().summary.nics.remove(0).mac.unwrap();
+    let mac = mac_of("m");
+    user.run("backup run m");
+    user.run("vm delete m");
+    user.run("volume delete m --snapshots");
+
+    user.run("backup restore m");
+    assert_eq!(mac_of("m"), mac);
+    user.run("backup restore m --as other");
+    assert_ne!(mac_of("other"), mac);
+    let changed = user.run("vm show m --toml").replace(&mac, "02:00:00:00:00:01");
+    std::fs::write(cluster.str("m.toml"), changed).unwrap();
+    user.refuses("vm define m.toml", "only an admin");
 }
 
 #[test]

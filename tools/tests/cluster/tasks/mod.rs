@@ -80,6 +80,13 @@ impl User {
         stdout(Command::new("sh").args(["-ec", script]).current_dir(&self.dir));
     }
 
+    /// Defines a VM in `NAME.toml`, with the volume of its name and further lines.
+    fn define(&self, name: &str, lines: &str) {
+        let text = format!("name = '{name}'\nmemory = '64M'\n{lines}\n[[volumes]]\nname = '{name}'\n");
+        std::fs::write(format!("{}/{name}.toml", self.dir), text).unwrap();
+        self.run(&format!("vm define {name}.toml"));
+    }
+
     /// Writes a raw disk of so many MiB, with other data in each.
     fn disk(&self, name: &str, mebibytes: u32) {
         let file = File::create(format!("{}/{name}", self.dir)).unwrap();

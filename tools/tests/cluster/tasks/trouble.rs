@@ -1,9 +1,11 @@
-//! Tasks whose link, client or node fails.
+//! Tasks whose link, client or node fails, or whose subject changes.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
+use serde_json::json;
 use unibody_client::tasks::PIECE_BYTES;
-use unibody_harness::{Owned, Plan, Signal};
+use unibody_harness::{Owned, Plan, Signal, wait};
 use unibody_state::TaskState;
 
 use super::User;
@@ -64,4 +66,75 @@ fn an_import_is_resumed_cancelled_and_taken_over() {
     let user = user.at(&cluster.address(node % 3 + 1));
     user.compare("moved", "a.raw");
     assert_eq!(user.volumes(), ["moved", "resumed"]);
+}
+
+/// A repetition may be killed after any of its requests, when the piece is acknowledged already.
+#[test]
+fn a_repeated_piece_zeroes_only_what_is_to_be_zeros() {
+    const HALF: usize = 64 << 10;
+    let cluster = Plan::with(&[]).start(1, 1);
+    cluster.run(1, &["volume", "create", "v", "--size", "1M", "--mirror", "1"]);
+    let socket = PathBuf::from(cluster.attach(1, "v"));
+    // The node refuses a client until it has seen the last one off.
+    let write = |piece: &[u8]| {
+        wait("the piece is written", || {
+            unibody_jobs::task::write(&socket, 0, piece.len(), piece).ok()
+        })
+    };
+    let mut piece = vec![7; 2 * HALF];
+    write(&piece);
+    write(&piece);
+    let counters = wait("both pieces are counted", || {
+        Some(cluster.volume()?["counters"].clone()).filter(|counters| counters["flushes"].as_u64() >= Some(2))
+    });
+    assert_eq!(counters["writes"], 2, "requests for zeros count too");
+
+    piece[..HALF].fill(0);
+    write(&piece);
+    let mut stored = Vec::new();
+    wait("the piece is read", || {
+        unibody_jobs::task::read(&socket, 0, piece.len(), &mut stored).ok()
+    });
+    assert!(stored == piece);
+}
+
+#[test]
+fn a_deletion_that_has_waited_spares_a_new_vm_of_the_same_name() {
+    let cluster = Plan::with(&[]).start(1, 1);
+    let (admin, server) = (User::new(&cluster, "admin"), Mock::silent());
+    let client = admin.client();
+    let submit = |id: &str, work| {
+        client
+            .submit_task(id, &serde_json::from_value(work).unwrap())
+            .unwrap()
+    };
+    let create = |name: &str| {
+        admin.run(&format!("volume create {name} --size 1M --mirror 1"));
+        admin.define(name, "");
+    };
+    // These take both runners.
+    for id in ["first", "second"] {
+        let keys = json!({ "AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b" });
+        let location = format!("s3:{}", server.url(id));
+        submit(
+            id,
+            json!({ "connect-repository": { "location": location, "password": "c", "variables": keys } }),
+        );
+    }
+    for name in ["same", "replaced"] {
+        create(name);
+        submit(name, json!({ "delete-vm": { "name": name, "volumes": true } }));
+    }
+    cluster.run(1, &["vm", "delete", "replaced"]);
+    cluster.run(1, &["volume", "delete", "replaced"]);
+    create("replaced");
+    assert_eq!(client.task("replaced").unwrap().state, TaskState::Waiting);
+
+    for id in ["first", "second"] {
+        client.cancel_task(id).unwrap();
+    }
+    admin.run("task follow same");
+    admin.refuses("task follow replaced", "nothing was deleted");
+    assert_eq!(admin.volumes(), ["replaced"]);
+    client.vm("replaced").unwrap();
 }
