@@ -228,12 +228,15 @@ impl PlacementTable<'_> {
 /// For each disk, by its position, the chunks that may move away from it.
 type Candidates<'a> = Vec<Vec<(&'a str, &'a Volume, u32)>>;
 
+fn is_at_rest(volume: &Volume, slots: &[Replica]) -> bool {
+    slots.iter().all(|slot| slot.state == ReplicaState::InSync) && !volume.has_spare(slots)
+}
+
 fn candidates<'a>(state: &'a State, table: &PlacementTable<'_>) -> Candidates<'a> {
     let mut found = vec![Vec::new(); table.disks.len()];
     for (name, volume) in state.volumes.iter().filter(|(_, volume)| volume.owner.is_some()) {
         for (chunk, slots) in (0u32..).zip(&volume.chunks) {
-            let in_sync = slots.iter().all(|slot| slot.state == ReplicaState::InSync);
-            if in_sync && !volume.has_spare(slots) {
+            if is_at_rest(volume, slots) {
                 let disks = slots.iter().filter_map(|slot| table.find(slot.disk));
                 disks.for_each(|disk| found[disk].push((name.as_str(), &**volume, chunk)));
             }
@@ -362,6 +365,46 @@ pub fn is_local(state: &State, volume: &Volume, disk: Disk) -> bool {
     state.disks.get(&disk).map(|record| record.node) == volume.owner
 }
 
+/// Whether failure domains and classes let a chunk's replica move from one disk to another.
+fn may_move(
+    state: &State,
+    table: &PlacementTable<'_>,
+    (volume, slots): (&Volume, &[Replica]),
+    from: usize,
+    to: usize,
+) -> bool {
+    let (source, target) = (&table.disks[from], &table.disks[to]);
+    slots
+        .iter()
+        .all(|slot| slot.disk.0 == source.uuid || state.domain_of(slot.disk) != Some(target.domain))
+        && (target.class == source.class || volume.layout.class.is_none())
+        && (volume.mirror != 1 || volume.has_replica(|slot| state.disks[&slot.disk].node == target.node))
+}
+
+/// Whether [`plan`] would find a move on disks with room. Every status asks this, so it lists no chunks.
+fn has_move(state: &State, table: &PlacementTable<'_>) -> bool {
+    let disks = 0..table.disks.len();
+    let emptier = |from: usize| {
+        let total = table.total(from);
+        Vec::from_iter(disks.clone().filter(|&to| {
+            table.disks[from].class == table.disks[to].class && table.should_move(total, from, to)
+        }))
+    };
+    let targets: Vec<_> = disks.clone().map(emptier).collect();
+    let can_move = |volume: &Volume, slots: &[Replica]| {
+        let mut sources = slots.iter().filter_map(|slot| table.find(slot.disk));
+        is_at_rest(volume, slots)
+            && sources.any(|from| {
+                targets[from]
+                    .iter()
+                    .any(|&to| may_move(state, table, (volume, slots), from, to))
+            })
+    };
+    let mut owned = state.volumes.values().filter(|volume| volume.owner.is_some());
+    targets.iter().any(|some| !some.is_empty())
+        && owned.any(|volume| volume.chunks.lists().any(|(slots, _)| can_move(volume, slots)))
+}
+
 /// The index of the chunk that is best moved from one disk to another.
 fn choose(
     state: &State,
@@ -375,14 +418,7 @@ fn choose(
     let cost = |&(name, volume, chunk): &(&str, &Volume, u32)| {
         let slots = &volume.chunks[chunk as usize];
         let others = || slots.iter().filter(|slot| slot.disk.0 != table.disks[from].uuid);
-        if others().any(|slot| state.domain_of(slot.disk) == Some(target.domain)) {
-            return None;
-        }
-        if target.class != table.disks[from].class && volume.layout.class.is_some() {
-            return None;
-        }
-        let is_on_target = |slot: &Replica| state.disks[&slot.disk].node == target.node;
-        if volume.mirror == 1 && !volume.has_replica(is_on_target) {
+        if !may_move(state, table, (volume, slots), from, to) {
             return None;
         }
         let is_near = |disk: Disk| is_local(state, volume, disk);
@@ -445,12 +481,11 @@ pub fn finished(
 
 /// An estimate of how many more replicas have to move, not counting those that are moving.
 pub fn remaining(state: &State) -> u64 {
-    let fills = DiskUsage::default();
-    if plan(state, &fills, 1).is_empty() {
+    let mut table = PlacementTable::new(state);
+    table.end_all_moves(state, &DiskUsage::default());
+    if !has_move(state, &table) {
         return 0;
     }
-    let mut table = PlacementTable::new(state);
-    table.end_all_moves(state, &fills);
     let over = |disk: usize| {
         let (chunks, weight) = table.total(disk);
         table

@@ -165,6 +165,7 @@ proptest! {
             0 => { add_node(&mut state, 100, &[of_new]); Disk(DiskUuid(state.disks.len() as u128)) }
             node => add_disk(&mut state, node % nodes + 1, of_new),
         };
+        prop_assert_eq!(remaining(&state) == 0, plan(&state, &none, 1).is_empty());
         let (_, _, mean) = uses(&state);
         let share = (mean * of_new as f64).ceil();
         let moved = balance(&mut state, &none, at_once);
