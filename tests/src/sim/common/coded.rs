@@ -18,6 +18,9 @@ use super::random::Random;
 use super::run::Checked;
 use super::trace::brief;
 
+/// What [`check_stripes`] says of an extent that should have been shed.
+pub(crate) const LEFT: &str = "is left in the mirror";
+
 /// The profile with a code. Regions go cold between the guest's writes, so that stripes are made and rewritten all the time.
 pub(crate) fn profile(profile: Profile) -> (Profile, Scheme) {
     let mut random = Random::new(profile.seed ^ 0x636f_6465_6421_2121);
@@ -233,9 +236,7 @@ pub(crate) fn check_stripes(
                 );
             }
             if version.0 & 15 & !hidden == 0 && (with_data > 1 || version != Version::ZERO) {
-                return Err(format!(
-                    "chunk {chunk} extent {first} is left in the mirror, above {version:x?}"
-                ));
+                return Err(format!("chunk {chunk} extent {first} {LEFT}, above {version:x?}"));
             }
         }
     }

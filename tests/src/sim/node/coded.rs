@@ -160,7 +160,7 @@ impl World {
         else {
             return Ok(());
         };
-        self.check_stripes()?;
+        self.check_stripes(self.profile.scrub_ms > 0)?;
         let volumes = self
             .control
             .volumes
@@ -180,17 +180,19 @@ impl World {
         self.await_rest()
     }
 
-    /// Checks the stripes at rest. A late scrub may rewrite one while it is read; the check then begins again.
-    fn check_stripes(&mut self) -> Checked {
-        loop {
-            self.await_rest()?;
-            let before = self.coding_work();
-            let checked = coded::check_stripes(&self.config(), &self.checker.touched(), |disk, request| {
-                self.ask_disk(disk, request)
-            });
-            if checked.is_ok() || self.profile.scrub_ms == 0 || self.coding_work() == before {
-                return checked;
+    /// Checks the stripes at rest. A late scrub may lift one while it is read. If that has left it in the mirror, the check is
+    /// repeated once.
+    fn check_stripes(&mut self, may_repeat: bool) -> Checked {
+        self.await_rest()?;
+        let before = self.coding_work();
+        let checked = coded::check_stripes(&self.config(), &self.checker.touched(), |disk, request| {
+            self.ask_disk(disk, request)
+        });
+        match checked {
+            Err(why) if may_repeat && why.contains(coded::LEFT) && self.coding_work() != before => {
+                self.check_stripes(false)
             }
+            checked => checked,
         }
     }
 
