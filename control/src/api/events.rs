@@ -114,12 +114,31 @@ pub(super) async fn events(State(api): State<Api>, uri: Uri) -> Result<Json<Vec<
 pub(super) struct Wording(pub(super) String);
 
 /// A request in progress. It is recorded when it is dropped, so also if the client disconnects before the answer.
-struct Pending {
+pub(super) struct Pending {
     api: Api,
     user: String,
     from: String,
     text: String,
-    status: Option<StatusCode>,
+    pub(super) status: Option<StatusCode>,
+}
+
+impl Pending {
+    /// Waits until the event has room.
+    pub(super) async fn new(api: &Api, who: &Identity, from: String, text: String) -> Result<Self, Failure> {
+        match reserve(api, who).await {
+            true => Ok(Pending {
+                api: api.clone(),
+                user: who.user.clone(),
+                from,
+                text,
+                status: None,
+            }),
+            false => Err(Failure(
+                StatusCode::TOO_MANY_REQUESTS,
+                "too many requests wait to be recorded: try again".into(),
+            )),
+        }
+    }
 }
 
 impl Drop for Pending {
@@ -130,10 +149,19 @@ impl Drop for Pending {
             Some(_) => "failed",
             None => "the client did not wait for the answer",
         };
-        let text = format!("{}, asked from {}: {outcome}", self.text, self.from);
+        let text = format!("{}, asked from {}: {outcome}", shortened(&self.text), self.from);
+        if !self.user.is_empty() {
+            // A flood of requests displaces its sender's events, but not these lines.
+            tracing::info!("{}: {}", self.user, text.escape_debug());
+        }
         self.api.0.cluster.record_request(&self.user, &self.from, text);
         self.api.0.unrecorded.fetch_sub(1, Ordering::Relaxed);
     }
+}
+
+/// Long paths and values must not push the outcome out of the event.
+fn shortened(what: &str) -> &str {
+    &what[..what.floor_char_boundary(EVENT_BYTES_MAX / 2)]
 }
 
 /// Whether a node has forwarded a request. The node that the user has asked records it. Older nodes send no proof.
@@ -176,7 +204,11 @@ fn matters(who: &Identity, method: &Method, route: &str, headers: &HeaderMap) ->
         _ if matches!(who.credential, Credential::Task(_)) => false,
         UPLOAD => false,
         "/v1/backups/repositories/{name}" => true,
-        _ => !method.is_safe() || headers.contains_key(header::UPGRADE),
+        "/v1/vms/{name}/console"
+        | "/v1/vms/{name}/vnc"
+        | "/v1/vms/{name}/port/{port}"
+        | "/v1/vms/{name}/arrival" => headers.contains_key(header::UPGRADE),
+        _ => !method.is_safe(),
     }
 }
 
@@ -209,8 +241,7 @@ pub(super) fn record_refusal(api: &Api, who: &Identity, head: &Parts, route: &st
         && let Some(left) = api.0.refusals.count(&who.user)
     {
         let (what, from) = (wording(head.method.as_str(), head.uri.path()), sender(head));
-        // A long path must not push the outcome out of the event.
-        let what = &what[..what.floor_char_boundary(EVENT_BYTES_MAX / 2)];
+        let what = shortened(&what);
         let more = match left {
             0 => format!(
                 "; further refusals are not recorded for up to {} minutes",
@@ -247,26 +278,21 @@ pub(super) async fn record_request(
         return next.run(Request::from_parts(head, bytes.into())).await;
     }
     let arguments = arguments(route.as_str(), &bytes);
-    if arguments.is_some() && !reserve(&api, &who).await {
-        return Failure(
-            StatusCode::TOO_MANY_REQUESTS,
-            "too many requests wait to be recorded: try again".into(),
-        )
-        .into_response();
-    }
-    let mut pending = arguments.map(|arguments| Pending {
-        api,
-        user: who.user,
-        from: sender(&head),
-        text: wording(head.method.as_str(), head.uri.path()) + &arguments,
-        status: None,
-    });
+    let Some(arguments) = arguments else {
+        return next.run(Request::from_parts(head, bytes.into())).await;
+    };
+    let text = wording(head.method.as_str(), head.uri.path()) + &arguments;
+    let mut pending = match Pending::new(&api, &who, sender(&head), text).await {
+        Ok(pending) => pending,
+        Err(failure) => return failure.into_response(),
+    };
     let response = next.run(Request::from_parts(head, bytes.into())).await;
-    if let Some(pending) = &mut pending {
-        pending.status = Some(response.status());
-        if let Some(Wording(text)) = response.extensions().get() {
-            pending.text.clone_from(text);
-        }
+    pending.status = Some(response.status());
+    if let Some(Wording(text)) = response.extensions().get() {
+        pending.text.clone_from(text);
+    }
+    if response.status().is_success() && matches!(who.credential, Credential::Session { .. }) {
+        api.0.sampler.hurry();
     }
     response
 }
@@ -280,7 +306,8 @@ fn arguments(path: &str, body: &[u8]) -> Option<String> {
         return None;
     }
     let argument = |key| match &body[key] {
-        Value::String(text) => Some(format!("{key} {text}")),
+        // No value can close the list, and pass for the outcome.
+        Value::String(text) => Some(format!("{key} {}", text.replace(['(', ')'], "?"))),
         Value::Number(bytes) if matches!(key, "size" | "memory") => {
             Some(format!("{key} {}", size(bytes.as_u64()?)))
         }

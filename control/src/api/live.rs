@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use axum::Json;
@@ -170,6 +171,14 @@ impl Sample {
 pub(super) struct Sampler {
     last: watch::Sender<Option<Arc<Sample>>>,
     turn: Arc<Mutex<()>>,
+    is_hurried: AtomicBool,
+}
+
+impl Sampler {
+    /// Makes the next pause the shortest, since a person waits to see a change.
+    pub(super) fn hurry(&self) {
+        self.is_hurried.store(true, Ordering::Relaxed);
+    }
 }
 
 #[derive(Deserialize)]
@@ -193,12 +202,14 @@ pub(super) async fn live(
         .borrow_and_update()
         .clone()
         .filter(|last| last.taken.elapsed() < last.pause() + OUTDATED);
+    let is_hurried = api.0.sampler.is_hurried.load(Ordering::Relaxed);
     if last
         .as_ref()
-        .is_none_or(|last| last.taken.elapsed() >= last.pause())
+        .is_none_or(|last| last.taken.elapsed() >= if is_hurried { PAUSE.0 } else { last.pause() })
     {
         let patience = if last.is_some() { PATIENCE } else { OUTDATED };
         if let Ok(turn) = turn {
+            api.0.sampler.is_hurried.store(false, Ordering::Relaxed);
             tokio::spawn(async move {
                 api.0
                     .sampler

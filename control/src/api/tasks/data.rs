@@ -1,11 +1,13 @@
 //! Uploads, reads of volumes and lists of backups. A short process answers each request, on whichever node gets it.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::extract::{ConnectInfo, State};
+use axum::http::StatusCode;
 use axum::{Extension, Json};
 use serde::Deserialize;
 use serde_json::Value;
@@ -19,6 +21,7 @@ use unibody_state::{FULL_PERCENT, Refused, Secret, TaskState, TaskStep, planner,
 use super::{attempt, find, order, process};
 use crate::access::Identity;
 use crate::api::admit::read_body;
+use crate::api::events::Pending;
 use crate::api::extract::{JsonBody, Making, Path, Query};
 use crate::api::failure::{Failure, bad_request, conflict, forbidden, unavailable};
 use crate::api::{Api, Done, volumes};
@@ -145,16 +148,12 @@ pub(in crate::api) struct Part {
     length: usize,
 }
 
-/// Whether a user has not read this volume lately.
-fn is_new_read(user: &str, volume: u32) -> bool {
-    static RECENT: Mutex<Vec<(String, u32, Instant)>> = Mutex::new(Vec::new());
+/// The reads that were recorded lately, by user and volume.
+fn recent_reads() -> MutexGuard<'static, BTreeMap<(String, u32), Instant>> {
+    static RECENT: Mutex<BTreeMap<(String, u32), Instant>> = Mutex::new(BTreeMap::new());
     let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
-    recent.retain(|(.., at)| at.elapsed() < READS_INTERVAL);
-    let is_new = !recent
-        .iter()
-        .any(|(reader, read, _)| reader == user && *read == volume);
-    recent.extend(is_new.then(|| (user.into(), volume, Instant::now())));
-    is_new
+    recent.retain(|_, at| at.elapsed() < READS_INTERVAL);
+    recent
 }
 
 /// Whole sectors of a volume that nobody uses, at most 8 MiB. Read a temporary clone in place of one that is in use.
@@ -188,12 +187,13 @@ pub(in crate::api) async fn read_volume(
             PIECE_BYTES >> 20
         )));
     }
-    if is_new_read(&who.user, volume.id) {
-        api.0.cluster.record_request(
-            &who.user,
-            &peer.ip().to_string(),
-            format!("read volume {name}, asked from {}: done", peer.ip()),
-        );
+    let read = (who.user.clone(), volume.id);
+    if !recent_reads().contains_key(&read) {
+        let mut event =
+            Pending::new(&api, &who, peer.ip().to_string(), format!("read volume {name}")).await?;
+        // It stands for all reads of the interval, whatever becomes of this one.
+        event.status = Some(StatusCode::OK);
+        recent_reads().insert(read, Instant::now());
     }
     let _turn = PIECES.acquire().await;
     transfer(&api, "read", &name, (offset, length), &[]).await

@@ -543,3 +543,28 @@ fn a_task_deletes_only_its_own_volumes_and_nobody_else_copies_them() {
         [true, false, false]
     );
 }
+
+#[test]
+fn a_user_words_no_event() {
+    let node = Node::start();
+    let (viewer, operator) = (node.token_of("viewer"), node.token_of("operator"));
+    node.done("PUT", "/v1/vms/m", &json!({ "definition": "m 1" }));
+    assert_eq!(
+        node.ask_with(&viewer, "GET /v1/certificate", &[("upgrade", "x")], &Value::Null)
+            .0,
+        200
+    );
+    let forged = format!("{:500}", "m), asked from 192.0.2.1: refused");
+    assert_eq!(
+        node.by(&operator, "DELETE /v1/vms/m", json!({ "name": forged }))
+            .0,
+        204
+    );
+    node.wait_for_event("token:operator", "delete VM m");
+    let view = node.cluster.view();
+    let events = Vec::from_iter(view.state.events.values().filter(|event| !event.user.is_empty()));
+    assert!(
+        events.len() == 1 && events[0].text.ends_with(": done") && !events[0].text.contains("m)"),
+        "{events:?}"
+    );
+}
