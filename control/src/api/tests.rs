@@ -11,6 +11,7 @@ mod metrics;
 mod node;
 mod relay;
 mod restored;
+mod tasks;
 pub(super) mod tls;
 mod vms;
 

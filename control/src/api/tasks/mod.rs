@@ -141,7 +141,7 @@ pub(super) async fn submit_task(
     let (view, _) = api.upgraded_view().await;
     check_has_users(&view.state)?;
     if !view.state.tasks.contains_key(&id) {
-        order::check_names(&view.state, &work)?;
+        order::check_names(&view.state, &id, &work)?;
     }
     let (order, node) = order::new(&api, &view.state, &who, work)?;
     let wording = Wording(format!("begin the task \"{}\"", order.title));

@@ -3,7 +3,7 @@
 use unibody_client::guest_password;
 use unibody_client::tasks::{BackingUp, BackupChoice, Restoring, Source, Work};
 use unibody_client::text::size;
-use unibody_state::{NAME_BYTES_MAX, NodeId, Refused, Secret, State, TaskOrder, is_name};
+use unibody_state::{NAME_BYTES_MAX, NodeId, Refused, Secret, State, TaskOrder, is_name, scratch_volume};
 
 use crate::access::Identity;
 use crate::api::failure::{Failure, bad_request, conflict};
@@ -48,7 +48,12 @@ fn describe(work: &Work) -> (&'static str, &'static str, &str) {
 }
 
 /// Refuses a new VM or volume whose name is not valid or taken.
-pub(super) fn check_names(state: &State, work: &Work) -> Result<(), Refused> {
+pub(super) fn check_names(state: &State, id: &str, work: &Work) -> Result<(), Refused> {
+    if describe(work).2.split('.').next() == Some(&scratch_volume(id)) {
+        return Err(Refused::Invalid(format!(
+            "task {id} needs this name for its scratch volumes: draw a random id"
+        )));
+    }
     let name = match work {
         Work::CreateVm(new) if state.vms.contains_key(&new.name) => {
             return Err(Refused::VmExists(new.name.clone()));
@@ -190,10 +195,7 @@ pub(super) fn new(
         time: now(),
         upload,
         // A second deletion could meet something else under the same name.
-        repeats: !matches!(
-            work,
-            Work::Drill(_) | Work::AddDisk(_) | Work::DeleteVm(_) | Work::ForgetBackup(_)
-        ),
+        repeats: !matches!(work, Work::Drill(_) | Work::AddDisk(_) | Work::ForgetBackup(_)),
     };
     Ok((order, node))
 }

@@ -9,12 +9,16 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use unibody_client::tasks::runner::{Assignment, Report};
-use unibody_client::tasks::{Source, Work};
+use unibody_client::tasks::{Source, VmDeletion, Work};
 use unibody_client::url::Url;
-use unibody_state::{Attempt, RESULT_BYTES_MAX, Role, Secret, State, Task, TaskOutcome, TaskState, TaskStep};
+use unibody_state::{
+    Attempt, Command, Named, RESULT_BYTES_MAX, Role, Secret, SnapshotCommand, State, Task, TaskOutcome,
+    TaskState, TaskStep, Volume,
+};
 
 use super::{attempt, order, process, work};
-use crate::api::Api;
+use crate::api::failure::Failure;
+use crate::api::{Api, volumes};
 use crate::snapshots::now;
 
 /// The runners of a node: so many that copy data, and as many others.
@@ -54,10 +58,45 @@ fn shown(text: &str, work: &Work) -> String {
     text[..text.floor_char_boundary(TEXT_BYTES_MAX)].replace(char::is_control, " ")
 }
 
+/// Deletes the volumes of a VM that an earlier attempt has deleted. They are known by their numbers.
+async fn finish_deletion(api: &Api, deletion: &VmDeletion, doomed: &[u32]) -> Result<(), Failure> {
+    let state = Arc::clone(&api.0.cluster.view().state);
+    let goes = |volume: &Volume| {
+        deletion.volumes && doomed.contains(&volume.id) && !volume.past.image && !volume.past.kept
+    };
+    let left = Vec::from_iter(
+        state
+            .volumes
+            .iter()
+            .filter(|(_, volume)| goes(volume))
+            .map(|(name, volume)| (name.clone(), volume.id)),
+    );
+    for (name, id) in left {
+        volumes::check_unused(api, &state, &name).await?;
+        let command = match deletion.snapshots {
+            true => Command::Snapshots(SnapshotCommand::DeleteVolume(Named { name, id })),
+            false => state.bind(Command::DeleteVolume { name }),
+        };
+        api.propose(command).await?;
+    }
+    Ok(())
+}
+
 async fn outcome(api: &Api, attempt: &Attempt, task: &Task) -> TaskOutcome {
     let Some((work, doomed)) = work(task) else {
         return TaskOutcome::failed("its node runs an older version of the program: upgrade it");
     };
+    if let Work::DeleteVm(deletion) = &work
+        && attempt.number > 1
+        && !api.0.cluster.view().state.vms.contains_key(&deletion.name)
+    {
+        return match finish_deletion(api, deletion, &doomed).await {
+            Ok(()) => TaskOutcome::default(),
+            Err(Failure(_, why)) => {
+                TaskOutcome::failed(format!("the VM is deleted, but not all its volumes: {why}"))
+            }
+        };
+    }
     if doomed != order::doomed(&api.0.cluster.view().state, &work) {
         return TaskOutcome::failed(
             "the VM has other volumes by now, and nothing was deleted: check it, then try again",
