@@ -30,13 +30,14 @@ pub fn write(socket: &Path, offset: u64, length: usize, mut from: impl Read) -> 
         .context("the piece is incomplete: send it again")?;
     // `write_range` skips zeros, where a failed attempt may have left other bytes. Nothing else is zeroed: this may repeat a piece
     // that is acknowledged by now, and be killed.
-    for (unit, at) in piece
-        .chunks(UNIT)
-        .zip((offset..).step_by(UNIT))
-        .filter(|(unit, _)| zeros(unit))
-    {
-        volume.zero(at, unit.len() as u64, 0);
-        finish(&mut volume)?;
+    let (units, mut at) = (Vec::from_iter(piece.chunks(UNIT).map(zeros)), 0);
+    for run in units.chunk_by(bool::eq) {
+        let length = (run.len() * UNIT).min(whole - at);
+        if run[0] {
+            volume.zero(offset + at as u64, length as u64, 0);
+            finish(&mut volume)?;
+        }
+        at += length;
     }
     image::write_range(&mut volume, offset, &piece)?;
     volume.flush(0);
