@@ -31,7 +31,7 @@ export const openTasks = computed(() => tasks.value.filter(isOpen));
 /** Without what is unfinished, temporary, or only kept for clones. */
 const finished = computed(() => {
   const unfinished = new Set(openTasks.value.flatMap((task) => [...task.volumes, `task-${task.id}`]));
-  return allVolumes.value.filter(({ name }) => !unfinished.has(name) && !/^#|\.read-/.test(name));
+  return allVolumes.value.filter(({ name }) => !unfinished.has(name) && !/^#|\.read-[0-9a-f]{16}$/.test(name));
 });
 export const volumes = computed(() => finished.value.filter((volume) => !volume.past?.image));
 export const images = computed(() => finished.value.filter((volume) => volume.past?.image));

@@ -1,10 +1,10 @@
 // A sortable table that draws only the rows in view. All rows have the same height.
 
 import type { ComponentChildren } from 'preact';
-import { useLayoutEffect, useRef, useState } from 'preact/hooks';
+import { useLayoutEffect, useMemo, useRef, useState } from 'preact/hooks';
 import type { Action } from '../actions/action';
 import { compareNames } from '../format';
-import { may } from '../state';
+import { live, may } from '../state';
 import { Empty } from './layout';
 import { Dash } from './marks';
 import { Menu } from './menu';
@@ -63,7 +63,11 @@ export function Table<T>({ label, rows, columns, id }: Props<T>) {
     return () => removeEventListener('resize', measure);
   }, []);
   const shown = columns.filter((column) => (column.from ?? 0) <= width);
-  const all = sorted(rows, columns.find((column) => column.title === order.title)?.sort, order.sign);
+  // Scrolling changes none of these.
+  const all = useMemo(
+    () => sorted(rows, columns.find((column) => column.title === order.title)?.sort, order.sign),
+    [rows, columns, order, order.title && live.value],
+  );
   const length = Math.ceil(innerHeight / ROW_PX) + 2 * SPARE;
   const first = Math.max(0, Math.min(topRow - SPARE, all.length - length));
   const gap = (size: number) =>
