@@ -7,6 +7,7 @@ import { commands } from './story/commands.mjs';
 import * as failures from './story/failures.mjs';
 import * as looks from './story/looks.mjs';
 import * as rarer from './story/rarer.mjs';
+import * as setup from './story/setup.mjs';
 import * as vms from './story/vms.mjs';
 import { faults, launch } from './support/browser.mjs';
 import { Cluster, IS_FULL } from './support/cluster.mjs';
@@ -23,6 +24,9 @@ const STORY = {
   'controls follow the role': access.roles,
   'a login can need a one-time code': access.codes,
   'tokens, alerts and settings are changed': access.settings,
+  'a network is made, changed and deleted': setup.networks,
+  'a mail server gets a test': setup.mail,
+  'certificates are installed, removed and renewed': setup.certificates,
   'markup stays text': looks.markup,
   'a drill ends with a certificate': failures.drill,
   'the keyboard is enough': looks.keyboard,

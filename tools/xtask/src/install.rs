@@ -51,6 +51,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("fdisk", "/sbin/sfdisk"),
     ("libfaketime", "/usr/lib/x86_64-linux-gnu/faketime"),
     ("dpkg-dev", "/usr/bin/dpkg-shlibdeps"),
+    ("openssl", "/usr/bin/openssl"),
     ("chromium", "/usr/bin/chromium"),
     ("python3-aiosmtpd", "/usr/lib/python3/dist-packages/aiosmtpd"),
 ];

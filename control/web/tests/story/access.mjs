@@ -93,7 +93,9 @@ export async function codes({ cluster, browser }) {
   await tess.press('Log in');
   await tess.fill({ 'One-time code': code(key, 1) });
   await tess.press('Log in');
-  await tess.button('Turn off').waitFor();
+  await tess.act('Turn off');
+  await tess.button('Turn on').waitFor();
+  assert.ok((await cluster.api('POST', '/v1/session', { name: 'tess', password: `${PASSWORD}!` })).token);
   await tess.page.context().close();
 }
 
