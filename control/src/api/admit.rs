@@ -26,8 +26,7 @@ pub(super) const BODY_MAX: usize = 256 << 10;
 const PUBLIC_BODY_MAX: usize = 4 << 10;
 /// Time within which the body of a request must arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(15);
-/// The route whose handler reads the body itself.
-pub(super) const UPLOAD: &str = "/v1/tasks/{name}/data";
+
 /// For so long after a login, a session may change credentials. Seconds.
 const FRESH_SECONDS: u64 = 300;
 /// A node that has had no lease for so long may have missed that a credential was revoked.
@@ -217,7 +216,7 @@ async fn check(api: Api, request: Request) -> Result<Request, Failure> {
         .extensions
         .get::<Identity>()
         .map_or(PUBLIC_BODY_MAX, |_| BODY_MAX);
-    let body = if route == UPLOAD {
+    let body = if route == roles::UPLOAD {
         body
     } else {
         read_body(body, most, BODY_TIMEOUT).await?.into()
@@ -237,7 +236,7 @@ pub(super) async fn admit(State(api): State<Api>, request: Request, next: Next) 
     let who = extensions.get::<Identity>();
     let is_upload = extensions
         .get::<MatchedPath>()
-        .is_some_and(|route| route.as_str() == UPLOAD);
+        .is_some_and(|route| route.as_str() == roles::UPLOAD);
     let person = who.filter(|who| {
         matches!(
             who.credential,

@@ -17,10 +17,10 @@ use unibody_client::api::EventRecord;
 use unibody_state::{EVENT_BYTES_MAX, FORMAT_WITH_USERS};
 
 use super::Api;
-use super::admit::{BODY_MAX, UPLOAD};
 use super::ask::{NODE_PROOF, PASSED_ON};
 use super::failure::{Failure, bad_request};
 use super::propose::check_upgraded;
+use super::roles::UPLOAD;
 use crate::access::{Credential, Identity, digest, is_digest};
 
 /// Longest time that a request can wait for a new event, seconds.
@@ -272,7 +272,8 @@ pub(super) async fn record_request(
         return next.run(request).await;
     };
     let (head, body) = request.into_parts();
-    let bytes = axum::body::to_bytes(body, BODY_MAX).await.unwrap_or_default();
+    // The admission has read it, within its limit.
+    let bytes = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
     if route.as_str() == "/v1/drills/{name}/renew" && bytes.len() <= "{}".len() {
         // A renewal that changes nothing comes every few seconds.
         return next.run(Request::from_parts(head, bytes.into())).await;

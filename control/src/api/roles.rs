@@ -2,6 +2,9 @@
 
 use unibody_state::Role::{self, Admin, Operator, Viewer};
 
+/// The route whose handler reads the body itself.
+pub(super) const UPLOAD: &str = "/v1/tasks/{name}/data";
+
 /// Who may use a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Need {
