@@ -78,7 +78,9 @@ fn test(amount: Amount) -> Result<()> {
     if !works("gcc", "--version") {
         install::packages()?;
     }
-    let mut nextest = cargo(&format!("nextest run {ALL} --no-fail-fast --no-tests=fail"));
+    let mut nextest = cargo(&format!(
+        "nextest run {ALL} --no-fail-fast --no-tests=fail --failure-output=final"
+    ));
     std::thread::scope(|scope| {
         let prepared = scope.spawn(|| prepare(amount, &mut nextest));
         compile(amount).and(prepared.join().expect("the preparation should not panic"))
@@ -99,8 +101,9 @@ fn test(amount: Amount) -> Result<()> {
     };
     let times = target().join("test-times");
     fs::write(&times, "")?;
-    let outcome = step("tests", || run(nextest.env("UNIBODY_TIMES", &times)));
-    outcome.and(print_slowest(&times))
+    // The reason of a failure is the end of the output, since logs of CI get cut.
+    step("tests", || run(nextest.env("UNIBODY_TIMES", &times)))?;
+    print_slowest(&times)
 }
 
 /// Gets what the tests need besides their programs, and tells `nextest` where it is.
