@@ -37,8 +37,7 @@ pub struct Process {
 impl Process {
     /// The process with this id. A process that has ended keeps its id until its parent waits for it.
     pub(crate) fn from_pid(pid: u32) -> Option<Self> {
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        parse_stat(&stat).map(|(_, process)| process)
+        parse_stat(&read_stat(pid).ok()?).map(|(_, process)| process)
     }
 
     /// Whether the process is running. A zombie is not. If that cannot be determined, the answer is true.
@@ -47,7 +46,7 @@ impl Process {
     }
 
     fn try_is_alive(&self) -> io::Result<bool> {
-        match std::fs::read_to_string(format!("/proc/{}/stat", self.pid)) {
+        match read_stat(self.pid) {
             Ok(stat) => Ok(parse_alive(&stat) == Some(*self)),
             Err(error) => match Errno::from_io_error(&error) {
                 Some(Errno::NOENT | Errno::SRCH) => Ok(false),
@@ -100,6 +99,11 @@ impl Process {
         }
         true
     }
+}
+
+/// A process chooses its own name, which need not be UTF-8.
+fn read_stat(pid: u32) -> io::Result<String> {
+    Ok(String::from_utf8_lossy(&std::fs::read(format!("/proc/{pid}/stat"))?).into_owned())
 }
 
 /// Parses `/proc/<pid>/stat`. `None` if the process has ended.
@@ -180,6 +184,19 @@ mod tests {
         assert!(process.wait(Duration::from_secs(10).into()));
         assert_eq!(Process::from_pid(child.id()), Some(process));
         child.wait().unwrap();
+    }
+
+    #[test]
+    fn a_process_is_killed_whatever_it_calls_itself() {
+        let mut child = Command::new("sh")
+            .args(["-c", r"printf '\377) Z' > /proc/$$/comm; echo; read line"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        io::Read::read_exact(child.stdout.as_mut().unwrap(), &mut [0]).unwrap();
+        Process::from_pid(child.id()).unwrap().kill().unwrap();
+        assert_eq!(child.wait().unwrap().code(), None);
     }
 
     #[test]
