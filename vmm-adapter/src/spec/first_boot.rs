@@ -105,10 +105,11 @@ impl CloudInit {
     }
 
     fn user_data_file(&self) -> String {
-        let mut config = json!({
-            "user": { "name": self.user.as_deref().unwrap_or(USER) },
-            "ssh_authorized_keys": self.ssh_keys,
-        });
+        let mut config = json!({ "user": { "name": self.user.as_deref().unwrap_or(USER) } });
+        // The schema of cloud-init forbids an empty list.
+        if !self.ssh_keys.is_empty() {
+            config["ssh_authorized_keys"] = json!(self.ssh_keys);
+        }
         if let Some(hash) = &self.password {
             // `password` would take a hash of a kind that cloud-init does not know for the password itself.
             config["user"]["hashed_passwd"] = json!(hash);
@@ -231,6 +232,13 @@ mod tests {
         assert_eq!(config["user"]["hashed_passwd"], "$6$a$b");
         assert_eq!(config["user"]["lock_passwd"], false);
         assert!(config.get("password").is_none());
+    }
+
+    #[test]
+    fn user_data_has_no_empty_list_of_keys() {
+        let mut keyless = cloud_init();
+        keyless.ssh_keys.clear();
+        assert!(!keyless.user_data_file().contains("ssh_authorized_keys"));
     }
 
     #[test]
