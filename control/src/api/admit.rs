@@ -58,8 +58,8 @@ impl Permit {
         })
     }
 
-    fn check(&self) -> Result<Identity, Failure> {
-        let (cluster, who) = (&self.api.0.cluster, self.identify()?);
+    fn check(&self, who: Identity) -> Result<Identity, Failure> {
+        let cluster = &self.api.0.cluster;
         require(&who, self.role)?;
         match cluster.since_lease().is_none_or(|time| time > OUT_OF_TOUCH)
             && who.credential != Credential::ApiToken
@@ -77,7 +77,7 @@ impl Permit {
 
     /// Waits until the credential has ended, or has lost the role.
     pub(super) async fn ended(self) {
-        while self.check().is_ok() {
+        while self.identify().and_then(|who| self.check(who)).is_ok() {
             tokio::time::sleep(RECHECK).await;
         }
     }
@@ -167,13 +167,11 @@ fn authorize(api: Api, head: &mut Parts, route: &str) -> Result<(), Failure> {
         None => Role::Viewer,
     };
     let permit = Permit { api, token, role };
-    let who = permit.check().inspect_err(|_| {
-        if let Ok(who) = permit.identify()
-            && who.role < role
-        {
-            record_refusal(&permit.api, &who, head, route);
-        }
-    })?;
+    let who = permit.identify()?;
+    if who.role < role {
+        record_refusal(&permit.api, &who, head, route);
+    }
+    let who = permit.check(who)?;
     match (need, &who.credential) {
         (None, _) if route.is_empty() => {
             return Err(Failure(

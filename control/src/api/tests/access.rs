@@ -545,7 +545,7 @@ fn a_task_deletes_only_its_own_volumes_and_nobody_else_copies_them() {
 }
 
 #[test]
-fn a_user_words_no_event() {
+fn a_user_can_neither_forge_nor_cut_an_event() {
     let node = Node::start();
     let (viewer, operator) = (node.token_of("viewer"), node.token_of("operator"));
     node.done("PUT", "/v1/vms/m", &json!({ "definition": "m 1" }));
