@@ -33,7 +33,7 @@ interface Options {
 }
 
 export async function request<T>(method: string, path: string, body?: unknown, options: Options = {}): Promise<T> {
-  const isRaw = body instanceof ArrayBuffer;
+  const isRaw = body instanceof Blob;
   const headers: Record<string, string> = options.anonymous ? {} : { authorization: `Bearer ${token.peek()}` };
   if (body !== undefined) headers['content-type'] = isRaw ? 'application/octet-stream' : 'application/json';
   let answer: Response;

@@ -47,9 +47,10 @@ export async function sendFiles(id: string, files: File[]) {
         const task = await get<Task>(url`/v1/tasks/${id}`);
         if (task.state !== 'uploading' || task.cancelled) return;
         for (let at = task.received; at < all.size; at += PIECE) {
-          await request('PUT', url`/v1/tasks/${id}/data?offset=${at}`, await all.slice(at, at + PIECE).arrayBuffer(), {
-            seconds: 600,
-          });
+          // The browser streams a piece from its file. If the file has changed, only a read tells that from a silent node.
+          const piece = all.slice(at, at + PIECE);
+          await piece.slice(0, 1).arrayBuffer();
+          await request('PUT', url`/v1/tasks/${id}/data?offset=${at}`, piece, { seconds: 600 });
           failures = 0;
         }
         return;
