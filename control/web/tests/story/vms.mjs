@@ -64,6 +64,10 @@ export async function create({ admin }) {
         .data.some((value) => value > 100 && value < 255),
     ),
   );
+  const old = await admin.page.locator('.glass canvas').elementHandle();
+  await admin.press('Reconnect');
+  await old.waitForElementState('hidden');
+  await admin.page.getByRole('application', { name: 'The screen of the guest' }).waitFor();
   await admin.press('Paste');
   await admin.fill({ Text: 'Keys:1' });
   await admin.press('Type it');

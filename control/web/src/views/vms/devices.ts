@@ -19,7 +19,8 @@ export async function screenIn(element: HTMLElement): Promise<Device> {
   return {
     attach(socket) {
       rfb = Object.assign(new Rfb(element, socket), { scaleViewport: true, background: 'transparent' });
-      Object.assign(element.querySelector('canvas') ?? {}, {
+      // The canvas of the last connection stays until its socket has closed.
+      Object.assign(element.lastElementChild?.querySelector('canvas') ?? {}, {
         tabIndex: 0,
         role: 'application',
         ariaLabel: 'The screen of the guest',

@@ -31,6 +31,9 @@ function useDevice(vm: Vm, isScreen: boolean) {
     return () => void made.then((one) => one.dispose());
   }, []);
   useEffect(() => {
+    failures.current = 0;
+  }, [vm.node, base.value]);
+  useEffect(() => {
     if (!device) return;
     const socket = openSocket(url`/v1/vms/${vm.name}/${isScreen ? 'vnc' : 'console'}`);
     const ended = new AbortController();
