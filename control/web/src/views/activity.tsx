@@ -69,7 +69,11 @@ const TONES: Record<string, Tone> = {
 
 /** The address of a request has a column of its own, and success goes without saying. */
 const gist = ({ kind, text }: Happening) =>
-  readable(kind === 'request' ? capital(text.replace(/, asked from \S+(?=: )/, '').replace(/: done$/, '')) : text);
+  readable(
+    kind === 'request'
+      ? capital(text.replace(/, asked from \S+(?=: )/, '').replace(/: done$/, ''))
+      : text.replace(/^(node|disk|volume|the) /, capital),
+  );
 
 const OF_EVENTS: Column<Happening>[] = [
   { title: 'Time', width: 130, cell: (one) => shortDate(one.time), sort: (one) => one.number },

@@ -41,7 +41,7 @@ function Space() {
   const space = live.value?.status.space;
   if (!space) return null;
   const text = (one: { disks: number; usable: number; spare?: boolean | null }) =>
-    `${bytes(one.disks)} of disks hold ${bytes(one.usable)} of volumes with two copies, ${one.spare ? 'with' : 'without'} room to heal after the loss of a node`;
+    `${bytes(one.disks)} of disks can hold ${bytes(one.usable)} of volumes with two copies, ${one.spare ? 'with' : 'without'} room to heal after the loss of a node`;
   return (
     <Card title="Space">
       <Facts

@@ -19,7 +19,7 @@ function Domain({ domain }: { domain: string }) {
     </Item>
   );
   if (isOld.value || !confirmed) return row('plain', 'unknown', '');
-  if (members.every((node) => !node.alive)) return row('bad', 'down', 'It does not answer now.');
+  if (members.every((node) => !node.alive)) return row('bad', 'offline', 'It does not answer now.');
   if (!risks) return row('warn', 'at risk', 'Everything stops, because no other node can take over.');
   if (risks[domain]) return row('warn', 'at risk', `${capital(risks[domain].join('; '))}.`);
   return row(
