@@ -2,18 +2,31 @@
 
 import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
+import { PATIENCE_MS, until } from '../support/cluster.mjs';
 import { echoes } from './vms.mjs';
 
 export async function drill({ admin, cluster }) {
-  await cluster.healed();
-  await admin.go('drills');
-  await admin.act('Start drill', {
-    'Seconds of load': '1',
-    'Size of its volume': '64',
-    'Unit of Size of its volume': 'M',
-    'Latency and speed': false,
-  });
-  await admin.sees('Acknowledged writes');
+  const certificate = admin.main.getByText('Acknowledged writes').first();
+  // A drill is refused while a node is late with its report. Each of its steps may take the whole patience.
+  for (let attempt = 1; !(await certificate.isVisible()); attempt++) {
+    assert.ok(attempt <= 3, await admin.main.innerText());
+    await cluster.healed();
+    await admin.go('drills');
+    const [begun] = await Promise.all([
+      admin.page.waitForResponse((answer) => answer.request().method() === 'PUT'),
+      admin.act('Start drill', {
+        'Seconds of load': '1',
+        'Size of its volume': '64',
+        'Unit of Size of its volume': 'M',
+        'Latency and speed': false,
+      }),
+    ]);
+    const ended = async () => {
+      const task = await cluster.api('GET', new URL(begun.url()).pathname);
+      return !['waiting', 'running'].includes(task.state) && task;
+    };
+    if ((await until('the drill has ended', ended, 4 * PATIENCE_MS)).result) await certificate.waitFor();
+  }
   const [file] = await Promise.all([admin.page.waitForEvent('download'), admin.press('Download')]);
   assert.match(readFileSync(await file.path(), 'utf8'), /Drill: /);
 }
@@ -22,7 +35,8 @@ export async function disk({ admin, cluster }) {
   await cluster.api('POST', '/v1/volumes', { name: 'near', size: 64 << 20, near: 'n3' });
   await cluster.healed();
   await admin.go('nodes');
-  await admin.choose('n3-disk-a of n3', 'Take out of service');
+  await admin.menu('n3-disk-a of n3', 'Take out of service');
+  await admin.insist();
   await admin.go('');
   await admin.sees('2 of 3 disks');
   assert.equal(await admin.main.locator('.verdict.good').count(), 0);
@@ -30,9 +44,11 @@ export async function disk({ admin, cluster }) {
   await admin.main.getByRole('link', { name: 'Replace disk' }).click();
   await admin.act('Add disk', { 'Blank device': '', Path: `${cluster.dir}/new-disk`, 'Size of a new file': '4' });
   await admin.audit();
-  await admin.act('Remove disk');
+  await admin.press('Remove disk');
+  await admin.insist();
   await admin.sees('You can pull it now');
-  await admin.act('Forget disk');
+  await admin.press('Forget disk');
+  await admin.insist();
   await admin.go('');
   await admin.sees('All data has two copies');
   await admin.sees('3 of 3 disks');
@@ -53,6 +69,7 @@ export async function node({ admin, cluster }) {
   await admin.sees(new RegExp(`by way of (?!${asked[0]})`), page);
   await admin.go('');
   await admin.sees('2 of 3 nodes');
+  await until('the VM runs', async () => (await cluster.vm('echo')).state === 'running');
   await admin.go('vms/echo/console');
   await echoes(admin, 'alive');
   assert.equal(asked.length, 1);

@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { DESKTOP, PHONE } from '../support/browser.mjs';
-import { IS_FULL } from '../support/cluster.mjs';
+import { IS_FULL, until } from '../support/cluster.mjs';
 import { echoes } from './vms.mjs';
 
 export const SCREENS = [
@@ -55,9 +55,13 @@ export async function keyboard({ admin }) {
     ['console', 'textarea'],
   ]) {
     await find(`${view} echo`);
-    await page.locator(`.glass ${input}`).focus();
-    await keys('Shift+Escape');
-    await page.locator('.toolbar :focus').waitFor();
+    // A new connection takes the focus away.
+    await until(`the ${view} gives the keyboard back`, async () => {
+      await page.locator(`.glass ${input}`).focus();
+      await page.locator(`.glass ${input}:focus`).waitFor({ timeout: 3000 });
+      await keys('Shift+Escape');
+      return page.locator('.toolbar :focus').count();
+    });
   }
   await keys('Control+k');
   await admin.audit();

@@ -2,6 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { basename } from 'node:path';
+import { setTimeout as sleep } from 'node:timers/promises';
 import axe from 'axe-core';
 import { chromium } from 'playwright-core';
 import { PASSWORD, PATIENCE_MS, until } from './cluster.mjs';
@@ -111,6 +112,11 @@ class Person {
     if (asks) await this.submit({ 'Your password': PASSWORD });
   }
 
+  /** Sends the form until it is accepted. A change to a disk is refused while any node is late with its report. */
+  insist(values) {
+    return until('the change is accepted', () => this.submit(values).then(() => true));
+  }
+
   async act(button, values) {
     await this.press(button);
     await this.submit(values);
@@ -137,6 +143,10 @@ class Person {
           .map((text) => `${location.hash} ${text}`);
       }, runOnly);
     // The page is live, and axe can misjudge what changes under it. A real violation stays.
-    if ((await check()).length) assert.deepEqual(await check(), []);
+    for (let round = 0; round < 5; round++) {
+      if (!(await check()).length) return;
+      await sleep(2000);
+    }
+    assert.deepEqual(await check(), []);
   }
 }

@@ -20,9 +20,9 @@ export const run = promisify(execFile);
 for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP']) process.on(signal, () => process.exit(1));
 
 /** Waits for a truthy result. Errors count as "not yet". */
-export async function until(what, check) {
+export async function until(what, check, patience = PATIENCE_MS) {
   let cause;
-  for (const end = Date.now() + PATIENCE_MS; Date.now() < end; await sleep(200)) {
+  for (const end = Date.now() + patience; Date.now() < end; await sleep(200)) {
     try {
       const value = await check();
       if (value) return value;
