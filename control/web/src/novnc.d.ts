@@ -5,6 +5,7 @@ declare module '@novnc/novnc' {
     constructor(target: HTMLElement, channel: WebSocket);
     scaleViewport: boolean;
     background: string;
+    focus(): void;
     sendCtrlAltDel(): void;
     sendKey(keysym: number, code: string | null, down?: boolean): void;
   }

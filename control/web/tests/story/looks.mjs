@@ -55,7 +55,7 @@ export async function keyboard({ admin }) {
     ['console', 'textarea'],
   ]) {
     await find(`${view} echo`);
-    // A new connection takes the focus away.
+    // The canvas is replaced if the page connects again.
     await until(`the ${view} gives the keyboard back`, async () => {
       await page.locator(`.glass ${input}`).focus();
       await page.locator(`.glass ${input}:focus`).waitFor({ timeout: 3000 });

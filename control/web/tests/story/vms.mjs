@@ -65,9 +65,13 @@ export async function create({ admin }) {
     ),
   );
   const old = await admin.page.locator('.glass canvas').elementHandle();
-  await admin.press('Reconnect');
+  await old.focus();
+  await admin.button('Reconnect').dispatchEvent('click');
   await old.waitForElementState('hidden');
-  await admin.page.getByRole('application', { name: 'The screen of the guest' }).waitFor();
+  await admin.page
+    .getByRole('application', { name: 'The screen of the guest' })
+    .and(admin.page.locator(':focus'))
+    .waitFor();
   await admin.press('Paste');
   await admin.fill({ Text: 'Keys:1' });
   await admin.press('Type it');

@@ -18,6 +18,8 @@ export async function screenIn(element: HTMLElement): Promise<Device> {
   let rfb: InstanceType<typeof Rfb> | undefined;
   return {
     attach(socket) {
+      // A canvas that is removed leaves the focus to the body.
+      const hadFocus = rfb && (element.contains(document.activeElement) || document.activeElement === document.body);
       rfb = Object.assign(new Rfb(element, socket), { scaleViewport: true, background: 'transparent' });
       // The canvas of the last connection stays until its socket has closed.
       Object.assign(element.lastElementChild?.querySelector('canvas') ?? {}, {
@@ -25,6 +27,7 @@ export async function screenIn(element: HTMLElement): Promise<Device> {
         role: 'application',
         ariaLabel: 'The screen of the guest',
       });
+      if (hadFocus) rfb.focus();
     },
     async type(text) {
       for (const letter of text) {
