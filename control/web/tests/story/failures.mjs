@@ -21,11 +21,16 @@ export async function drill({ admin, cluster }) {
         'Latency and speed': false,
       }),
     ]);
+    if (!begun.ok()) continue;
     const ended = async () => {
       const task = await cluster.api('GET', new URL(begun.url()).pathname);
       return !['waiting', 'running'].includes(task.state) && task;
     };
-    if ((await until('the drill has ended', ended, 4 * PATIENCE_MS)).result) await certificate.waitFor();
+    const { result, error } = await until('the drill has ended', ended, 4 * PATIENCE_MS);
+    if (/was not begun|does not answer/.test(error) && !result) continue;
+    // With one second of load, some rows may not be judged.
+    assert.ok([0, 3].includes(result?.status), error ?? JSON.stringify(result?.certificate.rows));
+    await certificate.waitFor();
   }
   const [file] = await Promise.all([admin.page.waitForEvent('download'), admin.press('Download')]);
   assert.match(readFileSync(await file.path(), 'utf8'), /Drill: /);
