@@ -79,7 +79,7 @@ fn test(amount: Amount) -> Result<()> {
         install::packages()?;
     }
     let mut nextest = cargo(&format!(
-        "nextest run {ALL} --no-fail-fast --no-tests=fail --failure-output=final"
+        "nextest run {ALL} --no-fail-fast --no-tests=fail --failure-output=immediate-final"
     ));
     std::thread::scope(|scope| {
         let prepared = scope.spawn(|| prepare(amount, &mut nextest));
