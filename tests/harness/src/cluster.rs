@@ -221,7 +221,6 @@ impl Cluster {
     pub fn begin(&self, node: usize, arguments: &[&str]) -> Child {
         self.command(node, arguments)
             .stdout(Stdio::null())
-            .stderr(Stdio::null())
             .spawn()
             .unwrap()
     }
