@@ -113,8 +113,8 @@ class Person {
   }
 
   /** Sends the form until it is accepted. A change to a disk is refused while any node is late with its report. */
-  insist(values) {
-    return until('the change is accepted', () => this.submit(values).then(() => true));
+  insist() {
+    return until('the change is accepted', () => this.submit().then(() => true));
   }
 
   async act(button, values) {
