@@ -36,6 +36,10 @@ fn regressions() {
             "the code was on only in configurations that the owner skipped, and its columns stayed",
         ),
         (
+            1_013_612,
+            "the oracle compared the replicas while they shed their records",
+        ),
+        (
             1_015_394,
             "a scrub that could not keep its period kept all paced work from beginning",
         ),

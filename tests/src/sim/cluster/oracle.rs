@@ -71,8 +71,7 @@ impl Cluster {
         }
         for tenant in 0..self.tenants.len() {
             self.read_everything(tenant)?;
-            self.wait_for_scrub()?;
-            self.compare(tenant)?;
+            self.compare_after_scrub(tenant)?;
             self.check_snapshots(tenant)?;
         }
         self.close_and_check()
@@ -204,6 +203,23 @@ impl Cluster {
         let late = format!("disk {drive} does not answer");
         self.step_until(60_000_000, &late, |world| world.oracle_reply.is_some())?;
         self.oracle_reply.take().ok_or(late)
+    }
+
+    /// A scrub can make an owner shed records at any time, and the replicas drop them one after the other. So a comparison that
+    /// may have met a shed is repeated, once.
+    fn compare_after_scrub(&mut self, tenant: usize) -> Checked {
+        let shed = |cluster: &Self| {
+            let owner = cluster.serving(tenant)?;
+            Some(cluster.owners[&owner].mirror.status().coding.extents_shed)
+        };
+        let before = shed(self);
+        self.wait_for_scrub()?;
+        let compared = self.compare(tenant);
+        if compared.is_ok() || self.profile.base.scrub_ms == 0 || shed(self) == before {
+            return compared;
+        }
+        self.pass(1_000_000)?;
+        self.compare(tenant)
     }
 
     /// Checks that the replicas are equal and have no bad blocks.
