@@ -106,10 +106,17 @@ fn read_stat(pid: u32) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&std::fs::read(format!("/proc/{pid}/stat"))?).into_owned())
 }
 
-/// Parses `/proc/<pid>/stat`. `None` if the process has ended.
+/// Parses `/proc/<pid>/stat`. `None` if the process has ended. It shows as a zombie as soon as its first thread has.
 fn parse_alive(stat: &str) -> Option<Process> {
     let (state, process) = parse_stat(stat)?;
-    (!matches!(state, 'Z' | 'X')).then_some(process)
+    let threads: u32 = stat
+        .rsplit_once(')')?
+        .1
+        .split_ascii_whitespace()
+        .nth(17)?
+        .parse()
+        .ok()?;
+    (!matches!(state, 'Z' | 'X') || threads > 1).then_some(process)
 }
 
 /// Parses the state and the identity of a process from `/proc/<pid>/stat`. The name in it may contain spaces and parentheses.
@@ -174,6 +181,12 @@ mod tests {
         );
         assert_eq!(parse_stat("12 (a) S 1 2"), None);
         assert_eq!(parse_stat(""), None);
+    }
+
+    #[test]
+    fn a_process_runs_until_its_last_thread_has_ended() {
+        let stat = |threads| format!("12 (a) Z 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 {threads} 18 777");
+        assert!(parse_alive(&stat(2)).is_some() && parse_alive(&stat(1)).is_none());
     }
 
     /// A program may end before the command that started it reads its identity.

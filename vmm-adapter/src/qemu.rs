@@ -8,7 +8,7 @@
 //! on which events a version of QEMU has. QEMU serves one QMP connection at a time, so no function may keep a connection
 //! while it waits for a guest.
 
-use std::io::BufRead;
+use std::io::{BufRead, Read};
 use std::os::unix::net::UnixStream;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -38,6 +38,8 @@ const BINARY: Binary = Binary {
 };
 /// Time for QEMU to answer one command.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Most bytes of one answer, with the events before it.
+const ANSWER_BYTES_MAX: u64 = 1 << 20;
 /// Time for QEMU to reconnect to volumes. It tries once a second.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time from the start of QEMU until the guest runs.
@@ -55,7 +57,7 @@ pub struct Qemu {
     root: RuntimeRoot,
 }
 
-type Stream = qapi::Stream<std::io::BufReader<UnixStream>, UnixStream>;
+type Stream = qapi::Stream<std::io::BufReader<std::io::Take<UnixStream>>, UnixStream>;
 
 /// One connection to a running QEMU.
 pub(crate) struct Monitor<'a> {
@@ -224,7 +226,7 @@ impl<'a> Monitor<'a> {
         let io = |error| VmmError::io("talking to QMP", socket.clone())(error);
         stream.set_read_timeout(Some(ANSWER_TIMEOUT)).map_err(io)?;
         stream.set_write_timeout(Some(ANSWER_TIMEOUT)).map_err(io)?;
-        let reader = std::io::BufReader::new(stream.try_clone().map_err(io)?);
+        let reader = std::io::BufReader::new(stream.try_clone().map_err(io)?.take(ANSWER_BYTES_MAX));
         let mut qmp = qapi::Qmp::new(qapi::Stream::new(reader, stream));
         // The crate's handshake panics on a connection that closes without a greeting.
         match qmp.inner_mut().fill_buf() {
@@ -242,7 +244,17 @@ impl<'a> Monitor<'a> {
         })
     }
 
+    /// Lets QEMU send one more answer.
+    pub(crate) fn expect_answer(&mut self) {
+        self.qmp
+            .inner_mut()
+            .get_mut_read()
+            .get_mut()
+            .set_limit(ANSWER_BYTES_MAX);
+    }
+
     fn execute<C: qapi::Command>(&mut self, request: &'static str, command: &C) -> Result<C::Ok, VmmError> {
+        self.expect_answer();
         self.qmp
             .execute(command)
             .map_err(|error| failure(self.dir, request, error))
