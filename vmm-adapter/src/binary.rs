@@ -32,7 +32,7 @@ impl Binary {
             variable: self.variable,
         };
         if let Some(value) = variable.filter(|value| !value.is_empty()) {
-            let named = PathBuf::from(value);
+            let named = std::path::absolute(value).unwrap_or_else(|_| value.into());
             return if is_program(&named) {
                 Ok(named)
             } else {

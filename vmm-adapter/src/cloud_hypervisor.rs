@@ -21,13 +21,14 @@ use cloud_hypervisor_client::{SocketBasedApiClient, socket_based_api_client};
 
 use crate::accel::{KvmSigns, open_kvm};
 use crate::binary::Binary;
+use crate::jail::{self, Jail, sockets};
 use crate::lifecycle::{self, Launch};
 use crate::process::Process;
 use crate::runtime::{RuntimeRoot, VmDir};
 use crate::spec::{Accelerator, Layout, Slot};
 use crate::{
     Accel, Phase, Probe, Started, Stopped, Timeout, VmSpec, VmStatus, Vmm, VmmError, VmmKind, VolumeSpec,
-    lost, terminal,
+    lost, terminal, uefi,
 };
 
 const KIND: VmmKind = VmmKind::CloudHypervisor;
@@ -46,16 +47,6 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 const MTU_MIN: u16 = 1280;
 /// The PCI slot of the random number generator: the last, so that it is in the way of no disk that is added.
 const RNG_ADDRESS: u8 = 31;
-
-/// Paths of the firmware that boots a disk, tried in this order. Cloud Hypervisor does not include one.
-const FIRMWARE: [&str; 5] = [
-    "/usr/local/share/cloud-hypervisor/CLOUDHV.fd",
-    "/usr/share/cloud-hypervisor/CLOUDHV.fd",
-    "/usr/local/share/cloud-hypervisor/hypervisor-fw",
-    "/usr/share/cloud-hypervisor/hypervisor-fw",
-    // Debian's package cloudhv-efi-x86-64.
-    "/usr/share/cloudhv-efi-x86-64/CLOUDHV.fd",
-];
 
 /// The adapter for Cloud Hypervisor.
 pub struct CloudHypervisor {
@@ -115,7 +106,7 @@ impl Vmm for CloudHypervisor {
             ));
         }
         open_kvm().map_err(|error| no_kvm(&error))?;
-        firmware(spec)?;
+        uefi::for_cloud_hypervisor(spec)?;
         lifecycle::check_machine(KIND, spec)
     }
 
@@ -124,8 +115,8 @@ impl Vmm for CloudHypervisor {
         self.check(spec)?;
         let signs = KvmSigns::read();
         let dir = self.root.vm(&spec.name);
-        let config = config(spec, firmware(spec)?, &dir);
-        let process = launch(&dir, spec, None, |_| {
+        let process = launch(&dir, spec, None, |_, config| {
+            jail::seal(&dir)?;
             let api = Api::new(&dir)?;
             api.call("vm.create", |client| client.create_vm(config))?;
             api.call("vm.boot", |client| client.boot_vm())
@@ -181,13 +172,15 @@ impl Vmm for CloudHypervisor {
         let _lock = self.root.vm(name).lock()?;
         self.with(name, |api| {
             let spec = lifecycle::with_volume(self.root.spec(name)?, volume)?;
-            let add = |at| api.call("vm.add-disk", |client| client.vm_add_disk_put(disk(volume, at)));
             let layout = spec.layout();
-            match add(layout.disks.last().map(|&index| address(&layout, index))) {
-                // A VMM that an earlier version has started has another device there.
-                Err(VmmError::Refused { .. }) => add(None)?,
-                added => added?,
-            };
+            sockets::add(api.dir, volume, |seen| {
+                let add = |at| api.call("vm.add-disk", |client| client.vm_add_disk_put(disk(seen, at)));
+                match add(layout.disks.last().map(|&index| address(&layout, index))) {
+                    // A VMM that an earlier version has started has another device there.
+                    Err(VmmError::Refused { .. }) => add(None),
+                    added => added,
+                }
+            })?;
             api.dir.write_spec(&spec)
         })
     }
@@ -197,6 +190,7 @@ impl Vmm for CloudHypervisor {
         self.with(name, |api| {
             let spec = lifecycle::without_volume(self.root.spec(name)?, name, volume)?;
             api.remove_device(volume, timeout)?;
+            sockets::revoke(api.dir, volume)?;
             api.dir.write_spec(&spec)
         })
     }
@@ -303,25 +297,15 @@ pub(crate) fn console(dir: &VmDir) -> Result<UnixStream, VmmError> {
         let path = serial.and_then(|serial| serial.file);
         path.ok_or_else(|| missing("it has no terminal"))
     };
+    let user = dir.require(KIND)?.confinement.user;
     let path = find()?;
     let failed = || VmmError::io("opening the serial port", &path);
-    let opened = terminal::open(Path::new(&path)).map_err(failed())?;
+    let opened = terminal::open(&path, user).map_err(failed())?;
     // If the guest has rebooted since the answer, the path may be somebody else's.
     if find()? != path {
         return Err(missing("the guest is rebooting"));
     }
     terminal::connect(opened).map_err(failed())
-}
-
-/// The command that runs the VMM. Cloud Hypervisor empties a log file that it opens itself. So it writes the serial port to its
-/// standard output, which is opened for appending.
-fn command(binary: &Path, serial_log: Option<&Path>) -> Command {
-    let Some(log) = serial_log else {
-        return Command::new(binary);
-    };
-    let mut command = Command::new("/bin/sh");
-    command.args(["-c", r#"exec "$@" >>"$0""#]).arg(log).arg(binary);
-    command
 }
 
 fn unsupported(problem: &str) -> VmmError {
@@ -360,12 +344,14 @@ pub(crate) fn launch(
     dir: &VmDir,
     spec: &VmSpec,
     seed: Option<&[u8]>,
-    bring_up: impl FnOnce(&Process) -> Result<(), VmmError>,
+    bring_up: impl FnOnce(&Process, VmConfig) -> Result<(), VmmError>,
 ) -> Result<Process, VmmError> {
-    let mut command = command(&BINARY.find()?, spec.serial_log.as_deref());
-    command
-        .arg("--api-socket")
-        .arg(format!("path={}", dir.api_socket().display()));
+    let arguments = |jail: &Jail| {
+        vec![
+            "--api-socket".into(),
+            format!("path={}", jail.dir.api_socket().display()),
+        ]
+    };
     let launch = Launch {
         dir,
         kind: KIND,
@@ -373,10 +359,13 @@ pub(crate) fn launch(
         accel: Accel::Kvm,
         seed,
     };
-    launch.run(&mut command, |process| {
+    launch.run(Command::new(BINARY.find()?), arguments, |process, jail| {
         let connected = process.retry(START_TIMEOUT, || UnixStream::connect(dir.api_socket()));
         connected.map_err(VmmError::io("connecting to the API", dir.api_socket()))?;
-        bring_up(process)
+        bring_up(
+            process,
+            config(&jail.spec, uefi::for_cloud_hypervisor(&jail.spec)?, &jail.dir),
+        )
     })
 }
 
@@ -407,23 +396,7 @@ fn disk(volume: &VolumeSpec, pci_device_id: Option<u8>) -> DiskConfig {
     }
 }
 
-/// The firmware that boots the VM, if the VM has no kernel.
-pub(crate) fn firmware(spec: &VmSpec) -> Result<Option<&Path>, VmmError> {
-    match &spec.boot.firmware {
-        Some(firmware) => Ok(firmware.cloud_hypervisor.as_deref()),
-        None if spec.boot.kernel.is_some() => Ok(None),
-        None => {
-            let found = FIRMWARE.into_iter().map(Path::new).find(|path| path.exists());
-            let place = FIRMWARE[0];
-            let problem = format!(
-                "it needs a firmware to boot a disk, and there is none at {place}; install one there or the package cloudhv-efi-x86-64, or use qemu"
-            );
-            found.map(Some).ok_or_else(|| unsupported(&problem))
-        }
-    }
-}
-
-pub(crate) fn config(spec: &VmSpec, firmware: Option<&Path>, dir: &VmDir) -> VmConfig {
+fn config(spec: &VmSpec, firmware: Option<&Path>, dir: &VmDir) -> VmConfig {
     let vcpus = i32::try_from(spec.vcpus).unwrap_or(i32::MAX);
     let mut memory = MemoryConfig::new(i64::try_from(spec.memory.0).unwrap_or(i64::MAX));
     memory.shared = Some(true);
@@ -581,18 +554,6 @@ mod tests {
         vmm.lock().unwrap().polls_left = 1;
         remove().unwrap();
         assert_eq!(vmm.lock().unwrap().removals, 1);
-    }
-
-    #[test]
-    fn the_serial_log_is_appended_to() {
-        let dir = tempfile::tempdir().unwrap();
-        let log = dir.path().join("a $b.log");
-        std::fs::write(&log, "before\n").unwrap();
-        command(Path::new("echo"), Some(&log))
-            .arg("after")
-            .status()
-            .unwrap();
-        assert_eq!(std::fs::read_to_string(log).unwrap(), "before\nafter\n");
     }
 
     #[test]

@@ -16,8 +16,10 @@ mod binary;
 mod cloud_hypervisor;
 mod error;
 pub mod guest;
+mod jail;
 mod lifecycle;
 mod lines;
+mod logs;
 mod lost;
 pub mod migration;
 mod process;
@@ -39,9 +41,10 @@ pub use accel::Accel;
 pub use backend::{BackendError, VIRTIO_BLK_F_RO, offered_features};
 pub use cloud_hypervisor::CloudHypervisor;
 pub use error::VmmError;
+pub use jail::user::{FIRST_FREE_ID, lacks_free_ids};
 pub use process::Process;
 pub use qemu::Qemu;
-pub use runtime::{RUNTIME_ENV, RuntimeRoot, VmState, boot as boot_id};
+pub use runtime::{Confinement, RUNTIME_ENV, RuntimeRoot, VmState, boot as boot_id};
 use serde::{Deserialize, Serialize};
 pub use spec::{CloudInit, USER, USER_DATA_MAX, VmSpec, VolumeSpec, fuzz_spec};
 pub use timeout::Timeout;
@@ -138,6 +141,8 @@ pub struct VmStatus {
     pub process: Option<Process>,
     /// How guest instructions are executed, if there is a process.
     pub accel: Option<Accel>,
+    /// How the process is confined, if there is one.
+    pub confinement: Option<Confinement>,
 }
 
 /// The phases of a VM.

@@ -10,10 +10,11 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use crate::jail::Jail;
 use crate::process::{POLL, Process, spawn_detached};
 use crate::runtime::{RuntimeRoot, VmDir};
 use crate::spec::{VmSpec, VolumeSpec};
-use crate::{Accel, Phase, Stopped, Timeout, VmStatus, VmmError, VmmKind, backend, uefi};
+use crate::{Accel, Phase, Stopped, Timeout, VmStatus, VmmError, VmmKind, backend, logs, uefi};
 
 /// How long a killed process may take to disappear.
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -29,11 +30,13 @@ pub(crate) struct Launch<'a> {
 }
 
 impl Launch<'_> {
-    /// Runs `command` as the VM's process, and calls `bring_up` to make the guest run. Kills the process if that fails.
+    /// Runs `command` as the VM's process, with the `arguments` for its jail, and calls `bring_up` to [seal](crate::jail::seal) that
+    /// and make the guest run. Kills the process if that fails.
     pub(crate) fn run(
         &self,
-        command: &mut Command,
-        bring_up: impl FnOnce(&Process) -> Result<(), VmmError>,
+        mut command: Command,
+        arguments: impl FnOnce(&Jail) -> Vec<String>,
+        bring_up: impl FnOnce(&Process, &Jail) -> Result<(), VmmError>,
     ) -> Result<Process, VmmError> {
         self.dir.create()?;
         // Other commands take a missing lock file as a sign that there is no such VM, so only a start creates it.
@@ -47,16 +50,29 @@ impl Launch<'_> {
         self.dir.clear(self.kind)?;
         self.dir.write_spec(self.spec)?;
         self.write_files()?;
+        logs::bound(self.dir, self.spec);
         let log = self.dir.open_log()?;
         // The log still has the output of earlier starts.
         let log_begin = log.metadata().map_or(0, |meta| meta.len());
         self.dir.set_log_mark(log_begin);
-        let state = self.dir.create_state(self.kind, self.accel)?;
         let program = Path::new(command.get_program()).to_path_buf();
-        let process =
-            spawn_detached(command, &log, state).map_err(VmmError::io("starting the VMM", program))?;
-        match bring_up(&process) {
-            Ok(()) => Ok(process),
+        let mut jail = Jail::build(self.dir, self.kind, self.spec, self.accel, &program)?;
+        command.args(arguments(&jail));
+        let entrance = jail.entrance(&mut command, self.dir, self.kind);
+        let state = self
+            .dir
+            .create_state(self.kind, self.accel, jail.confinement.clone())?;
+        let process = spawn_detached(&mut command, &log, state, Some(Box::new(entrance)))
+            .map_err(VmmError::io("starting the VMM", program))?;
+        // It has the taps open.
+        drop(command);
+        match bring_up(&process, &jail) {
+            Ok(()) => {
+                if self.kind == VmmKind::Qemu {
+                    jail.lower_file_limit(&process);
+                }
+                Ok(process)
+            }
             Err(error) => {
                 let died = !process.is_alive();
                 let killed = kill_and_wait(&self.spec.name, &process);
@@ -269,6 +285,7 @@ pub(crate) fn status(
         phase: Phase::Stopped,
         process: None,
         accel: None,
+        confinement: None,
     };
     let Some(state) = dir.running()? else {
         return Ok(stopped);
@@ -279,6 +296,7 @@ pub(crate) fn status(
             phase,
             process: Some(state.process),
             accel: Some(state.accel),
+            confinement: Some(state.confinement),
             ..stopped
         }),
         // The VMM ended while it was being asked.
@@ -316,7 +334,7 @@ mod tests {
     fn launch(
         dir: &Path,
         spec: &str,
-        command: &mut Command,
+        command: &[&str],
         bring_up: impl FnOnce(&Process) -> Result<(), VmmError>,
     ) -> Result<Process, VmmError> {
         std::fs::write(dir.join("kernel"), "").unwrap();
@@ -332,7 +350,10 @@ mod tests {
             accel: Accel::Tcg,
             seed: None,
         };
-        launch.run(command, bring_up)
+        let arguments = |_: &Jail| command[1..].iter().map(|word| word.to_string()).collect();
+        launch.run(Command::new(command[0]), arguments, |process, _| {
+            bring_up(process)
+        })
     }
 
     #[test]
@@ -340,7 +361,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let start = |tap| {
             let network = format!("[[networks]]\ntap='{tap}'");
-            launch(dir.path(), &network, &mut Command::new("true"), |_| Ok(()))
+            launch(dir.path(), &network, &["true"], |_| Ok(()))
         };
         let refused = start("no-such-tap").unwrap_err().to_string();
         assert!(refused.contains("no-such-tap"), "{refused}");
@@ -351,12 +372,11 @@ mod tests {
     fn a_failed_start_reports_only_its_own_log_lines() {
         let dir = tempfile::tempdir().unwrap();
         let failure = |output: &str| {
-            let mut command = Command::new("echo");
             let bring_up = |process: &Process| {
                 process.wait(KILL_TIMEOUT.into());
                 Err(VmmError::Cancelled)
             };
-            let failed = launch(dir.path(), "", command.arg(output), bring_up);
+            let failed = launch(dir.path(), "", &["echo", output], bring_up);
             failed.unwrap_err().to_string()
         };
         assert!(failure("out of memory").ends_with("vmm.log:\nout of memory"));
@@ -368,7 +388,7 @@ mod tests {
     fn a_paused_guest_whose_volume_is_not_served_is_not_killed() {
         let dir = tempfile::tempdir().unwrap();
         let root = RuntimeRoot::new(dir.path());
-        let process = launch(dir.path(), "", Command::new("sleep").arg("60"), |_| Ok(())).unwrap();
+        let process = launch(dir.path(), "", &["sleep", "60"], |_| Ok(())).unwrap();
         let stop = |error| stop(&root, VmmKind::Qemu, "a", Duration::ZERO.into(), |_| Err(error));
         let (volume, problem) = ("v".into(), "nothing serves it".into());
         assert!(matches!(
@@ -390,11 +410,18 @@ mod tests {
         let root = RuntimeRoot::new(dir.path());
         let vm = root.vm("a");
         vm.create().unwrap();
-        let state = vm.create_state(VmmKind::Qemu, Accel::Tcg).unwrap();
+        let state = vm
+            .create_state(VmmKind::Qemu, Accel::Tcg, Default::default())
+            .unwrap();
         let killed = || kill(&root, VmmKind::Qemu, "a").unwrap();
         assert_eq!(killed(), Stopped::WasNotRunning);
-        let process =
-            spawn_detached(Command::new("sleep").arg("60"), &vm.open_log().unwrap(), state).unwrap();
+        let process = spawn_detached(
+            Command::new("sleep").arg("60"),
+            &vm.open_log().unwrap(),
+            state,
+            None,
+        )
+        .unwrap();
         assert_eq!(killed(), Stopped::Killed);
         assert!(!process.is_alive());
     }

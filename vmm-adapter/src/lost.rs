@@ -7,6 +7,7 @@
 use std::io::{Read, Seek, SeekFrom};
 use std::time::Duration;
 
+use crate::jail::sockets;
 use crate::runtime::VmDir;
 use crate::{BackendError, VolumeSpec, offered_features};
 
@@ -33,7 +34,9 @@ pub(crate) fn volumes(dir: &VmDir, volumes: &[VolumeSpec], id: fn(&str) -> Strin
     }
     let text = String::from_utf8_lossy(&bytes);
     let is_named = |volume: &&VolumeSpec| {
-        text.contains(&format!("{}:", id(&volume.name))) || text.contains(&*volume.socket.to_string_lossy())
+        let sockets = [&volume.socket, &sockets::link(&volume.name)];
+        text.contains(&format!("{}:", id(&volume.name)))
+            || sockets.iter().any(|path| text.contains(&*path.to_string_lossy()))
     };
     let (mut lost, mut is_settled) = (Vec::new(), true);
     for volume in volumes.iter().filter(is_named) {

@@ -128,9 +128,22 @@ pub(crate) fn parse_stat(stat: &str) -> Option<(char, Process)> {
     Some((state, Process { pid, start_ticks }))
 }
 
+/// A step of a new process between fork and exec.
+///
+/// # Safety
+/// `pass` only makes system calls: it neither allocates nor locks.
+pub(crate) unsafe trait BeforeExec: Send + Sync {
+    fn pass(&self) -> io::Result<()>;
+}
+
 /// Starts a program in its own session, with its output in `log`, so that it continues when this process ends. Before the program
-/// is executed, its process appends the text of its `/proc/<pid>/stat` to `state`.
-pub(crate) fn spawn_detached(command: &mut Command, log: &File, state: File) -> io::Result<Process> {
+/// is executed, its process appends the text of its `/proc/<pid>/stat` to `state`, and passes the `entrance` of its jail.
+pub(crate) fn spawn_detached(
+    command: &mut Command,
+    log: &File,
+    state: File,
+    entrance: Option<Box<dyn BeforeExec>>,
+) -> io::Result<Process> {
     command
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
@@ -139,7 +152,7 @@ pub(crate) fn spawn_detached(command: &mut Command, log: &File, state: File) -> 
     // or allocation of another thread may be relied on. The closure makes the system calls setsid, open, read, write, close
     // and close_range, which only sets flags.
     // The path is a constant that ends in a zero, and the buffer is on the stack. Error numbers become io::Errors, which does
-    // not allocate. The closure captures only an open file.
+    // not allocate. `BeforeExec` promises the same.
     unsafe {
         command.pre_exec(move || {
             rustix::process::setsid()?;
@@ -154,7 +167,7 @@ pub(crate) fn spawn_detached(command: &mut Command, log: &File, state: File) -> 
                 libc::c_uint::MAX,
                 libc::CLOSE_RANGE_CLOEXEC,
             );
-            Ok(())
+            entrance.iter().try_for_each(|entrance| entrance.pass())
         });
     }
     let mut child = command.spawn()?;
@@ -221,6 +234,7 @@ mod tests {
             Command::new("ls").args(["-l", "/proc/self/fd/"]),
             &file("log"),
             file("state"),
+            None,
         )
         .unwrap();
         assert!(process.wait(Duration::from_secs(60).into()));
@@ -235,7 +249,8 @@ mod tests {
     fn a_detached_process_has_its_own_session_and_can_be_killed() {
         let dir = tempfile::tempdir().unwrap();
         let file = |name| File::create(dir.path().join(name)).unwrap();
-        let process = spawn_detached(Command::new("sleep").arg("60"), &file("log"), file("state")).unwrap();
+        let process =
+            spawn_detached(Command::new("sleep").arg("60"), &file("log"), file("state"), None).unwrap();
         assert!(process.is_alive());
         let session = rustix::process::getsid(Pid::from_raw(process.pid as i32)).unwrap();
         assert_eq!(session.as_raw_nonzero().get() as u32, process.pid);
@@ -264,7 +279,7 @@ mod tests {
             .args(["-c", "cat \"$0\"; echo end; exec sleep 60"])
             .arg(path("state"));
         let (log, state) = (path("log"), File::create(path("state")).unwrap());
-        let process = spawn_detached(&mut command, &File::create(&log).unwrap(), state).unwrap();
+        let process = spawn_detached(&mut command, &File::create(&log).unwrap(), state, None).unwrap();
         let read = loop {
             let text = std::fs::read_to_string(&log).unwrap();
             match text.strip_suffix("end\n") {

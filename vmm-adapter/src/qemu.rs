@@ -18,6 +18,7 @@ use serde_json::json;
 
 use crate::accel::{KvmSigns, open_kvm};
 use crate::binary::Binary;
+use crate::jail::{self, Jail, sockets};
 use crate::lifecycle::{self, Launch};
 use crate::process::{POLL, Process};
 use crate::qemu_arguments::{
@@ -26,8 +27,8 @@ use crate::qemu_arguments::{
 use crate::runtime::{RuntimeRoot, VmDir};
 use crate::spec::Accelerator;
 use crate::{
-    Accel, Phase, Probe, Started, Stopped, Timeout, VmSpec, VmStatus, Vmm, VmmError, VmmKind, VolumeSpec,
-    backend, uefi,
+    Phase, Probe, Started, Stopped, Timeout, VmSpec, VmStatus, Vmm, VmmError, VmmKind, VolumeSpec, backend,
+    uefi,
 };
 
 const KIND: VmmKind = VmmKind::Qemu;
@@ -118,9 +119,6 @@ impl Vmm for Qemu {
             .choose(spec.accelerator)
             .map_err(|problem| VmmError::Unsupported { kind: KIND, problem })?;
         let dir = self.root.vm(&spec.name);
-        let (mut command, _) = command(spec, accel, &dir, None)?;
-        // The guest is held until QEMU answers. One that powers off at once would look like a failed start otherwise.
-        command.arg("-S");
         let launch = Launch {
             dir: &dir,
             kind: KIND,
@@ -128,7 +126,7 @@ impl Vmm for Qemu {
             accel,
             seed: None,
         };
-        let process = launch.run(&mut command, |process| start_guest(&dir, process))?;
+        let process = Program::find()?.run(&launch, None, |process| start_guest(&dir, process))?;
         Ok(Started {
             process,
             accel,
@@ -179,7 +177,9 @@ impl Vmm for Qemu {
         let _lock = self.root.vm(name).lock()?;
         self.with(name, |monitor| {
             let spec = lifecycle::with_volume(self.root.spec(name)?, volume)?;
-            monitor.add_volume(volume, last_port(&spec))?;
+            sockets::add(monitor.dir, volume, |seen| {
+                monitor.add_volume(seen, last_port(&spec))
+            })?;
             monitor.dir.write_spec(&spec)
         })
     }
@@ -198,24 +198,49 @@ impl Vmm for Qemu {
         }
         let spec = lifecycle::without_volume(spec, name, volume)?;
         remove_volume(&dir, volume, timeout)?;
+        sockets::revoke(&dir, volume)?;
         dir.write_spec(&spec)
     }
 }
 
-/// The command that runs a VM, and QEMU's version.
-pub(crate) fn command(
-    spec: &VmSpec,
-    accel: Accel,
-    dir: &VmDir,
-    running: Option<&Hardware>,
-) -> Result<(Command, (i64, i64)), VmmError> {
-    let binary = BINARY.find()?;
-    let version = parse_version(&BINARY.version(&binary)?);
-    let firmware = spec.boot.uefi.then(uefi::find).transpose()?;
-    let mut command = Command::new(&binary);
-    command.args(arguments(spec, accel, dir, firmware.as_ref(), version, running));
-    command.args(["-trace", EXIT_TRACE]);
-    Ok((command, version))
+/// The QEMU of this machine.
+pub(crate) struct Program {
+    path: std::path::PathBuf,
+    pub(crate) version: (i64, i64),
+}
+
+impl Program {
+    pub(crate) fn find() -> Result<Self, VmmError> {
+        let path = BINARY.find()?;
+        let version = parse_version(&BINARY.version(&path)?);
+        Ok(Program { path, version })
+    }
+
+    /// Starts QEMU for a new guest, or for one that is `running` on another machine.
+    pub(crate) fn run(
+        &self,
+        launch: &Launch<'_>,
+        running: Option<&Hardware>,
+        bring_up: impl FnOnce(&Process) -> Result<(), VmmError>,
+    ) -> Result<Process, VmmError> {
+        let firmware = launch.spec.boot.uefi.then(uefi::find).transpose()?;
+        let mut command = Command::new(&self.path);
+        // The guest is held until QEMU answers. One that powers off at once would look like a failed start otherwise.
+        command.args(["-S", "-trace", EXIT_TRACE]);
+        command.args(running.iter().flat_map(|_| ["-incoming", "defer"]));
+        let arguments = |jail: &Jail| {
+            arguments(
+                &jail.spec,
+                launch.accel,
+                &jail.dir,
+                &jail.passed(),
+                firmware.as_ref(),
+                self.version,
+                running,
+            )
+        };
+        launch.run(command, arguments, |process, _| bring_up(process))
+    }
 }
 
 impl<'a> Monitor<'a> {
@@ -283,6 +308,7 @@ impl<'a> Monitor<'a> {
             }
             std::thread::sleep(POLL);
         }
+        jail::seal(self.dir)?;
         self.execute("cont", &qmp::cont {}).map(drop)
     }
 
@@ -511,171 +537,4 @@ fn start_guest(dir: &VmDir, process: &Process) -> Result<(), VmmError> {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::io::{BufReader, Write};
-    use std::os::unix::net::UnixListener;
-
-    use super::*;
-    use crate::process::spawn_detached;
-
-    /// Serves QMP as QEMU does, one connection after the other. `reply` returns the answer to a command.
-    fn serve(listener: &UnixListener, mut reply: impl FnMut(&str) -> serde_json::Value) {
-        for stream in listener.incoming() {
-            let mut stream = stream.unwrap();
-            let version = json!({ "qemu": { "major": 7, "minor": 2, "micro": 0 }, "package": "" });
-            let greeting = json!({ "QMP": { "version": version, "capabilities": [] } });
-            writeln!(stream, "{greeting}").unwrap();
-            for line in BufReader::new(stream.try_clone().unwrap()).lines() {
-                let command: serde_json::Value = serde_json::from_str(&line.unwrap()).unwrap();
-                let answer = reply(command["execute"].as_str().unwrap());
-                writeln!(stream, "{}", json!({ "return": answer })).unwrap();
-            }
-        }
-    }
-
-    /// The VM `a`, with a process that only sleeps in the place of QEMU.
-    fn running(root: &RuntimeRoot) -> (VmDir, Process) {
-        root.create("a").unwrap();
-        let dir = root.vm("a");
-        let state = dir.create_state(KIND, crate::Accel::Tcg).unwrap();
-        let process = spawn_detached(Command::new("sleep").arg("60"), &dir.open_log().unwrap(), state);
-        (dir, process.unwrap())
-    }
-
-    #[test]
-    fn a_silent_qemu_is_ended_only_if_its_guest_has_powered_off() {
-        let root = tempfile::tempdir().unwrap();
-        let root = RuntimeRoot::new(root.path());
-        let (dir, process) = running(&root);
-        let qemu = Qemu::new(root);
-        assert!(qemu.status("a").is_err() && process.is_alive());
-        writeln!(dir.open_log().unwrap(), "{EXIT_TRACE} reason=6").unwrap();
-        assert_eq!(qemu.status("a").unwrap().phase, Phase::Stopped);
-    }
-
-    /// If a suspended guest counted as ended, it would be killed.
-    #[test]
-    fn only_a_guest_that_can_not_continue_has_ended() {
-        let state = |text: &str| phase(serde_json::from_value(json!(text)).unwrap());
-        assert_eq!(state("suspended"), Phase::Asleep);
-        for can_continue in [
-            "running",
-            "paused",
-            "save-vm",
-            "restore-vm",
-            "finish-migrate",
-            "debug",
-            "colo",
-            "prelaunch",
-        ] {
-            assert!(!matches!(state(can_continue), Phase::Ended(_)), "{can_continue}");
-        }
-        for ended in ["shutdown", "guest-panicked"] {
-            assert_eq!(state(ended), Phase::Ended(ended.into()));
-        }
-    }
-
-    #[test]
-    fn a_suspended_guest_is_woken_before_it_is_stopped() {
-        let root = tempfile::tempdir().unwrap();
-        let (dir, process) = running(&RuntimeRoot::new(root.path()));
-        let listener = UnixListener::bind(dir.api_socket()).unwrap();
-        let (sender, asked) = std::sync::mpsc::channel();
-        // The guest notices the third press of the power button.
-        let mut presses = 0;
-        let reply = move |command: &str| {
-            sender.send(command.to_owned()).unwrap();
-            presses += u32::from(command == "system_powerdown");
-            if presses == 3 {
-                process.kill().unwrap();
-            }
-            match command {
-                "query-status" => json!({ "running": false, "status": "suspended" }),
-                _ => json!({}),
-            }
-        };
-        std::thread::spawn(move || serve(&listener, reply));
-        let stopped = Qemu::new(RuntimeRoot::new(root.path())).stop("a", Duration::from_secs(60).into());
-        assert_eq!(stopped.unwrap(), Stopped::Graceful);
-        let asked: Vec<_> = asked
-            .try_iter()
-            .filter(|asked| asked != "qmp_capabilities")
-            .collect();
-        assert_eq!(asked[..3], ["query-status", "system_wakeup", "system_powerdown"]);
-    }
-
-    #[test]
-    fn a_guest_keeps_the_only_volume_that_it_can_boot() {
-        let root = tempfile::tempdir().unwrap();
-        let root = RuntimeRoot::new(root.path());
-        let (dir, process) = running(&root);
-        let spec = VmSpec::parse("name='a'\nmemory='1G'\n[[volumes]]\nname='v'\nsocket='/s'").unwrap();
-        dir.write_spec(&spec).unwrap();
-        let refused = Qemu::new(root.clone()).remove_volume("a", "v", Duration::ZERO.into());
-        assert!(matches!(refused, Err(VmmError::Spec(_))), "{refused:?}");
-        assert_eq!(root.spec("a").unwrap(), spec);
-        process.kill().unwrap();
-    }
-
-    #[test]
-    fn other_commands_are_answered_while_a_removal_waits_for_the_guest() {
-        let root = tempfile::tempdir().unwrap();
-        let dir = RuntimeRoot::new(root.path()).vm("a");
-        dir.create().unwrap();
-        let listener = UnixListener::bind(dir.api_socket()).unwrap();
-        // The guest releases the volume after another command has asked for the status.
-        let mut held = false;
-        let reply = move |command: &str| match command {
-            "query-status" => {
-                held = false;
-                json!({ "running": true, "status": "running" })
-            }
-            "qom-list" if held => json!([{ "name": "vol-v", "type": "child<device>" }]),
-            "qom-list" => json!([]),
-            other => {
-                held |= other == "device_del";
-                json!({})
-            }
-        };
-        std::thread::spawn(move || serve(&listener, reply));
-        let vm = dir.clone();
-        let hour = Duration::from_secs(3600);
-        let removing = std::thread::spawn(move || remove_volume(&vm, "v", hour.into()));
-        while !removing.is_finished() {
-            let phase = Monitor::connect(&dir).unwrap().phase();
-            assert_eq!(phase.unwrap(), Phase::Running);
-        }
-        removing.join().unwrap().unwrap();
-    }
-
-    /// The guest needs its volumes to write its last data before it powers off.
-    #[test]
-    fn a_stop_resumes_a_paused_guest_only_when_its_volumes_are_connected() {
-        let root = tempfile::tempdir().unwrap();
-        let root = RuntimeRoot::new(root.path());
-        let (dir, _) = running(&root);
-        let listener = UnixListener::bind(dir.api_socket()).unwrap();
-        let (sender, asked) = std::sync::mpsc::channel();
-        let mut prefixes = ["disconnected:", "disconnected:", ""].into_iter();
-        let reply = move |command: &str| {
-            sender.send(command.to_owned()).unwrap();
-            match command {
-                "query-status" => json!({ "running": false, "status": "paused" }),
-                "query-chardev" => {
-                    let filename = format!("{}unix:/v.sock", prefixes.next().unwrap());
-                    json!([{ "label": chardev_id("v"), "filename": filename, "frontend-open": true }])
-                }
-                _ => json!({}),
-            }
-        };
-        std::thread::spawn(move || serve(&listener, reply));
-        let stopped = Qemu::new(root).stop("a", Duration::ZERO.into());
-        assert_eq!(stopped.unwrap(), Stopped::Killed, "the timeout is zero");
-        let asked: Vec<_> = asked
-            .try_iter()
-            .skip_while(|asked| asked != "query-chardev")
-            .collect();
-        let queries = ["query-chardev"; 3];
-        assert_eq!(asked, [&queries[..], &["cont", "system_powerdown"]].concat());
-    }
-}
+mod tests;

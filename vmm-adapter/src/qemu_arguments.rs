@@ -5,6 +5,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use crate::jail::Passed;
 use crate::runtime::VmDir;
 use crate::spec::{Layout, Slot, SpecError, VOLUMES_MAX, check_name};
 use crate::uefi::Flash;
@@ -160,6 +161,7 @@ pub(crate) fn arguments(
     spec: &VmSpec,
     accel: Accel,
     dir: &VmDir,
+    passed: &Passed,
     firmware: Option<&Flash>,
     version: (i64, i64),
     running: Option<&Hardware>,
@@ -198,7 +200,11 @@ pub(crate) fn arguments(
         "qmp",
         format!("unix:{},server=on,wait=off", escaped(&dir.api_socket())),
     );
-    let log = spec.serial_log.clone().unwrap_or_else(|| dir.serial_log());
+    let mut log = spec.serial_log.clone().unwrap_or_else(|| dir.serial_log());
+    if let Some(fd) = passed.serial_log {
+        option("add-fd", format!("fd={fd},set=0"));
+        log = "/dev/fdset/0".into();
+    }
     let socket = escaped(&dir.serial_socket());
     option(
         "chardev",
@@ -272,10 +278,11 @@ pub(crate) fn arguments(
             .as_ref()
             .map(|mac| format!(",mac={mac}"))
             .unwrap_or_default();
-        option(
-            "netdev",
-            format!("tap,id=net{index},ifname={},script=no,downscript=no", network.tap),
-        );
+        let tap = match passed.taps.get(index) {
+            Some(fd) => format!("fd={fd}"),
+            None => format!("ifname={},script=no,downscript=no", network.tap),
+        };
+        option("netdev", format!("tap,id=net{index},{tap}"));
         let mtu = network
             .mtu
             .map(|mtu| format!(",host_mtu={mtu}"))
@@ -336,7 +343,7 @@ mod tests {
     #[test]
     fn the_command_line_has_all_values_of_the_specification() {
         let dir = RuntimeRoot::new("/run,1").vm("v");
-        let line = arguments(&spec(), Accel::Tcg, &dir, None, (7, 2), None).join(" ");
+        let line = arguments(&spec(), Accel::Tcg, &dir, &Passed::default(), None, (7, 2), None).join(" ");
         for part in [
             "-machine q35,accel=tcg,memory-backend=mem0",
             "-cpu max",
@@ -355,7 +362,7 @@ mod tests {
             assert!(line.contains(part), "{part} is missing in {line}");
         }
         assert_eq!(line.matches("pcie-root-port").count(), 1 + 2 * SPARE_PORTS);
-        let line = arguments(&spec(), Accel::Kvm, &dir, None, (9, 2), None).join(" ");
+        let line = arguments(&spec(), Accel::Kvm, &dir, &Passed::default(), None, (9, 2), None).join(" ");
         assert!(line.contains("-m 1048576K"), "{line}");
         assert!(
             line.contains("accel=kvm") && line.contains("-cpu host") && line.contains(",reconnect-ms=1000"),
@@ -372,7 +379,16 @@ mod tests {
             variables: "/template".into(),
         };
         let dir = RuntimeRoot::new("/r").vm("v");
-        let line = arguments(&spec, Accel::Tcg, &dir, Some(&flash), (7, 2), None).join(" ");
+        let line = arguments(
+            &spec,
+            Accel::Tcg,
+            &dir,
+            &Passed::default(),
+            Some(&flash),
+            (7, 2),
+            None,
+        )
+        .join(" ");
         for part in [
             "-drive if=pflash,format=raw,unit=0,file=/code,readonly=on",
             "-drive if=pflash,format=raw,unit=1,file=/r/v/uefi.vars ",
@@ -391,6 +407,7 @@ mod tests {
                 spec,
                 Accel::Kvm,
                 &RuntimeRoot::new("/r").vm("v"),
+                &Passed::default(),
                 None,
                 (7, 2),
                 None,

@@ -16,6 +16,8 @@
 //! <root>/<name>/vnc.sock    the guest's display
 //! <root>/<name>/cdN.sock    where QEMU reads CD-ROM number N by NBD; the caller of the start serves it
 //! <root>/<name>/mem.sock    where the VMM sends or gets the guest in a move
+//! <root>/<name>/NAME.vol    a hard link to the socket of a volume, for a VMM with its own user
+//! <root>/<name>/NAME.copy   a kernel, initramfs or firmware that the VMM could not read where it is
 //! <root>/<name>/killed      the last process of the VM that was killed
 //! ```
 //!
@@ -32,6 +34,8 @@ use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::{Deserialize, Serialize};
 
@@ -49,7 +53,11 @@ const TAIL_BYTES: u64 = 16 << 10;
 
 /// The root of the runtime directories of this user's VMs.
 #[derive(Clone, Debug)]
-pub struct RuntimeRoot(PathBuf);
+pub struct RuntimeRoot {
+    path: PathBuf,
+    /// Shared by all clones.
+    gives_users: Arc<AtomicBool>,
+}
 
 /// The process of a running VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,6 +68,27 @@ pub struct VmState {
     pub accel: Accel,
     /// The VMM's process.
     pub process: Process,
+    /// How that is confined.
+    pub confinement: Confinement,
+}
+
+/// How a running VMM is confined.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Confinement {
+    /// The id of its user and group, if it has its own.
+    pub user: Option<u32>,
+    /// What it lacks, and why.
+    pub gaps: Vec<String>,
+}
+
+/// That of a VMM whose state says nothing about it.
+impl Default for Confinement {
+    fn default() -> Self {
+        Confinement {
+            user: None,
+            gaps: vec!["an older version has started it: stop it and start it again".into()],
+        }
+    }
 }
 
 /// The first line of the file `state`.
@@ -69,6 +98,8 @@ struct StateHeader {
     accel: Accel,
     /// The id of the machine's boot. After a reboot, the ids and start times of processes repeat.
     boot: String,
+    #[serde(default)]
+    confinement: Confinement,
 }
 
 /// The runtime directory of one VM.
@@ -76,6 +107,8 @@ struct StateHeader {
 pub(crate) struct VmDir {
     name: String,
     path: PathBuf,
+    /// See [`RuntimeRoot::give_users`].
+    pub(crate) may_have_user: bool,
 }
 
 /// The lock on a VM. A command holds it while it changes the VM.
@@ -86,7 +119,10 @@ pub(crate) struct VmLock {
 impl RuntimeRoot {
     /// A root at this path. The directory is created when the first VM starts.
     pub fn new(path: impl Into<PathBuf>) -> Self {
-        RuntimeRoot(path.into())
+        RuntimeRoot {
+            path: path.into(),
+            gives_users: Arc::default(),
+        }
     }
 
     /// `$UNIBODY_RUNTIME_DIR`, or `/run/unibody/vm` for root, or `$XDG_RUNTIME_DIR/unibody/vm` for others.
@@ -97,17 +133,23 @@ impl RuntimeRoot {
                 .map(PathBuf::from)
         };
         if let Some(path) = set(RUNTIME_ENV) {
-            return RuntimeRoot(path);
+            return RuntimeRoot::new(path);
         }
         match set("XDG_RUNTIME_DIR") {
-            Some(path) if !rustix::process::geteuid().is_root() => RuntimeRoot(path.join("unibody/vm")),
-            _ => RuntimeRoot(PathBuf::from("/run/unibody/vm")),
+            Some(path) if !rustix::process::geteuid().is_root() => RuntimeRoot::new(path.join("unibody/vm")),
+            _ => RuntimeRoot::new(PathBuf::from("/run/unibody/vm")),
         }
+    }
+
+    /// From now on each VM that starts gets a user of its own. The caller has to call [`RuntimeRoot::renew_sockets`] and
+    /// [`RuntimeRoot::admit`] for as long as such a VM runs.
+    pub fn give_users(&self) {
+        self.gives_users.store(true, Ordering::Relaxed);
     }
 
     /// The path.
     pub fn path(&self) -> &Path {
-        &self.0
+        &self.path
     }
 
     /// The sorted names of all VMs that have a directory here, running or not. If the root does not exist there are none.
@@ -115,9 +157,9 @@ impl RuntimeRoot {
     /// # Errors
     /// The root cannot be read.
     pub fn names(&self) -> Result<Vec<String>, VmmError> {
-        let entries = match fs::read_dir(&self.0) {
+        let entries = match fs::read_dir(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            other => other.map_err(VmmError::io("reading the runtime directory", &self.0))?,
+            other => other.map_err(VmmError::io("reading the runtime directory", &self.path))?,
         };
         let mut names: Vec<String> = entries
             .filter_map(|entry| entry.ok())
@@ -204,7 +246,8 @@ impl RuntimeRoot {
     pub(crate) fn vm(&self, name: &str) -> VmDir {
         VmDir {
             name: name.to_owned(),
-            path: self.0.join(name),
+            path: self.path.join(name),
+            may_have_user: self.gives_users.load(Ordering::Relaxed),
         }
     }
 }
@@ -218,12 +261,28 @@ impl VmState {
         (header.boot == boot).then_some(VmState {
             vmm: header.vmm,
             accel: header.accel,
+            confinement: header.confinement,
             process,
         })
     }
 }
 
 impl VmDir {
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// The user of the VMM, if that runs and has its own.
+    pub(crate) fn user(&self) -> Result<Option<u32>, VmmError> {
+        Ok(self.running()?.and_then(|state| state.confinement.user))
+    }
+
+    /// The directory as a VMM with this user names it.
+    pub(crate) fn seen_by(&self, user: Option<u32>) -> VmDir {
+        let path = user.map_or(self.path(), |_| Path::new(".")).to_owned();
+        VmDir { path, ..self.clone() }
+    }
+
     /// Creates the directory if it does not exist. Only this user has access, because the API socket in it controls the VM.
     pub(crate) fn create(&self) -> Result<(), VmmError> {
         check_socket("runtime directory", &self.serial_socket())?;
@@ -267,6 +326,11 @@ impl VmDir {
         self.path.join("api.sock")
     }
 
+    /// The file that Cloud Hypervisor locks.
+    pub(crate) fn api_lock(&self) -> PathBuf {
+        self.path.join("api.sock.lock")
+    }
+
     /// The socket of the guest's first serial port. It serves one program at a time.
     pub(crate) fn serial_socket(&self) -> PathBuf {
         // No longer than the API's: what had room for that before there was this one still has.
@@ -293,10 +357,14 @@ impl VmDir {
         self.path.join("killed")
     }
 
+    pub(crate) fn built_in_kernel(&self) -> PathBuf {
+        self.path.join("guest")
+    }
+
     /// The file with the kernel that a specification names.
     pub(crate) fn kernel(&self, spec: &VmSpec) -> Option<PathBuf> {
         match spec.boot.is_built_in() {
-            true => Some(self.path.join("guest")),
+            true => Some(self.built_in_kernel()),
             false => spec.boot.kernel.clone(),
         }
     }
@@ -395,11 +463,24 @@ impl VmDir {
     }
 
     /// Writes the header of the state file of a VM that is being started. The VMM's process appends itself to the file.
-    pub(crate) fn create_state(&self, vmm: VmmKind, accel: Accel) -> Result<File, VmmError> {
+    pub(crate) fn create_state(
+        &self,
+        vmm: VmmKind,
+        accel: Accel,
+        confinement: Confinement,
+    ) -> Result<File, VmmError> {
         let (path, boot) = (self.state_path(), boot()?);
         let create = || -> io::Result<File> {
             let mut file = File::create(&path)?;
-            serde_json::to_writer(&file, &StateHeader { vmm, accel, boot })?;
+            serde_json::to_writer(
+                &file,
+                &StateHeader {
+                    vmm,
+                    accel,
+                    boot,
+                    confinement,
+                },
+            )?;
             file.write_all(b"\n")?;
             Ok(file)
         };
@@ -432,7 +513,17 @@ impl VmDir {
             self.serial_socket(),
             self.vnc_socket(),
         ];
-        for path in files.into_iter().chain((!is_swap).then(|| self.serial_log())) {
+        let all = fs::read_dir(&self.path)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path());
+        let of_jail = all.filter(|path| path.extension().is_some_and(|end| end == "vol" || end == "copy"));
+        for path in files
+            .into_iter()
+            .chain(of_jail)
+            .chain((!is_swap).then(|| self.serial_log()))
+        {
             match fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     return Err(VmmError::io("removing", path)(error));
@@ -459,7 +550,8 @@ mod tests {
 
     /// Writes and returns the state of a VM whose VMM is this test's process.
     fn state(vm: &VmDir) -> String {
-        vm.create_state(VmmKind::Qemu, Accel::Tcg).unwrap();
+        vm.create_state(VmmKind::Qemu, Accel::Tcg, Confinement::default())
+            .unwrap();
         let header = fs::read_to_string(vm.state_path()).unwrap();
         header + &fs::read_to_string("/proc/self/stat").unwrap()
     }

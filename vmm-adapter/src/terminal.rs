@@ -6,15 +6,23 @@
 use std::fs::File;
 use std::io;
 use std::net::Shutdown;
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
 
 use rustix::fs::{Mode, OFlags};
 
-/// Opens a terminal for one reader, without making it that of this process.
-pub(crate) fn open(path: &Path) -> io::Result<File> {
+/// Opens a terminal for one reader, without making it that of this process. The VMM names it, so it must belong to the VMM's
+/// `user`.
+pub(crate) fn open(path: &str, user: Option<u32>) -> io::Result<File> {
+    let foreign = || io::Error::other("that is no terminal of this VM; restart the VM");
+    let number = path.strip_prefix("/dev/pts/").ok_or_else(foreign)?;
+    number.parse::<u32>().map_err(|_| foreign())?;
     let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
     let terminal = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+    let owner = terminal.metadata()?.uid();
+    if user.is_some_and(|user| user != owner) {
+        return Err(foreign());
+    }
     match terminal.try_lock() {
         Ok(()) => Ok(terminal),
         Err(_) => Err(io::Error::other("another program is connected to it")),

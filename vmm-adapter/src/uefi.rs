@@ -1,11 +1,11 @@
-//! UEFI firmware for QEMU, as distributions describe what they have installed (QEMU's `docs/interop/firmware.json`).
+//! Finds UEFI firmware. For QEMU, distributions describe what they have installed (QEMU's `docs/interop/firmware.json`).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use crate::{VmmError, VmmKind};
+use crate::{VmSpec, VmmError, VmmKind};
 
 /// Where descriptions are. One of the first directory replaces another of the same name.
 const DIRS: [&str; 2] = ["/etc/qemu/firmware", "/usr/share/qemu/firmware"];
@@ -87,6 +87,35 @@ fn flash(described: Description) -> Option<Flash> {
         variables: raw(described.mapping.nvram_template)?,
     };
     (fits && found.code.exists() && found.variables.exists()).then_some(found)
+}
+
+/// Paths of the firmware that boots a disk, tried in this order. Cloud Hypervisor does not include one.
+const FIRMWARE: [&str; 5] = [
+    "/usr/local/share/cloud-hypervisor/CLOUDHV.fd",
+    "/usr/share/cloud-hypervisor/CLOUDHV.fd",
+    "/usr/local/share/cloud-hypervisor/hypervisor-fw",
+    "/usr/share/cloud-hypervisor/hypervisor-fw",
+    // Debian's package cloudhv-efi-x86-64.
+    "/usr/share/cloudhv-efi-x86-64/CLOUDHV.fd",
+];
+
+/// The firmware that boots the VM, if the VM has no kernel.
+pub(crate) fn for_cloud_hypervisor(spec: &VmSpec) -> Result<Option<&Path>, VmmError> {
+    match &spec.boot.firmware {
+        Some(firmware) => Ok(firmware.cloud_hypervisor.as_deref()),
+        None if spec.boot.kernel.is_some() => Ok(None),
+        None => {
+            let found = FIRMWARE.into_iter().map(Path::new).find(|path| path.exists());
+            let place = FIRMWARE[0];
+            let problem = format!(
+                "it needs a firmware to boot a disk, and there is none at {place}; install one there or the package cloudhv-efi-x86-64, or use qemu"
+            );
+            found.map(Some).ok_or(VmmError::Unsupported {
+                kind: VmmKind::CloudHypervisor,
+                problem,
+            })
+        }
+    }
 }
 
 #[cfg(test)]

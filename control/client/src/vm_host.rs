@@ -258,6 +258,17 @@ pub trait VmHost: Send + Sync {
         cancelled: &AtomicBool,
     ) -> Result<serde_json::Value, String>;
 
+    /// Lets each VM that starts from now on have a user of its own. Such a VM depends on [`VmHost::renew_sockets`].
+    fn give_users(&self) {}
+
+    /// To be called when a volume of a VM has got a new socket. The call does not wait for the VMM.
+    ///
+    /// # Errors
+    /// If the VM runs and cannot reach the socket: the reason.
+    fn renew_sockets(&self, _name: &str) -> Result<(), String> {
+        Ok(())
+    }
+
     /// Where the log of a VM's first serial port is, if it has such a port.
     fn console(&self, _name: &str) -> Option<VmConsole> {
         None

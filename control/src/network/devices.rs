@@ -207,7 +207,8 @@ pub(super) fn tap(owner: &Owner, links: &Links, name: &str, bridge: &Bridge) -> 
             return commands;
         }
         Some(_) => {}
-        None => commands.push(format!("tuntap add dev {name} mode tap")),
+        // Every user could open a tap that has no owner.
+        None => commands.push(format!("tuntap add dev {name} mode tap user 0")),
     }
     let (alias, group) = (owner.tap_alias(), bridge.key.group());
     commands.push(format!(

@@ -4,6 +4,7 @@ mod balance;
 mod boot;
 mod commands;
 mod common;
+mod confinement;
 mod create;
 mod files;
 mod hosting;

@@ -20,9 +20,9 @@ use super::{
     BUFFER, Copying, DOWNTIME_MS, Offer, STEP_TIMEOUT, accept, free_socket, pump, seed, unmovable,
     with_timeouts,
 };
-use crate::cloud_hypervisor::{Api, config, firmware, launch};
+use crate::cloud_hypervisor::{Api, launch};
 use crate::runtime::VmDir;
-use crate::{Phase, Process, RuntimeRoot, VmSpec, VmmError, VmmKind};
+use crate::{Phase, Process, RuntimeRoot, VmSpec, VmmError, VmmKind, jail};
 
 /// The first version that can leave a guest paused after a move.
 const VERSION_MIN: u32 = 53;
@@ -259,6 +259,13 @@ fn adapt(message: &Message, here: &Value) -> io::Result<Message> {
             );
             // That is the address of the source's tap.
             nic.remove("host_mac");
+            // Only a VMM that may set the MTU gets one.
+            nic.remove("mtu");
+            nic.extend(
+                here["net"][index]
+                    .get("mtu")
+                    .map(|mtu| ("mtu".into(), mtu.clone())),
+            );
         }
     } else {
         let ids = here["disks"]
@@ -304,14 +311,14 @@ fn load(
     seed: &[u8],
     play: impl FnOnce(&Process, &UnixStream, &Value) -> io::Result<()>,
 ) -> Result<(), VmmError> {
-    let here = json!(config(spec, firmware(spec)?, dir));
-    let loaded = launch(dir, spec, Some(seed), |process| {
+    let loaded = launch(dir, spec, Some(seed), |process, config| {
+        let here = json!(config);
         check_version(&Api::new(dir)?)?;
-        let path = free_socket(dir);
+        let (path, url) = free_socket(dir)?;
         let wait = || {
             let mut api = Api::new(dir)?;
             api.timeout = COPY_TIMEOUT;
-            let request = ReceiveMigrationData::new(format!("unix:{}", path.display()));
+            let request = ReceiveMigrationData::new(url);
             api.call("vm.receive-migration", |client| {
                 client.vm_receive_migration_put(request)
             })
@@ -323,6 +330,7 @@ fn load(
                 UnixStream::connect(&path).and_then(with_timeouts)
             });
             let played = vmm.and_then(|vmm| {
+                jail::seal(dir).map_err(io::Error::other)?;
                 play(process, &vmm, &here)?;
                 Message::new(COMPLETE_PAUSED, Vec::new()).call(&vmm)
             });

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 pub use cloud_hypervisor::Frozen;
 use serde::{Deserialize, Serialize};
 
+use crate::jail::sockets;
 use crate::qemu_arguments::Hardware;
 use crate::runtime::VmDir;
 use crate::{Accel, Phase, RuntimeRoot, VmSpec, VmState, VmmError, VmmKind};
@@ -217,21 +218,23 @@ pub fn go_on(root: &RuntimeRoot, name: &str, frozen: Option<Frozen>) -> Result<(
     }
 }
 
-/// The path for the socket of a copy, without a file.
-fn free_socket(dir: &VmDir) -> PathBuf {
+/// The path for the socket of a copy, without a file, and the VMM's URL for it.
+fn free_socket(dir: &VmDir) -> Result<(PathBuf, String), VmmError> {
     let path = dir.move_socket();
     // If the file stays, the next step reports that.
     std::fs::remove_file(&path).ok();
-    path
+    let seen = dir.seen_by(dir.user()?).move_socket();
+    Ok((path, format!("unix:{}", seen.display())))
 }
 
 /// Has a VMM connect to a new socket, whose URL `ask` gets.
 fn accept(dir: &VmDir, ask: impl FnOnce(String) -> Result<(), VmmError>) -> Result<UnixStream, VmmError> {
     use rustix::net::sockopt::{Timeout, set_socket_timeout};
-    let path = free_socket(dir);
+    let (path, url) = free_socket(dir)?;
     let failed = || VmmError::io("waiting for the VMM", &path);
     let listener = UnixListener::bind(&path).map_err(failed())?;
-    ask(format!("unix:{}", path.display()))?;
+    sockets::admit(dir, &path)?;
+    ask(url)?;
     let accept = || {
         set_socket_timeout(&listener, Timeout::Recv, Some(Duration::from_secs(20)))?;
         with_timeouts(listener.accept()?.0)

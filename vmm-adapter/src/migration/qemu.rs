@@ -12,10 +12,10 @@ use super::{
     Copying, DOWNTIME_MS, Offer, POLL, STEP_TIMEOUT, accept, free_socket, pump, unmovable, with_timeouts,
 };
 use crate::lifecycle::Launch;
-use crate::qemu::{Monitor, command};
+use crate::qemu::{Monitor, Program};
 use crate::qemu_arguments::{Hardware, extra_memory};
 use crate::runtime::VmDir;
-use crate::{Accel, VmSpec, VmmError, VmmKind};
+use crate::{Accel, VmSpec, VmmError, VmmKind, jail};
 
 /// Pause between two questions about the progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
@@ -175,7 +175,8 @@ pub(super) fn receive(
     on_start: &dyn Fn(u32),
 ) -> Result<(), VmmError> {
     hardware.check()?;
-    let (mut command, version) = command(&offer.spec, offer.accel, dir, Some(hardware))?;
+    let program = Program::find()?;
+    let version = program.version;
     // The emulated processor has more features in each version.
     if version < hardware.version || version > hardware.version && offer.accel == Accel::Tcg {
         let ((a, b), (c, d)) = (version, hardware.version);
@@ -190,17 +191,15 @@ pub(super) fn receive(
         accel: offer.accel,
         seed: Some(&offer.seed),
     };
-    let loaded = launch.run(command.args(["-S", "-incoming", "defer"]), |process| {
+    let loaded = program.run(&launch, Some(hardware), |process| {
         on_start(process.pid);
         let mut monitor = process.retry(STEP_TIMEOUT, || Monitor::connect(dir))?;
         // QEMU would announce the guest as soon as it is loaded, while the source may still resume it.
         monitor.ask("migrate-set-parameters", json!({ "announce-rounds": 0 }))?;
-        let path = free_socket(dir);
-        monitor.ask(
-            "migrate-incoming",
-            json!({ "uri": format!("unix:{}", path.display()) }),
-        )?;
+        let (path, url) = free_socket(dir)?;
+        monitor.ask("migrate-incoming", json!({ "uri": url }))?;
         let mut stream = UnixStream::connect(path).and_then(with_timeouts).map_err(ended)?;
+        jail::seal(dir)?;
         let copied = pump(from, &mut stream).map_err(unmovable);
         let status = copied.and_then(|_| {
             stream.shutdown(Shutdown::Write).ok();

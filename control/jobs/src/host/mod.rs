@@ -120,6 +120,7 @@ impl Host {
             phase: Phase::Running,
             process: Some(state.process),
             accel: Some(state.accel),
+            confinement: Some(state.confinement),
         };
         Ok(serde_json::json!({ "vmm": state.vmm, "status": status }))
     }
@@ -343,6 +344,14 @@ impl VmHost for Host {
         is_read_only(&self.spec(name).ok()?, volume)
     }
 
+    fn give_users(&self) {
+        self.root.give_users();
+    }
+
+    fn renew_sockets(&self, name: &str) -> Result<(), String> {
+        self.root.renew_sockets(name).map_err(|error| chain(&error))
+    }
+
     fn act(
         &self,
         name: &str,
@@ -532,6 +541,11 @@ impl VmHost for Host {
                     self.check_disks(&*vmm, &name, is_paused)
                         .map(|text| (name.clone(), text)),
                 );
+                // The attempt at the time of the export may have failed.
+                if let Err(why) = self.renew_sockets(&name) {
+                    troubles.insert(name.clone(), format!("VM {name} can not reach a disk: {why}"));
+                }
+                self.root.bound_logs(&name);
                 running.push(name);
             }
         }

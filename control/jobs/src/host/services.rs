@@ -159,6 +159,7 @@ impl Services {
             threads
                 .cdroms
                 .push(CdromServer::start(name.to_owned(), &path, volume)?);
+            self.root.admit(name, &path)?;
         }
         if let Some((volume, run)) = plan.variables {
             let job = Job {

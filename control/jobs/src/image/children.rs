@@ -10,6 +10,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread::JoinHandle;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use unibody_vmm_adapter::{FIRST_FREE_ID, lacks_free_ids};
 
 use super::bytes::Cursor;
 use super::container::Container;
@@ -17,9 +18,7 @@ use crate::is_installed;
 
 /// The limit on the memory of a confined program.
 const MEMORY_BYTES: u64 = 1 << 30;
-/// Neither Debian nor systemd gives out the ids from here on.
-const FIRST_ID: u32 = 0x7000_0000;
-/// A container lacks those. Debian reserves this one.
+/// A container lacks the free ids. Debian reserves this one.
 const CONTAINER_ID: u32 = 65_533;
 /// So much of a program's messages is kept, bytes.
 const SAID_MAX: u64 = 64 << 10;
@@ -48,10 +47,9 @@ pub(super) fn command(program: &str, is_confined: bool) -> Result<Command> {
         .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
         .current_dir("/");
     if rustix::process::geteuid().is_root() {
-        let map = std::fs::read_to_string("/proc/self/uid_map");
-        let id = match map.is_ok_and(|map| map.split_whitespace().ne(["0", "0", "4294967295"])) {
+        let id = match lacks_free_ids() {
             true => CONTAINER_ID,
-            false => FIRST_ID + std::process::id(),
+            false => FIRST_FREE_ID + std::process::id(),
         };
         command.uid(id).gid(id);
     }

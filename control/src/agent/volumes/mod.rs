@@ -417,6 +417,9 @@ impl Volumes {
                 tracing::error!(volume = name, "{}", chain(&error));
             }
             self.polled.insert(name);
+        } else if let Some((vm, host)) = state.vm_using(&name).zip(context.host.as_ref()) {
+            // The next listing of the VMs tries again, and reports a failure.
+            host.renew_sockets(vm).ok();
         }
         attachment.export.is_some()
     }

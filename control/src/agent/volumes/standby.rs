@@ -56,6 +56,10 @@ impl Volumes {
     pub(super) fn follow_format(&self, context: &Context, state: &State) {
         let has_moves = state.format >= FORMAT_WITH_MIGRATION && !context.is_alone();
         self.sessions.has_moves.store(has_moves, Ordering::Relaxed);
+        // Until then the node can go back to a release that renews no sockets.
+        if let Some(host) = context.host.as_ref().filter(|_| has_moves) {
+            host.give_users();
+        }
     }
 
     /// The export of a volume that is served here, and the volume's generation.

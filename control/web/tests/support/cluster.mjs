@@ -2,7 +2,7 @@
 
 import { execFile, spawn } from 'node:child_process';
 import { once } from 'node:events';
-import { mkdtempSync, openSync, readdirSync, readFileSync, rmSync } from 'node:fs';
+import { mkdtempSync, openSync, readdirSync, readFileSync, readlinkSync, rmSync } from 'node:fs';
 import { request } from 'node:https';
 import { createServer } from 'node:net';
 import { tmpdir } from 'node:os';
@@ -43,11 +43,12 @@ const freePort = () =>
     return port;
   });
 
-/** VMMs outlive their node on purpose. They are known by its directory in their arguments. */
+/** VMMs outlive their node on purpose. They are known by its directory in their arguments, or because they work in it. */
 function killUsersOf(dir) {
   for (const pid of readdirSync('/proc').filter(Number)) {
     try {
-      if (readFileSync(`/proc/${pid}/cmdline`, 'utf8').includes(`${dir}/`)) process.kill(Number(pid), 'SIGKILL');
+      const paths = readFileSync(`/proc/${pid}/cmdline`, 'utf8') + readlinkSync(`/proc/${pid}/cwd`);
+      if (paths.includes(`${dir}/`)) process.kill(Number(pid), 'SIGKILL');
     } catch {
       // It has ended.
     }

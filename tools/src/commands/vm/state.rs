@@ -218,5 +218,9 @@ pub(super) fn process_text(who: &str, process: &Value) -> String {
     if let Some(accel) = status["accel"].as_str() {
         text += &format!("; guest instructions: {accel}");
     }
+    let gaps = status["confinement"]["gaps"].as_array().into_iter().flatten();
+    for gap in gaps.filter_map(Value::as_str) {
+        text += &format!("\nnot fully confined: {gap}");
+    }
     text
 }

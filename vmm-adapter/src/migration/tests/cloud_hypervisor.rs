@@ -66,7 +66,7 @@ fn a_guest_gets_the_files_and_taps_of_the_target_and_keeps_the_page_log() {
         ]);
         json!({ "vm_config": { "payload": { "firmware": format!("/{place}/firmware") }, "disks": disks, "net": [nic] } })
     };
-    let old = config("old", json!({ "tap": "old", "host_mac": "x" }));
+    let old = config("old", json!({ "tap": "old", "host_mac": "x", "mtu": 1400 }));
     assert_eq!(
         adapted(CONFIG, &old).unwrap(),
         config("new", json!({ "tap": "new" }))

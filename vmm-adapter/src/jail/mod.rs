@@ -1,0 +1,308 @@
+//! Confines a VMM, so that a guest that takes it over gets little more than it has.
+//!
+//! A VMM with a user of its own works in the VM's runtime directory, and reaches it only by relative paths: the directories above
+//! are closed. The files stay root's, and get the VM's group.
+//!
+//! Invariants:
+//!
+//! * Such a VMM can change its directory only until [`seal`], which comes before it sees the first byte of a guest. So the node
+//!   finds no link there that it has not made itself.
+//! * What this machine does not allow is left out, and recorded as a gap in the VM's state. Any other failure fails the start.
+
+mod files;
+mod filter;
+pub(crate) mod sockets;
+mod tap;
+#[cfg(test)]
+mod tests;
+pub(crate) mod user;
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, Read};
+use std::os::fd::{AsRawFd, RawFd};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use rustix::io::{FdFlags, fcntl_setfd};
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit, setrlimit};
+
+use crate::process::BeforeExec;
+use crate::runtime::{Confinement, VmDir};
+use crate::spec::Firmware;
+use crate::{Accel, Process, VmSpec, VmmError, VmmKind, logs, uefi};
+
+/// The variables that a VMM inherits.
+const ENVIRONMENT: [&str; 5] = ["PATH", "HOME", "TZ", "LD_LIBRARY_PATH", "QEMU_MODULE_DIR"];
+
+/// The confinement of a VMM that is about to start.
+pub(crate) struct Jail {
+    pub(crate) confinement: Confinement,
+    /// The VM's specification and directory, with the paths that the VMM must use.
+    pub(crate) spec: VmSpec,
+    pub(crate) dir: VmDir,
+    serial_log: Option<File>,
+    /// One for each interface, or none if the VMM opens them itself.
+    taps: Vec<File>,
+    rules: Option<files::Rules>,
+    /// Without it the VMM is not confined at all.
+    filter: Option<filter::Filter>,
+}
+
+/// The descriptors that QEMU inherits.
+#[derive(Default)]
+pub(crate) struct Passed {
+    pub(crate) serial_log: Option<RawFd>,
+    pub(crate) taps: Vec<RawFd>,
+}
+
+impl Jail {
+    /// Prepares the directory, the sockets and the taps of a VM for `program`.
+    pub(crate) fn build(
+        dir: &VmDir,
+        kind: VmmKind,
+        spec: &VmSpec,
+        accel: Accel,
+        program: &Path,
+    ) -> Result<Self, VmmError> {
+        let failed = || VmmError::io("confining the VMM", dir.path());
+        let is_qemu = kind == VmmKind::Qemu;
+        let log = spec.serial_log.clone().or(is_qemu.then(|| dir.serial_log()));
+        let mut jail = Jail {
+            confinement: Confinement {
+                user: None,
+                gaps: Vec::new(),
+            },
+            spec: spec.clone(),
+            dir: dir.clone(),
+            serial_log: log.as_deref().map(logs::open_serial).transpose()?,
+            taps: Vec::new(),
+            rules: None,
+            filter: None,
+        };
+        if let Some(why) = exemption(program) {
+            jail.confinement.gaps.push(why);
+            // A script need not pass descriptors on.
+            jail.serial_log.take_if(|_| is_qemu);
+            return Ok(jail);
+        }
+        jail.filter = Some(filter::Filter::new().map_err(failed())?);
+        let mut readable = vec![program.to_owned()];
+        if !is_qemu {
+            jail.spec.boot.firmware = uefi::for_cloud_hypervisor(spec)?.map(|path| Firmware {
+                cloud_hypervisor: Some(path.to_owned()),
+                qemu: None,
+            });
+            // It would create this file.
+            File::create(dir.api_lock()).map_err(failed())?;
+        } else if spec.boot.uefi {
+            readable.push(uefi::find()?.code);
+        }
+        let devices = [
+            (accel == Accel::Kvm).then_some(user::KVM),
+            (!is_qemu && !spec.networks.is_empty()).then_some(tap::TUN),
+        ];
+        match user::obstacle(dir, &readable, devices.into_iter().flatten())
+            .or_else(|| sockets::obstacle(dir, spec))
+        {
+            Some(why) => jail
+                .confinement
+                .gaps
+                .push(format!("it has no user of its own, because {why}")),
+            None => jail.give_user(dir, kind)?,
+        }
+        readable.extend(jail.provide_boot_files(dir, kind)?);
+        if is_qemu && !files::is_system(program) {
+            jail.confinement.gaps.push(format!(
+                "it has no Landlock, because the files that {} needs are unknown: install it below /usr/local",
+                program.display()
+            ));
+            return Ok(jail);
+        }
+        jail.rules = files::Rules::new(dir, kind, &jail, &readable)
+            .map_err(|error| failed()(io::Error::other(error)))?;
+        if jail.rules.is_none() {
+            let gap = "the kernel has no Landlock: add `landlock` to its parameter `lsm`";
+            jail.confinement.gaps.push(gap.into());
+        }
+        Ok(jail)
+    }
+
+    fn give_user(&mut self, dir: &VmDir, kind: VmmKind) -> Result<(), VmmError> {
+        let id = user::unused().map_err(VmmError::io("finding a user for the VMM", "/proc"))?;
+        (self.confinement.user, self.dir) = (Some(id), dir.seen_by(Some(id)));
+        let cdroms = (0..self.spec.cdroms.len()).map(|index| dir.cdrom_socket(index));
+        let writable = files::writable(dir)
+            .into_iter()
+            .chain(cdroms)
+            .map(|path| (path, 0o660));
+        let readable = files::readable(dir).map(|path| (path, 0o640));
+        for (path, mode) in writable.chain(readable).filter(|(path, _)| path.exists()) {
+            share(&path, id, mode)?;
+        }
+        for volume in &mut self.spec.volumes {
+            *volume = sockets::grant(dir, id, volume)?;
+        }
+        for nic in &mut self.spec.networks {
+            let opened = match kind {
+                VmmKind::Qemu => tap::open(&nic.tap).map(Some),
+                // It would fail to set the MTU. Without one, it tells the guest that of the tap.
+                VmmKind::CloudHypervisor => tap::give(&nic.tap, nic.mtu.take(), id).map(|()| None),
+            };
+            self.taps
+                .extend(opened.map_err(VmmError::io("opening the tap device", &nic.tap))?);
+        }
+        share(dir.path(), id, 0o730)
+    }
+
+    /// Copies the operator's boot files that the VMM could not read into its directory. Returns all that it reads.
+    fn provide_boot_files(&mut self, dir: &VmDir, kind: VmmKind) -> Result<Vec<PathBuf>, VmmError> {
+        let (user, boot) = (self.confinement.user, &mut self.spec.boot);
+        let is_built_in = boot.is_built_in();
+        let firmware = boot.firmware.as_mut().and_then(|firmware| match kind {
+            VmmKind::Qemu => firmware.qemu.as_mut(),
+            VmmKind::CloudHypervisor => firmware.cloud_hypervisor.as_mut(),
+        });
+        let mut readable = Vec::new();
+        for (name, path) in [
+            ("kernel.copy", boot.kernel.as_mut().filter(|_| !is_built_in)),
+            ("initramfs.copy", boot.initramfs.as_mut()),
+            ("firmware.copy", firmware),
+        ] {
+            let copy = dir.path().join(name);
+            let Some(path) = path else { continue };
+            // Cloud Hypervisor reads them again at each reboot, and Landlock would refuse a file that was replaced.
+            if user.is_some() && !user::is_public(path)
+                || kind == VmmKind::CloudHypervisor && !files::is_system(path)
+            {
+                fs::copy(&path, &copy).map_err(VmmError::io("copying a boot file of the VM", &path))?;
+                user.map_or(Ok(()), |id| share(&copy, id, 0o640))?;
+                *path = self.dir.path().join(name);
+            }
+            readable.push(dir.path().join(path));
+        }
+        Ok(readable)
+    }
+
+    pub(crate) fn passed(&self) -> Passed {
+        Passed {
+            serial_log: self.serial_log.as_ref().map(File::as_raw_fd),
+            taps: self.taps.iter().map(File::as_raw_fd).collect(),
+        }
+    }
+
+    /// Sets the environment and the directory of the VMM's command, and gives up what its process needs.
+    pub(crate) fn entrance(&mut self, command: &mut Command, dir: &VmDir, kind: VmmKind) -> Entrance {
+        let inherited = ENVIRONMENT
+            .iter()
+            .filter_map(|name| Some((name, std::env::var_os(name)?)));
+        command.env_clear().envs(inherited);
+        if self.confinement.user.is_some() {
+            command.current_dir(dir.path());
+        }
+        Entrance {
+            // Cloud Hypervisor empties a log file that it opens itself.
+            output: self.serial_log.take_if(|_| kind == VmmKind::CloudHypervisor),
+            passed: self.taps.drain(..).chain(self.serial_log.take()).collect(),
+            // The guest's memory is a file, too.
+            limit: file_limit(self.spec.memory.0),
+            identity: user::Identity::new(self.confinement.user),
+            rules: self.rules.take(),
+            filter: self.filter.clone(),
+        }
+    }
+
+    /// Lowers the limit on files of a QEMU that has its memory. Its largest new file is the page log of a move. Cloud Hypervisor
+    /// makes new memory at each reboot.
+    pub(crate) fn lower_file_limit(&self, process: &Process) {
+        if let Some(pid) =
+            Pid::from_raw(process.pid as i32).filter(|_| self.filter.is_some() && process.is_alive())
+        {
+            // For another user this takes CAP_SYS_RESOURCE. Without that the first limit stays.
+            prlimit(Some(pid), Resource::Fsize, file_limit(self.spec.memory.0 >> 14)).ok();
+        }
+    }
+}
+
+/// What the process of a VMM does to itself between fork and exec.
+pub(crate) struct Entrance {
+    /// Replaces the standard output.
+    output: Option<File>,
+    /// These stay open, with their numbers.
+    passed: Vec<File>,
+    limit: Rlimit,
+    identity: user::Identity,
+    rules: Option<files::Rules>,
+    filter: Option<filter::Filter>,
+}
+
+// SAFETY: all that the system calls need was prepared before the fork, and errors are plain numbers.
+unsafe impl BeforeExec for Entrance {
+    fn pass(&self) -> io::Result<()> {
+        if let Some(output) = &self.output {
+            // SAFETY: the file is open, and nothing in this process uses its standard output any more.
+            checked(unsafe { libc::dup2(output.as_raw_fd(), libc::STDOUT_FILENO) })?;
+        }
+        self.passed
+            .iter()
+            .try_for_each(|file| fcntl_setfd(file, FdFlags::empty()))?;
+        let Some(filter) = &self.filter else { return Ok(()) };
+        setrlimit(Resource::Fsize, self.limit)?;
+        // SAFETY: no handler is installed. With this, a write beyond the limit only fails.
+        unsafe { libc::signal(libc::SIGXFSZ, libc::SIG_IGN) };
+        self.identity.assume()?;
+        self.rules.iter().try_for_each(files::Rules::enforce)?;
+        filter.enforce()
+    }
+}
+
+/// The outcome of a system call.
+fn checked(result: impl Into<i64>) -> io::Result<()> {
+    if result.into() < 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(())
+    }
+}
+
+/// Why a program is not confined at all.
+fn exemption(program: &Path) -> Option<String> {
+    let mut magic = [0; 2];
+    let is_script =
+        File::open(program).is_ok_and(|mut file| file.read_exact(&mut magic).is_ok() && magic == *b"#!");
+    let has_capabilities = rustix::fs::getxattr(program, "security.capability", &mut [0; 64]).is_ok();
+    let program = program.display();
+    if is_script {
+        Some(format!(
+            "{program} is a script, whose needs are unknown: name the VMM's own program"
+        ))
+    } else if has_capabilities && !rustix::process::geteuid().is_root() {
+        Some(format!(
+            "{program} would lose its file capabilities: start the VM as root"
+        ))
+    } else {
+        None
+    }
+}
+
+/// Lets the group of a VM use a file.
+fn share(path: &Path, id: u32, mode: u32) -> Result<(), VmmError> {
+    std::os::unix::fs::chown(path, None, Some(id))
+        .and_then(|()| fs::set_permissions(path, Permissions::from_mode(mode)))
+        .map_err(VmmError::io("setting the VMM's access", path))
+}
+
+/// Ends the time in which a VMM can create its sockets. Call this before it runs or loads a guest.
+pub(crate) fn seal(dir: &VmDir) -> Result<(), VmmError> {
+    dir.user()?.map_or(Ok(()), |id| share(dir.path(), id, 0o710))
+}
+
+/// A limit on the size of files with room for the logs, and for `bytes` more.
+fn file_limit(bytes: u64) -> Rlimit {
+    let ours = getrlimit(Resource::Fsize).current.unwrap_or(u64::MAX);
+    let limit = Some(ours.min(logs::BYTES_MAX + bytes));
+    Rlimit {
+        current: limit,
+        maximum: limit,
+    }
+}

@@ -1,0 +1,75 @@
+//! Bounds the logs that a guest can fill: its `serial_log`, and the messages of its VMM.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::Path;
+
+use rustix::fs::OFlags;
+
+use crate::runtime::{RuntimeRoot, VmDir};
+use crate::{VmSpec, VmmError};
+
+/// Size above which a log is rotated, bytes.
+pub(crate) const ROTATE_BYTES: u64 = 16 << 20;
+/// Size that the kernel allows a log which nobody rotates, bytes.
+pub(crate) const BYTES_MAX: u64 = 4 * ROTATE_BYTES;
+
+/// Opens a serial log for appending. A named pipe without a reader is an error, since the start would wait for ever.
+pub(crate) fn open_serial(path: &Path) -> Result<File, VmmError> {
+    let open = || {
+        let flags = libc::O_NONBLOCK | libc::O_NOCTTY;
+        let file = File::options()
+            .create(true)
+            .append(true)
+            .custom_flags(flags)
+            .open(path)?;
+        rustix::fs::fcntl_setfl(&file, OFlags::APPEND)?;
+        Ok(file)
+    };
+    open().map_err(VmmError::io("opening the serial log", path))
+}
+
+/// Rotates the logs of a VM that are too long. If that fails, the kernel's limit holds.
+pub(crate) fn bound(dir: &VmDir, spec: &VmSpec) {
+    if matches!(rotate(&dir.log()), Ok(true)) {
+        dir.set_log_mark(0);
+    }
+    if let Some(log) = &spec.serial_log {
+        rotate(log).ok();
+    }
+}
+
+/// Copies the end of a long log to `NAME.old`, and empties it: the VMM has it open. Returns whether it did so.
+fn rotate(path: &Path) -> io::Result<bool> {
+    // Others may be able to write to the directory of a `serial_log`, so no link is followed.
+    let meta = path.symlink_metadata()?;
+    if meta.len() <= ROTATE_BYTES {
+        return Ok(false);
+    }
+    let mut log = File::options()
+        .read(true)
+        .write(true)
+        .custom_flags(libc::O_NOFOLLOW)
+        .open(path)?;
+    log.seek(SeekFrom::Start(meta.len().saturating_sub(BYTES_MAX)))?;
+    let old = path.with_added_extension("old");
+    // If the file stays, the next line reports that.
+    fs::remove_file(&old).ok();
+    let mut old = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(meta.mode() & 0o666)
+        .open(old)?;
+    io::copy(&mut (&log).take(BYTES_MAX), &mut old)?;
+    log.set_len(0).map(|()| true)
+}
+
+impl RuntimeRoot {
+    /// Rotates the logs of a VM that are too long.
+    pub fn bound_logs(&self, name: &str) {
+        if let Ok(spec) = self.spec(name) {
+            bound(&self.vm(name), &spec);
+        }
+    }
+}
