@@ -299,7 +299,10 @@ pub fn console(root: &RuntimeRoot, name: &str) -> Result<UnixStream, VmmError> {
     if !socket.exists() && dir.require(VmmKind::CloudHypervisor).is_ok() {
         return cloud_hypervisor::console(&dir);
     }
-    UnixStream::connect(&socket).map_err(VmmError::io("connecting to the serial port", socket))
+    // A VMM that accepts nothing must not hold up the consoles of others.
+    backend::connect(&socket, std::time::Duration::from_secs(1))
+        .and_then(|stream| stream.set_write_timeout(None).map(|()| stream))
+        .map_err(VmmError::io("connecting to the serial port", socket))
 }
 
 /// Moves a VM to the other VMM: shuts it down under `from`, and starts it with the same volumes under `to`. If the start fails,

@@ -58,7 +58,19 @@ pub struct Qemu {
     root: RuntimeRoot,
 }
 
-type Stream = qapi::Stream<std::io::BufReader<std::io::Take<UnixStream>>, UnixStream>;
+type Stream = qapi::Stream<std::io::BufReader<Answer>, UnixStream>;
+
+/// What QEMU may still send, and until when. The timeout of a socket begins anew with each byte.
+pub(crate) struct Answer(std::io::Take<UnixStream>, Instant);
+
+impl Read for Answer {
+    fn read(&mut self, to: &mut [u8]) -> std::io::Result<usize> {
+        if Instant::now() >= self.1 {
+            return Err(std::io::ErrorKind::TimedOut.into());
+        }
+        self.0.read(to)
+    }
+}
 
 /// One connection to a running QEMU.
 pub(crate) struct Monitor<'a> {
@@ -251,7 +263,10 @@ impl<'a> Monitor<'a> {
         let io = |error| VmmError::io("talking to QMP", socket.clone())(error);
         stream.set_read_timeout(Some(ANSWER_TIMEOUT)).map_err(io)?;
         stream.set_write_timeout(Some(ANSWER_TIMEOUT)).map_err(io)?;
-        let reader = std::io::BufReader::new(stream.try_clone().map_err(io)?.take(ANSWER_BYTES_MAX));
+        let reader = std::io::BufReader::new(Answer(
+            stream.try_clone().map_err(io)?.take(ANSWER_BYTES_MAX),
+            Instant::now() + ANSWER_TIMEOUT,
+        ));
         let mut qmp = qapi::Qmp::new(qapi::Stream::new(reader, stream));
         // The crate's handshake panics on a connection that closes without a greeting.
         match qmp.inner_mut().fill_buf() {
@@ -270,16 +285,14 @@ impl<'a> Monitor<'a> {
     }
 
     /// Lets QEMU send one more answer.
-    pub(crate) fn expect_answer(&mut self) {
-        self.qmp
-            .inner_mut()
-            .get_mut_read()
-            .get_mut()
-            .set_limit(ANSWER_BYTES_MAX);
+    pub(crate) fn expect_answer(&mut self, within: Duration) {
+        let answer = self.qmp.inner_mut().get_mut_read().get_mut();
+        answer.0.set_limit(ANSWER_BYTES_MAX);
+        answer.1 = Instant::now() + within;
     }
 
     fn execute<C: qapi::Command>(&mut self, request: &'static str, command: &C) -> Result<C::Ok, VmmError> {
-        self.expect_answer();
+        self.expect_answer(ANSWER_TIMEOUT);
         self.qmp
             .execute(command)
             .map_err(|error| failure(self.dir, request, error))

@@ -297,6 +297,11 @@ pub trait VmHost: Send + Sync {
         Vec::new()
     }
 
+    /// The VMs that lack a part of the confinement, as of the last [`VmHost::running`]. The call does not block.
+    fn unconfined(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// What is wrong with VMs that run, as of the last [`VmHost::running`]. The call does not block.
     fn troubles(&self) -> BTreeMap<String, String> {
         BTreeMap::new()

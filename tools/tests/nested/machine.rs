@@ -50,18 +50,21 @@ pub(crate) fn prepare_debian(dir: &Path, image: &Path) -> Result<()> {
     output(command.arg(image).current_dir(dir)).map(drop)
 }
 
-/// A small Linux. With the machine's glibc, Cloud Hypervisor moves guests only without its seccomp filter.
+/// A small Linux. With the machine's glibc, Cloud Hypervisor moves guests only without its seccomp filter. That takes a script, so only its
+/// static build is confined.
 pub(crate) fn prepare_moves(dir: &Path, _: &Path) -> Result<()> {
     let (files, vmm) = (dir.join("files"), dir.join("files/bin/cloud-hypervisor"));
     fs::copy(
         small_boot_files(&crate::guest::cache(), &files)?.0,
         files.join("kernel"),
     )?;
-    fs::copy(&vmm, files.join("cloud-hypervisor"))?;
-    fs::write(
-        vmm,
-        "#!/bin/sh\nexec /srv/cloud-hypervisor \"$@\" --seccomp false\n",
-    )?;
+    if output(Command::new("ldd").arg(&vmm)).is_ok_and(|libraries| libraries.contains("libc.so")) {
+        fs::copy(&vmm, files.join("cloud-hypervisor"))?;
+        fs::write(
+            vmm,
+            "#!/bin/sh\nexec /srv/cloud-hypervisor \"$@\" --seccomp false\n",
+        )?;
+    }
     Ok(fs::write(dir.join("disk"), [0; 4096])?)
 }
 
@@ -89,14 +92,19 @@ fn prepare(dir: &Path, image: &Path, programs: &[(&str, &Path)], more: Prepare) 
     Ok(fs::remove_dir_all(files)?)
 }
 
+/// Makes the clock of a QEMU [`SLOWDOWN`] times slower.
+pub(crate) fn slow_clock(qemu: &mut Command) {
+    qemu.env("LD_PRELOAD", FAKETIME);
+    qemu.env("FAKETIME", format!("+0 x{}", 1.0 / f64::from(SLOWDOWN)));
+}
+
 fn boot(qemu: &Path, dir: &Path, image: &Path, test: &str) -> Result<Owned> {
     let moves = std::env::var("UNIBODY_MOVES").map_or(Ok(3u32), |text| text.parse())?;
     // The kernel passes these on as environment variables.
     let cmdline = format!("TEST={test} UNIBODY_MOVES={moves} {CMDLINE}");
     let mut command = Command::new(qemu);
     command.args(["-machine", "q35,accel=tcg", "-cpu", "max,-la57", "-m", "3G"]);
-    command.env("LD_PRELOAD", FAKETIME);
-    command.env("FAKETIME", format!("+0 x{}", 1.0 / f64::from(SLOWDOWN)));
+    slow_clock(&mut command);
     command.args(["-nodefaults", "-no-user-config", "-no-reboot", "-display", "none"]);
     command.args(["-device", "virtio-rng-pci", "-append", &cmdline]);
     command.arg("-kernel").arg(image.with_file_name("vmlinuz"));

@@ -3,7 +3,7 @@
 //! QEMU emulates a processor with AMD's virtualisation. The *machine* is a Debian in that QEMU, and has KVM. It runs a node, whose
 //! *guest* is the same Debian. This program runs twice: outside it boots the machine, and in the machine it tests the guest.
 
-mod machine;
+pub(crate) mod machine;
 mod node;
 mod steps;
 

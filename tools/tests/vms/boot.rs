@@ -144,6 +144,9 @@ fn the_bios_boots_a_cdrom_unless_the_disk_has_a_system() {
     cluster.console_shows(1, "a", "from the CD-ROM");
     // An ejected CD-ROM is free at once.
     cluster.run(1, &["vm", "remove-volume", "a", "a.iso1"]);
+    let is_served =
+        |drive| std::os::unix::net::UnixStream::connect(cluster.runtime(2).cdrom_socket("a", drive)).is_ok();
+    assert_eq!([0, 1].map(is_served), [false, true]);
     crate::vms::common::wait("the volume is deleted", || {
         cluster.try_run(1, &["volume", "delete", "a.iso1"]).ok()
     });

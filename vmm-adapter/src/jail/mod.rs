@@ -178,8 +178,10 @@ impl Jail {
                 fs::copy(&path, &copy).map_err(VmmError::io("copying a boot file of the VM", &path))?;
                 user.map_or(Ok(()), |id| share(&copy, id, 0o640))?;
                 *path = self.dir.path().join(name);
+                readable.push(copy);
+            } else {
+                readable.push(dir.path().join(path));
             }
-            readable.push(dir.path().join(path));
         }
         Ok(readable)
     }
@@ -248,6 +250,14 @@ unsafe impl BeforeExec for Entrance {
             .try_for_each(|file| fcntl_setfd(file, FdFlags::empty()))?;
         let Some(filter) = &self.filter else { return Ok(()) };
         setrlimit(Resource::Fsize, self.limit)?;
+        // The node may lock any amount.
+        setrlimit(
+            Resource::Memlock,
+            Rlimit {
+                current: Some(0),
+                maximum: Some(0),
+            },
+        )?;
         // SAFETY: no handler is installed. With this, a write beyond the limit only fails.
         unsafe { libc::signal(libc::SIGXFSZ, libc::SIG_IGN) };
         self.identity.assume()?;

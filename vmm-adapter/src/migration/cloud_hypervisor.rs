@@ -87,6 +87,9 @@ fn check_libc(pid: u32) -> Result<(), VmmError> {
     }
 }
 
+/// More slots of memory than a VMM has that was not taken over.
+const SLOTS_MAX: usize = 64;
+
 /// Begins a copy, and takes the messages up to the configuration, which is not answered yet. A local copy passes the
 /// files of the memory in place of its content. Closing the connection now does the guest no harm.
 fn begin(dir: &VmDir, is_local: bool) -> Result<(UnixStream, Vec<Message>), VmmError> {
@@ -111,7 +114,8 @@ fn begin(dir: &VmDir, is_local: bool) -> Result<(UnixStream, Vec<Message>), VmmE
         messages.push(message);
         match code {
             CONFIG => return Ok((vmm, messages)),
-            START | MEMORY_FD => answer_ok(&vmm).map_err(broken_off)?,
+            START if messages.len() == 1 => answer_ok(&vmm).map_err(broken_off)?,
+            MEMORY_FD if messages.len() <= SLOTS_MAX => answer_ok(&vmm).map_err(broken_off)?,
             _ => return Err(unexpected(code)),
         }
     }

@@ -26,7 +26,7 @@ const THROTTLE_MAX: u32 = 90;
 impl Monitor<'_> {
     fn tell(&mut self, command: &str, arguments: &Value) -> Result<(), VmmError> {
         let line = format!("{}\n", json!({ "execute": command, "arguments": arguments }));
-        self.expect_answer();
+        self.expect_answer(STEP_TIMEOUT);
         self.qmp.inner_mut().write_all(line.as_bytes()).map_err(ended)
     }
 

@@ -186,3 +186,10 @@ fn an_answer_that_is_too_long_is_refused() {
     let mut monitor = Monitor::connect(&dir).unwrap();
     assert_eq!([(); 3].map(|()| monitor.press().is_ok()), [true, true, false]);
 }
+
+#[test]
+fn bytes_after_the_deadline_do_not_prolong_an_answer() {
+    let (ours, mut qemu) = UnixStream::pair().unwrap();
+    qemu.write_all(b" ").unwrap();
+    assert!(Answer(ours.take(10), Instant::now()).read(&mut [0]).is_err());
+}

@@ -45,6 +45,8 @@ pub struct Host {
     paused: Mutex<BTreeSet<String>>,
     /// The VMs that had a directory at the last listing.
     kept: Mutex<Vec<String>>,
+    /// Those that ran, and were not fully confined.
+    unconfined: Mutex<Vec<String>>,
     /// What is wrong with the VMs that ran at the last listing.
     troubles: Mutex<BTreeMap<String, String>>,
     /// Events that are not recorded yet, by VM.
@@ -69,6 +71,7 @@ impl Host {
             root,
             paused: Mutex::default(),
             kept: Mutex::default(),
+            unconfined: Mutex::default(),
             troubles: Mutex::default(),
             events: Mutex::default(),
             starts: RwLock::default(),
@@ -416,11 +419,15 @@ impl VmHost for Host {
                 vmm.add_volume(name, &volume)
             }
             VmAct::RemoveVolume { volume, .. } => {
-                match self.spec(name)?.volume_names().any(|has| has == volume) {
-                    true => vmm.remove_volume(name, volume, patience),
-                    // The VM was started without it.
-                    false => Ok(()),
+                // The VM may have been started without it.
+                if self.spec(name)?.volume_names().any(|has| has == volume) {
+                    vmm.remove_volume(name, volume, patience)
+                        .map_err(|error| chain(&error))?;
                 }
+                self.services
+                    .eject(name, volume)
+                    .map_err(|error| format!("{error:#}"))?;
+                Ok(())
             }
         };
         done.map(|()| serde_json::Value::Null)
@@ -483,6 +490,10 @@ impl VmHost for Host {
 
     fn paused(&self) -> Vec<String> {
         lock(&self.paused).iter().cloned().collect()
+    }
+
+    fn unconfined(&self) -> Vec<String> {
+        lock(&self.unconfined).clone()
     }
 
     fn troubles(&self) -> BTreeMap<String, String> {
@@ -551,6 +562,9 @@ impl VmHost for Host {
         }
         lock(&self.paused).retain(|name| running.contains(name));
         *lock(&self.troubles) = troubles;
+        let has_gaps = |name: &&String| matches!(self.root.running(name), Ok(Some(state)) if !state.confinement.gaps.is_empty());
+        let unconfined = running.iter().filter(has_gaps).cloned().collect();
+        *lock(&self.unconfined) = unconfined;
         Ok(running)
     }
 }

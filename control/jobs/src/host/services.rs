@@ -8,7 +8,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ pub(super) fn note_file(root: &RuntimeRoot, name: &str) -> PathBuf {
 struct Plan {
     /// The machine's boot. After a power loss the local file of variables may be incomplete.
     boot: String,
-    /// The sockets of the volumes that are CD-ROMs.
+    /// The sockets of the volumes that are CD-ROMs. That of an ejected one is empty.
     cdroms: Vec<PathBuf>,
     /// The socket of the volume with the UEFI variables, and the VM's run.
     variables: Option<(PathBuf, u64)>,
@@ -43,7 +43,8 @@ struct Plan {
 struct Threads {
     /// The VM is being started, so it may have no process yet.
     is_starting: bool,
-    cdroms: Vec<CdromServer>,
+    /// By the number of the drive.
+    cdroms: BTreeMap<usize, CdromServer>,
     saver: Option<JoinHandle<()>>,
     /// When this is dropped, the saver saves for the last time.
     keeps_saving: Option<mpsc::Sender<()>>,
@@ -105,6 +106,24 @@ impl Services {
         Ok(started)
     }
 
+    /// Stops serving a volume as a CD-ROM, since another VM may get it.
+    pub(super) fn eject(&self, name: &str, volume: &str) -> Result<()> {
+        let (mut vms, mut plan, file) = (self.vms(), self.plan(name)?, self.plan_file(name));
+        let Some(drive) = plan
+            .cdroms
+            .iter()
+            .position(|socket| socket.file_stem() == Some(volume.as_ref()))
+        else {
+            return Ok(());
+        };
+        plan.cdroms[drive].clear();
+        if let Some(threads) = vms.get_mut(name) {
+            threads.cdroms.remove(&drive);
+        }
+        std::fs::write(file.with_extension("new"), serde_json::to_vec(&plan)?)?;
+        Ok(std::fs::rename(file.with_extension("new"), file)?)
+    }
+
     /// The run of a VM's UEFI variables.
     pub(super) fn run(&self, name: &str) -> Result<u64> {
         Ok(self.plan(name)?.variables.map_or(NO_RUN, |(_, run)| run))
@@ -155,10 +174,13 @@ impl Services {
         let plan = self.plan(name)?;
         let mut threads = Threads::default();
         for (index, volume) in plan.cdroms.into_iter().enumerate() {
+            if volume.as_os_str().is_empty() {
+                continue;
+            }
             let path = self.root.cdrom_socket(name, index);
             threads
                 .cdroms
-                .push(CdromServer::start(name.to_owned(), &path, volume)?);
+                .insert(index, CdromServer::start(name.to_owned(), &path, volume)?);
             self.root.admit(name, &path)?;
         }
         if let Some((volume, run)) = plan.variables {
@@ -239,7 +261,7 @@ fn save_changes(name: &str, job: &Job, note: &Path, end: &mpsc::Receiver<()>) {
 }
 
 /// Accepts QEMU's connections to one CD-ROM, until it is dropped.
-struct CdromServer(UnixListener);
+struct CdromServer(Arc<UnixListener>);
 
 impl CdromServer {
     fn start(name: String, path: &Path, volume: PathBuf) -> Result<Self> {
@@ -247,10 +269,13 @@ impl CdromServer {
         std::fs::remove_file(path).ok();
         let listener =
             UnixListener::bind(path).with_context(|| format!("{} can not be created", path.display()))?;
-        let server = CdromServer(listener.try_clone()?);
+        let listener = Arc::new(listener);
+        let server = CdromServer(Arc::clone(&listener));
         Builder::new().name("cdrom".into()).spawn(move || {
             for client in listener.incoming() {
                 let served = match client {
+                    // A connection that was queued before the server was dropped.
+                    Ok(_) if Arc::strong_count(&listener) == 1 => return,
                     Ok(client) => worker::serve_cdrom(&volume, client),
                     // The server was dropped.
                     Err(error) if error.kind() == std::io::ErrorKind::InvalidInput => return,
