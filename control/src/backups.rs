@@ -111,7 +111,7 @@ struct Running {
 #[derive(Default)]
 pub(crate) struct Runs {
     /// The variables of the environment by which a run finds this node.
-    node: Vec<(&'static str, OsString)>,
+    pub(crate) node: Vec<(&'static str, OsString)>,
     running: Option<Running>,
     /// An outcome that is not committed yet.
     ended: Option<BackupCommand>,

@@ -1,10 +1,10 @@
-//! Changes the number of copies and the layout of volumes, for a node by itself and for a cluster.
+//! Changes the number of copies, the layout and the limit of volumes, for a node by itself and for a cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use unibody_client::layout::LayoutChange;
-use unibody_client::replicas::Copies;
+use unibody_client::replicas::{Copies, LimitChange, Rates};
 use unibody_dataplane::ids::VolumeId;
 use unibody_state::planner::copies::plan;
 use unibody_state::{
@@ -118,6 +118,45 @@ pub(crate) fn set_layout(site: &dyn Site, name: &str, change: &LayoutChange) -> 
         changes.set_copies(&name, &Copies { mirror, vm: false })?;
     }
     changes.commit(site, &state)
+}
+
+/// Changes limits. Returns the new ones, by volume.
+pub(crate) fn set_limit(
+    site: &dyn Site,
+    name: &str,
+    change: &LimitChange,
+) -> Result<BTreeMap<String, Rates>, Failed> {
+    let state = site.state()?;
+    if state.format < unibody_state::FORMAT_WITH_KEYS {
+        return Err(Failed::Other(
+            "a limit needs this version on all nodes: upgrade the others first".into(),
+        ));
+    }
+    let (mut changes, mut rates) = (Changes::new(site, &state), BTreeMap::new());
+    for name in volumes_of(&state, name, change.vm)? {
+        let volume = state
+            .volumes
+            .get(&name)
+            .ok_or_else(|| Refused::NoVolume(name.clone()))?;
+        // Other VMs read the same image.
+        if change.vm && volume.past.image {
+            continue;
+        }
+        let (iops, bandwidth) = (
+            change.iops.unwrap_or(volume.limit.iops),
+            change.bandwidth.unwrap_or(volume.limit.bandwidth),
+        );
+        let limit = unibody_state::Limit { iops, bandwidth };
+        changes.add(
+            &name,
+            state.bind(Command::SetLimit {
+                name: name.clone(),
+                limit,
+            }),
+        )?;
+        rates.insert(name, Rates { iops, bandwidth });
+    }
+    changes.commit(site, &state).map(|_| rates)
 }
 
 /// Changes of volumes. All are planned before the first is committed, so that a refusal changes nothing.

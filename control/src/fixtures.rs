@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use unibody_dataplane::ids::{ChunkKey, LayerId, VolumeId};
 use unibody_dataplane::replica::ChunkRef;
-use unibody_dataplane::wire::handshake::Token;
 
 use crate::cluster::NodeSetup;
 use crate::raft::{Options, Timing};
+use crate::trust::{ClusterSecret, Keyring};
 
 /// An address of this machine at which no process listens.
 pub(crate) fn free_address() -> String {
@@ -45,15 +45,20 @@ pub(crate) fn replica(volume: u32) -> ChunkRef {
     ChunkRef { key, incarnation: 1 }
 }
 
+/// The keyring of a node that knows only a first secret, which repeats this digit.
+pub(crate) fn keyring(digit: char) -> Keyring {
+    Keyring::new(vec![ClusterSecret::first(&String::from(digit).repeat(64))], false)
+}
+
 /// The settings of a new member of Raft that has no memory for VMs.
-pub(crate) fn raft_options(dir: PathBuf, name: &str, addresses: Vec<String>, token: Token) -> Options {
+pub(crate) fn raft_options(dir: PathBuf, name: &str, addresses: Vec<String>, keyring: Keyring) -> Options {
     Options {
         dir,
         name: name.into(),
         addresses,
         domain: format!("rack-{name}"),
         memory: 0,
-        token,
+        keyring,
         incarnation: crate::raft::random(),
         timing: Timing::default(),
         knows: unibody_state::FORMAT,

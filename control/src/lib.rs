@@ -5,6 +5,7 @@
 //! * `alone`: the flags and the control socket of a node by itself
 //! * `cluster`: a node of a cluster, and the leader; `api`: its HTTP API; `network`: the taps, bridges and fencing of its VMs
 //! * `snapshots`, `backups`, `verify`, `copies`, `layout`: requests and background work that both kinds of node have
+//! * `trust`: the secrets and keys of a cluster, and the handshake between its nodes; `unprotected`: what strangers could still use
 //! * `access`: users and their credentials; `alerts`: what is wrong, and who is told; `history`: the load over time
 //! * `address`: addresses as people write them; `durable`, `envelope`: files; `stream`: opens a stream at a node
 
@@ -33,6 +34,8 @@ pub mod snapshots;
 mod spawn;
 pub mod state_store;
 mod stream;
+pub mod trust;
+mod unprotected;
 pub mod verify;
 
 #[cfg(test)]

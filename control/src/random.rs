@@ -16,3 +16,8 @@ pub(crate) fn fill_random(bytes: &mut [u8]) {
         .and_then(|mut source| source.read_exact(bytes))
         .expect("the system has /dev/urandom");
 }
+
+/// 256 random bits, as text.
+pub(crate) fn draw() -> String {
+    format!("{:032x}{:032x}", random(), random())
+}

@@ -11,6 +11,7 @@ pub mod columns;
 pub mod config;
 pub mod disk;
 pub mod frontend;
+pub mod gate;
 pub mod geometry;
 pub mod history;
 pub mod ids;

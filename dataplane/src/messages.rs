@@ -84,6 +84,8 @@ pub(crate) enum Command {
     /// An accepted connection, with the number of the peer's reactor that dialed.
     Accepted(OwnedFd, Peer, u16),
     ForgetNode(NodeId),
+    Disconnect(NodeId),
+    Limit(VolumeIndex, crate::gate::Limit),
     Status(mpsc::Sender<ShardStatus>),
     StatusWithoutVolumes(mpsc::Sender<ShardStatus>),
     Stop,

@@ -146,6 +146,8 @@ impl SharedCounts {
 /// The counts of a node's reactors, and of other nodes. All are hints that only grow, so no memory order is needed.
 #[derive(Debug, Default)]
 pub struct Pressure {
+    /// Which kinds of volumes are in use.
+    pub neighbours: crate::gate::Neighbours,
     here: SharedCounts,
     pooled: SharedCounts,
     /// These grow while a reactor of this node copies, and while any reactor of the cluster does.

@@ -8,7 +8,7 @@
 pub(crate) mod relay;
 
 use std::collections::BTreeMap;
-use std::io::Read;
+use std::io::{Read, Write};
 use std::mem::MaybeUninit;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
@@ -25,12 +25,13 @@ use unibody_dataplane::geometry::Geometry;
 use unibody_dataplane::ids::{BootId, DiskUuid, Generation, LayerId, PowerId, VolumeId};
 use unibody_dataplane::mirror::{MirrorStatus, Phase};
 use unibody_dataplane::plane::{
-    DiskIndex, DiskService, DiskUp, Event, LinkStatus, Plane, QueueKey, VolumeIndex,
+    DiskIndex, DiskService, DiskUp, Event, LinkStatus, Plane, QueueKey, VolumeIndex, reactor_params,
 };
 use unibody_dataplane::store::{FormatOptions, OpenOptions, Store};
 use unibody_dataplane::wire::handshake::{
-    self, Counts, Handshake, Incarnation, Local, NodeId, PARAMS, Purpose, Token,
+    Counts, Handshake, HandshakeError, Incarnation, Local, NodeId, PARAMS, Peer, Purpose, Token,
 };
+use unibody_dataplane::wire::record::{Direction, RECORDS_PER_KEY, Secrets};
 
 /// Time for each thing that a test waits for.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -65,8 +66,25 @@ pub(crate) fn local(node: u64, incarnation: Incarnation, secret: &str) -> Local 
     }
 }
 
+/// Runs a handshake of version 1.
+pub(crate) fn shake_hands(socket: &mut TcpStream, mut handshake: Handshake) -> Result<Peer, HandshakeError> {
+    socket.set_read_timeout(Some(Duration::from_secs(5)))?;
+    socket.write_all(&handshake.output())?;
+    while handshake.wants() > 0 {
+        let mut bytes = vec![0; handshake.wants()];
+        socket.read_exact(&mut bytes)?;
+        let taken = handshake.input(&bytes);
+        socket.write_all(&handshake.output())?;
+        taken?;
+    }
+    socket.set_read_timeout(None)?;
+    Ok(handshake.finish().unwrap())
+}
+
 /// The state that all nodes share.
 pub(crate) struct Cluster {
+    /// New connections are not encrypted.
+    pub(crate) is_plain: AtomicBool,
     /// The address of each node.
     pub(crate) addresses: Mutex<BTreeMap<NodeId, SocketAddr>>,
     pub(crate) config: Mutex<VolumeConfig>,
@@ -103,10 +121,19 @@ impl Cluster {
             code: Default::default(),
         };
         Arc::new(Cluster {
+            is_plain: false.into(),
             addresses: Mutex::default(),
             config: Mutex::new(config),
             changes: Mutex::default(),
         })
+    }
+
+    /// Adds secrets as TLS would. Their keys change soon.
+    fn encrypt(&self, peer: Peer, has_dialed: bool) -> Peer {
+        let [send, receive] = [has_dialed, !has_dialed]
+            .map(|end| Direction(peer.key.0.map(|byte| byte ^ u8::from(end)), RECORDS_PER_KEY - 100));
+        let secrets = (!self.is_plain.load(Ordering::SeqCst)).then_some(Secrets { send, receive });
+        Peer { secrets, ..peer }
     }
 
     fn decide(&self, proposal: Proposal) -> Outcome {
@@ -178,6 +205,7 @@ impl Node {
         cluster.addresses.lock().unwrap().insert(NodeId(id), address);
         let (stopped, handshakes) = (Arc::new(AtomicBool::new(false)), Arc::new(Counts::default()));
         {
+            let cluster = Arc::clone(cluster);
             let (plane, stopped, handshakes) = (
                 Arc::downgrade(&plane),
                 Arc::clone(&stopped),
@@ -188,15 +216,16 @@ impl Node {
                     if stopped.load(Ordering::SeqCst) {
                         return;
                     }
-                    let (plane, handshakes) = (plane.clone(), Arc::clone(&handshakes));
+                    let (plane, handshakes, cluster) =
+                        (plane.clone(), Arc::clone(&handshakes), Arc::clone(&cluster));
                     let local = local(id, incarnation, "secret");
                     std::thread::spawn(move || {
                         let Ok(mut socket) = socket else { return };
                         let shake = Handshake::listen(local, &[(Purpose::Data, [0; PARAMS])]);
-                        let outcome = handshake::run(&mut socket, shake, Duration::from_secs(5));
+                        let outcome = shake_hands(&mut socket, shake);
                         handshakes.count(&outcome);
                         if let (Ok(peer), Some(plane)) = (outcome, plane.upgrade()) {
-                            plane.accept(socket, peer).ok();
+                            plane.accept(socket, cluster.encrypt(peer, false)).ok();
                         }
                     });
                 }
@@ -315,9 +344,12 @@ fn dial(
         let address = cluster.addresses.lock().unwrap().get(&node).copied();
         let local = local(id, incarnation, "secret");
         if let Some(address) = address
-            && plane
-                .dial(local, node, reactor, address, Duration::from_secs(2))
-                .is_ok()
+            && let Ok(mut socket) = TcpStream::connect(address)
+            && let Ok(peer) = shake_hands(
+                &mut socket,
+                Handshake::dial(local, Purpose::Data, reactor_params(reactor), Some(node)),
+            )
+            && plane.dialed(socket, cluster.encrypt(peer, true), reactor).is_ok()
         {
             return;
         }

@@ -8,11 +8,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use io_uring::{opcode, squeue, types};
+use unibody_dataplane::disk::encrypted::{EncryptedBlocks, EncryptedDisk, MARGIN};
 use unibody_dataplane::disk::file::{DiskFile, FileBlocks, OpenError};
 use unibody_dataplane::disk::memory_disk::MemoryDisk;
 use unibody_dataplane::disk::open::OpenDisk;
 use unibody_dataplane::disk::spec::Backend;
 use unibody_dataplane::disk::uring::{ALLOCATES_MAX, BOUNCES, UringDisk};
+use unibody_dataplane::disk::xts::Xts;
 use unibody_dataplane::disk::{BlockIo, Busy, Completion, Disk, DiskKind, Io, IoError, QUEUE_MAX, Token};
 use unibody_dataplane::ids::{BLOCK, EXTENT};
 use unibody_dataplane::memory::Arena;
@@ -55,6 +57,41 @@ fn a_file_matches_the_model() {
         let dir = on_disk();
         random_run(&mut Rig::new(uring(dir.path(), false)), seed, 2000);
     }
+}
+
+#[test]
+fn an_encrypted_file_matches_the_model_and_has_no_plain_data() {
+    let (dir, xts) = (on_disk(), Xts::new(&std::array::from_fn(|n| n as u8)));
+    let path = dir.path().join("disk");
+    let file = UringDisk::new(DiskFile::create(&path, DISK + 2 * MARGIN).unwrap(), false).unwrap();
+    let mut rig = Rig::new(Box::new(
+        EncryptedDisk::new(Box::new(file), xts.clone(), DISK).unwrap(),
+    ));
+    random_run(&mut rig, 1, 2000);
+    // This takes three steps.
+    let plain: Vec<u8> = (0..(2u64 << 20) / 16 + 256)
+        .flat_map(|n| [*b"a marker", n.to_le_bytes()])
+        .flatten()
+        .collect();
+    assert_eq!(rig.write(BLOCK as u64, &plain).result, Ok(()));
+    assert!(rig.read(BLOCK as u64, plain.len()) == plain);
+    let raw = std::fs::read(&path).unwrap();
+    assert!(!raw.windows(8).any(|bytes| bytes == b"a marker"));
+
+    let mut device = MemoryDisk::new(raw.len() as u64).unwrap();
+    device.write(0, &raw).unwrap();
+    let (mut blocks, mut all) = (
+        EncryptedBlocks {
+            device: &mut device,
+            xts: &xts,
+            bytes: DISK,
+        },
+        vec![1; DISK as usize],
+    );
+    blocks.read(0, &mut all).unwrap();
+    assert!(all == rig.read(0, all.len()));
+    blocks.write_zeroes(0, DISK).unwrap();
+    check_synchronous(&mut blocks);
 }
 
 #[test]

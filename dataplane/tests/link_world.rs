@@ -54,7 +54,7 @@ pub(crate) fn read(span: Span, data: Payload) -> Request {
 }
 
 /// The bytes of a batch, as they would be sent.
-pub(crate) fn bytes(batch: &Batch) -> Vec<u8> {
+pub(crate) fn bytes(batch: &mut Batch) -> Vec<u8> {
     let mut all = Vec::new();
     for piece in batch.pieces() {
         // SAFETY: the batch names memory that its owner keeps until it was sent.

@@ -11,7 +11,7 @@ use unibody_dataplane::wire::handshake::{
     self, Handshake, HandshakeError, Incarnation, NodeId, Purpose, Refusal,
 };
 
-use crate::cluster::relay::Relay;
+use crate::cluster::relay::{Relay, Tamper};
 use crate::cluster::{Client, Cluster, Device, Node, faulty_disk, local, memory_disk, mix, wait_until};
 
 const SIZE: u64 = 64 << 20;
@@ -162,12 +162,49 @@ fn the_replica_of_a_peer_that_restarts_without_its_data_is_rebuilt() {
     client.verify();
 }
 
+#[test]
+fn bytes_that_are_changed_repeated_or_dropped_on_the_way_lose_no_write() {
+    let cluster = Cluster::new(SIZE, &uuids(2));
+    let nodes = nodes(&cluster, 2, 1);
+    let relay = Relay::start(nodes[1].address);
+    reroute(&relay, &cluster, &nodes[0], nodes[1].id);
+    let (_device, mut client) = serve(&nodes[0], &cluster, 2);
+    let sessions = || nodes[0].links()[0].counts.sessions;
+    let tampers: [Tamper; 3] = [
+        |bytes| bytes[2000] ^= 1,
+        |bytes| bytes.extend(bytes.clone()),
+        Vec::clear,
+    ];
+    for tamper in tampers {
+        let before = sessions();
+        relay.tamper(tamper);
+        wait_until("the connection is replaced", || {
+            client.run(300, mix(1, BLOCKS), |_| ());
+            sessions() > before
+        });
+    }
+    let before = sessions();
+    nodes[1].plane.disconnect(nodes[0].id);
+    wait_until("the connection is ended on request", || sessions() > before);
+    nodes[0].wait_for_sync(2);
+    client.flush();
+    lose_disk(&nodes[0]);
+    client.verify();
+    assert!(
+        nodes
+            .iter()
+            .flat_map(Node::links)
+            .all(|link| link.counts.mismatches == 0),
+        "a changed block has passed TLS"
+    );
+}
+
 /// Connects to node `to` as node 9, with this secret.
 fn intruder(to: &Node, secret: &str) -> Result<(TcpStream, handshake::Peer), HandshakeError> {
     let mut socket = TcpStream::connect(to.address).unwrap();
     let local = local(9, Incarnation(9), secret);
     let shake = Handshake::dial(local, Purpose::Data, reactor_params(0), None);
-    let peer = handshake::run(&mut socket, shake, Duration::from_secs(5))?;
+    let peer = crate::cluster::shake_hands(&mut socket, shake)?;
     Ok((socket, peer))
 }
 
@@ -175,6 +212,7 @@ fn intruder(to: &Node, secret: &str) -> Result<(TcpStream, handshake::Peer), Han
 fn an_invalid_message_ends_only_its_own_connection() {
     use unibody_dataplane::wire::frame::{HEAD, Head, Kind, Sequence};
     let cluster = Cluster::new(SIZE, &uuids(2));
+    cluster.is_plain.store(true, std::sync::atomic::Ordering::SeqCst);
     let nodes = nodes(&cluster, 2, 1);
     let (_device, mut client) = serve(&nodes[0], &cluster, 2);
     let frame = |peer: &handshake::Peer, kind: Kind, change: &dyn Fn(&mut Head)| {
@@ -260,7 +298,7 @@ fn a_connection_without_the_token_is_refused_before_it_reaches_a_reactor() {
     let refused = intruder(&node, "guess").map(drop);
     assert!(matches!(refused, Err(HandshakeError::WrongToken)), "{refused:?}");
     let mut socket = TcpStream::connect(node.address).unwrap();
-    socket.write_all(&[7; 4096]).unwrap();
+    socket.write_all(&[7; 16]).unwrap();
     let mut told = [0; 16];
     socket.read_exact(&mut told).unwrap();
     assert_eq!(told[9], Refusal::Malformed as u8);

@@ -153,6 +153,11 @@ pub struct Certificates {
 }
 
 impl Client {
+    /// Replaces the cluster's secret. This client's credential ends with that.
+    pub fn rotate(&self, force: bool, lock_out: Option<String>) -> Result<Rotated> {
+        self.post("/v1/rotate", &Rotation { force, lock_out })
+    }
+
     /// Sets the password of an invited user, and logs them in.
     pub fn accept_invitation(&self, acceptance: &Acceptance) -> Result<Session> {
         self.post("/v1/session/invitation", acceptance)
@@ -225,4 +230,25 @@ impl Client {
     pub fn renew_authority(&self) -> Result<()> {
         self.post("/v1/certificate/renew", &())
     }
+}
+
+/// A request to replace the cluster's secret.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Rotation {
+    /// Do it although tasks are open or nodes are away. Those nodes trust the old secret until they have caught up.
+    #[serde(default)]
+    pub force: bool,
+    /// A node that does not answer, and whose key is revoked first. It can only come back as a new node.
+    #[serde(default)]
+    pub lock_out: Option<String>,
+}
+
+/// The outcome of a rotation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Rotated {
+    /// How many rotations the cluster has had.
+    pub rotation: u32,
+    /// What a rotation cannot replace, and what a holder of the old secret may have added.
+    pub left_to_do: Vec<String>,
 }

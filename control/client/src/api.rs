@@ -45,6 +45,9 @@ pub struct ClusterStatus {
     /// What concerns the whole cluster: backups that fail or are overdue, and failures that it would not survive.
     #[serde(default)]
     pub warnings: Vec<String>,
+    /// What is not protected against strangers, and how to protect it.
+    #[serde(default)]
+    pub unprotected: Vec<String>,
     /// Why a failure domain may not fail, for each that may not. Empty if any one may. Null for a single node.
     #[serde(default)]
     pub risks: Option<BTreeMap<String, Vec<String>>>,
@@ -241,6 +244,9 @@ pub struct NetworkSummary {
     pub port: Option<u16>,
     /// For `nat`: the MTU of guests.
     pub mtu: Option<u16>,
+    /// For `nat`: a guest can send only from its own MAC and address.
+    #[serde(default)]
+    pub strict: bool,
     /// For `bridge`: the interface of the nodes.
     pub interface: Option<String>,
     /// For `bridge`: the interfaces of nodes that use another one.
@@ -283,6 +289,9 @@ pub struct NewNetwork {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkEdit {
+    /// For NAT, by itself: whether a guest can send only from its own MAC and address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub strict: Option<bool>,
     /// For a bridged network: new interfaces, by the name of the node. Other nodes keep theirs.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub exceptions: BTreeMap<String, String>,

@@ -60,7 +60,7 @@ impl Client {
         let (security, address) = match given.split_once("://") {
             Some(("https", address)) => (Security::Tls, address),
             Some(("http", address)) => (Security::Plain, address),
-            _ if !credentials.is_api_token() => (Security::Tls, given),
+            _ if !credentials.may_be_sent_plain() => (Security::Tls, given),
             _ => (Security::TlsIfSupported, given),
         };
         Client {

@@ -16,6 +16,9 @@ use ureq::unversioned::transport::{
 
 use crate::tls;
 
+/// The beginning of an API token that a rotation has made. All nodes of its cluster speak TLS.
+pub const TLS_ONLY: &str = "tls-";
+
 /// Whether a connection is encrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Security {
@@ -90,6 +93,11 @@ impl Credentials {
     /// Whether the token is the cluster's API token, and not that of a user or a program.
     pub fn is_api_token(&self) -> bool {
         tls::key_in(&self.token).is_none()
+    }
+
+    /// Whether a node that accepts the token may be too old for TLS.
+    pub fn may_be_sent_plain(&self) -> bool {
+        self.is_api_token() && !self.token.starts_with(TLS_ONLY)
     }
 
     /// The certificate of the cluster, as PEM.

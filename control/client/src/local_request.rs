@@ -89,6 +89,8 @@ pub enum LocalRequest {
     Vmms,
     /// The number of its guests' requests, and of those that were slow while replicas were copied. Nodes that copy ask this.
     Pressure,
+    /// A number that grows while the node has a quiet volume in use. Nodes with a busy one ask this.
+    Quiet,
     /// Report for each of these VMs what the node lacks to run it (`missing`), and why it has failed to start there
     /// (`failed`).
     Lacks {

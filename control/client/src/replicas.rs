@@ -1,4 +1,4 @@
-//! The requests that verify the replicas of a volume, or change their number.
+//! The requests that verify the replicas of a volume, or change their number or its limit.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -12,6 +12,47 @@ pub struct Copies {
     /// The name is that of a VM, and stands for all its volumes.
     #[serde(default)]
     pub vm: bool,
+}
+
+/// New highest rates. A rate that is left out stays, and 0 removes its limit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct LimitChange {
+    /// Requests a second, at least 100.
+    pub iops: Option<u64>,
+    /// Bytes read and written a second, at least 1 MiB.
+    pub bandwidth: Option<u64>,
+    /// The name is that of a VM, and each of its volumes gets the limit.
+    #[serde(default)]
+    pub vm: bool,
+}
+
+/// The highest rates of a volume.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Rates {
+    /// Requests a second, or 0 for any.
+    pub iops: u64,
+    /// Bytes read and written a second, or 0 for any.
+    pub bandwidth: u64,
+}
+
+impl Rates {
+    /// Those of a volume that has a limit.
+    pub fn of(volume: &unibody_state::Volume) -> Option<Self> {
+        let unibody_state::Limit { iops, bandwidth } = volume.limit;
+        (iops > 0 || bandwidth > 0).then_some(Rates { iops, bandwidth })
+    }
+}
+
+impl std::fmt::Display for Rates {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match (self.iops, self.bandwidth, crate::text::size(self.bandwidth)) {
+            (0, 0, _) => write!(f, "no limit"),
+            (iops, 0, _) => write!(f, "at most {iops} requests a second"),
+            (0, _, size) => write!(f, "at most {size} a second"),
+            (iops, _, size) => write!(f, "at most {iops} requests and {size} a second"),
+        }
+    }
 }
 
 /// What to do about the verification of a volume.

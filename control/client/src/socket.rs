@@ -81,7 +81,14 @@ pub enum Request {
         /// The new number.
         copies: crate::replicas::Copies,
     },
-    /// Change the code or the classes of a volume. The answer is the same.
+    /// Change the limit of a volume. The answer is its new rates, by its name.
+    VolumeLimit {
+        /// The volume.
+        name: String,
+        /// The new rates.
+        change: crate::replicas::LimitChange,
+    },
+    /// Change the code or the classes of a volume. The answer is the names of the volumes that have changed.
     VolumeLayout {
         /// The volume.
         name: String,

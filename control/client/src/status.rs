@@ -42,6 +42,9 @@ pub struct DiskStatus {
     /// Whether completions are polled (IOPOLL) instead of signalled by interrupts.
     #[serde(default)]
     pub iopoll: bool,
+    /// Whether it is encrypted. False until its node has opened it.
+    #[serde(default)]
+    pub encrypted: bool,
     /// Space for data, bytes.
     pub capacity: u64,
     /// Free space, bytes. Unknown for a disk that is not in service.
@@ -110,6 +113,9 @@ pub struct VolumeStatus {
     pub size: u64,
     /// Number of copies.
     pub mirror: u32,
+    /// Its limit, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limit: Option<crate::replicas::Rates>,
     /// Its code and classes. Absent if it has neither.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub layout: Option<Box<crate::layout::LayoutStatus>>,
@@ -218,6 +224,15 @@ pub struct NodeStatus {
     /// The largest MTU for guests that the node can tunnel without fragments, at most 1400.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
+    /// The VMs whose processes lack a part of the confinement.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unconfined_vms: Vec<String>,
+    /// Whether the node can encrypt tunnels.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_wireguard: bool,
+    /// For a node by itself: what is not protected, and how to protect it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unprotected: Vec<String>,
     /// Problems of the node, and how to solve them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<String>,

@@ -259,6 +259,19 @@ impl Target {
         }
     }
 
+    /// Changes limits. Returns the new ones, by volume.
+    pub fn set_limit(
+        &self,
+        name: &str,
+        change: crate::replicas::LimitChange,
+    ) -> Result<std::collections::BTreeMap<String, crate::replicas::Rates>> {
+        let (path, name) = (path("volumes", name, "/limit"), name.into());
+        match self {
+            Target::Alone(control) => call(control, &Request::VolumeLimit { name, change }),
+            Target::Cluster(client) => client.post(&path, &change),
+        }
+    }
+
     /// Changes a code or classes. Returns the volumes that have changed.
     pub fn set_layout(&self, name: &str, change: LayoutChange) -> Result<Vec<String>> {
         let (path, name) = (path("volumes", name, "/layout"), name.into());

@@ -22,13 +22,14 @@ const NAME: &str = "unibody";
 /// The first byte that a client of TLS sends. No request of HTTP begins with it.
 pub const FIRST_BYTE: u8 = 22;
 /// What precedes the 32 bytes of an Ed25519 key in PKCS #8 (RFC 8410).
-const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+pub const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
+/// The cryptography of all TLS.
 #[allow(
     deprecated,
     reason = "ring has no post-quantum key exchange, but is much smaller than AWS-LC"
 )]
-fn provider() -> Arc<CryptoProvider> {
+pub fn provider() -> Arc<CryptoProvider> {
     rustls::crypto::ring::default_provider().into()
 }
 

@@ -14,6 +14,8 @@
 use unibody_client::tls;
 use unibody_state::{Attempt, Role, Secret, State, User, token_user};
 
+use crate::random::draw;
+
 /// How long a session lasts.
 pub(crate) const SESSION_SECONDS: u64 = 12 * 3600;
 
@@ -40,11 +42,6 @@ pub(crate) struct Keys {
     api_token: Secret,
     signing: [u8; 32],
     public: String,
-}
-
-/// 256 random bits, as text.
-pub(crate) fn draw() -> String {
-    format!("{:032x}{:032x}", crate::random::random(), crate::random::random())
 }
 
 /// The hash by which a random secret is stored.

@@ -9,4 +9,4 @@ mod credentials;
 pub(crate) mod passwords;
 pub(crate) mod throttle;
 
-pub(crate) use credentials::{Credential, Identity, Keys, SESSION_SECONDS, digest, draw, is_digest};
+pub(crate) use credentials::{Credential, Identity, Keys, SESSION_SECONDS, digest, is_digest};

@@ -39,6 +39,7 @@ pub(crate) fn disk_status(disk: &NodeDisk, state: &State, shards: &[ShardStatus]
             recorded: (copy.recorded.checkpoint, copy.recorded.journal),
         }),
         kind: kind.into(),
+        encrypted: disk.is_encrypted,
         ..DiskStatus::default()
     };
     if disk.kind == DiskKind::BlockDevice && !disk.absent {
@@ -111,6 +112,7 @@ pub(crate) fn volume_status(
         number: record.id.into(),
         size: record.size,
         mirror: record.mirror,
+        limit: unibody_client::replicas::Rates::of(record),
         stripe_unit: record.stripe_unit,
         stripe_width: record.stripe_width,
         state: "offline".into(),

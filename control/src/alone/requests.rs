@@ -47,6 +47,9 @@ impl Handle {
             Request::VolumeLayout { name, change } => crate::copies::set_layout(self, &name, &change)
                 .map(Value::from)
                 .map_err(wrong),
+            Request::VolumeLimit { name, change } => crate::copies::set_limit(self, &name, &change)
+                .map(|rates| json!(rates))
+                .map_err(wrong),
             Request::VolumeVerify { name, action } => {
                 let summary = crate::verify::perform(self, &name, action.as_ref());
                 summary.map(|summary| json!(summary)).map_err(wrong)

@@ -12,6 +12,9 @@ impl Alone {
     pub(super) fn status(&self) -> NodeStatus {
         let (mut status, state) = (self.agent.status(), &self.agent.view.state);
         status
+            .unprotected
+            .extend(crate::unprotected::disks(&status.disks));
+        status
             .disks
             .extend(self.agent.disks.missing(state).iter().map(Missing::status));
         if status.volumes.len() < state.volumes.len() {

@@ -47,7 +47,7 @@ pub(super) struct Permit {
 impl Permit {
     fn identify(&self) -> Result<Identity, Failure> {
         let cluster = &self.api.0.cluster;
-        self.api.0.keys.identify(&cluster.view().state, &self.token, now()).ok_or_else(|| {
+        self.api.0.keys.get().identify(&cluster.view().state, &self.token, now()).ok_or_else(|| {
             let why = match self.token.split_once('.') {
                 Some(("session", _)) => "the session has ended: log in again",
                 Some(("token", _)) => "the token is wrong, has expired or was removed: an admin makes another with `unibody token add`",
@@ -153,8 +153,11 @@ fn warn_of_plain_http(peer: SocketAddr, answer: &mut Response) {
 fn authorize(api: Api, head: &mut Parts, route: &str) -> Result<(), Failure> {
     let (method, token) = (head.method.as_str(), bearer(&head.headers).to_owned());
     let need = roles::need(method, route);
-    let exposed =
-        || forbidden("passwords, sessions and named tokens are not accepted over plain HTTP: use https://");
+    let exposed = || {
+        forbidden(
+            "passwords, sessions, named tokens and a rotated API token are not accepted over plain HTTP: use https://",
+        )
+    };
     let role = match need {
         Some(Need::Nothing) if !head.method.is_safe() && is_exposed(head) => return Err(exposed()),
         Some(Need::Nothing) => return Ok(()),
@@ -185,7 +188,8 @@ fn authorize(api: Api, head: &mut Parts, route: &str) -> Result<(), Failure> {
                 "this path does not support the method: see /v1/openapi.json".into(),
             ));
         }
-        (_, Credential::ApiToken) => {}
+        (_, Credential::ApiToken) if !permit.token.starts_with(unibody_client::connection::TLS_ONLY) => {}
+        (_, Credential::ApiToken) if !is_exposed(head) => {}
         _ if is_exposed(head) => return Err(exposed()),
         (Some(Need::Fresh(_)), Credential::Task(_)) => {
             return Err(forbidden("a task does not change credentials"));

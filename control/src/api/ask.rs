@@ -41,6 +41,7 @@ fn timeout(request: &LocalRequest) -> Duration {
         LocalRequest::Status
         | LocalRequest::Disks
         | LocalRequest::Pressure
+        | LocalRequest::Quiet
         | LocalRequest::Lacks { .. }
         | LocalRequest::Volume { .. }
         | LocalRequest::Vm {
@@ -135,7 +136,7 @@ impl Api {
             return Err(format!("there is no node {node}"));
         };
         let (name, addresses) = (record.name.clone(), record.addresses.clone());
-        let (credentials, format) = (self.0.relay.credentials.clone(), state.format);
+        let (credentials, format) = (self.0.relay.credentials.get(), state.format);
         let asked = tokio::task::spawn_blocking(move || {
             send(&name, &addresses, &credentials, format, &path, request.as_ref())
         });
@@ -269,7 +270,7 @@ mod tests {
             &Credentials::new("token"),
             format,
             "/",
-            Some(&(json!(LocalRequest::Status), timeout(&LocalRequest::Status))),
+            Some(&(json!(LocalRequest::Status), Duration::from_secs(600))),
         )
     }
 

@@ -63,21 +63,24 @@ pub(super) async fn schedule_backups(
 
 /// While this node leads, starts the backups that are due.
 pub(super) async fn run_schedules(api: Api) {
-    let node = vec![
-        ("UNIBODY_API", api.0.address.clone().into()),
-        ("UNIBODY_TOKEN", api.0.token.clone().into()),
-    ];
-    let mut runs = Runs::new(node.clone());
+    let mut runs = Runs::default();
     loop {
         tokio::time::sleep(CHORES_INTERVAL).await;
         let leads = api.0.cluster.is_leader();
         if runs.have_work(&api.0.cluster.view().state.backups, leads, now()) {
+            runs.node = vec![
+                ("UNIBODY_API", api.0.address.clone().into()),
+                (
+                    "UNIBODY_TOKEN",
+                    api.0.cluster.keyring().secret().api_token().into(),
+                ),
+            ];
             let site = ClusterSite::new(api.clone());
             let step = tokio::task::spawn_blocking(move || {
                 runs.step(&site, leads, now());
                 runs
             });
-            runs = step.await.unwrap_or_else(|_| Runs::new(node.clone()));
+            runs = step.await.unwrap_or_default();
         }
     }
 }

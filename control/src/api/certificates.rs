@@ -20,8 +20,10 @@ use crate::snapshots::now;
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Chooses the certificate for each connection of a browser.
-pub(super) fn for_browsers(api: &Api) -> tls::ForBrowsers {
-    let (views, me) = (api.0.cluster.views(), api.0.me);
+pub(super) fn for_browsers(
+    views: tokio::sync::watch::Receiver<Arc<crate::state_store::View>>,
+    me: unibody_state::NodeId,
+) -> tls::ForBrowsers {
     Box::new(move |name| {
         let state = Arc::clone(&views.borrow().state);
         let chosen = certificates::choose(&state.access, state.nodes.get(&me), name)?;

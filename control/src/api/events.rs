@@ -49,11 +49,12 @@ const RECORDED_KEYS: [&str; 15] = [
     "role",
 ];
 /// Commands to nodes that change nothing.
-const READING_COMMANDS: [&str; 10] = [
+const READING_COMMANDS: [&str; 11] = [
     "programs",
     "restart-status",
     "survey",
     "pressure",
+    "quiet",
     "status",
     "disks",
     "volume",
@@ -175,7 +176,7 @@ fn is_forwarded(api: &Api, request: &Request) -> bool {
             && (request.method().is_safe() || request.uri().path().ends_with("/command"))
     };
     request.headers().contains_key(PASSED_ON)
-        && (proof.is_some_and(|proof| is_digest(proof, &digest(&api.0.relay.credentials.node_proof)))
+        && (proof.is_some_and(|proof| is_digest(proof, &digest(&api.0.relay.credentials.get().node_proof)))
             || may_be_older())
 }
 
@@ -341,6 +342,7 @@ fn wording(method: &str, path: &str) -> String {
     match (method, &parts[..]) {
         (_, ["settings" | "balance"]) => "change the cluster's settings".into(),
         (_, ["settings", "operators"]) => "change the rights of operators".into(),
+        (_, ["rotate"]) => "rotate the cluster's secret".into(),
         (_, ["session"]) => "log out".into(),
         (_, ["session", "password"]) => "change their password".into(),
         ("DELETE", ["session", "totp"]) => "turn their one-time codes off".into(),

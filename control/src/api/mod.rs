@@ -11,7 +11,7 @@
 //!   and node numbers into messages for users
 //! * handlers: `status` and `watch` (the state and its changes), `volumes` (with `room`, the space for them), `disks`,
 //!   `vms` (which VMs are to run), `vm_process` (changes to running VMs), `usage`, `nodes`, `metrics` (with
-//!   `metric_names`), `networks`, `settings`, `events`, `drills`, `snapshots` (with `site`),
+//!   `metric_names`), `networks`, `settings`, `rotation`, `events`, `drills`, `snapshots` (with `site`),
 //!   `backups`, `replicas`
 //! * `placement`: what nodes lack for VMs; `pressure`: how much copying slows their guests down
 //! * `relay`: streams to VMs, with `console` and `publish` (published ports)
@@ -56,6 +56,7 @@ mod relay;
 mod replicas;
 mod roles;
 mod room;
+mod rotation;
 mod routes;
 mod server;
 mod sessions;
@@ -93,6 +94,7 @@ use crate::cluster::{Member, MemberHandle, Reports};
 use crate::history::{Loads, Recorder};
 use crate::raft::Cluster;
 pub use crate::stream::Stream;
+use crate::trust::{ClusterSecret, Derived};
 
 /// How often the leader asks the nodes about their disks.
 const DISK_REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -102,7 +104,7 @@ struct Inner {
     agent: MemberHandle,
     cluster: Arc<Cluster>,
     host: Arc<dyn VmHost>,
-    token: String,
+
     me: NodeId,
     relay: Arc<relay::Relay>,
     pressure: Arc<unibody_dataplane::pace::Pressure>,
@@ -113,7 +115,7 @@ struct Inner {
     /// The address at which others reach this node.
     address: String,
     page: PageFiles,
-    keys: Keys,
+    keys: Derived<Arc<Keys>>,
     logins: sessions::Logins,
     refusals: events::Refusals,
     shares: shares::Shares,
@@ -177,6 +179,8 @@ pub fn fuzz_body(bytes: &[u8]) {
     body::<unibody_client::access::Acceptance>(bytes);
     body::<unibody_client::tasks::Work>(bytes);
     body::<unibody_state::Channel>(bytes);
+    body::<unibody_client::access::Rotation>(bytes);
+    body::<unibody_client::replicas::LimitChange>(bytes);
     body::<LocalRequest>(bytes);
 }
 
@@ -186,7 +190,7 @@ pub fn fuzz_login(bytes: &[u8]) {
     use axum::http::{HeaderValue, header};
     use unibody_state::{Command, FORMAT, Proof, Role, Secret, State, UserChange};
     static KEYS: std::sync::LazyLock<Keys> =
-        std::sync::LazyLock::new(|| Keys::new(&crate::access::draw(), [7; 32]));
+        std::sync::LazyLock::new(|| Keys::new(&crate::random::draw(), [7; 32]));
 
     let (mut state, text) = (State::default(), String::from_utf8_lossy(bytes));
     let user = sessions::change(
@@ -215,7 +219,11 @@ pub fn fuzz_login(bytes: &[u8]) {
 pub fn serve(agent: &mut Member, host: Arc<dyn VmHost>, page: PageFiles) {
     let users = agent.users().expect("the API of this agent is already served");
     let cluster = agent.cluster();
-    let (me, token) = (cluster.identity().node, agent.config().api_token());
+    let (me, keyring, views) = (
+        cluster.identity().node,
+        cluster.keyring().clone(),
+        cluster.views(),
+    );
 
     let api = Api(
         Arc::new(Inner {
@@ -227,11 +235,11 @@ pub fn serve(agent: &mut Member, host: Arc<dyn VmHost>, page: PageFiles) {
                 me,
                 cluster.views(),
                 Arc::clone(&host),
-                agent.config().credentials(),
+                keyring.derive(ClusterSecret::credentials),
             ),
             address: agent.config().address.clone(),
             page,
-            keys: Keys::new(&token, agent.config().signing_key()),
+            keys: keyring.derive(|secret| Keys::new(&secret.api_token(), secret.signing_key()).into()),
             logins: Default::default(),
             refusals: Default::default(),
             shares: Default::default(),
@@ -241,21 +249,24 @@ pub fn serve(agent: &mut Member, host: Arc<dyn VmHost>, page: PageFiles) {
             loads: Default::default(),
             running: Default::default(),
             me,
-            token,
             cluster,
             host,
         }),
         None,
     );
-    let tls = tls::server(
-        &api.0.token,
-        server::hosts(agent.config()),
-        certificates::for_browsers(&api),
-    );
+    let hosts = server::hosts(agent.config());
+    let tls = keyring.derive(move |secret| {
+        tls::server(
+            &secret.api_token(),
+            hosts.clone(),
+            certificates::for_browsers(views.clone(), me),
+        )
+        .into()
+    });
     let runtime = agent.runtime();
     runtime.spawn(collect_disk_reports(api.clone(), agent.reports()));
     runtime.spawn(placement::survey_for_leader(api.clone(), agent.reports()));
-    runtime.spawn(server::run(users, routes::router(api.clone()), tls.into()));
+    runtime.spawn(server::run(users, routes::router(api.clone()), tls));
     runtime.spawn(sessions::report_failures(api.clone()));
     runtime.spawn(alerts::run(api.clone()));
     runtime.spawn(certificates::keep(api.clone()));
@@ -265,6 +276,7 @@ pub fn serve(agent: &mut Member, host: Arc<dyn VmHost>, page: PageFiles) {
     }
     runtime.spawn(balancer::run(api.clone(), agent.reports()));
     runtime.spawn(pressure::run(api.clone()));
+    runtime.spawn(pressure::find_quiet_guests(api.clone()));
     runtime.spawn(site::do_chores(api.clone()));
     runtime.spawn(backups::run_schedules(api.clone()));
     runtime.spawn(tasks::supervisor::run(api.clone()));
@@ -286,7 +298,11 @@ async fn collect_disk_reports(api: Api, reports: Arc<Reports>) {
             let view = api.0.cluster.view();
             let reported = api.disk_reports(&view.state).await;
             reports.record(&view.state, &reported);
-            for edit in networks::mtu_corrections(&view.state, &reported) {
+            let edits = networks::mtu_corrections(&view.state, &reported);
+            for edit in edits
+                .into_iter()
+                .chain(networks::encryption(&view.state, &reported))
+            {
                 // If this fails, the next round tries again.
                 api.propose(edit).await.ok();
             }

@@ -32,6 +32,7 @@ pub(super) fn summaries(state: &Control, reported: &Reported) -> Vec<NetworkSumm
         let common = NetworkSummary {
             name: name.clone(),
             id: network.id,
+            strict: network.strict,
             vms: vms.map(|(name, _)| name.clone()).collect(),
             lacks: lacks.collect(),
             ..NetworkSummary::default()
@@ -149,18 +150,31 @@ async fn propose_checked(
     api.propose_no_content(change).await
 }
 
-/// Changes the subnet or the MTU of a NAT network in which no VM runs, or interfaces of a bridged network.
+/// Changes the subnet or the MTU of a NAT network in which no VM runs, or whether it is strict, or interfaces of a bridged network.
 #[utoipa::path(post, path = "/v1/networks/{name}/edit", params(("name" = String, Path)), request_body = NetworkEdit, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn edit_network(
     State(api): State<Api>,
     Path(name): Path<String>,
     JsonBody(NetworkEdit {
+        strict,
         subnet,
         mtu,
         exceptions,
     }): JsonBody<NetworkEdit>,
 ) -> Done {
     let subnet = parse_subnet(subnet)?;
+    if let Some(on) = strict {
+        if subnet.is_some() || mtu.is_some() || !exceptions.is_empty() {
+            return Err(bad_request(
+                "`strict` is changed by itself: leave the other settings out",
+            ));
+        }
+        super::propose::check_format(
+            &api.upgraded_view().await.0.state,
+            unibody_state::FORMAT_WITH_KEYS,
+        )?;
+        return api.propose_no_content(Command::SetStrict { name, on }).await;
+    }
     if exceptions.is_empty() {
         return api
             .propose_no_content(Command::EditNetwork { name, subnet, mtu })
@@ -187,6 +201,15 @@ pub(super) async fn edit_network(
 #[utoipa::path(delete, path = "/v1/networks/{name}", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn delete_network(State(api): State<Api>, Path(name): Path<String>) -> Done {
     api.propose_no_content(Command::DeleteNetwork { name }).await
+}
+
+/// The command that encrypts the tunnels, once all servers can.
+pub(super) fn encryption(state: &Control, reported: &Reported) -> Option<Command> {
+    let can = |node| {
+        state.keys.nodes.contains_key(node) && reported.get(node).is_some_and(|status| status.has_wireguard)
+    };
+    (!state.keys.encrypts_tunnels && state.servers().all(|(node, _)| can(node)))
+        .then_some(Command::Keys(unibody_state::KeyCommand::EncryptTunnels))
 }
 
 /// The commands that lower the MTU of NAT networks to what all nodes can carry, as far as the state allows that now.

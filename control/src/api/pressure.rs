@@ -1,5 +1,7 @@
 //! While this node copies replicas, it asks the other nodes how slow their guests' requests are, and passes that to its
 //! reactors (`unibody_dataplane::pace`). Being asked tells a node that something is copied.
+//!
+//! While it has a busy volume, it asks them whether they have quiet ones (`unibody_dataplane::gate`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,6 +16,7 @@ use super::Api;
 
 /// Pause between two questions to a node.
 const INTERVAL: Duration = Duration::from_millis(200);
+const QUIET_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Asks each node in a task of its own, so that one that does not answer delays no other.
 pub(super) async fn run(api: Api) {
@@ -53,6 +56,40 @@ async fn ask(api: Api, node: NodeId) {
             api.0
                 .pressure
                 .add_remote(counts.since(last.replace(counts).unwrap_or(counts)));
+        }
+    }
+}
+
+pub(super) async fn find_quiet_guests(api: Api) {
+    let (neighbours, mut busy, mut quiet) = (&api.0.pressure.neighbours, 0, BTreeMap::new());
+    let mut interval = tokio::time::interval(QUIET_INTERVAL);
+    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        interval.tick().await;
+        let (state, before) = (
+            &api.0.cluster.view().state,
+            std::mem::replace(&mut busy, neighbours.busy_here()),
+        );
+        if busy == before || state.format < unibody_state::FORMAT_WITH_KEYS {
+            continue;
+        }
+        let owners = state
+            .volumes
+            .counts()
+            .owned
+            .keys()
+            .copied()
+            .filter(|node| *node != api.0.me)
+            .collect::<Vec<_>>();
+        let asked = owners
+            .iter()
+            .map(|node| tokio::time::timeout(QUIET_INTERVAL, api.ask(state, *node, LocalRequest::Quiet)));
+        for (node, answer) in owners.iter().zip(futures_util::future::join_all(asked).await) {
+            if let Ok(Ok(count)) = answer
+                && quiet.insert(*node, count.clone()).unwrap_or(0.into()) != count
+            {
+                neighbours.note_quiet_elsewhere();
+            }
         }
     }
 }

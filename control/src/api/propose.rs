@@ -38,7 +38,7 @@ pub(super) fn check_has_users(state: &State) -> Result<(), Failure> {
     check_format(state, FORMAT_WITH_USERS)
 }
 
-fn check_format(state: &State, format: u32) -> Result<(), Failure> {
+pub(super) fn check_format(state: &State, format: u32) -> Result<(), Failure> {
     match state.format >= format {
         true => Ok(()),
         false => Err(conflict(

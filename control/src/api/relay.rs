@@ -81,7 +81,7 @@ pub(super) struct Relay {
     me: NodeId,
     host: Arc<dyn VmHost>,
     pub(super) views: watch::Receiver<Arc<View>>,
-    pub(super) credentials: Credentials,
+    pub(super) credentials: crate::trust::Derived<Credentials>,
     pub(super) consoles: Arc<Consoles>,
     pub(super) streams: Arc<Semaphore>,
     pub(super) published: Arc<Semaphore>,
@@ -97,7 +97,7 @@ impl Relay {
         me: NodeId,
         views: watch::Receiver<Arc<View>>,
         host: Arc<dyn VmHost>,
-        credentials: Credentials,
+        credentials: crate::trust::Derived<Credentials>,
     ) -> Arc<Self> {
         // A connection takes two descriptors. Three quarters of all remain for disks, volumes and the API.
         let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
@@ -269,7 +269,8 @@ impl Relay {
             .map(|record| record.addresses.clone());
         let mut why = String::from("it has no address");
         for address in addresses.unwrap_or_default() {
-            let opening = stream::open(&self.credentials, &address, Security::Tls, path, Some(passed_on));
+            let credentials = self.credentials.get();
+            let opening = stream::open(&credentials, &address, Security::Tls, path, Some(passed_on));
             match timeout(NODE_TIMEOUT, opening).await {
                 Ok(Ok(answer)) => return answer.map_err(|(status, why)| Failure(status, why)),
                 Ok(Err(error)) => why = describe(&error),

@@ -1,9 +1,11 @@
 //! The copies of a volume: their number and layout, and whether they are equal. `crate::copies`, `crate::layout` and `crate::verify` do the work.
 
+use std::collections::BTreeMap;
+
 use axum::Json;
 use axum::extract::State;
 use unibody_client::layout::LayoutChange;
-use unibody_client::replicas::{Copies, VerifyRequest, VerifySummary};
+use unibody_client::replicas::{Copies, LimitChange, Rates, VerifyRequest, VerifySummary};
 
 use super::Api;
 use super::extract::{JsonBody, Path};
@@ -33,6 +35,19 @@ pub(super) async fn set_layout(
     JsonBody(change): JsonBody<LayoutChange>,
 ) -> Result<Json<Vec<String>>, Failure> {
     blocking(api, move |site| crate::copies::set_layout(site, &name, &change))
+        .await
+        .map(Json)
+}
+
+/// Changes the limit of a volume, or of each volume of a VM. Returns the new limits, by volume.
+#[utoipa::path(post, path = "/v1/volumes/{name}/limit", params(("name" = String, Path)), request_body = LimitChange,
+    responses((status = 200, body = BTreeMap<String, Rates>), (status = "4XX", body = unibody_client::api::Problem)))]
+pub(super) async fn set_limit(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    JsonBody(change): JsonBody<LimitChange>,
+) -> Result<Json<BTreeMap<String, Rates>>, Failure> {
+    blocking(api, move |site| copies::set_limit(site, &name, &change))
         .await
         .map(Json)
 }

@@ -32,7 +32,7 @@ const TABLE: [(Need, &str); 6] = [
          PUT /v1/vms/{name} /v1/schedules/{kind}/{name} /v1/tasks/{name} /v1/tasks/{name}/data
          POST /v1/vms/{name}/start /v1/vms/{name}/stop /v1/vms/{name}/kill /v1/vms/{name}/pause /v1/vms/{name}/resume
          POST /v1/vms/{name}/reboot /v1/vms/{name}/swap /v1/vms/{name}/move /v1/vms/{name}/volumes /v1/vms/{name}/volumes/remove
-         POST /v1/volumes /v1/volumes/{name}/resize /v1/volumes/{name}/mirror /v1/volumes/{name}/layout
+         POST /v1/volumes /v1/volumes/{name}/resize /v1/volumes/{name}/mirror /v1/volumes/{name}/layout /v1/volumes/{name}/limit
          POST /v1/volumes/{name}/verify /v1/volumes/{name}/clone /v1/volumes/{name}/image /v1/nodes/{node}/command
          POST /v1/snapshots/{kind}/{name} /v1/snapshots/{kind}/{name}/{snapshot}/restore
          DELETE /v1/vms/{name} /v1/vms/{name}/move /v1/volumes/{name} /v1/volumes/{name}/with-snapshots
@@ -47,7 +47,7 @@ const TABLE: [(Need, &str); 6] = [
          DELETE /v1/nodes/{node} /v1/disks/{disk} /v1/networks/{name} /v1/drills/{name} /v1/backups/repositories/{name}
          DELETE /v1/alerts/receivers/{name}"),
     (Need::Fresh(Admin), "PUT /v1/users/{name} /v1/certificate
-         POST /v1/users /v1/users/{name}/reset /v1/tokens /v1/certificate/renew
+         POST /v1/users /v1/users/{name}/reset /v1/tokens /v1/certificate/renew /v1/rotate
          DELETE /v1/users/{name} /v1/tokens/{name} /v1/certificate"),
 ];
 

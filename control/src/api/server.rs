@@ -26,14 +26,18 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(15);
 pub(super) struct Plain(pub(super) SocketAddr);
 
 /// Serves connections until the node ends.
-pub(super) async fn run(mut users: Receiver<TcpStream>, router: Router, tls: TlsAcceptor) {
+pub(super) async fn run(
+    mut users: Receiver<TcpStream>,
+    router: Router,
+    tls: crate::trust::Derived<TlsAcceptor>,
+) {
     let connections = Connections::new();
     while let Some(stream) = users.recv().await {
         // If all connections are busy, the new one is closed.
         let Some(place) = connections.enter() else {
             continue;
         };
-        let (router, tls) = (router.clone(), tls.clone());
+        let (router, tls) = (router.clone(), tls.get());
         tokio::spawn(async move {
             tokio::select! {
                 // An error means that the client has disconnected, or has sent something other than HTTP.

@@ -100,7 +100,7 @@ fn user(api: &Api, name: &str) -> Option<User> {
 fn session(api: &Api, name: &str, user: &User) -> Json<Session> {
     let until = now() + SESSION_SECONDS;
     Json(Session {
-        token: Secret(api.0.keys.session(name, user, until)),
+        token: Secret(api.0.keys.get().session(name, user, until)),
         until,
     })
 }

@@ -39,7 +39,10 @@ pub(super) async fn status(State(api): State<Api>) -> Json<ClusterStatus> {
     let mut vms = vms(state, Some(&reported));
     explain_waiting(&api, state, &reported, &mut vms).await;
     let disks = disks(state, &reported);
+    let mut unprotected = crate::unprotected::cluster(state, &reported);
+    unprotected.extend(crate::unprotected::disks(disks.iter().map(|one| &one.disk)));
     Json(ClusterStatus {
+        unprotected,
         node: name_of(state, api.0.me),
         leader: raft.leader.map(|leader| name_of(state, leader)),
         confirmed,
@@ -120,6 +123,7 @@ pub(super) fn disks(state: &Control, reported: &Reported) -> Vec<DiskSummary> {
             .into(),
             class: record.class().into(),
             capacity: record.bytes,
+
             ..DiskStatus::default()
         });
         summaries.push(DiskSummary {
@@ -222,6 +226,7 @@ pub(super) fn volume(
 ) -> VolumeSummary {
     let mut status = reported.unwrap_or_else(|| status_from_state(name, volume));
     crate::layout::describe(state, volume, &mut status);
+    status.limit = unibody_client::replicas::Rates::of(volume);
     VolumeSummary {
         owner: volume.owner.map(|owner| name_of(state, owner)),
         generation: volume.generation,

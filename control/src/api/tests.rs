@@ -363,19 +363,24 @@ fn api(node: &Node) -> Api {
             agent: node.handle.clone(),
             cluster: Arc::clone(&node.cluster),
             host: node.vms.clone(),
-            token: String::new(),
+
             me: node.cluster.identity().node,
             relay: super::relay::Relay::new(
                 node.cluster.identity().node,
                 node.cluster.views(),
                 node.vms.clone(),
-                unibody_client::connection::Credentials::new(""),
+                node.cluster
+                    .keyring()
+                    .derive(|_| unibody_client::connection::Credentials::new("")),
             ),
             cores: Vec::new(),
             minutes: Default::default(),
             address: node.address.clone(),
             page: &[],
-            keys: crate::access::Keys::new(&node.token, node.config.signing_key()),
+            keys: node
+                .cluster
+                .keyring()
+                .derive(|secret| crate::access::Keys::new(&secret.api_token(), secret.signing_key()).into()),
             logins: Default::default(),
             refusals: Default::default(),
             shares: Default::default(),

@@ -9,7 +9,8 @@ use super::extract::{JsonBody, Path};
 use super::failure::Failure;
 use super::sessions::change;
 use super::{Api, Done, certificates};
-use crate::access::{digest, draw};
+use crate::access::digest;
+use crate::random::draw;
 use crate::snapshots::now;
 
 /// How long an invitation is valid.
@@ -128,7 +129,7 @@ pub(super) async fn add_token(
     State(api): State<Api>,
     JsonBody(TokenSummary { name, role, until }): JsonBody<TokenSummary>,
 ) -> Result<Json<CreatedToken>, Failure> {
-    let token = api.0.keys.named_token(&name);
+    let token = api.0.keys.get().named_token(&name);
     api.propose(Command::Access(AccessCommand::AddToken(
         name,
         NamedToken {

@@ -1,14 +1,14 @@
-//! The configuration of a node in a cluster, `node.json`, and the token with which new nodes join.
+//! The configuration of a node in a cluster, `node.json`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
-use unibody_client::connection::Credentials;
+
 use unibody_client::text;
 use unibody_dataplane::disk::spec::DiskSpec;
-use unibody_dataplane::wire::handshake::Token;
+
 use unibody_state::{NodeId, Refused, State, check_domain, is_name};
 
 use super::AgentError;
@@ -16,11 +16,10 @@ use crate::address::Address;
 use crate::durable;
 use crate::error::NodeError;
 use crate::raft::{ClusterError, Start};
+use crate::trust::{self, ClusterSecret, JoinToken, Keyring};
 
 const FILE: &str = "node.json";
 const FORMAT: u32 = 1;
-/// Length of a cluster's secret, bytes.
-const SECRET_BYTES: usize = 32;
 
 /// Why the configuration cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -31,6 +30,9 @@ pub enum ConfigError {
     /// The directory has a node already.
     #[error("there is already a node in {0}: start it with `unibody node run`, or choose another directory")]
     Exists(PathBuf),
+    /// The cluster does not accept the join token, or cannot be reached.
+    #[error("{0}")]
+    Token(String),
     /// The file is damaged, or is not a configuration.
     #[error("{path} is not a node's configuration: {why}")]
     Damaged {
@@ -64,7 +66,7 @@ pub enum ConfigError {
 #[serde(deny_unknown_fields)]
 pub struct NodeConfig {
     format: u32,
-    /// The cluster's secret, hexadecimal.
+    /// The cluster's first secret, hexadecimal. The keyring has the later ones.
     secret: String,
     /// The node's name.
     pub name: String,
@@ -128,57 +130,6 @@ pub struct NodeSetup {
     pub witness: bool,
 }
 
-/// The token with which a new node joins: the cluster's secret, and the addresses of some nodes.
-#[derive(Clone, PartialEq, Eq)]
-pub struct JoinToken {
-    secret: [u8; SECRET_BYTES],
-    /// Addresses of nodes, `host:port`.
-    pub seeds: Vec<String>,
-}
-
-impl std::fmt::Debug for JoinToken {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "JoinToken({:?})", self.seeds)
-    }
-}
-
-impl std::fmt::Display for JoinToken {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "unibody-{}-{}", hex(&self.secret), self.seeds.join(","))
-    }
-}
-
-impl std::str::FromStr for JoinToken {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
-        let wrong =
-            || "this is not a join token: copy the whole line that `unibody node token` prints".to_owned();
-        let rest = text.trim().strip_prefix("unibody-").ok_or_else(wrong)?;
-        let (secret, seeds) = rest.split_once('-').ok_or_else(wrong)?;
-        let secret = unhex(secret).ok_or_else(wrong)?;
-        let seeds: Vec<String> = seeds.split(',').map(str::to_owned).collect();
-        if seeds.iter().any(|seed| !seed.contains(':')) {
-            return Err(wrong());
-        }
-        Ok(JoinToken { secret, seeds })
-    }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn unhex(text: &str) -> Option<[u8; SECRET_BYTES]> {
-    let mut bytes = [0; SECRET_BYTES];
-    if text.len() != 2 * SECRET_BYTES || !text.is_ascii() {
-        return None;
-    }
-    for (i, byte) in bytes.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(&text[2 * i..2 * i + 2], 16).ok()?;
-    }
-    Some(bytes)
-}
-
 /// Adds the brackets that are missing in an IPv6 address. A released version accepted such an address, and took
 /// everything before the last colon as the host.
 fn with_brackets(text: &str) -> Option<String> {
@@ -192,20 +143,19 @@ impl NodeConfig {
     /// one.
     ///
     /// # Errors
-    /// If there is already a node in `dir`, or the file cannot be written.
+    /// If there is already a node in `dir`, the token is refused, or the files cannot be written.
     pub fn make(dir: &Path, setup: NodeSetup, token: Option<&JoinToken>) -> Result<Self, ConfigError> {
         let path = dir.join(FILE);
         if path.exists() || dir.join(crate::raft::FILE).exists() {
             return Err(ConfigError::Exists(dir.to_path_buf()));
         }
-        let mut secret = [0; SECRET_BYTES];
-        match token {
-            Some(token) => secret = token.secret,
-            None => crate::raft::fill_random(&mut secret),
-        }
+        let keyring = match token {
+            Some(token) => token.redeem().map_err(ConfigError::Token)?,
+            None => Keyring::new(vec![ClusterSecret::first(&crate::random::draw())], true),
+        };
         let config = NodeConfig {
             format: FORMAT,
-            secret: hex(&secret),
+            secret: keyring.secrets().remove(0).text.0,
             domain: setup.domain.unwrap_or_else(|| setup.name.clone()),
             name: setup.name,
             listen: setup.listen,
@@ -220,10 +170,12 @@ impl NodeConfig {
             seeds: token.map(|token| token.seeds.clone()).unwrap_or_default(),
             unsaved: None,
         };
-        durable::make_directory(dir).map_err(|source| ConfigError::System {
-            path: dir.to_path_buf(),
-            source,
-        })?;
+        durable::make_directory(dir)
+            .and_then(|()| keyring.save(dir))
+            .map_err(|source| ConfigError::System {
+                path: dir.to_path_buf(),
+                source,
+            })?;
         config.save(dir)?;
         Ok(config)
     }
@@ -234,7 +186,7 @@ impl NodeConfig {
     /// # Errors
     /// If the system refuses.
     pub fn unmake(dir: &Path) -> io::Result<()> {
-        for file in [FILE, crate::raft::FILE] {
+        for file in [FILE, crate::raft::FILE, trust::FILE] {
             match fs::remove_file(dir.join(file)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
@@ -268,7 +220,7 @@ impl NodeConfig {
         if config.format != FORMAT {
             return Err(damaged(format!("its format is {}, not {FORMAT}", config.format)));
         }
-        unhex(&config.secret).ok_or_else(|| damaged("the secret is damaged".into()))?;
+        blake3::Hash::from_hex(&config.secret).map_err(|_| damaged("the secret is damaged".into()))?;
         for (key, text) in [("listen", &mut config.listen), ("address", &mut config.address)] {
             if let Some(corrected) = with_brackets(text) {
                 let why = format!(
@@ -412,42 +364,18 @@ impl NodeConfig {
         }
     }
 
-    fn secret(&self) -> [u8; SECRET_BYTES] {
-        unhex(&self.secret).expect("the secret was checked when the file was read")
+    pub(super) fn first_secret(&self) -> ClusterSecret {
+        ClusterSecret::first(&self.secret)
     }
 
-    /// The token with which nodes authenticate each other.
-    pub fn wire_token(&self) -> Token {
-        Token::new(&self.secret())
+    /// The secrets and keys that the node in `dir` has saved.
+    pub fn keyring(&self, dir: &Path) -> Keyring {
+        Keyring::load(dir, self.first_secret())
     }
 
     /// The token that users of the API need.
-    pub fn api_token(&self) -> String {
-        hex(&blake3::derive_key("unibody 2026-11 api token", &self.secret()))
-    }
-
-    /// The API token, with the proof that its holder is a node.
-    pub(crate) fn credentials(&self) -> Credentials {
-        Credentials::of_node(
-            &self.api_token(),
-            &hex(&blake3::derive_key(
-                "unibody 2026-12 proof of a node",
-                &self.secret(),
-            )),
-        )
-    }
-
-    /// The key that signs sessions.
-    pub(crate) fn signing_key(&self) -> [u8; 32] {
-        blake3::derive_key("unibody 2026-12 sessions", &self.secret())
-    }
-
-    /// The token with which new nodes join. They connect to the nodes at `seeds`.
-    pub fn join_token(&self, seeds: Vec<String>) -> JoinToken {
-        JoinToken {
-            secret: self.secret(),
-            seeds,
-        }
+    pub fn api_token(&self, dir: &Path) -> String {
+        self.keyring(dir).secret().api_token()
     }
 }
 
@@ -463,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_created_once_and_another_joins_with_its_token() {
+    fn a_node_is_created_once_and_another_joins_with_a_released_token() {
         let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let config = NodeConfig::make(first.path(), setup(), None).unwrap();
         assert_eq!(NodeConfig::load(first.path()).unwrap(), config);
@@ -471,11 +399,11 @@ mod tests {
             NodeConfig::make(first.path(), setup(), None),
             Err(ConfigError::Exists(_))
         ));
-        let text = config.join_token(vec!["10.0.0.1:7400".into()]).to_string();
+        let text = format!("unibody-{}-10.0.0.1:7400", config.secret);
         let token: JoinToken = text.parse().unwrap();
         assert_eq!(token.seeds, ["10.0.0.1:7400"]);
         let other = NodeConfig::make(second.path(), setup(), Some(&token)).unwrap();
-        assert_eq!(other.api_token(), config.api_token());
+        assert_eq!(other.api_token(second.path()), config.api_token(first.path()));
         assert!(
             !format!("{token:?}").contains(&config.secret),
             "the debug output has the secret"

@@ -3,7 +3,7 @@
 //! * `member`: the work of every node: the agent, and around it the lease, the links to other nodes and the VMs
 //! * `leader`: the work of the leader for the whole cluster: failover, evacuation and rebalancing
 //! * `handover`: what a node's process leaves to the next one
-//! * `config`: the configuration of a node, and the token with which other nodes join the cluster
+//! * `config`: the configuration of a node
 
 mod config;
 mod error;
@@ -13,7 +13,7 @@ mod member;
 #[cfg(test)]
 mod tests;
 
-pub use config::{ConfigError, JoinToken, NodeConfig, NodeSetup};
+pub use config::{ConfigError, NodeConfig, NodeSetup};
 pub use error::AgentError;
 pub use handover::{Formats, Handover};
 pub(crate) use leader::{DiskReport, Reports, older_copies};

@@ -81,6 +81,7 @@ pub(crate) struct NodeDisk {
     /// The entries of its chunk table when it was opened.
     pub(crate) replicas_max: u64,
     pub(crate) no_log: Option<NoLog>,
+    pub(crate) is_encrypted: bool,
     /// Set while it gets no flushes because the kernel says that it has no volatile cache.
     pub(crate) write_cache: Option<WriteCache>,
     /// Its class, once it was opened.
@@ -131,6 +132,7 @@ impl NodeDisk {
             position: Position::default(),
             replicas_max: 0,
             no_log: None,
+            is_encrypted: false,
             write_cache: None,
             class: None,
             older: None,

@@ -24,6 +24,14 @@ pub enum DiskError {
         /// Why not.
         source: StoreError,
     },
+    /// An encrypted disk cannot be read.
+    #[error("{name} is encrypted, and {why}")]
+    Locked {
+        /// The disk.
+        name: String,
+        /// Why not, and what to do.
+        why: String,
+    },
     /// Formatting failed.
     #[error("formatting {name} failed")]
     Format {

@@ -16,6 +16,7 @@ use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::store::format::FOREIGN_BYTES;
 use unibody_dataplane::store::{FormatError, FormatOptions, Store};
 
+use super::label::Label;
 use super::{DiskError, signatures};
 use crate::random::random;
 
@@ -29,10 +30,10 @@ pub fn format_disk(
     journal: Option<u64>,
     force: bool,
 ) -> Result<DiskUuid, DiskError> {
-    format_with_progress(path, size, journal, force, &mut |_, _| {})
+    format_with_progress(path, size, journal, force, false, &mut |_, _| {})
 }
 
-/// [`format_disk`], with progress reports: `progress(done, all)`, in bytes.
+/// [`format_disk`], with progress reports: `progress(done, all)`, in bytes. With `encrypt`, the first node that opens the disk gives it a key.
 ///
 /// # Errors
 /// See [`format_disk`].
@@ -41,6 +42,7 @@ pub fn format_with_progress(
     size: Option<u64>,
     journal: Option<u64>,
     force: bool,
+    encrypt: bool,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<DiskUuid, DiskError> {
     let size_change = match size {
@@ -56,7 +58,7 @@ pub fn format_with_progress(
         force,
         already_zero: false,
     };
-    let formatted = format(path, size, &options, progress);
+    let formatted = format(path, size, &options, encrypt, progress);
     if let (Err(_), Some(size_change)) = (&formatted, size_change) {
         size_change.undo(path);
     }
@@ -81,6 +83,7 @@ fn format(
     path: &Path,
     size: Option<u64>,
     options: &FormatOptions,
+    encrypt: bool,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<(), DiskError> {
     let name = path.display().to_string();
@@ -92,6 +95,12 @@ fn format(
             name,
             has: disk.size(),
             asked,
+        });
+    }
+    if !options.force && Label::find(disk).is_some() {
+        return Err(DiskError::Format {
+            name,
+            source: FormatError::Formatted,
         });
     }
     // An old Unibody disk is not searched for known contents, because a guest's data may look like a file system.
@@ -110,7 +119,15 @@ fn format(
         done: 0,
         progress,
     };
-    Store::format(&mut disk, options).map_err(|source| DiskError::Format { name, source })
+    Store::format(&mut disk, options)
+        .and_then(|()| {
+            if encrypt {
+                Label::create(disk.disk, options)
+            } else {
+                Ok(())
+            }
+        })
+        .map_err(|source| DiskError::Format { name, source })
 }
 
 /// How a file got the requested size, so that this can be undone.
@@ -442,7 +459,7 @@ mod tests {
         File::create(&grown).unwrap();
         for path in [&made, &grown] {
             let mut seen = Vec::new();
-            format_with_progress(path, Some(64 * MIB), None, false, &mut |done, all| {
+            format_with_progress(path, Some(64 * MIB), None, false, false, &mut |done, all| {
                 seen.push((done, all))
             })
             .unwrap();

@@ -2,6 +2,7 @@
 //!
 //! * `format`, `signatures`: format a disk, unless something else is on the device
 //! * `open`, `error`: open or check a disk; `contents`: what it has recorded; `close`: close all disks in order
+//! * `label`: what makes a disk an encrypted one
 //! * `disk`: the state of one disk; `faults`: inject faults, for drills
 //! * `positions`: the last known position of each disk, so that an older copy of it is detected
 //! * `seek`: searches for disks that are no longer at their path
@@ -14,6 +15,7 @@ mod disk;
 mod error;
 mod faults;
 mod format;
+mod label;
 mod open;
 mod owned;
 pub(crate) mod positions;
@@ -28,6 +30,7 @@ pub use error::DiskError;
 pub(crate) use error::OlderCopy;
 pub(crate) use faults::inject;
 pub use format::{format_disk, format_with_progress, space_warning};
+pub use label::identify;
 pub(crate) use open::{NoLog, Opened, open, power};
 pub use open::{cache_for_all_records, check_disk};
 pub(crate) use owned::{last_copies, may_use};

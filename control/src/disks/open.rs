@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use unibody_dataplane::disk::encrypted::EncryptedDisk;
 use unibody_dataplane::disk::faulty::{FaultHandle, FaultyDisk};
 use unibody_dataplane::disk::open::OpenDisk;
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
@@ -15,6 +16,7 @@ use unibody_dataplane::store::{
     Store, check,
 };
 
+use super::label::{Label, Masters};
 use super::positions::KnownDisks;
 use super::write_cache::WriteCache;
 use super::{DiskContents, DiskError};
@@ -49,6 +51,9 @@ pub fn check_disk(path: &Path, progress: &mut dyn FnMut(u64, u64)) -> Result<Che
     let blocks = disk
         .blocks()
         .ok_or_else(|| DiskError::NotAFile(path.display().to_string()))?;
+    if Label::find(blocks).is_some() {
+        return Err(DiskError::Locked { name: path.display().to_string(), why: "only a node has its key: `unibody volume verify` reads all copies while the disk is in service".into() });
+    }
     Ok(check(blocks, progress))
 }
 
@@ -73,6 +78,7 @@ pub(crate) struct Opened {
     pub(crate) replicas_max: u64,
     /// Why it has no log. `None` if it has one, or keeps no data.
     pub(crate) no_log: Option<NoLog>,
+    pub(crate) is_encrypted: bool,
     /// Set if it gets no flushes because the kernel says that it has no volatile cache.
     pub(crate) write_cache: Option<WriteCache>,
     /// The position of its store.
@@ -109,6 +115,7 @@ pub(crate) fn open(
     cache_bytes: usize,
     faults: bool,
     known: &KnownDisks,
+    masters: Masters<'_>,
     upgrade: bool,
 ) -> Result<Opened, DiskError> {
     let mut disk = OpenDisk::open(&spec.backend)?;
@@ -126,6 +133,7 @@ pub(crate) fn open(
             free: bytes,
             replicas_max: chunk_capacity(bytes),
             no_log: None,
+            is_encrypted: false,
             write_cache: None,
             position: Position::default(),
             kind,
@@ -153,6 +161,23 @@ pub(crate) fn open(
             source,
         })?;
     }
+    let unlock = |label: Label, blocks| Ok((label, label.unlock(blocks, masters)?));
+    let unlocked = Label::find(blocks)
+        .map(|label| unlock(label, &mut *blocks))
+        .transpose()
+        .map_err(|why| DiskError::Locked {
+            name: name.to_owned(),
+            why,
+        })?;
+    let is_encrypted = unlocked.is_some();
+    let mut decrypted;
+    let blocks = match &unlocked {
+        Some((label, xts)) => {
+            decrypted = label.blocks(blocks, xts);
+            &mut decrypted
+        }
+        None => blocks,
+    };
     let unusable = |uuid, source| DiskError::Store {
         name: name.to_owned(),
         uuid,
@@ -182,16 +207,26 @@ pub(crate) fn open(
     if info.kind == DiskKind::File {
         store.set_thin();
     }
-    let device = disk.into_disk(true).map_err(|source| DiskError::System {
+    if let Some(device) = disk.blocks().filter(|_| is_encrypted) {
+        Label::repair(device);
+    }
+    let no_memory = |source| DiskError::System {
         doing: "allocating memory for",
         name: name.to_owned(),
         source,
-    })?;
+    };
+    let device = disk.into_disk(true).map_err(no_memory)?;
     let (device, handle): (Box<dyn Disk>, _) = if faults {
         let (device, handle) = FaultyDisk::new(device);
         (Box::new(device), Some(handle))
     } else {
         (device, None)
+    };
+    let device = match unlocked {
+        Some((label, xts)) => {
+            Box::new(EncryptedDisk::new(device, xts, label.inner_bytes()).map_err(no_memory)?)
+        }
+        None => device,
     };
     let full = full.then(|| {
         format!(
@@ -209,6 +244,7 @@ pub(crate) fn open(
         bytes: store.stats().capacity_bytes,
         free: store.stats().free_bytes,
         replicas_max: report.replicas_max,
+        is_encrypted,
         no_log: (!report.has_log).then_some(if upgrade {
             NoLog::NoRoom
         } else {

@@ -101,6 +101,11 @@ pub(crate) struct Positions {
 }
 
 impl Positions {
+    /// Whether the node has a directory.
+    pub(crate) fn is_kept(&self) -> bool {
+        self.file.is_some()
+    }
+
     /// The path of another file in the node's directory.
     pub(crate) fn beside(&self, name: &str) -> Option<PathBuf> {
         Some(self.file.as_ref()?.with_file_name(name))

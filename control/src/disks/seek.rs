@@ -15,7 +15,6 @@ use std::time::{Duration, Instant};
 use unibody_dataplane::disk::glance::Glance;
 use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::plane::DiskIndex;
-use unibody_dataplane::store::Store;
 
 use super::{NodeDisk, file_path};
 use crate::spawn::spawn;
@@ -170,7 +169,7 @@ pub(crate) fn assign<'a>(
 }
 
 fn sighting(path: PathBuf) -> Option<Sighting> {
-    let disk = Store::identify(&mut Glance::open(&path).ok()?).ok()?;
+    let disk = super::identify(&mut Glance::open(&path).ok()?).ok()?;
     Some(Sighting { path, disk })
 }
 

@@ -51,6 +51,7 @@ pub(super) struct Controller {
     report: SharedReport,
     follower: Follower,
     resolver: Resolver,
+    bindings: super::strict::Bindings,
     providers: BTreeMap<Key, Provider>,
     /// Since when each network on the machine has had no VM.
     unused: BTreeMap<Key, Instant>,
@@ -79,6 +80,7 @@ impl Controller {
             report,
             follower: Follower::default(),
             resolver: Resolver::default(),
+            bindings: Default::default(),
             providers: BTreeMap::new(),
             unused: BTreeMap::new(),
             linger: LINGER,
@@ -213,6 +215,8 @@ impl Controller {
             );
             links = Links::read()?;
         }
+        self.bindings
+            .reconcile(self.owner.node, state, &self.records, notices)?;
         let round = Round {
             cluster,
             state,
@@ -314,7 +318,7 @@ impl Controller {
             .filter(|(key, since)| since.elapsed() >= self.linger || !is_current(**key));
         let due: Vec<Key> = due.map(|(key, _)| *key).collect();
         for key in &due {
-            provider::remove(*key, links, firewalls)?;
+            provider::remove(&self.owner, *key, links, firewalls)?;
             self.unused.remove(key);
         }
         Ok(!commands.is_empty() || !due.is_empty())

@@ -165,8 +165,16 @@ pub(super) struct Tunnel {
     pub(super) join: Vec<String>,
 }
 
-/// Makes the tunnel to the other machines. When they change it is made anew, which also drops what it has learned.
-pub(super) fn tunnel(owner: &Owner, links: &Links, key: Key, nat: &Nat, ends: &Ends) -> Tunnel {
+/// Makes the tunnel to the other machines. When they change it is made anew, which also drops what it has learned. With a `carrier`
+/// it sends only through that device.
+pub(super) fn tunnel(
+    owner: &Owner,
+    links: &Links,
+    key: Key,
+    nat: &Nat,
+    ends: &Ends,
+    carrier: Option<&str>,
+) -> Tunnel {
     let (name, bridge) = (key.tunnel(), key.bridge());
     let (vni, Nat { port, mtu, .. }) = (key.0, nat);
     let alias = owner.alias_with(&format!("{:?} {:?} {mtu}", ends.local, ends.peers));
@@ -177,7 +185,10 @@ pub(super) fn tunnel(owner: &Owner, links: &Links, key: Key, nat: &Nat, ends: &E
         None => {}
     }
     if let Some(local) = ends.source().filter(|_| !ends.peers.is_empty()) {
-        let make = format!("link add name {name} mtu {mtu} type vxlan id {vni} dstport {port} local {local}");
+        let through = carrier.map(|name| format!(" dev {name}")).unwrap_or_default();
+        let make = format!(
+            "link add name {name} mtu {mtu} type vxlan id {vni} dstport {port} local {local}{through}"
+        );
         tunnel.make.push(make);
         let entry = |peer| format!("fdb append 00:00:00:00:00:00 dev {name} dst {peer}\n");
         tunnel.flood = ends.peers.iter().map(entry).collect();

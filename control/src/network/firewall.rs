@@ -52,9 +52,7 @@ impl Firewalls {
         if self.firewalld.is_empty() {
             return Ok(());
         }
-        if !self.firewalld.contains(&bridge) {
-            FIREWALL_CMD.run(&["--zone=trusted", &format!("--change-interface={bridge}")])?;
-        }
+        self.trust(&bridge)?;
         if let Some((interface, port)) = tunnel
             && !self.firewalld.contains(&format!("udp dport {port} "))
         {
@@ -69,6 +67,14 @@ impl Firewalls {
                 &format!("--zone={}", zone.trim()),
                 &format!("--add-port={port}/udp"),
             ])?;
+        }
+        Ok(())
+    }
+
+    /// Lets firewalld accept all from a device.
+    pub(super) fn trust(&self, device: &str) -> Result<(), String> {
+        if !self.firewalld.is_empty() && !self.firewalld.contains(device) {
+            FIREWALL_CMD.run(&["--zone=trusted", &format!("--change-interface={device}")])?;
         }
         Ok(())
     }

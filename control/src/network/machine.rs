@@ -67,7 +67,15 @@ impl Link {
             .any(|own| own == (subnet.gateway().into(), subnet.prefix()))
     }
 
-    fn has_address(&self, address: IpAddr) -> bool {
+    pub(super) fn is_vxlan_at(&self, port: u16) -> bool {
+        self.linkinfo["info_kind"] == "vxlan" && self.linkinfo["info_data"]["port"] == port
+    }
+
+    pub(super) fn is_carried_by(&self, device: &str) -> bool {
+        self.linkinfo["info_data"]["link"] == device
+    }
+
+    pub(super) fn has_address(&self, address: IpAddr) -> bool {
         self.addresses().any(|(own, _)| own == address)
     }
 }

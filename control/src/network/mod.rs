@@ -6,6 +6,7 @@
 //!   impossible on this machine
 //! * `devices`, `rules`: the texts for `ip` and `nft`; `tool`: runs these programs
 //! * `dnsmasq`, `tunnel`, `firewall`: DHCP and DNS, the other machines, and other firewalls; `report`: the status
+//! * `wireguard`: encrypts the tunnels; `strict`: binds guests to their addresses
 //!
 //! Invariant: a tap is fenced and joined to its bridge before the VMM starts, and stays fenced until the VMM has ended.
 
@@ -21,10 +22,12 @@ mod provider;
 mod records;
 mod report;
 mod rules;
+mod strict;
 #[cfg(test)]
 mod tests;
 mod tool;
 mod tunnel;
+mod wireguard;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -37,6 +40,7 @@ use lacks::Survey;
 use machine::Links;
 pub(crate) use plan::DNS_PORT;
 use plan::Owner;
+pub(crate) use records::{Binding, bindings};
 use records::{Record, RecordDir};
 use report::SharedReport;
 use unibody_client::status::NodeStatus;
@@ -141,21 +145,31 @@ impl Networks {
 
     /// Why this node cannot provide a network, by network. Blocks, and keeps the result for the status.
     pub(crate) fn survey(&self, state: &State) -> BTreeMap<String, String> {
-        let survey = Survey::read();
+        let (survey, wireguard) = (Survey::read(), wireguard::check());
         let mut lacks = BTreeMap::new();
         for (name, network) in &state.networks {
             let survey = survey.as_ref().map_err(Clone::clone);
-            if let Err(why) = survey.and_then(|survey| survey.check(&self.owner, name, network)) {
+            let encrypts =
+                if state.keys.encrypts_tunnels && network.subnet().is_some() && state.nodes.len() > 1 {
+                    wireguard.clone()
+                } else {
+                    Ok(())
+                };
+            if let Err(why) = survey
+                .and_then(|survey| survey.check(&self.owner, name, network))
+                .and(encrypts)
+            {
                 lacks.insert(name.clone(), why);
             }
         }
         let mtu = survey.ok().and_then(|survey| {
             let own = tunnel::resolve(state.nodes.get(&self.owner.node)?.addresses.first()?)?;
             own.into_iter()
-                .find_map(|local| tunnel::guest_mtu(&survey.links, local))
+                .find_map(|local| tunnel::guest_mtu(&survey.links, local, state.keys.encrypts_tunnels))
         });
         let mut report = self.report.lock();
         report.lacks.clone_from(&lacks);
+        report.has_wireguard = wireguard.is_ok();
         report.mtu = mtu.map(|mtu| mtu.min(NAT_MTU.into()));
         lacks
     }
@@ -177,6 +191,7 @@ impl Networks {
     /// Adds what concerns networks to the node's status.
     pub(crate) fn report(&self, status: &mut NodeStatus) {
         let report = self.report.lock().clone();
+        status.has_wireguard = report.has_wireguard;
         status
             .notices
             .extend(report.fence_notice.into_iter().chain(report.notices));

@@ -9,6 +9,9 @@ use super::machine::Link;
 /// The port of the guests' DNS server on the gateway. Port 53 is redirected to it, since another server may have that.
 pub(crate) const DNS_PORT: u16 = 7353;
 
+/// The names of the devices of WireGuard begin so. Rules of ufw for `ubr+` cover them.
+pub(super) const WIREGUARD: &str = "ubrw";
+
 /// The id of a network, from which the names of its devices and tables follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Key(pub(super) u32);
@@ -141,6 +144,14 @@ impl Owner {
 
     pub(super) fn is_of_cluster(&self, link: &Link) -> bool {
         link.alias.starts_with(&self.alias)
+    }
+
+    /// The device of WireGuard for a port, on the machine with this number.
+    pub(super) fn wireguard(&self, port: u16, number: u16) -> String {
+        format!(
+            "{WIREGUARD}{port:04x}{:.7}",
+            digest(&format!("{} {number}", self.alias))
+        )
     }
 
     /// The tap for a NIC of a VM. Each placement has other taps.

@@ -16,7 +16,8 @@ use super::machine::Links;
 use super::plan::{self, Guest, Key, Kind, Nat, Owner};
 use super::rules::{self, Surroundings};
 use super::tool::{BRIDGE, ETHTOOL, NFT, NMCLI, ip, nft};
-use super::tunnel::{Addresses, Ends, Probe, guest_mtu};
+use super::tunnel::{Addresses, Ends, Probe, guest_mtu, probe_plain};
+use super::wireguard::{self, Carrier, INNER_PORT, RANGES};
 use crate::raft::Cluster;
 
 /// The inputs of one round of the controller.
@@ -35,10 +36,13 @@ impl Round<'_> {
             Kind::Nat(nat) => Some(nat.port),
             Kind::Bridged(..) => None,
         };
+        let tunnels: BTreeSet<u16> = self.state.networks.values().filter_map(port).collect();
+        let inner_port = (INNER_PORT..).find(|port| !tunnels.contains(port));
         Surroundings {
             nodes: self.addresses.values().flatten().copied().collect(),
             published: self.state.vms.counts().ports.keys().copied().collect(),
-            tunnels: self.state.networks.values().filter_map(port).collect(),
+            tunnels,
+            inner_port: inner_port.filter(|_| self.state.keys.encrypts_tunnels),
         }
     }
 }
@@ -125,7 +129,7 @@ impl Provider {
         let mut servers = round.addresses.clone();
         servers.retain(|node, _| !round.state.is_witness(*node));
         let ends = Ends::new(round.owner.node, &servers, round.links);
-        self.tunnel(round, nat, &ends)?;
+        let carrier = self.connect(round, nat, &servers, &ends)?;
         if self.guests.is_none() || !server.is_running() {
             let guests = plan::guests(round.state, &self.name);
             server.reconcile(nat, &guests, self.needs_reload)?;
@@ -141,7 +145,7 @@ impl Provider {
                 "the node has no default route for IPv4, so its guests do not reach the internet".into(),
             );
         }
-        self.check_tunnel(round, nat, &ends);
+        self.check_tunnel(round, nat, &ends, carrier.as_ref());
         Ok(Bridge {
             name: key.bridge(),
             mtu: nat.mtu,
@@ -149,8 +153,40 @@ impl Provider {
         })
     }
 
-    fn tunnel(&self, round: &Round, nat: &Nat, ends: &Ends) -> Result<(), String> {
-        let tunnel = devices::tunnel(round.owner, round.links, self.key, nat, ends);
+    /// Makes the tunnel, and the device that encrypts it if there is to be one.
+    fn connect(
+        &mut self,
+        round: &Round,
+        nat: &Nat,
+        servers: &Addresses,
+        ends: &Ends,
+    ) -> Result<Option<Carrier>, String> {
+        let (owner, key, links) = (round.owner, self.key, round.links);
+        let Some(port) = round.surroundings().inner_port.filter(|_| !ends.peers.is_empty()) else {
+            self.tunnel(&devices::tunnel(owner, links, key, nat, ends, None))?;
+            return wireguard::remove_unused(owner, links).map(|()| None);
+        };
+        // A tunnel without WireGuard ends first, whatever fails afterwards.
+        let plain = links.get(&key.tunnel()).filter(|link| link.is_vxlan_at(nat.port));
+        ip(&devices::delete(links, plain.map(|link| link.name.clone()))).ok();
+        let carrier = Carrier::plan(owner, round.state, servers, ends, nat.port)?;
+        let changed = carrier.reconcile(owner, links, &round.cluster.keyring().secret())?;
+        self.warnings.extend(round.firewalls.trust(&carrier.name).err());
+        let collides = |other: &u16| *other != nat.port && other % RANGES == nat.port % RANGES;
+        self.warnings.extend(round.surroundings().tunnels.into_iter().find(collides).map(|other| format!("its port and {other} differ by a multiple of {RANGES}, so their tunnels may fail: give the networks the same port")));
+        let inner = Nat { port, ..*nat };
+        self.tunnel(&devices::tunnel(
+            owner,
+            changed.as_ref().unwrap_or(links),
+            key,
+            &inner,
+            &carrier.ends(),
+            Some(&carrier.name),
+        ))?;
+        Ok(Some(carrier))
+    }
+
+    fn tunnel(&self, tunnel: &devices::Tunnel) -> Result<(), String> {
         ip(&tunnel.make)?;
         if !tunnel.flood.is_empty() {
             BRIDGE.feed(&["-batch", "-"], &tunnel.flood)?;
@@ -166,7 +202,7 @@ impl Provider {
         ip(&tunnel.join)
     }
 
-    fn check_tunnel(&mut self, round: &Round, nat: &Nat, ends: &Ends) {
+    fn check_tunnel(&mut self, round: &Round, nat: &Nat, ends: &Ends, carrier: Option<&Carrier>) {
         let users: BTreeSet<NodeId> = self
             .guests
             .iter()
@@ -182,10 +218,13 @@ impl Provider {
             // The others send no probes to a node whose only guest is still arriving.
             .filter(|peer| users.contains(&round.owner.node) && ends.peers.contains(peer))
             .collect();
-        for peer in self
-            .probe
-            .silent(round.owner.node, self.key, nat, ends, &expected)
-        {
+        let probe = || {
+            carrier.map_or_else(
+                || probe_plain(round.owner.node, self.key, nat, ends, &expected),
+                Carrier::heard,
+            )
+        };
+        for peer in self.probe.silent(&expected, probe) {
             self.warnings.push(format!(
                 "the tunnel receives nothing from {peer}, which has VMs in it: allow UDP port {} between the nodes",
                 nat.port
@@ -201,8 +240,11 @@ impl Provider {
                 node.name
             ));
         }
-        let fits = ends.local.and_then(|local| guest_mtu(round.links, local));
-        if let Some(mtu) = fits.filter(|mtu| *mtu < nat.mtu && !ends.peers.is_empty()) {
+        let fits = ends
+            .local
+            .and_then(|local| guest_mtu(round.links, local, carrier.is_some()));
+        let needed = round.surroundings().tcp_mtu(nat).unwrap_or(nat.mtu);
+        if let Some(mtu) = fits.filter(|mtu| *mtu < needed && !ends.peers.is_empty()) {
             self.warnings.push(format!(
                 "the node has to fragment the guests' packets: run `unibody network edit {} --mtu {mtu}`",
                 self.name
@@ -234,11 +276,12 @@ impl Provider {
 }
 
 /// Removes everything of a network.
-pub(super) fn remove(key: Key, links: &Links, firewalls: &Firewalls) -> Result<(), String> {
+pub(super) fn remove(owner: &Owner, key: Key, links: &Links, firewalls: &Firewalls) -> Result<(), String> {
     Server::new(key).remove();
     firewalls.close(key)?;
     // The bridge is the last, so that the next round finds the network again if this one is interrupted.
     ip(&devices::delete(links, [key.tunnel(), key.vlan_link()]))?;
+    wireguard::remove_unused(owner, &Links::read()?)?;
     nft(&rules::delete(&key.table()))?;
     ip(&devices::delete(links, [key.bridge()]))
 }

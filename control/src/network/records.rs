@@ -16,12 +16,28 @@ use super::plan::Owner;
 static BOOT: LazyLock<String> =
     LazyLock::new(|| fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default());
 
+/// The addresses of a guest in a NAT network.
+pub(crate) type Binding = (unibody_state::Mac, std::net::Ipv4Addr);
+
+/// Those with which a VM was started on the node in this directory, for each tap.
+pub(crate) fn bindings(node_dir: &Path, vm: &str) -> Vec<Option<Binding>> {
+    let record = RecordDir::new(node_dir).load().and_then(|mut all| all.remove(vm));
+    record
+        .iter()
+        .flat_map(|record| &record.taps)
+        .map(|tap| tap.guest)
+        .collect()
+}
+
 /// A tap of a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Tap {
     pub(super) name: String,
     /// The network, unless the tap is the operator's.
     pub(super) network: Option<String>,
+    /// The guest's addresses in a NAT network. Older programs have recorded none.
+    #[serde(default)]
+    pub(super) guest: Option<Binding>,
 }
 
 /// The taps of a VM.
@@ -42,10 +58,15 @@ impl Record {
             false => vm.nics.clone(),
         };
         let taps = nics.into_iter().enumerate().map(|(index, nic)| match nic.link {
-            Link::Tap(name) => Tap { name, network: None },
+            Link::Tap(name) => Tap {
+                name,
+                network: None,
+                guest: None,
+            },
             Link::Network(network) => Tap {
                 name: owner.tap(name, vm.epoch, index),
                 network: Some(network),
+                guest: nic.mac.zip(nic.address),
             },
         });
         Record {

@@ -16,6 +16,7 @@ pub(super) struct Report {
     pub(super) lacks: BTreeMap<String, String>,
     /// The largest MTU for guests that the node can tunnel.
     pub(super) mtu: Option<u32>,
+    pub(super) has_wireguard: bool,
 }
 
 /// The report, shared between threads. No thread does I/O while it holds the lock.

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::net::IpAddr;
 
-use super::plan::{DNS_PORT, Key, Nat};
+use super::plan::{DNS_PORT, Key, Nat, WIREGUARD};
 
 /// What the rules need to know about the cluster.
 #[derive(Debug, Default)]
@@ -18,6 +18,24 @@ pub(super) struct Surroundings {
     pub(super) published: BTreeSet<u16>,
     /// The UDP ports of all tunnels.
     pub(super) tunnels: BTreeSet<u16>,
+    /// If they are encrypted: the port of VXLAN within WireGuard.
+    pub(super) inner_port: Option<u16>,
+}
+
+impl Surroundings {
+    /// Guests that began before the encryption keep the default MTU. Their TCP is held to what fits into 1500 bytes with WireGuard.
+    pub(super) fn tcp_mtu(&self, nat: &Nat) -> Option<u32> {
+        let fits = if self.nodes.iter().any(IpAddr::is_ipv6) {
+            1358
+        } else {
+            1390
+        };
+        self.inner_port.and(
+            (fits..=unibody_state::NAT_MTU.into())
+                .contains(&nat.mtu)
+                .then_some(fits),
+        )
+    }
 }
 
 /// Deletes the `inet` and `bridge` tables with this name, if they exist.
@@ -54,6 +72,25 @@ pub(super) fn nat(key: Key, nat: &Nat, around: &Surroundings) -> String {
     );
     let published = set("published", "inet_service", &around.published);
     let tunnels = set("tunnels", "inet_service", &around.tunnels);
+    // The 24 bits are the VNI. The flag 8 tells VXLAN from WireGuard.
+    let strangers = match around.inner_port {
+        Some(inner) => format!(
+            "udp dport {inner} iifname != \"{WIREGUARD}*\" drop\nudp dport {port} @th,64,8 & 8 == 8 @th,96,24 {vni} drop"
+        ),
+        None => ["ip saddr != @nodes4", "ip6 saddr != @nodes6"]
+            .map(|from| format!("udp dport {port} @th,96,24 {vni} {from} drop"))
+            .join("\n"),
+    };
+    let clamp = around.tcp_mtu(nat).map_or_else(String::new, |mtu| {
+        format!(
+            "tcp flags syn tcp option maxseg size > {0} tcp option maxseg size set {0}",
+            mtu - 40
+        )
+    });
+    // Without its device, VXLAN would take another route.
+    let leaks = around.inner_port.map_or_else(String::new, |inner| {
+        format!("ip daddr 169.254.0.0/16 udp dport {inner} oifname != \"{WIREGUARD}*\" drop")
+    });
     let delete = delete(&table);
     format!(
         r#"{delete}
@@ -90,9 +127,11 @@ table inet {table} {{
         type filter hook input priority -10;
         iifname "{bridge}" goto to_this_node
         ip daddr {gateway} iifname != "lo" drop
-        # The 24 bits are the VNI.
-        udp dport {port} @th,96,24 {vni} ip saddr != @nodes4 drop
-        udp dport {port} @th,96,24 {vni} ip6 saddr != @nodes6 drop
+        {strangers}
+    }}
+    chain output {{
+        type filter hook output priority -10;
+        {leaks}
     }}
     chain forward {{
         type filter hook forward priority -10;
@@ -120,6 +159,7 @@ table bridge {table} {{
         ip saddr {gateway} drop
         udp sport 67 drop
         udp dport 68 drop
+        {clamp}
     }}
     chain prerouting {{
         type filter hook prerouting priority -290;

@@ -115,8 +115,13 @@ fn a_tunnel_leads_to_other_machines_in_one_version_of_ip() {
     let behind_nat = ends(&["192.0.2.1", "192.0.2.2"]);
     assert_eq!(behind_nat, (Some(ip("0.0.0.0")), vec![ip("192.0.2.2")], vec![]));
     assert_eq!(
-        ["10.0.0.1", "fd00::1"].map(|local| guest_mtu(&machine, ip(local))),
-        [Some(1400), Some(1380)]
+        ["10.0.0.1", "fd00::1"].map(|local| [false, true].map(|is_encrypted| guest_mtu(
+            &machine,
+            ip(local),
+            is_encrypted
+        )
+        .unwrap())),
+        [[1400, 1326], [1380, 1310]]
     );
 }
 

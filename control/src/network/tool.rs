@@ -24,8 +24,10 @@ pub(super) const ETHTOOL: Tool = Tool("ethtool", "ethtool");
 pub(super) const FIREWALL_CMD: Tool = Tool("firewall-cmd", "firewalld");
 pub(super) const IP: Tool = Tool("ip", "iproute2");
 pub(super) const IPTABLES: Tool = Tool("iptables", "iptables");
+pub(super) const MODPROBE: Tool = Tool("modprobe", "kmod");
 pub(super) const NFT: Tool = Tool("nft", "nftables");
 pub(super) const NMCLI: Tool = Tool("nmcli", "network-manager");
+pub(super) const WG: Tool = Tool("wg", "wireguard-tools");
 
 impl Tool {
     /// The path of the program.

@@ -57,9 +57,20 @@ pub(super) fn resolve(address: &str) -> Option<Vec<IpAddr>> {
 }
 
 /// The largest MTU for guests whose frames fit into one packet from this address.
-pub(super) fn guest_mtu(links: &Links, local: IpAddr) -> Option<u32> {
-    let headers = if local.is_ipv4() { 50 } else { 70 };
-    Some(links.with_address(local)?.mtu.saturating_sub(headers))
+pub(super) fn guest_mtu(links: &Links, local: IpAddr, is_encrypted: bool) -> Option<u32> {
+    let room = links
+        .with_address(local)?
+        .mtu
+        .saturating_sub(if local.is_ipv4() { 0 } else { 20 });
+    // WireGuard takes 60 bytes, and pads to a multiple of 16. VXLAN takes 50.
+    Some(
+        if is_encrypted {
+            room.saturating_sub(60) / 16 * 16
+        } else {
+            room
+        }
+        .saturating_sub(50),
+    )
 }
 
 /// The ends of a tunnel. They are the same for all nodes in one network namespace.
@@ -105,9 +116,6 @@ impl Ends {
 }
 
 /// Finds machines from which a tunnel receives nothing.
-///
-/// Nodes with VMs in a network send each other an empty frame. The receiving tunnel learns the sender's address and
-/// keeps it for five minutes. The rules of the bridge then drop the frame.
 #[derive(Default)]
 pub(super) struct Probe {
     last: Option<Instant>,
@@ -115,25 +123,19 @@ pub(super) struct Probe {
 }
 
 impl Probe {
-    /// Probes the `expected` machines if that is due, and returns those that are silent.
+    /// Probes the `expected` machines if that is due, and returns those that are silent. `probe` returns those that are heard.
     pub(super) fn silent(
         &mut self,
-        me: NodeId,
-        key: Key,
-        nat: &Nat,
-        ends: &Ends,
         expected: &BTreeSet<IpAddr>,
+        probe: impl FnOnce() -> Option<Vec<IpAddr>>,
     ) -> Vec<IpAddr> {
         self.misses.retain(|peer, _| expected.contains(peer));
         if !expected.is_empty()
             && self.last.is_none_or(|at| at.elapsed() >= PROBE_INTERVAL)
-            && let Some(Ok(socket)) = ends.source().map(|source| UdpSocket::bind((source, 0)))
-            && let Some(heard) = heard(key)
+            && let Some(heard) = probe()
         {
             self.last = Some(Instant::now());
             for peer in expected {
-                // The receiver reports a probe that is lost.
-                socket.send_to(&probe(me, key.0), (*peer, nat.port)).ok();
                 let misses = self.misses.entry(*peer).or_default();
                 *misses = if heard.contains(peer) {
                     0
@@ -145,6 +147,23 @@ impl Probe {
         let silent = self.misses.iter().filter(|(_, misses)| **misses >= MISSES_MAX);
         silent.map(|(peer, _)| *peer).collect()
     }
+}
+
+/// Probes a tunnel without WireGuard. Nodes with VMs in a network send each other an empty frame. The receiving tunnel learns the
+/// sender's address and keeps it for five minutes. The rules of the bridge then drop the frame.
+pub(super) fn probe_plain(
+    me: NodeId,
+    key: Key,
+    nat: &Nat,
+    ends: &Ends,
+    expected: &BTreeSet<IpAddr>,
+) -> Option<Vec<IpAddr>> {
+    let socket = UdpSocket::bind((ends.source()?, 0)).ok()?;
+    for peer in expected {
+        // The receiver reports a probe that is lost.
+        socket.send_to(&probe(me, key.0), (*peer, nat.port)).ok();
+    }
+    heard(key)
 }
 
 /// A VXLAN header, and a broadcast frame with the EtherType for local experiments.
@@ -163,7 +182,7 @@ fn probe(me: NodeId, vni: u32) -> Vec<u8> {
 }
 
 /// The machines from which a tunnel has learned an address.
-fn heard(key: Key) -> Option<BTreeSet<IpAddr>> {
+fn heard(key: Key) -> Option<Vec<IpAddr>> {
     #[derive(Deserialize)]
     struct Entry {
         mac: String,

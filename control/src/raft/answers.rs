@@ -4,17 +4,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use openraft::LogIdOptionExt;
-use unibody_dataplane::wire::handshake::Peer;
+use unibody_dataplane::wire::handshake::Purpose;
+
 use unibody_state::{Command, NodeId};
 
 use super::Types;
 use super::core::Core;
-use super::frame::{End, Link};
 use super::machine::{Machine, Request};
 use super::net::{self, Call, Reply};
 use super::processes::{Known, Process};
 use super::proposals::{CATCHING_UP, SHUNNED, Written};
 use crate::envelope::check_format;
+use crate::trust::Connection;
 
 /// Limit on simultaneous connections from other nodes.
 const INBOUND_MAX: usize = 1024;
@@ -33,11 +34,20 @@ impl Core {
         }
     }
 
-    pub(super) async fn serve(self: Arc<Self>, stream: tokio::net::TcpStream, peer: Peer) {
+    pub(super) async fn greet(
+        &self,
+        stream: tokio::net::TcpStream,
+        purposes: &[Purpose],
+    ) -> Option<Connection> {
+        let outcome = self.me.accept(stream, purposes).await;
+        self.handshakes.count(&outcome);
+        outcome.ok().flatten()
+    }
+
+    pub(super) async fn serve(self: Arc<Self>, connection: Connection) {
         if self.inbound.fetch_add(1, Ordering::Relaxed) < INBOUND_MAX {
-            let link = Link::new(stream, peer.key, End::Listener);
             // The error is ignored: the peer reconnects when it needs to.
-            let _ = net::serve(link, peer.node, Arc::clone(&self)).await;
+            let _ = net::serve(connection, &self.me.keyring, Arc::clone(&self)).await;
         }
         self.inbound.fetch_sub(1, Ordering::Relaxed);
     }
@@ -120,6 +130,9 @@ impl net::Serve for Core {
             }
             Call::Propose { format, request } => match refuse_format(format) {
                 Some(reply) => reply,
+                None if matches!(request.command, Command::Keys(unibody_state::KeyCommand::Node(node, _)) if node != from) => {
+                    foreign()
+                }
                 None => self.answer_proposal(request).await,
             },
             Call::Join {

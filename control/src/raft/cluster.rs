@@ -6,7 +6,7 @@
 //!
 //! Invariants: a proposal is refused, or takes effect exactly once, or its outcome is reported as unknown. In the last
 //! case it may be proposed again with the same [`RequestId`], until the answer is [`ProposeError::Forgotten`]. Callers
-//! cannot block Raft's own messages. Not here: the listening socket (see [`Cluster::accept`]) and every decision about
+//! cannot block Raft's own messages. Not here: the listening socket (see `Cluster::accept`) and every decision about
 //! volumes and VMs.
 
 use std::collections::BTreeSet;
@@ -16,18 +16,18 @@ use std::time::{Duration, Instant};
 
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Semaphore;
-use unibody_dataplane::wire::handshake::{Handshake, PARAMS, Peer, Purpose};
+use unibody_dataplane::wire::handshake::Purpose;
 use unibody_state::{Applied, Command, EventKind, NodeId};
 
 use super::core::{Core, PAUSE};
 use super::error::{ClusterError, ProposeError};
 use super::lease::Lease;
 use super::machine::RequestId;
-use super::net;
 use super::options::{Options, Start};
 use super::store::{Identity, Store, StoreError};
 use super::view::Status;
 use crate::state_store::View;
+use crate::trust::{Connection, Keyring, Me};
 
 /// Limit on simultaneous connections that are not authenticated yet.
 const UNAUTHENTICATED_MAX: usize = 64;
@@ -45,7 +45,7 @@ pub struct Cluster {
 
 impl Cluster {
     /// Starts this node's part in the cluster. The node is not a member yet when this returns, and other nodes must be
-    /// able to reach it before it can become one: pass their connections to [`Cluster::accept`], then call
+    /// able to reach it before it can become one: pass their connections to `Cluster::accept`, then call
     /// [`Cluster::wait_member`].
     ///
     /// # Errors
@@ -127,18 +127,35 @@ impl Cluster {
         matches!(self.core.refused.borrow().as_deref(), Some(ClusterError::Removed))
     }
 
-    /// Takes over a connection for [`Purpose::Control`] whose handshake is done.
-    pub fn accept(&self, stream: TcpStream, peer: Peer) {
-        let core = Arc::clone(&self.core);
-        self.runtime().spawn(async move {
-            let ready = stream.set_nonblocking(true).and_then(|()| {
-                stream.set_nodelay(true)?;
-                tokio::net::TcpStream::from_std(stream)
-            });
-            if let Ok(stream) = ready {
-                core.serve(stream, peer).await;
-            }
-        });
+    /// This node in handshakes.
+    pub(crate) fn me(&self) -> &Me {
+        &self.core.me
+    }
+
+    /// The cluster's secrets and keys.
+    pub(crate) fn keyring(&self) -> &Keyring {
+        &self.core.me.keyring
+    }
+
+    /// Brings the keyring and its file up to date with this node's state now.
+    pub(crate) fn save_keyring(&self) -> std::io::Result<()> {
+        self.keyring().follow(&self.view().state);
+        self.keyring().save(&self.core.options.dir)
+    }
+
+    /// Does the handshake with a node that has dialed for one of these purposes. A peer that is refused is told why.
+    pub(crate) fn greet(&self, stream: TcpStream, purposes: &[Purpose]) -> Option<Connection> {
+        stream.set_nonblocking(true).ok()?;
+        self.block_on(async {
+            self.core
+                .greet(tokio::net::TcpStream::from_std(stream).ok()?, purposes)
+                .await
+        })
+    }
+
+    /// Takes over a connection of [`Cluster::greet`] for [`Purpose::Control`].
+    pub(crate) fn accept(&self, connection: Connection) {
+        self.runtime().spawn(Arc::clone(&self.core).serve(connection));
     }
 
     /// Listens for calls of other nodes. For nodes that have no common listener for all purposes.
@@ -156,19 +173,17 @@ impl Cluster {
                 let Ok(permit) = Arc::clone(&unauthenticated).acquire_owned().await else {
                     return;
                 };
-                let Ok((mut stream, _)) = listener.accept().await else {
+                let Ok((stream, _)) = listener.accept().await else {
                     // Most likely the process has run out of file descriptors. Wait until some connections end.
                     tokio::time::sleep(PAUSE).await;
                     continue;
                 };
                 let core = Arc::clone(&core);
                 tokio::spawn(async move {
-                    let handshake = Handshake::listen(core.me.local(), &[(Purpose::Control, [0; PARAMS])]);
-                    let outcome = net::run_handshake(&mut stream, handshake).await;
-                    core.handshakes.count(&outcome);
+                    let greeted = core.greet(stream, &[Purpose::Control]).await;
                     drop(permit);
-                    if let Ok(peer) = outcome {
-                        core.serve(stream, peer).await;
+                    if let Some(connection) = greeted {
+                        core.serve(connection).await;
                     }
                 });
             }

@@ -8,6 +8,7 @@
 //! * `watch_links` probes the links to the other nodes.
 //! * `watch_free_space` checks the file system.
 //! * `announce` makes the node a member and keeps it one; `ask_whether_removed` finds out whether it was removed.
+//! * `follow_keys`, `save_keys` and `tell_key` keep the keyring and the state in step.
 //! * `manage_members` runs on the leader.
 //! * `propose_events` records this node's events.
 //!
@@ -30,13 +31,14 @@ use super::event_queue::Recorder;
 use super::join_progress::JoinProgress;
 use super::lease::Leases;
 use super::links::Links;
-use super::net::{Me, Peers};
+use super::net::Peers;
 use super::options::{Options, Timing};
 use super::processes::Process;
 use super::store::{FILE, Identity, LogStore, MachineStore, Store, Trouble};
 use super::view::Status;
 use super::{Contact, Raft, restored};
 use crate::state_store::{Changes, View};
+use crate::trust::Me;
 
 /// Limit on proposals that this node handles at once as the leader.
 const PROPOSALS_MAX: usize = 256;
@@ -65,6 +67,8 @@ pub(super) struct Core {
     pub(super) join_progress: watch::Sender<JoinProgress>,
     /// The part of this node's configuration that the cluster has not adopted, and why.
     pub(super) edited: watch::Sender<Option<String>>,
+    /// Why the keyring is not saved.
+    pub(super) unsaved_keys: watch::Sender<Option<String>>,
     /// Whether the disks may have newer records than the state; see [`super::Cluster::set_catching_up`].
     pub(super) catching_up: watch::Sender<bool>,
     pub(super) proposals: Semaphore,
@@ -92,11 +96,8 @@ impl Core {
         // This must be durable before another node hears of this process.
         let processes = store.record_process(Process(options.incarnation)).await;
         let processes = processes.map_err(unreadable)?;
-        let me = Me {
-            node: identity.node,
-            incarnation: options.incarnation,
-            token: options.token.clone(),
-        };
+        let key = store.private_key().await.map_err(unreadable)?;
+        let me = Me::new(identity.node, options.incarnation, &key, options.keyring.clone());
         let peers = Arc::new(Peers::new(me.clone(), options.gate.clone()));
         let (sender, views) = watch::channel(Arc::new(View::new(&machine, Changes::default())));
         let raft = Raft::new(
@@ -110,6 +111,7 @@ impl Core {
         .map_err(|error| ClusterError::Raft(error.to_string()))?;
         store.start();
         let view = views.borrow().clone();
+        me.keyring.follow(&view.state);
         let own = (identity.node, &options.addresses[..], &seeds[..]);
         // A node that is silent for the longest election timeout counts as absent, as a leader does.
         let limit = options.timing.election.1;
@@ -141,6 +143,7 @@ impl Core {
             refused: watch::Sender::new(None),
             join_progress: watch::Sender::default(),
             edited: watch::Sender::default(),
+            unsaved_keys: watch::Sender::default(),
             catching_up: watch::Sender::default(),
             proposals: Semaphore::new(PROPOSALS_MAX),
             short: Mutex::default(),
@@ -163,6 +166,9 @@ impl Core {
             }
         }
         tokio::spawn(Arc::clone(&core).follow_addresses());
+        tokio::spawn(Arc::clone(&core).follow_keys());
+        tokio::spawn(Arc::clone(&core).save_keys());
+        tokio::spawn(Arc::clone(&core).tell_key());
         tokio::spawn(Arc::clone(&core).find_peers(seeds));
         tokio::spawn(Arc::clone(&core).watch_leadership());
         tokio::spawn(Arc::clone(&core).lead_only_while_able());
@@ -264,11 +270,18 @@ impl Core {
             let dir = self.options.dir.display();
             format!("the file system of {dir} is full: until there is free space on it, no volumes or VMs can be created or enlarged")
         });
-        [self.store.trouble(), self.store.unsaved(), short, edited]
-            .into_iter()
-            .flatten()
-            .chain(self.link_notices())
-            .collect()
+        [
+            self.store.trouble(),
+            self.store.unsaved(),
+            short,
+            edited,
+            self.unsaved_keys.borrow().clone(),
+            self.peers.distrust(),
+        ]
+        .into_iter()
+        .flatten()
+        .chain(self.link_notices())
+        .collect()
     }
 
     pub(super) fn status(&self) -> Status {

@@ -30,7 +30,7 @@ pub enum ClusterError {
     Refused(Refused),
     /// The node at this address belongs to another cluster.
     #[error(
-        "the token does not belong to the cluster of the node at {0}: run `unibody node token` on that node to get the right one"
+        "the token does not belong to the cluster of the node at {0}, or is older than its last rotation: run `unibody node token` on that node to get the right one"
     )]
     WrongCluster(String),
     /// No node of the cluster has been reached so far.

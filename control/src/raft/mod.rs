@@ -2,12 +2,12 @@
 //!
 //! * `cluster`: the interface for the rest of a node: start or join, propose, read, watch. `options`, `error`, `view`:
 //!   its types
-//! * `core`: the state and the background tasks behind it: `find_peers`, `join`, `upkeep` and shorter ones;
+//! * `core`: the state and the background tasks behind it: `find_peers`, `join`, `keys`, `upkeep` and shorter ones;
 //!   `proposals`: requests of this node to the leader; `answers`: its answers to requests of other nodes
 //! * `machine`: the replicated state machine: the control state and the latest answers
 //! * `store`: log, vote and snapshots on disk, in a `file`; `restored`: detects a store that was restored from an older
 //!   copy, by its `processes`
-//! * `net`, `frame`: messages between nodes, over connections that `unibody_dataplane::wire::handshake` has
+//! * `net`, `frame`: messages between nodes, over connections that `crate::trust` has
 //!   authenticated; `client`: Raft's use of them; `names`: addresses
 //! * `links`: which links are bad, and which nodes are sick; `probe`: measures the links, and acts on that
 //! * `membership`: which nodes should vote; `lease`: until when a node may rely on its state
@@ -20,9 +20,9 @@
 //! * A request takes effect at most once, however often it is sent.
 //! * A process leads only in a term in which it was itself elected, so it knows every lease and commit of that term.
 //!   After a restart it does not continue in the old term.
-//! * Nothing that a peer sends is parsed before the peer has proven that it knows the cluster's secret.
+//! * No call of a peer is parsed unless the keyring admits the peer.
 //!
-//! Not here: anything about volumes, disks or VMs (`state` has the rules, the agent carries them out), and encryption.
+//! Not here: anything about volumes, disks or VMs (`state` has the rules, the agent carries them out).
 
 mod answers;
 mod client;
@@ -35,6 +35,7 @@ mod find_peers;
 mod frame;
 mod join;
 mod join_progress;
+mod keys;
 mod lease;
 mod links;
 mod machine;
@@ -65,7 +66,7 @@ pub use store::{Identity, Pace, Part, StoreError, fuzz_log};
 use unibody_state::NodeId;
 pub use view::Status;
 
-pub(crate) use crate::random::{fill_random, random};
+pub(crate) use crate::random::random;
 
 /// The addresses of a node, as Raft's membership has them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

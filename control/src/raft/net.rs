@@ -1,7 +1,7 @@
 //! Calls between nodes. A connection carries one request and one reply at a time; a peer may have several connections.
 //!
 //! Invariants:
-//! * A connection carries frames only after both ends have proven that they know the cluster's token, and only to the
+//! * A connection carries frames only while the keyrings of both ends admit each other, and only to the
 //!   node for which it was opened.
 //! * A call that failed after anything was sent may have taken effect ([`CallError::Lost`]); its connection is dropped.
 //! * Everything has a limit: frames, connections in each direction, idle connections, time.
@@ -17,11 +17,9 @@ use std::time::{Duration, Instant};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use openraft::{SnapshotMeta, Vote};
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
 use tokio::net::TcpStream;
-use unibody_dataplane::wire::handshake::{
-    Handshake, HandshakeError, Incarnation, Local, MESSAGE_MAX, PARAMS, Peer, Purpose, Refusal, Token,
-};
+use unibody_dataplane::wire::handshake::{HandshakeError, PARAMS, Purpose, Refusal};
 use unibody_state::{ADDRESSES_MAX, Command, FORMAT_OLDEST, NODES_MAX, NodeId, hex_u128};
 
 use super::frame::{End, Link};
@@ -31,6 +29,7 @@ use super::names::Names;
 use super::processes::Known;
 use super::{Contact, Types};
 use crate::address::Address;
+use crate::trust::{Connection, HANDSHAKE_MAX, Keyring, Me, Proof, Stream};
 
 /// Longest snapshot, in bytes: enough for the largest volume with three replicas. Memory is allocated as the bytes
 /// arrive.
@@ -44,8 +43,8 @@ const IDLE_MAX: usize = 4;
 const IDLE_TIME: Duration = Duration::from_secs(20);
 /// How long a connection stays open between two calls of the peer.
 pub(super) const QUIET_MAX: Duration = Duration::from_secs(60);
-/// Timeout for a handshake.
-pub(super) const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
+/// How long the status says that a handshake has failed for its proofs.
+const DISTRUST_SHOWN: Duration = Duration::from_secs(20);
 
 /// Tells whether a message from the first node may reach the second. Tests cut the network with it; production has
 /// none.
@@ -180,57 +179,10 @@ pub(super) enum DialError {
     Handshake(#[from] HandshakeError),
 }
 
-/// Runs a handshake on a socket.
-pub(super) async fn run_handshake(
-    stream: &mut TcpStream,
-    mut handshake: Handshake,
-) -> Result<Peer, HandshakeError> {
-    let talk = async {
-        let mut buffer = [0; MESSAGE_MAX];
-        loop {
-            stream.write_all(&handshake.output()).await?;
-            let wants = handshake.wants();
-            if wants == 0 {
-                break;
-            }
-            let got = stream.read(&mut buffer[..wants]).await?;
-            if got == 0 {
-                return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
-            }
-            if let Err(error) = handshake.input(&buffer[..got]) {
-                // Tell the peer why. The handshake has failed even if this does not reach it.
-                let _ = stream.write_all(&handshake.output()).await;
-                let _ = stream.shutdown().await;
-                return Err(error);
-            }
-        }
-        handshake.finish().ok_or(HandshakeError::Malformed("unfinished"))
-    };
-    match tokio::time::timeout(HANDSHAKE_MAX, talk).await {
-        Ok(result) => result,
-        Err(_) => Err(HandshakeError::TimedOut),
-    }
-}
-
-/// This node's identity in handshakes.
-#[derive(Clone, Debug)]
-pub(super) struct Me {
-    pub(super) node: NodeId,
-    pub(super) incarnation: u128,
-    pub(super) token: Token,
-}
-
-impl Me {
-    pub(super) fn local(&self) -> Local {
-        let mut nonce = [0; 32];
-        super::fill_random(&mut nonce);
-        Local {
-            node: self.node,
-            incarnation: Incarnation(self.incarnation),
-            token: self.token.clone(),
-            nonce,
-        }
-    }
+/// The frames of a connection, and what its peer has proven.
+fn frames(connection: Connection, end: End) -> (Proof, Link<Stream>) {
+    let (proof, key) = (connection.proof.clone(), connection.peer.key);
+    (proof, Link::new(connection.into_stream(), key, end))
 }
 
 #[derive(Default)]
@@ -242,7 +194,7 @@ struct Entry {
     reported: Vec<String>,
     /// The index of the address to try next, in [`Entry::all_addresses`].
     next: usize,
-    idle: Vec<(Instant, Link<TcpStream>)>,
+    idle: Vec<(Instant, Proof, Link<Stream>)>,
     last_answer: Option<Instant>,
     links: Arc<AtomicUsize>,
 }
@@ -288,6 +240,8 @@ pub(super) struct Peers {
     me: Me,
     gate: Option<Gate>,
     names: Names,
+    /// When and where this node was last refused.
+    refused: tokio::sync::watch::Sender<Option<(Instant, String)>>,
     entries: Mutex<BTreeMap<NodeId, Entry>>,
 }
 
@@ -297,6 +251,7 @@ impl Peers {
             me,
             gate,
             names: Names::default(),
+            refused: Default::default(),
             entries: Mutex::default(),
         }
     }
@@ -395,18 +350,35 @@ impl Peers {
         &self,
         address: &str,
         expect: Option<NodeId>,
-    ) -> Result<(Peer, Link<TcpStream>), DialError> {
+    ) -> Result<(Proof, Link<Stream>), DialError> {
         let connect = async {
             let found = self.names.find(address).await?;
             TcpStream::connect(&found[..]).await
         };
         let connected = tokio::time::timeout(HANDSHAKE_MAX, connect).await;
-        let mut stream = connected.map_err(|_| DialError::TimedOut)??;
-        stream.set_nodelay(true)?;
-        let handshake = Handshake::dial(self.me.local(), Purpose::Control, [0; PARAMS], expect);
-        let peer = run_handshake(&mut stream, handshake).await?;
-        let link = Link::new(stream, peer.key, End::Dialer);
-        Ok((peer, link))
+        let stream = connected.map_err(|_| DialError::TimedOut)??;
+        let dialed = self.me.dial(stream, Purpose::Control, [0; PARAMS], expect).await;
+        if let (Err(HandshakeError::Refused(Refusal::Token)), Some(_)) = (&dialed, expect) {
+            let is_new = self.distrust().is_none();
+            self.refused
+                .send_replace(Some((Instant::now(), address.to_owned())));
+            if let Some(notice) = self.distrust().filter(|_| is_new) {
+                tracing::warn!("{notice}");
+            }
+        }
+        Ok(frames(dialed?, End::Dialer))
+    }
+
+    /// The notice that another node has lately refused this one.
+    pub(super) fn distrust(&self) -> Option<String> {
+        let (_, address) = self
+            .refused
+            .borrow()
+            .clone()
+            .filter(|(at, _)| at.elapsed() < DISTRUST_SHOWN)?;
+        Some(format!(
+            "the node at {address} accepts neither the key nor the secret of this node. If this node was locked out, or its directory was restored, let it join anew with an empty directory"
+        ))
     }
 
     /// Calls a node. `tail` is sent after the call, in frames of its own.
@@ -429,11 +401,13 @@ impl Peers {
         let _connection = ConnectionCount(links);
         let deadline = tokio::time::Instant::now() + limit;
         let idle = self.with(to, |entry| {
-            entry.idle.retain(|(since, _)| since.elapsed() < IDLE_TIME);
+            entry
+                .idle
+                .retain(|(since, proof, _)| since.elapsed() < IDLE_TIME && self.me.keyring.admits(proof));
             entry.idle.pop()
         });
-        let mut link = match idle {
-            Some((_, link)) => link,
+        let (proof, mut link) = match idle {
+            Some((_, proof, link)) => (proof, link),
             None => {
                 let dialed = tokio::time::timeout_at(deadline, self.reach(to)).await;
                 dialed
@@ -457,7 +431,7 @@ impl Peers {
                         entry.last_answer = Some(Instant::now());
                     }
                     if entry.idle.len() < IDLE_MAX {
-                        entry.idle.push((Instant::now(), link));
+                        entry.idle.push((Instant::now(), proof, link));
                     }
                 });
                 Ok(reply)
@@ -470,7 +444,7 @@ impl Peers {
         }
     }
 
-    async fn reach(&self, to: NodeId) -> Result<Link<TcpStream>, String> {
+    async fn reach(&self, to: NodeId) -> Result<(Proof, Link<Stream>), String> {
         let mut last = "its address is not known".to_owned();
         let all_addresses = self.with(to, |entry| entry.all_addresses());
         for _ in 0..all_addresses.len() {
@@ -483,9 +457,9 @@ impl Peers {
                 continue;
             };
             match self.dial(address, Some(to)).await {
-                Ok((_, link)) => {
+                Ok(dialed) => {
                     self.with(to, |entry| entry.next = index);
-                    return Ok(link);
+                    return Ok(dialed);
                 }
                 Err(error) => last = format!("{address}: {error}"),
             }
@@ -542,7 +516,7 @@ impl Peers {
     }
 }
 
-pub(super) async fn exchange(link: &mut Link<TcpStream>, call: &Call, tail: &[u8]) -> io::Result<Reply> {
+pub(super) async fn exchange(link: &mut Link<Stream>, call: &Call, tail: &[u8]) -> io::Result<Reply> {
     link.send(&serde_json::to_vec(call)?).await?;
     for piece in tail.chunks(PIECE) {
         link.send(piece).await?;
@@ -572,14 +546,22 @@ pub(super) trait Serve: Send + Sync + 'static {
 
 /// Answers the calls on one connection until it closes.
 pub(super) async fn serve(
-    mut link: Link<TcpStream>,
-    from: NodeId,
+    connection: Connection,
+    keyring: &Keyring,
     server: Arc<impl Serve>,
 ) -> io::Result<()> {
+    let (proof, mut link) = frames(connection, End::Listener);
+    let check = || {
+        keyring
+            .admits(&proof)
+            .then_some(())
+            .ok_or(io::ErrorKind::PermissionDenied)
+    };
     loop {
         let Ok(message) = tokio::time::timeout(QUIET_MAX, link.receive()).await else {
             return Ok(());
         };
+        check()?;
         let call: Call = serde_json::from_slice(&message?)?;
         let mut tail = Vec::new();
         if let Call::Snapshot { bytes, .. } = &call {
@@ -594,10 +576,11 @@ pub(super) async fn serve(
                 if piece.is_empty() || tail.len() + piece.len() > *bytes as usize {
                     return Err(io::ErrorKind::InvalidData.into());
                 }
+                check()?;
                 tail.extend_from_slice(&piece);
             }
         }
-        let reply = server.serve(from, call, tail).await;
+        let reply = server.serve(proof.node, call, tail).await;
         link.send(&serde_json::to_vec(&reply)?).await?;
     }
 }

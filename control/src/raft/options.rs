@@ -4,8 +4,6 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use unibody_dataplane::wire::handshake::Token;
-
 use super::net::Gate;
 use super::store::Pace;
 
@@ -56,8 +54,8 @@ pub struct Options {
     pub memory: u64,
     /// Whether the node joins as a witness.
     pub witness: bool,
-    /// The cluster's secret.
-    pub token: Token,
+    /// The cluster's secrets and keys.
+    pub keyring: crate::trust::Keyring,
     /// Identifies this process: a random number, drawn when it starts and used in all its handshakes.
     pub incarnation: u128,
     /// Intervals, timeouts and limits.

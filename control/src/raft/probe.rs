@@ -201,7 +201,7 @@ impl Core {
     async fn exchange_reports(
         &self,
         node: NodeId,
-        link: &mut Link<tokio::net::TcpStream>,
+        link: &mut Link<crate::trust::Stream>,
         bytes: usize,
     ) -> std::io::Result<()> {
         let call = Call::Probe {

@@ -62,6 +62,8 @@ const IDENTITY_MAGIC: &str = "unibody node";
 const PROCESSES: &str = "processes";
 /// The key in `meta` that marks an older copy of the store.
 const OLDER: &str = "older";
+/// The private key of the node.
+const KEY: &str = "key";
 const META_MAGIC: &str = "unibody raft";
 const ENTRY_MAGIC: &str = "unibody log entry";
 
@@ -522,6 +524,17 @@ impl Store {
         let written = self.retry(write, |e| StorageIOError::write(e)).await;
         written.map_err(|error| Trouble::Closed(error.to_string()))?;
         Ok(known)
+    }
+
+    /// The private key of the node. It is drawn once, and lasts as long as the node's number.
+    pub(super) async fn private_key(&self) -> Answer<String> {
+        if let Some(key) = self.get(KEY)? {
+            return Ok(key);
+        }
+        let key = crate::random::draw();
+        let write = move |store: &Store| store.put(KEY, &key, Durability::Immediate).map(|()| key.clone());
+        let written = self.retry(write, |e| StorageIOError::write(e)).await;
+        written.map_err(|error| Trouble::Closed(error.to_string()))
     }
 
     /// Records that this store is an older copy.

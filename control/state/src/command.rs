@@ -532,6 +532,22 @@ pub enum Command {
     Alerts(super::AlertCommand),
     /// Changes a task. Since format 17.
     Task(super::TaskCommand),
+    /// Changes keys or secrets. Since format 18.
+    Keys(super::KeyCommand),
+    /// Replaces the limit of a volume. Since format 18.
+    SetLimit {
+        /// Name.
+        name: String,
+        /// Its highest rates.
+        limit: super::Limit,
+    },
+    /// Says whether a NAT network binds guests to their addresses. Since format 18.
+    SetStrict {
+        /// Name.
+        name: String,
+        /// Whether it does.
+        on: bool,
+    },
     /// Several commands in one log entry. Each gets its own answer, and a refusal does not stop the others.
     Batch(Vec<Command>),
 }
@@ -540,6 +556,9 @@ impl Command {
     /// The oldest format that has this command. Programs that support only older formats cannot read it.
     pub fn format(&self) -> u32 {
         match self {
+            Command::Keys(_) | Command::SetLimit { .. } | Command::SetStrict { .. } => {
+                super::FORMAT_WITH_KEYS
+            }
             Command::Access(_) | Command::Alerts(_) | Command::Task(_) => super::FORMAT_WITH_USERS,
             Command::RecordEvents(events) if events.iter().any(|event| !event.user.is_empty()) => {
                 super::FORMAT_WITH_USERS
@@ -610,6 +629,7 @@ impl Command {
             Command::CreateVolume { name, .. }
             | Command::ResizeVolume { name, .. }
             | Command::SetMirror { name, .. }
+            | Command::SetLimit { name, .. }
             | Command::DeleteVolume { name }
             | Command::Renew { name, .. }
             | Command::Attach { name, .. }

@@ -8,7 +8,7 @@
 //! * Each rule is listed in the module that enforces it: `volumes`, `owners`, `replicas`, `moves`, `copies`, `layout`, `columns`, `verification`, `nodes`, `disks`,
 //!   `vms` (with `vm_rules`), `migration`, `nics`, `networks`, `ha` (when a VM may be taken from its node), `events`, `drill`, `snapshots` (with `past`), `older` (a disk was
 //!   replaced by an older copy), `restored` and `later_volumes` (the state itself was restored from a backup).
-//! * `backups`: the repositories and schedules of backups; `access`: users, named tokens and certificates; `alerts`; `tasks`.
+//! * `backups`: the repositories and schedules of backups; `access`: users, named tokens and certificates; `keys`; `alerts`; `tasks`.
 //! * `planner` chooses the disks of new replicas and the nodes of VMs, and plans how both move.
 //! * `rows` and `shared` implement the tables, `counts` the sums over their rows, `changed` the lists of changed rows.
 //!
@@ -31,6 +31,7 @@ mod events;
 pub mod fixtures;
 mod ha;
 mod ids;
+mod keys;
 mod later_volumes;
 mod layout;
 mod migration;
@@ -80,6 +81,7 @@ pub use drill::{Cut, DRILL_VOLUMES_MAX, Drill, DrillCommand, DrillStep, FORMAT_W
 pub use events::{EVENT_BYTES_MAX, EVENTS_KEPT, Event, EventKind};
 pub use ha::{Fence, HA_NODES_MIN, VM_TIMEOUT, VM_TIMEOUTS};
 pub use ids::{DefinitionDigest, Disk, NodeId, hex_u128};
+pub use keys::{FORMAT_WITH_KEYS, KeyCommand, Keys, NodeKey, SECRETS_KEPT};
 pub use layout::{ANY_CLASS, COLD_AFTER, DEFAULT_CLASS, FORMAT_WITH_LAYOUTS, Layout, LayoutCommand};
 pub use migration::{
     BANDWIDTHS, Balancing, FORMAT_WITH_MIGRATION, MigrationCommand, MoveCause, MoveOrder, MoveOutcome,
@@ -106,6 +108,7 @@ pub use tasks::{
     scratch_volume,
 };
 pub use unibody_dataplane::code::Scheme;
+pub use unibody_dataplane::gate::Limit;
 use unibody_dataplane::ids::VolumeId;
 pub use verification::{FORMAT_WITH_VERIFICATION, Finding, Verification, VerifyCommand};
 pub use vm_rules::VmRules;
@@ -120,7 +123,7 @@ pub use volumes::{MIRROR_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX};
 /// A state follows the rules of its own format, [`State::format`]. [`Command::UseFormat`] raises that once every node
 /// of the cluster supports the newer one. Until then nothing is written that needs the newer format, so that nodes of
 /// both versions can follow one log.
-pub const FORMAT: u32 = 17;
+pub const FORMAT: u32 = 18;
 
 /// The first format with networks, NICs, `ha`, maintenance and events.
 pub const FORMAT_WITH_NETWORKS: u32 = 9;
@@ -181,6 +184,9 @@ pub struct State {
     /// The open tasks, and the latest that have ended.
     #[serde(default, skip_serializing_if = "is_default")]
     pub tasks: Arc<Tasks>,
+    /// The keys of nodes and disks. It has secrets.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub keys: Arc<Keys>,
 }
 
 impl Default for State {
@@ -205,6 +211,7 @@ impl Default for State {
             access: Arc::default(),
             alerts: Arc::default(),
             tasks: Arc::default(),
+            keys: Arc::default(),
         }
     }
 }
@@ -413,6 +420,9 @@ impl State {
             Command::Access(command) => self.apply_access(command),
             Command::Alerts(command) => self.apply_alerts(command),
             Command::Task(command) => self.apply_task(command),
+            Command::Keys(command) => self.apply_keys(command),
+            Command::SetLimit { name, limit } => self.set_limit(name, *limit),
+            Command::SetStrict { name, on } => self.set_strict(name, *on),
             Command::Batch(commands) => self.batch(commands),
         }
     }
@@ -432,11 +442,15 @@ impl State {
             if before < FORMAT_WITH_VERIFICATION && format >= FORMAT_WITH_VERIFICATION {
                 self.verify_all();
             }
+
             // A cluster that was just founded balances by itself. An upgraded one waits to be told.
             let is_new = before == FORMAT_OLDEST
                 && self.nodes.len() == 1
                 && self.volumes.is_empty()
                 && self.vms.is_empty();
+            if before < FORMAT_WITH_KEYS && format >= FORMAT_WITH_KEYS && !is_new && !self.nodes.is_empty() {
+                Arc::make_mut(&mut self.keys).was_plain = true;
+            }
             if is_new && format >= FORMAT_WITH_MIGRATION {
                 self.balancing = Balancing::On;
             }

@@ -41,6 +41,9 @@ pub struct Network {
     /// caches remember earlier users of an address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last: Option<Ipv4Addr>,
+    /// A guest can send only from its own MAC and address.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub strict: bool,
 }
 
 /// How a network is connected.
@@ -158,7 +161,13 @@ impl State {
             id = id % ID_MAX + 1;
         }
         let (kind, last) = (kind.clone(), None);
-        let network = Network { id, kind, last };
+        let strict = self.format >= super::FORMAT_WITH_KEYS && matches!(kind, NetworkKind::Nat { .. });
+        let network = Network {
+            id,
+            kind,
+            last,
+            strict,
+        };
         self.check_network(name, &network)?;
         self.check_against_nodes(name, &network)?;
         self.networks.insert(name.to_owned(), network);
@@ -191,6 +200,20 @@ impl State {
         }
         if let Some(subnet) = renumbered {
             network.last = self.renumber(name, subnet)?;
+        }
+        self.networks.insert(name.to_owned(), network);
+        Ok(Applied::Done)
+    }
+
+    pub(super) fn set_strict(&mut self, name: &str, strict: bool) -> Result<Applied, Refused> {
+        let network = Network {
+            strict,
+            ..self.network(name)?.clone()
+        };
+        if network.subnet().is_none() {
+            return Err(Refused::Invalid(format!(
+                "network {name} is bridged, so the cluster does not know the addresses of its guests: only a NAT network can be strict"
+            )));
         }
         self.networks.insert(name.to_owned(), network);
         Ok(Applied::Done)

@@ -288,6 +288,7 @@ impl State {
         if let Some(name) = self.moving_on(node).cloned() {
             self.vm_mut(&name)?.keep("the target was removed");
         }
+        self.forget_key(node);
         self.nodes.remove(&node);
         self.forget_interfaces(node);
         Ok(Applied::Done)

@@ -123,6 +123,9 @@ pub struct Volume {
     /// The number of copies that it was created with, if that has been changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_mirror: Option<u32>,
+    /// The highest rates of its guest.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub limit: super::Limit,
     /// Its code and classes.
     #[serde(default, skip_serializing_if = "super::is_default")]
     pub layout: Arc<super::Layout>,

@@ -23,7 +23,21 @@ pub const MIRROR_MAX: u32 = 3;
 /// Limit on the number of volumes.
 pub const VOLUMES_MAX: usize = 1 << 16;
 
+/// The lowest limits of a volume. Below them a guest would take its disk for dead.
+const IOPS_MIN: u64 = 100;
+const BANDWIDTH_MIN: u64 = 1 << 20;
+
 impl State {
+    pub(super) fn set_limit(&mut self, name: &str, limit: super::Limit) -> Result<Applied, Refused> {
+        if (1..IOPS_MIN).contains(&limit.iops) || (1..BANDWIDTH_MIN).contains(&limit.bandwidth) {
+            return Err(Refused::Invalid(format!(
+                "a limit is at least {IOPS_MIN} requests and 1M a second: 0 removes it"
+            )));
+        }
+        self.volume_mut(name)?.limit = limit;
+        Ok(Applied::Done)
+    }
+
     /// Selects, from the replicas found on a disk, those that are not assigned to it: their volume was deleted, or they
     /// were moved while the disk was out of service. They are listed by the generation that a request to drop them must
     /// have.
@@ -125,6 +139,7 @@ impl State {
             past: Arc::default(),
             verification: Arc::default(),
             first_mirror: None,
+            limit: Default::default(),
             layout: Arc::default(),
             is_coded: false,
             columns: Default::default(),

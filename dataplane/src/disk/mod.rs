@@ -7,7 +7,7 @@
 //! All offsets and lengths are multiples of [`BLOCK`].
 //!
 //! A reactor drives a [`Disk`]. Synchronous back ends complete inside `submit`; io_uring back ends share the reactor's
-//! ring. The back ends are [`uring`], [`memory_disk`], [`null`] and those of a [`driver`]; [`faulty`] wraps any of them.
+//! ring. The back ends are [`uring`], [`memory_disk`], [`null`] and those of a [`driver`]; [`faulty`] and [`encrypted`] wrap any of them.
 
 use std::io;
 use std::path::PathBuf;
@@ -19,6 +19,7 @@ use crate::replica::Crcs;
 
 mod ahead;
 pub mod driver;
+pub mod encrypted;
 pub mod faulty;
 mod faulty_cache;
 pub mod file;
@@ -29,6 +30,7 @@ pub mod null;
 pub mod open;
 pub mod spec;
 pub mod uring;
+pub mod xts;
 
 /// Maximum number of I/Os in flight on a disk, including those queued in the back end. Further ones get [`Busy`].
 pub const QUEUE_MAX: usize = 1024;

@@ -270,6 +270,12 @@ impl Queue {
         }
     }
 
+    /// Whether requests of an earlier process wait. Only the log knows them, and that does not move with a guest: so they must not
+    /// be held back.
+    pub fn is_resuming(&self) -> bool {
+        !self.broken && !self.resubmit.is_empty()
+    }
+
     #[inline]
     fn poll_resubmitted(&mut self, max: usize, sink: &mut impl FnMut(Request)) -> usize {
         let mut done = 0;

@@ -3,7 +3,7 @@
 mod differential;
 mod hostile;
 mod page_log;
-mod recovery;
+pub(crate) mod recovery;
 mod wakeup;
 
 use super::fuzz::{DATA_AT, GUEST, Guest};

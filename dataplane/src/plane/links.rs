@@ -1,13 +1,12 @@
 //! Links to the reactors of other nodes. Control threads dial and accept the connections; reactors use them.
 
 use std::io;
-use std::net::{SocketAddr, TcpStream};
-use std::time::{Duration, Instant};
+use std::net::TcpStream;
 
 use super::Plane;
 use crate::ids::NodeId;
 use crate::messages::Command;
-use crate::wire::handshake::{self, Handshake, HandshakeError, Local, PARAMS, Params, Peer, Purpose};
+use crate::wire::handshake::{PARAMS, Params, Peer};
 use crate::wire::socket;
 
 /// Encodes the handshake parameters of a data connection: the number of the dialing reactor.
@@ -35,30 +34,17 @@ impl Plane {
         Ok(())
     }
 
-    /// Answers an [`Event::Dial`](super::Event::Dial): connects, does the handshake, and gives the connection to the
-    /// reactor. Blocks for up to `limit`, so it must not be called on the thread that takes the events.
+    /// Answers an [`Event::Dial`](super::Event::Dial) with an authenticated connection.
     ///
     /// # Errors
-    /// The node is unreachable, or a different node answered. Retry after a short delay.
-    pub fn dial(
-        &self,
-        local: Local,
-        node: NodeId,
-        reactor: u16,
-        address: SocketAddr,
-        limit: Duration,
-    ) -> Result<(), HandshakeError> {
-        let begun = Instant::now();
-        let mut socket = TcpStream::connect_timeout(&address, limit)?;
+    /// The socket cannot be configured: its connection has ended already.
+    pub fn dialed(&self, socket: TcpStream, peer: Peer, reactor: u16) -> io::Result<()> {
         socket::prepare(&socket)?;
-        let shake = Handshake::dial(local, Purpose::Data, reactor_params(reactor), Some(node));
-        let left = limit.saturating_sub(begun.elapsed());
-        let peer = handshake::run(&mut socket, shake, left)?;
         self.send(self.owner(reactor), Command::Dialed(socket.into(), peer));
         Ok(())
     }
 
-    /// Passes an accepted and authenticated [`Purpose::Data`] connection to a reactor. On data connections the
+    /// Passes an accepted and authenticated data connection to a reactor. On data connections the
     /// listener's handshake parameters are 32 zero bytes.
     ///
     /// # Errors
@@ -71,6 +57,11 @@ impl Plane {
             Command::Accepted(socket.into(), peer, reactor),
         );
         Ok(())
+    }
+
+    /// Ends the connections to and from a node. Unanswered requests wait for the next ones.
+    pub fn disconnect(&self, node: NodeId) {
+        self.send_all(|| Command::Disconnect(node));
     }
 
     /// Ends all links to and from a node: its disks are down.

@@ -34,6 +34,11 @@ impl Plane {
         self.send(self.owner(index.0), Command::Rehearse(index, rehearsal));
     }
 
+    /// Replaces the limit of a volume.
+    pub fn set_limit(&self, index: VolumeIndex, limit: crate::gate::Limit) {
+        self.send(self.owner(index.0), Command::Limit(index, limit));
+    }
+
     /// Answers a proposal.
     pub fn decided(&self, index: VolumeIndex, outcome: Outcome) {
         self.send(self.owner(index.0), Command::Decided(index, outcome));

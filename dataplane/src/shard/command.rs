@@ -84,6 +84,12 @@ impl Shard {
             Command::Dialed(fd, peer) => self.dialed(fd, peer),
             Command::Accepted(fd, peer, reactor) => self.accepted(fd, peer, reactor),
             Command::ForgetNode(node) => self.forget_node(node),
+            Command::Disconnect(node) => self.disconnect(node),
+            Command::Limit(index, limit) => {
+                if let Some(volume) = self.volumes.get_mut(index) {
+                    volume.gate.set_limit(limit);
+                }
+            }
             Command::Status(reply) => {
                 let mut status = self.status_without_volumes();
                 status.volumes = self.volume_status();

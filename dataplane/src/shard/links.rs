@@ -196,6 +196,18 @@ impl Shard {
         self.poll_link(at);
     }
 
+    /// Ends the connections with a node. Their links go on with the next ones.
+    pub(super) fn disconnect(&mut self, node: NodeId) {
+        for at in 0..self.links.all.len() as u16 {
+            if let Some(link) = self.links.get(at)
+                && link.node == node
+            {
+                link.next = None;
+                link.give_up(|| "the node has to prove itself anew".into());
+            }
+        }
+    }
+
     /// Closes all links with a node. Its disks go down for this reactor.
     pub(super) fn forget_node(&mut self, node: NodeId) {
         for at in 0..self.links.all.len() as u16 {

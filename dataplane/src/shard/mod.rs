@@ -338,6 +338,7 @@ impl Shard {
         }
         self.check_lease();
         self.sample_disk_activity();
+        self.tick_gates();
         self.tick_volumes();
         self.submit_late_reads();
         self.pace();
@@ -397,9 +398,10 @@ impl Shard {
             return;
         }
         self.stats.sleeps += 1;
+        let limited = self.until_a_gate_opens();
         self.clock.read();
         let is_busy = self.has_in_flight() || self.pacing.is_awaited();
-        self.wait(if is_busy { SLEEP } else { SLEEP_IDLE });
+        self.wait(limited.min(if is_busy { SLEEP } else { SLEEP_IDLE }));
         self.sample_disks();
         self.clock.begin_turn();
         self.mailboxes.waker().disarm();

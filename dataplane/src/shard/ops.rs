@@ -148,6 +148,7 @@ impl Shard {
         self.wake(volume);
         if let Some(volume) = self.volumes.get_mut(volume) {
             volume.names.begin();
+            volume.gate.begin(&request);
         }
         let id = self
             .ops
@@ -191,6 +192,11 @@ impl Shard {
                     REQUEST_MAX - BLOCK
                 };
                 op.len = op.left.min(max as u64) as u32;
+                if op.len > crate::gate::PART_MIN
+                    && let Some(volume) = self.volumes.get(op.volume)
+                {
+                    op.len = op.len.min(volume.gate.part_bytes() - pad(op.at) as u32);
+                }
                 op.left -= u64::from(op.len);
                 if op.request.kind == Kind::In {
                     self.read_window(id)
@@ -342,9 +348,10 @@ impl Shard {
     }
 
     fn free(&mut self, id: u32) {
-        let volume = self.ops.slots[id as usize].volume;
-        if let Some(volume) = self.volumes.get_mut(volume) {
+        let op = &self.ops.slots[id as usize];
+        if let Some(volume) = self.volumes.get_mut(op.volume) {
             volume.names.end();
+            volume.gate.end(&op.request, op.begun_us, self.clock.now_us());
         }
         self.ops.slots[id as usize].state = State::Free;
         self.ops.free.push(id);

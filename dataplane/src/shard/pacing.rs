@@ -18,7 +18,7 @@ const SWEEP_TURN_MS: u64 = 10_000;
 
 pub(super) struct Pacing {
     pacer: Pacer,
-    pressure: Arc<Pressure>,
+    pub(super) pressure: Arc<Pressure>,
     /// Requests since the last tick.
     counts: Counts,
     /// The volumes that had a backlog at the last tick, and those that got a part of the allowance.
@@ -74,6 +74,18 @@ impl Shard {
             let baseline = &mut volume.baselines[usize::from(kind == Kind::Out)];
             self.pacing.counts.requests += 1;
             self.pacing.counts.slow += u64::from(baseline.is_slow(us, self.pacing.pacer.is_copied()));
+        }
+    }
+
+    /// Call this before idle volumes are put to sleep: a quiet one is idle at most ticks.
+    pub(super) fn tick_gates(&mut self) {
+        let period = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / crate::gate::PERIOD_S;
+        for &index in self.schedule.awake() {
+            if let Some(volume) = self.volumes.get_mut(index) {
+                volume
+                    .gate
+                    .tick(&self.pacing.pressure.neighbours, self.clock.now_us(), period);
+            }
         }
     }
 

@@ -5,8 +5,10 @@
 //! devices therefore add no cost to a turn.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use crate::frontend::{Completion, Queue, Range, Request, Return};
+use crate::gate::Gate;
 use crate::ids::VolumeIndex;
 use crate::messages::QueueKey;
 use crate::reactor::{Event, Kind, Ring, Tag};
@@ -274,6 +276,29 @@ impl Queues {
     }
 }
 
+/// Takes chains one by one while the gate is open, since their cost is not known before. Returns their number.
+#[inline(never)]
+fn poll_through(
+    gate: &mut Gate,
+    queue: &mut Queue,
+    room: usize,
+    now_us: u64,
+    taken: &mut Vec<Request>,
+) -> usize {
+    let (mut chains, mut passed) = (0, 0);
+    while chains < room && (queue.is_resuming() || gate.is_open(now_us, passed)) {
+        let take = |request| {
+            gate.pass(&request, now_us, &mut passed);
+            taken.push(request);
+        };
+        if queue.poll(1, take) == 0 {
+            break;
+        }
+        chains += 1;
+    }
+    chains
+}
+
 impl Shard {
     /// Takes requests from the polled queues, as far as operation slots are free.
     pub(super) fn poll_queues(&mut self) -> bool {
@@ -285,7 +310,7 @@ impl Shard {
         while at < self.queues.polled.len() {
             let id = self.queues.polled[at];
             let volume = self.queues.slot(id).volume;
-            let room = self.room(volume);
+            let room = self.room(id, volume);
             if room == 0 {
                 self.stats.waits += 1;
                 at += 1;
@@ -293,7 +318,20 @@ impl Shard {
             }
             let mut taken = std::mem::take(&mut self.queues.taken);
             let slot = self.queues.slot(id);
-            let chains = slot.queue.poll(room, |request| taken.push(request));
+            let chains = match self
+                .volumes
+                .get_mut(volume)
+                .filter(|volume| volume.gate.is_narrow())
+            {
+                Some(volume) => poll_through(
+                    &mut volume.gate,
+                    &mut slot.queue,
+                    room,
+                    self.clock.now_us(),
+                    &mut taken,
+                ),
+                None => slot.queue.poll(room, |request| taken.push(request)),
+            };
             slot.polls = slot.polls.wrapping_add(1);
             if slot.polls.is_multiple_of(256) {
                 slot.queue.keep_disarmed();
@@ -344,9 +382,21 @@ impl Shard {
         worked
     }
 
-    /// How many requests of a volume can be taken now.
-    fn room(&self, volume: VolumeIndex) -> usize {
+    /// How many requests of a volume's queue can be taken now.
+    fn room(&self, id: u32, volume: VolumeIndex) -> usize {
+        let is_resuming = || {
+            self.queues.slots[id as usize]
+                .iter()
+                .any(|slot| slot.queue.is_resuming())
+        };
         let most = match self.volumes.get(volume) {
+            Some(volume)
+                if volume.gate.is_narrow()
+                    && !volume.gate.is_open(self.clock.now_us(), 0)
+                    && !is_resuming() =>
+            {
+                0
+            }
             Some(volume) if !volume.null => volume.names.room().min(STORED_TAKE_MAX),
             Some(volume) => volume.names.room().min(TAKE_MAX),
             None => TAKE_MAX,
@@ -370,7 +420,7 @@ impl Shard {
         while at < self.queues.polled.len() {
             let id = self.queues.polled[at];
             let volume = self.queues.slot(id).volume;
-            if self.room(volume) == 0 {
+            if self.room(id, volume) == 0 {
                 at += 1;
                 continue;
             }
@@ -385,6 +435,22 @@ impl Shard {
             }
         }
         found
+    }
+
+    /// How long the reactor may sleep until a limit lets one of the queues go on that [`Shard::arm_queues`] has left polled.
+    pub(super) fn until_a_gate_opens(&self) -> Duration {
+        let wait = |&id: &u32| {
+            let volume = self
+                .volumes
+                .get(self.queues.slots[id as usize].as_ref()?.volume)?;
+            volume.gate.opens_us().checked_sub(self.clock.now_us())
+        };
+        self.queues
+            .polled
+            .iter()
+            .filter_map(wait)
+            .min()
+            .map_or(Duration::MAX, Duration::from_micros)
     }
 
     /// Handles a kick, or the end of a watch.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::mpsc;
 
 use crate::config::VolumeConfig;
+use crate::gate::Gate;
 use crate::ids::{VOLUMES_MAX, Version, VolumeId, VolumeIndex};
 use crate::messages::{DiskUp, Pass, Removal, Verified};
 use crate::mirror::{Allowance, Limits, Mirror, MirrorStatus, Phase};
@@ -30,6 +31,7 @@ pub(super) struct Volume {
     pub(super) ours: bool,
     /// The allocator of the mirror's operation ids.
     pub(super) names: Names,
+    pub(super) gate: Gate,
     /// For each disk of the mirror's table, the route to it.
     pub(super) routes: Vec<Option<Route>>,
     pub(super) cuts: Cuts,
@@ -103,6 +105,7 @@ impl Shard {
             ours: true,
             mirror: Mirror::new(config, limits),
             names: Names::new(VOLUME_OPS),
+            gate: Gate::new(&self.pacing.pressure.neighbours),
             routes: Vec::new(),
             cuts: Cuts::default(),
             stable_cuts: Vec::new(),

@@ -267,6 +267,12 @@ impl Client {
         self.counts.sessions += 1;
     }
 
+    /// Encrypts the connection that has just begun.
+    pub fn encrypt(&mut self, secrets: &super::record::Secrets) {
+        self.batch.encrypt(&secrets.send);
+        self.incoming.decrypt(&secrets.receive);
+    }
+
     /// Ends the connection, which must have no I/O in flight. Unanswered requests wait for the next connection.
     pub fn end(&mut self, out: &mut Vec<Effect>) {
         if !std::mem::take(&mut self.open) {
@@ -494,8 +500,7 @@ impl Client {
     /// The peer sent an invalid frame. The connection must be closed.
     pub fn received(&mut self, bytes: usize, out: &mut Vec<Effect>) -> Result<(), FrameError> {
         self.counts.bytes_received += bytes as u64;
-        self.incoming.filled(bytes);
-        let result = self.take_parts(out);
+        let result = self.incoming.filled(bytes).and_then(|()| self.take_parts(out));
         self.counts.bad_frames += u64::from(result.is_err());
         result
     }

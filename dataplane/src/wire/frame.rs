@@ -156,6 +156,9 @@ impl Kind {
 /// Why a frame is refused. Its connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
+    /// A record of TLS fails its check.
+    #[error("an encrypted record was changed, repeated or lost on its way")]
+    Record,
     /// The frame does not start with the magic number.
     #[error("the data received is not a frame")]
     Magic,

@@ -149,7 +149,7 @@ fn serve(data: &[u8]) -> LinkCounts {
     server.begin(&KEY);
     let mut out = Vec::new();
     let flush = |server: &mut Server| {
-        while let Some(bytes) = server.gather().map(|batch| sum(batch)) {
+        while let Some(bytes) = server.gather().map(sum) {
             server.sent(bytes);
         }
     };
@@ -246,7 +246,7 @@ fn ask(data: &[u8]) -> usize {
                 client.ask(tag, 0, (notice.disk, stay), header, request);
             }
         }
-        while let Some(bytes) = client.gather(&mut effects).map(|batch| sum(batch)) {
+        while let Some(bytes) = client.gather(&mut effects).map(sum) {
             client.sent(bytes, &mut effects);
         }
         result
@@ -257,13 +257,16 @@ fn ask(data: &[u8]) -> usize {
     answers
 }
 
-fn sum(batch: &super::stream::Batch) -> usize {
+fn sum(batch: &mut super::stream::Batch) -> usize {
     batch.pieces().iter().map(|piece| piece.iov_len).sum()
 }
 
-/// Feeds arbitrary input to both ends of a handshake.
+/// Feeds arbitrary input to all that reads a stranger's bytes: both ends of a handshake, and the records of TLS.
 pub fn wire_handshake(data: &[u8]) {
     use super::handshake::{Handshake, Incarnation, Local, NodeId, PARAMS, Purpose, Token};
+    use super::record::{Cipher, Direction};
+    let opened = Cipher::new(&Direction([7; 32], 0)).open(&mut data.to_vec());
+    assert!(opened.is_none_or(|lengths| lengths == (0, data.len())));
     let local = |node| Local {
         node: NodeId(node),
         incarnation: Incarnation(u128::from(node)),

@@ -1,4 +1,4 @@
-//! The handshake: both ends of a new connection prove that they know the cluster's token, before anything else is
+//! The handshake of version 1: both ends of a new connection prove that they know the cluster's token, before anything else is
 //! accepted.
 //!
 //! There are three fixed-size messages. The dialer sends its purpose and a nonce (`Hello`), the listener replies with
@@ -13,29 +13,28 @@
 //! * Until the peer is authenticated, its bytes affect only the handshake.
 //! * Each nonce is used for only one proof. The caller must supply fresh random nonces.
 //!
-//! Deliberately absent: sockets, time and randomness, which the driver provides ([`run`] is a driver for blocking
-//! sockets); encryption, since the session key only binds frames to the connection; and per-node identity, so a process
-//! that knows the token can claim to be any node.
+//! Deliberately absent: sockets, time and randomness, which the driver provides. Version 1 encrypts nothing, and a process that knows
+//! the token can claim to be any node. It is used only with older programs: the control plane has the handshake of version 2.
 
-mod blocking;
 mod outcome;
 
 use std::fmt;
 
-pub use blocking::run;
-use outcome::reason;
-pub use outcome::{Counts, CountsNow, HandshakeError, Refusal};
+pub use outcome::{Counts, CountsNow, HandshakeError, Refusal, reason};
 
 pub use crate::ids::NodeId;
 
-/// Lowest supported protocol version.
+/// Lowest version of this handshake.
 pub const VERSION_MIN: u16 = 1;
-/// Highest supported protocol version.
+/// Highest version of this handshake.
 pub const VERSION_MAX: u16 = 1;
 
+/// The version that continues with TLS after the head of the dialer.
+pub const VERSION_TLS: u16 = 2;
 /// The first bytes of a handshake, by which a listener distinguishes it from other protocols.
 pub const MAGIC: [u8; 8] = *b"UniBodyW";
-const HEAD: usize = 16;
+/// Bytes with which each message begins.
+pub const HEAD: usize = 16;
 const IDENTITY: usize = 8 + 8 + 16 + 32 + PARAMS;
 const PROOF: usize = 32;
 /// Bytes of a purpose's own parameters.
@@ -122,7 +121,7 @@ pub type Params = [u8; PARAMS];
 /// The authenticated other end.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// The node that the peer claims to be. Any peer that knows the token is trusted on this.
+    /// Its node.
     pub node: NodeId,
     /// Its process.
     pub incarnation: Incarnation,
@@ -134,6 +133,8 @@ pub struct Peer {
     pub params: Params,
     /// The connection's secret.
     pub key: SessionKey,
+    /// Set for a link that is encrypted.
+    pub secrets: Option<super::record::Secrets>,
 }
 
 /// The state of one end.
@@ -392,6 +393,7 @@ impl Handshake {
             version,
             params: array_at(&self.message, HEAD + 64),
             key: SessionKey(*self.prove(b"session").as_bytes()),
+            secrets: None,
         }
     }
 
@@ -424,6 +426,16 @@ impl Handshake {
         let message = head(REFUSAL, reason as u8, VERSION_MIN, VERSION_MAX);
         self.output.extend_from_slice(&message);
     }
+}
+
+/// What a dialer of version 2 sends before TLS.
+pub fn tls_hello() -> [u8; HEAD] {
+    head(HELLO, 0, VERSION_TLS, VERSION_TLS)
+}
+
+/// What a listener that has left version 1 behind answers to another head.
+pub fn tls_only() -> [u8; HEAD] {
+    head(REFUSAL, Refusal::Version as u8, VERSION_TLS, VERSION_TLS)
 }
 
 fn head(kind: u8, code: u8, min: u16, max: u16) -> [u8; HEAD] {

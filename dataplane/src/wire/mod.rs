@@ -1,7 +1,8 @@
 //! The protocol between nodes: authentication, framing, and the link that carries an owner's requests to a peer's
 //! replicas.
 //!
-//! * `handshake`: mutual authentication with the cluster's token, before anything else is read
+//! * `handshake`: what a handshake finds out, and that of version 1, which encrypts nothing
+//! * `record`: the records of TLS, in which version 2 carries the frames
 //! * `frame` and `message`: the encoding of requests and replies
 //! * `stream`: batches outgoing frames into one send, and splits received bytes into frames
 //! * `client`: the owner's end of a link, which sends requests
@@ -18,6 +19,7 @@ pub mod frame;
 pub mod fuzz;
 pub mod handshake;
 pub mod message;
+pub mod record;
 pub mod server;
 pub mod socket;
 pub mod stream;

@@ -199,6 +199,12 @@ impl Server {
         self.counts.sessions += 1;
     }
 
+    /// Encrypts the connection that has just begun.
+    pub fn encrypt(&mut self, secrets: &super::record::Secrets) {
+        self.batch.encrypt(&secrets.send);
+        self.incoming.decrypt(&secrets.receive);
+    }
+
     /// Ends the connection, which must have no I/O in flight.
     pub fn end(&mut self) {
         if !std::mem::take(&mut self.open) {
@@ -241,8 +247,7 @@ impl Server {
     /// The peer sent an invalid frame. The connection must be closed.
     pub fn received(&mut self, bytes: usize, out: &mut Vec<Job>) -> Result<(), FrameError> {
         self.counts.bytes_received += bytes as u64;
-        self.incoming.filled(bytes);
-        let result = self.take_parts(out);
+        let result = self.incoming.filled(bytes).and_then(|()| self.take_parts(out));
         self.counts.bad_frames += u64::from(result.is_err());
         result
     }

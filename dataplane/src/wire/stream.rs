@@ -7,12 +7,15 @@
 //! * Received bytes go into one fixed-size buffer and are passed on block by block, so data is copied at most once
 //!   more. Only a seal reply can exceed the buffer. Its memory grows as bytes arrive, and is never allocated from the
 //!   announced length.
+//! * On an encrypted connection a batch is copied into records, since other replicas read the same memory. Received records are
+//!   opened in place.
 //! * Steady state allocates nothing.
 //!
 //! Deliberately absent: sockets. The driver sends [`Batch::message`] and receives into [`Incoming::room`].
 
 use super::frame::{FrameError, HEAD, Head, Kind, Layout, META_MAX, Sequence};
 use super::handshake::SessionKey;
+use super::record::{CONTENT_MAX, Cipher, Direction, HEADER, SEALED_MAX};
 use crate::ids::{BLOCK, BlockMask};
 use crate::memory::{Arena, Payload};
 
@@ -30,6 +33,13 @@ const NO_PIECE: libc::iovec = libc::iovec {
     iov_len: 0,
 };
 
+/// The records of an encrypted connection that are being sent.
+struct Sealed {
+    cipher: Cipher,
+    buffer: Box<[u8]>,
+    unsent: libc::iovec,
+}
+
 /// A batch of outgoing frames.
 pub struct Batch {
     sequence: Sequence,
@@ -37,12 +47,13 @@ pub struct Batch {
     frames: usize,
     pieces: Box<[libc::iovec; PIECES_MAX]>,
     count: usize,
-    /// The number of fully sent pieces.
+    /// The number of pieces that are fully sent, or sealed.
     gone: usize,
     bytes: usize,
     /// Contents that are too long for `heads`.
     long: Vec<Vec<u8>>,
     message: Box<libc::msghdr>,
+    sealed: Option<Box<Sealed>>,
 }
 
 // SAFETY: the pointers refer to the batch's own boxes and to request memory, which its owners keep valid on whichever
@@ -70,6 +81,7 @@ impl Batch {
             bytes: 0,
             long: Vec::new(),
             message: Box::new(message),
+            sealed: None,
         }
     }
 
@@ -77,6 +89,16 @@ impl Batch {
     pub fn begin(&mut self, key: &SessionKey, from_dialer: bool) {
         self.clear();
         self.sequence = Sequence::new(key, from_dialer);
+        self.sealed = None;
+    }
+
+    /// Encrypts the connection that has just begun.
+    pub fn encrypt(&mut self, send: &Direction) {
+        self.sealed = Some(Box::new(Sealed {
+            cipher: Cipher::new(send),
+            buffer: vec![0; ROOM].into(),
+            unsent: NO_PIECE,
+        }));
     }
 
     /// Whether the batch has no frames.
@@ -142,24 +164,57 @@ impl Batch {
 
     /// The message header for the unsent part. The pointer stays valid until [`Batch::sent`].
     pub fn message(&mut self) -> *const libc::msghdr {
-        self.message.msg_iov = self.pieces[self.gone..].as_mut_ptr();
-        self.message.msg_iovlen = self.count - self.gone;
+        let pieces = self.pieces();
+        let (first, count) = (pieces.as_ptr().cast_mut(), pieces.len());
+        (self.message.msg_iov, self.message.msg_iovlen) = (first, count);
         &raw const *self.message
     }
 
-    /// The unsent part as iovecs, for callers that do not use `sendmsg`.
-    pub fn pieces(&self) -> &[libc::iovec] {
-        &self.pieces[self.gone..self.count]
+    /// What to send next. On an encrypted connection that may be only a part of the batch.
+    pub fn pieces(&mut self) -> &[libc::iovec] {
+        if let Some(mut sealed) = self.sealed.take_if(|sealed| sealed.unsent.iov_len == 0) {
+            let mut end = 0;
+            while self.gone < self.count && end + SEALED_MAX <= ROOM {
+                let len = self.copy_out(&mut sealed.buffer[end + HEADER..][..CONTENT_MAX]);
+                end += sealed.cipher.seal(&mut sealed.buffer[end..], len);
+            }
+            (sealed.unsent.iov_base, sealed.unsent.iov_len) = (sealed.buffer.as_mut_ptr().cast(), end);
+            self.sealed = Some(sealed);
+        }
+        match &self.sealed {
+            Some(sealed) => std::slice::from_ref(&sealed.unsent),
+            None => &self.pieces[self.gone..self.count],
+        }
+    }
+
+    /// Takes as many bytes of the batch as fit into `out`, and returns their number.
+    fn copy_out(&mut self, out: &mut [u8]) -> usize {
+        let mut len = 0;
+        while self.gone < self.count && len < out.len() {
+            let piece = &mut self.pieces[self.gone];
+            let take = piece.iov_len.min(out.len() - len);
+            // SAFETY: the pieces are valid until the batch is empty (`push`), and `out` has room for `take` more bytes.
+            unsafe { crate::checksum::copy(piece.iov_base.cast(), out[len..].as_mut_ptr(), take) };
+            advance(piece, take);
+            self.gone += usize::from(piece.iov_len == 0);
+            len += take;
+        }
+        len
     }
 
     /// Records that `bytes` more were sent. Returns true if the batch is complete and no longer refers to any memory.
     /// Otherwise the rest must still be sent.
     pub fn sent(&mut self, mut bytes: usize) -> bool {
+        if let Some(sealed) = &mut self.sealed {
+            advance(&mut sealed.unsent, bytes);
+            if sealed.unsent.iov_len > 0 || self.gone < self.count {
+                return false;
+            }
+        }
         while self.gone < self.count {
             let piece = &mut self.pieces[self.gone];
             if bytes < piece.iov_len {
-                piece.iov_base = piece.iov_base.cast::<u8>().wrapping_add(bytes).cast();
-                piece.iov_len -= bytes;
+                advance(piece, bytes);
                 return false;
             }
             bytes -= piece.iov_len;
@@ -174,6 +229,11 @@ impl Batch {
         (self.frames, self.count, self.gone, self.bytes) = (0, 0, 0, 0);
         self.long.clear();
     }
+}
+
+fn advance(piece: &mut libc::iovec, bytes: usize) {
+    piece.iov_base = piece.iov_base.wrapping_byte_add(bytes);
+    piece.iov_len -= bytes;
 }
 
 impl Default for Batch {
@@ -209,6 +269,9 @@ pub struct Incoming {
     buffer: Arena,
     from: usize,
     to: usize,
+    cipher: Option<Box<Cipher>>,
+    /// Bytes after `to`: the beginning of a record.
+    sealed: usize,
     state: Await,
     head: Head,
     layout: Layout,
@@ -230,6 +293,8 @@ impl Incoming {
             buffer: Arena::new(ROOM / BLOCK)?,
             from: 0,
             to: 0,
+            cipher: None,
+            sealed: 0,
             state: Await::Head,
             head: Head::new(Kind::Credits),
             layout: Layout { meta: 0, data: 0 },
@@ -245,22 +310,38 @@ impl Incoming {
         (self.from, self.to, self.part) = (0, 0, 0);
         self.state = Await::Head;
         self.long = Vec::new();
+        (self.cipher, self.sealed) = (None, 0);
+    }
+
+    /// Decrypts the connection that has just begun.
+    pub fn decrypt(&mut self, receive: &Direction) {
+        self.cipher = Some(Box::new(Cipher::new(receive)));
     }
 
     /// The free part of the buffer. The caller must first take all available parts, which guarantees that there is
     /// room.
     pub fn room(&mut self) -> (*mut u8, usize) {
         let (from, to) = (self.from, self.to);
-        self.buffer.bytes_mut(0, ROOM / BLOCK).copy_within(from..to, 0);
+        self.buffer
+            .bytes_mut(0, ROOM / BLOCK)
+            .copy_within(from..to + self.sealed, 0);
         (self.from, self.to) = (0, to - from);
-        assert!(self.to < ROOM, "all complete parts should have been taken");
-        (self.buffer.span().0.wrapping_add(self.to), ROOM - self.to)
+        let used = self.to + self.sealed;
+        assert!(used < ROOM, "all complete parts should have been taken");
+        (self.buffer.span().0.wrapping_add(used), ROOM - used)
     }
 
     /// Records that `bytes` were received into the buffer.
-    pub fn filled(&mut self, bytes: usize) {
-        assert!(bytes <= ROOM - self.to);
+    ///
+    /// # Errors
+    /// They complete a record that is not valid. The connection must be closed.
+    pub fn filled(&mut self, mut bytes: usize) -> Result<(), FrameError> {
+        let new = &mut self.buffer.bytes_mut(0, ROOM / BLOCK)[self.to..][..self.sealed + bytes];
+        if let Some(cipher) = &mut self.cipher {
+            (bytes, self.sealed) = cipher.open(new).ok_or(FrameError::Record)?;
+        }
         self.to += bytes;
+        Ok(())
     }
 
     fn have(&self) -> &[u8] {

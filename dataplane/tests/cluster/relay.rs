@@ -11,7 +11,11 @@ pub(crate) struct Relay {
     state: Arc<RelayState>,
 }
 
+/// Changes bytes on their way.
+pub(crate) type Tamper = fn(&mut Vec<u8>);
+
 struct RelayState {
+    tamper: Mutex<Option<Tamper>>,
     target: Mutex<SocketAddr>,
     sockets: Mutex<Vec<TcpStream>>,
     /// Number of bytes that may still pass before all connections break. Negative: no limit.
@@ -24,6 +28,7 @@ impl Relay {
     pub(crate) fn start(target: SocketAddr) -> Relay {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let state = Arc::new(RelayState {
+            tamper: Mutex::default(),
             target: Mutex::new(target),
             sockets: Mutex::default(),
             remaining: AtomicI64::new(-1),
@@ -75,6 +80,11 @@ impl Relay {
         }
     }
 
+    /// Changes the next bytes that carry data.
+    pub(crate) fn tamper(&self, tamper: Tamper) {
+        *self.state.tamper.lock().unwrap() = Some(tamper);
+    }
+
     pub(crate) fn retarget(&self, target: SocketAddr) {
         *self.state.target.lock().unwrap() = target;
     }
@@ -99,7 +109,12 @@ fn pass(mut from: TcpStream, mut to: TcpStream, state: &RelayState) {
             Ok(got) => got,
         };
         let remaining = state.remaining.load(Ordering::SeqCst);
-        if remaining >= 0 {
+        let tamper = state.tamper.lock().unwrap().take_if(|_| got > 4096);
+        if let Some(tamper) = tamper {
+            let mut bytes = buffer[..got].to_vec();
+            tamper(&mut bytes);
+            to.write_all(&bytes).ok();
+        } else if remaining >= 0 {
             let len = (got as i64).min(remaining) as usize;
             to.write_all(&buffer[..len]).ok();
             if got as i64 >= remaining {

@@ -29,8 +29,13 @@ pub struct FullDisk {
 impl FullDisk {
     /// Makes a disk of which `data_bytes` take 91 to 93 %. From 95 % on, a cluster would move replicas away.
     pub fn new(dir: &Path, data_bytes: u64, has_cache: bool) -> Self {
+        Self::formatted_with(&[], dir, data_bytes, has_cache)
+    }
+
+    /// The same with more flags for `disk format`.
+    pub fn formatted_with(flags: &[&str], dir: &Path, data_bytes: u64, has_cache: bool) -> Self {
         let device = LoopDevice::new(dir, (data_bytes / 10 * 11).next_multiple_of(1 << 20), has_cache);
-        runs(&["disk", "format", device.path()]);
+        runs(&[&["disk", "format", device.path()], flags].concat());
         FullDisk { device, data_bytes }
     }
 
@@ -72,12 +77,14 @@ impl FullDisk {
             number(&disk["free"]) * 10 <= number(&disk["capacity"]),
             "not 90 % full: {disk}"
         );
-        // The status has neither the superblock's version nor the checkpoint's lap: see `docs/formats/disk.md`.
-        let flags = format!("if={} iflag=direct bs=8K count=1", self.device.path());
-        let head = run(Command::new("dd").args(words(&flags))).expect("the disk should be readable");
-        let word = |at: usize| u32::from_le_bytes(*head.stdout[at..].first_chunk().unwrap());
-        assert_eq!(word(8), 3, "not in format 3: {disk}");
-        assert!(word(4096 + 164) > 0, "no log: {disk}");
+        if disk["encrypted"] != true {
+            // The status has neither the superblock's version nor the checkpoint's lap: see `docs/formats/disk.md`.
+            let flags = format!("if={} iflag=direct bs=8K count=1", self.device.path());
+            let head = run(Command::new("dd").args(words(&flags))).expect("the disk should be readable");
+            let word = |at: usize| u32::from_le_bytes(*head.stdout[at..].first_chunk().unwrap());
+            assert_eq!(word(8), 3, "not in format 3: {disk}");
+            assert!(word(4096 + 164) > 0, "no log: {disk}");
+        }
         number(&disk["counters"]["cache_misses"])
     }
 }

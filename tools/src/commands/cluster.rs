@@ -47,6 +47,14 @@ pub(crate) enum ClusterCommand {
         #[command(flatten)]
         node: NodeArgs,
     },
+    /// Replace the cluster's secret. All tokens, logins and invitations end, as do running backups and open consoles. Guests go on.
+    Rotate {
+        /// Do it although tasks are open or nodes are away. Those nodes trust the old secret until they have caught up.
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        node: NodeArgs,
+    },
     /// Show which VM the balancer would move now, and why. Nothing is changed.
     Balance {
         #[command(flatten)]
@@ -88,6 +96,7 @@ pub(crate) fn run(command: ClusterCommand, out: Out) -> Result<()> {
             networks,
             node,
         } => operators(&node.cluster()?, import_hosts, networks, out),
+        ClusterCommand::Rotate { force, node } => super::rotate::run(&node.cluster()?, force, out),
         ClusterCommand::Balance { node } => {
             let advice = node.cluster()?.advice()?;
             out.done(&advice_text(&advice), &json!(advice))

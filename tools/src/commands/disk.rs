@@ -37,6 +37,9 @@ pub(crate) enum DiskCommand {
         /// Format it even if it has data. The data is lost.
         #[arg(long)]
         force: bool,
+        /// Encrypt it. The first node that opens it keeps its key in the control state: without that, its data is lost.
+        #[arg(long)]
+        encrypt: bool,
     },
     /// Check all data on a disk that no node is using. Exit status: 0 clean, 1 damaged, 2 unusable.
     Check {
@@ -134,6 +137,9 @@ pub(crate) struct AddArgs {
     /// With --format: create a file of this size.
     #[arg(long, value_parser = parse_size, requires = "format")]
     size: Option<u64>,
+    /// With --format: encrypt it.
+    #[arg(long, requires = "format")]
+    encrypt: bool,
     #[command(flatten)]
     detach: DetachArgs,
     #[command(flatten)]
@@ -182,11 +188,18 @@ pub(crate) fn run(command: DiskCommand, out: Out) -> Result<ExitCode> {
             size,
             journal,
             force,
+            encrypt,
         } => {
             let mut bar = Bar::new(&format!("formatting {}", path.display()), out);
             let mut progress = |done, total| bar.show(done, total);
-            let formatted =
-                unibody_control::disks::format_with_progress(&path, size, journal, force, &mut progress);
+            let formatted = unibody_control::disks::format_with_progress(
+                &path,
+                size,
+                journal,
+                force,
+                encrypt,
+                &mut progress,
+            );
             bar.end();
             let uuid = formatted.with_context(|| format!("{} was not formatted", path.display()))?;
             let mut told = json!({ "path": path, "disk": uuid.to_string() });
@@ -263,7 +276,12 @@ fn devices(node: &NodeArgs, on: Option<String>, out: Out) -> Result<()> {
 }
 
 /// Formats the disk that `disk add` names, unless it has any data.
-pub(super) fn format_blank(spec: &str, size: Option<u64>, progress: &mut dyn FnMut(u64, u64)) -> Result<()> {
+pub(super) fn format_blank(
+    spec: &str,
+    size: Option<u64>,
+    encrypt: bool,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<()> {
     let Backend::Path(path) = spec.parse::<DiskSpec>()?.backend else {
         bail!("only a file or a device is formatted: leave out --format");
     };
@@ -271,7 +289,7 @@ pub(super) fn format_blank(spec: &str, size: Option<u64>, progress: &mut dyn FnM
         crate::flags::whole_disk_path(&path)? == path,
         "give the whole path that {spec} has on its node"
     );
-    let formatted = unibody_control::disks::format_with_progress(&path, size, None, false, progress);
+    let formatted = unibody_control::disks::format_with_progress(&path, size, None, false, encrypt, progress);
     formatted
         .map(drop)
         .with_context(|| format!("{} was not formatted", path.display()))
@@ -295,6 +313,7 @@ fn add(args: AddArgs, out: Out) -> Result<()> {
                 node,
                 path,
                 size: args.size,
+                encrypt: args.encrypt,
             });
             let added = args
                 .detach
@@ -304,7 +323,9 @@ fn add(args: AddArgs, out: Out) -> Result<()> {
         // Nothing is formatted for a node that does not answer.
         target.volumes()?;
         let mut bar = Bar::new("format", out);
-        let formatted = format_blank(&spec, args.size, &mut |done, total| bar.show(done, total));
+        let formatted = format_blank(&spec, args.size, args.encrypt, &mut |done, total| {
+            bar.show(done, total)
+        });
         bar.end();
         formatted?;
     }

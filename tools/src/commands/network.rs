@@ -58,6 +58,9 @@ enum NetworkCommand {
         /// The interface of a bridged network on one node. Can be repeated.
         #[arg(long, group = "change", value_name = "NODE:INTERFACE")]
         on: Vec<String>,
+        /// Whether a guest of a NAT network can send only from its own MAC and address. Turn it off for guests that route.
+        #[arg(long, group = "change", value_parser = ["on", "off"], conflicts_with_all = ["subnet", "mtu", "on"])]
+        strict: Option<String>,
     },
     /// Delete a network that no VM uses.
     Delete {
@@ -126,11 +129,13 @@ pub(crate) fn run(args: NetworkArgs, out: Out) -> Result<()> {
             subnet,
             mtu,
             on,
+            strict,
         } => {
             let (None, exceptions) = interfaces(&on)? else {
                 bail!("the interface is changed for each node: write --on NODE:INTERFACE");
             };
             let edit = NetworkEdit {
+                strict: strict.map(|word| word == "on"),
                 subnet,
                 mtu,
                 exceptions,

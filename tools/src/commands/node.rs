@@ -10,17 +10,17 @@ use serde_json::json;
 use unibody_client::text;
 use unibody_client::text::whole_path;
 use unibody_control::address::Address;
-use unibody_control::cluster::{Formats, JoinToken, NodeConfig, NodeSetup};
+use unibody_control::cluster::{Formats, NodeConfig, NodeSetup};
 use unibody_control::raft::Start;
+use unibody_control::trust::{JOIN_TOKEN_HOURS, JoinToken};
 use unibody_dataplane::disk::open::OpenDisk;
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
-use unibody_dataplane::store::Store;
 use unibody_state::{Refused, is_name};
 
 use super::drain::wait_empty;
 use super::node_vms;
 use crate::daemon::log::LogArgs;
-use crate::daemon::node::{MOVE, join_token, reaches_far, run_node};
+use crate::daemon::node::{MOVE, join_token, join_token_for, reaches_far, run_node};
 use crate::flags::node::{NODE_DIR, NodeArgs, SYSTEM_DIR, is_here};
 use crate::flags::{SECONDS_MAX, whole_disk_path};
 use crate::machine::Machine;
@@ -77,11 +77,15 @@ pub(crate) enum NodeCommand {
     /// Print the formats that this program reads, for the node that is about to run it.
     #[command(hide = true)]
     Formats,
-    /// Print the token for new nodes. It gives full access to the cluster.
+    /// Print a token for new nodes. Until it expires, it gives full access to the cluster.
     Token {
         /// Print the API token instead, which is for users and programs.
         #[arg(long)]
         api: bool,
+        /// The join token expires after so many hours.
+        #[arg(long, value_name = "N", default_value_t = JOIN_TOKEN_HOURS, conflicts_with = "api")]
+        #[arg(value_parser = clap::value_parser!(u64).range(1..=876_000))]
+        hours: u64,
         /// The node's directory [default: the first of ./node and /var/lib/unibody that has a node].
         #[arg(long, default_value = existing_dir(), hide_default_value = true)]
         dir: PathBuf,
@@ -118,6 +122,10 @@ pub(crate) enum NodeCommand {
     Remove {
         /// Its name.
         name: String,
+        /// Also rotate the cluster's secret, which the node knows. See `unibody cluster rotate --help`. A node that does not answer is
+        /// locked out for good, even if it can not be removed yet.
+        #[arg(long)]
+        lock_out: bool,
         #[command(flatten)]
         node: NodeArgs,
     },
@@ -260,7 +268,8 @@ pub(crate) fn absolute(text: &str) -> Result<String> {
 pub(crate) fn check_formatted(path: &Path) -> Result<()> {
     let mut disk = OpenDisk::open(&Backend::Path(path.to_owned()))?;
     let blocks = disk.blocks().context("it is not a file or block device")?;
-    Store::identify(blocks).with_context(|| format!("{} can not be used", path.display()))?;
+    unibody_control::disks::identify(blocks)
+        .with_context(|| format!("{} can not be used", path.display()))?;
     Ok(())
 }
 
@@ -419,10 +428,18 @@ pub(crate) fn run(command: NodeCommand, out: Out) -> Result<()> {
             super::cluster::upgrade(&client, Some(name), u64::MAX, out)
         }
         NodeCommand::Formats => Out { json: true }.done("", &json!(Formats::own())),
-        NodeCommand::Token { api, dir } => {
+        NodeCommand::Token { api, hours, dir } => {
             let token = match api {
-                true => NodeConfig::load(&dir)?.api_token(),
-                false => join_token(&dir)?.to_string(),
+                true => NodeConfig::load(&dir)?.api_token(&dir),
+                false => {
+                    let token = join_token_for(&dir, hours)?;
+                    if token.until.is_none() {
+                        eprintln!(
+                            "This token does not expire, because the cluster may still have nodes of older versions."
+                        );
+                    }
+                    token.to_string()
+                }
             };
             out.done(&token, &json!({ "token": token }))
         }
@@ -446,7 +463,12 @@ pub(crate) fn run(command: NodeCommand, out: Out) -> Result<()> {
             }
             out.done("", &json!({ "node": name, "draining": !off, "empty": wait }))
         }
-        NodeCommand::Remove { name, node } => {
+        NodeCommand::Remove {
+            name,
+            lock_out: true,
+            node,
+        } => super::rotate::lock_out(&node.cluster()?, &name, out),
+        NodeCommand::Remove { name, node, .. } => {
             node.cluster()?.remove_node(&name)?;
             out.done("", &json!({ "node": name, "removed": true }))
         }

@@ -1,6 +1,6 @@
 //! `unibody setup`: asks for the settings of a new node, then runs `disk format`, `node init` or `node join`, and `systemctl`.
 //!
-//! Invariants: nothing is changed before the last question is answered. A disk is formatted only after the answer `erase`, and
+//! Invariants: nothing is changed before the last question is answered. A disk is formatted only after the answer `encrypt` or `erase`, and
 //! never with `--force`. The end of the input is never taken for an answer.
 
 use std::io::{BufRead, Read, Write};
@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 use unibody_control::address::Address;
-use unibody_control::cluster::JoinToken;
+use unibody_control::trust::JoinToken;
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
 use unibody_state::{Refused, is_name};
 
@@ -35,7 +35,8 @@ pub(crate) struct WizardArgs {
 
 struct Disk {
     path: String,
-    erase: bool,
+    /// The flags of `disk format`, unless the disk is kept.
+    format: Option<&'static [&'static str]>,
 }
 
 /// Repeats a question until `parse` accepts the answer. An empty answer stands for `default`.
@@ -85,7 +86,7 @@ fn look(program: &str, arguments: &[&str]) -> String {
 
 fn ask_address(token: Option<&JoinToken>) -> Result<String> {
     let own = look("hostname", &["--all-ip-addresses"]);
-    eprintln!("Nodes do not encrypt storage traffic, so choose a private network. This machine has: {own}");
+    eprintln!("Choose the fastest network between the nodes. This machine has: {own}");
     let seeds = token.map(|token| token.seeds.as_slice()).unwrap_or_default();
     let towards = seeds.iter().find_map(|seed| node::local_address(seed).ok());
     let is_private = |ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if ip.is_private());
@@ -128,6 +129,9 @@ fn ask_disks() -> Result<Vec<Disk>> {
     eprintln!(
         "A disk with a file system or partitions is refused. Erase it first with `unibody disk format --force`, and answer `keep`."
     );
+    eprintln!(
+        "The keys of encrypted disks are in the directory of every node. With one node, back that up: without it the data is lost."
+    );
     let mut disks: Vec<Disk> = Vec::new();
     loop {
         let path = ask("A disk for volumes, or nothing to go on", "", |answer| {
@@ -148,15 +152,17 @@ fn ask_disks() -> Result<Vec<Disk>> {
         let Some(path) = path else {
             return Ok(disks);
         };
-        let question =
-            format!("{path}: `erase` all data on it, `keep` what `unibody disk format` made, or `skip` it");
-        let erase = ask(&question, "skip", |answer| match answer {
-            "erase" => Ok(Some(true)),
-            "keep" => node::check_formatted(Path::new(&path)).map(|()| Some(false)),
+        let question = format!(
+            "{path}: erase all data and `encrypt` it (advised), only `erase` it, `keep` what `unibody disk format` made, or `skip` it"
+        );
+        let format = ask(&question, "skip", |answer| match answer {
+            "encrypt" => Ok(Some(Some(&["--encrypt"][..]))),
+            "erase" => Ok(Some(Some(&[][..]))),
+            "keep" => node::check_formatted(Path::new(&path)).map(|()| Some(None)),
             "skip" => Ok(None),
-            _ => bail!("answer erase, keep or skip"),
+            _ => bail!("answer encrypt, erase, keep or skip"),
         })?;
-        disks.extend(erase.map(|erase| Disk { path, erase }));
+        disks.extend(format.map(|format| Disk { path, format }));
     }
 }
 
@@ -230,9 +236,9 @@ pub(crate) fn run(args: &WizardArgs, out: Out) -> Result<()> {
     ]);
     create.extend(disks.iter().flat_map(|disk| ["--disk", &disk.path]));
     create.extend(args.witness.then_some("--witness"));
-    let erased = disks.iter().filter(|disk| disk.erase);
-    let mut steps: Vec<_> = erased
-        .map(|disk| vec!["unibody", "disk", "format", &disk.path])
+    let mut steps: Vec<_> = disks
+        .iter()
+        .filter_map(|disk| Some([&["unibody", "disk", "format", &disk.path], disk.format?].concat()))
         .collect();
     steps.push(create);
     steps.extend(start.then(|| vec!["systemctl", "enable", "--now", "unibody"]));
@@ -257,7 +263,7 @@ pub(crate) fn run(args: &WizardArgs, out: Out) -> Result<()> {
     // Scripts take the last word for the token.
     let text = format!(
         "node {name} {state}\nthe web console is at {web} and `unibody user add NAME --role admin{flag}` makes a login for it\n\
-         other machines join by `unibody setup` with this token: {join}"
+         for a day, other machines join by `unibody setup` with this token: {join}"
     );
     out.done(
         &text,

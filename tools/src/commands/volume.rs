@@ -57,6 +57,13 @@ pub(crate) enum VolumeCommand {
     },
     /// Change the number of copies, the code or the class of a volume, an image or all volumes of a VM.
     Set(replicas::SetArgs),
+    /// Limit the requests or the bytes a second of a volume, also while it is in use.
+    Limit {
+        #[command(flatten)]
+        limit: super::limit::LimitArgs,
+        #[command(flatten)]
+        node: NodeArgs,
+    },
     /// Compare every byte of all copies, and make them equal where they differ. Exits with 1 if any did.
     Verify(replicas::VerifyArgs),
     /// Make clones of a volume or an image. Nothing is copied, and each clone can be written at once.
@@ -219,6 +226,7 @@ impl From<CloneArgs> for Clones {
 pub(crate) fn run(command: VolumeCommand, out: Out) -> Result<ExitCode> {
     match command {
         VolumeCommand::Create(args) => create(args, out)?,
+        VolumeCommand::Limit { limit, node } => super::limit::run(&node.target()?, limit, false, out)?,
         VolumeCommand::Set(args) => replicas::set(args, out)?,
         VolumeCommand::Verify(args) => return replicas::verify(args, out),
         VolumeCommand::Export(args) => export(args, out)?,

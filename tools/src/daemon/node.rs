@@ -11,8 +11,9 @@ use serde_json::json;
 use unibody_client::text::whole_path;
 use unibody_control::address::Address;
 use unibody_control::api;
-use unibody_control::cluster::{JoinToken, Member, MemberHandle, NodeConfig};
+use unibody_control::cluster::{Member, MemberHandle, NodeConfig};
 use unibody_control::raft::Start;
+use unibody_control::trust::{JOIN_TOKEN_HOURS, JoinToken};
 use unibody_jobs::host::Host;
 use unibody_vmm_adapter::RuntimeRoot;
 
@@ -48,8 +49,13 @@ pub(crate) fn reaches_far(listen: &str, address: &str) -> Result<bool> {
 
 /// The join token with the address of the node in this directory.
 pub(crate) fn join_token(dir: &Path) -> Result<JoinToken> {
+    join_token_for(dir, JOIN_TOKEN_HOURS)
+}
+
+/// The same for so many hours.
+pub(crate) fn join_token_for(dir: &Path, hours: u64) -> Result<JoinToken> {
     let config = NodeConfig::load(dir)?;
-    Ok(config.join_token(vec![config.address.clone()]))
+    Ok(JoinToken::new(&config.keyring(dir), hours, vec![config.address]))
 }
 
 /// Warns if other machines cannot reach a node that is restarted. Its address may have been edited.

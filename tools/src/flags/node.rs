@@ -137,7 +137,7 @@ pub(crate) fn runtime(dir: &Path) -> PathBuf {
 /// The API of the node in a directory on this machine.
 pub(crate) fn client_of(dir: &Path) -> Result<Client> {
     let config = NodeConfig::load(dir)?;
-    Ok(Client::new(&config.address, &config.api_token()))
+    Ok(Client::new(&config.address, &config.api_token(dir)))
 }
 
 fn variable(name: &str) -> Option<OsString> {

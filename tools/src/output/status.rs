@@ -92,6 +92,7 @@ fn node_status(text: &mut Text, status: &NodeStatus) {
     text.line("");
     disks_of_node(text, &status.disks);
     text.notes(status.notices.iter().cloned());
+    unprotected(text, &status.unprotected);
     if let Some(line) = healing(status.volumes.iter()) {
         text.line(format_args!("\n{line}"));
     }
@@ -144,12 +145,18 @@ fn cluster_status(text: &mut Text, status: &ClusterStatus) {
     for warning in &status.warnings {
         text.line(format_args!("Warning: {warning}"));
     }
+    unprotected(text, &status.unprotected);
     let Balance { moving, left } = status.balance;
     if moving + left > 0 {
         text.line(format_args!(
             "\nBalancing disks: {moving} chunks are moving, about {left} more will follow."
         ));
     }
+}
+
+fn unprotected(text: &mut Text, all: &[String]) {
+    all.iter()
+        .for_each(|what| text.line(format_args!("Not protected: {what}")));
 }
 
 /// The space of the cluster.
@@ -400,6 +407,10 @@ fn reason(volume: &VolumeStatus) -> Option<String> {
     Some(format!("{}: {}", volume.name, volume.reason.as_ref()?))
 }
 
+fn limit(volume: &VolumeStatus) -> Option<String> {
+    Some(format!("{}: {}", volume.name, volume.limit?))
+}
+
 /// Adds a table of the volumes that have a code or a class, if there are any.
 fn layouts<'a>(text: &mut Text, volumes: impl Iterator<Item = &'a VolumeStatus>) {
     let volumes: Vec<_> = volumes
@@ -487,6 +498,7 @@ fn volumes_of_node(text: &mut Text, volumes: &[VolumeStatus]) {
         volumes.iter().map(row),
     );
     text.notes(volumes.iter().filter_map(reason));
+    text.notes(volumes.iter().filter_map(limit));
     layouts(text, volumes.iter());
 }
 
@@ -501,6 +513,7 @@ fn volumes_of_cluster(text: &mut Text, volumes: &[VolumeSummary]) {
     headings.insert(1, "NODE");
     text.table(&headings, volumes.iter().map(row));
     text.notes(volumes.iter().filter_map(|volume| reason(&volume.volume)));
+    text.notes(volumes.iter().filter_map(|volume| limit(&volume.volume)));
     layouts(text, volumes.iter().map(|volume| &volume.volume));
 }
 
@@ -512,7 +525,11 @@ fn disk_row(d: &DiskStatus) -> Vec<String> {
         false => d.state.clone(),
     };
     let health = d.health.as_ref().map(|health| format!(" (SMART {health})"));
-    let ways = [(d.direct, ", direct"), (d.iopoll, ", polled")];
+    let ways = [
+        (d.direct, ", direct"),
+        (d.iopoll, ", polled"),
+        (d.encrypted, ", encrypted"),
+    ];
     let ways = ways.into_iter().filter(|(is, _)| *is).map(|(_, way)| way);
     vec![
         d.name.clone(),

@@ -9,6 +9,7 @@ mod guest;
 mod load;
 pub(crate) mod moves;
 mod networks;
+mod security;
 mod sick;
 mod tasks;
 mod upgrade;

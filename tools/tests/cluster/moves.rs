@@ -57,6 +57,8 @@ pub(crate) fn move_around(vmm: VmmKind, kernel: &Path, initramfs: &Path) {
     let mut plan = Plan::on(net);
     plan.flags.extend(["--faults", "--memory=2G"].map(String::from));
     let cluster = plan.start(3, 3);
+    // The guests choose their addresses.
+    cluster.run(1, &["network", "edit", "default", "--strict", "off"]);
     // Cloud Hypervisor does not slow a guest down, and the emulated machine copies a few MB a second.
     let pace = if vmm == VmmKind::Qemu {
         "MIB=64 REST=:"

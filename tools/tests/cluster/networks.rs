@@ -123,7 +123,9 @@ fn a_nat_network_spans_nodes_is_guarded_and_repaired_and_leaves_nothing_behind()
     must(&third, "ip address add 192.168.77.9/28 dev eth0");
     must(&first, "ip link add name ubr000000 type bridge");
     slow_failover(&cluster);
-    create(&cluster, "lab --subnet 192.168.99.0/24");
+    create(&cluster, "lab --subnet 192.168.99.0/24 --mtu 1350");
+    // The guards must hold without that.
+    cluster.run(1, &["network", "edit", "lab", "--strict", "off"]);
     cluster.run(1, &["network", "edit", "lab", "--subnet", "192.168.77.0/24"]);
     define(&cluster, "web", IN_LAB);
     define(&cluster, "db", &format!("{IN_LAB}\npublish = ['5432:80']"));
@@ -135,7 +137,7 @@ fn a_nat_network_spans_nodes_is_guarded_and_repaired_and_leaves_nothing_behind()
         FakeGuest::start(&cluster, 1, "web", None),
         FakeGuest::start(&cluster, 2, "db", None),
     );
-    assert_eq!(web.offer, ["192.168.77.1", "192.168.77.1", "1400"]);
+    assert_eq!(web.offer, ["192.168.77.1", "192.168.77.1", "1350"]);
     web.resolves("db", &db);
     db.resolves("web.vm.internal", &web);
     let server = udp(&outside, &address(OUTSIDE), 0);

@@ -1,7 +1,18 @@
 //! A cluster of a released version is upgraded node by node. `cargo xtask test --full` builds the releases.
 
-use unibody_harness::{Plan, Signal, can_run, program_path, stamps};
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+
+use unibody_harness::{Plan, Signal, can_run, program_path, run, stamps};
 use unibody_vmm_adapter::{VmmKind, guest};
+
+use super::load::Load;
+use super::wait_until;
+
+fn last_release() -> Option<std::path::PathBuf> {
+    std::env::split_paths(&std::env::var_os("UNIBODY_RELEASES")?)
+        .find(|path| path.to_string_lossy().contains("382bbf0"))
+}
 
 #[test]
 fn a_cluster_of_each_release_keeps_its_data_while_it_is_upgraded() {
@@ -42,9 +53,7 @@ fn a_cluster_of_each_release_keeps_its_data_while_it_is_upgraded() {
 
 #[test]
 fn a_guest_works_through_an_upgrade_and_the_way_back_and_then_moves() {
-    let releases = std::env::var_os("UNIBODY_RELEASES").unwrap_or_default();
-    let release = std::env::split_paths(&releases).find(|path| path.to_string_lossy().contains("382bbf0"));
-    let Some(old) = release.filter(|_| can_run(VmmKind::Qemu)) else {
+    let Some(old) = last_release().filter(|_| can_run(VmmKind::Qemu)) else {
         return eprintln!(
             "SKIPPED the upgrade under a guest: it needs QEMU, and 382bbf0 in UNIBODY_RELEASES"
         );
@@ -66,6 +75,9 @@ fn a_guest_works_through_an_upgrade_and_the_way_back_and_then_moves() {
     cluster.wait(1, "the format is raised", |status| {
         status["format"] == unibody_state::FORMAT
     });
+    cluster.wait(1, "the VM is listed as unconfined", |status| {
+        status["unprotected"].to_string().contains("confined (web)")
+    });
     // An emulated guest of an old QEMU has to boot under the new program first.
     let refusal = cluster
         .try_run(1, &["vm", "move", "web", "--to=n3", "--pause-max=240000"])
@@ -84,4 +96,81 @@ fn a_guest_works_through_an_upgrade_and_the_way_back_and_then_moves() {
         1 + usize::from(refusal.is_some())
     );
     assert!(cluster.run(1, &["cluster", "show"]).contains("advise"));
+}
+
+#[test]
+fn nodes_are_killed_under_load_at_each_step_to_encryption() {
+    let Some(old) = last_release() else {
+        return eprintln!("SKIPPED the upgrade with kills: it needs 382bbf0 in UNIBODY_RELEASES");
+    };
+    let cluster = Plan {
+        program: Some(old.clone()),
+        ..Plan::with(&["--out-after", "3600"])
+    }
+    .start(3, 3);
+    cluster.run(1, &["volume", "create", "v", "--size", "64M", "--mirror", "2"]);
+    cluster.wait_until_healthy();
+    let (join, token, api) = (cluster.token(&[]), cluster.token(&["--api"]), cluster.address(1));
+    let released_client = || {
+        run(Command::new(&old)
+            .args(["volume", "list", "--api", &api])
+            .env("UNIBODY_TOKEN", &token))
+    };
+    let homes = [1, 2, 3].map(|node| cluster.home(node));
+    let shared = Arc::new(Mutex::new(cluster));
+    let (load, cluster) = (Load::start(&shared), || shared.lock().unwrap());
+    let kill = |nodes: &[usize]| {
+        let mut cluster = cluster();
+        nodes.iter().for_each(|node| cluster.kill(*node));
+        nodes.iter().for_each(|node| cluster.launch(*node));
+    };
+    let works = || {
+        load.answers(300);
+        cluster().wait_until_healthy();
+    };
+    works();
+    for nodes in [&[2][..], &[1], &[1, 2]] {
+        kill(nodes);
+        works();
+    }
+    kill(&[3]);
+    // The first node requires TLS; it knows the key of a node; it has the next secret.
+    for step in ["\"requires_tls\":true", "\"nodes\":{\"", "\"rotation\":1"] {
+        let rotation = step.contains("rotation").then(|| {
+            works();
+            wait_until("a released client works", || released_client().is_ok());
+            let (home, listen) = (cluster().home(4), unibody_harness::free_address());
+            let joined = unibody_harness::Owned::ready(unibody_harness::program().args([
+                "node",
+                "join",
+                &join,
+                "--witness",
+                "--name=n4",
+                "--dir",
+                &home,
+                "--listen",
+                &listen,
+            ]));
+            (joined, cluster().begin(1, &["cluster", "rotate", "--force"]))
+        });
+        let has_step =
+            |home| std::fs::read_to_string(format!("{home}/keys.json")).is_ok_and(|keys| keys.contains(step));
+        let reached = || homes.iter().any(has_step).then_some(()).ok_or(step);
+        unibody_harness::retry(
+            std::time::Duration::from_secs(120),
+            std::time::Duration::from_millis(1),
+            reached,
+        )
+        .unwrap();
+        kill(&[1, 2, 3]);
+        if let Some((_, mut command)) = rotation {
+            command.wait().unwrap();
+        }
+    }
+    works();
+    wait_until("the released token has ended", || {
+        released_client().is_err_and(|error| error.to_string().contains("wrong"))
+    });
+    load.end();
+    super::end(shared);
 }

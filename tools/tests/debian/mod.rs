@@ -2,6 +2,7 @@
 
 mod first_vm;
 mod package;
+mod wireguard;
 
 use std::path::Path;
 use std::time::Duration;

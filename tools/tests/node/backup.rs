@@ -400,7 +400,7 @@ fn a_vm_survives_the_loss_of_its_cluster() {
             "-X",
             method,
             "--oauth2-bearer",
-            &config.api_token(),
+            &config.api_token(&place.path("lost")),
         ]);
         stdout(curl.args([
             "--json",

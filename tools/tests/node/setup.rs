@@ -50,8 +50,13 @@ fn the_wizard_repeats_questions_and_formats_only_what_it_may_erase() {
     let (result, asked) = setup(&place, &answers);
     assert_eq!(result["node"], "n1", "{asked}");
     assert_eq!(
-        result["join"],
-        runs(&["node", "token", "--dir", &place.str("node")]).trim()
+        result["join"]
+            .as_str()
+            .unwrap()
+            .parse::<unibody_control::trust::JoinToken>()
+            .unwrap()
+            .seeds,
+        [address]
     );
     assert!(is_formatted(&erased) && !is_formatted(&skipped));
     let config = fs::read_to_string(place.path("node/node.json")).unwrap();

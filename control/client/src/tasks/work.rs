@@ -241,6 +241,9 @@ pub struct DiskAdding {
     pub path: String,
     /// Create a file of this size there instead, bytes.
     pub size: Option<u64>,
+    /// Encrypt the disk.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub encrypt: bool,
 }
 
 /// What a task does. Its result is what the command prints with `--json`.

@@ -23,7 +23,7 @@ use crate::volumes::{CreateImage, CreateVolume};
 const LOST_MAX: usize = 3000;
 
 /// Formats a blank disk of this machine, or a new file of the given size, and reports the part that is done and the whole.
-pub type FormatDisk = fn(&str, Option<u64>, &mut dyn FnMut(u64, u64)) -> Result<()>;
+pub type FormatDisk = fn(&str, Option<u64>, bool, &mut dyn FnMut(u64, u64)) -> Result<()>;
 
 pub(super) fn run(
     assignment: Assignment<Work>,
@@ -125,7 +125,7 @@ pub(super) fn run(
         }
         Work::Drill(new) => run_drill(new, target, caller)?,
         Work::AddDisk(new) => {
-            format_disk(&new.path, new.size, &mut |done, total| {
+            format_disk(&new.path, new.size, new.encrypt, &mut |done, total| {
                 caller.progress("format", done, total)
             })?;
             let added = caller

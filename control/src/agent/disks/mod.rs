@@ -6,11 +6,12 @@
 //! uses its state, and its disks must work while the state cannot be written.
 //!
 //! * `commands`: what an operator does to a disk; `orphans`: replicas that the state no longer has
-//! * `logs`: what disk format 3 brings
+//! * `logs`: what disk format 3 brings; `keys`: the keys of encrypted disks
 //! * `places`, `seek`: where disks were, and the search for those that have moved
 //! * `recovery`: a state or a disk that is older than it should be
 
 mod commands;
+mod keys;
 mod logs;
 mod orphans;
 mod places;
@@ -224,7 +225,7 @@ impl Disks {
         index: DiskIndex,
     ) -> impl Fn() -> Option<Result<Opened, DiskError>> + Send + use<> {
         let (cache, faults, kept) = (self.cache_bytes, self.faults, self.positions.saved());
-        let store = Arc::downgrade(&context.store);
+        let (store, is_kept) = (Arc::downgrade(&context.store), self.positions.is_kept());
         let disk = self.get_mut(index);
         (disk.phase, disk.absent) = (Phase::Opening, false);
         let (name, spec) = (disk.name.clone(), disk.spec.clone());
@@ -241,6 +242,7 @@ impl Disks {
                 cache,
                 faults,
                 &known,
+                &|is_new| keys::masters(&store, is_new, is_kept),
                 format >= FORMAT_WITH_LOGS,
             ))
         }
@@ -508,6 +510,7 @@ impl Disks {
         disk.phase = Phase::Online;
         disk.up = Some(up);
         disk.faults = opened.faults;
+        disk.is_encrypted = opened.is_encrypted;
         disk.older = None;
         (disk.replicas_max, disk.no_log, disk.write_cache) =
             (opened.replicas_max, opened.no_log, opened.write_cache);

@@ -93,6 +93,8 @@ pub(super) struct Attachment {
     pub(super) lacking: u8,
     /// The numbers and configurations of the bases that the data plane was told of.
     pub(super) bases: Vec<(u32, u32)>,
+    /// The limit that it was told of.
+    pub(super) limit: unibody_state::Limit,
     /// Why the last attempt to serve the volume has failed.
     pub(super) failure: Option<String>,
     /// Its guest is leaving, and may be without a VMM for a moment.

@@ -364,6 +364,9 @@ impl Volumes {
         }
         attachment.follow_cuts(context, state, record, &self.avoided);
         attachment.follow_bases(context, state, record);
+        if std::mem::replace(&mut attachment.limit, record.limit) != record.limit {
+            context.plane.set_limit(attachment.index, record.limit);
+        }
         if attachment.stage != Stage::Attached {
             return false;
         }
@@ -490,6 +493,7 @@ impl Volumes {
             is_avoiding: false,
             lacking: 0,
             bases: Vec::new(),
+            limit: Default::default(),
             failure: None,
             is_moving: false,
         };

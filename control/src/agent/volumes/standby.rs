@@ -57,7 +57,11 @@ impl Volumes {
         let has_moves = state.format >= FORMAT_WITH_MIGRATION && !context.is_alone();
         self.sessions.has_moves.store(has_moves, Ordering::Relaxed);
         // Until then the node can go back to a release that renews no sockets.
-        if let Some(host) = context.host.as_ref().filter(|_| has_moves) {
+        if let Some(host) = context
+            .host
+            .as_ref()
+            .filter(|_| has_moves && state.format >= unibody_state::FORMAT_WITH_KEYS)
+        {
             host.give_users();
         }
     }

@@ -8,9 +8,6 @@ use super::super::names::name_of;
 use super::super::room;
 use crate::raft;
 
-/// Most volumes that a warning names.
-const NAMES_MAX: usize = 5;
-
 pub(super) fn all(state: &Control, raft: &raft::Status) -> Vec<String> {
     let (mut all, now) = (advice(state, raft), crate::snapshots::now());
     all.extend(crate::backups::warnings(&state.backups, now));
@@ -25,6 +22,13 @@ pub(super) fn all(state: &Control, raft: &raft::Status) -> Vec<String> {
 /// What the cluster would survive if it were set up in another way.
 pub(super) fn advice(state: &Control, raft: &raft::Status) -> Vec<String> {
     let mut all = Vec::from_iter(two_nodes(state, &Vec::from_iter(raft.voters.iter().copied())));
+    let locked_out = state
+        .nodes
+        .iter()
+        .filter(|(node, _)| state.keys.is_revoked(**node));
+    all.extend(
+        locked_out.map(|(_, node)| format!("node {} is locked out: drain it and remove it", node.name)),
+    );
     all.extend(one_copy(state));
 
     all
@@ -52,11 +56,7 @@ fn one_copy(state: &Control) -> Option<String> {
     let fitting =
         single.filter(|(_, volume)| left.checked_sub(volume.size).map(|rest| left = rest).is_some());
     let names: BTreeSet<_> = fitting.map(|(name, _)| name.as_str()).collect();
-    let mut shown = Vec::from_iter(names.iter().copied().take(NAMES_MAX)).join(", ");
-    if names.len() > NAMES_MAX {
-        shown += &format!(" and {} more", names.len() - NAMES_MAX);
-    }
-    (!names.is_empty()).then(|| {
+    crate::unprotected::some_of(names).map(|shown| {
         format!(
             "volumes with one copy are lost with a disk, and there is room for a second copy of {shown}: `unibody volume set NAME --mirror 2` adds it"
         )

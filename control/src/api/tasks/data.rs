@@ -214,7 +214,7 @@ pub(in crate::api) async fn list_backups(
 ) -> Result<Json<Value>, Failure> {
     api.0.cluster.view().state.backups.repository(&repository)?;
     let _turn = LISTINGS.acquire().await;
-    let token = Secret(api.0.keys.lister(now() + LIST_TIMEOUT.as_secs()));
+    let token = Secret(api.0.keys.get().lister(now() + LIST_TIMEOUT.as_secs()));
     let assignment = Assignment {
         task: String::new(),
         work: repository,

@@ -107,7 +107,7 @@ async fn outcome(api: &Api, attempt: &Attempt, task: &Task) -> TaskOutcome {
         task: id.clone(),
         work: &work,
         address: api.0.address.clone(),
-        token: Secret(api.0.keys.task(attempt, task.number)),
+        token: Secret(api.0.keys.get().task(attempt, task.number)),
         import_hosts: (task.order.role < Role::Admin)
             .then(|| api.0.cluster.view().state.access.operators.import_hosts.clone()),
     };

@@ -282,7 +282,7 @@ fn a_session_follows_its_user_and_ends_with_its_streams() {
         node.session_of("admin"),
         text(node.log_in("admin", PASSWORD, None), "token"),
     );
-    let old = super::api(&node).0.keys.session(
+    let old = super::api(&node).0.keys.get().session(
         "admin",
         &node.cluster.view().state.access.users["admin"],
         now() + SESSION_SECONDS - 301,

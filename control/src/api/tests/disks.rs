@@ -210,7 +210,15 @@ fn a_disk_records_which_of_its_replicas_are_in_sync() {
             std::fs::copy(&path, &image).unwrap();
             let spec = image.to_str().unwrap().parse().unwrap();
             // An image that was taken during a checkpoint may not open.
-            let opened = crate::disks::open("image", &spec, 1 << 20, false, &Default::default(), false);
+            let opened = crate::disks::open(
+                "image",
+                &spec,
+                1 << 20,
+                false,
+                &Default::default(),
+                &|_| unreachable!(),
+                false,
+            );
             let replicas = opened.map(|opened| opened.contents.replicas).unwrap_or_default();
             match replicas[..] {
                 [(_, Some(config))] if (config > 0) == wanted => return,

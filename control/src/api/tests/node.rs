@@ -20,7 +20,7 @@ pub(super) struct Node {
     _dir: tempfile::TempDir,
     pub(super) address: String,
     pub(super) token: String,
-    pub(super) config: NodeConfig,
+
     pub(super) handle: MemberHandle,
     pub(super) cluster: Arc<Cluster>,
     pub(super) vms: Arc<FakeVms>,
@@ -33,9 +33,9 @@ impl Node {
         let address = free_address();
         let setup = node_setup("n1", &address, &["mem:256M,domain=a", "mem:256M,domain=b"]);
         let config = NodeConfig::make(dir.path(), setup, None).unwrap();
-        let token = config.api_token();
+        let token = config.api_token(dir.path());
         let vms = Arc::new(FakeVms::default());
-        let mut agent = Member::start(dir.path(), config.clone(), &Start::Init, vms.clone()).unwrap();
+        let mut agent = Member::start(dir.path(), config, &Start::Init, vms.clone()).unwrap();
         serve(
             &mut agent,
             vms.clone(),
@@ -45,7 +45,6 @@ impl Node {
             _dir: dir,
             address,
             token,
-            config,
             handle: agent.handle(),
             cluster: agent.cluster(),
             vms,

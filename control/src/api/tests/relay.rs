@@ -49,6 +49,7 @@ impl Pair {
             "nics": [{ "link": { "network": "lo" }, "mac": null, "address": "127.0.0.2" }],
         });
         let network = Network {
+            strict: true,
             id: 1,
             kind,
             last: None,
@@ -75,7 +76,7 @@ impl Pair {
             node,
             self.views.subscribe(),
             Arc::new(FakeVms::default()),
-            Credentials::new(TOKEN),
+            crate::fixtures::keyring('1').derive(|_| Credentials::new(TOKEN)),
         );
         relay
             .published
@@ -92,7 +93,11 @@ impl Pair {
         let router = Router::new().route("/v1/vms/{name}/port/{port}", get(port));
         let (accepted, users) = tokio::sync::mpsc::channel(16);
         let tls = unibody_client::tls::server(TOKEN, Vec::new(), Box::new(|_| None));
-        self.runtime.spawn(server::run(users, router, tls.into()));
+        self.runtime.spawn(server::run(
+            users,
+            router,
+            crate::fixtures::keyring('1').derive(move |_| Arc::clone(&tls).into()),
+        ));
         self.runtime.spawn(async move {
             while let Ok((user, _)) = listener.accept().await {
                 accepted.send(user.into_std().unwrap()).await.ok();

@@ -168,8 +168,8 @@ fn while_a_restored_node_waits_for_a_disk_no_node_joins_and_no_volume_is_created
         let runtime = tokio::runtime::Runtime::new().unwrap();
         blocked(handle, "may have newer data");
         let first = cluster.identity().node;
-        let token = NodeConfig::load(&state).unwrap().wire_token();
-        let options = raft_options(joins, "n2", vec![free_address()], token);
+        let keyring = NodeConfig::load(&state).unwrap().keyring(&state);
+        let options = raft_options(joins, "n2", vec![free_address()], keyring);
         let seeds = cluster.view().state.nodes[&first].addresses.clone();
         let second = Cluster::start(options, &Start::Join(seeds)).unwrap();
         wait_until("the new node is refused", || {

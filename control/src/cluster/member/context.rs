@@ -26,7 +26,7 @@ pub(super) struct Context {
     pub(super) networks: Networks,
     pub(super) inputs: Mailbox<Input>,
     /// The API of this node.
-    pub(super) client: Client,
+    pub(super) client: crate::trust::Derived<Client>,
     pub(super) runtime: tokio::runtime::Handle,
     /// Faults can be injected.
     pub(super) faults: bool,

@@ -1,6 +1,6 @@
 //! The port of a node, which serves both other nodes and the users of the API.
 //!
-//! A connection that begins like a handshake has to prove that it knows the cluster's token before anything more is
+//! A connection that begins like a handshake has to prove that it comes from a node before anything more is
 //! read from it. Any other connection is for the API. Until a connection is identified, it has a thread of its own,
 //! for a few seconds at most. There are at most [`UNKNOWN_MAX`] such connections. A further one replaces the oldest, so
 //! that silent connections cannot block the port.
@@ -11,11 +11,10 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use unibody_dataplane::plane::Plane;
-use unibody_dataplane::wire::handshake::{self, Counts, Handshake, Local, PARAMS, Purpose};
+use unibody_dataplane::wire::handshake::{self, Purpose};
 
+use super::links::Links;
 use crate::raft::Cluster;
-use crate::random::fill_random;
 use crate::spawn::spawn;
 
 /// Most connections that are not identified yet.
@@ -79,20 +78,11 @@ impl Drop for Place {
 /// The parts of the node that handle identified connections.
 pub(crate) struct Services {
     pub(crate) cluster: Arc<Cluster>,
-    pub(crate) plane: Arc<Plane>,
-    /// This node's identity. Each connection gets a new nonce.
-    pub(crate) me: Local,
+    pub(super) links: Arc<Links>,
     pub(crate) http: tokio::sync::mpsc::Sender<TcpStream>,
-    pub(crate) counts: Counts,
+
     /// False for a witness, which takes no links.
     pub(crate) has_reactors: bool,
-}
-
-/// This node's identity with a new nonce.
-pub(crate) fn local(me: &Local) -> Local {
-    let mut nonce = [0; 32];
-    fill_random(&mut nonce);
-    Local { nonce, ..me.clone() }
 }
 
 /// Accepts connections until the process ends. Returns the address, because the system may have chosen the port.
@@ -119,7 +109,7 @@ pub(crate) fn open(listener: TcpListener, services: Arc<Services>) -> io::Result
 }
 
 /// Identifies a connection, and passes it on to the part of the node that handles it.
-fn identify(mut stream: TcpStream, services: &Services, place: &Place) -> io::Result<()> {
+fn identify(stream: TcpStream, services: &Services, place: &Place) -> io::Result<()> {
     if !is_node(&stream, IDENTIFY_TIMEOUT, || place.is_held())? {
         if !place.leave() {
             return Ok(());
@@ -128,25 +118,14 @@ fn identify(mut stream: TcpStream, services: &Services, place: &Place) -> io::Re
         // This fails if the channel is full, because users connect faster than they are served.
         return services.http.try_send(stream).map_err(io::Error::other);
     }
-    let serves = [(Purpose::Control, [0; PARAMS]), (Purpose::Data, [0; PARAMS])];
-    let shaken = handshake::run(
-        &mut stream,
-        Handshake::listen(
-            local(&services.me),
-            &serves[..1 + usize::from(services.has_reactors)],
-        ),
-        IDENTIFY_TIMEOUT,
-    );
-    services.counts.count(&shaken);
-    let Ok(peer) = shaken else { return Ok(()) };
-    if !place.leave() {
-        return Ok(());
-    }
     stream.set_read_timeout(None)?;
-    stream.set_write_timeout(None)?;
-    match peer.purpose {
-        Purpose::Control => services.cluster.accept(stream, peer),
-        Purpose::Data => services.plane.accept(stream, peer)?,
+    let purposes = &[Purpose::Control, Purpose::Data][..1 + usize::from(services.has_reactors)];
+    let Some(connection) = services.cluster.greet(stream, purposes).filter(|_| place.leave()) else {
+        return Ok(());
+    };
+    match connection.peer.purpose {
+        Purpose::Control => services.cluster.accept(connection),
+        Purpose::Data => services.links.add(connection, None)?,
     }
     Ok(())
 }

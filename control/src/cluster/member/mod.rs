@@ -3,7 +3,7 @@
 //!
 //! * `input`: its inputs, and the handle with which other threads send requests; `requests`, `snapshots`: answer them
 //! * `raft_store`: Raft as the agent's state store; `lease`: renews the lease
-//! * `listener`: the node's port; `reach`: checks that the node can be reached at its address; `peers`: links to the
+//! * `listener`: the node's port; `reach`: checks that the node can be reached at its address; `peers`, `links`: links to the
 //!   disks of other nodes
 //! * `vm_controller`: starts and ends VMs; `vm_nics`: their taps; `lacks`: what the node lacks for them
 //! * `placed`: the placements of the VMs that run; `start_order`: which start first; `migration`: moves them
@@ -19,6 +19,7 @@ mod context;
 mod input;
 mod lacks;
 mod lease;
+mod links;
 mod listener;
 mod migration;
 mod peers;
@@ -43,6 +44,7 @@ use context::Context;
 use input::Input;
 pub use input::MemberHandle;
 use lacks::{Check, Checker};
+use links::Links;
 use listener::Services;
 use peers::Peers;
 use raft_store::RaftStore;
@@ -52,7 +54,7 @@ use unibody_client::vm_host::VmHost;
 use unibody_dataplane::boot_time::BootTime;
 use unibody_dataplane::disk::spec::SpecError;
 use unibody_dataplane::plane::Plane;
-use unibody_dataplane::wire::handshake::{self, Counts, Incarnation, Local};
+
 use unibody_state::State;
 use vm_controller::VmController;
 
@@ -81,6 +83,7 @@ pub struct Member {
     vms: VmController,
     checker: Checker,
     peers: Peers,
+    links: Arc<Links>,
     inputs: mpsc::Receiver<Input>,
     leases: mpsc::Receiver<Lease>,
     runtime: Option<tokio::runtime::Runtime>,
@@ -121,7 +124,7 @@ impl Member {
                 domain: config.domain.clone(),
                 memory: config.memory,
                 witness: config.witness,
-                token: config.wire_token(),
+                keyring: config.keyring(dir),
                 incarnation,
                 timing: crate::raft::Timing::default(),
                 knows: unibody_state::FORMAT,
@@ -133,28 +136,21 @@ impl Member {
         // This is reset once the agent has compared the disks with the state.
         cluster.set_catching_up(true);
         let node = cluster.identity().node;
-        let me = Local {
-            node: handshake::NodeId(node.0),
-            incarnation: Incarnation(incarnation),
-            token: config.wire_token(),
-            nonce: [0; 32],
-        };
         let (plane, events) = Plane::start(&config.cores).map_err(NodeError::Plane)?;
         // The node begins without a lease.
         plane.set_lease(BootTime::now());
         let plane = Arc::new(plane);
+        let links = Arc::new(Links::new(Arc::clone(&plane), cluster.keyring().clone()));
         let (http, users) = tokio::sync::mpsc::channel(USERS_MAX);
         let services = Services {
             cluster: Arc::clone(&cluster),
-            plane: Arc::clone(&plane),
-            me: me.clone(),
+            links: Arc::clone(&links),
             http,
-            counts: Counts::default(),
             has_reactors: !config.witness,
         };
         let address = listener::open(listener, Arc::new(services))?;
         let notices = crate::agent::Notices::default();
-        reach::watch_address(&me, &config.address, &config.listen, &notices)?;
+        reach::watch_address(cluster.me(), &config.address, &config.listen, &notices)?;
         let member = cluster.wait_member(JOIN_TIMEOUT);
         member.map_err(|error| config.explain_refusal(dir, start, error))?;
         config.check_role(dir, cluster.view().state.is_witness(node))?;
@@ -165,8 +161,13 @@ impl Member {
             .enable_all()
             .build()?;
         let store = Arc::new(RaftStore::start(Arc::clone(&cluster), &runtime));
-        let (networks, connected) =
-            Networks::start(dir, &cluster, &config.api_token(), store.one_at_a_time())?;
+        // The names of devices follow from the first secret, so a rotation changes none.
+        let (networks, connected) = Networks::start(
+            dir,
+            &cluster,
+            &config.first_secret().api_token(),
+            store.one_at_a_time(),
+        )?;
         let checker = Checker::start(&cluster, Arc::clone(&host), networks.clone())?;
         std::fs::create_dir_all(dir.join("volumes"))?;
         let mut agent = Agent::new(Setup {
@@ -189,6 +190,10 @@ impl Member {
         let leases = lease::start(&cluster, networks.clone(), move || leased.wake())?;
         let reports = Arc::new(Reports::default());
         leader::start(&cluster, Duration::from_secs(config.out_after_s), &reports)?;
+        let own_api = format!("https://{}", config.address);
+        let client = cluster
+            .keyring()
+            .derive(move |secret| Client::with(&own_api, secret.credentials()));
         let mut member = Member {
             context: Context {
                 state_dir: dir.to_path_buf(),
@@ -197,7 +202,7 @@ impl Member {
                 store: Arc::clone(&agent.context.store),
                 networks,
                 inputs: mailbox,
-                client: Client::with(&config.address, config.credentials()),
+                client,
                 runtime: runtime.handle().clone(),
                 faults: config.faults,
             },
@@ -206,7 +211,8 @@ impl Member {
             follower: Follower::default(),
             vms: VmController::new(host, connected),
             checker,
-            peers: Peers::new(me),
+            peers: Peers::new(),
+            links,
             inputs,
             leases,
             runtime: Some(runtime),
@@ -292,7 +298,12 @@ impl Member {
                 Turn::Nothing => continue,
                 Turn::Reconcile(cause) => cause,
                 Turn::Dial(node, reactor) => {
-                    self.peers.dial(&self.agent.context, node, reactor);
+                    self.peers.dial(
+                        self.context.cluster.me().clone(),
+                        Arc::clone(&self.links),
+                        node,
+                        reactor,
+                    );
                     Cause::Input
                 }
                 Turn::Mail => {
@@ -320,6 +331,7 @@ impl Member {
                 }
             };
             if cause == Cause::Tick {
+                self.links.review();
                 self.vms.tick(&self.context);
                 self.agent.volumes.avoid(self.context.cluster.avoided());
             }

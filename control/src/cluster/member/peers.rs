@@ -6,12 +6,13 @@ use std::net::ToSocketAddrs;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use unibody_dataplane::wire::handshake::{self, Local};
+use unibody_dataplane::plane::reactor_params;
 use unibody_state::{NodeId, State};
 
-use super::listener;
+use super::links::Links;
 use crate::agent::Context;
 use crate::spawn::spawn_or_abort;
+use crate::trust::Me;
 
 /// Time for one attempt to connect to a node.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,16 +46,14 @@ pub(crate) struct Peers {
     announced: BTreeMap<NodeId, bool>,
     /// When to announce the nodes again that some reactor had no room for.
     retry_at: Instant,
-    me: Local,
 }
 
 impl Peers {
-    pub(crate) fn new(me: Local) -> Self {
+    pub(crate) fn new() -> Self {
         Peers {
             book: Book::default(),
             announced: BTreeMap::new(),
             retry_at: Instant::now(),
-            me,
         }
     }
 
@@ -66,8 +65,8 @@ impl Peers {
         self.update(
             &others.collect(),
             Instant::now(),
-            |node| plane.add_node(handshake::NodeId(node.0)),
-            |node| plane.forget_node(handshake::NodeId(node.0)),
+            |node| plane.add_node(node),
+            |node| plane.forget_node(node),
         );
     }
 
@@ -117,8 +116,8 @@ impl Peers {
     }
 
     /// Connects a reactor to a node, on a thread of its own. Retries as long as the control state has the node.
-    pub(crate) fn dial(&self, context: &Context, node: NodeId, reactor: u16) {
-        let (plane, me, book) = (Arc::clone(&context.plane), self.me.clone(), self.book.clone());
+    pub(super) fn dial(&self, me: Me, links: Arc<Links>, node: NodeId, reactor: u16) {
+        let book = self.book.clone();
         let dialed = book
             .open()
             .get(&node)
@@ -137,9 +136,9 @@ impl Peers {
                     .iter()
                     .filter_map(|address| address.to_socket_addrs().ok());
                 for address in resolved.flatten() {
-                    let peer = handshake::NodeId(node.0);
-                    if plane
-                        .dial(listener::local(&me), peer, reactor, address, DIAL_TIMEOUT)
+                    let add = |connection| links.add(connection, Some(reactor));
+                    if me
+                        .dial_link(address, reactor_params(reactor), node, DIAL_TIMEOUT, add)
                         .is_ok()
                     {
                         return;
@@ -164,8 +163,6 @@ fn pause_before_dial(dialed: Option<Instant>, now: Instant) -> Duration {
 mod tests {
     use std::cell::RefCell;
 
-    use unibody_dataplane::wire::handshake::{Incarnation, Token};
-
     use super::*;
 
     #[test]
@@ -183,12 +180,7 @@ mod tests {
 
     #[test]
     fn a_node_that_the_data_plane_had_no_room_for_is_announced_again() {
-        let mut peers = Peers::new(Local {
-            node: handshake::NodeId(1),
-            incarnation: Incarnation(1),
-            token: Token::new(b"secret"),
-            nonce: [0; 32],
-        });
+        let mut peers = Peers::new();
         let (a, b) = (NodeId(2), NodeId(3));
         let calls = RefCell::new(Vec::new());
         let mut update = |nodes: &[NodeId], now, room: bool| {

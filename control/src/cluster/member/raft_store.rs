@@ -179,7 +179,7 @@ async fn propose_with_id(
 
 #[cfg(test)]
 mod tests {
-    use unibody_dataplane::wire::handshake::Token;
+
     use unibody_state::BATCH_MAX;
 
     use super::*;
@@ -191,7 +191,7 @@ mod tests {
     fn a_proposal_whose_id_is_forgotten_gets_a_new_id() {
         let dir = tempfile::tempdir().unwrap();
         let addresses = vec!["127.0.0.1:1".into()];
-        let options = raft_options(dir.path().into(), "n1", addresses, Token::new(b"secret"));
+        let options = raft_options(dir.path().into(), "n1", addresses, crate::fixtures::keyring('1'));
         let cluster = Arc::new(Cluster::start(options, &Start::Init).unwrap());
         cluster.wait_member(Duration::from_secs(60)).unwrap();
         let node = cluster.identity().node;

@@ -1,21 +1,21 @@
 //! Binds the node's port, and checks that other nodes can reach the node at its address. Also keeps the node's notices.
 
 use std::io;
-use std::net::{TcpListener, TcpStream, ToSocketAddrs};
+use std::net::{TcpListener, ToSocketAddrs};
 use std::sync::mpsc;
 use std::time::Duration;
 
 use unibody_client::text::chain;
-use unibody_dataplane::wire::handshake::{self, Handshake, HandshakeError, Local, PARAMS, Purpose, Refusal};
+use unibody_dataplane::wire::handshake::HandshakeError;
 
-use super::listener;
 use crate::agent::Notices;
 use crate::cluster::AgentError;
 use crate::raft::Start;
 use crate::spawn::spawn;
+use crate::trust::Me;
 
-/// Time to connect, and again for the handshake.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time to connect and for the handshake.
+const CHECK_TIMEOUT: Duration = Duration::from_millis(1800);
 /// How long the start of the node waits for the first check. A name server may take longer to answer.
 const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two attempts to listen.
@@ -52,12 +52,7 @@ pub(super) fn listen(address: &str, start: &Start) -> Result<TcpListener, AgentE
 
 /// Starts a thread that checks whether this node can be reached at `address`, and repeats that until it succeeds. Until
 /// then a notice says why it fails. Returns after the first check, or earlier if that takes long.
-pub(super) fn watch_address(
-    me: &Local,
-    address: &str,
-    listen: &str,
-    notices: &Notices,
-) -> std::io::Result<()> {
+pub(super) fn watch_address(me: &Me, address: &str, listen: &str, notices: &Notices) -> std::io::Result<()> {
     let (me, address, listen, notices) = (me.clone(), address.to_owned(), listen.to_owned(), notices.clone());
     let (checked, first_check) = mpsc::channel();
     spawn("reach", move || {
@@ -86,21 +81,14 @@ pub(super) fn watch_address(
 }
 
 /// Checks that this process answers at an address. The error says what is wrong.
-fn check(me: &Local, address: &str) -> Result<(), String> {
+fn check(me: &Me, address: &str) -> Result<(), String> {
     let found = address.to_socket_addrs().map_err(|error| error.to_string())?;
     let mut why = String::from("the name has no address");
     for resolved in found {
-        let mut stream = match TcpStream::connect_timeout(&resolved, CHECK_TIMEOUT) {
-            Ok(stream) => stream,
-            Err(error) => {
-                why = error.to_string();
-                continue;
-            }
-        };
-        let hello = Handshake::dial(listener::local(me), Purpose::Control, [0; PARAMS], None);
-        why = match handshake::run(&mut stream, hello, CHECK_TIMEOUT) {
-            Err(HandshakeError::Itself | HandshakeError::Refused(Refusal::Itself)) => return Ok(()),
-            Ok(_) => "another node of the cluster answers there".into(),
+        why = match me.is_at(resolved, CHECK_TIMEOUT) {
+            Ok(true) => return Ok(()),
+            Ok(false) => "another node of the cluster answers there".into(),
+            Err(HandshakeError::Io(error)) => error.to_string(),
             Err(error) => error.to_string(),
         };
     }

@@ -37,6 +37,7 @@ impl Member {
             LocalRequest::Volume { volume } => {
                 value(volumes.status_of(&view.state, &context.plane.status(), &volume))
             }
+            LocalRequest::Quiet => value(context.plane.pressure().neighbours.quiet_here()),
             LocalRequest::Pressure => value(context.plane.pressure().report()),
             LocalRequest::DiskAdd { spec } => self.add_disk(&spec).map(null),
             LocalRequest::DiskReturn { disk } => disks
@@ -126,6 +127,7 @@ impl Member {
             (self.vms.running(), self.vms.paused(), self.vms.errors());
         status.notices.extend(self.context.cluster.notices());
         status.departures = self.vms.departures();
+        status.unconfined_vms = self.vms.unconfined();
         status.gone = self.reports.nodes_down();
         self.context.networks.report(&mut status);
         status

@@ -19,7 +19,7 @@ pub(super) fn wait(context: &Context, name: &str) {
     let must_wait = |usage: &Usage| must_wait(&context.cluster.view().state, usage, name);
     // The nodes are asked only if there are earlier VMs.
     while must_wait(&Usage::default())
-        && must_wait(&context.client.usage().unwrap_or_default())
+        && must_wait(&context.client.get().usage().unwrap_or_default())
         && Instant::now() < end
     {
         std::thread::sleep(PAUSE);

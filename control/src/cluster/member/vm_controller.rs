@@ -218,6 +218,10 @@ impl VmController {
         vms.filter_map(error).chain(self.host.troubles()).collect()
     }
 
+    pub(super) fn unconfined(&self) -> Vec<String> {
+        self.host.unconfined()
+    }
+
     /// The names of the paused VMs.
     pub(super) fn paused(&self) -> Vec<String> {
         self.host.paused()

@@ -20,7 +20,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 use unibody_dataplane::boot_time::BootTime;
 use unibody_dataplane::ids::DiskUuid;
-use unibody_dataplane::wire::handshake::Token;
+
 use unibody_state::fixtures::{self, attach};
 use unibody_state::{Applied, Command, FORMAT, NodeId, Refused, State};
 
@@ -86,7 +86,7 @@ pub(crate) struct Member {
 impl Member {
     fn new(name: &str) -> Self {
         let (dir, faults) = (tempfile::tempdir().unwrap(), Arc::new(Faults::default()));
-        let (disk, token) = (Arc::clone(&faults), Token::new(b"a secret of this cluster"));
+        let (disk, keyring) = (Arc::clone(&faults), crate::fixtures::keyring('1'));
         let options = Options {
             memory: 1 << 30,
             witness: false,
@@ -99,7 +99,7 @@ impl Member {
                     false => Ok(()),
                 }
             })),
-            ..raft_options(dir.path().join("state"), name, Vec::new(), token)
+            ..raft_options(dir.path().join("state"), name, Vec::new(), keyring)
         };
         Member {
             dir,

@@ -8,6 +8,7 @@ mod format_14;
 mod format_15;
 mod format_16;
 mod format_17;
+mod format_18;
 mod format_9;
 
 use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Membership};

@@ -21,6 +21,22 @@ fn log(file: &std::fs::File, instance: u128) -> Log {
     .unwrap()
 }
 
+/// A queue from which an earlier process has taken so many writes.
+pub(crate) fn resuming(count: u16) -> (Guest, Queue) {
+    let (guest, file) = (
+        Guest::new(SIZE, false).unwrap(),
+        shared_memory(region_bytes(1, SIZE), true).unwrap(),
+    );
+    for n in 0..count {
+        simple(&guest, 3 * n, 1, 0, 512);
+        guest.offer(n, 3 * n);
+    }
+    guest.set_avail_idx(count);
+    poll(&mut guest.queue(0, false, Some(log(&file, 1))));
+    let queue = guest.queue(0, false, Some(log(&file, 1)));
+    (guest, queue)
+}
+
 /// The driver's side: sixteen one-descriptor slots, each request with an id of its own as its sector.
 struct Driver {
     guest: Guest,

@@ -165,6 +165,11 @@ impl Link {
             }
             End::Server(server) => server.begin(&peer.key),
         }
+        match (&mut self.end, &peer.secrets) {
+            (End::Client(client), Some(secrets)) => client.encrypt(secrets),
+            (End::Server(server), Some(secrets)) => server.encrypt(secrets),
+            (_, None) => {}
+        }
         self.incarnation = Some(peer.incarnation);
         self.lost = false;
         self.uses = self.uses.wrapping_add(1);

@@ -232,3 +232,103 @@ fn a_cut_becomes_stable_without_the_ticks_that_would_prepare_its_chunks() {
     scene.shard.turn();
     assert!(scene.shard.work.cutting.is_empty());
 }
+
+#[test]
+fn beside_a_quiet_volume_a_turn_takes_few_requests() {
+    let mut served = Served::new(1);
+    served.batch = 20;
+    let taken_in_a_turn = |served: &mut Served| {
+        served.offer(true, BLOCK);
+        let shard = &mut served.scene.shard;
+        let before = shard.stats.requests;
+        shard.turn();
+        let taken = shard.stats.requests - before;
+        served.until(Served::is_answered);
+        taken
+    };
+    assert_eq!(taken_in_a_turn(&mut served), 20);
+    let shard = &mut served.scene.shard;
+    shard.pacing.pressure.neighbours.note_quiet_elsewhere();
+    shard.wake(VOLUME);
+    shard.tick_gates();
+    assert_eq!(taken_in_a_turn(&mut served), 4);
+}
+
+#[test]
+fn a_limit_leaves_requests_in_their_queue_and_bounds_the_sleep() {
+    let mut served = Served::new(1);
+    let limit = |bandwidth| Command::Limit(VOLUME, crate::gate::Limit { iops: 0, bandwidth });
+    served.scene.shard.command(limit(1));
+    served.offer(true, BLOCK);
+    served.until(|served| served.scene.shard.stats.waits > 100 && served.scene.shard.ops.active() == 0);
+    let shard = &mut served.scene.shard;
+    assert_eq!(shard.stats.requests, u64::from(BATCH) + 1);
+    assert!(!shard.arm_queues() && shard.until_a_gate_opens() <= Duration::from_secs(BLOCK as u64));
+    let (_guest, queue) = crate::frontend::tests::recovery::resuming(3);
+    shard.command(Command::StartQueue(
+        QueueKey { device: 1, index: 0 },
+        VOLUME,
+        Box::new(queue),
+    ));
+    shard.poll_queues();
+    assert_eq!(
+        shard.stats.requests,
+        u64::from(BATCH) + 4,
+        "a move would lose recovered requests that wait"
+    );
+    served.sent += 3;
+    shard.command(limit(0));
+    served.until(Served::is_answered);
+}
+
+#[test]
+fn beside_a_quiet_volume_a_large_request_is_served_in_parts() {
+    let mut faults = Vec::new();
+    let mut served = Served::on(1, false, |disk| {
+        let (disk, handle) = FaultyDisk::new(Box::new(disk));
+        faults.push(handle);
+        Box::new(disk)
+    });
+    served.scene.stop_ticks();
+    let shard = &mut served.scene.shard;
+    shard.pacing.pressure.neighbours.note_quiet_elsewhere();
+    shard.wake(VOLUME);
+    shard.tick_gates();
+    shard.stats.copied_in = 0;
+    let data = Vec::from_iter((0..2 * EXTENT + 512).map(|at| (at % 251) as u8));
+    served.guest.write(BUFFER_AT, &data);
+    served.batch = 1;
+    faults[0].add(Rule::always(
+        Kinds::WRITES,
+        Fault::Delay(Duration::from_millis(20)),
+    ));
+    served.offer(true, data.len());
+    served.scene.shard.poll_queues();
+    assert_eq!(served.scene.shard.stats.copied_in, EXTENT as u64);
+    served.until(Served::is_answered);
+    served.guest.write(BUFFER_AT, &vec![0; data.len()]);
+    served.offer(false, data.len());
+    served.until(Served::is_answered);
+    assert!(served.guest.read(BUFFER_AT, data.len() as u64) == data);
+}
+
+#[test]
+fn a_volume_that_sleeps_between_its_reads_counts_as_quiet() {
+    let mut served = Served::new(1);
+    served.offer_kind(4, 0);
+    served.until(Served::is_answered);
+    while !served.scene.shard.schedule.awake().is_empty() {
+        let shard = &mut served.scene.shard;
+        shard.clock.set(shard.clock.now() + 1000);
+        shard.tick();
+        assert!(shard.clock.now() < 3_600_000, "the volume should fall asleep");
+    }
+    let before = served.scene.shard.pacing.pressure.neighbours.quiet_here();
+    served.offer(false, BLOCK);
+    let shard = &mut served.scene.shard;
+    shard.poll_queues();
+    shard.carry();
+    shard.tick();
+    assert!(shard.schedule.awake().is_empty());
+    assert_eq!(shard.pacing.pressure.neighbours.quiet_here(), before + 1);
+}

@@ -412,6 +412,18 @@ fn crashes_and_closes_over_many_boots() {
     }
 }
 
+#[test]
+fn crashes_on_an_encrypted_disk() {
+    let xts = crate::disk::xts::Xts::new(&std::array::from_fn(|n| n as u8));
+    assert!(super::disk::CIPHER.with(|cipher| cipher.set(xts).is_ok()));
+    for seed in (100..110).chain(UPGRADED..UPGRADED + 20) {
+        lives(seed, None, 8, 1500);
+    }
+    for fuse in 0..120 {
+        lives(UPGRADED, Some(fuse), 2, 400);
+    }
+}
+
 /// Free slots with old data are zeroed before reuse, even across crashes.
 #[test]
 fn data_of_lost_records_never_reappears() {

@@ -23,6 +23,17 @@ impl Rng {
     }
 }
 
+thread_local! {
+    /// While this is set, the disks of the thread hold encrypted bytes.
+    pub(super) static CIPHER: std::cell::OnceCell<crate::disk::xts::Xts> = const { std::cell::OnceCell::new() };
+}
+
+/// What a write puts on the device.
+fn stored(offset: u64, mut bytes: Vec<u8>) -> Vec<u8> {
+    CIPHER.with(|xts| xts.get().map(|xts| xts.encrypt(offset, &mut bytes)));
+    bytes
+}
+
 /// A simulated disk. `live` has all completed writes, `durable` only the flushed ones.
 pub(super) struct SimDisk {
     pub(super) live: Vec<u8>,
@@ -170,6 +181,7 @@ impl BlockIo for SimDisk {
             }
         }
         buf.copy_from_slice(&self.live[range.start as usize..range.end as usize]);
+        CIPHER.with(|xts| xts.get().map(|xts| xts.decrypt(offset, buf)));
         if let Some((spared, block, bytes)) = self.stale.filter(|stale| range.contains(&stale.1)) {
             self.stale = (spared > 0).then(|| (spared - 1, block, bytes));
             if spared == 0 {
@@ -181,7 +193,7 @@ impl BlockIo for SimDisk {
     fn write(&mut self, offset: u64, buf: &[u8]) -> Result<(), IoError> {
         self.burn()?;
         self.take_room(offset, buf.len())?;
-        self.apply(offset, buf);
+        self.apply(offset, &stored(offset, buf.to_vec()));
         Ok(())
     }
     fn write_zeroes(&mut self, offset: u64, len: u64) -> Result<(), IoError> {
@@ -474,7 +486,7 @@ impl Rig {
                     }
                     result = self.disk.take_room(offset, len as usize);
                     if result.is_ok() {
-                        self.disk.apply(offset, &bytes);
+                        self.disk.apply(offset, &stored(offset, bytes));
                     }
                 }
                 Io::WriteZeroes { offset, len } => {
@@ -536,7 +548,7 @@ impl Rig {
                 Io::Write { offset, len, data } => {
                     // SAFETY: see `gather`.
                     let bytes = unsafe { gather(data, len as usize) };
-                    flying.push((offset, bytes));
+                    flying.push((offset, stored(offset, bytes)));
                 }
                 Io::WriteZeroes { offset, len } => flying.push((offset, vec![0; len as usize])),
                 Io::Read { .. } | Io::Verify { .. } | Io::Allocate { .. } | Io::Flush => {}

@@ -25,10 +25,13 @@ pub enum Refusal {
     Malformed = 6,
     /// No room for another connection.
     Busy = 7,
+    /// The join token has expired. Since version 2.
+    Expired = 8,
 }
 
 impl Refusal {
-    pub(super) fn from_code(code: u8) -> Option<Self> {
+    /// The refusal with this number.
+    pub fn from_code(code: u8) -> Option<Self> {
         Some(match code {
             1 => Refusal::Version,
             2 => Refusal::Purpose,
@@ -37,6 +40,7 @@ impl Refusal {
             5 => Refusal::Itself,
             6 => Refusal::Malformed,
             7 => Refusal::Busy,
+            8 => Refusal::Expired,
             _ => return None,
         })
     }
@@ -52,6 +56,7 @@ impl fmt::Display for Refusal {
             Refusal::Itself => "it is this node itself",
             Refusal::Malformed => "it can not read this node's message",
             Refusal::Busy => "it has no room for another connection",
+            Refusal::Expired => "the join token has expired",
         })
     }
 }
@@ -136,7 +141,7 @@ impl Counts {
         use HandshakeError as E;
         let place = match outcome {
             Ok(_) => 0,
-            Err(E::WrongToken | E::Refused(Refusal::Token)) => 1,
+            Err(E::WrongToken | E::Refused(Refusal::Token | Refusal::Expired)) => 1,
             Err(E::WrongVersion { .. } | E::Refused(Refusal::Version)) => 2,
             Err(E::WrongPurpose { .. } | E::Refused(Refusal::Purpose)) => 3,
             Err(E::WrongNode { .. } | E::Itself | E::Refused(Refusal::Node | Refusal::Itself)) => 4,
@@ -166,7 +171,7 @@ impl Counts {
 }
 
 /// The refusal to send to the peer for an error, if any.
-pub(super) fn reason(error: &HandshakeError) -> Option<Refusal> {
+pub fn reason(error: &HandshakeError) -> Option<Refusal> {
     match error {
         HandshakeError::WrongToken => Some(Refusal::Token),
         HandshakeError::WrongVersion { .. } => Some(Refusal::Version),

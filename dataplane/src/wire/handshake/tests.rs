@@ -1,8 +1,4 @@
-//! Tests of both ends of the handshake: in memory, over sockets, and with a man in the middle.
-
-use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
-use std::time::Duration;
+//! Tests of both ends of the handshake: in memory, and with a man in the middle.
 
 use proptest::prelude::*;
 
@@ -281,50 +277,4 @@ proptest! {
         }
         prop_assert!(end.finish().is_none());
     }
-}
-
-#[test]
-fn bytes_after_the_handshake_stay_in_the_socket() {
-    let port = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = port.local_addr().unwrap();
-    let far = std::thread::spawn(move || {
-        let mut socket = TcpStream::connect(address).unwrap();
-        let peer = run(&mut socket, dialer(), Duration::from_secs(10)).unwrap();
-        socket.write_all(b"first words").unwrap();
-        peer
-    });
-    let (mut socket, _) = port.accept().unwrap();
-    let peer = run(&mut socket, listener(), Duration::from_secs(10)).unwrap();
-    assert_eq!(peer.key, far.join().unwrap().key);
-    let mut words = [0; 11];
-    socket.read_exact(&mut words).unwrap();
-    assert_eq!(&words, b"first words");
-}
-
-#[test]
-fn a_silent_socket_times_out_and_a_refusal_reaches_the_dialer() {
-    let port = TcpListener::bind("127.0.0.1:0").unwrap();
-    let mut silent = TcpStream::connect(port.local_addr().unwrap()).unwrap();
-    let (mut socket, _) = port.accept().unwrap();
-    let outcome = run(&mut socket, listener(), Duration::from_millis(30));
-    assert!(matches!(outcome, Err(HandshakeError::TimedOut)), "{outcome:?}");
-    drop(socket);
-    assert_eq!(silent.read(&mut [0; 9]).unwrap(), 0);
-
-    // The listener refuses after the head, with the dialer's body still unread.
-    let address = port.local_addr().unwrap();
-    let far = std::thread::spawn(move || {
-        let mut socket = TcpStream::connect(address).unwrap();
-        run(&mut socket, dialer(), Duration::from_secs(10))
-    });
-    let (mut socket, _) = port.accept().unwrap();
-    let only_control = Handshake::listen(local(2, "secret"), &SERVES[..1]);
-    let outcome = run(&mut socket, only_control, Duration::from_secs(10));
-    assert!(matches!(outcome, Err(HandshakeError::WrongPurpose { code: 2 })));
-    drop(socket);
-    let told = far.join().unwrap();
-    assert!(
-        matches!(told, Err(HandshakeError::Refused(Refusal::Purpose))),
-        "{told:?}"
-    );
 }

@@ -52,6 +52,14 @@ impl Debian {
     /// # Errors
     /// The guest does not boot. The message has the end of its console.
     pub fn boot(&self, workdir: &Path, disks: &[&Path]) -> Result<LinuxGuest> {
+        self.boot_with(workdir, disks, |_| ())
+    }
+
+    /// The same with a change to QEMU's command.
+    ///
+    /// # Errors
+    /// See [`Debian::boot`].
+    pub fn boot_with(&self, workdir: &Path, disks: &[&Path], change: fn(&mut Command)) -> Result<LinuxGuest> {
         let system = workdir.join("system.qcow2");
         if !system.exists() {
             let create = ["create", "-f", "qcow2", "-F", "qcow2", "-b"];
@@ -70,6 +78,7 @@ impl Debian {
             let drive = format!("if=virtio,cache=unsafe,format={format},file={}", path.display());
             command.args(["-drive", &drive]);
         }
+        change(&mut command);
         LinuxGuest::launch(command, workdir)
     }
 }

@@ -22,8 +22,9 @@ apt-config dump Acquire::http Acquire::https Acquire::Check-Date Acquire::Check-
 cloud=linux-image-cloud-amd64,tiny-initramfs,grub-pc-bin,systemd-sysv,udev,dbus,e2fsprogs,sudo,openssh-server
 cloud=$cloud,cloud-init,cloud-guest-utils,iputils-ping,grub-efi-amd64-bin
 # The guest reaches no mirror, so the dependencies of our package are installed here.
-node=nftables,ethtool,iproute2,dnsmasq-base,qemu-utils,qemu-system-x86
-mmdebstrap --mode=root --variant=apt --include="$cloud,$node" --aptopt=apt.conf --aptopt='Acquire::Retries "5"' \
+node=nftables,kmod,wireguard-tools,ethtool,iproute2,dnsmasq-base,qemu-utils,qemu-system-x86
+tests=tcpdump,busybox-static,iptables
+mmdebstrap --mode=root --variant=apt --include="$cloud,$node,$tests" --aptopt=apt.conf --aptopt='Acquire::Retries "5"' \
     --dpkgopt=force-unsafe-io --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/man/*' \
     --dpkgopt='path-exclude=/usr/share/locale/*' --dpkgopt='path-exclude=/usr/share/i18n/locales/*' \
     --setup-hook='mkdir -p "$1/etc/tiny-initramfs" && printf "%s\n" AUTO_MODULES=no MICROCODE=no \

@@ -63,6 +63,8 @@ enum VmCommand {
     /// Move a running VM to another node. Its guest goes on there after a short pause, or where it is if that fails.
     #[command(visible_alias = "migrate")]
     Move(moves::MoveArgs),
+    /// Limit the requests or the bytes a second of each volume that a VM has now.
+    Limit(super::limit::LimitArgs),
     /// Log in to a guest with ssh, by way of any node.
     Ssh(remote::SshArgs),
     /// Serve the screen of a VM at a local port, for a VNC viewer.
@@ -277,6 +279,7 @@ fn here(root: &RuntimeRoot, command: VmCommand, out: Out) -> Result<()> {
         | VmCommand::Clone { .. }
         | VmCommand::Ssh(_)
         | VmCommand::Move(_)
+        | VmCommand::Limit(_)
         | VmCommand::Connect(_)
         | VmCommand::Define { .. }
         | VmCommand::Edit { .. }
@@ -401,6 +404,7 @@ fn in_cluster(client: Client, node: &NodeArgs, command: VmCommand, out: Out) -> 
             out.done("", &json!({ "of": clones.name, "vms": vms }))?;
         }
         VmCommand::Show { name, toml } => definition::show(&definition::fetch(&client, &name)?.0, toml, out)?,
+        VmCommand::Limit(args) => super::limit::run(&Target::Cluster(client), args, true, out)?,
         VmCommand::Move(args) => moves::run(&client, args, out)?,
         VmCommand::Edit { name } => definition::edit(&client, &name, out)?,
         VmCommand::Set(args) => definition::set(&client, &args, out)?,

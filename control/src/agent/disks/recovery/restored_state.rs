@@ -533,7 +533,16 @@ mod tests {
         let mut disks = Disks::new(NodeId(1), 0, false);
         let index = disks.add("mem:64M".parse().unwrap()).unwrap();
         let disk = &mut disks.entry(index).disk;
-        let opened = crate::disks::open("mem", &disk.spec, 1 << 20, false, &BTreeMap::new(), true).unwrap();
+        let opened = crate::disks::open(
+            "mem",
+            &disk.spec,
+            1 << 20,
+            false,
+            &BTreeMap::new(),
+            &|_| unreachable!(),
+            true,
+        )
+        .unwrap();
         (disk.phase, disk.uuid, disk.up) = (Phase::Online, Some(opened.uuid), Some(opened.up(index)));
         let mut state = state_with([opened.uuid]);
         state.apply(&Command::UseFormat { format: FORMAT }).unwrap();

@@ -49,6 +49,9 @@ struct Note {
     placement: u32,
     volumes: Vec<NotedVolume>,
     nics: Vec<Link>,
+    /// For each NIC, the addresses to which the source has bound the guest. Older programs send none.
+    #[serde(default)]
+    bound: Vec<Option<crate::network::Binding>>,
 }
 
 /// A volume as the guest has it.

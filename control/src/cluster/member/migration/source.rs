@@ -137,6 +137,7 @@ impl<'a> Source<'a> {
             placement: vm.epoch,
             volumes: Vec::new(),
             nics,
+            bound: crate::network::bindings(&context.state_dir, part.name),
         };
         let mut source = Source {
             part,
@@ -232,7 +233,7 @@ impl<'a> Source<'a> {
             .map_or(&[][..], |node| &node.addresses);
         let path = format!("/v1/vms/{name}/arrival");
         let link = link.insert(Link::open(
-            context.client.connection().0,
+            context.client.get().connection().0,
             addresses,
             &path,
             &check,

@@ -76,12 +76,20 @@ impl Move<'_> {
         if cluster.shuns(me) || !cluster.avoided().is_empty() {
             return Err("it has a bad link to another node: see `unibody status`".into());
         }
-        let nic = |link: &unibody_state::Link| Nic {
-            link: link.clone(),
-            mac: None,
-            address: None,
+        let nic = |(index, link): (usize, &unibody_state::Link)| {
+            let defined = vm
+                .nics
+                .get(index)
+                .filter(|nic| nic.link == *link)
+                .and_then(|nic| nic.mac.zip(nic.address));
+            let (mac, address) = theirs.bound.get(index).copied().flatten().or(defined).unzip();
+            Nic {
+                link: link.clone(),
+                mac,
+                address,
+            }
         };
-        (vm.epoch, vm.nics) = (number, theirs.nics.iter().map(nic).collect());
+        (vm.epoch, vm.nics) = (number, theirs.nics.iter().enumerate().map(nic).collect());
         // Its NICs may be other ones by now.
         vm.spec.definition.clear();
         // The guest of an earlier stay has ended, but its VMM may still be there.
@@ -105,7 +113,9 @@ impl Move<'_> {
             })?;
             sockets.push((volume.config.name.clone(), socket));
         }
-        let nics = vm_nics::connect(&context.networks, &context.cluster.view().state, self.name, vm)?;
+        let mut nics = vm_nics::connect(&context.networks, &context.cluster.view().state, self.name, vm)?;
+        // The guest brings its own.
+        nics.iter_mut().for_each(|nic| nic.mac = None);
         let mut guest = Guest {
             link,
             check,

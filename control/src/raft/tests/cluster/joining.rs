@@ -10,7 +10,7 @@ fn a_node_without_the_token_gets_nothing() {
     let members = cluster(1);
     let address = members[0].options.addresses[0].clone();
     let mut outsider = Member::new("stranger");
-    outsider.options.token = Token::new(b"a guess");
+    outsider.options.keyring = crate::fixtures::keyring('2');
     outsider.start(&Start::Join(vec![address.clone()]));
     wait_until("the node with the wrong token was refused", || {
         members[0].status().handshakes.wrong_token > 0

@@ -1,0 +1,162 @@
+//! Replaces the cluster's secret.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use unibody_client::access::{Rotated, Rotation};
+use unibody_state::{Command, FORMAT_WITH_KEYS, KeyCommand, State as Control};
+
+use super::Api;
+use super::extract::JsonBody;
+use super::failure::{Failure, conflict, unavailable};
+use super::propose::check_format;
+use crate::state_store::View;
+
+/// How long a rotation waits for nodes that are joining or leaving.
+const SETTLING: Duration = Duration::from_secs(30);
+
+/// Whether the log, and so the new secret, reaches no node that was removed.
+fn reaches_only_nodes(view: &View) -> bool {
+    view.members
+        .keys()
+        .all(|node| view.state.nodes.contains_key(node))
+}
+
+/// Replaces the cluster's secret. The API token, join tokens, named tokens, sessions, invitations and both authorities end with it. No
+/// answer has the new API token: `unibody node token --api` prints it on a node.
+#[utoipa::path(post, path = "/v1/rotate", request_body = Rotation,
+    responses((status = 200, body = Rotated), (status = "4XX", body = unibody_client::api::Problem)))]
+pub(super) async fn rotate(
+    State(api): State<Api>,
+    JsonBody(Rotation { force, lock_out }): JsonBody<Rotation>,
+) -> Result<Json<Rotated>, Failure> {
+    check_format(&api.upgraded_view().await.0.state, FORMAT_WITH_KEYS)?;
+    let (cluster, mut views) = (Arc::clone(&api.0.cluster), api.0.cluster.views());
+    let settled = views
+        .wait_for(|view| reaches_only_nodes(view) && view.state.keys.nodes.len() == view.state.nodes.len());
+    tokio::time::timeout(SETTLING, settled).await.map(drop).ok();
+    let (view, is_confirmed) = api.view().await;
+    let state = &view.state;
+    if !state.nodes.contains_key(&api.0.me) {
+        return Err(conflict("this node was removed: ask another one"));
+    }
+    if !is_confirmed || !reaches_only_nodes(&view) {
+        return Err(unavailable(
+            "no majority has confirmed which nodes are left: try again when `unibody status` shows a leader",
+        ));
+    }
+    let reported = api.disk_reports(state).await;
+    if let Some(name) = &lock_out {
+        let node = super::names::find_node(state, name)?;
+        if reported.contains_key(&node) {
+            return Err(conflict(format!(
+                "{name} still answers: drain it, or disconnect it"
+            )));
+        }
+        // A node that is only slow to answer may be part of the majority.
+        let voters = cluster.status().voters;
+        if 2 * voters.iter().filter(|voter| reported.contains_key(voter)).count() <= voters.len() {
+            return Err(unavailable(format!(
+                "the nodes that answer have no majority without {name}: start the others"
+            )));
+        }
+        api.propose(Command::Keys(KeyCommand::Revoke(node))).await?;
+    }
+    let keys = Arc::clone(&cluster.view().state.keys);
+    let away = names(
+        state
+            .nodes
+            .iter()
+            .filter(|(node, _)| !reported.contains_key(node) && !keys.is_revoked(**node))
+            .map(|(_, node)| &node.name),
+    );
+    if !away.is_empty() && !force {
+        return Err(conflict(format!(
+            "no answer from {away}, which would trust the old secret until it has caught up: start it, remove it, or add --force"
+        )));
+    }
+    let open = state.tasks.values().filter(|task| !task.state.has_ended());
+    let open = names(open.map(|task| &task.order.title));
+    if !open.is_empty() && !force {
+        return Err(conflict(format!(
+            "these tasks would fail: {open}. Wait for them, or add --force"
+        )));
+    }
+    let encrypted = reported
+        .values()
+        .flat_map(|status| &status.disks)
+        .filter(|disk| disk.encrypted)
+        .count();
+    api.propose(Command::Keys(cluster.keyring().rotation(state)))
+        .await?;
+    // The caller's next command needs the file. The status tells of a failure.
+    tokio::task::spawn_blocking(move || cluster.save_keyring())
+        .await
+        .ok();
+    Ok(Json(Rotated {
+        rotation: api.0.cluster.keyring().secret().rotation,
+        left_to_do: left_to_do(state, &keys, away, encrypted),
+    }))
+}
+
+fn names<'a>(all: impl Iterator<Item = &'a String>) -> String {
+    Vec::from_iter(all.map(String::as_str)).join(", ")
+}
+
+/// `state` is from before the rotation.
+fn left_to_do(state: &Control, keys: &unibody_state::Keys, away: String, encrypted: usize) -> Vec<String> {
+    let count = |count: usize| {
+        if count == 0 {
+            String::new()
+        } else {
+            count.to_string()
+        }
+    };
+    let all = [
+        (
+            "check that these nodes are all yours",
+            names(
+                state
+                    .nodes
+                    .iter()
+                    .filter(|(node, _)| !keys.is_revoked(**node))
+                    .map(|(_, node)| &node.name),
+            ),
+        ),
+        (
+            "keep lost machines from these nodes until they have caught up",
+            away,
+        ),
+        ("make these named tokens again", names(state.access.tokens.keys())),
+        (
+            "check these users, and end their passwords and one-time codes with `unibody user reset`",
+            names(state.access.users.keys()),
+        ),
+        (
+            "check these receivers of alerts, and change their secrets",
+            names(state.alerts.receivers.keys()),
+        ),
+        (
+            "replace the certificate that you have installed for",
+            names(state.access.own.iter().flat_map(|own| &own.names)),
+        ),
+        (
+            "repositories of backups whose passwords and keys stay",
+            count(state.backups.repositories.len()),
+        ),
+        (
+            "encrypted disks whose keys stay until they are removed and formatted",
+            count(encrypted),
+        ),
+        (
+            "back up the control state again",
+            "older backups lack the new secret, and the keys of disks that you add from now on".into(),
+        ),
+    ];
+    all.iter()
+        .filter(|(_, which)| !which.is_empty())
+        .map(|(what, which)| format!("{what}: {which}"))
+        .collect()
+}

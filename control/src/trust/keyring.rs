@@ -1,0 +1,183 @@
+//! The secrets of the cluster and the keys of its nodes, as this node knows them.
+//!
+//! They come from the control state, and are copied to `keys.json`: commands need the secret while the node is down, and a node that
+//! joins needs it before it has a state. A file that is lost or damaged is made again from the state.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use unibody_state::{FORMAT_WITH_KEYS, KeyCommand, NodeId, SECRETS_KEPT, Secret, State};
+
+use super::secret::ClusterSecret;
+use crate::{durable, envelope};
+
+pub(crate) const FILE: &str = "keys.json";
+const MAGIC: &str = "unibody keys";
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Contents {
+    /// The first secret and the latest ones, in their order.
+    secrets: Vec<ClusterSecret>,
+    nodes: BTreeMap<NodeId, String>,
+    requires_tls: bool,
+}
+
+impl Contents {
+    fn secret(&self) -> &ClusterSecret {
+        self.secrets.last().expect("the first secret is always kept")
+    }
+}
+
+/// What a peer has shown in its handshake.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Proof {
+    pub(crate) node: NodeId,
+    /// Its public key. Version 1 has none.
+    pub(super) key: Option<String>,
+    /// The rotation whose secret it knows, if that was the present one.
+    pub(super) rotation: Option<u32>,
+}
+
+/// All parts of a node share one keyring.
+#[derive(Clone)]
+pub struct Keyring(watch::Sender<Contents>);
+
+impl Keyring {
+    pub(crate) fn new(secrets: Vec<ClusterSecret>, requires_tls: bool) -> Self {
+        Keyring(watch::Sender::new(Contents {
+            secrets,
+            nodes: BTreeMap::new(),
+            requires_tls,
+        }))
+    }
+
+    /// The keyring of the node in `dir`, whose `node.json` has this secret.
+    pub(crate) fn load(dir: &Path, first: ClusterSecret) -> Self {
+        match read(dir).filter(|saved| saved.secrets.first() == Some(&first)) {
+            Some(saved) => Keyring(watch::Sender::new(saved)),
+            None => Keyring::new(vec![first], false),
+        }
+    }
+
+    /// Writes the file, unless it has all. While an older program may come back, there is none. Blocks.
+    pub(crate) fn save(&self, dir: &Path) -> io::Result<()> {
+        static TURN: Mutex<()> = Mutex::new(());
+        let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+        let contents = self.0.borrow().clone();
+        match contents.requires_tls && read(dir).as_ref() != Some(&contents) {
+            true => durable::replace(
+                &dir.join(FILE),
+                &envelope::seal(MAGIC, FORMAT_WITH_KEYS, &contents),
+            ),
+            false => Ok(()),
+        }
+    }
+
+    /// Takes over what a state says, unless it is from before the last rotation: a node that joins sees the whole past.
+    pub(crate) fn follow(&self, state: &State) {
+        self.0.send_if_modified(|known| {
+            if state.format < FORMAT_WITH_KEYS || state.keys.rotation() < known.secret().rotation {
+                return false;
+            }
+            let later = state.keys.secrets.iter().map(|(&rotation, text)| ClusterSecret {
+                rotation,
+                text: text.clone(),
+            });
+            let new = Contents {
+                secrets: known.secrets[..1].iter().cloned().chain(later).collect(),
+                nodes: state
+                    .keys
+                    .nodes
+                    .iter()
+                    .map(|(node, key)| (*node, key.public.clone()))
+                    .collect(),
+                requires_tls: true,
+            };
+            std::mem::replace(known, new) != *known
+        });
+    }
+
+    /// Ends when the keyring has changed after this call.
+    pub(crate) fn changed(&self) -> impl Future<Output = ()> + use<> {
+        let mut changes = self.0.subscribe();
+        async move { changes.changed().await.unwrap_or_default() }
+    }
+
+    /// The present secret.
+    pub fn secret(&self) -> ClusterSecret {
+        self.0.borrow().secret().clone()
+    }
+
+    /// The first secret and the latest ones.
+    pub(crate) fn secrets(&self) -> Vec<ClusterSecret> {
+        self.0.borrow().secrets.clone()
+    }
+
+    /// Whether version 1 is refused.
+    pub(crate) fn requires_tls(&self) -> bool {
+        self.0.borrow().requires_tls
+    }
+
+    /// Whether a peer counts as the node that it has named.
+    pub(crate) fn admits(&self, proof: &Proof) -> bool {
+        let known = self.0.borrow();
+        match (&proof.key, known.nodes.get(&proof.node)) {
+            (None, _) => !known.requires_tls,
+            (Some(key), Some(listed)) => key == listed,
+            (Some(_), None) => proof.rotation == Some(known.secret().rotation),
+        }
+    }
+
+    /// The command that gives the nodes of a state a new secret.
+    pub(crate) fn rotation(&self, state: &State) -> KeyCommand {
+        let known = self.0.borrow();
+        let kept = known.secrets[1..]
+            .iter()
+            .rev()
+            .take(SECRETS_KEPT - 1)
+            .map(|secret| (secret.rotation, secret.text.clone()));
+        let new = (known.secret().rotation + 1, Secret(crate::random::draw()));
+        KeyCommand::Rotate {
+            nodes: state.nodes.keys().copied().collect(),
+            secrets: kept.chain([new]).collect(),
+        }
+    }
+
+    /// A value that is made anew when the secret has changed.
+    pub(crate) fn derive<T: Clone + Send + 'static>(
+        &self,
+        make: impl Fn(&ClusterSecret) -> T + Send + Sync + 'static,
+    ) -> Derived<T> {
+        let (keyring, secret) = (self.clone(), self.secret());
+        let last = Mutex::new((secret.rotation, make(&secret)));
+        Derived(Arc::new(move || {
+            let (mut last, secret) = (
+                last.lock().unwrap_or_else(PoisonError::into_inner),
+                keyring.secret(),
+            );
+            if last.0 != secret.rotation {
+                *last = (secret.rotation, make(&secret));
+            }
+            last.1.clone()
+        }))
+    }
+}
+
+/// See [`Keyring::derive`].
+#[derive(Clone)]
+pub(crate) struct Derived<T>(Arc<dyn Fn() -> T + Send + Sync>);
+
+impl<T> Derived<T> {
+    pub(crate) fn get(&self) -> T {
+        (self.0)()
+    }
+}
+
+fn read(dir: &Path) -> Option<Contents> {
+    envelope::open(MAGIC, &std::fs::read(dir.join(FILE)).ok()?).ok()
+}

@@ -1,0 +1,24 @@
+//! Whom a node takes for another node of its cluster.
+//!
+//! * `secret`: the cluster's secret, and all that is derived from it; `join_token`: what lets a new node ask for it
+//! * `keyring`: the secrets and the other nodes' keys, and the rule that admits a peer
+//! * `connection`: the handshake; `tls`: its settings
+//!
+//! Invariants:
+//! * A node whose key is listed is known by that key alone. Any other has to prove the present secret.
+//! * The rule is checked again whenever a connection is used, so none outlives the trust in it.
+//! * A node that has once required TLS never speaks version 1 again, and never returns to an earlier secret.
+
+mod connection;
+mod join_token;
+mod keyring;
+mod secret;
+#[cfg(test)]
+mod tests;
+mod tls;
+
+pub(crate) use connection::{Connection, HANDSHAKE_MAX, Me, Stream};
+pub use join_token::{JOIN_TOKEN_HOURS, JoinToken};
+pub use keyring::Keyring;
+pub(crate) use keyring::{Derived, FILE, Proof};
+pub use secret::ClusterSecret;

@@ -1,0 +1,73 @@
+//! Lists what is not protected against strangers, and how to protect it (`docs/security.md`).
+
+use std::collections::BTreeMap;
+
+use unibody_client::status::{DiskStatus, NodeStatus};
+use unibody_state::{FORMAT_WITH_KEYS, NodeId, State};
+
+/// Most names in one line.
+const NAMES_MAX: usize = 5;
+
+/// Some of the names. `None` if there are none.
+pub(crate) fn some_of<T: AsRef<str>>(names: impl IntoIterator<Item = T>) -> Option<String> {
+    let names = Vec::from_iter(names);
+    let shown = Vec::from_iter(names.iter().take(NAMES_MAX).map(T::as_ref)).join(", ");
+    match names.len() {
+        0 => None,
+        1..=NAMES_MAX => Some(shown),
+        count => Some(format!("{shown} and {} more", count - NAMES_MAX)),
+    }
+}
+
+pub(crate) fn disks<'a>(disks: impl IntoIterator<Item = &'a DiskStatus>) -> Option<String> {
+    let kept = Vec::from_iter(
+        disks
+            .into_iter()
+            .filter(|disk| disk.state == "online" && !matches!(&*disk.kind, "memory" | "null")),
+    );
+    let plain = kept.iter().filter(|disk| !disk.encrypted).count();
+    (plain > 0).then(|| {
+        format!(
+            "no encryption on {plain} of {} disks: replace each by one that is formatted with --encrypt",
+            kept.len()
+        )
+    })
+}
+
+/// All of a cluster but its disks.
+pub(crate) fn cluster(state: &State, reported: &BTreeMap<NodeId, NodeStatus>) -> Vec<String> {
+    let (keys, is_upgraded) = (&state.keys, state.format >= FORMAT_WITH_KEYS);
+    let used = Vec::from_iter(
+        state
+            .networks
+            .iter()
+            .filter(|(name, _)| state.vms.values().any(|vm| vm.uses(name))),
+    );
+    let networks = |is_nat, is_strict| {
+        some_of(
+            used.iter()
+                .filter(|(_, one)| (one.subnet().is_some(), one.strict) == (is_nat, is_strict))
+                .map(|(name, _)| name),
+        )
+    };
+    let has_plain_tunnels = !keys.encrypts_tunnels
+        && state.servers().count() > 1
+        && used.iter().any(|(_, network)| network.subnet().is_some());
+    let lacking = state
+        .servers()
+        .filter(|(node, _)| !reported.get(node).is_some_and(|status| status.has_wireguard));
+    let all = [
+        (!is_upgraded && state.nodes.len() > 1).then(|| "nodes of older versions do not encrypt their traffic: upgrade all nodes".into()),
+        keys.was_plain.then(|| "older versions have sent secrets unencrypted, and their join tokens do not expire: run `unibody cluster rotate`".into()),
+        (is_upgraded && !keys.was_plain && keys.rotation() == 0).then(|| "the first API token also works without TLS, for older clients: run `unibody cluster rotate` once".into()),
+        some_of(reported.values().flat_map(|status| &status.unconfined_vms)).map(|names| format!("some VMs are not fully confined ({names}): `unibody vm status NAME` says why")),
+        some_of(&keys.removed).map(|names| format!("the cluster's secret is known to removed nodes ({names}): run `unibody cluster rotate`")),
+        has_plain_tunnels.then(|| {
+            let names = some_of(lacking.map(|(_, node)| &node.name)).unwrap_or("all servers".into());
+            format!("the tunnels of guests are not encrypted yet: that needs wireguard-tools and the kernel's module on {names}")
+        }),
+        networks(true, false).map(|names| format!("guests can pose as each other in {names}: run `unibody network edit NAME --strict on`")),
+        networks(false, false).map(|names| format!("bridged networks are neither encrypted nor bound to addresses ({names}): use a VLAN for each group of guests")),
+    ];
+    all.into_iter().flatten().collect()
+}

@@ -1,0 +1,282 @@
+//! When a volume may take the next request of its guest: its limit, and its share beside quiet volumes (sans-I/O).
+//!
+//! A request that may not begin stays in the guest's virtqueue, and holds nothing.
+//!
+//! A volume that fills the queue of a disk, a link or a reactor waits in that queue as long as its neighbours do. So it needs to
+//! know only its own latency: while any other volume is quiet and in use, it keeps so little in flight that its requests take not
+//! much longer than at the lowest depth. The device stays busy, and a neighbour cannot slow it down by being slow itself. A request
+//! that is larger than that depth is served in parts.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::frontend::{Kind, Request};
+
+/// A limit saves up for so long, nanoseconds.
+const BURST_NS: u64 = 250_000_000;
+/// A request costs one, and one more for so many bytes.
+const COST_BYTES: u32 = 16 << 10;
+/// The cost of a discard or of zeroing, whose size the request does not show.
+const ZEROING_COST: u32 = 16;
+/// A volume that needs no more in flight is quiet: one request of 128 KiB, or nine small ones.
+const QUIET_MAX: u32 = 9;
+/// A volume may always have this cost in flight.
+const DEPTH_MIN: u32 = 4;
+/// Requests up to this size are never served in parts.
+pub const PART_MIN: u32 = DEPTH_MIN * COST_BYTES;
+/// More than the requests of a volume ever need.
+const DEPTH_MAX: u32 = 1 << 15;
+/// Requests may take one and a half times as long as at the lowest depth, and so much more.
+const SLACK_US: u64 = 200;
+/// A quiet volume counts as in use for so long after its last request. Other nodes hear of it within a second.
+const HOLD_US: u64 = 3_000_000;
+/// The latency at the lowest depth is measured anew in each such period of the wall clock. So all volumes do it at about the same
+/// time, and none takes the queue of another for the latency of a disk.
+pub const PERIOD_S: u64 = 4;
+/// That measurement begins after this time. By then all reactors have had a tick, and the queues are empty.
+const DRAIN_US: u64 = 70_000;
+/// A mean latency is taken from at least so many requests.
+const SAMPLES_MIN: u64 = 4;
+
+/// The highest rates of a volume. Zero means no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Limit {
+    /// Requests a second.
+    pub iops: u64,
+    /// Bytes read and written a second.
+    pub bandwidth: u64,
+}
+
+/// Counts of ticks at which a volume was in use. They are hints that only grow, so no memory order is needed.
+#[derive(Debug, Default)]
+pub struct Neighbours {
+    quiet_here: AtomicU64,
+    quiet_elsewhere: AtomicU64,
+    busy_here: AtomicU64,
+}
+
+impl Neighbours {
+    /// A number that grows while this node has a quiet volume in use.
+    pub fn quiet_here(&self) -> u64 {
+        self.quiet_here.load(Ordering::Relaxed)
+    }
+
+    /// A number that grows while it has a busy one. Meanwhile the caller should ask the other nodes for their quiet ones.
+    pub fn busy_here(&self) -> u64 {
+        self.busy_here.load(Ordering::Relaxed)
+    }
+
+    /// Notes that another node has a quiet volume in use.
+    pub fn note_quiet_elsewhere(&self) {
+        self.quiet_elsewhere.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn quiet(&self) -> u64 {
+        self.quiet_here() + self.quiet_elsewhere.load(Ordering::Relaxed)
+    }
+}
+
+#[inline]
+fn bytes(request: &Request) -> u32 {
+    if matches!(request.kind, Kind::In | Kind::Out) {
+        request.len
+    } else {
+        0
+    }
+}
+
+#[inline]
+fn cost(request: &Request) -> u32 {
+    match request.kind {
+        Kind::Discard | Kind::WriteZeroes => ZEROING_COST,
+        _ => 1 + request.len / COST_BYTES,
+    }
+}
+
+/// How much a volume may have in flight beside quiet ones.
+#[derive(Debug, Default)]
+struct Share {
+    depth: u32,
+    /// While the latency at the lowest depth is measured: the depth before.
+    resumes: Option<u32>,
+    period: u64,
+    /// The mean latency at the lowest depth.
+    lowest_us: u64,
+    /// The reads and writes that have begun since the last step, and have ended: the number of their parts, and the sum of
+    /// their latencies.
+    since_us: u64,
+    samples: u64,
+    sum_us: u64,
+    /// Ticks at which the depth was used up, since a request last ended.
+    stalls: u32,
+}
+
+impl Share {
+    fn has_room(&self, used: u32, next: u32) -> bool {
+        used < DEPTH_MIN || used + next.max(1) <= self.depth
+    }
+
+    fn part_bytes(&self) -> u32 {
+        self.depth / DEPTH_MIN * PART_MIN
+    }
+
+    fn tick(&mut self, now_us: u64, period: u64, peak: u32, is_used_up: bool) {
+        self.stalls += u32::from(is_used_up);
+        let depth = u64::from(self.depth);
+        let next = if self.stalls > 2 {
+            // Requests that wait for a dead disk or for room must not hold up the others.
+            2 * depth
+        } else if self.period != period {
+            self.period = period;
+            self.resumes.get_or_insert(self.depth);
+            (self.depth, self.since_us, self.samples, self.sum_us) = (DEPTH_MIN, now_us + DRAIN_US, 0, 0);
+            return;
+        } else if self.samples < SAMPLES_MIN {
+            return;
+        } else if let Some(before) = self.resumes.take() {
+            self.lowest_us = self.sum_us / self.samples;
+            before.into()
+        } else {
+            let mean_us = (self.sum_us / self.samples).max(1);
+            // Whole requests may leave a part of the depth unused. If they wait already, that part must not add up to one more.
+            let waits = is_used_up && mean_us > self.lowest_us * 5 / 4;
+            let used = if waits { depth.min(peak.into()) } else { depth };
+            // Little's law. A depth that is not used does not grow, so a burst gains nothing.
+            let fitting = used * (self.lowest_us * 3 / 2 + SLACK_US) / mean_us;
+            fitting.min(if is_used_up { 2 * depth } else { depth })
+        };
+        self.depth = next.clamp(DEPTH_MIN.into(), DEPTH_MAX.into()) as u32;
+        (self.since_us, self.samples, self.sum_us) = (now_us, 0, 0);
+    }
+}
+
+/// The gate of one volume.
+#[derive(Debug, Default)]
+pub struct Gate {
+    /// It has a limit or a share.
+    is_narrow: bool,
+    /// The cost in flight, and its peak since the last tick.
+    in_flight: u32,
+    peak: u32,
+    /// The cost of the last request that has passed. The next is taken to cost the same.
+    last: u32,
+    limit: Limit,
+    /// When the requests so far are paid for, and when their bytes are.
+    paid_ns: [u64; 2],
+    share: Option<Share>,
+    /// The count of quiet ticks that the volume knows of, and until when the last one of another volume counts.
+    seen: u64,
+    shares_until_us: u64,
+}
+
+impl Gate {
+    /// A gate without a limit.
+    pub fn new(neighbours: &Neighbours) -> Self {
+        Gate {
+            seen: neighbours.quiet(),
+            ..Gate::default()
+        }
+    }
+
+    /// Replaces the limit, and forgives what the volume owes.
+    pub fn set_limit(&mut self, limit: Limit) {
+        (self.limit, self.paid_ns, self.is_narrow) = (limit, [0; 2], true);
+    }
+
+    /// If false, any number of requests may begin without [`Gate::pass`].
+    #[inline]
+    pub fn is_narrow(&self) -> bool {
+        self.is_narrow
+    }
+
+    /// When the limit allows the next request.
+    pub fn opens_us(&self) -> u64 {
+        self.paid_ns[0].max(self.paid_ns[1]) / 1000
+    }
+
+    /// Whether a request may pass, beside a cost of `passed` that has not begun yet.
+    pub fn is_open(&self, now_us: u64, passed: u32) -> bool {
+        now_us >= self.opens_us()
+            && self
+                .share
+                .as_ref()
+                .is_none_or(|share| share.has_room(self.in_flight + passed, self.last))
+    }
+
+    /// Charges a request to the limit, and adds its cost to `passed`. A large one leaves a debt.
+    pub fn pass(&mut self, request: &Request, now_us: u64, passed: &mut u32) {
+        let amounts = [
+            (1, self.limit.iops),
+            (u64::from(bytes(request)), self.limit.bandwidth),
+        ];
+        for (paid, (amount, rate)) in self.paid_ns.iter_mut().zip(amounts) {
+            if let Some(ns) = (amount * 1_000_000_000).checked_div(rate) {
+                *paid = (*paid).max((now_us * 1000).saturating_sub(BURST_NS)) + ns;
+            }
+        }
+        self.last = cost(request);
+        *passed += self.last;
+        // In memory a request can end before the next begins.
+        self.peak = self.peak.max(self.in_flight + *passed);
+    }
+
+    /// The most bytes of one request that may be served at once.
+    pub fn part_bytes(&self) -> u32 {
+        self.share.as_ref().map_or(u32::MAX, Share::part_bytes)
+    }
+
+    /// Counts a request as in flight.
+    #[inline]
+    pub fn begin(&mut self, request: &Request) {
+        self.in_flight += cost(request);
+        self.peak = self.peak.max(self.in_flight);
+    }
+
+    /// Counts a request as ended.
+    #[inline]
+    pub fn end(&mut self, request: &Request, begun_us: u64, now_us: u64) {
+        self.in_flight -= cost(request);
+        if let Some(share) = &mut self.share {
+            share.stalls = 0;
+            if begun_us >= share.since_us && bytes(request) > 0 {
+                share.samples += u64::from(request.len.div_ceil(share.part_bytes()));
+                share.sum_us += now_us - begun_us;
+            }
+        }
+    }
+
+    /// Call this at each tick while the volume is in use. `period` counts the [`PERIOD_S`] of the wall clock.
+    pub fn tick(&mut self, neighbours: &Neighbours, now_us: u64, period: u64) {
+        let (peak, quiet) = (
+            std::mem::replace(&mut self.peak, self.in_flight),
+            neighbours.quiet(),
+        );
+        if std::mem::replace(&mut self.seen, quiet) != quiet {
+            self.shares_until_us = now_us + HOLD_US;
+        }
+        let is_used_up = self
+            .share
+            .as_ref()
+            .is_some_and(|share| !share.has_room(peak, self.last));
+        if peak >= DEPTH_MIN {
+            neighbours.busy_here.fetch_add(1, Ordering::Relaxed);
+        }
+        if (1..=QUIET_MAX).contains(&peak) && !is_used_up {
+            neighbours.quiet_here.fetch_add(1, Ordering::Relaxed);
+            self.seen += 1;
+        }
+        if now_us < self.shares_until_us {
+            let share = self.share.get_or_insert_with(|| Share {
+                period: !period,
+                ..Share::default()
+            });
+            share.tick(now_us, period, peak, is_used_up);
+        } else {
+            self.share = None;
+        }
+        self.is_narrow = self.share.is_some() || self.limit != Limit::default();
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,48 @@
+//! `unibody cluster rotate` and `unibody node remove --lock-out`: end what a lost machine knows.
+
+use anyhow::{Context, Result};
+use serde_json::json;
+use unibody_client::Client;
+use unibody_client::access::Rotated;
+
+use crate::output::Out;
+
+fn text(rotated: &Rotated) -> String {
+    let head = "The cluster has a new secret. On a node, `unibody node token --api` prints the new API token, and `unibody node certificate` the new \
+                certificate. Browsers have to trust a new authority. Left to you:";
+    rotated
+        .left_to_do
+        .iter()
+        .fold(head.into(), |text, line| format!("{text}\n  {line}"))
+}
+
+pub(super) fn run(client: &Client, force: bool, out: Out) -> Result<()> {
+    let rotated = client.rotate(force, None)?;
+    out.done(&text(&rotated), &json!(rotated))
+}
+
+pub(super) fn lock_out(client: &Client, name: &str, out: Out) -> Result<()> {
+    anyhow::ensure!(
+        client.status()?.node != name,
+        "{name} must not learn the new secret: run this command on another node, or name one with --api"
+    );
+    if let Err(refusal) = client.remove_node(name) {
+        let rotated = client
+            .rotate(false, Some(name.into()))
+            .with_context(|| format!("{name} is not removed ({refusal}), and the secret is not rotated"))?;
+        return out.done(
+            &format!(
+                "{}\n  {name} is locked out, but not removed yet: {refusal}",
+                text(&rotated)
+            ),
+            &json!({ "node": name, "removed": false, "rotated": rotated }),
+        );
+    }
+    let rotated = client.rotate(false, None).with_context(|| {
+        format!("{name} is removed, but not locked out until `unibody cluster rotate` succeeds")
+    })?;
+    out.done(
+        &text(&rotated),
+        &json!({ "node": name, "removed": true, "rotated": rotated }),
+    )
+}
