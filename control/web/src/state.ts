@@ -20,6 +20,7 @@ export const hasData = computed(() => !!live.value);
 export const nodes = computed(() => (live.value?.status.nodes ?? []).toSorted((a, b) => compareNames(a.name, b.name)));
 export const disks = computed(() => live.value?.status.disks ?? []);
 export const networks = computed(() => live.value?.status.networks ?? []);
+export const unprotected = computed(() => live.value?.status.unprotected ?? []);
 export const conditions = computed(() => live.value?.conditions ?? []);
 /** The conditions that need a person, without their effects. */
 export const problems = computed(() => conditions.value.filter((one) => one.severity !== 'notice' && !one.parent));

@@ -21,6 +21,8 @@ const STORY = {
   'a VM goes back to a snapshot, and is cloned': vms.snapshot,
   'a deleted VM comes back from its backup': vms.backup,
   'a volume is made, changed and deleted': vms.volumes,
+  'a limit is set, shown and removed': vms.limit,
+  'the overview leads to what is not protected': setup.unprotected,
   'controls follow the role': access.roles,
   'a login can need a one-time code': access.codes,
   'tokens, alerts and settings are changed': access.settings,

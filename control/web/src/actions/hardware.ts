@@ -93,7 +93,7 @@ export function nodeActions(node: Host) {
       title: `Remove ${name}`,
       role,
       confirm: name,
-      text: 'It must have no data and no VMs: drain it first. It can join again only as a new node.',
+      text: 'It must have no data and no VMs: drain it first. It can join again only as a new node. It knows the cluster’s secret until you run `unibody cluster rotate` on another node.',
       next: () => '#/nodes',
       plan: () => call(['node', 'remove', name], 'DELETE', path),
     },
@@ -132,11 +132,34 @@ export const addDiskAction = (node: Host, devices: Api['Device'][] = []): Action
       hint: 'Only for trials, with a file instead of a device.',
       when: (v) => !v.device,
     },
+    {
+      key: 'encrypt',
+      label: 'Encrypt',
+      type: 'check',
+      hint: 'Its key is kept in the cluster’s control state. Without that, its data is lost.',
+    },
   ],
   plan: (v) =>
-    job(['disk', 'add', v.device || v.path || 'PATH', '--format', flag('size', v.size), '--on', node.name], {
-      'add-disk': { node: node.name, path: v.device || v.path, size: sizeOf(v.size) },
-    }),
+    job(
+      [
+        'disk',
+        'add',
+        v.device || v.path || 'PATH',
+        '--format',
+        flag('size', v.size),
+        !!v.encrypt && '--encrypt',
+        '--on',
+        node.name,
+      ],
+      {
+        'add-disk': {
+          node: node.name,
+          path: v.device || v.path,
+          size: sizeOf(v.size),
+          encrypt: v.encrypt ? true : undefined,
+        },
+      },
+    ),
 });
 
 export function diskActions(disk: Disk) {
@@ -258,7 +281,7 @@ export const newNetworkAction = (): Action => ({
     ),
 });
 
-export const networkActions = ({ name, kind }: Api['NetworkSummary']) =>
+export const networkActions = ({ name, kind, strict }: Api['NetworkSummary']) =>
   table({
     edit: {
       label: 'Change',
@@ -273,6 +296,20 @@ export const networkActions = ({ name, kind }: Api['NetworkSummary']) =>
           'POST',
           url`/v1/networks/${name}/edit`,
           networkBody(v),
+        ),
+    },
+    strict: {
+      label: strict ? 'Turn strict off' : 'Turn strict on',
+      title: `Turn strict ${strict ? 'off' : 'on'} for the network ${name}`,
+      role,
+      applies: kind === 'nat',
+      text: 'In a strict network, a guest can send only from its own MAC and address. Guests that route need it off.',
+      plan: () =>
+        call<'NetworkEdit'>(
+          ['network', 'edit', name, '--strict', strict ? 'off' : 'on'],
+          'POST',
+          url`/v1/networks/${name}/edit`,
+          { strict: !strict },
         ),
     },
     remove: {

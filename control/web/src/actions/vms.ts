@@ -6,6 +6,7 @@ import { volumes } from '../state';
 import { type Action, call, type Field, flag, job, type Step, table, type Values } from './action';
 import { backupStep, cloneAction, historyActions, snapshotName, snapshotStep } from './history';
 import { NAME, namesOf, nodeField, repositoryField } from './parts';
+import { limitAction } from './volumes';
 
 const power = (name: string, verb: string) => call(['vm', verb, name], 'POST', url`/v1/vms/${name}/${verb}`);
 const start = (name: string, node?: string) =>
@@ -17,6 +18,7 @@ export function vmActions(vm: Vm) {
   const { name, state } = vm;
   const path = url`/v1/vms/${name}`;
   const [runs, isOff] = [state === 'running', state === 'stopped'];
+  const limited = volumes.value.find((volume) => volume.limit && vm.volumes.includes(volume.name));
   const { snapshot, backUp } = historyActions({ kind: 'vm', name });
   return table({
     start: {
@@ -82,6 +84,7 @@ export function vmActions(vm: Vm) {
     snapshot,
     backUp,
     clone: cloneAction({ kind: 'vm', name }),
+    limit: { ...limitAction({ kind: 'vm', name }, limited?.limit), applies: vm.volumes.length > 0 },
     kill: {
       label: 'Power off',
       title: `Power off ${name}`,

@@ -1,8 +1,8 @@
 // What can be done with volumes and images.
 
-import type { Volume } from '../api/types';
-import { bytes, count, parseSize, sizeText, url } from '../format';
-import { type Choice, call, flag, job, table } from './action';
+import type { Api, Subject, Volume } from '../api/types';
+import { bytes, count, figure, MIB, parseSize, rate, sizeText, url } from '../format';
+import { type Action, type Choice, call, flag, job, table } from './action';
 import { cloneAction } from './history';
 import { layoutFields, layoutOf, NAME, sourceFields, sourceOf } from './parts';
 
@@ -65,6 +65,40 @@ export const storageActions = () =>
 export const codeOf = (volume: Volume) => (volume.layout?.code === 'off' ? undefined : volume.layout?.code);
 export const protectionOf = (volume: Volume) =>
   codeOf(volume) ? `Erasure code ${codeOf(volume)}` : count(volume.mirror, 'copy', 'copies');
+export const limitOf = ({ limit }: Volume) =>
+  [limit?.iops && `${figure(limit.iops)} IOPS`, limit?.bandwidth && rate(limit.bandwidth)]
+    .filter(Boolean)
+    .join(' and ');
+
+export function limitAction({ kind, name }: Subject, present?: Api['Rates'] | null): Action {
+  const vm = kind === 'vm';
+  const common = { type: 'number', optional: true, half: true } as const;
+  return {
+    label: 'Limit',
+    title: `Limit the ${vm ? 'volumes of' : 'volume'} ${name}`,
+    role,
+    text: `${vm ? 'This replaces the limit of each of its volumes, except images. ' : ''}Reads and writes count together. An empty field means no limit.`,
+    fields: [
+      { ...common, key: 'iops', label: 'IOPS', min: 100, value: String(present?.iops || '') },
+      {
+        ...common,
+        key: 'mib',
+        label: 'Bandwidth in MiB/s',
+        min: 1,
+        value: String(Math.ceil((present?.bandwidth ?? 0) / MIB) || ''),
+      },
+    ],
+    plan(v) {
+      const [iops, mib] = [Number(v.iops), Number(v.mib)];
+      return call<'LimitChange'>(
+        [kind, 'limit', name, '--iops', iops, '--bandwidth', mib && `${mib}M`],
+        'POST',
+        url`/v1/volumes/${name}/limit`,
+        { iops, bandwidth: mib * MIB, vm },
+      );
+    },
+  };
+}
 
 export function volumeActions(volume: Volume) {
   const { name } = volume;
@@ -96,6 +130,7 @@ export function volumeActions(volume: Volume) {
         return call<'LayoutChange'>(['volume', 'set', name, flags], 'POST', `${path}/layout`, body);
       },
     },
+    limit: limitAction({ kind: 'volume', name }, volume.limit),
     verify: {
       label: 'Compare copies',
       title: `Begin to compare the copies of ${name}`,

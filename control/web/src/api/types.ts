@@ -51,7 +51,7 @@ export interface Spec {
 
 export interface VmDetail {
   definition: { spec: Spec; vmm?: string | null };
-  process: { vmm?: string } | null;
+  process: { vmm?: string; status?: { confinement?: { gaps: string[] } | null } } | null;
 }
 
 export interface DrillResult {

@@ -12,7 +12,7 @@ import { go } from '../router';
 import { me, tasks } from '../state';
 import { closeDialog, openDialog } from './dialog';
 import { Credentials, credentialsOf, Fields } from './fields';
-import { Copyable, Notice } from './marks';
+import { Copyable, Notice, Prose } from './marks';
 import { TaskProgress } from './progress';
 import { toast } from './toasts';
 
@@ -110,7 +110,9 @@ export function ActionForm(props: Props) {
       }}
     >
       <div class="stack">
-        {action.text && <div class="muted">{action.text}</div>}
+        {action.text && (
+          <div class="muted">{typeof action.text === 'string' ? <Prose text={action.text} /> : action.text}</div>
+        )}
         <Fields fields={fields} values={values} onChange={change} />
       </div>
       <div class="stack">

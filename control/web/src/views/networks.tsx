@@ -18,6 +18,9 @@ function Network({ network }: { network: Api['NetworkSummary'] }) {
           Subnet: network.subnet,
           Gateway: network.gateway,
           MTU: network.mtu,
+          Strict:
+            kind === 'nat' &&
+            (network.strict ? 'On: guests send only from their own addresses' : 'Off: guests can pose as each other'),
           Interface: network.interface,
           VLAN: network.vlan,
           Except: Object.entries(exceptions)

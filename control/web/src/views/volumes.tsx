@@ -1,7 +1,7 @@
 // Volumes and images: their lists, and one of them.
 
 import { useMemo } from 'preact/hooks';
-import { codeOf, protectionOf, storageActions, volumeActions } from '../actions/volumes';
+import { codeOf, limitOf, protectionOf, storageActions, volumeActions } from '../actions/volumes';
 import type { Task, Volume } from '../api/types';
 import { bytes, count, duration, figure, MIB, matcher, url } from '../format';
 import { parameter } from '../router';
@@ -152,6 +152,7 @@ export function VolumePage({ name }: { name: string }) {
               Size: bytes(volume.size) + (volume.read_only ? ', read-only' : ''),
               VM: <LinkTo list="vms" name={volume.vm} />,
               Owner: <LinkTo list="nodes" name={volume.owner} />,
+              Limit: limitOf(volume),
               'Clone of':
                 past?.base &&
                 (past.base.startsWith('#') ? 'A deleted volume' : <LinkTo list="volumes" name={past.base} />),

@@ -81,3 +81,10 @@ export async function certificates({ admin, cluster }) {
   const [file] = await Promise.all([admin.page.waitForEvent('download'), admin.press('Download')]);
   assert.equal(new X509Certificate(readFileSync(await file.path())).fingerprint256, renewed);
 }
+
+export async function unprotected({ admin }) {
+  await admin.go('');
+  await admin.main.getByRole('link', { name: 'what is not protected' }).click();
+  await admin.main.getByRole('heading', { name: 'Not protected', exact: true }).waitFor();
+  await admin.sees('No encryption on 3 of 3 disks');
+}

@@ -165,3 +165,13 @@ export async function volumes({ admin }) {
   await assert.rejects(admin.submit({ Name: 'lan', Bridged: true, 'Interface of the nodes': 'absent0' }), /absent0/);
   await admin.press('Cancel');
 }
+
+export async function limit({ admin }) {
+  await admin.go('volumes/copy');
+  await admin.choose('copy', 'Limit', { IOPS: '500', 'Bandwidth in MiB/s': '20' });
+  await admin.sees('500 IOPS and 20 MiB/s');
+  await admin.go('vms/copy');
+  await admin.sees('at most 500 IOPS and 20 MiB/s');
+  await admin.choose('copy', 'Limit', { IOPS: '', 'Bandwidth in MiB/s': '' });
+  await admin.main.getByText('· at most').waitFor({ state: 'detached' });
+}

@@ -30,6 +30,7 @@ export function DiskRow({ disk, device, isPlain }: { disk: Disk; device?: Api['D
         ? 'It has no data of the cluster'
         : bytes(disk.capacity),
     disk.class,
+    disk.encrypted && 'encrypted',
     device?.model,
     device?.serial && `serial ${device.serial}`,
     celsius && `${celsius} °C`,

@@ -21,8 +21,8 @@ const Joining = () => (
   <ol class="steps">
     <StepItem
       number={1}
-      title="Get the token for new nodes"
-      text="It gives full access to the cluster, so it never enters a browser."
+      title="Get a token for new nodes"
+      text="It gives full access to the cluster, so it never enters a browser. It expires after 24 hours."
     >
       <Copyable label="On any node" text="unibody node token" />
     </StepItem>

@@ -3,7 +3,7 @@
 import type { ComponentChildren } from 'preact';
 import type { Host } from '../../api/types';
 import { bytes, count, figure, latency, rate, sum } from '../../format';
-import { disks, loadOf, may, nodes, servers, usedOf, vms } from '../../state';
+import { disks, loadOf, may, nodes, servers, unprotected, usedOf, vms } from '../../state';
 import { Card, Item, Page } from '../../ui/layout';
 import { LinkTo, Meter } from '../../ui/marks';
 import { LoadCard } from '../load';
@@ -117,6 +117,13 @@ const Nodes = () => (
   </Card>
 );
 
+const UnprotectedLink = () =>
+  unprotected.value.length ? (
+    <p>
+      <a href="#/settings/cluster">See what is not protected against strangers</a>
+    </p>
+  ) : null;
+
 export const Overview = () => (
   <Page title="Overview" tools={<NewVmLink />}>
     <Verdict />
@@ -127,6 +134,7 @@ export const Overview = () => (
       <Outlook />
       <Nodes />
     </div>
+    <UnprotectedLink />
     <LoadCard of="cluster" />
   </Page>
 );

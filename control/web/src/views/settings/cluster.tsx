@@ -5,6 +5,7 @@ import { BALANCING, newReceiverAction, receiverActions, settingActions } from '.
 import { useGet } from '../../api/client';
 import type { Api } from '../../api/types';
 import { ago, capital, count, date } from '../../format';
+import { unprotected } from '../../state';
 import { Card, Empty, Facts, Item, Loading } from '../../ui/layout';
 import { download, Prose } from '../../ui/marks';
 import { ActionButton } from '../../ui/menu';
@@ -104,6 +105,17 @@ export function Certificates() {
   );
 }
 
+const Unprotected = () =>
+  unprotected.value.length ? (
+    <Card title="Not protected">
+      {unprotected.value.map((text) => (
+        <p key={text}>
+          <Prose text={capital(text)} />
+        </p>
+      ))}
+    </Card>
+  ) : null;
+
 export function ClusterSettings() {
   const settings = useGet<Api['Settings']>('/v1/settings');
   const code = useGet<Api['DefaultCode']>('/v1/settings/code').data?.code;
@@ -112,23 +124,29 @@ export function ClusterSettings() {
   const timeout = settings.data.vm_timeout;
   const actions = settingActions({ timeout, code, balance: advice?.balance });
   return (
-    <Card flush title="Cluster">
-      <Item title="Failover" text={`The VMs of a silent node start elsewhere after about ${count(timeout, 'second')}.`}>
-        <ActionButton action={actions.timeout} />
-      </Item>
-      {code && (
-        <Item title="Protection of new volumes" text={code === 'off' ? '2 copies' : `Erasure code ${code}`}>
-          <ActionButton action={actions.code} />
-        </Item>
-      )}
-      {advice && (
+    <>
+      <Card flush title="Cluster">
         <Item
-          title="Balancer"
-          text={[BALANCING[advice.balance], ...advice.troubles, advice.next?.text].filter(Boolean).join('\n')}
+          title="Failover"
+          text={`The VMs of a silent node start elsewhere after about ${count(timeout, 'second')}.`}
         >
-          <ActionButton action={actions.balance} />
+          <ActionButton action={actions.timeout} />
         </Item>
-      )}
-    </Card>
+        {code && (
+          <Item title="Protection of new volumes" text={code === 'off' ? '2 copies' : `Erasure code ${code}`}>
+            <ActionButton action={actions.code} />
+          </Item>
+        )}
+        {advice && (
+          <Item
+            title="Balancer"
+            text={[BALANCING[advice.balance], ...advice.troubles, advice.next?.text].filter(Boolean).join('\n')}
+          >
+            <ActionButton action={actions.balance} />
+          </Item>
+        )}
+      </Card>
+      <Unprotected />
+    </>
   );
 }

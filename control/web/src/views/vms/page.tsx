@@ -2,7 +2,7 @@
 
 import { useMemo, useRef } from 'preact/hooks';
 import { addVolumeAction, removeVolumeAction, vmActions } from '../../actions/vms';
-import { protectionOf, volumeActions } from '../../actions/volumes';
+import { limitOf, protectionOf, volumeActions } from '../../actions/volumes';
 import { useGet } from '../../api/client';
 import type { Api, Spec, Vm, VmDetail } from '../../api/types';
 import { bytes, figure, url } from '../../format';
@@ -68,7 +68,7 @@ function Drives({ vm, spec }: { vm: Vm; spec?: Spec }) {
             key={volume.name}
             icon={isCdrom ? 'image' : 'volume'}
             title={<LinkTo list="volumes" name={volume.name} />}
-            text={`${isCdrom ? 'CD-ROM · ' : ''}${bytes(volume.size)} · ${protectionOf(volume)}`}
+            text={`${isCdrom ? 'CD-ROM · ' : ''}${bytes(volume.size)} · ${protectionOf(volume)}${volume.limit ? ` · at most ${limitOf(volume)}` : ''}`}
           >
             <Badge state={volume.state} />
             {isCdrom ? (
@@ -88,6 +88,7 @@ function Drives({ vm, spec }: { vm: Vm; spec?: Spec }) {
 
 function Summary({ vm, detail }: { vm: Vm; detail?: VmDetail }) {
   const spec = detail?.definition.spec;
+  const gaps = detail?.process?.status?.confinement?.gaps ?? [];
   return (
     <>
       <div class="columns">
@@ -111,6 +112,7 @@ function Summary({ vm, detail }: { vm: Vm; detail?: VmDetail }) {
         </Card>
         <Drives vm={vm} spec={spec} />
       </div>
+      <Notice tone="plain" text={gaps.map((gap) => `Its VMM is not fully confined: ${gap}`).join('\n')} />
       <LoadCard of={`vm/${vm.name}`} />
     </>
   );
