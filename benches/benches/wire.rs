@@ -1,7 +1,8 @@
 //! Measures 4 KiB writes with one replica on the volume's own node and one on another node, over loopback. Compares them with
 //! the minimum cost of the same work: a TCP round trip of as many bytes, and a write of the block to memory on both sides.
 //!
-//! Both are measured in turn on the same two cores, and the figures are medians of several runs. `benches/README.md` says what
+//! A plain and an encrypted link and the minimum are measured in turn on
+//! the same two cores, and the figures are medians of several runs. `benches/README.md` says what
 //! they mean.
 
 // The nodes and the client are those of the data plane's tests.
@@ -16,7 +17,7 @@ use std::time::Instant;
 use cluster::{Client, Cluster, Node, memory_disk};
 use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::reactor::pin::pin_current;
-use unibody_harness::figures::median;
+use unibody_harness::figures::{range, ratio};
 
 const SIZE: u64 = 64 << 20;
 const BLOCK: usize = 4096;
@@ -110,10 +111,13 @@ fn volume_write(client: &mut Client, depth: usize, count: usize) -> f64 {
     begun.elapsed().as_secs_f64() * 1e6 / count as f64
 }
 
-/// Measures a volume whose second replica is on another node if `remote`, and on the owner's node otherwise. Returns the time
-/// for a write, and the minimum cost if `remote`.
-fn measure(remote: bool, depth: usize, runs: usize, count: usize) -> (f64, f64) {
+/// Starts a volume whose second replica is on another node if `remote`, and on the owner's node otherwise. Returns its client, and
+/// what has to live as long.
+fn volume(remote: bool, is_plain: bool) -> (Client, impl Sized) {
     let cluster = Cluster::new(SIZE, &[DiskUuid(1), DiskUuid(2)]);
+    cluster
+        .is_plain
+        .store(is_plain, std::sync::atomic::Ordering::SeqCst);
     // The owner's reactor is on core 1, the other node's on core 0.
     let nodes = [Node::start(1, &cluster, 1), Node::start(2, &cluster, 1)];
     for uuid in 1..=2 {
@@ -126,28 +130,30 @@ fn measure(remote: bool, depth: usize, runs: usize, count: usize) -> (f64, f64) 
     let mut client = Client::connect(&device, false);
     nodes[0].wait_for_sync(2);
     volume_write(&mut client, 32, SIZE as usize / BLOCK);
-    let (mut ours, mut minimum) = (Vec::new(), Vec::new());
-    for _ in 0..runs {
-        ours.push(volume_write(&mut client, depth, count));
-        if remote {
-            minimum.push(minimum_cost(depth, count));
-        } else {
-            minimum.push(0.0);
-        }
-    }
-    (median(&mut ours), median(&mut minimum))
+    (client, (device, nodes))
 }
 
 fn main() {
     let quick = std::env::args().any(|arg| arg == "--quick");
-    let (runs, count) = if quick { (3, 4_000) } else { (7, 30_000) };
+    let (runs, count) = (if quick { 3 } else { 41 }, 4_000);
+
     println!(
-        "| depth | both replicas on one node, us | one on another node, us | minimum: round trip + memory, us |"
+        "| depth | both replicas on one node, us | one on another node, plain | encrypted | minimum: round trip + memory | rate, encrypted to plain |"
     );
-    println!("| --- | --- | --- | --- |");
+    println!("| --- | --- | --- | --- | --- | --- |");
+    let mut volumes = [volume(false, true), volume(true, true), volume(true, false)];
     for depth in [1, 32] {
-        let (local, _) = measure(false, depth, runs, count);
-        let (remote, minimum) = measure(true, depth, runs, count);
-        println!("| {depth} | {local:.1} | {remote:.1} | {minimum:.1} |");
+        let mut times: [Vec<f64>; 4] = Default::default();
+        for _ in 0..runs {
+            for ((client, _), times) in volumes.iter_mut().zip(&mut times) {
+                times.push(volume_write(client, depth, count));
+            }
+            times[3].push(minimum_cost(depth, count));
+        }
+        let rate = ratio(&times[1], &times[2]);
+        println!(
+            "| {depth} | {} | {rate} |",
+            times.map(|mut times| range(&mut times, 1)).join(" | ")
+        );
     }
 }

@@ -56,6 +56,9 @@ struct Args {
     /// Measure a volume with this code, beside mirrors and Vitastor.
     #[arg(long)]
     code: Option<unibody_dataplane::code::Scheme>,
+    /// Also measure a cluster of this program, such as a version with plain links.
+    #[arg(long)]
+    beside: Option<PathBuf>,
     /// Only show that the benchmark works.
     #[arg(long)]
     quick: bool,
@@ -223,9 +226,15 @@ fn main() {
     if let Some(scheme) = args.code {
         return coded::measure(dir.path(), &args, scheme);
     }
-    let ours = unibody::Nodes::start(dir.path(), &args);
+    let ours = unibody::Nodes::start(dir.path(), &args, None);
     let misses = ours.check();
-    let peers = peers(dir.path(), args.volume_bytes());
+    let mut peers = peers(dir.path(), args.volume_bytes());
+    peers.extend(args.beside.clone().map(|program| Peer {
+        name: "the other program",
+        cluster: Box::new(unibody::Nodes::start(dir.path(), &args, Some(program))),
+        targets: [[""; 5]; 3],
+        memory_target: "",
+    }));
     println!("{HEAD}");
     compare_with_floor(&args, &ours);
     compare_with_peers(&args, &ours, &peers);

@@ -14,12 +14,17 @@ pub(crate) struct Nodes {
 
 impl Nodes {
     /// Starts the nodes, and fills their disks with a volume that is attached to the first node.
-    pub(crate) fn start(dir: &Path, args: &Args) -> Self {
+    pub(crate) fn start(dir: &Path, args: &Args, program: Option<std::path::PathBuf>) -> Self {
         let disks = [(); 3].map(|()| FullDisk::new(dir, args.size, args.volatile_cache));
         // All reactors share core 0. The load has core 1.
         let plan = Plan::with(&["--cores", "0", &disks[0].cache_flag()]);
         let place = Place::within(dir);
-        let cluster = Plan { place, ..plan }.start(3, 0);
+        let cluster = Plan {
+            place,
+            program,
+            ..plan
+        }
+        .start(3, 0);
         for (node, disk) in (1..).zip(&disks) {
             cluster.run(node, &["disk", "add", disk.device.path()]);
         }
