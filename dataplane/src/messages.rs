@@ -225,7 +225,7 @@ pub enum Event {
     /// A quarter of a generation's versions are used. The owner needs the next generation, through
     /// [`Plane::renewed`](crate::plane::Plane::renewed). The event is repeated until then.
     NewGeneration(VolumeIndex),
-    /// A reactor needs a connection to a node ([`Plane::dial`](crate::plane::Plane::dial) makes one), because its link
+    /// A reactor needs a connection to a node ([`Plane::dialed`](crate::plane::Plane::dialed) takes one), because its link
     /// is new or was just disconnected. Sent once per connection. The control thread retries failed attempts itself,
     /// and backs off if connections keep ending.
     Dial {
