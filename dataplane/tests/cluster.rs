@@ -34,7 +34,7 @@ use unibody_dataplane::wire::handshake::{
 use unibody_dataplane::wire::record::{Direction, RECORDS_PER_KEY, Secrets};
 
 /// Time for each thing that a test waits for.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(300);
 const POWER: PowerId = PowerId(8);
 
 /// Waits until `condition` is true. `name` describes it in the panic after a timeout.

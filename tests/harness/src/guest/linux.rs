@@ -66,7 +66,7 @@ impl LinuxGuest {
         command.arg("-kernel").arg(&kernel).arg("-initrd").arg(&initramfs);
         command.args([
             "-append",
-            "console=ttyS0 panic=-1 loglevel=4 mitigations=off tsc=nowatchdog",
+            "console=ttyS0 panic=-1 loglevel=4 mitigations=off tsc=nowatchdog no_timer_check",
         ]);
         for (index, socket) in sockets.iter().enumerate() {
             let path = socket.display();
