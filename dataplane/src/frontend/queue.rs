@@ -270,10 +270,10 @@ impl Queue {
         }
     }
 
-    /// Whether requests of an earlier process wait. Only the log knows them, and that does not move with a guest: so they must not
-    /// be held back.
-    pub fn is_resuming(&self) -> bool {
-        !self.broken && !self.resubmit.is_empty()
+    /// How many requests of an earlier process wait. Only the log knows them, and that does not move with a guest: so they must not
+    /// be held back, and a stop must wait for them.
+    pub fn resuming(&self) -> usize {
+        if self.broken { 0 } else { self.resubmit.len() }
     }
 
     #[inline]

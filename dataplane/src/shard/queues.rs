@@ -173,7 +173,7 @@ impl Queues {
             return;
         };
         let slot = self.slot(id);
-        let polled = std::mem::take(&mut slot.polled);
+        let polled = slot.queue.resuming() == 0 && std::mem::take(&mut slot.polled);
         slot.stopping = Some(back);
         slot.is_ending = !slot.queue.shared().is_only_pausing();
         let (volume, is_ending) = (slot.volume, slot.is_ending);
@@ -236,7 +236,7 @@ impl Queues {
         while at < self.stopping.len() {
             let id = self.stopping[at];
             let slot = self.slot(id);
-            if slot.queue.in_flight() > 0 || slot.dirty {
+            if slot.queue.in_flight() + slot.queue.resuming() > 0 || slot.dirty {
                 at += 1;
                 continue;
             }
@@ -261,6 +261,9 @@ impl Queues {
                 self.unwatched.retain(|&other| other != id);
             }
             let slot = self.slots[id as usize].take().expect("the slot holds a queue");
+            if slot.polled {
+                self.polled.retain(|&other| other != id);
+            }
             self.by_key.remove(&slot.key);
             self.free.push(id);
             if let Some(left) = self.ending.get_mut(&slot.volume).filter(|_| slot.is_ending) {
@@ -286,7 +289,7 @@ fn poll_through(
     taken: &mut Vec<Request>,
 ) -> usize {
     let (mut chains, mut passed) = (0, 0);
-    while chains < room && (queue.is_resuming() || gate.is_open(now_us, passed)) {
+    while chains < room && (queue.resuming() > 0 || gate.is_open(now_us, passed)) {
         let take = |request| {
             gate.pass(&request, now_us, &mut passed);
             taken.push(request);
@@ -384,16 +387,14 @@ impl Shard {
 
     /// How many requests of a volume's queue can be taken now.
     fn room(&self, id: u32, volume: VolumeIndex) -> usize {
-        let is_resuming = || {
-            self.queues.slots[id as usize]
-                .iter()
-                .any(|slot| slot.queue.is_resuming())
-        };
+        let slot = self.queues.slots[id as usize]
+            .as_ref()
+            .expect("the slot holds a queue");
         let most = match self.volumes.get(volume) {
             Some(volume)
                 if volume.gate.is_narrow()
                     && !volume.gate.is_open(self.clock.now_us(), 0)
-                    && !is_resuming() =>
+                    && slot.queue.resuming() == 0 =>
             {
                 0
             }
@@ -401,7 +402,11 @@ impl Shard {
             Some(volume) => volume.names.room().min(TAKE_MAX),
             None => TAKE_MAX,
         };
-        self.ops.room().min(most)
+        let room = self.ops.room().min(most);
+        match slot.stopping {
+            Some(_) => room.min(slot.queue.resuming()),
+            None => room,
+        }
     }
 
     /// Whether the volume stores data. False for a serving volume with only null disks: its reads and writes complete

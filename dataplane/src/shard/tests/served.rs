@@ -282,6 +282,27 @@ fn a_limit_leaves_requests_in_their_queue_and_bounds_the_sleep() {
 }
 
 #[test]
+fn a_stop_answers_the_recovered_requests_and_takes_no_others() {
+    let (mut served, key) = (Served::new(1), QueueKey { device: 1, index: 0 });
+    let (guest, queue) = crate::frontend::tests::recovery::resuming(3);
+    simple(&guest, 9, 1, 0, 512);
+    guest.offer(3, 9);
+    guest.set_avail_idx(4);
+    let (reply, stopped) = mpsc::channel();
+    let back = Return::new(move |queue| reply.send(queue.unwrap().next_avail()).unwrap());
+    served
+        .scene
+        .shard
+        .command(Command::StartQueue(key, VOLUME, Box::new(queue)));
+    served.scene.shard.command(Command::StopQueue(key, back));
+    let base = served.scene.until(|_| stopped.try_recv().ok());
+    assert_eq!((base, guest.used_idx()), (3, 3));
+    served.offer(true, BLOCK);
+    served.sent += 3;
+    served.until(Served::is_answered);
+}
+
+#[test]
 fn beside_a_quiet_volume_a_large_request_is_served_in_parts() {
     let mut faults = Vec::new();
     let mut served = Served::on(1, false, |disk| {
