@@ -114,20 +114,26 @@ fn format(
         };
         refuse_known(found, path)?;
     }
+    write_disk(disk, options, encrypt, progress).map_err(|source| DiskError::Format { name, source })
+}
+
+fn write_disk(
+    disk: &mut dyn BlockIo,
+    options: &FormatOptions,
+    encrypt: bool,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<(), FormatError> {
     let mut disk = WithProgress {
         disk,
+        only_erases: encrypt,
         done: 0,
         progress,
     };
-    Store::format(&mut disk, options)
-        .and_then(|()| {
-            if encrypt {
-                Label::create(disk.disk, options)
-            } else {
-                Ok(())
-            }
-        })
-        .map_err(|source| DiskError::Format { name, source })
+    Store::format(&mut disk, options)?;
+    if encrypt {
+        Label::create(disk.disk, options)?;
+    }
+    Ok(())
 }
 
 /// How a file got the requested size, so that this can be undone.
@@ -247,6 +253,8 @@ fn first_byte_at_ends(file: &File, len: u64) -> io::Result<Option<u64>> {
 /// A disk that reports the progress of zeroing, which takes most of the time.
 struct WithProgress<'a> {
     disk: &'a mut dyn BlockIo,
+    /// Writes are left out, so that an interruption leaves no plain store on a disk that was to be encrypted.
+    only_erases: bool,
     done: u64,
     progress: &'a mut dyn FnMut(u64, u64),
 }
@@ -261,6 +269,9 @@ impl BlockIo for WithProgress<'_> {
     }
 
     fn write(&mut self, offset: u64, buf: &[u8]) -> Result<(), IoError> {
+        if self.only_erases {
+            return Ok(());
+        }
         self.disk.write(offset, buf)
     }
 
@@ -294,6 +305,49 @@ mod tests {
 
     fn format(path: &Path, size: u64, force: bool) -> Result<DiskUuid, DiskError> {
         format_disk(path, Some(size), None, force)
+    }
+
+    /// A disk that notes whether it has ever held a plain store.
+    struct Watched(Vec<u8>, bool);
+
+    impl BlockIo for Watched {
+        fn size(&self) -> u64 {
+            self.0.len() as u64
+        }
+
+        fn read(&mut self, offset: u64, buf: &mut [u8]) -> Result<(), IoError> {
+            buf.copy_from_slice(&self.0[offset as usize..][..buf.len()]);
+            Ok(())
+        }
+
+        fn write(&mut self, offset: u64, buf: &[u8]) -> Result<(), IoError> {
+            self.0[offset as usize..][..buf.len()].copy_from_slice(buf);
+            self.1 |= Store::identify(self).is_ok();
+            Ok(())
+        }
+
+        fn write_zeroes(&mut self, offset: u64, len: u64) -> Result<(), IoError> {
+            self.write(offset, &vec![0; len as usize])
+        }
+
+        fn flush(&mut self) -> Result<(), IoError> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn a_disk_that_is_to_be_encrypted_is_plain_at_no_moment() {
+        let options = FormatOptions {
+            uuid: DiskUuid(1),
+            journal_bytes: None,
+            force: false,
+            already_zero: false,
+        };
+        for encrypt in [false, true] {
+            let mut disk = Watched(vec![0; 128 << 20], false);
+            write_disk(&mut disk, &options, encrypt, &mut |_, _| {}).unwrap();
+            assert_eq!((Label::find(&mut disk).is_some(), disk.1), (encrypt, !encrypt));
+        }
     }
 
     #[test]

@@ -134,7 +134,7 @@ impl Label {
         )
     }
 
-    /// Makes an encrypted disk of one that was just formatted.
+    /// Makes an encrypted disk of one that was just erased.
     pub(super) fn create(device: &mut dyn BlockIo, options: &FormatOptions) -> Result<(), FormatError> {
         let label = Label {
             uuid: options.uuid,
