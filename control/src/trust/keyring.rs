@@ -88,13 +88,15 @@ impl Keyring {
                 rotation,
                 text: text.clone(),
             });
+            // After a power loss the state may be from before a lock-out, until a leader is heard.
+            let revoked = |node| known.nodes.get(node).filter(|key| key.is_empty());
             let new = Contents {
                 secrets: known.secrets[..1].iter().cloned().chain(later).collect(),
                 nodes: state
                     .keys
                     .nodes
                     .iter()
-                    .map(|(node, key)| (*node, key.public.clone()))
+                    .map(|(node, key)| (*node, revoked(node).unwrap_or(&key.public).clone()))
                     .collect(),
                 requires_tls: true,
             };
