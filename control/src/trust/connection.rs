@@ -67,6 +67,11 @@ pub(super) enum Message {
     Refused(u8),
 }
 
+pub(super) fn proof(key: &[u8; 32], of_dialer: bool, binding: &[u8; 32]) -> blake3::Hash {
+    let role = if of_dialer { b"D" } else { b"L" };
+    blake3::keyed_hash(key, &[&role[..], binding].concat())
+}
+
 /// A connection of TLS, before its peer is known.
 pub(super) struct Channel {
     stream: TlsStream<TcpStream>,
@@ -124,12 +129,11 @@ impl Channel {
     }
 
     fn proof_of(&self, is_own: bool, key: &[u8; 32]) -> blake3::Hash {
-        let role = if matches!(self.stream, TlsStream::Client(_)) == is_own {
-            b"D"
-        } else {
-            b"L"
-        };
-        blake3::keyed_hash(key, &[&role[..], &self.binding].concat())
+        proof(
+            key,
+            matches!(self.stream, TlsStream::Client(_)) == is_own,
+            &self.binding,
+        )
     }
 
     pub(super) fn prove(&self, key: &[u8; 32]) -> String {

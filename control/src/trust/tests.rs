@@ -12,7 +12,8 @@ use unibody_dataplane::wire::record::{Cipher, HEADER, SEALED_MAX};
 use unibody_state::fixtures::add_node;
 use unibody_state::{Command, FORMAT, KeyCommand, NodeId, State};
 
-use super::connection::{Channel, plain};
+use super::connection::{Channel, Message, plain, proof};
+use super::secret::hex;
 use super::tls::Tls;
 use super::*;
 use crate::fixtures::keyring;
@@ -100,6 +101,16 @@ async fn a_listed_node_counts_by_its_key_and_any_other_by_the_present_secret() {
     let late = node(4, Keyring::new(first.keyring.secrets(), true));
     late.keyring.follow(&state);
     assert_eq!(trusts(&away, &late).await, [true; 2]);
+}
+
+#[tokio::test]
+async fn an_older_state_does_not_bring_back_a_revoked_key() {
+    let ([first, lost], mut state) = cluster();
+    let before = state.clone();
+    state.apply_all([Command::Keys(KeyCommand::Revoke(lost.node))]);
+    first.keyring.follow(&state);
+    first.keyring.follow(&before);
+    assert_eq!(trusts(&first, &lost).await, [false; 2]);
 }
 
 #[tokio::test]
@@ -258,6 +269,26 @@ async fn a_join_token_ends_at_its_time_and_with_a_rotation() {
     rotate(&first, &mut state);
     assert!(redeem(old).await.unwrap_err().contains("rotation"));
     assert_eq!(redeem(token(1)).await, Ok(first.keyring.secret().api_token()));
+}
+
+/// The file was computed from `docs/formats/wire.md`, without this code. Never change it.
+#[test]
+fn the_handshake_of_version_2_keeps_its_messages_and_keys() {
+    let golden: serde_json::Value = serde_json::from_str(include_str!("../../golden/wire-2.json")).unwrap();
+    let messages: Vec<Message> = serde_json::from_str(&golden["messages"].to_string()).unwrap();
+    let (secret, until) = (keyring('1').secret(), 1_800_000_000);
+    let token: JoinToken = format!("unibody-{}{until:010x}-h:1", hex(&secret.join_key(until)))
+        .parse()
+        .unwrap();
+    let proofs = [true, false].map(|of_dialer| proof(&secret.proving_key(), of_dialer, &[7; 32]).to_string());
+    let ours = serde_json::json!({
+        "head": hex(&unibody_dataplane::wire::handshake::tls_hello()),
+        "proofs": proofs,
+        "tunnel_key": hex(&secret.tunnel_key(5)),
+        "join_token": token.to_string(),
+        "messages": messages,
+    });
+    assert_eq!((ours, token.until), (golden, Some(until)));
 }
 
 /// Never change the file: a new format gets one of its own.

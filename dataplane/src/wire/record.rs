@@ -200,6 +200,21 @@ mod tests {
     }
 
     #[test]
+    fn records_have_the_bytes_that_openssl_computes() {
+        let golden = [
+            "170303001421b5b2401ba74fd395f4e4abb280b03c5e29d751",
+            "17030300149b3f9a1580ac10d87ba3fe18186bb492dc206e9a",
+            "1703030016e1acbe977a0fd18cf362a6e942d38e926e93d5db51d4",
+            "17030300169e75642d0dc45d5e231ff334bfc197397c627aa4e3cd",
+        ];
+        let sealed = records(&[b"one", b"two", b"three"]).concat();
+        assert_eq!(
+            String::from_iter(sealed.iter().map(|byte| format!("{byte:02x}"))),
+            golden.concat()
+        );
+    }
+
+    #[test]
     fn a_record_that_is_changed_repeated_or_dropped_ends_the_stream() {
         let sealed = records(&[b"one", b"two", &[1; CONTENT_MAX]]);
         for bit in 0..8 * (sealed[0].len() + sealed[1].len()) {
