@@ -64,6 +64,15 @@ pub(super) async fn rotate(
         }
         api.propose(Command::Keys(KeyCommand::Revoke(node))).await?;
     }
+    // The key ends even if the rotation has to wait: until then the lost machine would receive the log.
+    let refuse = |why: String| {
+        let done = lock_out
+            .as_ref()
+            .map_or_else(String::new, |name| format!("the key of {name} has ended, but "));
+        Err(conflict(format!(
+            "{done}{why}, or run `unibody cluster rotate --force`"
+        )))
+    };
     let keys = Arc::clone(&cluster.view().state.keys);
     let away = names(
         state
@@ -73,16 +82,14 @@ pub(super) async fn rotate(
             .map(|(_, node)| &node.name),
     );
     if !away.is_empty() && !force {
-        return Err(conflict(format!(
-            "no answer from {away}, which would trust the old secret until it has caught up: start it, remove it, or add --force"
-        )));
+        return refuse(format!(
+            "there is no answer from {away}, which would trust the old secret until it has caught up: start it, remove it"
+        ));
     }
     let open = state.tasks.values().filter(|task| !task.state.has_ended());
     let open = names(open.map(|task| &task.order.title));
     if !open.is_empty() && !force {
-        return Err(conflict(format!(
-            "these tasks would fail: {open}. Wait for them, or add --force"
-        )));
+        return refuse(format!("these tasks would fail: {open}. Wait for them"));
     }
     let encrypted = reported
         .values()

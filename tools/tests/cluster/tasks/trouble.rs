@@ -43,6 +43,13 @@ fn an_import_is_resumed_cancelled_and_taken_over() {
         &format!("volume create cancelled --from {}", server.url("a.raw")),
     );
     user.task("cancelled", |task| !task.volumes.is_empty());
+    wait("a rotation is refused for the task", || {
+        let refusal = cluster.try_run(1, &["cluster", "rotate"]).unwrap_err();
+        refusal
+            .to_string()
+            .contains("these tasks would fail")
+            .then_some(())
+    });
     cancelled.signal(Signal::TERM);
     assert_eq!(cancelled.wait(TIMEOUT).unwrap().code(), Some(2));
     user.task("cancelled", |task| task.state == TaskState::Cancelled);
