@@ -217,13 +217,15 @@ impl Controller {
         }
         self.bindings
             .reconcile(self.owner.node, state, &self.records, notices)?;
+        let addresses = self.resolver.resolve(state);
         let round = Round {
             cluster,
             state,
             owner: &self.owner,
             links: &links,
             firewalls: &firewalls,
-            addresses: self.resolver.resolve(state),
+            surroundings: provider::surroundings(self.owner.node, state, &addresses),
+            addresses,
         };
         let mut bridges = BTreeMap::new();
         for (name, network) in used {

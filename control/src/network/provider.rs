@@ -28,22 +28,21 @@ pub(super) struct Round<'a> {
     pub(super) links: &'a Links,
     pub(super) firewalls: &'a Firewalls,
     pub(super) addresses: Addresses,
+    pub(super) surroundings: Surroundings,
 }
 
-impl Round<'_> {
-    fn surroundings(&self) -> Surroundings {
-        let port = |network| match Kind::of(network, self.owner.node) {
-            Kind::Nat(nat) => Some(nat.port),
-            Kind::Bridged(..) => None,
-        };
-        let tunnels: BTreeSet<u16> = self.state.networks.values().filter_map(port).collect();
-        let inner_port = (INNER_PORT..).find(|port| !tunnels.contains(port));
-        Surroundings {
-            nodes: self.addresses.values().flatten().copied().collect(),
-            published: self.state.vms.counts().ports.keys().copied().collect(),
-            tunnels,
-            inner_port: inner_port.filter(|_| self.state.keys.encrypts_tunnels),
-        }
+pub(super) fn surroundings(me: NodeId, state: &State, addresses: &Addresses) -> Surroundings {
+    let port = |network| match Kind::of(network, me) {
+        Kind::Nat(nat) => Some(nat.port),
+        Kind::Bridged(..) => None,
+    };
+    let tunnels: BTreeSet<u16> = state.networks.values().filter_map(port).collect();
+    let inner_port = (INNER_PORT..).find(|port| !tunnels.contains(port));
+    Surroundings {
+        nodes: addresses.values().flatten().copied().collect(),
+        published: state.vms.counts().ports.keys().copied().collect(),
+        tunnels,
+        inner_port: inner_port.filter(|_| state.keys.encrypts_tunnels),
     }
 }
 
@@ -117,7 +116,7 @@ impl Provider {
 
     fn nat(&mut self, round: &Round, nat: &Nat) -> Result<Bridge, String> {
         let (key, server) = (self.key, Server::new(self.key));
-        self.write_rules(round, rules::nat(key, nat, &round.surroundings()))?;
+        self.write_rules(round, rules::nat(key, nat, &round.surroundings))?;
         let commands = devices::nat(round.owner, round.links, key, nat);
         if !commands.is_empty() {
             // Its sockets may be bound to an earlier bridge.
@@ -162,7 +161,7 @@ impl Provider {
         ends: &Ends,
     ) -> Result<Option<Carrier>, String> {
         let (owner, key, links) = (round.owner, self.key, round.links);
-        let Some(port) = round.surroundings().inner_port.filter(|_| !ends.peers.is_empty()) else {
+        let Some(port) = round.surroundings.inner_port.filter(|_| !ends.peers.is_empty()) else {
             self.tunnel(&devices::tunnel(owner, links, key, nat, ends, None))?;
             return wireguard::remove_unused(owner, links).map(|()| None);
         };
@@ -173,7 +172,11 @@ impl Provider {
         let changed = carrier.reconcile(owner, links, &round.cluster.keyring().secret())?;
         self.warnings.extend(round.firewalls.trust(&carrier.name).err());
         let collides = |other: &u16| *other != nat.port && other % RANGES == nat.port % RANGES;
-        self.warnings.extend(round.surroundings().tunnels.into_iter().find(collides).map(|other| format!("its port and {other} differ by a multiple of {RANGES}, so their tunnels may fail: give the networks the same port")));
+        if let Some(other) = round.surroundings.tunnels.iter().copied().find(collides) {
+            self.warnings.push(format!(
+                "its port and {other} differ by a multiple of {RANGES}, so their tunnels may fail: give the networks the same port"
+            ));
+        }
         let inner = Nat { port, ..*nat };
         self.tunnel(&devices::tunnel(
             owner,
@@ -243,7 +246,7 @@ impl Provider {
         let fits = ends
             .local
             .and_then(|local| guest_mtu(round.links, local, carrier.is_some()));
-        let needed = round.surroundings().tcp_mtu(nat).unwrap_or(nat.mtu);
+        let needed = round.surroundings.tcp_mtu(nat).unwrap_or(nat.mtu);
         if let Some(mtu) = fits.filter(|mtu| *mtu < needed && !ends.peers.is_empty()) {
             self.warnings.push(format!(
                 "the node has to fragment the guests' packets: run `unibody network edit {} --mtu {mtu}`",

@@ -21,7 +21,7 @@ pub(crate) type Binding = (unibody_state::Mac, std::net::Ipv4Addr);
 
 /// Those with which a VM was started on the node in this directory, for each tap.
 pub(crate) fn bindings(node_dir: &Path, vm: &str) -> Vec<Option<Binding>> {
-    let record = RecordDir::new(node_dir).load().and_then(|mut all| all.remove(vm));
+    let record = RecordDir::new(node_dir).read(vm);
     record
         .iter()
         .flat_map(|record| &record.taps)
@@ -109,14 +109,18 @@ impl RecordDir {
                 .into_string()
                 .ok()
                 .filter(|name| is_name(name))?;
-            let record: Record = serde_json::from_slice(&fs::read(entry.path()).ok()?).ok()?;
-            if record.boot != *BOOT {
-                self.delete(&name);
-                return None;
-            }
-            record.is_valid().then_some((name, record))
+            self.read(&name).map(|record| (name, record))
         };
         Some(fs::read_dir(&self.0).ok()?.flatten().filter_map(read).collect())
+    }
+
+    fn read(&self, name: &str) -> Option<Record> {
+        let record: Record = serde_json::from_slice(&fs::read(self.0.join(name)).ok()?).ok()?;
+        if record.boot != *BOOT {
+            self.delete(name);
+            return None;
+        }
+        record.is_valid().then_some(record)
     }
 
     pub(super) fn save(&self, name: &str, record: &Record) -> Result<(), String> {

@@ -562,7 +562,11 @@ impl VmHost for Host {
         }
         lock(&self.paused).retain(|name| running.contains(name));
         *lock(&self.troubles) = troubles;
-        let has_gaps = |name: &&String| matches!(self.root.running(name), Ok(Some(state)) if !state.confinement.gaps.is_empty());
+        // This reads the files, since a VMM that does not answer has no status.
+        let has_gaps = |name: &&String| {
+            let state = self.root.running(name).ok().flatten();
+            state.is_some_and(|state| !state.confinement.gaps.is_empty())
+        };
         let unconfined = running.iter().filter(has_gaps).cloned().collect();
         *lock(&self.unconfined) = unconfined;
         Ok(running)
