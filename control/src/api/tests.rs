@@ -8,6 +8,7 @@ mod fake_vms;
 mod hosting;
 mod live;
 mod metrics;
+mod neighbours;
 mod node;
 mod relay;
 mod restored;

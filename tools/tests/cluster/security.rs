@@ -1,6 +1,7 @@
 //! What a stranger finds on the network and on the disks, and what a lost machine or a guest can still do.
 
 use std::fs;
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
@@ -8,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use unibody_harness::net::{Net, address};
 use unibody_harness::{Cluster, Owned, Plan, run, skip, stamps, tool, words};
 
-use super::fake_guest::{FakeGuest, define, has_notice, machines, must, passes, slow_failover, udp};
+use super::fake_guest::{FakeGuest, define, has_notice, inside, machines, must, passes, slow_failover, udp};
 use super::load::Load;
 use super::wait_until;
 
@@ -205,6 +206,33 @@ fn path_with_wireguard(cluster: &Cluster) -> &'static str {
     format!("{dir}:{path}").leak()
 }
 
+/// The guests have got their MTU before the encryption.
+fn tcp_fits_the_tunnel(a: &FakeGuest, b: &FakeGuest) {
+    assert_eq!(a.offer[2], unibody_state::NAT_MTU.to_string());
+    let server = inside(&b.space, || TcpListener::bind((&*b.address, 0)).unwrap());
+    let _client = inside(&a.space, || {
+        TcpStream::connect(server.local_addr().unwrap()).unwrap()
+    });
+    // 1390 bytes, less the headers of IP and of TCP with timestamps.
+    let sockets = must(&a.space, "ss --tcp --info");
+    assert!(sockets.contains(" mss:1338 "), "{sockets}");
+}
+
+fn another_port_has_a_tunnel_too(cluster: &Cluster) {
+    cluster.run(
+        1,
+        &words("network create other --subnet 192.168.78.0/24 --port 7401"),
+    );
+    let [d, e] = [(1, "d"), (2, "e")].map(|(node, name)| {
+        define(cluster, name, "networks = [{ network = 'other' }]");
+        FakeGuest::start(cluster, node, name, None)
+    });
+    assert!(!shows_marker(cluster, || {
+        wait_until("the guests meet", || passes(&d.udp(0), &e.udp(0)));
+        d.udp(0).send_to(&MARKER, (&*e.address, 9)).unwrap();
+    }));
+}
+
 #[test]
 fn guests_keep_to_their_addresses_and_their_tunnels_become_encrypted() {
     let is_in_kernel = run(Command::new("modprobe").arg("wireguard")).is_ok();
@@ -269,12 +297,17 @@ fn guests_keep_to_their_addresses_and_their_tunnels_become_encrypted() {
         keys().iter().all(|key| !before.contains(key))
     });
     assert!(!shows_marker(&cluster, talk));
+    if !is_in_kernel {
+        tcp_fits_the_tunnel(&a, &b);
+        another_port_has_a_tunnel_too(&cluster);
+    }
     assert!(!has_notice(&cluster, 1, "failed"));
     (1..=2).for_each(|node| cluster.kill(node));
     assert!(!shows_marker(&cluster, talk), "the tunnel should need no node");
     let devices = must(&cluster.space(1), "ls /sys/class/net");
-    let device = devices.lines().find(|name| name.starts_with("ubrw")).unwrap();
-    must(&cluster.space(1), &format!("ip link set dev {device} down"));
+    for device in devices.lines().filter(|name| name.starts_with("ubrw")) {
+        must(&cluster.space(1), &format!("ip link set dev {device} down"));
+    }
     must(
         &cluster.space(1),
         &format!("ip route add default via {}", address(2)),

@@ -14,8 +14,9 @@ use crate::api::serve;
 use crate::cluster::{AgentError, Member, MemberHandle, NodeConfig};
 use crate::fixtures::{free_address, node_setup};
 use crate::raft::{Cluster, Start};
+use crate::trust::JoinToken;
 
-/// A cluster of one node with two disks in memory. Dropping it stops the node.
+/// A node with two disks in memory. Dropping it stops the node.
 pub(super) struct Node {
     _dir: tempfile::TempDir,
     pub(super) address: String,
@@ -23,19 +24,37 @@ pub(super) struct Node {
 
     pub(super) handle: MemberHandle,
     pub(super) cluster: Arc<Cluster>,
+    pub(super) pressure: Arc<unibody_dataplane::pace::Pressure>,
     pub(super) vms: Arc<FakeVms>,
     running: Option<JoinHandle<Result<(), AgentError>>>,
 }
 
 impl Node {
     pub(super) fn start() -> Self {
+        Node::named("n1", None)
+    }
+
+    /// Starts another node in the cluster of this one.
+    pub(super) fn second(&self) -> Self {
+        Node::named(
+            "n2",
+            Some(JoinToken::new(
+                self.cluster.keyring(),
+                1,
+                vec![self.address.clone()],
+            )),
+        )
+    }
+
+    fn named(name: &str, join: Option<JoinToken>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let address = free_address();
-        let setup = node_setup("n1", &address, &["mem:256M,domain=a", "mem:256M,domain=b"]);
-        let config = NodeConfig::make(dir.path(), setup, None).unwrap();
+        let setup = node_setup(name, &address, &["mem:256M,domain=a", "mem:256M,domain=b"]);
+        let config = NodeConfig::make(dir.path(), setup, join.as_ref()).unwrap();
+        let start = join.map_or(Start::Init, |token| Start::Join(token.seeds));
         let token = config.api_token(dir.path());
         let vms = Arc::new(FakeVms::default());
-        let mut agent = Member::start(dir.path(), config, &Start::Init, vms.clone()).unwrap();
+        let mut agent = Member::start(dir.path(), config, &start, vms.clone()).unwrap();
         serve(
             &mut agent,
             vms.clone(),
@@ -47,11 +66,16 @@ impl Node {
             token,
             handle: agent.handle(),
             cluster: agent.cluster(),
+            pressure: agent.pressure(),
             vms,
             running: Some(std::thread::spawn(move || agent.run().map(drop))),
         };
         node.wait_for_disks("the disks are in service", |disks| {
-            disks.len() == 2 && disks.iter().all(|disk| disk["state"] == "online")
+            disks
+                .iter()
+                .filter(|disk| disk["node"] == name && disk["state"] == "online")
+                .count()
+                == 2
         });
         node
     }
