@@ -20,6 +20,9 @@ use super::{Contact, Types};
 
 /// The slowest rate at which a snapshot may be sent, in bytes per millisecond. The timeout allows for it.
 const SNAPSHOT_PACE: u64 = 16 << 10;
+/// How long a call goes on although Raft has given up on it, so that its connection serves the next one. Otherwise each late
+/// heartbeat would cost a handshake, which makes the next one late too. To Raft this is a delayed message.
+const LATE_MAX: Duration = Duration::from_millis(1500);
 
 /// Raft's network: makes a [`Client`] for each peer.
 pub(super) struct Network(pub(super) Arc<Peers>);
@@ -47,11 +50,16 @@ type Rpc<T> = Result<T, RPCError<NodeId, Contact, RaftError<NodeId>>>;
 impl Client {
     async fn rpc<T>(
         &self,
-        call: &Call,
+        call: Call,
         option: RPCOption,
         expect_reply: impl FnOnce(Reply) -> Option<T>,
     ) -> Rpc<T> {
-        match self.peers.call(self.target, call, &[], option.hard_ttl()).await {
+        let (peers, target, limit) = (Arc::clone(&self.peers), self.target, option.hard_ttl());
+        let calling = tokio::spawn(async move { peers.call(target, &call, &[], limit.max(LATE_MAX)).await });
+        let reply = tokio::time::timeout(limit, calling)
+            .await
+            .map_err(|late| NetworkError::new(&late))?;
+        match reply.map_err(|ended| Unreachable::new(&ended))? {
             Ok(Reply::Busy(why) | Reply::Unknown(why)) => {
                 Err(RPCError::Network(NetworkError::new(&io::Error::other(why))))
             }
@@ -77,8 +85,7 @@ impl RaftNetwork<Types> for Client {
             _ => None,
         };
         let format = rpc.entries.iter().map(format_of).max().unwrap_or(FORMAT_OLDEST);
-        self.rpc(&Call::Append { format, rpc }, option, expect_reply)
-            .await
+        self.rpc(Call::Append { format, rpc }, option, expect_reply).await
     }
 
     async fn vote(&mut self, rpc: VoteRequest<NodeId>, option: RPCOption) -> Rpc<VoteResponse<NodeId>> {
@@ -86,7 +93,7 @@ impl RaftNetwork<Types> for Client {
             Reply::Vote(response) => Some(response),
             _ => None,
         };
-        self.rpc(&Call::Vote(rpc), option, expect_reply).await
+        self.rpc(Call::Vote(rpc), option, expect_reply).await
     }
 
     async fn full_snapshot(
@@ -119,5 +126,60 @@ impl RaftNetwork<Types> for Client {
 
     fn backoff(&self) -> Backoff {
         Backoff::new(std::iter::repeat(Duration::from_millis(200)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use unibody_dataplane::wire::handshake::Purpose;
+
+    use super::super::net::{Serve, serve};
+    use super::*;
+    use crate::fixtures::{LIMIT, keyring};
+    use crate::trust::Me;
+
+    const HEARTBEAT: Duration = Duration::from_millis(100);
+
+    struct Answering;
+
+    impl Serve for Answering {
+        async fn serve(&self, _: NodeId, _: Call, _: Vec<u8>) -> Reply {
+            Reply::Index(7)
+        }
+    }
+
+    #[tokio::test]
+    async fn a_node_is_reached_although_a_handshake_takes_longer_than_a_heartbeat() {
+        let [near, far] = [1, 2].map(|number| {
+            Me::new(
+                NodeId(number),
+                number.into(),
+                &crate::random::draw(),
+                keyring('1'),
+            )
+        });
+        let port = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = Client {
+            peers: Peers::new(near, None).into(),
+            target: far.node,
+        };
+        client
+            .peers
+            .set_missing_addresses(far.node, &[port.local_addr().unwrap().to_string()]);
+        tokio::spawn(async move {
+            loop {
+                let (tcp, far) = (port.accept().await.unwrap().0, far.clone());
+                tokio::spawn(async move {
+                    tokio::time::sleep(2 * HEARTBEAT).await;
+                    let connection = far.accept(tcp, &[Purpose::Control]).await.ok()??;
+                    serve(connection, &far.keyring, Answering.into()).await.ok()
+                });
+            }
+        });
+        let ask = || client.rpc(Call::Read, RPCOption::new(HEARTBEAT), Some);
+        let answered = async { while !matches!(ask().await, Ok(Reply::Index(7))) {} };
+        tokio::time::timeout(LIMIT, answered)
+            .await
+            .expect("no call has got its reply");
     }
 }
