@@ -315,7 +315,8 @@ fn when_all_nodes_were_killed_everything_comes_back_by_itself() {
     cluster.kill_vmm(3, "lost");
     assert_eq!(cluster.vmm(2, "kept"), kept, "VMs outlive the nodes' processes");
 
-    (1..=3).for_each(|node| cluster.restart(node));
+    // The nodes with VMs make the majority. A slow start of the last node would be a failover.
+    (1..=3).rev().for_each(|node| cluster.restart(node));
     assert_eq!(cluster.guest_says("lost"), "verified");
     cluster.wait(1, "both run", |status| {
         ["kept", "lost"]
