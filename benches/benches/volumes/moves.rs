@@ -92,9 +92,7 @@ impl Qemu {
                 .spawn()
                 .unwrap(),
         );
-        let monitor = retry(Duration::from_secs(60), POLL, || {
-            UnixStream::connect(cluster.str("qmp"))
-        });
+        let monitor = retry(TIMEOUT, POLL, || UnixStream::connect(cluster.str("qmp")));
         let monitor = BufReader::new(monitor.expect("QEMU should start"));
         fs::remove_file(cluster.str("qmp")).unwrap();
         let mut qemu = Qemu { process, monitor };
