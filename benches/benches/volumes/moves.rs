@@ -66,6 +66,18 @@ fn watch(serial: &str, moving: impl FnOnce() + Send) -> (f64, f64) {
     })
 }
 
+/// Writes QEMU's files for TLS. Without the DH parameters, each QEMU searches a prime for seconds when it starts.
+fn write_credentials(cluster: &Cluster) {
+    fs::write(cluster.str("keys.psk"), format!("qemu:{}\n", "5a".repeat(32))).unwrap();
+    let status = Command::new("openssl")
+        .args(words(
+            "genpkey -genparam -algorithm DH -pkeyopt group:ffdhe2048 -out",
+        ))
+        .arg(cluster.str("dh-params.pem"))
+        .status();
+    assert!(status.expect("openssl should be installed").success());
+}
+
 /// A QEMU with the guest on a raw file.
 struct Qemu {
     process: Owned,
@@ -144,7 +156,7 @@ pub(crate) fn measure(bench: &Bench) {
         .unwrap()
         .set_len(128 << 20)
         .unwrap();
-    fs::write(cluster.str("keys.psk"), format!("qemu:{}\n", "5a".repeat(32))).unwrap();
+    write_credentials(&cluster);
     let (mut qemu, serial) = (Qemu::start(&cluster, mib, ""), cluster.str("raw.serial"));
     wait_for_rounds(&serial);
     fill(qemu.process.pid(), mib);
