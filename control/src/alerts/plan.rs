@@ -96,8 +96,10 @@ impl Watch {
             .filter(|seen| seen.last == self.now && needs_person(&seen.condition));
         let (old, mut new): (Vec<_>, Vec<_>) =
             present.partition(|seen| told.open.contains_key(&seen.condition.key));
+        // One look is not enough: after a failover, a volume is unavailable until the dead node's replicas are dropped.
         new.retain(|seen| {
             !seen.condition.acknowledged
+                && seen.lasted > 0
                 && (seen.condition.kind != MAINTENANCE || seen.lasted >= needed(seen))
         });
         // What has begun a little later is told in the same message.

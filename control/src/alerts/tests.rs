@@ -1,5 +1,6 @@
 //! Days in the life of a cluster, and the messages that they cause.
 
+use unibody_client::alerts::Condition;
 use unibody_client::api::{ClusterStatus, DiskSummary, NodeSummary, VmSummary, VolumeSummary};
 use unibody_state::{AlertCommand, Command, FORMAT, State, Told};
 
@@ -62,22 +63,26 @@ impl Scene {
         }
     }
 
+    /// The subject of the message that the next look sends.
+    fn look(&mut self, present: &[Condition]) -> Option<String> {
+        self.now += 15;
+        self.watch
+            .observe(present.to_vec(), self.state.alerts.delay().into(), self.now);
+        let (message, told) = self.watch.message(&self.told)?;
+        self.told = told;
+        Some(message.subject)
+    }
+
+    fn conditions(&self, status: &ClusterStatus) -> Vec<Condition> {
+        conditions::all(status, &self.state, Vec::new(), self.now)
+    }
+
     /// The subjects of the messages in so many minutes, each after the minute in which it was sent.
     fn pass(&mut self, minutes: u64, status: &ClusterStatus) -> Vec<String> {
-        let (mut subjects, present) = (
-            Vec::new(),
-            conditions::all(status, &self.state, Vec::new(), self.now),
-        );
-        for quarter in 0..4 * minutes {
-            self.now += 15;
-            self.watch
-                .observe(present.clone(), self.state.alerts.delay().into(), self.now);
-            if let Some((message, told)) = self.watch.message(&self.told) {
-                subjects.push(format!("{} {}", quarter / 4, message.subject));
-                self.told = told;
-            }
-        }
-        subjects
+        let present = self.conditions(status);
+        (0..4 * minutes)
+            .filter_map(|quarter| Some(format!("{} {}", quarter / 4, self.look(&present)?)))
+            .collect()
     }
 }
 
@@ -121,6 +126,34 @@ fn vms_that_stay_down_share_the_message_of_their_node() {
         100
     ];
     assert_eq!(scene.pass(60, &lost), ["1 Node n3 does not answer, and 1 more"]);
+}
+
+#[test]
+fn trouble_of_a_single_look_is_in_no_message() {
+    let (mut unavailable, mut vm_down) = (without_n3(), without_n3());
+    unavailable.volumes[7].volume.state = "unavailable".into();
+    vm_down.vms.push(VmSummary {
+        error: Some("it fits on no node".into()),
+        ..VmSummary::default()
+    });
+    for trouble in [unavailable, vm_down] {
+        for at in 0..40 {
+            let mut scene = Scene::new();
+            let (usual, worse) = (scene.conditions(&without_n3()), scene.conditions(&trouble));
+            let sent = (0..120).filter_map(|look| scene.look(if look == at { &worse } else { &usual }));
+            assert_eq!(Vec::from_iter(sent), ["Node n3 does not answer"], "at look {at}");
+        }
+    }
+}
+
+#[test]
+fn unreadable_data_that_misses_a_message_is_sent_at_its_second_look() {
+    let (mut scene, mut lost) = (Scene::new(), without_n3());
+    assert!(scene.pass(2, &lost).is_empty());
+    lost.volumes[7].volume.state = "unavailable".into();
+    let present = scene.conditions(&lost);
+    assert_eq!(scene.look(&present).unwrap(), "Node n3 does not answer");
+    assert_eq!(scene.look(&present).unwrap(), "Some data cannot be read");
 }
 
 #[test]
