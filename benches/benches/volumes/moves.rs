@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use unibody_harness::figures::ratio;
 use unibody_harness::moves::guest_memory;
-use unibody_harness::{Cluster, Owned, can_run, free_address, retry, words};
+use unibody_harness::{Cluster, Owned, can_run, free_address, retry, run, words};
 use unibody_vmm_adapter::VmmKind;
 use unibody_vmm_adapter::migration::DOWNTIME_MS;
 
@@ -69,13 +69,12 @@ fn watch(serial: &str, moving: impl FnOnce() + Send) -> (f64, f64) {
 /// Writes QEMU's files for TLS. Without the DH parameters, each QEMU searches a prime for seconds when it starts.
 fn write_credentials(cluster: &Cluster) {
     fs::write(cluster.str("keys.psk"), format!("qemu:{}\n", "5a".repeat(32))).unwrap();
-    let status = Command::new("openssl")
+    run(Command::new("openssl")
         .args(words(
             "genpkey -genparam -algorithm DH -pkeyopt group:ffdhe2048 -out",
         ))
-        .arg(cluster.str("dh-params.pem"))
-        .status();
-    assert!(status.expect("openssl should be installed").success());
+        .arg(cluster.str("dh-params.pem")))
+    .unwrap();
 }
 
 /// A QEMU with the guest on a raw file.
