@@ -123,7 +123,10 @@ pub use volumes::{MIRROR_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX};
 /// A state follows the rules of its own format, [`State::format`]. [`Command::UseFormat`] raises that once every node
 /// of the cluster supports the newer one. Until then nothing is written that needs the newer format, so that nodes of
 /// both versions can follow one log.
-pub const FORMAT: u32 = 18;
+pub const FORMAT: u32 = 19;
+
+/// The first format with stamps and salvage. All nodes know disk format 5.
+pub const FORMAT_WITH_STAMPS: u32 = 19;
 
 /// The first format with networks, NICs, `ha`, maintenance and events.
 pub const FORMAT_WITH_NETWORKS: u32 = 9;
