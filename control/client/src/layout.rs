@@ -104,6 +104,14 @@ pub struct LayoutChange {
     pub vm: bool,
 }
 
+/// The new class of a disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct DiskClass {
+    /// `nvme`, `ssd`, `hdd`, or a name of the operator's own.
+    pub class: String,
+}
+
 /// The code of new volumes that name neither a code nor a number of copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

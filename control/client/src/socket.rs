@@ -142,6 +142,13 @@ pub enum Request {
         #[serde(default)]
         lost: bool,
     },
+    /// Set the class of a disk.
+    DiskSet {
+        /// Its name.
+        disk: String,
+        /// The new class.
+        class: String,
+    },
     /// Inject a fault into a disk, or end all faults.
     DiskFault {
         /// Its name.

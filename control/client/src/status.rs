@@ -47,6 +47,9 @@ pub struct DiskStatus {
     pub encrypted: bool,
     /// Space for data, bytes.
     pub capacity: u64,
+    /// Bytes by which its device has grown since it was formatted. They are not used.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grown_by: Option<u64>,
     /// Free space, bytes. Unknown for a disk that is not in service.
     #[serde(default)]
     pub free: Option<u64>,
@@ -63,6 +66,20 @@ pub struct DiskStatus {
     #[serde(default)]
     #[schema(value_type = std::collections::BTreeMap<String, u64>)]
     pub counters: Counters,
+}
+
+/// A warning if plain disks are in service beside encrypted ones.
+pub fn plain_among_encrypted<'a>(disks: impl IntoIterator<Item = &'a DiskStatus>) -> Option<String> {
+    let (encrypted, mut plain): (Vec<_>, Vec<_>) = disks.into_iter().partition(|disk| disk.encrypted);
+    plain.retain(|disk| disk.state == "online" && !matches!(&*disk.kind, "memory" | "null"));
+    let (first, others) = plain.split_first().filter(|_| !encrypted.is_empty())?;
+    let which = match others.len() {
+        0 => format!("disk {} is", first.name),
+        more => format!("disk {} and {more} more are", first.name),
+    };
+    Some(format!(
+        "{which} not encrypted, unlike the others, and any volume can get a plain copy there: replace each plain disk by one that is formatted with --encrypt"
+    ))
 }
 
 /// The positions of an older copy and of the disk that it has replaced: the numbers of the newest checkpoint and

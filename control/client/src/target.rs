@@ -11,7 +11,7 @@ use unibody_state::{BackupJob, BackupRepository, Schedule};
 use crate::api::{NewVolume, Resize};
 use crate::backups::{BackupRequest, BackupSettings, NewBackupSchedule};
 use crate::cluster::{Client, path, segment};
-use crate::layout::LayoutChange;
+use crate::layout::{DiskClass, LayoutChange};
 use crate::local_request::{Fault, LocalRequest};
 use crate::replicas::{Copies, VerifyAction, VerifyRequest, VerifySummary};
 use crate::snapshots::{
@@ -328,6 +328,20 @@ impl Target {
             _ => self.on_node(on, &alone, &LocalRequest::DiskReturn { disk: disk.into() }),
         }
         .map(drop)
+    }
+
+    /// Sets the class of a disk.
+    pub fn set_disk_class(&self, disk: &str, class: String) -> Result<()> {
+        match self {
+            Target::Alone(control) => call(
+                control,
+                &Request::DiskSet {
+                    disk: named(disk),
+                    class,
+                },
+            ),
+            Target::Cluster(client) => client.post(&path("disks", disk, "/class"), &DiskClass { class }),
+        }
     }
 
     /// Injects a fault into a disk.

@@ -40,6 +40,7 @@ pub(crate) fn disk_status(disk: &NodeDisk, state: &State, shards: &[ShardStatus]
         }),
         kind: kind.into(),
         encrypted: disk.is_encrypted,
+        grown_by: disk.up.and_then(|_| disk.growth.as_ref()?.unused()),
         ..DiskStatus::default()
     };
     if disk.kind == DiskKind::BlockDevice && !disk.absent {

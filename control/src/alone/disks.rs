@@ -183,6 +183,13 @@ impl Alone {
         }
     }
 
+    pub(super) fn set_class(&mut self, name: &str, class: String) -> Result<(), NodeError> {
+        let disks = &self.agent.disks;
+        let uuid = disks.places.identity(disks.get(disks.find(name)?));
+        let uuid = uuid.ok_or_else(|| NodeError::Wrong(format!("disk {name} is not in service")))?;
+        self.execute(&crate::disks::class::set(Disk(uuid), class)?)
+    }
+
     pub(super) fn return_disk(&mut self, name: &str) -> Result<DiskIndex, NodeError> {
         match self.find_missing(name).and_then(|missing| missing.spec) {
             Some(spec) => self.add_slot(spec),

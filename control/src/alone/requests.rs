@@ -67,6 +67,7 @@ impl Handle {
             Request::DiskReplace { disk, spec, lost } => {
                 self.open(move |node| node.replace(&disk, &spec, lost))
             }
+            Request::DiskSet { disk, class } => self.call(move |node| node.set_class(&disk, class)).map(null),
             Request::DiskFault { disk, fault } => self
                 .call(move |node| node.agent.disks.fault(&disk, &fault))
                 .map(null),

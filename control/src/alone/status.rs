@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use unibody_client::status::{NodeStatus, VolumeStatus};
+use unibody_client::status::{NodeStatus, VolumeStatus, plain_among_encrypted};
 
 use super::Alone;
 use crate::agent::disks::Missing;
@@ -14,6 +14,13 @@ impl Alone {
         status
             .unprotected
             .extend(crate::unprotected::disks(&status.disks));
+        let grown = status
+            .disks
+            .iter()
+            .filter_map(|disk| crate::disks::growth_advice(disk, None));
+        status
+            .notices
+            .extend(grown.chain(plain_among_encrypted(&status.disks)));
         status
             .disks
             .extend(self.agent.disks.missing(state).iter().map(Missing::status));

@@ -1,4 +1,4 @@
-//! Removes disks from the cluster.
+//! Sets the class of disks, and removes them from the cluster.
 //!
 //! A readable disk keeps its replicas until they have been copied to other disks. For an unreadable disk the operator
 //! has to say whether it is gone for good. A disk counts as unreadable only if its node reports that, or if the node is
@@ -11,18 +11,36 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use unibody_client::api::GivenUp;
+use unibody_client::layout::DiskClass;
 use unibody_client::local_request::LocalRequest;
 use unibody_client::status::DiskStatus;
 use unibody_dataplane::ids::DiskUuid;
-use unibody_state::{AbsentDisk, Command, Disk, NodeId, State as Control, parts};
+use unibody_state::{AbsentDisk, Command, Disk, FORMAT_WITH_STAMPS, NodeId, State as Control, parts};
 
 use super::ask::Reported;
-use super::extract::Path;
-use super::failure::{Failure, conflict};
+use super::extract::{JsonBody, Path};
+use super::failure::{Failure, bad_request, conflict};
 use super::names::name_of;
+use super::propose::check_format;
 use super::{Api, Done};
 use crate::cluster::older_copies;
 use crate::disks::last_copies;
+
+/// Sets the class of a disk. The data of volumes that name another class moves away.
+#[utoipa::path(post, path = "/v1/disks/{disk}/class", params(("disk" = String, Path, description = "its identity, or its name if no other node has one of that name")), request_body = DiskClass, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+pub(super) async fn set_disk_class(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    JsonBody(DiskClass { class }): JsonBody<DiskClass>,
+) -> Done {
+    let Named::Known(found) = KnownDisk::by_name(&api, &name).await? else {
+        return Err(conflict(format!("disk {name} is not in service")));
+    };
+    check_format(&api.upgraded_view().await.0.state, FORMAT_WITH_STAMPS)?;
+    let command =
+        crate::disks::class::set(found.disk, class).map_err(|error| bad_request(error.to_string()))?;
+    api.propose_no_content(command).await
+}
 
 /// Removes a disk for good: its replicas move to other disks, then the cluster forgets it. Refused if the only copies
 /// that can be read would be lost.

@@ -36,7 +36,7 @@ use super::{
         vms::define_vm, vms::start_vm, vms::stop_vm, vms::delete_vm,
         networks::list_networks, networks::create_network, networks::edit_network, networks::delete_network,
         nodes::maintain_node, nodes::set_memory, nodes::fail_over, settings::settings, settings::set_settings, events::events,
-        nodes::drain_node, nodes::remove_node, disks::remove_disk, disks::give_up_disk, disks::accept_older_disk, nodes::command,
+        nodes::drain_node, nodes::remove_node, disks::remove_disk, disks::give_up_disk, disks::accept_older_disk, disks::set_disk_class, nodes::command,
         vm_process::vm, vm_process::kill_vm, vm_process::pause_vm, vm_process::resume_vm, vm_process::swap_vm,
         vm_process::reboot_vm,
         moves::move_vm, moves::last_move, moves::cancel_move, moves::arrival, balancer::advice, balancer::set_balancing,

@@ -31,7 +31,7 @@ const ROOM_TIMEOUT: Duration = Duration::from_secs(10);
 /// A node records so many requests of one user that their role forbids, in so many minutes.
 const REFUSALS: (u32, u64) = (10, 10);
 /// The only keys of a body that are recorded. Others, such as the definition of a VM, can contain secrets.
-const RECORDED_KEYS: [&str; 15] = [
+const RECORDED_KEYS: [&str; 16] = [
     "command",
     "name",
     "node",
@@ -47,6 +47,7 @@ const RECORDED_KEYS: [&str; 15] = [
     "vlan",
     "vm_timeout",
     "role",
+    "class",
 ];
 /// Commands to nodes that change nothing.
 const READING_COMMANDS: [&str; 11] = [
@@ -381,6 +382,7 @@ fn wording(method: &str, path: &str) -> String {
         (_, ["volumes", name, "with-snapshots"]) => format!("delete volume {name} with its snapshots"),
         (_, ["nodes", name, "command"]) => format!("act on node {name}"),
         (_, ["nodes", name, what @ ("maintenance" | "memory")]) => format!("set the {what} of node {name}"),
+        (_, ["disks", name, "class"]) => format!("set the class of disk {name}"),
         (_, ["disks", name, "accept-older"]) => format!("accept the older copy of disk {name}"),
         ("PUT", ["drills", name]) => format!("begin drill {name}"),
         ("DELETE", ["drills", name]) => format!("end drill {name}"),

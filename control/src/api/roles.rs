@@ -42,7 +42,7 @@ const TABLE: [(Need, &str); 6] = [
          PUT /v1/settings /v1/settings/code /v1/settings/operators /v1/balance /v1/drills/{name}
          PUT /v1/backups/repositories /v1/backups/schedules /v1/alerts /v1/alerts/acknowledged /v1/alerts/receivers/{name}
          POST /v1/nodes/{node}/drain /v1/nodes/{node}/maintenance /v1/nodes/{node}/memory /v1/nodes/{node}/fail-over
-         POST /v1/disks/{disk}/give-up /v1/disks/{disk}/accept-older /v1/volumes/{name}/attach
+         POST /v1/disks/{disk}/give-up /v1/disks/{disk}/accept-older /v1/disks/{disk}/class /v1/volumes/{name}/attach
          POST /v1/networks /v1/networks/{name}/edit /v1/drills/{name}/renew /v1/alerts/receivers/{name}/test
          DELETE /v1/nodes/{node} /v1/disks/{disk} /v1/networks/{name} /v1/drills/{name} /v1/backups/repositories/{name}
          DELETE /v1/alerts/receivers/{name}"),

@@ -61,6 +61,7 @@ pub(super) fn router(api: Api) -> Router {
         .route("/v1/disks/{disk}", delete(disks::remove_disk))
         .route("/v1/disks/{disk}/give-up", post(disks::give_up_disk))
         .route("/v1/disks/{disk}/accept-older", post(disks::accept_older_disk))
+        .route("/v1/disks/{disk}/class", post(disks::set_disk_class))
         .route(
             "/v1/networks",
             get(networks::list_networks).post(networks::create_network),

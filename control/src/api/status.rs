@@ -42,6 +42,7 @@ pub(super) async fn status(State(api): State<Api>) -> Json<ClusterStatus> {
     let mut unprotected = crate::unprotected::cluster(state, &reported);
     unprotected.extend(crate::unprotected::disks(disks.iter().map(|one| &one.disk)));
     Json(ClusterStatus {
+        warnings: warnings::all(state, &raft, &disks),
         unprotected,
         node: name_of(state, api.0.me),
         leader: raft.leader.map(|leader| name_of(state, leader)),
@@ -58,7 +59,6 @@ pub(super) async fn status(State(api): State<Api>) -> Json<ClusterStatus> {
         space: room::space(state),
         networks: networks::summaries(state, &reported),
         format: state.format,
-        warnings: warnings::all(state, &raft),
         risks: (state.nodes.len() > 1).then(|| {
             headroom::risks(state, &Vec::from_iter(raft.voters.iter().copied()), |node| {
                 reported.contains_key(&node)
@@ -70,7 +70,7 @@ pub(super) async fn status(State(api): State<Api>) -> Json<ClusterStatus> {
 /// The status, and what is wrong according to it.
 pub(super) async fn with_conditions(api: &Api) -> (ClusterStatus, Vec<Condition>) {
     let (Json(status), view) = (status(State(api.clone())).await, api.0.cluster.view());
-    let advice = warnings::advice(&view.state, &api.0.cluster.status());
+    let advice = warnings::advice(&view.state, &api.0.cluster.status(), &status.disks);
     let conditions = conditions::all(&status, &view.state, advice, crate::snapshots::now());
     (status, conditions)
 }

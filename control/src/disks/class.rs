@@ -1,12 +1,22 @@
-//! Finds out the class of a disk.
+//! Finds out the class of a disk, or sets it.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use unibody_dataplane::disk::DiskKind;
 use unibody_dataplane::disk::file::sysfs_dir;
-use unibody_dataplane::disk::spec::{Backend, DiskSpec};
-use unibody_state::DEFAULT_CLASS;
+use unibody_dataplane::disk::spec::{Backend, DiskSpec, SpecError};
+use unibody_state::{Command, DEFAULT_CLASS, Disk, LayoutCommand};
+
+/// The command by which an operator sets the class of a disk. The name must also be valid in the disk's description.
+pub(crate) fn set(disk: Disk, class: String) -> Result<Command, SpecError> {
+    match format!("disk,class={class}").parse::<DiskSpec>() {
+        Ok(spec) if spec.class.as_ref() == Some(&class) => {
+            Ok(Command::Layout(LayoutCommand::SetDiskClass { disk, class }))
+        }
+        _ => Err(SpecError::Class(class)),
+    }
+}
 
 /// The class that the operator has given, or else the one that the disk had, or else that of the device.
 pub(crate) fn of(spec: &DiskSpec, recorded: Option<&str>, kind: DiskKind) -> String {

@@ -15,6 +15,7 @@ use unibody_state::{
     Command, Disk, DiskRecord, FORMAT_WITH_LAYOUTS, LayoutCommand, OlderDisk, Refused, State,
 };
 
+use super::growth::Growth;
 use super::open::NoLog;
 use super::write_cache::WriteCache;
 use super::{DiskContents, OlderCopy};
@@ -84,6 +85,8 @@ pub(crate) struct NodeDisk {
     pub(crate) is_encrypted: bool,
     /// Set while it gets no flushes because the kernel says that it has no volatile cache.
     pub(crate) write_cache: Option<WriteCache>,
+    /// Set if it is a file or block device.
+    pub(crate) growth: Option<Growth>,
     /// Its class, once it was opened.
     pub(crate) class: Option<String>,
     /// Set if an older copy of the disk is in its place.
@@ -107,7 +110,8 @@ impl NodeDisk {
     /// The command that records its class, unless the state has it or cannot hold it.
     pub(crate) fn class_to_record(&self, state: &State) -> Option<Command> {
         let (disk, class) = (Disk(self.uuid?), self.class.as_ref()?);
-        (state.format >= FORMAT_WITH_LAYOUTS && state.class_of(disk) != class).then(|| {
+        let is_set = state.disks.get(&disk).is_some_and(|record| record.class_is_set);
+        (state.format >= FORMAT_WITH_LAYOUTS && !is_set && state.class_of(disk) != class).then(|| {
             Command::Layout(LayoutCommand::DiskClass {
                 disk,
                 class: class.clone(),
@@ -134,6 +138,7 @@ impl NodeDisk {
             no_log: None,
             is_encrypted: false,
             write_cache: None,
+            growth: None,
             class: None,
             older: None,
             older_at: None,

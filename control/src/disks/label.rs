@@ -25,7 +25,7 @@ pub(crate) type Masters<'a> = &'a dyn Fn(bool) -> Result<Vec<Secret>, String>;
 pub(super) struct Label {
     uuid: DiskUuid,
     /// The size of the device when it was formatted.
-    bytes: u64,
+    pub(super) bytes: u64,
     /// The size of the journal, or zero for the default.
     journal: u64,
     check: [u8; 32],

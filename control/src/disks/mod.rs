@@ -2,7 +2,7 @@
 //!
 //! * `format`, `signatures`: format a disk, unless something else is on the device
 //! * `open`, `error`: open or check a disk; `contents`: what it has recorded; `close`: close all disks in order
-//! * `label`: what makes a disk an encrypted one
+//! * `label`: what makes a disk an encrypted one; `growth`: notices that its device has grown
 //! * `disk`: the state of one disk; `faults`: inject faults, for drills
 //! * `positions`: the last known position of each disk, so that an older copy of it is detected
 //! * `seek`: searches for disks that are no longer at their path
@@ -15,6 +15,7 @@ mod disk;
 mod error;
 mod faults;
 mod format;
+mod growth;
 mod label;
 mod open;
 mod owned;
@@ -30,6 +31,7 @@ pub use error::DiskError;
 pub(crate) use error::OlderCopy;
 pub(crate) use faults::inject;
 pub use format::{format_disk, format_with_progress, space_warning};
+pub(crate) use growth::growth_advice;
 pub use label::identify;
 pub(crate) use open::{NoLog, Opened, open, power};
 pub use open::{cache_for_all_records, check_disk};

@@ -16,10 +16,11 @@ use unibody_dataplane::store::{
     Store, check,
 };
 
+use super::growth::Growth;
 use super::label::{Label, Masters};
 use super::positions::KnownDisks;
 use super::write_cache::WriteCache;
-use super::{DiskContents, DiskError};
+use super::{DiskContents, DiskError, file_path};
 use crate::random::random;
 
 /// This machine's power cycle. If a disk has recorded the same one, it has lost nothing since.
@@ -81,6 +82,7 @@ pub(crate) struct Opened {
     pub(crate) is_encrypted: bool,
     /// Set if it gets no flushes because the kernel says that it has no volatile cache.
     pub(crate) write_cache: Option<WriteCache>,
+    pub(crate) growth: Option<Growth>,
     /// The position of its store.
     pub(crate) position: Position,
     pub(crate) kind: DiskKind,
@@ -135,6 +137,7 @@ pub(crate) fn open(
             no_log: None,
             is_encrypted: false,
             write_cache: None,
+            growth: None,
             position: Position::default(),
             kind,
             inline: true,
@@ -210,6 +213,7 @@ pub(crate) fn open(
     if let Some(device) = disk.blocks().filter(|_| is_encrypted) {
         Label::repair(device);
     }
+    let growth = file_path(spec).and_then(|path| Growth::of(path, disk.blocks()?));
     let no_memory = |source| DiskError::System {
         doing: "allocating memory for",
         name: name.to_owned(),
@@ -256,6 +260,7 @@ pub(crate) fn open(
             }
             _ => None,
         },
+        growth,
         position: store.position(),
         kind: info.kind,
         inline: memory && !faults,

@@ -563,6 +563,7 @@ impl Command {
             Command::RecordEvents(events) if events.iter().any(|event| !event.user.is_empty()) => {
                 super::FORMAT_WITH_USERS
             }
+            Command::Layout(super::LayoutCommand::SetDiskClass { .. }) => super::FORMAT_WITH_STAMPS,
             Command::Layout(_) => super::FORMAT_WITH_LAYOUTS,
             Command::Propose { proposal, .. }
                 if matches!(proposal.change, Change::Columns(_) | Change::Lifted(_)) =>

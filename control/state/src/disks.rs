@@ -56,6 +56,9 @@ pub struct DiskRecord {
     /// Its class, unless that is the default. See [`DiskRecord::class`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub class: Option<String>,
+    /// An operator has set its class by a command, so its node no longer does. Since format 19.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub class_is_set: bool,
 }
 
 impl DiskRecord {
@@ -118,6 +121,7 @@ impl State {
             older: known.and_then(|record| record.older),
             table: known.and_then(|record| record.table),
             class: known.and_then(|record| record.class.clone()),
+            class_is_set: known.is_some_and(|record| record.class_is_set),
         };
         self.check_disk_domain(disk, self.domain_of_record(&record))?;
         self.disks.insert(Disk(disk), record);

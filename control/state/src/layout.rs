@@ -92,8 +92,10 @@ pub enum LayoutCommand {
     Set { volume: Named, layout: Layout },
     /// Sets the scheme of new volumes.
     Default(Option<Scheme>),
-    /// Sets the class of a disk.
+    /// Records the class that a disk's node has found, unless an operator has set one.
     DiskClass { disk: Disk, class: String },
+    /// Sets the class of a disk for an operator. Since format 19.
+    SetDiskClass { disk: Disk, class: String },
     /// Gives columns new homes, see `columns`. `scheme` is that of their bands.
     Place {
         volume: Named,
@@ -151,9 +153,14 @@ impl State {
                 self.volume_mut(&volume.name)?.set_layout(layout);
             }
             LayoutCommand::Default(scheme) => self.default_code = *scheme,
-            LayoutCommand::DiskClass { disk, class } => {
+            LayoutCommand::DiskClass { disk, class } | LayoutCommand::SetDiskClass { disk, class } => {
                 check_class(class)?;
-                self.disk_mut(disk.0)?.class = (class != DEFAULT_CLASS).then(|| class.clone());
+                let by_operator = matches!(command, LayoutCommand::SetDiskClass { .. });
+                let record = self.disk_mut(disk.0)?;
+                if by_operator || !record.class_is_set {
+                    record.class = (class != DEFAULT_CLASS).then(|| class.clone());
+                    record.class_is_set = by_operator;
+                }
             }
             LayoutCommand::Place {
                 volume,

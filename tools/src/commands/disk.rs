@@ -6,7 +6,9 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use serde_json::json;
+use unibody_client::Target;
 use unibody_client::local_request::Fault;
+use unibody_client::status::plain_among_encrypted;
 use unibody_client::tasks::{Device, DiskAdding, Work};
 use unibody_client::text::size;
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
@@ -61,6 +63,16 @@ pub(crate) enum DiskCommand {
     },
     /// Add a disk to a node.
     Add(AddArgs),
+    /// Change the class of a disk. It stays in service, and the data of volumes that name another class moves away.
+    Set {
+        /// Its identity or its name in `disk list`.
+        disk: String,
+        /// nvme, ssd, hdd, or a name of your own. From now on it overrides `,class=` after the disk's path.
+        #[arg(long, value_name = "NAME")]
+        class: String,
+        #[command(flatten)]
+        node: NodeArgs,
+    },
     /// Take a disk out of service at once, as if it had failed.
     Fail {
         /// Its name in `disk list`.
@@ -213,6 +225,10 @@ pub(crate) fn run(command: DiskCommand, out: Out) -> Result<ExitCode> {
         DiskCommand::List { node } => output::disks(&node, out)?,
         DiskCommand::Devices { on, node } => devices(&node, on, out)?,
         DiskCommand::Add(args) => add(args, out)?,
+        DiskCommand::Set { disk, class, node } => {
+            node.target()?.set_disk_class(&disk, class.clone())?;
+            out.done("", &json!({ "disk": disk, "class": class }))?;
+        }
         DiskCommand::Fail { disk, force, at } => {
             at.node.target()?.fail_disk(at.on.as_deref(), &disk, force)?;
             out.done("", &json!({ "disk": disk, "failed": true }))?;
@@ -228,7 +244,9 @@ pub(crate) fn run(command: DiskCommand, out: Out) -> Result<ExitCode> {
             node,
         } => {
             let spec = super::node::absolute(&spec)?;
-            node.target()?.replace_disk(&disk, spec.clone(), lost)?;
+            let target = node.target()?;
+            target.replace_disk(&disk, spec.clone(), lost)?;
+            warn_of_plain(&target);
             out.done("", &json!({ "disk": disk, "replaced_by": spec }))?;
         }
         DiskCommand::Remove { disk, lost, node } if !lost => {
@@ -318,6 +336,7 @@ fn add(args: AddArgs, out: Out) -> Result<()> {
             let added = args
                 .detach
                 .run(&mut client, &work, &Files::default(), &out.caller(), out)?;
+            warn_of_plain(&target);
             return added.map_or(Ok(()), |added| out.done("", &added));
         }
         // Nothing is formatted for a node that does not answer.
@@ -329,7 +348,17 @@ fn add(args: AddArgs, out: Out) -> Result<()> {
         bar.end();
         formatted?;
     }
-    out.done("", &target.add_disk(args.on.as_deref(), spec)?)
+    let added = target.add_disk(args.on.as_deref(), spec)?;
+    warn_of_plain(&target);
+    out.done("", &added)
+}
+
+fn warn_of_plain(target: &Target) {
+    // The disk was added, so the command does not fail for this.
+    let (disks, _) = target.disks_and_volumes().unwrap_or_default();
+    if let Some(warning) = plain_among_encrypted(&disks) {
+        eprintln!("unibody: {warning}");
+    }
 }
 
 fn check(path: &std::path::Path, out: Out) -> Result<ExitCode> {

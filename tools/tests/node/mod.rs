@@ -4,6 +4,7 @@ mod archive;
 mod backup;
 mod coded;
 mod common;
+mod devices;
 mod disks;
 mod edges;
 mod health;

@@ -58,10 +58,13 @@ impl Disks {
         notices.collect()
     }
 
-    /// Has flushes sent again to devices whose volatile cache was switched on.
-    pub(super) fn watch_caches(&mut self, context: &Context, now: Instant) {
+    /// Looks at the sizes of devices, and has flushes sent again to those whose volatile cache was switched on.
+    pub(super) fn watch_devices(&mut self, context: &Context, now: Instant) {
         let disks = self.entries.iter_mut().map(|entry| &mut entry.disk);
         for disk in disks.filter(|disk| disk.up.is_some()) {
+            if let Some(growth) = &mut disk.growth {
+                growth.watch(now);
+            }
             if disk
                 .write_cache
                 .take_if(|cache| cache.has_appeared(now))

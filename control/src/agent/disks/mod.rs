@@ -511,6 +511,7 @@ impl Disks {
         disk.up = Some(up);
         disk.faults = opened.faults;
         disk.is_encrypted = opened.is_encrypted;
+        disk.growth = opened.growth;
         disk.older = None;
         (disk.replicas_max, disk.no_log, disk.write_cache) =
             (opened.replicas_max, opened.no_log, opened.write_cache);
@@ -635,7 +636,7 @@ impl Disks {
     pub(super) fn tick(&mut self, context: &Context, state: &State) {
         let now = Instant::now();
         self.seek(context, state, now);
-        self.watch_caches(context, now);
+        self.watch_devices(context, now);
         for index in (0..self.entries.len() as u16).map(DiskIndex) {
             let entry = self.entry(index);
             let may_open = !entry.gone && !entry.disk.distrust && !entry.recording;

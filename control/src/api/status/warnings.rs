@@ -2,14 +2,16 @@
 
 use std::collections::BTreeSet;
 
+use unibody_client::api::DiskSummary;
+use unibody_client::status::plain_among_encrypted;
 use unibody_state::{NodeId, State as Control};
 
 use super::super::names::name_of;
 use super::super::room;
 use crate::raft;
 
-pub(super) fn all(state: &Control, raft: &raft::Status) -> Vec<String> {
-    let (mut all, now) = (advice(state, raft), crate::snapshots::now());
+pub(super) fn all(state: &Control, raft: &raft::Status, disks: &[DiskSummary]) -> Vec<String> {
+    let (mut all, now) = (advice(state, raft, disks), crate::snapshots::now());
     all.extend(crate::backups::warnings(&state.backups, now));
     all.extend(
         crate::alerts::conditions::of_settings(state, now)
@@ -19,8 +21,8 @@ pub(super) fn all(state: &Control, raft: &raft::Status) -> Vec<String> {
     all
 }
 
-/// What the cluster would survive if it were set up in another way.
-pub(super) fn advice(state: &Control, raft: &raft::Status) -> Vec<String> {
+/// What the cluster would survive or gain if it were set up in another way.
+pub(super) fn advice(state: &Control, raft: &raft::Status, disks: &[DiskSummary]) -> Vec<String> {
     let mut all = Vec::from_iter(two_nodes(state, &Vec::from_iter(raft.voters.iter().copied())));
     let locked_out = state
         .nodes
@@ -30,7 +32,12 @@ pub(super) fn advice(state: &Control, raft: &raft::Status) -> Vec<String> {
         locked_out.map(|(_, node)| format!("node {} is locked out: drain it and remove it", node.name)),
     );
     all.extend(one_copy(state));
-
+    all.extend(plain_among_encrypted(disks.iter().map(|one| &one.disk)));
+    all.extend(
+        disks
+            .iter()
+            .filter_map(|one| crate::disks::growth_advice(&one.disk, Some(&one.node))),
+    );
     all
 }
 
