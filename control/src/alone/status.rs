@@ -14,6 +14,7 @@ impl Alone {
         status
             .unprotected
             .extend(crate::unprotected::disks(&status.disks));
+        status.notices.extend(self.store.flaw());
         let grown = status
             .disks
             .iter()

@@ -262,7 +262,7 @@ impl Machine {
     pub fn decode(bytes: &[u8]) -> Result<Self, Unreadable> {
         let snapshot: Snapshot<'_> = envelope::open(SNAPSHOT, bytes)?;
         let state = snapshot.state;
-        state.check().map_err(Unreadable::Damaged)?;
+        crate::state_store::check::invariants(&state)?;
         let answers = snapshot.answers.into_owned();
         let (count, remembered) = (snapshot.count, answers.len() as u64);
         let damaged = |why: &str| Err(Unreadable::Damaged(why.to_owned()));

@@ -11,6 +11,7 @@
 //! * The state machine is in memory. A start reads it from the snapshot, and Raft applies the log again. Entries are
 //!   purged only when a snapshot that covers them is durable. Raft asks for the purge earlier, while a snapshot is
 //!   still being installed.
+//! * A snapshot is stored only if it can be read back. Otherwise the previous one and the log stay.
 //! * A snapshot is never replaced by an older one. Snapshots are built concurrently with the state machine, so one that
 //!   was begun before the leader's was installed may be finished after it.
 //! * The process that has the file open locks it. A new file makes a new node.
@@ -211,6 +212,8 @@ struct Shared {
     trouble: watch::Sender<Option<String>>,
     /// The error because of which there is no new snapshot, if Raft continues without one.
     unsaved: Mutex<Option<String>>,
+    /// Set while the state fails its check.
+    flaw: Mutex<Option<String>>,
     /// The result of the last check of the file system; see [`Store::is_short`].
     short: AtomicBool,
     /// Raft has read everything that it needs to start. Before that, an unreadable document makes the start fail;
@@ -306,6 +309,7 @@ impl Store {
                 covered: watch::Sender::default(),
                 trouble: watch::Sender::default(),
                 unsaved: Mutex::default(),
+                flaw: Mutex::default(),
                 short: AtomicBool::new(false),
                 started: AtomicBool::new(false),
                 closing: watch::Sender::new(false),
@@ -325,7 +329,8 @@ impl Store {
 
     /// The error because of which there is no new snapshot, if Raft continues without one.
     pub(super) fn unsaved(&self) -> Option<String> {
-        lock(&self.shared.unsaved).clone()
+        let flaw = lock(&self.shared.flaw).clone();
+        lock(&self.shared.unsaved).clone().or(flaw)
     }
 
     /// Reports each change of [`Store::trouble`].
@@ -512,6 +517,7 @@ impl Store {
             put_into(write, "snapshot", meta)
         })?;
         self.mark_covered(Some(meta));
+        *lock(&self.shared.flaw) = None;
         Ok(())
     }
 

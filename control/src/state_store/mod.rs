@@ -1,6 +1,7 @@
 //! Where the control state is kept: in a file for a node by itself (`file`), or in Raft's log for a cluster
 //! (`crate::raft`). The agent sees either as a `StateStore`.
 
+pub(crate) mod check;
 pub(crate) mod file;
 mod view;
 

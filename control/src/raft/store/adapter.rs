@@ -9,10 +9,12 @@ use openraft::{OptionalSend, RaftLogReader, RaftSnapshotBuilder, StoredMembershi
 use super::retry::OnFailure;
 use super::*;
 use crate::raft::machine::Receipt;
-use crate::state_store::{Changes, View};
+use crate::state_store::{Changes, View, check};
 
 /// Limit on the bytes of entries returned at once. The first entry is always returned.
 const READ_MAX: usize = 4 << 20;
+/// After a snapshot has failed its check, the next one waits so many times as long as that took.
+const CHECK_PAUSE_FACTOR: u32 = 100;
 
 /// The log, as Raft uses it.
 #[derive(Clone)]
@@ -224,6 +226,20 @@ pub(in crate::raft) struct Builder {
     machine: Machine,
 }
 
+impl Builder {
+    /// Answers with a snapshot that covers nothing, since an error would stop Raft. Raft ignores it, purges nothing, and asks
+    /// again at the next commit after `pause`.
+    async fn decline(&self, why: &Unreadable, pause: Duration) -> Snapshot<Types> {
+        check::report(&mut lock(&self.store.shared.flaw), why);
+        let mut closing = self.store.shared.closing.subscribe();
+        drop(tokio::time::timeout(pause, closing.wait_for(|closing| *closing)).await);
+        Snapshot {
+            meta: SnapshotMeta::default(),
+            snapshot: Box::default(),
+        }
+    }
+}
+
 impl RaftSnapshotBuilder<Types> for Builder {
     async fn build_snapshot(&mut self) -> RaftResult<Snapshot<Types>> {
         let last = self.machine.applied;
@@ -235,9 +251,15 @@ impl RaftSnapshotBuilder<Types> for Builder {
                 |last| format!("{}-{}", last.leader_id, last.index),
             ),
         };
-        let machine = self.machine.clone();
-        let encoded = tokio::task::spawn_blocking(move || machine.encode()).await;
-        let bytes = Arc::new(encoded.map_err(|gone| StorageIOError::write(&gone))?);
+        let (machine, begun) = (self.machine.clone(), std::time::Instant::now());
+        let encoded = tokio::task::spawn_blocking(move || {
+            let bytes = machine.encode();
+            Machine::decode(&bytes).map(|_| Arc::new(bytes))
+        });
+        let bytes = match encoded.await.map_err(|gone| StorageIOError::write(&gone))? {
+            Ok(bytes) => bytes,
+            Err(why) => return Ok(self.decline(&why, begun.elapsed() * CHECK_PAUSE_FACTOR).await),
+        };
         let (description, written) = (meta.clone(), Arc::clone(&bytes));
         let write = move |store: &Store| store.write_snapshot(&description, &written);
         let error = |e: &Trouble| StorageIOError::write_snapshot(None, e);

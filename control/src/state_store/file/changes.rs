@@ -98,13 +98,21 @@ impl Changes {
             changes.len += line.len() as u64;
             changes.last = hash(line);
         }
-        // New lines must not be mixed with ignored ones, so then the log is not continued.
-        let is_whole = changes.len == bytes.len() as u64;
         Ok(Ok(Found {
-            changes: is_whole.then_some(changes),
+            is_whole: changes.len == bytes.len() as u64,
+            changes: Some(changes),
             commands,
             is_last_damaged,
         }))
+    }
+
+    /// Continues the log after its last valid line, or starts one.
+    pub(super) fn resume(path: &Path, state: &[u8]) -> io::Result<Self> {
+        let Some(changes) = Changes::open(path, state)?.map_err(io::Error::other)?.changes else {
+            return Changes::create(path, state);
+        };
+        changes.file.set_len(changes.len)?;
+        changes.file.sync_all().map(|()| changes)
     }
 
     /// The length of the log, in bytes.
@@ -159,8 +167,9 @@ pub(super) struct AppendError {
 /// What was found next to the state's file.
 #[derive(Default)]
 pub(super) struct Found {
-    /// The log, if it can be continued. Otherwise the next change has to write the whole state.
     pub(super) changes: Option<Changes>,
+    /// No line was ignored. New lines must not be mixed with ignored ones.
+    pub(super) is_whole: bool,
     pub(super) commands: Vec<Command>,
     /// The last line was ignored although it was not cut off.
     pub(super) is_last_damaged: bool,

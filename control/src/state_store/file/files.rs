@@ -4,6 +4,8 @@
 //! (`changes`), and are durable before they are published. The state is written again when the second file has grown as
 //! large as the first, and when the node shuts down: the new version is written next to the old file and flushed,
 //! replaces it, and the directory is flushed. The directory is locked while a node runs.
+//!
+//! A state that could not be read back is not written. Its changes are appended instead.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -15,7 +17,7 @@ use unibody_state::{Applied, Command, FORMAT, FORMAT_OLDEST, Refused, State};
 use super::changes::{Changes, Found};
 use crate::durable;
 use crate::envelope::{self, Unreadable};
-use crate::state_store::View;
+use crate::state_store::{View, check};
 
 const FILE: &str = "state.json";
 const CHANGES: &str = "changes.jsonl";
@@ -115,6 +117,10 @@ struct Files {
     bytes: u64,
     /// The log of changes since the file was written. If `None`, the next change writes the whole state.
     changes: Option<Changes>,
+    /// The length of the log when the state last failed its check.
+    checked_at: u64,
+    /// Set while the state fails its check.
+    flaw: Option<String>,
     _lock: File,
 }
 
@@ -168,6 +174,7 @@ impl LocalState {
         // refuses.
         let is_newest = state.format == FORMAT;
         let Found {
+            is_whole,
             changes,
             commands,
             is_last_damaged,
@@ -183,9 +190,12 @@ impl LocalState {
             // A command that was refused before is refused again.
             state.apply(command).ok();
         }
-        if !commands.is_empty() {
-            let checked = state.check().map_err(Unreadable::Damaged);
-            checked.map_err(|error| open_error(error, &dir.join(CHANGES)))?;
+        // The lines have checksums, so this is the state with which the node has run.
+        let mut flaw = None;
+        if !commands.is_empty()
+            && let Err(why) = check::invariants(&state)
+        {
+            check::report(&mut flaw, &why);
         }
         let local = LocalState {
             view: first_view(state),
@@ -193,7 +203,9 @@ impl LocalState {
             files: Some(Files {
                 path,
                 bytes,
-                changes: changes.filter(|_| is_newest),
+                changes: changes.filter(|_| is_newest && is_whole),
+                checked_at: 0,
+                flaw,
                 _lock: lock,
             }),
         };
@@ -217,6 +229,11 @@ impl LocalState {
     /// A message for the operator, if damage was found when the state was opened.
     pub(super) fn notice(&self) -> Option<&str> {
         self.notice.as_deref()
+    }
+
+    /// A message for the operator while the state fails its check.
+    pub(super) fn flaw(&self) -> Option<String> {
+        self.files.as_ref()?.flaw.clone()
     }
 
     /// The present state. It is durable.
@@ -282,9 +299,31 @@ impl LocalState {
 impl Files {
     /// Makes the state `next` durable, which is the result of these commands.
     fn save_changes(&mut self, next: &State, commands: &[Command]) -> Result<(), ExecuteError> {
-        let most = self.bytes.max(CHANGES_MIN);
-        let Some(changes) = self.changes.as_mut().filter(|changes| changes.len() < most) else {
-            return self.write(next);
+        let most = self.checked_at + self.bytes.max(CHANGES_MIN);
+        if self.changes.as_ref().is_some_and(|changes| changes.len() < most) {
+            return self.append(next, commands);
+        }
+        match self.write(next) {
+            Err(_) if self.flaw.is_some() => {
+                // The file may have an older format, which was raised only in memory.
+                self.append(
+                    next,
+                    &[&[Command::UseFormat { format: next.format }], commands].concat(),
+                )
+            }
+            written => written,
+        }
+    }
+
+    fn append(&mut self, next: &State, commands: &[Command]) -> Result<(), ExecuteError> {
+        let changes = match &mut self.changes {
+            Some(changes) => changes,
+            None => {
+                let path = self.path.with_file_name(CHANGES);
+                let resumed = fs::read(&self.path).and_then(|state| Changes::resume(&path, &state));
+                self.changes
+                    .insert(resumed.map_err(|source| ExecuteError::Write { path, source })?)
+            }
         };
         let Err(failed) = changes.append(next.format, commands) else {
             return Ok(());
@@ -307,6 +346,15 @@ impl Files {
     /// Writes the whole state.
     fn write(&mut self, state: &State) -> Result<(), ExecuteError> {
         let bytes = encode(state);
+        if let Err(why) = decode(&bytes) {
+            check::report(&mut self.flaw, &why);
+            self.checked_at = self.changes.as_ref().map_or(0, Changes::len);
+            return Err(ExecuteError::Write {
+                path: self.path.clone(),
+                source: io::Error::other(why),
+            });
+        }
+        (self.flaw, self.checked_at) = (None, 0);
         durable::replace_or_retry(&self.path, &bytes).map_err(|source| ExecuteError::Write {
             path: self.path.clone(),
             source,
@@ -338,7 +386,7 @@ fn encode(state: &State) -> Vec<u8> {
 
 fn decode(bytes: &[u8]) -> Result<State, Unreadable> {
     let state: State = envelope::open(MAGIC, bytes)?;
-    state.check().map_err(Unreadable::Damaged)?;
+    check::invariants(&state)?;
     Ok(state)
 }
 
@@ -582,5 +630,32 @@ mod tests {
             "the format changed: raise FORMAT and keep reading the old one"
         );
         assert_eq!(decode(golden.as_bytes()).ok(), Some(state));
+    }
+
+    #[test]
+    fn a_state_that_fails_its_check_keeps_its_log() {
+        let (dir, disk) = (tempfile::tempdir().unwrap(), DiskUuid(check::SPOILER));
+        let old = encode(&State::default());
+        fs::write(dir.path().join(FILE), &old).unwrap();
+        let mut local = LocalState::open(dir.path()).unwrap();
+        local.execute(&add_disk(disk.0)).unwrap();
+        for (replicas_max, torn) in [(1, ""), (2, "{"), (3, "")] {
+            local.execute(&Command::DiskTable { disk, replicas_max }).unwrap();
+            local.write_all().ok();
+            let before = local.state().clone();
+            drop(local);
+            let [state, changes] = files(dir.path()).map(Option::unwrap);
+            fs::write(dir.path().join(CHANGES), [&changes, torn.as_bytes()].concat()).unwrap();
+            local = LocalState::open(dir.path()).unwrap();
+            assert_eq!((local.state(), &state), (&before, &old));
+            assert!(local.flaw().unwrap().contains("spoiler"));
+        }
+        local
+            .execute_all(&[
+                unibody_state::fixtures::disk_out(disk),
+                Command::ForgetDisk { disk },
+            ])
+            .unwrap();
+        assert_eq!((local.flaw(), &files(dir.path())[1]), (None, &Some(Vec::new())));
     }
 }

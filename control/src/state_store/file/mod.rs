@@ -60,6 +60,11 @@ impl FileStore {
         self.lock().state.execute_all(commands)
     }
 
+    /// See [`LocalState::flaw`].
+    pub(crate) fn flaw(&self) -> Option<String> {
+        self.lock().state.flaw()
+    }
+
     /// See [`LocalState::reserve`].
     pub(crate) fn reserve(&self) -> io::Result<()> {
         self.lock().state.reserve()

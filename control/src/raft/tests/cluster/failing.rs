@@ -114,3 +114,30 @@ fn a_single_voter_continues_without_snapshots() {
         members.iter().all(has_snapshot)
     });
 }
+
+#[test]
+fn a_state_that_fails_its_check_keeps_its_log() {
+    let mut members = cluster(3);
+    let disk = DiskUuid(crate::state_store::check::SPOILER);
+    let is_flawed = |member: &Member| member.up().notices().concat().contains("fails its check");
+    let change_until = |members: &[Member], what, is: &dyn Fn(&Member) -> bool| {
+        wait_until(what, || {
+            propose(&members[0], &add_disk(&members[0], 1));
+            members.iter().all(is)
+        });
+    };
+    propose(&members[0], &add_disk(&members[0], disk.0));
+    change_until(&members, "a snapshot was due", &|member| {
+        is_flawed(member) || member.status().snapshot > 0
+    });
+    for member in &mut members {
+        member.cluster = None;
+        member.start(&Start::Resume(Vec::new()));
+    }
+    change_until(&members, "each node says so again", &is_flawed);
+    propose(&members[0], &fixtures::disk_out(disk));
+    propose(&members[0], &Command::ForgetDisk { disk });
+    change_until(&members, "there are snapshots", &|member| {
+        !is_flawed(member) && member.status().snapshot > 0
+    });
+}
