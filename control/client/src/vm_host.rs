@@ -203,11 +203,18 @@ pub trait VmHost: Send + Sync {
     }
 
     /// Starts a VM whose volumes are served at these sockets. Succeeds if the VM already runs. `nics` has one
-    /// entry for each of [`VmNeeds::nics`]. It may be empty if the definition names only tap devices.
+    /// entry for each of [`VmNeeds::nics`]. It may be empty if the definition names only tap devices. `instance` gives
+    /// the number of a volume that changes whenever its contents go back, as in a restore.
     ///
     /// # Errors
     /// If the VM does not run afterwards: the reason.
-    fn start(&self, definition: &str, volumes: &[(String, PathBuf)], nics: &[VmNic]) -> Result<(), String>;
+    fn start(
+        &self,
+        definition: &str,
+        volumes: &[(String, PathBuf)],
+        nics: &[VmNic],
+        instance: &dyn Fn(&str) -> u128,
+    ) -> Result<(), String>;
 
     /// What this machine lacks to run a VM: a VMM, a firmware, a file, or a tap device of the operator. Each text says
     /// what to do. The call only looks for files and starts no process.

@@ -165,7 +165,7 @@ fn the_bios_boots_a_cdrom_unless_the_disk_has_a_system() {
 }
 
 #[test]
-fn uefi_variables_follow_the_vm_to_another_node() {
+fn uefi_variables_follow_the_vm_to_another_node_and_back_to_a_snapshot() {
     const VARIABLE: &str = "setvar Mark -guid 3f2c1a90-5b7e-4d11-9c55-0a1b2c3d4e5f";
     if !has(&[OVMF]) {
         return;
@@ -189,6 +189,20 @@ fn uefi_variables_follow_the_vm_to_another_node() {
     // The first node must not trust the file that it had before the move.
     cluster.run(1, &["vm", "start", "a", "--on", "n1"]);
     cluster.console_dialog(1, "a", &[("Shell>", &get), ("C0 FF EE", "")]);
+    cluster.run(1, &["snapshot", "take", "a", "s"]);
+    cluster.console_dialog(1, "a", &[("", &(set("4c6174657221") + &get)), ("65 72 21", "")]);
+    for (snapshot, is_later) in [("s", false), ("before-restore", true)] {
+        cluster.run(1, &["vm", "kill", "a"]);
+        cluster.run(1, &["snapshot", "restore", "a", snapshot]);
+        cluster.run(1, &["vm", "start", "a", "--on", "n1"]);
+        let file = std::fs::read(cluster.runtime(1).uefi_variables("a")).unwrap();
+        let has = |value: &[u8]| file.windows(value.len()).any(|bytes| bytes == value);
+        assert_eq!(
+            (has(b"\xc0\xff\xee"), has(b"Later!")),
+            (true, is_later),
+            "{snapshot}"
+        );
+    }
     cluster.run(1, &["vm", "kill", "a"]);
     cluster.refuses(1, &["vm", "remove-volume", "a", "a.uefi"], "UEFI variables");
 }

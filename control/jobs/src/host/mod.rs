@@ -21,7 +21,7 @@ use anyhow::Context;
 use definition::Definition;
 pub(crate) use definition::check;
 pub use definition::{definition, spec_of};
-use services::{Services, note_file};
+use services::{Run, Services, note_file};
 use unibody_client::text::chain;
 use unibody_client::vm_host::{VmAct, VmChange, VmConsole, VmHost, VmMover, VmNeeds, VmNic, not_served};
 use unibody_vmm_adapter::migration::Frozen;
@@ -290,7 +290,13 @@ impl VmHost for Host {
         definition.to_json()
     }
 
-    fn start(&self, definition: &str, volumes: &[(String, PathBuf)], nics: &[VmNic]) -> Result<(), String> {
+    fn start(
+        &self,
+        definition: &str,
+        volumes: &[(String, PathBuf)],
+        nics: &[VmNic],
+        instance: &dyn Fn(&str) -> u128,
+    ) -> Result<(), String> {
         let Definition { vmm, mut spec } = Definition::parse(definition)?;
         let _permit = self.starts.read().unwrap_or_else(PoisonError::into_inner);
         place(&mut spec, volumes, nics)?;
@@ -316,8 +322,11 @@ impl VmHost for Host {
             }
             Ok(())
         };
+        let run = Run::New(variables::new_run(
+            spec.boot.variables.as_deref().map_or(0, instance),
+        ));
         self.services
-            .start(&spec, |volume| socket_of(volumes, volume), None, start)
+            .start(&spec, |volume| socket_of(volumes, volume), run, start)
             .map_err(|error| chain(&*error))
     }
 

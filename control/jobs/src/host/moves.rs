@@ -14,7 +14,7 @@ use unibody_vmm_adapter::VmmError;
 use unibody_vmm_adapter::migration::{self, Copying, Frozen};
 
 use super::definition::Definition;
-use super::services::note_file;
+use super::services::{Run, note_file};
 use super::{Host, lock, place, socket_of};
 
 /// The first line of an offer. The disk for cloud-init follows it.
@@ -121,9 +121,12 @@ impl VmMover for Host {
                 (self.on_start)(name, pid)
             })?)
         };
-        let loaded = self
-            .services
-            .start(&vm.spec, |volume| socket_of(volumes, volume), Some(run), load);
+        let loaded = self.services.start(
+            &vm.spec,
+            |volume| socket_of(volumes, volume),
+            Run::Moved(run),
+            load,
+        );
         loaded.map_err(|error| chain(&*error))
     }
 

@@ -4,7 +4,6 @@
 //! resume. Until then reads of CD-ROMs wait, and changed variables stay in their local file.
 
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher, RandomState};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -16,7 +15,7 @@ use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 use unibody_vmm_adapter::{RuntimeRoot, VmSpec, boot_id};
 
-use super::variables::{Job, NO_RUN, Step};
+use super::variables::{Job, NO_RUN, Step, is_same_instance};
 use super::worker;
 
 /// Pause between two looks at the UEFI variables, and after a failure.
@@ -25,6 +24,15 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// The file that exists while a VM moves from or to this machine.
 pub(super) fn note_file(root: &RuntimeRoot, name: &str) -> PathBuf {
     root.path().join(name).join("move.json")
+}
+
+/// The run of the UEFI variables with which a VMM starts.
+#[derive(Clone, Copy)]
+pub(super) enum Run {
+    /// The guest boots.
+    New(u64),
+    /// The guest comes from another machine.
+    Moved(u64),
 }
 
 /// The content of `services.json`.
@@ -80,12 +88,11 @@ impl Services {
     }
 
     /// Starts the services of a VM that does not run, and then the VM by `start`. `socket` finds the socket of a volume.
-    /// `run` is that of a guest that comes from another machine.
     pub(super) fn start<T>(
         &self,
         spec: &VmSpec,
         socket: impl Fn(&String) -> Result<PathBuf>,
-        run: Option<u64>,
+        run: Run,
         start: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
         let name = &spec.name;
@@ -135,12 +142,7 @@ impl Services {
     }
 
     /// Fetches the UEFI variables and writes the plan.
-    fn prepare(
-        &self,
-        spec: &VmSpec,
-        socket: impl Fn(&String) -> Result<PathBuf>,
-        run: Option<u64>,
-    ) -> Result<()> {
+    fn prepare(&self, spec: &VmSpec, socket: impl Fn(&String) -> Result<PathBuf>, run: Run) -> Result<()> {
         let name = &spec.name;
         self.root.create(name)?;
         let mut plan = Plan {
@@ -148,17 +150,17 @@ impl Services {
             cdroms: spec.cdroms.iter().map(&socket).collect::<Result<_>>()?,
             variables: None,
         };
-        if let Some((volume, run)) = spec.boot.variables.as_ref().zip(run) {
+        if let (Some(volume), Run::Moved(run)) = (&spec.boot.variables, run) {
             plan.variables = Some((socket(volume)?, run));
-        } else if let Some(volume) = &spec.boot.variables {
+        } else if let (Some(volume), Run::New(run)) = (&spec.boot.variables, run) {
             let file_run = self.plan(name).ok().and_then(|last| match last.variables {
-                Some((_, run)) => (last.boot == plan.boot).then_some(run),
+                Some((_, old)) => (last.boot == plan.boot && is_same_instance(old, run)).then_some(old),
                 None => Some(NO_RUN),
             });
             let job = Job {
                 volume: socket(volume)?,
                 file: self.root.uefi_variables(name),
-                run: RandomState::new().hash_one(name),
+                run,
                 step: Step::Restore { file_run },
             };
             worker::copy_variables(&job)

@@ -258,6 +258,6 @@ fn a_machine_says_what_it_lacks() {
 #[test]
 fn a_vm_does_not_start_without_its_volumes() {
     let (_, definition) = host().check(TEXT).unwrap();
-    let error = host().start(&definition, &[], &[]).unwrap_err();
+    let error = host().start(&definition, &[], &[], &|_| 0).unwrap_err();
     assert!(error.contains("volume root"), "{error}");
 }

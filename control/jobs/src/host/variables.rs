@@ -7,8 +7,10 @@
 //!
 //! * A record never overwrites the newest valid one, so an interrupted write loses only itself.
 //! * Each start of the VM writes a record with a new random `run`. A VM process of an earlier run saves nothing.
+//! * A local file counts only if the volume was not restored since its run. A snapshot from that run has the same `run`.
 
 use std::fs;
+use std::hash::{BuildHasher, RandomState};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
@@ -45,6 +47,16 @@ pub(super) enum Step {
 
 /// The run of a blank volume, and of a file from a VM that had no volume for its variables.
 pub(super) const NO_RUN: u64 = 0;
+
+/// Draws a run. Its lower half is that of the volume's instance, so it goes with the guest when that moves.
+pub(super) fn new_run(instance: u128) -> u64 {
+    RandomState::new().hash_one(instance) << 32 | u64::from(instance as u32)
+}
+
+/// Whether the volume was not restored between the starts of two runs.
+pub(super) fn is_same_instance(run: u64, other: u64) -> bool {
+    run as u32 == other as u32
+}
 
 struct Record {
     sequence: u64,

@@ -149,7 +149,13 @@ impl VmHost for FakeVms {
             .collect()
     }
 
-    fn start(&self, definition: &str, volumes: &[(String, PathBuf)], _: &[VmNic]) -> Result<(), String> {
+    fn start(
+        &self,
+        definition: &str,
+        volumes: &[(String, PathBuf)],
+        _: &[VmNic],
+        _: &dyn Fn(&str) -> u128,
+    ) -> Result<(), String> {
         assert!(volumes.iter().all(|(_, socket)| socket.exists()));
         let definition: Value = serde_json::from_str(definition).unwrap();
         self.lock().starts += 1;

@@ -336,7 +336,9 @@ impl VmController {
                 self.work(context, name, None, move |host, name, _| {
                     forget_placement(&dir, name)?;
                     let nics = vm_nics::connect(&networks, &state, name, &vm)?;
-                    host.start(&vm.spec.definition, &sockets, &nics)?;
+                    let instance =
+                        |volume: &str| state.volumes.get(volume).map_or(0, |volume| volume.instance);
+                    host.start(&vm.spec.definition, &sockets, &nics, &instance)?;
                     record_placement(&dir, name, vm.epoch)
                 });
             }

@@ -143,7 +143,13 @@ impl VmHost for Nothing {
         Err("there is none".into())
     }
 
-    fn start(&self, _: &str, _: &[(String, PathBuf)], _: &[VmNic]) -> Result<(), String> {
+    fn start(
+        &self,
+        _: &str,
+        _: &[(String, PathBuf)],
+        _: &[VmNic],
+        _: &dyn Fn(&str) -> u128,
+    ) -> Result<(), String> {
         Ok(())
     }
 
