@@ -10,11 +10,11 @@ use unibody_dataplane::disk::{Disk, DiskKind, IoError};
 use unibody_dataplane::ids::{BootId, DiskUuid, PowerId};
 use unibody_dataplane::plane::{DiskIndex, DiskService, DiskUp};
 use unibody_dataplane::replica::ChunkRef;
-use unibody_dataplane::store::layout::chunk_capacity;
 use unibody_dataplane::store::{
     CheckReport, FormatOptions, OpenError as StoreError, OpenOptions as StoreOptions, OpenReport, Position,
     Store, check,
 };
+use unibody_dataplane::wire::frame::SEALED_MAX;
 
 use super::growth::Growth;
 use super::label::{Label, Masters};
@@ -133,7 +133,8 @@ pub(crate) fn open(
             power,
             bytes,
             free: bytes,
-            replicas_max: chunk_capacity(bytes),
+            // It has no table.
+            replicas_max: SEALED_MAX as u64,
             no_log: None,
             is_encrypted: false,
             write_cache: None,

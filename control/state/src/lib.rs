@@ -5,7 +5,7 @@
 //! cluster. A refused command changes nothing.
 //!
 //! * `command` has the commands, `refused` the reasons for refusing them, `ids` the JSON form of identities.
-//! * Each rule is listed in the module that enforces it: `volumes`, `owners`, `replicas`, `moves`, `copies`, `layout`, `columns`, `verification`, `nodes`, `disks`,
+//! * Each rule is listed in the module that enforces it: `volumes`, `owners`, `replicas`, `moves`, `copies`, `layout`, `columns`, `verification`, `nodes`, `disks`, `tables`,
 //!   `vms` (with `vm_rules`), `migration`, `nics`, `networks`, `ha` (when a VM may be taken from its node), `events`, `drill`, `snapshots` (with `past`), `older` (a disk was
 //!   replaced by an older copy), `restored` and `later_volumes` (the state itself was restored from a backup).
 //! * `backups`: the repositories and schedules of backups; `access`: users, named tokens and certificates; `keys`; `alerts`; `tasks`.
@@ -50,6 +50,7 @@ mod restored;
 mod rows;
 mod shared;
 mod snapshots;
+mod tables;
 mod tasks;
 #[cfg(test)]
 mod tests;
@@ -280,6 +281,7 @@ impl State {
         if command.format() > self.format && !matches!(command, Command::UseFormat { .. }) {
             return Err(Refused::too_new());
         }
+        self.check_tables(command)?;
         match command {
             Command::UseFormat { format } => self.use_format(*format),
             Command::AddNode { .. } => self.add_node(command),

@@ -9,6 +9,7 @@ mod guest;
 mod load;
 pub(crate) mod moves;
 mod networks;
+mod room;
 mod security;
 mod sick;
 mod tasks;

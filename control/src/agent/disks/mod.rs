@@ -590,8 +590,9 @@ impl Disks {
         entry.other_node_since = other_node.map(|now| entry.other_node_since.unwrap_or(now));
         match record_match {
             RecordMatch::Right => {
-                if let Some(class) = entry.disk.class_to_record(state) {
-                    self.record(context, index, Record::Place, class);
+                let table = logs::table_to_record(state, Some(record), up.uuid, entry.disk.replicas_max);
+                if let Some(command) = table.or_else(|| entry.disk.class_to_record(state)) {
+                    self.record(context, index, Record::Place, command);
                 }
             }
             RecordMatch::OldBoot => self.record_boot(context, up),

@@ -258,7 +258,7 @@ pub fn plan(state: &State, fills: &DiskUsage, limit: usize) -> Vec<Shift> {
         let targets = || {
             let open = |to: &&usize| {
                 let disk = Disk(table.disks[**to].uuid);
-                !fills.full.contains(&disk) && chunks.get(&disk) != Some(&0)
+                !fills.full.contains(&disk) && chunks.get(&disk) != Some(&0) && table.disks[**to].entries > 0
             };
             order.iter().filter(open).copied()
         };
@@ -338,6 +338,7 @@ pub fn homeward(state: &State, fills: &DiskUsage, volumes: &BTreeSet<String>) ->
                         .any(|slot| state.class_of(slot.disk) == state.class_of(*to))
                     && !fills.full.contains(to)
                     && space.get(to) != Some(&0)
+                    && state.entries_left(*to) > 0
             });
             shifts.extend(to.map(|to| {
                 let beside = slots

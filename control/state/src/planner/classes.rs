@@ -102,6 +102,7 @@ pub fn shifts(state: &State, usage: &DiskUsage, limit: usize) -> Vec<Shift> {
                         .collect();
                     let to = table.best(&others, |to| {
                         to.class == class
+                            && to.entries > 0
                             && !usage.full.contains(&Disk(to.uuid))
                             && room.get(&Disk(to.uuid)) != Some(&0)
                     })?;

@@ -92,6 +92,8 @@ struct Candidate<'a> {
     bytes: u64,
     /// The number of replicas that are assigned to the disk.
     chunks: u64,
+    /// The free entries of its chunk table.
+    entries: u64,
 }
 
 impl<'a> PlacementTable<'a> {
@@ -107,6 +109,7 @@ impl<'a> PlacementTable<'a> {
                 class: record.class(),
                 bytes: record.bytes.max(1),
                 chunks: 0,
+                entries: state.entries_left(*uuid),
             })
             .collect();
         let position: BTreeMap<DiskUuid, usize> =
@@ -152,7 +155,7 @@ impl<'a> PlacementTable<'a> {
     }
 
     /// The best disk for which `fits` is true, for a chunk whose other replicas are on the disks at the positions
-    /// `chosen`.
+    /// `chosen`. One with a full chunk table comes last.
     fn best(&self, chosen: &[usize], fits: impl Fn(&Candidate<'a>) -> bool) -> Option<usize> {
         let n = self.disks.len();
         let usable = |&i: &usize| {
@@ -165,7 +168,11 @@ impl<'a> PlacementTable<'a> {
             let fill = (u128::from(da.chunks) * u128::from(db.bytes))
                 .cmp(&(u128::from(db.chunks) * u128::from(da.bytes)));
             let shared = |i: usize| chosen.iter().map(|&c| self.pairs[i * n + c]).sum::<u32>();
-            fill.then_with(|| shared(a).cmp(&shared(b))).then(a.cmp(&b))
+            let table = (da.entries == 0).cmp(&(db.entries == 0));
+            table
+                .then(fill)
+                .then_with(|| shared(a).cmp(&shared(b)))
+                .then(a.cmp(&b))
         })
     }
 
@@ -174,7 +181,7 @@ impl<'a> PlacementTable<'a> {
         let (chunks, bytes) = self.disks.iter().fold((0u128, 0u128), |(chunks, bytes), disk| {
             (chunks + u128::from(disk.chunks), bytes + u128::from(disk.bytes))
         });
-        let own = (0..self.disks.len()).filter(|&i| self.disks[i].node == node);
+        let own = (0..self.disks.len()).filter(|&i| self.disks[i].node == node && self.disks[i].entries > 0);
         let best = own.min_by(|&a, &b| {
             let (da, db) = (&self.disks[a], &self.disks[b]);
             let fill = (u128::from(da.chunks) * u128::from(db.bytes))
@@ -207,6 +214,7 @@ impl<'a> PlacementTable<'a> {
     fn place(&mut self, chosen: &[usize], fresh: usize) {
         let n = self.disks.len();
         self.disks[fresh].chunks += 1;
+        self.disks[fresh].entries = self.disks[fresh].entries.saturating_sub(1);
         for &other in chosen {
             self.pairs[fresh * n + other] += 1;
             self.pairs[other * n + fresh] += 1;
@@ -372,7 +380,9 @@ impl<'a> Placer<'a> {
             let others = slots.iter().filter(|slot| slot.disk != from);
             let chosen: Vec<usize> = others.filter_map(|slot| table.find(slot.disk)).collect();
             let fits = |disk: &Candidate<'_>| {
-                is_available(limits, Disk(disk.uuid)) && !domains_to_avoid.contains(&Some(disk.domain))
+                disk.entries > 0
+                    && is_available(limits, Disk(disk.uuid))
+                    && !domains_to_avoid.contains(&Some(disk.domain))
             };
             // Another class is better than no copy.
             let class = volume.layout.class.as_deref().unwrap_or(state.class_of(from));
