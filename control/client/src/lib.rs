@@ -4,6 +4,7 @@
 //! * `api`, `access`, `alerts`, `live`, `tasks`, `drills`, `moves`, `local_request`: requests and answers of a cluster's API
 //! * `socket`: the protocol of the control socket of a node by itself
 //! * `status` (with `counters`), `usage`, `snapshots`, `backups`, `replicas`, `layout`: what both kinds of node share
+//! * `room`: how much data the disks can still take
 //! * `connection`, `tls`: the token, the certificates, and connections to the API
 //! * `vm_host`: the interface through which a node runs and moves VMs
 //! * `text`: input that people write, and sizes as they read them; `guest_password`: its hash
@@ -23,6 +24,7 @@ pub mod live;
 pub mod local_request;
 pub mod moves;
 pub mod replicas;
+pub mod room;
 pub mod snapshots;
 pub mod socket;
 pub mod status;

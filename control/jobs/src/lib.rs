@@ -5,7 +5,7 @@
 //! machine of its node.
 //!
 //! * jobs: `volumes`, `clones`, `image`, `backup`, `vm`, `drill`, `upgrade`
-//! * what they are made of: `volume_io` (a volume without a VM), `nbd`, `allocation`, `snapshot_reader`, `load`
+//! * what they are made of: `volume_io` (a volume without a VM), `nbd`, `allocation`, `space`, `snapshot_reader`, `load`
 //! * `host`: runs the VMs of a node; `task`: runs jobs on a node for users who are elsewhere
 
 mod allocation;
@@ -19,6 +19,7 @@ mod job;
 pub mod load;
 mod nbd;
 mod snapshot_reader;
+mod space;
 pub mod task;
 pub mod upgrade;
 pub mod vm;

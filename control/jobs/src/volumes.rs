@@ -3,12 +3,13 @@
 use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 use unibody_client::api::NewVolume;
-use unibody_client::layout::NewLayout;
+use unibody_client::layout::{NewLayout, Scheme};
 use unibody_client::status::VolumeStatus;
 use unibody_client::{Serving, Target};
 
 use crate::caller::Caller;
 use crate::image::{Format, Import, Origin};
+use crate::space::{self, Data, Space};
 
 /// Creates a volume. One whose import fails is deleted.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -98,12 +99,10 @@ impl CreateVolume {
             layout: self.layout.clone(),
             ..usual
         };
-        caller.warn_if(
-            target
-                .create_volume(&new, &self.serving)?
-                .or_else(|| target.space_warning()),
-        );
-        let created = explain_layout(target, name, &self.layout, caller);
+        let data = import.as_ref().map(|import| import as &dyn Data);
+        let warning = Space::default().create(target, &new, &self.serving, data, caller)?;
+        caller.warn_if(warning.or_else(|| target.space_warning()));
+        let created = explain_layout(target, name, &self.layout, self.mirror, caller);
         if let Some(import) = import {
             fill(target, name, import, caller)?;
         }
@@ -119,14 +118,31 @@ impl CreateVolume {
     }
 }
 
+/// The code of new volumes that ask for nothing.
+pub(crate) fn default_code(target: &Target) -> Option<Scheme> {
+    target.cluster().ok()?.default_code().ok()?.0
+}
+
 /// Tells the operator what was chosen for a new volume beyond the request, and what to know about it. Returns its status.
 pub(crate) fn explain_layout(
     target: &Target,
     name: &str,
     asked: &NewLayout,
+    mirror: Option<u32>,
     caller: &Caller,
 ) -> Option<VolumeStatus> {
     let volume = target.volume(name).ok()??;
+    let is_coded = volume
+        .layout
+        .as_ref()
+        .is_some_and(|layout| layout.code.0.is_some());
+    if !is_coded
+        && asked.code.is_none()
+        && mirror.is_none()
+        && let Some(scheme) = default_code(target)
+    {
+        caller.warn(format!("volume {name} has {} copies, because the default code {scheme} lacks failure domains: `unibody volume set {name} --code {scheme}` codes it once there are {}", volume.mirror, scheme.width()));
+    }
     if let Some(layout) = &volume.layout {
         let class = layout.class.as_ref().filter(|_| asked.class.is_none());
         caller.warn_if(
@@ -150,7 +166,8 @@ pub(crate) fn explain_layout(
 pub(crate) fn fill(target: &Target, name: &str, import: Import, caller: &Caller) -> Result<()> {
     let written = target
         .local_socket(name)
-        .and_then(|socket| import.write(&socket, caller));
+        .and_then(|socket| import.write(&socket, caller))
+        .map_err(|error| space::explain(target, name, error));
     written.map_err(|error| match target.delete_when_unused(name, false) {
         Ok(()) => error,
         Err(stays) => error.context(format!(

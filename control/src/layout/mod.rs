@@ -141,7 +141,7 @@ pub(crate) fn resolve(
     Ok((layout, copies))
 }
 
-/// The layout and the copies of a new volume.
+/// The layout and the copies of a new volume. While the default code is impossible, it gets mirrors.
 pub(crate) fn of_new(state: &State, new: &NewLayout, mirror: Option<u32>) -> Result<(Layout, u32), Refused> {
     let Some(scheme) = state
         .default_code
@@ -149,6 +149,15 @@ pub(crate) fn of_new(state: &State, new: &NewLayout, mirror: Option<u32>) -> Res
     else {
         return resolve(state, None, new, mirror);
     };
+    let class = new.class.as_deref().filter(|class| *class != ANY_CLASS);
+    if domains(state, class.filter(|_| new.cold_class.is_none())) < scheme.width() as usize {
+        let mirrors = NewLayout {
+            class: new.class.clone(),
+            ..NewLayout::default()
+        };
+        let copies = (domains(state, class) as u32).clamp(COPIES_DEFAULT, scheme.copies());
+        return resolve(state, None, &mirrors, Some(copies));
+    }
     resolve(
         state,
         None,
@@ -176,6 +185,14 @@ pub(crate) fn of_clone(state: &State, base: &Volume) -> Layout {
         ..NewLayout::default()
     };
     resolve(state, Some(base), &new, None).map_or_else(|_| Layout::clone(&base.layout), |(layout, _)| layout)
+}
+
+/// A warning while the default code is impossible.
+pub(crate) fn default_warning(state: &State) -> Option<String> {
+    let why = check_scheme(state, state.default_code?, None).err()?;
+    Some(format!(
+        "new volumes get mirrors, because the default code is impossible: {why}"
+    ))
 }
 
 /// The command that sets the code of new volumes.

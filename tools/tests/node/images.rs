@@ -434,3 +434,28 @@ fn nbd_clients_can_use_a_volume() {
     check_content(&place, &node, "v", &raw);
     assert_eq!(node.terminate(), Some(0));
 }
+
+#[test]
+fn only_the_data_of_an_image_needs_space() {
+    let place = Place::new();
+    let node = serve(&place, &[&place.disk("disk.img", "16M")], &[]);
+    let [full, image, socket] = ["full.raw", "i.qcow2", "v.sock"].map(|name| place.str(name));
+    std::fs::write(&full, vec![1; 20 << 20]).unwrap();
+    let create = [
+        "volume",
+        "create",
+        "v",
+        "--mirror=1",
+        "--from",
+        &image,
+        "--socket",
+        &socket,
+    ];
+    for option in ["-c", "-S0"] {
+        tool("qemu-img", &["convert", "-Oqcow2", option, &full, &image]);
+        node.refuses(&create, "not enough space: volume v gets at least 20");
+    }
+    // This writes all the zeros into the file.
+    tool("qemu-img", &["convert", "-Oqcow2", "-S0", &raw(&place), &image]);
+    node.run(&create);
+}

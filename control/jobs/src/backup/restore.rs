@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 use unibody_client::api::NewVolume;
-use unibody_client::layout::{Code, NewLayout};
+use unibody_client::layout::NewLayout;
 use unibody_client::text::size;
 use unibody_client::{Client, Serving, Target};
 use unibody_state::is_name;
@@ -18,7 +18,8 @@ use super::choose::Choice;
 use super::manifest::{DEFINITION, Disk, MANIFEST, Manifest, PIECE};
 use super::repository::{Backup, Files, Index};
 use crate::caller::Caller;
-use crate::volumes::explain_layout;
+use crate::space::{self, Space};
+use crate::volumes::{default_code, explain_layout};
 use crate::{clones, image};
 
 /// How far the clocks of two machines may differ without a warning.
@@ -295,23 +296,22 @@ fn restore(
     let number = |name: &str| anyhow::Ok(target.volume(name)?.map(|there| there.number));
     let mut lost = Vec::new();
     let mut make = || {
+        let mut space = Space::default();
         for (disk, name) in &disks {
-            let is_enough = |code: &Code| {
-                args.mirror.is_none() && code.0.is_some_and(|scheme| scheme.copies() >= disk.mirror)
-            };
-            let default = || target.cluster().ok()?.default_code().ok().filter(is_enough);
-            let layout = NewLayout {
-                code: args.layout.code.or_else(default),
-                ..args.layout.clone()
-            };
+            let default = default_code(target).filter(|scheme| {
+                args.mirror.is_none() && args.layout.code.is_none() && scheme.copies() >= disk.mirror
+            });
             let mirror = args
                 .mirror
-                .or(layout.scheme().map(|scheme| scheme.copies()))
+                .or(args.layout.scheme().or(default).map(|scheme| scheme.copies()))
                 .unwrap_or(disk.mirror);
             let new = NewVolume {
-                layout,
+                layout: args.layout.clone(),
+                // The cluster applies its default, unless that is impossible now.
+                mirror: default.is_none().then_some(mirror),
                 ..NewVolume::new(name, disk.size, mirror)
             };
+            let data = index.amount(&files, disk.pieces.iter().map(|&piece| disk.path(piece)));
             let refused = || {
                 format!(
                     "volume {name} ({}, --mirror {}) can not be created",
@@ -319,19 +319,26 @@ fn restore(
                     mirror
                 )
             };
-            target
-                .create_volume(&new, &Serving::at(args.socket.clone()))
+            space
+                .create(
+                    target,
+                    &new,
+                    &Serving::at(args.socket.clone()),
+                    Some(&data),
+                    caller,
+                )
                 .with_context(refused)?;
             created.push(name);
             numbers.insert(name, number(name)?);
-            explain_layout(target, name, &args.layout, caller);
+            explain_layout(target, name, &args.layout, new.mirror, caller);
         }
         for (disk, name) in &disks {
             ensure!(
                 number(name)? == numbers[name],
                 "volume {name} was deleted meanwhile"
             );
-            let gaps = fill(target, (index, &files), (disk, name), args.salvage, caller)?;
+            let gaps = fill(target, (index, &files), (disk, name), args.salvage, caller)
+                .map_err(|error| space::explain(target, name, error))?;
             lost.extend(gaps.into_iter().map(|gap| Lost {
                 volume: name.clone(),
                 offset: gap.start,

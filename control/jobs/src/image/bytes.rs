@@ -10,6 +10,11 @@ pub(super) trait Bytes {
     fn read_some(&self, to: &mut [u8], at: u64) -> io::Result<usize>;
 
     fn size(&self) -> io::Result<u64>;
+
+    /// Skips a hole at `at`, if that can be detected. `None` if only zeros remain.
+    fn next_data(&self, at: u64) -> Option<u64> {
+        Some(at)
+    }
 }
 
 impl Bytes for File {
@@ -20,6 +25,13 @@ impl Bytes for File {
     fn size(&self) -> io::Result<u64> {
         // The metadata of a device has no size.
         Seek::seek(&mut &*self, SeekFrom::End(0))
+    }
+
+    fn next_data(&self, at: u64) -> Option<u64> {
+        match rustix::fs::seek(self, rustix::fs::SeekFrom::Data(at)) {
+            Err(rustix::io::Errno::NXIO) => None,
+            found => Some(found.unwrap_or(at)),
+        }
     }
 }
 

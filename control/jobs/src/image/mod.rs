@@ -3,6 +3,7 @@
 //! `qemu-img` converts the formats, and accesses the volume through a small NBD server, `nbd`. Raw images are copied
 //! directly. In a task, `quarantine` takes the place of temporary files, and `children` are confined.
 
+mod amount;
 mod bytes;
 mod children;
 mod container;
@@ -26,6 +27,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
+pub(crate) use amount::data_in;
 use anyhow::{Context, Result, bail};
 use bytes::Cursor;
 use container::Container;

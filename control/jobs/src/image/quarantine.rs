@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use unibody_client::api::NewVolume;
+use unibody_client::room::Room;
 use unibody_client::{Serving, Target};
-use unibody_state::{FULL_PERCENT, scratch_volume};
+use unibody_state::{ANY_CLASS, FULL_PERCENT, scratch_volume};
 
 use super::bytes::Bytes;
 use super::copy::{RANGE_MAX, SECTOR, read_range, write_range};
@@ -115,20 +116,25 @@ impl Quarantine {
     pub(super) fn spool(&self) -> Result<Growing> {
         self.spools.set(self.spools.get() + 1);
         let (target, name) = (&self.target, format!("{}.{}", self.name, self.spools.get()));
-        let near = Some(target.cluster()?.status()?.node);
+        let status = target.cluster()?.status()?;
+        let (near, room) = (Some(status.node), Room::of_cluster(status.disks));
         let create = |copies| {
-            let new = NewVolume {
+            let mut new = NewVolume {
                 near: near.clone(),
                 ..NewVolume::new(&name, FIRST_SIZE, copies)
             };
-            target.create_volume(&new, &Serving::default())
+            new.layout.class = room.scratch_class(copies, 1);
+            target
+                .create_volume(&new, &Serving::default())
+                .map(|_| new.layout.class)
         };
         // With one copy the cluster would report that it survives no failure. But it may have only one disk.
-        create(2)
+        let class = create(2)
             .or_else(|_| create(1))
             .context("no scratch volume for the image can be created")?;
         Ok(Growing {
             volume: None,
+            class: class.filter(|class| class != ANY_CLASS),
             temporary: Temporary(target.clone(), name),
             caller: self.caller.clone(),
             pending: Vec::new(),
@@ -197,6 +203,8 @@ impl Bytes for Part {
 pub(super) struct Growing {
     volume: Option<Client>,
     temporary: Temporary,
+    /// The class of its disks, if it has one.
+    class: Option<String>,
     caller: Caller,
     /// What follows the bytes that are written.
     pending: Vec<u8>,
@@ -239,7 +247,7 @@ impl Growing {
         let (Temporary(target, name), end) = (&self.temporary, self.written + len as u64);
         if !zeros(&self.pending[..len]) {
             if self.room < len as u64 {
-                self.room = room(target)?;
+                self.room = room(target, self.class.as_deref())?;
             }
             self.room = self.room.saturating_sub(len as u64);
         }
@@ -258,21 +266,23 @@ impl Growing {
                 connect(target, name, end, &self.caller)?
             }
         };
-        write_range(&mut volume, self.written, &self.pending[..len])?;
+        write_range(&mut volume, self.written, &self.pending[..len])
+            .map_err(|error| crate::space::explain(target, name, error))?;
         self.pending.drain(..len);
         self.written = end;
         Ok(volume)
     }
 }
 
-/// The bytes that each disk can take before it is too full.
-fn room(target: &Target) -> Result<u64> {
+/// The bytes that each disk of a class can take before it is too full.
+fn room(target: &Target, class: Option<&str>) -> Result<u64> {
     let mut least = UNCHECKED_MAX;
     for found in target.cluster()?.status()?.disks {
         let Some(free) = found
             .disk
             .free
             .filter(|_| !found.leaving && found.disk.state == "online")
+            .filter(|_| class.is_none_or(|class| class == found.disk.class))
         else {
             continue;
         };

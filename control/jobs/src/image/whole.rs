@@ -20,43 +20,54 @@ pub(super) struct Span {
     pub(super) place: Place,
 }
 
-/// Whether the tables of an image can be read, and point to nothing beyond the end of its files.
-pub(super) fn has_its_data(
+/// A range of a disk in an image.
+#[derive(Deserialize)]
+pub(super) struct Range {
+    start: u64,
+    pub(super) length: u64,
+    data: bool,
+    /// Its place in a file. Compressed data has none.
+    pub(super) offset: Option<u64>,
+}
+
+/// Passes each range with data to `take`. Returns whether the tables of the image can be read.
+pub(super) fn map(
     mut command: Command,
     source: &str,
-    spans: &[Span],
     caller: &Caller,
+    mut take: impl FnMut(Range),
 ) -> Result<bool> {
-    #[derive(Deserialize)]
-    struct Range {
-        start: u64,
-        length: u64,
-        data: bool,
-        /// Compressed data has none. It cannot be unpacked if it is cut off.
-        offset: Option<u64>,
-    }
     command
         .args(["map", "--output=json", source])
         .stdout(Stdio::piped())
         .stderr(Stdio::null());
-    let (mut child, mut is_there) = (command.spawn().context(NO_QEMU_IMG)?, true);
+    let mut child = command.spawn().context(NO_QEMU_IMG)?;
     // Each range has a line. All of them may not fit into memory.
     for line in BufReader::new(child.stdout.take().context("its output is piped")?).lines() {
-        if let Ok(Range {
-            start,
-            length,
-            data: true,
-            offset: Some(offset),
-        }) = serde_json::from_str(line?.trim_matches(['[', ']', ',']))
+        if let Ok(range @ Range { data: true, .. }) =
+            serde_json::from_str(line?.trim_matches(['[', ']', ',']))
         {
-            let span = spans.get(spans.partition_point(|span| span.end <= start));
-            is_there &= span
-                .is_some_and(|Span { place, .. }| offset.saturating_add(length) <= place.offset + place.size);
+            take(range);
         }
     }
     let status = child.wait()?;
     caller.check()?;
-    Ok(is_there && status.success())
+    Ok(status.success())
+}
+
+/// Whether the tables of an image can be read, and point to nothing beyond the end of its files.
+pub(super) fn has_its_data(command: Command, source: &str, spans: &[Span], caller: &Caller) -> Result<bool> {
+    let mut is_there = true;
+    let is_readable = map(command, source, caller, |range| {
+        // Compressed data cannot be unpacked if it is cut off.
+        if let Some(offset) = range.offset {
+            let span = spans.get(spans.partition_point(|span| span.end <= range.start));
+            is_there &= span.is_some_and(|Span { place, .. }| {
+                offset.saturating_add(range.length) <= place.offset + place.size
+            });
+        }
+    })?;
+    Ok(is_there && is_readable)
 }
 
 /// The size that the partition table or file system at the beginning of a disk claims, and which of them does.

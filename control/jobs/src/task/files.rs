@@ -3,13 +3,17 @@
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use sha2::{Digest, Sha256};
 use unibody_client::Client;
+use unibody_client::room::Room;
 use unibody_client::tasks::{PIECE_BYTES, Source, Upload};
+use unibody_client::text::size;
+use unibody_state::{ANY_CLASS, FULL_PERCENT};
 
 use crate::caller::Caller;
-use crate::image::{Format, is_url, open_outgoing};
+use crate::image::{Format, data_in, is_url, open_outgoing};
+use crate::space::{REMEDY, settled_room};
 
 /// The files of an upload, in its order.
 #[derive(Default)]
@@ -56,6 +60,32 @@ impl Files {
 
     pub(super) fn size(&self) -> u64 {
         self.files.iter().map(|(_, upload)| upload.size).sum()
+    }
+
+    /// Refuses an upload that would stop for lack of space.
+    pub(super) fn check_room(&self, client: &Client, caller: &Caller) -> Result<()> {
+        let free = |room: &Room| room.bytes(ANY_CLASS, room.domains(ANY_CLASS).min(2), FULL_PERCENT);
+        if self.files.is_empty() {
+            return Ok(());
+        }
+        let free = free(&settled_room(&client.into(), caller, |room| {
+            self.size() <= free(room)
+        })?);
+        if self.size() > free {
+            let data = self
+                .files
+                .iter()
+                .map(|(file, _)| data_in(file, caller))
+                .sum::<Result<u64>>()?;
+            caller.end_stage();
+            ensure!(
+                data <= free,
+                "there is not enough space: the upload has {} of data, and the disks are {FULL_PERCENT} % full after {}: {REMEDY}",
+                size(data),
+                size(free)
+            );
+        }
+        Ok(())
     }
 
     /// The piece of the upload at an offset.

@@ -67,6 +67,7 @@ impl<'a> Remote<'a> {
                 task
             }
             None => {
+                files.check_room(client, caller)?;
                 let id = format!("{:016x}", RandomState::new().hash_one(crate::now()));
                 // Perhaps only the answer was lost.
                 client

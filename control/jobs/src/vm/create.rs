@@ -15,6 +15,7 @@ use unibody_vmm_adapter::spec::{Publish, SpecError, VmSpec};
 use crate::caller::Caller;
 use crate::host::{self, VARIABLES_BYTES};
 use crate::image::{Format, Import, Origin};
+use crate::space::{Data, Space};
 use crate::volumes::{explain_layout, fill};
 
 /// Room in a definition for the UUID that the cluster adds, bytes.
@@ -122,7 +123,14 @@ impl CreateVm {
                 target.clone_volume(&base.name, vec![cdrom.clone()], None, None)?;
                 created.push(cdrom.clone());
             }
-            for (new, import) in volumes {
+            for (mut new, import) in volumes {
+                // The disk has fewer copies than the default code while that is impossible.
+                if new.name != *name
+                    && copies > 2
+                    && let Some(disk) = target.volume(name)?
+                {
+                    new.mirror = Some(disk.mirror.max(2));
+                }
                 let refused = || {
                     format!(
                         "volume {} can not be created with --mirror {}",
@@ -130,8 +138,9 @@ impl CreateVm {
                         new.mirror.unwrap_or(copies)
                     )
                 };
-                target
-                    .create_volume(&new, &Serving::default())
+                let data = import.as_ref().map(|import| import as &dyn Data);
+                Space::default()
+                    .create(target, &new, &Serving::default(), data, caller)
                     .with_context(refused)?;
                 if let Some(import) = import {
                     fill(target, &new.name, import, caller)?;
@@ -150,7 +159,11 @@ impl CreateVm {
             return Err(error);
         }
         caller.warn_if(client.space_warning());
-        explain_layout(target, name, &self.layout, caller);
+        // A clone has the copies of its image, and no code that needs others.
+        let mirror = self
+            .mirror
+            .or(base.map(|base| base.mirror).filter(|&mirror| mirror != copies));
+        explain_layout(target, name, &self.layout, mirror, caller);
         caller
             .is_clean()
             .with_context(|| format!("VM {name} is made, but not started"))

@@ -32,6 +32,7 @@ pub(super) fn advice(state: &Control, raft: &raft::Status, disks: &[DiskSummary]
         locked_out.map(|(_, node)| format!("node {} is locked out: drain it and remove it", node.name)),
     );
     all.extend(one_copy(state));
+    all.extend(crate::layout::default_warning(state));
     all.extend(plain_among_encrypted(disks.iter().map(|one| &one.disk)));
     all.extend(
         disks

@@ -13,6 +13,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::Semaphore;
 use unibody_client::api::NewVolume;
+use unibody_client::room::Room;
 use unibody_client::tasks::PIECE_BYTES;
 use unibody_client::tasks::runner::Assignment;
 use unibody_dataplane::ids::BLOCK;
@@ -124,16 +125,21 @@ pub(in crate::api) async fn upload(
             ));
         }
         let copies = planner::classes::domains(state, None).clamp(1, 2) as u32;
-        let new = NewVolume {
+        let mut new = NewVolume {
             near: Some(api.0.me.to_string()),
             ..NewVolume::new(&volume, task.order.upload.next_multiple_of(BLOCK as u64), copies)
         };
+        let reported = api.disk_reports(&view.state).await;
+        let room = Room::of_cluster(crate::api::status::disks(state, &reported));
+        new.layout.class = room.scratch_class(copies, new.size);
         volumes::create_volume(Making(api.within(attempt(&id, 0))), JsonBody(new)).await?;
     }
     if offset.is_multiple_of(FILL_INTERVAL) {
         check_room(&api, &volume).await?;
     }
-    transfer(&api, "write", &volume, (offset, piece.len()), &piece).await?;
+    if let Err(failure) = transfer(&api, "write", &volume, (offset, piece.len()), &piece).await {
+        return check_room(&api, &volume).await.and(Err(failure));
+    }
     api.propose_no_content(attempt(&id, 0).step(
         now(),
         TaskStep::Receive(offset, offset + length, order::node(&api, state)),

@@ -5,19 +5,24 @@ use unibody_dataplane::ids::DiskUuid;
 
 use super::balance::{DiskUsage, Shift};
 use super::{PlacementTable, PlanError, plan_chunks_near};
+use crate::tables::entries;
 use crate::{Disk, NodeId, ReplicaState, State, Volume};
+
+/// Orders classes by their speed.
+pub fn rank(class: &str) -> usize {
+    ["nvme", "ssd", "hdd"]
+        .iter()
+        .take_while(|known| **known != class)
+        .count()
+}
 
 /// The classes of the usable disks, each with its number of failure domains. The fastest is first; an operator's own come last.
 pub fn classes(state: &State) -> Vec<(&str, usize)> {
     let mut domains: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
     for &disk in state.disks.keys().filter(|disk| state.usable(disk.0).is_some()) {
         let class = state.class_of(disk);
-        let rank = ["nvme", "ssd", "hdd"]
-            .iter()
-            .take_while(|known| **known != class)
-            .count();
         domains
-            .entry((rank, class))
+            .entry((rank(class), class))
             .or_default()
             .insert(state.domain_of(disk));
     }
@@ -53,7 +58,8 @@ pub fn of_mirrors<'a>(state: &'a State, volume: &'a Volume, copies: u32) -> Opti
 }
 
 /// Chooses the disks of new chunks. It avoids the first set of disks if it can, and the second always. If the class has no place, it
-/// takes any: the replicas move to their class when that has room, and the status says so.
+/// takes any: the replicas move to their class when that has room, and the status says so. A class also has no place if its chunk
+/// tables are full, or if a chunk would have only avoided disks.
 pub fn plan_preferring(
     state: &State,
     count: u32,
@@ -63,9 +69,17 @@ pub fn plan_preferring(
     [avoided, excluded]: [&BTreeSet<Disk>; 2],
 ) -> Result<Vec<Vec<DiskUuid>>, PlanError> {
     let plan = |excluded| plan_chunks_near(state, count, copies, class, near, excluded);
-    match plan(avoided).or_else(|_| plan(excluded)) {
-        Err(_) if class.is_some() => plan_preferring(state, count, copies, None, near, [avoided, excluded]),
-        planned => planned,
+    let is_usable = |plan: &Vec<Vec<DiskUuid>>| {
+        let is_served = |disks: &Vec<DiskUuid>| disks.iter().any(|&disk| !avoided.contains(&Disk(disk)));
+        plan.iter().all(is_served) && state.first_excess(entries(plan)).is_none()
+    };
+    let planned = plan(avoided).or_else(|_| plan(excluded));
+    if class.is_none() || planned.as_ref().is_ok_and(is_usable) {
+        return planned;
+    }
+    match plan_preferring(state, count, copies, None, near, [avoided, excluded]) {
+        Ok(other) if planned.is_ok() && !is_usable(&other) => planned,
+        other => other,
     }
 }
 

@@ -12,9 +12,12 @@ use rustic_core::{DataId, IndexedFullStatus, PackedId, TreeId};
 use super::Backup;
 use super::backend::{Backend, guard};
 use super::cipher::hash;
+use crate::space::Amount;
 
 /// How many parts of a file are fetched at a time.
 const READERS: usize = 8;
+/// Encryption and compression add less than this to a part, bytes.
+const OVERHEAD: u32 = 512;
 
 /// The files of a backup.
 pub(in crate::backup) struct Files {
@@ -101,6 +104,30 @@ impl Index {
         let entry = self.indexed.get_index_entry(id).ok()?;
         let end = entry.location.offset.saturating_add(entry.location.length);
         (*self.packs.get(&entry.pack)? >= end).then(|| entry.data_length() as usize)
+    }
+
+    /// The data in these files, without reading them. A part has at least as much as it is compressed to.
+    pub(in crate::backup) fn amount(&self, files: &Files, paths: impl Iterator<Item = String>) -> Amount {
+        let (mut amount, mut zeros) = (Amount::default(), BTreeMap::new());
+        for id in paths.flat_map(|path| files.parts(&path).unwrap_or_default()) {
+            let Ok(entry) = self.indexed.get_index_entry(id) else {
+                continue;
+            };
+            let (length, stored) = (entry.data_length(), entry.location.length);
+            if length.is_power_of_two()
+                && *zeros
+                    .entry(length)
+                    .or_insert_with(|| hash(&vec![0; length as usize]))
+                    == **id
+            {
+                continue;
+            }
+            amount.most += u64::from(length);
+            if entry.location.uncompressed_length.is_some() {
+                amount.least += u64::from(stored.saturating_sub(OVERHEAD));
+            }
+        }
+        amount
     }
 
     fn lengths(&self, files: &Files, path: &str) -> Result<Vec<usize>> {
