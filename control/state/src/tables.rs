@@ -1,8 +1,6 @@
 //! The rule for chunk tables: no command gives a disk more replicas and columns than its table has entries. Since format 19.
 //!
 //! Planners count entries too, but two plans that were made from one state do not know of each other.
-//!
-//! A temporary clone is exempt. It is never written, and a backup needs one however full the tables are.
 
 use std::collections::BTreeMap;
 
@@ -42,9 +40,7 @@ impl State {
             Command::Drill(DrillCommand::Begin { create, .. }) => return self.check_tables(create),
             Command::CreateVolume { chunks, .. }
             | Command::ResizeVolume { chunks, .. }
-            | Command::Snapshots(SnapshotCommand::Clone {
-                chunks, until: None, ..
-            }) => self.first_excess(entries(chunks)),
+            | Command::Snapshots(SnapshotCommand::Clone { chunks, .. }) => self.first_excess(entries(chunks)),
             Command::Move { to, .. } | Command::AddReplicas { to, .. } => {
                 self.first_excess(to.iter().copied())
             }
@@ -64,8 +60,7 @@ impl State {
             }
             _ => None,
         };
-        let why =
-            "the chunk table of its disk has become full: try again, add disks, or delete volumes".into();
+        let why = "the chunk table of its disk is full: add disks, or delete volumes".into();
         excess.map_or(Ok(()), |chunk| Err(Refused::Placement { chunk, why }))
     }
 }

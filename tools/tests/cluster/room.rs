@@ -72,7 +72,7 @@ fn concurrent_requests_do_not_overfill_a_chunk_table() {
         });
         assert_eq!(each(&cluster.status(1)["volumes"]).len(), 1 + fitting);
     }
-    says(&cluster, "backup run v", true, "");
+    says(&cluster, "backup run v", false, "chunk table");
 }
 
 /// Writes a raw image with so many MiB of data that cannot be compressed, and then of zeros.
