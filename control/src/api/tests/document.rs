@@ -267,8 +267,12 @@ fn answers_match_the_document() {
         state: 0x9e37_79b9_7f4a_7c15,
     };
     let (mut succeeded, mut refused) = (0, 0);
+    // A rotation ends the token, so it comes last.
+    let (rotation, others): (Vec<_>, Vec<_>) = requests
+        .into_iter()
+        .partition(|(_, path, _)| path == "/v1/rotate");
     for number in 0..REQUESTS {
-        let (method, path, request) = random.pick(&requests);
+        let (method, path, request) = random.pick(if number + 2 < REQUESTS { &others } else { &rotation });
         let name = random.pick(&[NAMES[0], NAMES[1], NAMES[2], NAMES[3], "%FF", "gr%C3%B6%2F"]);
         let named = ["{name}", "{node}", "{disk}"]
             .iter()
