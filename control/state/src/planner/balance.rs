@@ -69,7 +69,9 @@ impl DiskUsage {
             let bytes = state.disks.get(disk)?.bytes / 100 * CROWDED.0.saturating_sub(*used);
             let present = counts.disks.get(disk).map_or(0, |load| load.replicas);
             let arriving = present.saturating_sub(self.complete.get(disk).copied().unwrap_or(present));
-            Some((*disk, (bytes / CHUNK).saturating_sub(arriving)))
+            // Otherwise a disk that is hardly larger than a chunk would never be rebuilt. If the replica does not fit, it is refused.
+            let least = u64::from(*used <= 50);
+            Some((*disk, (bytes / CHUNK).max(least).saturating_sub(arriving)))
         };
         self.used.iter().filter_map(chunks_left).collect()
     }

@@ -319,3 +319,13 @@ fn a_disk_gets_only_as_many_replicas_as_fit() {
     let fits = state.disks[&disks[2]].bytes / 100 * 11 / CHUNK;
     assert_eq!(plan(&state, &fills, 9).len() as u64, fits);
 }
+
+#[test]
+fn a_disk_of_less_than_a_chunk_gets_replicas_while_it_is_half_empty() {
+    let (mut state, mut fills, disk) = (cluster_of(&[vec![]]), DiskUsage::default(), DiskUuid(1));
+    state.apply_all([fixtures::add_disk_of(disk, NodeId(1), "", CHUNK - 1)]);
+    for (free, chunks) in [(100, 1), (50, 1), (49, 0)] {
+        fills.update(Disk(disk), 100, free);
+        assert_eq!(fills.space_for_chunks(&state)[&Disk(disk)], chunks);
+    }
+}
