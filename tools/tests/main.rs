@@ -1,5 +1,6 @@
 //! Tests of the program, with real processes.
 
+mod chaos;
 mod cluster;
 mod corpora;
 mod debian;

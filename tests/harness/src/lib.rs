@@ -25,7 +25,7 @@ pub use coded::{is_coded, taken};
 pub use full::{FullDisk, parse_data_size};
 pub use job::{Job, JobReport, yielding_on_core_1};
 pub use loop_device::{DeviceCounts, LoopDevice};
-pub use machine::{can_run, free_address, skip, tool};
+pub use machine::{can_run, core_flag, free_address, skip, tool};
 pub use node::Node;
 pub use process::{Owned, run};
 pub use program::{

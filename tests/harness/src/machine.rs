@@ -53,7 +53,7 @@ pub fn free_address() -> String {
 }
 
 /// The flag that gives a test's `node`th node a core, unless `flags` choose one. By default all reactors would share core 0.
-pub(crate) fn core_flag(node: usize, flags: &[&str]) -> Option<String> {
+pub fn core_flag(node: usize, flags: &[&str]) -> Option<String> {
     let cores = allowed_cores();
     let core = cores[(std::process::id() as usize + node) % cores.len()];
     (!flags.contains(&"--cores") && !flags.contains(&"--config")).then(|| format!("--cores={core}"))

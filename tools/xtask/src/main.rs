@@ -97,6 +97,10 @@ fn test(amount: Amount) -> Result<()> {
         Amount::Full => nextest.env("UNIBODY_FULL", "1"),
         Amount::Soak => nextest
             .envs([("UNIBODY_FULL", "1"), ("UNIBODY_SEEDS", "50000")])
+            .env(
+                "UNIBODY_CHAOS",
+                std::env::var("UNIBODY_CHAOS").unwrap_or("minutes=180".into()),
+            )
             .args(["--profile", "soak"]),
     };
     let times = target().join("test-times");

@@ -86,6 +86,7 @@ const AFFECTED: &[(&str, &[&[&str]])] = &[
         "tools/src/",
         &[COMMANDS, &["unibody-tools::program vms::commands::"]],
     ),
+    ("tools/tests/chaos/", &[&["unibody-tools::program chaos::"]]),
     ("tools/tests/cluster/", &[&["unibody-tools::program cluster::"]]),
     ("tools/tests/guest/", &[&["unibody-tools::program guest::"]]),
     ("tools/tests/node/", &[COMMANDS]),
