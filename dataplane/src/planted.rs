@@ -28,6 +28,12 @@ pub enum Bug {
     ZerosBeforeRecord,
     /// Coding: a sweep removes zeros above a stripe.
     ZerosSwept,
+    /// Coding: discards and overwrites do not reach the data from before the code.
+    CodeFreezesData,
+    /// Coding: stripes are freed only in chunks that have all their replicas, and room.
+    TrimNeedsRedundancy,
+    /// Disks hear of the stable version only with other requests, so an idle volume keeps what was discarded last.
+    StableUntold,
     /// Coding: writes above stripes go to epoch zero.
     WriteInEpochZero,
     /// Coding: a zeroing makes no record above a stripe.
@@ -144,6 +150,8 @@ pub enum Bug {
     DoorLeaks,
     /// Mirror: a discard changes a record that a snapshot shows.
     DiscardBelowCut,
+    /// Snapshots: a region is settled with the records whose removal a crash has interrupted.
+    SettleBeforeRemoval,
     /// Mirror: the history of an outdated configuration is taken.
     OlderHistoryObeyed,
     /// Mirror: a region that was given up is taken back if the newest epoch has no unknown block.
@@ -235,6 +243,7 @@ pub enum Bug {
 impl Bug {
     /// The bugs in the mirror.
     pub const MIRROR: &'static [Bug] = &[
+        Bug::StableUntold,
         Bug::AckBeforeCommit,
         Bug::AckAtFirst,
         Bug::SkipSeal,
@@ -283,6 +292,7 @@ impl Bug {
         Bug::DoorsOneByOne,
         Bug::DoorLeaks,
         Bug::DiscardBelowCut,
+        Bug::SettleBeforeRemoval,
         Bug::OlderHistoryObeyed,
         Bug::GivenUpUndoneEarly,
         Bug::BaseAnswerUnconfirmed,
@@ -315,6 +325,8 @@ impl Bug {
         Bug::ShedNewerFirst,
         Bug::ZerosBeforeRecord,
         Bug::ZerosSwept,
+        Bug::CodeFreezesData,
+        Bug::TrimNeedsRedundancy,
         Bug::WriteInEpochZero,
         Bug::ZeroIgnoresStripe,
         Bug::WriteLeavesMask,

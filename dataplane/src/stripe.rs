@@ -53,6 +53,8 @@ pub fn find(scheme: Scheme, blank: ColumnMask, newest: Version) -> Option<Versio
 /// How much a visit does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urge {
+    /// It only removes stripes that are all trimmed, and zeros above no stripe. That takes no room, and not all replicas or columns.
+    Trim,
     /// It finishes what was begun, and frees what was trimmed.
     Tidy,
     /// It also makes stripes, and rewrites those of which half is new.
@@ -195,8 +197,18 @@ impl Stripe<'_> {
         let is_complete = self.is_complete(plan.version);
         let hides = |twin: Record| twin.image.known() == BlockMask::MAX && twin.epoch != Version::ZERO;
         let hidden = those(all, |extent| plan.twins[extent].is_some_and(hides));
+        let zeroed = those(hidden, |extent| {
+            plan.twins[extent].is_some_and(|twin| twin.image.zero == BlockMask::MAX)
+        });
         plan.step = if urge == Urge::Leave {
             self.lift(&plan, named & !hidden).unwrap_or_default()
+        } else if named != 0 && named & !zeroed == 0 && !self.has_base {
+            Step::Sink(0)
+        } else if urge == Urge::Trim {
+            (named == 0)
+                .then(|| self.shed(&mut plan, hidden))
+                .flatten()
+                .unwrap_or_default()
         } else if !is_complete && named & !hidden != 0 {
             Step::Mend
         } else if let Some(step) = is_complete.then(|| self.shed(&mut plan, hidden)).flatten() {
@@ -274,7 +286,7 @@ impl Stripe<'_> {
         let fresh: u32 = images().map(|image| image.known().count_ones()).sum();
         let is_worth = match urge {
             _ if !is_complete || named & !next != 0 => true,
-            Urge::Tidy | Urge::Leave => false,
+            Urge::Trim | Urge::Tidy | Urge::Leave => false,
             Urge::Cold => fresh > 0 && (named == 0 || 2 * fresh >= next.count_ones() * BlockMask::BITS),
             Urge::Eager => fresh > 0,
         };

@@ -126,7 +126,8 @@ impl Mirror {
         let chunk = &self.chunks[c as usize];
         let refused = |lost| !matches!(lost, ReplicaFault::No | ReplicaFault::Disk);
         let mut slots = chunk.slots.iter().filter(|slot| slot.used);
-        slots.clone().any(|slot| slot.refused)
+        chunk.starved != 0
+            || slots.clone().any(|slot| slot.refused)
             || chunk.readable() == 0 && slots.any(|slot| refused(slot.lost)) && self.is_fresh(c)
     }
 
@@ -139,6 +140,7 @@ impl Mirror {
             self.agenda.put_off.remove(c);
             self.agenda.put_off.go_to(c + 1);
             self.load(c);
+            self.chunks[c as usize].starved = 0;
             let none = self.chunks[c as usize].readable() == 0;
             // The chunk was never written and no disk had room for it. A disk may have room by now.
             let anew = none && self.is_fresh(c);

@@ -176,6 +176,8 @@ pub(super) struct Chunk {
     pub(super) unsettled: u64,
     /// Regions locked by a resync task.
     pub(super) locked: u64,
+    /// Regions whose resync has found no room on the last replica since the last retry.
+    pub(super) starved: u64,
     /// Regions to be verified, and regions to be compared in the background.
     pub(super) check: u64,
     pub(super) compare: u64,
@@ -297,6 +299,11 @@ impl Chunk {
     /// Regions that need a resync, excluding those that only await a background comparison.
     pub(super) fn regions(&self) -> u64 {
         self.unsettled | self.check | self.thorough | self.unclean_regions()
+    }
+
+    /// The regions in which no task can begin now.
+    pub(super) fn busy(&self) -> u64 {
+        self.locked | self.starved
     }
 
     /// Whether every in-sync replica is trusted and exists on a reachable disk.

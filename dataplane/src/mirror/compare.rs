@@ -89,7 +89,11 @@ impl Mirror {
             return;
         }
         let task = &self.tasks[t];
-        let unknown = task.plans.iter().any(|plan| plan.unknown != 0) && !planted::on(Bug::UnknownIsHole);
+        // Without the mark a store forgets the zeros of epoch zero, and outdated stripes would show.
+        let hides_stripes =
+            may_undo && task.given_up & task.in_sync != 0 && self.stripes_beneath((c, task.region)).is_some();
+        let unknown = hides_stripes
+            || task.plans.iter().any(|plan| plan.unknown != 0) && !planted::on(Bug::UnknownIsHole);
         let untold = task.members & !task.given_up;
         if unknown && untold != 0 {
             // The mark has to exist before anything is copied. Without it, unknown blocks would read as

@@ -18,8 +18,14 @@ pub(super) const FLUSH_SILENCES: u64 = 10;
 /// The slots of a disk, as it has last told the owner of a coded volume.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Room {
+    /// Those for data, without the reserve.
     pub(super) free: u64,
     pub(super) slots: u64,
+    /// The free slots that trims may take, and those that they may have taken without the next answer showing it.
+    pub(super) for_trims: u64,
+    pub(super) trimmed: u64,
+    /// Trims rely on the figures until then.
+    pub(super) known_until: u64,
     /// The volume's records, as [`Reply::Room`](crate::replica::Reply::Room) has them.
     pub(super) records: [u32; 3],
     pub(super) is_asked: bool,
@@ -34,6 +40,16 @@ impl Room {
     /// Counts a request that may take a slot.
     pub(super) fn take(&mut self, may: bool) {
         self.free = self.free.saturating_sub(may.into());
+        self.for_trims = self.for_trims.saturating_sub(may.into());
+    }
+
+    pub(super) fn take_for_trim(&mut self) {
+        self.take(true);
+        self.trimmed += u64::from(self.is_asked);
+    }
+
+    pub(super) fn is_short(self) -> bool {
+        self.free == 0 || self.fill() >= super::limits::SHORT_OF_SPACE
     }
 }
 

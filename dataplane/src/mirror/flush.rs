@@ -6,6 +6,7 @@ use crate::ids::Version;
 use crate::planted::{self, Bug};
 use crate::replica::Request;
 
+use super::disk::Disk;
 use super::requests::{Pending, Purpose};
 use super::{Effect, Mirror, OpError, Phase};
 
@@ -162,7 +163,7 @@ impl Mirror {
         if !self.is_active() {
             return;
         }
-        if self.flushes.is_round_due(self.now, self.limits.unstable_ms) {
+        if self.flushes.is_round_due(self.now, self.limits.unstable_ms) || self.has_unstable_zeros() {
             self.begin_round(out);
         }
         // Repeat the flush of a disk that was lost while flushing and is trusted again.
@@ -175,5 +176,34 @@ impl Mirror {
             }
         }
         self.flush_progress(out);
+        for d in 0..self.disks.len() {
+            if self.is_untold(&self.disks[d]) {
+                self.send(d as u16, 0, Purpose::Tell, Request::Confirm, out);
+            }
+        }
+    }
+
+    /// Whether zeros need a round of their own, because the last one could not make them stable.
+    fn has_unstable_zeros(&self) -> bool {
+        self.flushes.stable() < self.flushes.zeroed()
+            && self.phase == Phase::Serving
+            && self.flushes.is_idle()
+            && self.tally.unready == 0
+            && self.unsettled == 0
+    }
+
+    /// Whether a disk has to be told that zeros are stable. It frees their slots only then, and an idle volume sends it nothing else.
+    fn is_untold(&self, disk: &Disk) -> bool {
+        disk.heard < self.flushes.stable().min(self.flushes.zeroed())
+            && self.phase == Phase::Serving
+            && disk.sealed
+            && disk.counted > 0
+            && disk.out + disk.held == 0
+            && !planted::on(Bug::StableUntold)
+    }
+
+    /// Whether the next tick brings the slots of zeros closer to being freed.
+    pub(super) fn has_zeros_to_tell(&self) -> bool {
+        self.has_unstable_zeros() || self.disks.iter().any(|disk| self.is_untold(disk))
     }
 }

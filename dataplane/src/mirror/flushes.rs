@@ -22,6 +22,8 @@ struct Round {
 pub(super) struct Flushes {
     seq: u64,
     stable: Version,
+    /// The version of the last zeros. At first it stands for those of earlier owners.
+    zeroed: Version,
     round: Option<Round>,
     /// Bytes written since the last round began, and the time of the first such write.
     unstable_bytes: u64,
@@ -40,6 +42,7 @@ impl Default for Flushes {
         Flushes {
             seq: 0,
             stable: Version::ZERO,
+            zeroed: Version(1),
             round: None,
             unstable_bytes: 0,
             unstable_since: None,
@@ -66,6 +69,14 @@ impl Flushes {
     #[inline]
     pub(super) fn stable(&self) -> Version {
         self.stable
+    }
+
+    pub(super) fn note_zeros(&mut self, version: Version) {
+        self.zeroed = self.zeroed.max(version);
+    }
+
+    pub(super) fn zeroed(&self) -> Version {
+        self.zeroed
     }
 
     /// Whether all writes are flushed and no flush is pending.

@@ -9,8 +9,8 @@ use super::piece::Stage;
 use super::requests::Purpose;
 use super::{Effect, Mirror};
 
-/// How long new replicas wait for their rebuild if they replace one on a full or bad disk while the chunk has unsettled regions.
-/// Each move starts the resync of these again, so moves from one such disk to the next would keep guests waiting for good.
+/// How long new replicas wait for their rebuild if they replace one on a full or bad disk while the chunk has unsettled regions,
+/// or discards wait for room. Each move starts that work again, so moves from one such disk to the next would keep guests waiting for good.
 const SETTLING_MS: u64 = 5_000;
 
 impl Mirror {
@@ -74,7 +74,7 @@ impl Mirror {
             let there = self.chunks[c_].slots[i];
             if there.used && kept >> i & 1 == 0 {
                 let had_to_move = there.lost.elsewhere() || there.not_before > self.now;
-                if had_to_move && self.chunks[c_].unsettled != 0 {
+                if had_to_move && (self.chunks[c_].unsettled != 0 || self.is_making_room()) {
                     not_before = self.now + SETTLING_MS;
                 }
                 if there.present && self.disks[usize::from(there.disk)].sealed {

@@ -114,7 +114,7 @@ impl Mirror {
     /// Whether the chunk can be dropped without losing anything.
     fn is_idle(&self, c: u32) -> bool {
         let chunk = &self.chunks[c as usize];
-        let regions = chunk.unsettled | chunk.locked | chunk.check | chunk.thorough | chunk.given_up;
+        let regions = chunk.unsettled | chunk.busy() | chunk.check | chunk.thorough | chunk.given_up;
         let whole = chunk.compare == 0 || chunk.compare == !0;
         let is_used = chunk.pieces > 0 || chunk.direct > 0;
         if !chunk.ready || is_used || regions != 0 || !whole || chunk.pause_until > self.now {

@@ -80,7 +80,7 @@ pub(super) struct Piece {
     pub(super) decoder: Option<u8>,
     /// The base may have lifted the blocks since its replica was asked.
     pub(super) is_outdated: bool,
-    /// The columns of a base could not give the blocks once.
+    /// The columns of a base could not give the blocks once, or no replica had a slot for a discard.
     pub(super) has_failed: bool,
     /// Its zeros have to hide a stripe.
     pub(super) covers: bool,
@@ -199,6 +199,8 @@ pub(super) struct Op {
     pub(super) answered: bool,
     pub(super) kind: OpKind,
     pub(super) data: Payload,
+    /// Its first block in the volume.
+    pub(super) first: u64,
     /// The blocks of the volume that are not cut into pieces yet.
     pub(super) next: u64,
     pub(super) end: u64,
@@ -226,6 +228,7 @@ impl Default for Op {
             answered: false,
             kind: OpKind::Flush,
             data: Payload::NONE,
+            first: 0,
             next: 0,
             end: 0,
             head: false,

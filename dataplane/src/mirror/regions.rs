@@ -3,7 +3,8 @@
 //! 1. Regions that operations wait for.
 //! 2. Regions that may differ or need a repair. Chunks are served round-robin, and so are the regions of a chunk.
 //! 3. Rebuilds, as far as the driver allows: first chunks with one replica in sync. A few chunks are finished before others
-//!    begin, since a chunk is safe only when all of it is copied.
+//!    begin, since a chunk is safe only when all of it is copied. On full disks the visits that free
+//!    discarded stripes go before them.
 //! 4. Sweeps (`sweep`), then visits (`coding`), then the hash pass (`hash`), then the verification (`verify`), within the same allowance.
 //! 5. Background comparisons (`scrub`).
 
@@ -77,7 +78,7 @@ impl Mirror {
     /// Whether the chunk has a region whose resync can start now.
     pub(super) fn has_work(&self, c: u32) -> bool {
         let chunk = self.chunks.get(c as usize);
-        chunk.is_some_and(|chunk| chunk.regions() & !chunk.locked != 0) && self.may_sync(c)
+        chunk.is_some_and(|chunk| chunk.regions() & !chunk.busy() != 0) && self.may_sync(c)
     }
 
     /// Postpones the chunk's resyncs.
@@ -139,7 +140,7 @@ impl Mirror {
     /// Whether the chunk has a region whose background comparison can start now.
     pub(super) fn may_compare(&self, c: u32) -> bool {
         let chunk = &self.chunks[c as usize];
-        chunk.compare & !chunk.locked != 0 && self.may_sync(c)
+        chunk.compare & !chunk.busy() != 0 && self.may_sync(c)
     }
 
     pub(super) fn may_sync(&self, c: u32) -> bool {
@@ -161,7 +162,7 @@ impl Mirror {
             let Some(chunk) = self.chunks.get(c as usize) else {
                 continue;
             };
-            let wanted = chunk.unsettled & !chunk.locked & 1 << region != 0;
+            let wanted = chunk.unsettled & !chunk.busy() & 1 << region != 0;
             if wanted && self.may_sync(c) {
                 return Some((c, region, Work::Resync));
             } else if wanted {
@@ -180,13 +181,16 @@ impl Mirror {
             }
             let chunk = &self.chunks[c as usize];
             let urgent =
-                [chunk.unsettled, chunk.check | chunk.thorough].map(|regions| regions & !chunk.locked);
+                [chunk.unsettled, chunk.check | chunk.thorough].map(|regions| regions & !chunk.busy());
             let Some(regions) = urgent.into_iter().find(|&regions| regions != 0) else {
                 self.sync_queue.defer(c, chunk.sole().is_some());
                 continue;
             };
             self.sync_queue.chunks.go_to(c + 1);
             return Some((c, self.take_turn(c, regions), Work::Resync));
+        }
+        if let Some(picked) = self.pick_to_make_room() {
+            return Some(picked);
         }
         if self.sync_queue.is_allowed()
             && let Some(picked) = self
@@ -209,7 +213,7 @@ impl Mirror {
             self.compares.chunks.go_to(c);
             self.compares.begin();
             let chunk = &self.chunks[c as usize];
-            return Some((c, self.take_turn(c, chunk.compare & !chunk.locked), Work::Resync));
+            return Some((c, self.take_turn(c, chunk.compare & !chunk.busy()), Work::Resync));
         }
         None
     }
@@ -220,7 +224,7 @@ impl Mirror {
         self.load(c);
         let chunk = &self.chunks[c as usize];
         let is_whole = chunk.in_sync.count_ones() == u32::from(chunk.copies);
-        let is_free = (chunk.regions() | chunk.locked) >> region & 1 == 0;
+        let is_free = (chunk.regions() | chunk.busy()) >> region & 1 == 0;
         (is_whole && is_free && self.may_sync(c)).then_some((c, region))
     }
 
@@ -243,7 +247,7 @@ impl Mirror {
                 if chunk.locked.count_ones() < CHUNK_TASKS {
                     return Some((
                         c,
-                        self.take_turn(c, chunk.regions() & !chunk.locked),
+                        self.take_turn(c, chunk.regions() & !chunk.busy()),
                         Work::Rebuild,
                     ));
                 }

@@ -25,6 +25,8 @@ pub(super) enum Purpose {
         lost: u8,
     },
     Drop,
+    /// Only carries the stable version.
+    Tell,
     Piece {
         piece: u32,
         slot: u8,

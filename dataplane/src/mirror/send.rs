@@ -95,8 +95,11 @@ impl Mirror {
         let changes = self.changed_by(pending.purpose);
         let disk = &mut self.disks[usize::from(pending.disk)];
         disk.out -= 1;
-        // A store tells its room and its map from memory, even if its device hangs.
-        if !matches!(pending.purpose, Purpose::Room | Purpose::Map { .. }) {
+        // A store answers these from memory, even if its device hangs.
+        if !matches!(
+            pending.purpose,
+            Purpose::Room | Purpose::Tell | Purpose::Map { .. }
+        ) {
             disk.note_answer(pending.at, self.now);
         }
         if changes.is_some() {
@@ -144,7 +147,7 @@ impl Mirror {
     pub(super) fn over(&mut self, pending: Pending, reply: Option<Reply>, out: &mut Vec<Effect>) {
         let d = usize::from(pending.disk);
         match pending.purpose {
-            Purpose::Nothing | Purpose::Drop => {}
+            Purpose::Nothing | Purpose::Drop | Purpose::Tell => {}
             Purpose::Seal => match reply {
                 // The generation has changed since: the disk has to be sealed again.
                 Some(Reply::Sealed(_)) if pending.generation != self.versions.generation() => {

@@ -70,6 +70,7 @@ impl Mirror {
         let begun = Op {
             kind,
             data,
+            first,
             next: first,
             end: last,
             head: kind == OpKind::Write && !offset.is_multiple_of(block),

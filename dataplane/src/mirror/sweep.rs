@@ -34,7 +34,7 @@ impl Mirror {
         views.map(|view| history.epochs(view)).collect()
     }
 
-    /// Whether zeros may hide a stripe. Only a visit can tell.
+    /// Whether zeros may hide a stripe. The coded layer decides when they are freed.
     fn has_columns(&self, chunk: u32) -> bool {
         self.config.code.columns.group(chunk).is_some() && !planted::on(Bug::ZerosSwept)
     }
@@ -45,7 +45,7 @@ impl Mirror {
             let visit = self.sweeps.take(look == LOOKS_MAX - 1)?;
             self.load(visit.chunk);
             let chunk = &self.chunks[visit.chunk as usize];
-            if (chunk.unsettled | chunk.locked) >> visit.region & 1 == 0 && self.may_sync(visit.chunk) {
+            if (chunk.unsettled | chunk.busy()) >> visit.region & 1 == 0 && self.may_sync(visit.chunk) {
                 return Some((visit.chunk, visit.region, Work::Sweep(visit)));
             }
             self.sweeps.end(visit, false);
@@ -99,11 +99,9 @@ impl Mirror {
         let views = self.views();
         let task = &mut self.tasks[t];
         task.stage = Stage::Merging;
-        if task.in_doubt != 0 {
-            // The region is settled by this task, and swept by the next.
-            task.sweep_again = true;
-            return self.next_epoch(t, out);
-        }
+        // A region in doubt is settled by this task, and swept by the next.
+        let is_in_doubt = task.in_doubt != 0;
+        task.sweep_again |= is_in_doubt;
         let (epoch, source) = (task.epoch, task.in_sync.trailing_zeros() as u8);
         let is_shown = views.iter().any(|view| view.shows(epoch));
         let is_twin = |other: Version| {
@@ -133,11 +131,15 @@ impl Mirror {
             };
             let wanted = wanted.map(|blocks| blocks & !forgettable);
             if !is_shown || wanted == Some(0) {
-                task.removals.push((e as u8, epoch));
+                // A removal that a crash has interrupted ends before the doubt does: no later owner would know of it.
+                let is_begun = digests().any(|digest| digest.bad & digest.image.valid != 0);
+                if !is_in_doubt || is_begun && task.suspect == 0 && !planted::on(Bug::SettleBeforeRemoval) {
+                    task.removals.push((e as u8, epoch));
+                }
                 continue;
             }
             task.kept[e].push(Record { epoch, image });
-            let (Some(at), Some(wanted)) = (twin, wanted) else {
+            let (Some(at), Some(wanted), false) = (twin, wanted, is_in_doubt) else {
                 continue;
             };
             task.merges[e] = Some((at, wanted));
@@ -243,7 +245,9 @@ impl Mirror {
 
     /// Notes the records that have only zeros and cover nothing, once all epochs were looked at.
     pub(super) fn sweep_zeros(&mut self, t: usize) {
-        if self.has_columns(self.tasks[t].chunk) {
+        let task = &self.tasks[t];
+        let is_bare = || !task.codes() && self.bare_regions(task.chunk) >> task.region & 1 != 0;
+        if !task.sweeps() || self.has_columns(task.chunk) && !is_bare() {
             return;
         }
         let (history, task) = (&self.config.history, &mut self.tasks[t]);
@@ -267,7 +271,7 @@ impl Mirror {
 
     /// Removes the records that are not needed any more. All members are flushed.
     pub(super) fn remove_records(&mut self, t: usize, out: &mut Vec<Effect>) {
-        self.tasks[t].stage = Stage::Settling;
+        self.tasks[t].stage = Stage::Flushing;
         for (e, epoch) in std::mem::take(&mut self.tasks[t].removals) {
             self.install_on_all(
                 t,

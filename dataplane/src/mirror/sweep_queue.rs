@@ -77,6 +77,11 @@ impl SweepQueue {
         }
     }
 
+    /// The number of regions that wait.
+    pub(super) fn len(&self) -> u64 {
+        self.visits.len() as u64
+    }
+
     /// Whether a visit waits.
     #[inline]
     pub(super) fn is_waiting(&self) -> bool {

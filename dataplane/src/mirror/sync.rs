@@ -257,10 +257,11 @@ impl Mirror {
                     _ => status,
                 };
                 if status == Status::NoSpace && self.chunks[c as usize].in_sync == 1 << slot {
-                    // The last replica is trusted again at once, and would refuse again.
-                    self.pause(c);
+                    // The last replica stays, and its other regions go on: they may be about to make room.
+                    self.chunks[c as usize].starved |= 1 << self.tasks[t].region;
+                } else {
+                    self.slot_refused(c, slot, pending.incarnation, status, out);
                 }
-                self.slot_refused(c, slot, pending.incarnation, status, out);
             }
             (_, _) => self.tasks[t].failed = true,
         }
@@ -306,7 +307,7 @@ impl Mirror {
                 self.tasks[t].undo = false;
                 self.give_up_region(t, self.tasks[t].given_up, true, out);
             }
-            Stage::Flushing if !self.tasks[t].removals.is_empty() && self.tasks[t].in_doubt == 0 => {
+            Stage::Flushing if !self.tasks[t].removals.is_empty() => {
                 self.remove_records(t, out);
             }
             Stage::Flushing => {
@@ -335,7 +336,8 @@ impl Mirror {
         if self.tasks[t].epoch != Version::ZERO {
             self.note_survivors(t);
         }
-        if matches!(self.tasks[t].work, Work::Sweep(_)) && self.tasks[t].has_upper || self.tasks[t].codes() {
+        let task = &self.tasks[t];
+        if task.sweeps() || task.has_upper && task.in_doubt & task.in_sync != 0 && task.work != Work::Hash {
             self.sweep_epoch(t, out);
         } else {
             self.next_epoch(t, out);
@@ -370,6 +372,11 @@ impl Mirror {
         }
         if task.in_doubt == 0 && !task.installed && !task.last_repair && task.removals.is_empty() {
             return self.equal(t, out);
+        }
+        if task.in_doubt & task.in_sync == 0 && task.passes == 1 && !task.has_records() {
+            // Only new replicas have the region in doubt, and nothing was copied to them.
+            self.tasks[t].stage = Stage::Flushing;
+            return self.next_stage(t, out);
         }
         self.flush_members(t, out);
     }
@@ -414,15 +421,12 @@ impl Mirror {
             // Only its owner knew of a cut that failed. So these resyncs make up for a sweep that was interrupted.
             self.sweep_region(c, region);
         }
-        let task = &self.tasks[t];
-        let mut oldest = task.digests.iter().flatten().flat_map(|digest| digest.iter());
-        let has_records =
-            given_up || task.has_upper || oldest.any(|extent| extent.image.version != Version::ZERO);
-        self.note_records(c, u64::from(has_records) << region);
+        self.note_records(c, u64::from(self.tasks[t].has_records()) << region);
         let work = self.tasks[t].work;
         match work {
             Work::Code(errand) if self.begin_visit(t, errand, out) => {
-                self.tasks[t].digests = Default::default()
+                self.tasks[t].digests = Default::default();
+                self.recount(c);
             }
             _ => self.unlock(t),
         }

@@ -221,6 +221,17 @@ impl Task {
         self.works() && matches!(self.work, Work::Code(_))
     }
 
+    /// Whether it frees the records that are not needed any more.
+    pub(super) fn sweeps(&self) -> bool {
+        matches!(self.work, Work::Sweep(_)) && self.has_upper || self.codes()
+    }
+
+    /// Whether a member has a record in the region or has given it up, once all epochs were looked at.
+    pub(super) fn has_records(&self) -> bool {
+        let mut oldest = self.digests.iter().flatten().flat_map(|digest| digest.iter());
+        self.given_up != 0 || self.has_upper || oldest.any(|extent| extent.image.version != Version::ZERO)
+    }
+
     /// Fails the task if `on` is true for its chunk. The region is resynced again.
     pub(super) fn fail_on(&mut self, on: impl Fn(u32) -> bool) {
         self.failed |= self.works() && on(self.chunk);

@@ -20,13 +20,22 @@ impl Mirror {
         }
     }
 
+    #[inline(always)]
+    fn epoch_of(&self, p: u32) -> Version {
+        if self.coding.is_on {
+            self.coded_epoch(p)
+        } else {
+            self.epoch
+        }
+    }
+
     fn send_to(&mut self, p: u32, slots: u8, out: &mut Vec<Effect>) {
         if slots == 0 {
             return;
         }
         if self.pieces[p].version == Version::ZERO {
             self.pieces[p].version = self.next_version(out);
-            self.pieces[p].epoch = self.epoch;
+            self.pieces[p].epoch = self.epoch_of(p);
             self.writes.add(&mut self.pieces, p);
         }
         let data = self.piece_data(p);
@@ -99,10 +108,12 @@ impl Mirror {
         if piece.sent & counts & !lost != 0 {
             return;
         }
+        let epoch = self.epoch_of(p);
+        let piece = &mut self.pieces[p];
         // A write that is sent again in another epoch reaches another record, and only some replicas have it in the first.
         let is_due = piece.need & !lost & !piece.no_space != 0;
         let crosses =
-            piece.since != Version::ZERO && piece.epoch != self.epoch && !planted::on(Bug::ResendCrossesCut);
+            piece.since != Version::ZERO && piece.epoch != epoch && !planted::on(Bug::ResendCrossesCut);
         if piece.again || is_due && crosses {
             // The piece has outstanding requests only at lost disks, and is resent when its chunk is ready. Its region
             // needs a resync, because some replicas may have the write and the retry may fail.
@@ -136,6 +147,9 @@ impl Mirror {
                     self.unclean(c, acked, region);
                     self.recheck_region(c, region);
                 }
+                if self.ops[self.pieces[p].op as usize].kind == OpKind::Discard {
+                    return self.discard_refused(p, out);
+                }
                 if self.expects_room() {
                     return self.wait_for_room(p);
                 }
@@ -160,6 +174,7 @@ impl Mirror {
             self.check_region(self.pieces[p].place());
         }
         if self.pieces[p].kind == PieceKind::Zero {
+            self.flushes.note_zeros(self.pieces[p].version);
             self.sweep_later(c, region);
         }
         if let Some(slot) = self.chunks[c as usize].sole()

@@ -28,6 +28,8 @@ const LOW: u32 = WINDOW / 4;
 #[derive(Debug)]
 pub(super) struct Windows {
     slots: Slots,
+    #[cfg(test)]
+    pub(super) has_reserve: bool,
     announced: [u32; WINDOWS],
     /// The journal must be durable up to here before slots of the window may be taken.
     need: [u64; WINDOWS],
@@ -58,6 +60,8 @@ impl Windows {
     /// No window is announced. The free slots of the first `zeroed` windows are zero.
     pub(super) fn new(slots: Slots, zeroed: u32) -> Self {
         Windows {
+            #[cfg(test)]
+            has_reserve: true,
             slots,
             announced: [NO_WINDOW; WINDOWS],
             need: [0; WINDOWS],
@@ -175,8 +179,8 @@ impl Windows {
 impl Store {
     /// Takes a slot from a window. The caller owns the slot until [`Windows::recorded`] or [`Store::give_back`].
     #[cold]
-    pub(super) fn take_slot(&mut self, out: &mut Vec<Effect>) -> Taken {
-        if self.windows.free() == 0 {
+    pub(super) fn take_slot(&mut self, i: u32, out: &mut Vec<Effect>) -> Taken {
+        if self.is_full_for(i) {
             return Taken::Full;
         }
         if let Some((slot, is_low)) = self.windows.take(self.journal.durable()) {

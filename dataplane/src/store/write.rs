@@ -198,7 +198,7 @@ impl Store {
             if epoch != Version::ZERO && !self.has_format(i, FORMAT_EPOCHS, out) {
                 return Found::Later;
             }
-            slot = match self.take_slot(out) {
+            slot = match self.take_slot(i, out) {
                 Taken::Slot(slot) => slot,
                 Taken::Full => {
                     self.refuse(i, Status::NoSpace, out);

@@ -12,7 +12,7 @@ use crate::ids::Generation;
 const SCHEME: Scheme = Scheme::TwoOne;
 const PARITY: usize = 2;
 const HALVES: [BlockMask; 2] = [0x00ff, 0xff00];
-const URGES: [Urge; 4] = [Urge::Tidy, Urge::Cold, Urge::Eager, Urge::Leave];
+const URGES: [Urge; 5] = [Urge::Trim, Urge::Tidy, Urge::Cold, Urge::Eager, Urge::Leave];
 const VISITS_MAX: usize = 8;
 /// Above the rank of every stripe.
 const NOW: u8 = 9;
@@ -351,7 +351,7 @@ impl State {
         members(SCHEME.mask()).filter_map(write).collect()
     }
 
-    fn plans(&self, views: &[Epochs]) -> [Plan; 4] {
+    fn plans(&self, views: &[Epochs]) -> [Plan; URGES.len()] {
         let part = |column: usize| Some((column, self.columns[column]?.record()));
         let stripe = Stripe {
             scheme: SCHEME,
@@ -416,6 +416,22 @@ impl State {
 
     /// Checks a state in which visits with this urge do nothing.
     fn check_rest(&self, views: &[Epochs], urge: Urge) -> Result<(), &'static str> {
+        if urge == Urge::Trim {
+            let is_trimmed = |uppers: &Vec<Upper>| {
+                matches!(
+                    uppers[..],
+                    [Upper {
+                        halves: [Zero, Zero],
+                        ..
+                    }]
+                )
+            };
+            let is_held = self.has_base || views.len() > 1;
+            return ensure(
+                is_held || !self.mirror.iter().all(is_trimmed),
+                "a trim frees nothing",
+            );
+        }
         let stripe = self.columns[PARITY];
         ensure(self.columns == [stripe; 3], "a stripe stays torn")?;
         let Some(stripe) = stripe else {
@@ -470,7 +486,7 @@ struct Search {
     numbers: HashMap<State, usize>,
     states: Vec<(State, usize, Cause)>,
     /// For each state and urge, the next state if nothing crashes, and whether a plan leads there. `None` at rest.
-    next: Vec<[Option<(usize, bool)>; 4]>,
+    next: Vec<[Option<(usize, bool)>; URGES.len()]>,
 }
 
 impl Search {
@@ -499,7 +515,7 @@ impl Search {
         state.check_reads(&views)?;
         self.write(n, state.mend(&views), Cause::Mend);
         let swept = self.write(n, state.sweep(&views), Cause::Sweep);
-        self.next.push([swept.map(|next| (next, false)); 4]);
+        self.next.push([swept.map(|next| (next, false)); URGES.len()]);
         if swept.is_some() {
             return Ok(());
         }

@@ -11,7 +11,7 @@ use crate::mirror::set::{ChunkSet, Turns};
 use crate::mirror::task::Errand;
 use crate::stripe::Urge;
 
-/// Most errands that writes cause. Further regions wait until they are cold.
+/// Most errands that writes cause. Further regions wait until there are fewer, or until they are cold.
 const ERRANDS_MAX: usize = 1 << 14;
 
 /// The regions of a chunk.
@@ -26,8 +26,16 @@ struct Regions {
     warm: u64,
     /// Those that a large write has filled to the end. They will probably stay as they are.
     streamed: u64,
+    /// Those that had records when the chunk was mapped.
+    inherited: u64,
+    /// Those that may have zeros to free, and have no errand for that.
+    trimmed: u64,
     period: u32,
     is_mapped: bool,
+    /// The inherited regions were added to the trimmed ones.
+    is_searched: bool,
+    /// All columns of the chunk have told their rows.
+    is_surveyed: bool,
 }
 
 #[derive(Debug, Default)]
@@ -39,8 +47,8 @@ pub(super) struct Heat {
     pending: (ChunkSet, u64),
     due: (ChunkSet, u64),
     next_due: u32,
-    /// By time, chunk and region.
-    errands: BTreeMap<(u64, u32, u8), Errand>,
+    /// By time, chunk and region. Those that lift a band are kept apart, since they free nothing.
+    errands: BTreeMap<(u64, u32, u8, bool), Errand>,
     /// The errands that are going to shed.
     pub(super) ripening: u32,
     period: u32,
@@ -129,7 +137,52 @@ impl Heat {
                 *mask |= new;
             }
             regions.is_mapped |= is_all;
+            regions.inherited |= if is_all { mask } else { 0 };
         });
+        self.scans_again |= is_all && mask != 0;
+    }
+
+    pub(super) fn is_inherited(&self, (c, region): (u32, u8)) -> bool {
+        self.chunks[c as usize].inherited >> region & 1 != 0
+    }
+
+    pub(super) fn survey(&mut self, c: u32) {
+        self.chunks[c as usize].is_surveyed = true;
+    }
+
+    /// The regions of a chunk whose records may hide a stripe that this owner does not know of.
+    pub(super) fn unsurveyed(&self, c: u32) -> u64 {
+        match self.chunks[c as usize] {
+            Regions {
+                is_surveyed: true, ..
+            } => 0,
+            Regions { is_mapped: false, .. } => u64::MAX,
+            regions => regions.inherited,
+        }
+    }
+
+    /// Has the records of earlier owners looked at, once: they may have left zeros.
+    pub(super) fn search(&mut self, c: u32) {
+        let regions = &mut self.chunks[c as usize];
+        if regions.is_mapped && !std::mem::replace(&mut regions.is_searched, true) {
+            regions.trimmed |= regions.inherited & regions.mirrored;
+        }
+    }
+
+    pub(super) fn trimmed(&self, c: u32) -> u64 {
+        self.chunks[c as usize].trimmed
+    }
+
+    pub(super) fn set_trimmed(&mut self, c: u32, mask: u64) {
+        self.change(c, |regions| {
+            (regions.trimmed, regions.pending) = (mask, regions.pending | mask)
+        });
+        self.scans_again |= mask != 0;
+    }
+
+    /// Has the zeros of a region freed as soon as that is possible.
+    pub(super) fn trim_later(&mut self, (c, region): (u32, u8)) {
+        self.set_trimmed(c, self.trimmed(c) | 1 << region);
     }
 
     pub(super) fn set_mirrored(&mut self, (c, region): (u32, u8), is: bool) {
@@ -155,11 +208,16 @@ impl Heat {
     pub(super) fn suggest(&mut self, now: u64, place: (u32, u8), urge: Urge) {
         if self.errands.len() < ERRANDS_MAX {
             self.add((now + 100).next_multiple_of(1_000), place, urge.into());
+        } else if urge == Urge::Tidy {
+            self.trim_later(place);
         }
     }
 
     pub(super) fn add(&mut self, at: u64, (c, region): (u32, u8), errand: Errand) {
-        let there = self.errands.entry((at, c, region)).or_insert(errand.urge.into());
+        let there = self
+            .errands
+            .entry((at, c, region, errand.urge == Urge::Leave))
+            .or_insert(errand.urge.into());
         self.ripening += u32::from(there.ripe.is_none() && errand.ripe.is_some());
         (there.urge, there.ripe) = (there.urge.max(errand.urge), errand.ripe.or(there.ripe));
     }
@@ -245,7 +303,7 @@ impl Heat {
     /// Takes the next region to visit.
     pub(super) fn take(&mut self, now: u64) -> Option<((u32, u8), Errand)> {
         if let Some(first) = self.errands.first_entry().filter(|first| first.key().0 <= now) {
-            let ((_, c, region), errand) = first.remove_entry();
+            let ((_, c, region, _), errand) = first.remove_entry();
             self.ripening -= u32::from(errand.ripe.is_some());
             return Some(((c, region), errand));
         }
@@ -275,7 +333,7 @@ impl Heat {
             Some((
                 _,
                 Errand {
-                    urge: Urge::Tidy,
+                    urge: Urge::Trim | Urge::Tidy,
                     ripe: None,
                 },
             )) => Some(Backlog::OverdueSweep),
@@ -285,6 +343,12 @@ impl Heat {
                 Backlog::Sweep
             }),
         }
+    }
+
+    pub(super) fn has_errand(&self, now: u64) -> bool {
+        self.errands
+            .first_key_value()
+            .is_some_and(|((at, ..), _)| *at <= now)
     }
 
     pub(super) fn errands(&self) -> u64 {

@@ -11,6 +11,7 @@
 //! * `writes`: notes and throttles writes. `reads`: reads of columns.
 //! * `pick`: the next visit. `visit`: lifts, sinks and sheds a region. `leave`: lifts bands whose scheme changes.
 //! * `tend`: creates, maps and promotes columns. `mend`: builds, repairs and proves a row. `run`: what visits and mends share.
+//! * `trim`: frees what is discarded.
 
 mod decoders;
 mod group;
@@ -23,6 +24,7 @@ mod reads;
 mod run;
 mod sheet;
 mod tend;
+mod trim;
 mod visit;
 mod writes;
 
@@ -54,6 +56,8 @@ pub(super) struct Coding {
     /// Extents that were written since the disks were asked for their room.
     written: u32,
     is_room_outdated: bool,
+    /// Until then a discard that finds no slot waits for one.
+    frees_until: u64,
     counts: CodingStatus,
 }
 

@@ -89,13 +89,27 @@ impl Mirror {
         (is_ready && is_redundant).then_some(group)
     }
 
+    /// Whether a chunk can be visited, and keeps its scheme.
+    pub(super) fn can_code(&self, c: u32) -> bool {
+        !self.coding.leaving.contains_key(&c) && self.visitable(c).is_some()
+    }
+
+    /// The group of a chunk, if a visit with this urge is possible.
+    pub(super) fn group_for(&self, c: u32, urge: Urge) -> Option<Group> {
+        match urge {
+            Urge::Trim => self.freeable(c),
+            _ => self.visitable(c),
+        }
+    }
+
     /// Decides which regions of a chunk are due.
     pub(super) fn promote(&mut self, c: u32) {
+        let is_freed = self.free_trimmed(c);
         let code = &self.config.code;
-        if code.scheme.is_none() && code.columns.group(c).is_none() {
+        if is_freed && code.scheme.is_none() && code.columns.group(c).is_none() {
             return self.coding.heat.dismiss(c);
         }
-        let can_visit = !self.coding.leaving.contains_key(&c) && self.visitable(c).is_some();
+        let can_visit = self.can_code(c);
         self.coding.heat.promote(c, can_visit);
     }
 
@@ -113,6 +127,7 @@ impl Mirror {
         {
             self.ask_for_room(out);
         }
+        self.sync_queue.tasks_due |= self.is_making_room();
         for _ in 0..SCANS {
             let Some(c) = self.coding.heat.next_to_scan() else {
                 return;
@@ -126,19 +141,28 @@ impl Mirror {
             return None;
         }
         for _ in 0..LOOKS_MAX {
-            let (place @ (c, region), errand) =
+            let (place @ (c, region), mut errand) =
                 self.coding.heat.take(self.now).or_else(|| self.take_to_leave())?;
-            let is_leaving = self.coding.leaving.contains_key(&c);
-            if is_leaving != (errand.urge == Urge::Leave) || !is_leaving && self.visitable(c).is_none() {
+            let is_possible = match errand.urge {
+                Urge::Leave => self.coding.leaving.contains_key(&c),
+                Urge::Trim => false,
+                _ => self.can_code(c),
+            };
+            if !is_possible {
                 self.coding.heat.again(place);
+                if self.freeable(c).is_none() {
+                    self.coding.heat.trim_later(place);
+                    self.promote(c);
+                    continue;
+                }
                 self.promote(c);
-                continue;
+                errand = Urge::Trim.into();
             }
             self.load(c);
             let chunk = &self.chunks[c as usize];
-            if (chunk.regions() | chunk.locked) >> region & 1 == 0
+            if (chunk.regions() | chunk.busy()) >> region & 1 == 0
                 && self.may_sync(c)
-                && self.visitable(c).is_some()
+                && self.group_for(c, errand.urge).is_some()
             {
                 return Some((c, region, Work::Code(errand)));
             }

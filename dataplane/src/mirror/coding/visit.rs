@@ -31,9 +31,10 @@ impl Mirror {
         // A sink would keep one of several copies before anybody has chosen.
         let is_unsure = task.in_doubt != 0 || task.has_overflowed || !self.divergences().is_empty();
         let is_free = |&group: &Group| self.busy_rows(group, true) >> group.scheme.row(c, region) & 1 == 0;
-        let is_same = task.members == self.chunks[c as usize].in_sync;
+        let chunk = &self.chunks[c as usize];
+        let is_same = task.members == chunk.in_sync | chunk.active & !chunk.lost;
         let Some(group) = self
-            .visitable(c)
+            .group_for(c, errand.urge)
             .filter(is_free)
             .filter(|_| is_same && !is_unsure)
         else {
@@ -68,11 +69,20 @@ impl Mirror {
     }
 
     pub(super) fn advance_visit(&mut self, j: usize, out: &mut Vec<Effect>) {
+        let job = &self.coding.jobs[j];
+        if job.stage == Stage::Digesting && job.members.iter().any(|member| member.in_doubt) {
+            // The repair of the row may need the room that the visit frees.
+            let is_full = !self.columns_have_room(job.group);
+            let job = &mut self.coding.jobs[j];
+            job.surprised = true;
+            if !is_full || job.visit().errand.urge == Urge::Leave {
+                job.failed = true;
+                return;
+            }
+            (job.visit().errand, job.visit().is_postponed) = (Urge::Trim.into(), true);
+        }
         let job = &mut self.coding.jobs[j];
         match job.stage {
-            Stage::Digesting if job.members.iter().any(|member| member.in_doubt) => {
-                (job.failed, job.surprised) = (true, true)
-            }
             Stage::Digesting | Stage::Writing if job.stripes.is_empty() => self.secure_visit(j, out),
             Stage::Digesting | Stage::Writing => self.plan_stripe(j, out),
             Stage::Reading => {
@@ -108,11 +118,12 @@ impl Mirror {
             job.group.scheme,
             job.visit.as_ref().expect("the job should be a visit"),
         );
-        let is_leaving = self.coding.leaving.contains_key(&visit.place.0);
+        let is_trim = visit.errand.urge == Urge::Trim;
+        let is_leaving = !is_trim && self.coding.leaving.contains_key(&visit.place.0);
         let mut parts: Vec<_> = job
             .parts()
             .iter()
-            .filter(|part| job.members[part.member].is_whole)
+            .filter(|part| job.members[part.member].is_whole || is_trim)
             .map(|part| (job.members[part.member].column, part.record))
             .collect();
         if is_leaving && job.find().is_none() {
@@ -393,7 +404,7 @@ impl Mirror {
                     BlockMask::MAX,
                 )
             });
-            if job.members[member].is_whole {
+            if job.members[member].is_whole || filled == 0 {
                 self.put_part(j, member, new, out);
             }
         }
@@ -464,6 +475,7 @@ impl Mirror {
         self.coding.jobs[j].stage = Stage::Ending;
         for (extent, record) in self.coding.jobs[j].visit().sheds.clone() {
             self.coding.counts.extents_shed += 1;
+            self.coding.is_room_outdated = true;
             self.touch_record(j, extent, record, out);
             self.put_record(
                 j,

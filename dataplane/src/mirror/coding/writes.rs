@@ -3,6 +3,7 @@
 //! Data arrives as m+1 copies, and a stripe needs free slots before it frees any. So the owner keeps asking its disks for their room.
 //! A write that meets a full disk would cost a replica, and a chunk that lacks one cannot be coded.
 
+use super::trim::{ROOM_MS, Trim};
 use crate::code::Group;
 use crate::ids::{BLOCKS_PER_EXTENT, EXTENTS_PER_REGION};
 use crate::mirror::disk::Room;
@@ -12,13 +13,14 @@ use crate::mirror::requests::Purpose;
 use crate::mirror::{Effect, Mirror, OpKind};
 use crate::planted::{self, Bug};
 use crate::replica::{Reply, Request};
+use crate::store::Reserve;
 use crate::stripe::Urge;
 
 /// A throttled write to another region waits for so many visits, but at most for so long.
 const VISITS_PER_WRITE: u32 = 4;
 const THROTTLE_MS: u64 = 20_000;
 /// No write waits if no visit has ended for so long. It is longer than a stripe takes to ripen.
-const STALL_MS: u64 = 7_000;
+pub(super) const STALL_MS: u64 = 7_000;
 /// The disks are asked for their room at each tick, and after so many writes to extents.
 const WRITES_PER_ASK: u64 = 256;
 /// Most regions that are queued for a visit before anybody waits for them.
@@ -48,12 +50,26 @@ impl Mirror {
             op.kind == OpKind::Discard,
             self.now - op.progress < THROTTLE_MS.min(self.timeouts.io_ms(&self.limits) / 2),
         );
-        let mut covers = is_zero
-            && self.stripes_beneath(place).is_some()
-            && (!is_discard || is_whole && may_wait && self.can_trim(place.0));
+        let trim = match is_zero.then(|| self.stripes_beneath(place)).flatten() {
+            Some(_) if !is_discard => Trim::Paced,
+            Some(group) if is_whole && may_wait => self.plan_trim(p, group, out),
+            _ => Trim::Skip,
+        };
+        let mut covers = match trim {
+            Trim::Skip => false,
+            Trim::Paced | Trim::Now => true,
+            Trim::AwaitRoom => {
+                self.wait_for_coding(p);
+                return false;
+            }
+            Trim::AwaitDisks => {
+                self.requeue_write(p);
+                return false;
+            }
+        };
         let (window, heat) = (self.window(), &mut self.coding.heat);
         let is_behind = if is_zero {
-            covers && heat.errands() > window
+            trim == Trim::Paced && heat.errands() > window
         } else {
             heat.fill >= FULL && heat.queued() > window
         };
@@ -74,32 +90,31 @@ impl Mirror {
             heat.credit -= VISITS_PER_WRITE;
         }
         self.pieces[p].covers |= covers && !planted::on(Bug::ZeroIgnoresStripe);
-        let takes_slot = !is_zero || covers || !is_discard && self.config.history.has_base;
+        let takes_slot = !is_zero || self.pieces[p].covers || !is_discard && self.config.history.has_base;
         let is_forgotten = planted::on(Bug::WriteLeavesMask) && !heat.is_mirrored(place);
         if (takes_slot || heat.is_mirrored(place)) && !is_forgotten {
             heat.write(place, is_streamed);
-            if is_zero && self.config.code.columns.group(place.0).is_some() {
+            if trim == Trim::Now {
+                // The next discards may wait for these slots.
+                heat.add(self.now + 1, place, Urge::Tidy.into());
+            } else if is_zero && self.config.code.columns.group(place.0).is_some() {
                 heat.suggest(self.now, place, Urge::Tidy);
             }
         }
         if heat.is_tight() {
             self.promote(place.0);
         }
+        if covers {
+            self.count_cover(place);
+        }
         true
     }
 
     /// The group beneath a region, if it may have stripes there.
     #[inline]
-    pub(super) fn stripes_beneath(&self, (c, region): (u32, u8)) -> Option<Group> {
+    pub(in crate::mirror) fn stripes_beneath(&self, (c, region): (u32, u8)) -> Option<Group> {
         let group = self.config.code.columns.group(c)?;
         (self.coding.groups[group].rows() >> group.scheme.row(c, region) & 1 != 0).then_some(group)
-    }
-
-    /// Whether zeros above the stripes of a chunk would soon free them.
-    fn can_trim(&self, c: u32) -> bool {
-        let is_held =
-            !self.config.history.retained.is_empty() || !self.cuts.open.is_empty() || self.has_base_at(c);
-        !is_held && self.visitable(c).is_some() && self.replicas_have_room(c)
     }
 
     /// The number of regions that may be queued for a visit: they fit into half of the free slots.
@@ -148,6 +163,7 @@ impl Mirror {
         (self.coding.written, self.coding.is_room_outdated) = (0, false);
         for d in 0..self.disks.len() {
             if self.disks[d].sealed && !std::mem::replace(&mut self.disks[d].room.is_asked, true) {
+                self.disks[d].room.trimmed = self.covers_in_flight(d);
                 self.send(d as u16, 0, Purpose::Room, Request::Room, out);
             }
         }
@@ -159,10 +175,16 @@ impl Mirror {
             return;
         };
         // It is asked until its figures stand still.
-        self.coding.is_room_outdated |= self.disks[d].room.records != records;
+        self.coding.is_room_outdated |=
+            self.disks[d].room.records != records || self.disks[d].room.trimmed > 0;
+        let (old, reserve) = (self.disks[d].room, Reserve::of(slots.into()));
+        let free = u64::from(free).saturating_sub(old.trimmed);
         self.disks[d].room = Room {
-            free: free.into(),
-            slots: slots.into(),
+            free: free.saturating_sub(reserve.by_data),
+            slots: u64::from(slots).saturating_sub(reserve.by_data).max(1),
+            for_trims: free.saturating_sub(reserve.by_trims),
+            trimmed: 0,
+            known_until: self.now + ROOM_MS,
             records,
             is_asked: false,
         };
@@ -175,5 +197,8 @@ impl Mirror {
             rooms.clone().map(Room::fill).max().unwrap_or(0),
             rooms.map(|room| room.free).min().unwrap_or(0),
         );
+        if old.known_until <= self.now {
+            self.retry_crowded();
+        }
     }
 }

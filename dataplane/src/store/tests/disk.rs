@@ -364,7 +364,9 @@ impl Rig {
         (Rig::with(disk, store), report)
     }
 
-    pub(super) fn with(disk: SimDisk, store: Store) -> Rig {
+    pub(super) fn with(disk: SimDisk, mut store: Store) -> Rig {
+        // Tests fill their disks to the last slot, as earlier releases did.
+        store.windows.has_reserve = false;
         Rig {
             crc: if store.log.is_some() { Crc::U } else { Crc::C },
             disk,

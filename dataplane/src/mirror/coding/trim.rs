@@ -1,0 +1,220 @@
+//! Frees what guests discard, also on full disks and in chunks that lack a replica or a column.
+//!
+//! * A discard zeroes the mirror's record of its extent in place. That takes no slot.
+//! * A stripe has to be hidden by records of zeros before a visit can remove it. On full disks these come from the
+//!   [`Reserve`](crate::store::Reserve), and only for stripes that are discarded completely: the others would need room for a rewrite.
+//! * In a chunk that cannot be coded now, sweeps free the zeros of rows without stripes, and visits with [`Urge::Trim`] the others.
+//!   These need all whole columns, since one that is away would bring its part of a stripe back.
+
+use super::group::Progress;
+use super::writes::STALL_MS;
+use crate::code::{Group, members};
+use crate::config::Change;
+use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, EXTENT, REGIONS_PER_CHUNK, Version};
+use crate::mirror::chunk::slots;
+use crate::mirror::piece::PieceKind;
+use crate::mirror::requests::{Pending, Purpose};
+use crate::mirror::task::Work;
+use crate::mirror::{Effect, Mirror, OpKind};
+use crate::planted::{self, Bug};
+use crate::stripe::Urge;
+
+/// A discard does not rely on the room that a disk has told longer ago.
+pub(super) const ROOM_MS: u64 = 300;
+/// No further chunk is queued for freeing while so many regions are.
+const QUEUED_MAX: u64 = 1024;
+
+/// What the discard of an extent does about the stripe beneath it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Trim {
+    /// The stripe stays.
+    Skip,
+    /// It is hidden, at the pace of the visits that free or rewrite it.
+    Paced,
+    /// It is hidden at once.
+    Now,
+    /// The discard waits until visits have returned slots.
+    AwaitRoom,
+    /// It waits for answers of the disks.
+    AwaitDisks,
+}
+
+impl Mirror {
+    /// The epoch of a write or zeroing.
+    ///
+    /// Data from before the code is in epoch zero. A change in that epoch reaches the newest record of its extent, so it needs no second
+    /// slot. While the volume has a code only whole extents are changed so: no change in epoch one can then be under way beside them.
+    #[inline(never)]
+    pub(in crate::mirror) fn coded_epoch(&self, p: u32) -> Version {
+        let (piece, code) = (&self.pieces[p], &self.config.code);
+        let is_in_place = || match piece.kind {
+            _ if code.scheme.is_none() && code.columns.group(piece.chunk).is_none() => true,
+            _ if usize::from(piece.count) != BLOCKS_PER_EXTENT || piece.covers => false,
+            _ if self.stripes_beneath(piece.place()).is_some() => {
+                self.ops[piece.op as usize].kind == OpKind::Discard
+            }
+            PieceKind::Zero => true,
+            _ => self.coding.heat.is_inherited(piece.place()),
+        };
+        let has_one_view = self.epoch == Version(1) && !self.config.history.has_base;
+        match has_one_view && is_in_place() && !planted::on(Bug::CodeFreezesData) {
+            true => Version::ZERO,
+            false => self.epoch,
+        }
+    }
+
+    /// Decides about the discard of a whole extent in a row with stripes.
+    pub(super) fn plan_trim(&mut self, p: u32, group: Group, out: &mut Vec<Effect>) -> Trim {
+        let (c, region) = self.pieces[p].place();
+        if !self.config.history.retained.is_empty() || !self.cuts.open.is_empty() || self.has_base_at(c) {
+            return Trim::Skip;
+        }
+        if !self.can_mend(group) {
+            let is_there = |disk: &_| self.disks[usize::from(self.disks.known(*disk))].sealed;
+            return match self.config.code.columns.whole_on(group, is_there).count_ones()
+                >= group.scheme.data()
+            {
+                true => Trim::AwaitDisks,
+                false => Trim::Skip,
+            };
+        }
+        let chunk = &self.chunks[c as usize];
+        let rooms = || {
+            let targets = slots(chunk.targets(region).1);
+            targets.map(|slot| self.disks[usize::from(chunk.slots[usize::from(slot)].disk)].room)
+        };
+        if rooms().any(|room| room.known_until <= self.now) {
+            self.ask_for_room(out);
+            return Trim::AwaitDisks;
+        }
+        if self.can_code(c) && self.replicas_have_room(c) {
+            return Trim::Paced;
+        }
+        match self.freeable(c) {
+            _ if self.epoch != Version(1) || !self.discards_stripe(p, group) => Trim::Skip,
+            // The zeros keep their slots until the column is back.
+            None if rooms().any(|room| room.is_short()) => Trim::Skip,
+            _ if rooms().all(|room| room.for_trims > 0) => Trim::Now,
+            _ if self.now < self.coding.frees_until => Trim::AwaitRoom,
+            _ => Trim::Skip,
+        }
+    }
+
+    /// Whether stripes have lately been discarded on disks that are short of space.
+    pub(in crate::mirror) fn is_making_room(&self) -> bool {
+        self.now < self.coding.frees_until && self.coding.heat.is_tight()
+    }
+
+    /// Picks a visit without an allowance: discards wait for the room that it frees, and the rebuilds of any volume may need it.
+    pub(in crate::mirror) fn pick_to_make_room(&mut self) -> Option<(u32, u8, Work)> {
+        let is_due = self.is_making_room() && self.coding.heat.has_errand(self.now);
+        (is_due && self.sync_queue.paced < self.limits.sync).then(|| self.pick_to_code())?
+    }
+
+    /// Handles a discard that no replica had a slot for. Another volume may have just taken them, so it is planned once more. After
+    /// that it leaves the data.
+    #[cold]
+    pub(in crate::mirror) fn discard_refused(&mut self, p: u32, out: &mut Vec<Effect>) {
+        let piece = &mut self.pieces[p];
+        if !std::mem::take(&mut piece.covers) || std::mem::replace(&mut piece.has_failed, true) {
+            return self.finish(p, None, out);
+        }
+        self.disks.iter_mut().for_each(|disk| disk.room.known_until = 0);
+        self.wait_for_coding(p);
+    }
+
+    /// Whether the operation of a piece has all extents of its stripe.
+    fn discards_stripe(&self, p: u32, group: Group) -> bool {
+        let (piece, k) = (&self.pieces[p], u64::from(group.scheme.data()));
+        let (op, first) = (&self.ops[piece.op as usize], u64::from(piece.extent) / k * k);
+        let address = |extent| self.config.geometry.address(piece.chunk, extent * EXTENT as u64);
+        let end = (address(first + k - 1) + EXTENT as u64).min(self.config.size);
+        op.first <= address(first) / BLOCK as u64 && end / BLOCK as u64 <= op.end
+    }
+
+    /// Counts the slots that the zeros of a piece may take, and lets further discards wait for their return.
+    pub(super) fn count_cover(&mut self, (c, region): (u32, u8)) {
+        self.coding.frees_until = self.now + STALL_MS;
+        let chunk = &self.chunks[c as usize];
+        for slot in slots(chunk.targets(region).1) {
+            let disk = chunk.slots[usize::from(slot)].disk;
+            self.disks[usize::from(disk)].room.take_for_trim();
+        }
+    }
+
+    /// The zeros above stripes that a disk has not answered, where they matter. It may tell its room before they have their slots.
+    pub(super) fn covers_in_flight(&self, d: usize) -> u64 {
+        let covers = |pending: &&Pending| {
+            usize::from(pending.disk) == d
+                && matches!(pending.purpose, Purpose::Piece { piece, .. } if self.pieces[piece].covers)
+        };
+        match self.disks[d].room.is_short() {
+            true => self.requests.iter().filter(covers).count() as u64,
+            false => 0,
+        }
+    }
+
+    /// Whether this owner has mapped all whole columns of a group, and they are enough to tell where stripes are.
+    fn has_all_columns(&self, group: Group) -> bool {
+        let whole = self.config.code.columns.whole_on(group, |_| true);
+        whole.count_ones() >= group.scheme.data()
+            && members(whole).all(|n| self.coding.groups[group].progress[n][0] == Progress::Mapped)
+    }
+
+    /// The group of a chunk, if its discarded stripes can be removed.
+    pub(super) fn freeable(&self, c: u32) -> Option<Group> {
+        let group = self.config.code.columns.group(c)?;
+        // A column whose promotion is undecided may be whole, and a clone may read a stale replica.
+        let is_undecided =
+            (self.proposed.iter()).any(|proposal| matches!(proposal.change, Change::Columns(_)));
+        let can = self.has_all_columns(group) && !is_undecided && !self.config.history.has_clones;
+        (can && !planted::on(Bug::TrimNeedsRedundancy)).then_some(group)
+    }
+
+    /// The regions of a chunk beneath which no column has a part of a stripe.
+    ///
+    /// An earlier owner may have begun a stripe on just those columns that this one has never seen. The mirror hides it then.
+    pub(in crate::mirror) fn bare_regions(&self, c: u32) -> u64 {
+        self.config.code.columns.group(c).map_or(u64::MAX, |group| {
+            let striped = group.scheme.regions(c, self.coding.groups[group].rows());
+            match self.config.code.columns.is_new(group) {
+                true => !striped,
+                false => !striped & !self.coding.heat.unsurveyed(c),
+            }
+        })
+    }
+
+    /// Queues the regions of a chunk that may have zeros to free, as far as these can be freed now. Returns whether none is left.
+    pub(super) fn free_trimmed(&mut self, c: u32) -> bool {
+        let group = self.config.code.columns.group(c);
+        if group.is_some_and(|group| self.has_all_columns(group)) {
+            self.coding.heat.survey(c);
+        }
+        let is_off = group.is_none() && self.config.code.scheme.is_none();
+        if is_off || self.coding.heat.is_tight() {
+            self.coding.heat.search(c);
+        }
+        let trimmed = self.coding.heat.trimmed(c);
+        if trimmed == 0 {
+            return true;
+        }
+        let (swept, visited) = match self.can_code(c) {
+            _ if self.sweeps.len() + self.coding.heat.errands() > QUEUED_MAX => (0, 0),
+            true => (0, trimmed),
+            false => (
+                trimmed & self.bare_regions(c),
+                self.freeable(c).map_or(0, |_| trimmed),
+            ),
+        };
+        for region in 0..REGIONS_PER_CHUNK as u8 {
+            if swept >> region & 1 != 0 {
+                self.sweep_region(c, region);
+            } else if visited >> region & 1 != 0 {
+                self.coding.heat.add(self.now, (c, region), Urge::Tidy.into());
+            }
+        }
+        let left = trimmed & !(swept | visited);
+        self.coding.heat.set_trimmed(c, left);
+        left == 0
+    }
+}

@@ -1,0 +1,51 @@
+//! The last free slots of a disk get no new data. Freeing a stripe takes slots before it returns any, and so does the mark of a lost
+//! record. Without a reserve, neither would be possible on a full disk.
+
+use super::Store;
+use crate::ids::{BLOCKS_PER_EXTENT, Version};
+use crate::replica::{Cover, Request};
+
+/// The numbers of slots that requests have to leave free.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Reserve {
+    /// By those that add data.
+    pub(crate) by_data: u64,
+    /// By zeros that hide a stripe. The rest is for the marks of lost records.
+    pub(crate) by_trims: u64,
+}
+
+impl Reserve {
+    /// The reserve of a disk with so many slots. It is below 1 % of all but tiny disks, so that a disk which refuses data counts as full.
+    pub(crate) fn of(slots: u64) -> Self {
+        let by_data = (slots / 128).clamp(8, 1024);
+        Reserve {
+            by_data,
+            by_trims: by_data / 4,
+        }
+    }
+}
+
+impl Store {
+    /// Whether the disk has no slot for an operation.
+    pub(super) fn is_full_for(&self, i: u32) -> bool {
+        #[cfg(test)]
+        if !self.windows.has_reserve {
+            return self.windows.free() == 0;
+        }
+        let reserve = Reserve::of(self.slots());
+        let entry = &self.tables.chunks[self.ops[i].place as usize].entry;
+        // The zeros of a clone look like those of a trim, but are never freed.
+        let is_coded = || entry.guard != 0 || self.records.contains_key(&entry.chunk.key.volume);
+        let kept = match &self.ops[i].request {
+            Some(Request::Install { image, .. }) if image.valid == 0 && image.lost != 0 => 0,
+            Some(Request::Zero {
+                span,
+                epoch: Version(1),
+                cover: Cover::Base,
+                ..
+            }) if usize::from(span.count) == BLOCKS_PER_EXTENT && is_coded() => reserve.by_trims,
+            _ => reserve.by_data,
+        };
+        self.windows.free() <= kept
+    }
+}
