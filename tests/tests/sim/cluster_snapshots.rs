@@ -46,6 +46,7 @@ fn regressions() {
             "a node was destroyed when the other replica had lost power unnoticed",
         ),
         (62_531, "as 22709"),
+        (114_819, "as 22709, when the next owner ended before its sweep"),
     ]);
 }
 

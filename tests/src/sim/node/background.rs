@@ -39,7 +39,7 @@ impl World {
 
     /// Checks that a hash pass over healed replicas ends, and finds them equal.
     pub(super) fn check_hashes(&mut self) -> Checked {
-        if !self.is_paced() || self.profile.damage != Damage::None || self.is_too_small() {
+        if !self.is_paced() || self.profile.damage != Damage::None || self.may_be_full() {
             return Ok(());
         }
         let until = self.now + HASH_MS * 1_000;
@@ -61,7 +61,7 @@ impl World {
     /// Gives a block of one replica other bytes under the same checksum. Checks that a pass finds just that block, and that
     /// corrections put either copy on all replicas.
     pub(super) fn check_verification(&mut self) -> Checked {
-        if !self.is_paced() || self.profile.damage != Damage::None || self.is_too_small() {
+        if !self.is_paced() || self.profile.damage != Damage::None || self.may_be_full() {
             return Ok(());
         }
         let sectors = self.checker.touched();

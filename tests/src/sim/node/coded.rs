@@ -156,7 +156,7 @@ impl World {
         let Some(scheme) = config
             .code
             .scheme
-            .filter(|_| self.profile.damage == Damage::None && !self.is_too_small())
+            .filter(|_| self.profile.damage == Damage::None && !self.may_be_full())
         else {
             return Ok(());
         };

@@ -9,6 +9,7 @@
 mod background;
 mod coded;
 mod event;
+mod full;
 mod older;
 mod oracle;
 mod process;
@@ -103,6 +104,8 @@ struct World {
     checker: Checker,
     /// Whether faults happen.
     faulty: bool,
+    /// The guest and the operator have made room on disks that were too small.
+    has_made_room: bool,
     /// Whether some disk may have lost completed writes.
     power_was_lost: bool,
     /// When the positions of the disks are recorded next, if the profile delays that.
@@ -157,4 +160,9 @@ pub fn run_with_snapshots(seed: u64, trace: bool) -> Run {
 /// Runs a seed with coded volumes. Their disks always have the newest format.
 pub fn run_coded(seed: u64, trace: bool) -> Run {
     guarded(move || run(coded::profile(super::common::profile::upgraded(seed)), trace))
+}
+
+/// Runs a seed with disks that are too small: mostly with a code, else with snapshots or plain.
+pub fn run_full(seed: u64, trace: bool) -> Run {
+    guarded(move || run(full::profile(seed), trace))
 }

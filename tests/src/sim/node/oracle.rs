@@ -47,28 +47,17 @@ impl World {
     /// Ends the faults, waits until the node has healed, and runs the checks.
     pub(super) fn heal_and_check(&mut self) -> Checked {
         self.heal();
-        let until = self.now + (HEAL_MS + self.profile.rebuild_ms()) * 1000;
-        let (mut quiet, mut stuck_at) = (0, None);
-        while quiet < 3 {
-            let refused = self.snapshots.replacements_refused;
-            self.pass(1_000_000)?;
-            let is_stuck = self.snapshots.replacements_refused > refused && self.is_too_small();
-            quiet = if self.healed() && !is_stuck { quiet + 1 } else { 0 };
-            stuck_at = is_stuck.then_some(self.now).or(stuck_at);
-            if self.now > until && stuck_at.is_some_and(|at| self.now - at < 3_000_000) {
-                // A limit of the product: the region is unavailable until an operator makes room.
-                self.count("no room to replace a lost record");
-                return Ok(());
-            }
-            if self.now > until {
-                return Err(self.unhealed());
-            }
-        }
+        self.await_healing()?;
         self.read_everything()?;
         self.check_code()?;
         self.check_snapshots()?;
         self.check_repairs()?;
-        if self.profile.code.is_some() && !self.is_too_small() {
+        if self.may_be_full() {
+            self.compare()?;
+            self.make_room_and_heal()?;
+            self.check_code()?;
+        }
+        if self.profile.code.is_some() {
             self.await_rest()?;
         }
         self.compare()?;
@@ -80,15 +69,17 @@ impl World {
         Ok(())
     }
 
-    /// Whether a disk may be too small for the guest's data: from the start, or since its slots were quarantined.
-    pub(super) fn is_too_small(&self) -> bool {
-        // A change of code turns the rows that all columns have lost into lost records, and these take slots.
-        let is_full = |mirror: &unibody_dataplane::mirror::Mirror| mirror.status().coding.is_full;
-        self.profile.damage == Damage::Records
-            && self.profile.recode != 0
-            && self.mirror.iter().chain(self.snapshots.owners()).any(is_full)
-            || self.profile.disk_bytes < 8 << 20
-            || self.nodes.iter().any(|node| node.worn_out && !node.gone)
+    /// Waits until the node has healed, as far as its disks have room.
+    pub(super) fn await_healing(&mut self) -> Checked {
+        let (until, mut quiet) = (self.now + (HEAL_MS + self.profile.rebuild_ms()) * 1000, 0);
+        while quiet < 3 {
+            self.pass(1_000_000)?;
+            quiet = if self.healed() { quiet + 1 } else { 0 };
+            if self.now > until {
+                return Err(self.unhealed());
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn healed(&self) -> bool {
@@ -104,9 +95,8 @@ impl World {
                 && !status.degraded
         };
         order
-            && (self.is_too_small() || self.snapshots.owners().all(is_settled))
-            && (self.is_too_small()
-                || !status.degraded && status.regions_unsettled == 0 && self.all_in_sync())
+            && (self.may_be_full() || self.snapshots.owners().all(is_settled))
+            && (self.may_be_full() || !status.degraded && status.regions_unsettled == 0 && self.all_in_sync())
     }
 
     fn all_in_sync(&self) -> bool {
@@ -196,7 +186,7 @@ impl World {
     }
 
     /// Asks a store directly.
-    fn ask(&mut self, node: usize, request: Request) -> Result<Reply, String> {
+    pub(super) fn ask(&mut self, node: usize, request: Request) -> Result<Reply, String> {
         let config = self.config();
         let header = Header {
             volume: config.id,
@@ -281,11 +271,8 @@ impl World {
                 return Err("a disk does not close".into());
             }
         }
-        let may_stay_torn = self.profile.code.is_some() && self.is_too_small();
         for (n, node) in self.nodes.iter_mut().enumerate() {
-            // Full disks may keep a torn stripe, which the mirror hides, from being written again.
-            let sound = self.profile.damage == Damage::None && !may_stay_torn;
-            if node.gone || !sound {
+            if node.gone || self.profile.damage != Damage::None {
                 continue;
             }
             check_offline(n, &mut node.disk)?;

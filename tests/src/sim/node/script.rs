@@ -46,6 +46,12 @@ pub enum Step {
 
     /// Waits until nothing is left to code.
     Coded,
+    /// Begins a snapshot whose commit gets lost.
+    LostCut,
+    /// Begins a snapshot.
+    Snapshot,
+    /// If the run crashes within a second, kills the process again as soon as it has recovered.
+    KillAgain,
 }
 
 /// When a run crashes.
@@ -176,6 +182,17 @@ impl World {
                 Step::Coded => self.until(step, |world| {
                     world.healed() && world.mirror.iter().all(coded::is_at_rest)
                 })?,
+                Step::LostCut => self.take_in_vain()?,
+                Step::Snapshot => self.take()?,
+                Step::KillAgain => {
+                    let (owner, end) = (self.owner, self.now + 1_000_000);
+                    self.until(step, |world| {
+                        world.healed() && (world.owner != owner || world.now >= end)
+                    })?;
+                    if self.owner != owner {
+                        self.crash(false, false)?;
+                    }
+                }
                 Step::Pause(ms) => {
                     let end = self.now + ms * 1000;
                     self.until(step, |world| world.now >= end)?;
@@ -363,6 +380,17 @@ pub const SCRIPTS: &[(&str, &[Step])] = &[
             Step::Join,
         ],
     ),
+];
+
+/// A sweep that only its owner knows of, and that is interrupted twice.
+pub const SWEPT_TWICE: &[Step] = &[
+    write(0, 16),
+    Step::Join,
+    Step::LostCut,
+    write(0, 16),
+    Step::Join,
+    Step::Snapshot,
+    Step::KillAgain,
 ];
 
 const CODE: Step = Step::Code(Some(Scheme::TwoOne));

@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 use unibody_dataplane::config::VolumeConfig;
 use unibody_dataplane::ids::{BlockMask, Version};
 use unibody_dataplane::mirror::{self, Mirror};
-use unibody_dataplane::replica::{Reply, Request, Status};
-use unibody_dataplane::store;
+use unibody_dataplane::replica::{Reply, Request};
 use unibody_state::{Command, Keep, Named, Part, Point, Purpose, SnapshotCommand, planner};
 
 use super::World;
@@ -47,18 +46,6 @@ pub(super) fn profile(seed: u64) -> Profile {
     }
 }
 
-/// Whether a request was to replace a lost record, and its effects say that there is no room for that.
-pub(super) fn is_replacement_refused(request: &Request, effects: &[store::Effect]) -> bool {
-    matches!(request, Request::Install { image, .. } if image.lost == !0)
-        && matches!(
-            effects.last(),
-            Some(store::Effect::Reply {
-                reply: Reply::Refused(Status::NoSpace),
-                ..
-            })
-        )
-}
-
 /// What a retained version must show.
 pub(super) struct View {
     pub(super) checker: Checker,
@@ -89,8 +76,6 @@ pub(super) struct Snapshots {
     /// The number of the guest's operations at the last request, and the mean time until the next one.
     ops: u64,
     pause: u64,
-    /// How often a full disk has refused to replace a record that no replica has.
-    pub(super) replacements_refused: u64,
     /// The reads of views, by their number, and their answers that are not handled yet.
     pub(super) reads: Vec<ViewRead>,
     pub(super) answers: Vec<(u32, Reply)>,
@@ -307,6 +292,16 @@ impl World {
             name: format!("s{}", self.snapshots.names),
             keep,
         })
+    }
+
+    /// Makes a cut whose commit gets lost. The volume must have unflushed writes, or the cut is stable at once.
+    pub(super) fn take_in_vain(&mut self) -> Checked {
+        self.take()?;
+        self.snapshots
+            .cuts
+            .iter_mut()
+            .for_each(|cut| cut.volume.name.clear());
+        Ok(())
     }
 
     pub(super) fn delete(&mut self, version: Point) -> Checked {

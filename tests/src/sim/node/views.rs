@@ -174,7 +174,7 @@ impl World {
     fn check_view(&mut self, n: usize, zeros: BlockMask, data: BlockMask, bad: BlockMask) -> Checked {
         self.clock += 1;
         let is_sound =
-            self.profile.damage == Damage::None && !self.profile.has_io_errors() && !self.is_too_small();
+            self.profile.damage == Damage::None && !self.profile.has_io_errors() && !self.may_be_full();
         let read = &mut self.snapshots.reads[n];
         read.is_over = true;
         let fail = |why: String| format!("view {:x?}, read {n}: {why}", read.view);
@@ -242,7 +242,7 @@ impl World {
             self.snapshots.reads.truncate(first);
         }
         self.check_changes()?;
-        if self.is_too_small() {
+        if self.may_be_full() {
             return Ok(());
         }
         self.check_freeing()?;
@@ -296,7 +296,7 @@ impl World {
         Ok(())
     }
 
-    fn check_freeing(&mut self) -> Checked {
+    pub(super) fn check_freeing(&mut self) -> Checked {
         let latest = |world: &World| world.control.volumes[&world.name].past.latest;
         // A cut that an earlier owner has left is merged by the next sweep.
         let before = latest(self);

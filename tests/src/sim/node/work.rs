@@ -164,7 +164,7 @@ impl World {
             ended.is_excused(error, &self.profile)
                 || match error {
                     OpError::Io => matches!(self.profile.damage, Damage::Beyond | Damage::Records),
-                    OpError::NoSpace => self.is_too_small(),
+                    OpError::NoSpace => self.may_be_full(),
                     OpError::Gone => self.failed || self.restarting > 0,
                     _ => false,
                 }

@@ -14,7 +14,7 @@ use unibody_dataplane::store::{self, Position, Store, Tag};
 use unibody_state::{Applied, Command, FORMAT, NodeId, State, planner};
 
 use super::event::Event;
-use super::snapshots::{self, Snapshots, VIEWER};
+use super::snapshots::{Snapshots, VIEWER};
 use super::work::Guest;
 use super::{Node, World};
 use crate::checker::Checker;
@@ -99,6 +99,7 @@ impl World {
             attached: false,
             failed: false,
             restarting: 0,
+            has_made_room: false,
             rests: None,
             oracle_reply: None,
             victim,
@@ -203,13 +204,7 @@ impl World {
                     entry.reads.insert(tag, *span);
                 }
                 self.mark(&[1, self.now, node as u64, u64::from(id.0)]);
-                let mut is_refused = false;
-                self.store(node, |store, out| {
-                    store.submit(Tag(tag), header, request, out);
-                    is_refused = snapshots::is_replacement_refused(&request, out);
-                })?;
-                self.snapshots.replacements_refused += u64::from(is_refused);
-                Ok(())
+                self.store(node, |store, out| store.submit(Tag(tag), header, request, out))
             }
             Event::Batch { node, boot } => {
                 if self.nodes[node].boot == boot {

@@ -1,0 +1,48 @@
+//! Runs the seeds of one node whose disks fill up, and a sweep that is interrupted.
+
+use unibody_tests::seeds::{Simulator, amount};
+use unibody_tests::sim::node::{self, script};
+
+const NODE: Simulator = Simulator {
+    test: "node_full",
+    run: node::run_full,
+};
+
+#[test]
+fn seeds() {
+    NODE.all(
+        amount(0..24, 0..200),
+        20,
+        &["full disks emptied", "operations out of space", "extents shed"],
+    );
+}
+
+#[test]
+fn replay() {
+    NODE.replay();
+}
+
+#[test]
+fn a_sweep_that_is_interrupted_twice_leaves_no_bad_blocks() {
+    let failed = || (0..2).find_map(|draw| script::exhaust(script::SWEPT_TWICE, draw).failed);
+    assert_eq!(failed(), None);
+    #[cfg(feature = "planted")]
+    {
+        use unibody_dataplane::planted::{self, Bug};
+        planted::set(Some(Bug::SettleBeforeRemoval));
+        assert!(failed().is_some());
+    }
+}
+
+/// The numbers are those of `node_snapshots`.
+#[cfg(feature = "planted")]
+#[test]
+fn each_planted_bug_is_found() {
+    use unibody_dataplane::planted::Bug;
+    const FOUND: &[(Bug, u64, u64)] = &[
+        (Bug::CodeFreezesData, 300, 0),
+        (Bug::TrimNeedsRedundancy, 300, 0),
+        (Bug::StableUntold, 300, 0),
+    ];
+    NODE.finds(FOUND, &[Bug::CODING, Bug::MIRROR]);
+}
