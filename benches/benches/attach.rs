@@ -217,6 +217,7 @@ fn main() {
             chunks: lists.collect(),
             history: Default::default(),
             code: Default::default(),
+            stamp: Default::default(),
         };
         let mut config = Owner::run(config, disks, 1, "new");
         config.generation = Generation(2);

@@ -11,6 +11,7 @@ use crate::geometry::Geometry;
 use crate::history::{Epochs, History};
 use crate::ids::{BootId, DiskUuid, Generation, LayerId, PowerId, VolumeId};
 use crate::placement::Placement;
+use crate::stamp::Stamp;
 
 /// Most copies a chunk can have (and one more while a replica is being moved).
 pub const SLOTS_MAX: usize = 4;
@@ -65,6 +66,8 @@ pub struct VolumeConfig {
     pub history: Arc<History>,
     /// Its coded layer.
     pub code: Code,
+    /// What the owner stores on each disk before it acts on this configuration.
+    pub stamp: Stamp,
 }
 
 /// The coded layer of a volume.

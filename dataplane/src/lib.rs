@@ -25,6 +25,7 @@ pub mod planted;
 pub mod reactor;
 pub mod replica;
 mod shard;
+pub mod stamp;
 mod status;
 pub mod store;
 pub mod stripe;

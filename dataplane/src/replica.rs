@@ -6,7 +6,8 @@
 //! Obligations of a replica:
 //! * A request of a generation below the one it was sealed with is refused (`Status::StaleGeneration`), and so is one
 //!   of a higher generation for which no `Seal` came first.
-//! * `Seal` is answered once the generation is durable and every operation of a lower generation has ended.
+//! * `Seal` is answered once the generation is durable and every operation of a lower generation has ended. It is
+//!   refused if a new generation comes with an earlier stamp than the disk has.
 //! * A write or zero is answered once the device has both data and record. `Flush` is answered once all requests
 //!   answered before it are durable.
 //! * Operations on one extent take effect in the order they came; operations on different extents in any order.
@@ -46,7 +47,8 @@ pub struct Header {
     /// Every write up to this version is either acknowledged and flushed on all in-sync replicas, or known to be on
     /// none. The value does not advance while any region is unsettled.
     ///
-    /// A seal and a read for a clone have the volume's configuration number here, see [`Request::Guard`].
+    /// A read for a clone has the volume's configuration number here, see [`Request::Guard`]. `Seal` and `Stamp` have
+    /// its [stamp](crate::stamp).
     pub stable: Version,
 }
 
@@ -317,6 +319,8 @@ pub enum Request {
     },
     /// Tell how full the disk is. Answer: `Reply::Room`.
     Room,
+    /// Durably store the header's stamp, unless the disk has a later one.
+    Stamp,
 }
 
 impl Request {
@@ -377,7 +381,7 @@ pub struct Held {
 /// An answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// Done (`CreateChunk`, `DropChunk`, `Write`, `Zero`, `Install`, `Settle`, `GiveUp`, `Guard`, `Flush`, `Confirm`).
+    /// Done (`CreateChunk`, `DropChunk`, `Write`, `Zero`, `Install`, `Settle`, `GiveUp`, `Guard`, `Stamp`, `Flush`, `Confirm`).
     Done,
     /// To a `Write` with CRC-32U: done, and a flush would add nothing, because the device has no volatile cache.
     Durable,

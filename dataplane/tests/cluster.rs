@@ -119,6 +119,7 @@ impl Cluster {
                 .collect(),
             history: Default::default(),
             code: Default::default(),
+            stamp: Default::default(),
         };
         Arc::new(Cluster {
             is_plain: false.into(),

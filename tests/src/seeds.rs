@@ -118,8 +118,8 @@ impl Simulator {
         };
         let totals = Mutex::new((Stats::default(), Vec::new()));
         for_each_seed(seeds.clone(), |n| {
-            // Two of three runs have the newest disk format.
-            let seed = if n.is_multiple_of(3) { n } else { n + UPGRADED };
+            // A third of the runs each: the first disk formats, format 3, and stamps.
+            let seed = n + n % 3 * UPGRADED;
             let run = (self.run)(seed, false);
             let differs = n.is_multiple_of(twice) && run != (self.run)(seed, false);
             let (stats, failed) = &mut *totals

@@ -50,6 +50,7 @@ mod restored;
 mod rows;
 mod shared;
 mod snapshots;
+mod stamps;
 mod tables;
 mod tasks;
 #[cfg(test)]
@@ -62,6 +63,7 @@ mod volume;
 mod volumes;
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use access::{
@@ -111,6 +113,7 @@ pub use tasks::{
 pub use unibody_dataplane::code::Scheme;
 pub use unibody_dataplane::gate::Limit;
 use unibody_dataplane::ids::VolumeId;
+use unibody_dataplane::stamp::Stamp;
 pub use verification::{FORMAT_WITH_VERIFICATION, Finding, Verification, VerifyCommand};
 pub use vm_rules::VmRules;
 pub use vm_spec::{DefineVm, Replaces, VmSpec};
@@ -147,6 +150,9 @@ pub struct State {
     /// The ranges of numbers below `next_volume` that only a later version of this state has assigned.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     skipped: Vec<(u32, u32)>,
+    /// The last volumes that were deleted because their task had not finished them, by number.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    discarded: BTreeMap<u32, Stamp>,
     /// The nodes of the cluster. Empty for a node by itself.
     pub nodes: Rows<Node>,
     /// Disks by identity.
@@ -200,6 +206,7 @@ impl Default for State {
             next_volume: 1,
             next_layer: 1,
             skipped: Vec::new(),
+            discarded: BTreeMap::new(),
             nodes: Rows::default(),
             disks: Rows::default(),
             volumes: Rows::default(),
@@ -263,7 +270,15 @@ impl State {
     /// If a rule forbids it. Then the state has not changed.
     pub fn apply(&mut self, command: &Command) -> Result<Applied, Refused> {
         let timeout = self.ha_timeout();
-        let applied = self.apply_uncounted(command);
+        let tasks = Arc::clone(&self.tasks);
+        let mut applied = self.apply_uncounted(command);
+        if let Ok(applied) = &mut applied
+            && self.format >= FORMAT_WITH_STAMPS
+            && !matches!(command, Command::Batch(_))
+        {
+            self.renew_stamps(&tasks);
+            self.stamp_answer(command.volume().unwrap_or_default(), applied);
+        }
         // The commands of a batch have each done this already.
         if self.ha_timeout() != timeout && !matches!(command, Command::Batch(_)) {
             self.timeout_changed();
@@ -459,7 +474,9 @@ impl State {
             if is_new && format >= FORMAT_WITH_MIGRATION {
                 self.balancing = Balancing::On;
             }
-            let is_other = |volume: &Arc<Volume>| !volume.chunks.matches_format(format);
+            // Touching a volume gives it its first stamp.
+            let is_other =
+                |volume: &Arc<Volume>| !volume.chunks.matches_format(format) || format >= FORMAT_WITH_STAMPS;
             self.volumes.change_each(is_other, |volume| {
                 Arc::make_mut(volume).chunks.use_format(format);
             });

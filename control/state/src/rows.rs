@@ -239,6 +239,11 @@ impl<R: Row> Rows<R> {
         Cow::Owned(counts)
     }
 
+    /// The rows that the present command may have changed, with their values before it.
+    pub(super) fn pending(&self) -> impl Iterator<Item = (&R::Key, Option<&R>)> {
+        self.uncounted.iter().map(|(key, before)| (key, before.as_ref()))
+    }
+
     /// Updates the sums after a command.
     pub(super) fn update_counts(&mut self) {
         if self.uncounted.is_empty() {

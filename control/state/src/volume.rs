@@ -9,6 +9,7 @@ use unibody_dataplane::geometry::Geometry;
 use unibody_dataplane::history::History;
 use unibody_dataplane::ids::{BootId, ChunkKey, DiskUuid, Generation, LayerId, PowerId, VolumeId};
 use unibody_dataplane::replica::ChunkRef;
+use unibody_dataplane::stamp::Stamp;
 
 use super::ids::hex_u128;
 use super::{Chunks, Disk, NodeId, Past, Verification};
@@ -139,6 +140,9 @@ pub struct Volume {
         with = "super::placement::columns"
     )]
     pub columns: Columns<Disk>,
+    /// What its owner stores on the disks, see `stamps`.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub stamp: Stamp,
 }
 
 impl Volume {
@@ -169,6 +173,7 @@ impl Volume {
             geometry: self.geometry(),
             generation: Generation(self.generation),
             config: self.config,
+            stamp: self.stamp,
             chunks: self.chunks.map(slot),
             history: Arc::new(History {
                 is_coded: self.is_coded,

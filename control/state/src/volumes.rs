@@ -143,6 +143,7 @@ impl State {
             layout: Arc::default(),
             is_coded: false,
             columns: Default::default(),
+            stamp: Default::default(),
         };
         let config = Applied::Volume(Box::new(volume.to_config()));
         self.volumes.insert(name.clone(), Arc::new(volume));

@@ -60,7 +60,10 @@ pub(super) struct Disk {
     pub(super) sealed: bool,
     /// The disk is sealed, and a seal with the next generation is in flight (`renew`).
     pub(super) resealing: bool,
-    /// Number of requests held back for a generation change (`versions`).
+    /// The configuration of the stamp that it has, and whether requests wait for a later one (`stamps`).
+    pub(super) stamp: u32,
+    pub(super) awaits_stamp: bool,
+    /// Number of requests held back for a stamp or a generation change (`versions`).
     pub(super) held: u32,
     pub(super) boot: BootId,
     pub(super) power: PowerId,
@@ -117,6 +120,8 @@ impl Disk {
             up: false,
             sealed: false,
             resealing: false,
+            stamp: 0,
+            awaits_stamp: false,
             avoided_until: 0,
             held: 0,
             boot: BootId::default(),
@@ -191,7 +196,7 @@ impl Disks {
             // A flush cannot restore writes that the disk lost. Flushes wait until it is decided whether its replicas
             // stay in sync.
             let forgot = disk.faulty > 0 && disk.lost_unflushed;
-            disk.counted == 0 || disk.is_flushed(want) && !forgot
+            disk.counted == 0 || disk.is_flushed(want) && !forgot && !disk.awaits_stamp
         })
     }
 

@@ -50,7 +50,10 @@ impl Mirror {
                 Phase::New | Phase::Detached | Phase::Fenced | Phase::Failed
             )
         {
-            self.send(d as u16, 0, Purpose::Seal, Request::Seal, out);
+            let stamp = Some(self.stamp())
+                .filter(|stamp| stamp.is_set())
+                .unwrap_or_default();
+            self.send(d as u16, stamp.config, Purpose::Seal, Request::Seal, out);
         }
     }
 
@@ -89,7 +92,7 @@ impl Mirror {
         if self.disks[d].sealed {
             self.load_all_on(d as u16);
             let disk = &mut self.disks[d];
-            (disk.sealed, disk.resealing) = (false, false);
+            (disk.sealed, disk.resealing, disk.awaits_stamp) = (false, false, false);
             // Keep the flag from an earlier loss: flushes since then have not restored those writes.
             let still = disk.lost_unflushed && disk.faulty > 0;
             disk.lost_unflushed = still || disk.counted > 0 && disk.last_write > disk.flushed_to;

@@ -18,6 +18,7 @@ impl Mirror {
     pub(super) fn take_config(&mut self, config: VolumeConfig, out: &mut Vec<Effect>) {
         let there = self.chunks.len() as u32;
         let changed: Vec<u32> = config.chunks.differences(&self.config.chunks).collect();
+        self.follow_stamp(&config, !changed.is_empty(), out);
         for c in changed.into_iter().take_while(|&c| c < there) {
             if let Some(slots) = config.chunks.get(c as usize) {
                 if self.records_only(c, slots) {

@@ -52,6 +52,7 @@ impl Mirror {
                 purpose => matches!(
                     purpose,
                     Purpose::Flush { .. }
+                        | Purpose::Stamp
                         | Purpose::Job { .. }
                         | Purpose::Home { .. }
                         | Purpose::Decode { .. }

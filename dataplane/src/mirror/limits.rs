@@ -42,6 +42,8 @@ pub struct Limits {
     pub away_ms: u64,
     /// A region is cold after this time at the latest, whatever its volume asks for.
     pub cold_ms: u64,
+    /// Whether disks get the volume's stamp, which raises them to format 5.
+    pub stamps: bool,
 }
 
 impl Default for Limits {
@@ -61,6 +63,7 @@ impl Default for Limits {
             ripen_ms: 5_000,
             away_ms: 600_000,
             cold_ms: u64::MAX,
+            stamps: true,
             versions: 1 << (Version::COUNTER_BITS - 2),
         }
     }

@@ -23,7 +23,7 @@
 //! All other files only add methods to `Mirror`, and no file imports them:
 //! * An operation: `submit`, `locks`, then `read`, or `edges` and `write`, then `answers` and `finish`. `late`: overdue
 //!   requests. `direct`: reads that need no operation. `prefetch_hint`: memory to prefetch.
-//! * Disks: `disks`, `send`, `flush`, `replicas`.
+//! * Disks: `disks`, `send`, `flush`, `replicas`, `stamps`.
 //! * Chunks: `attach`, `load`, `attend` (checked by `audit`), `trust`, `create`. `propose` and `follow`: the
 //!   control state. `renew`: the next generation.
 //! * Resync: `regions`, `sync`, `compare`, `bytes`, `copy`, `repair`, and `scrub`, `hash` and `verify` for the background.
@@ -88,6 +88,7 @@ mod scrub;
 mod send;
 mod set;
 mod slab;
+mod stamps;
 mod status;
 mod submit;
 mod sweep;
@@ -189,6 +190,9 @@ pub struct Mirror {
     coding: coding::Coding,
     // Control.
     proposed: Option<Proposal>,
+    /// The configuration of the stamp that a disk needs for further requests, and whether any disk may lack it.
+    stamp_needed: u32,
+    may_await_stamp: bool,
     retry_at: u64,
     power_lost: bool,
     /// The value of `power_lost` that [`Effect::Attached`] reported; `None` before the volume is served.
@@ -250,6 +254,8 @@ impl Mirror {
             throttled_until: 0,
             coding: coding::Coding::default(),
             proposed: None,
+            stamp_needed: 0,
+            may_await_stamp: false,
             retry_at: 0,
             power_lost: false,
             reported_loss: None,

@@ -35,15 +35,16 @@ impl Mirror {
         self.pump(out);
     }
 
-    /// Whether a request to the disk has to be held back. Seals go out at once.
+    /// Whether a request to the disk has to be held back. Seals and stamps go out at once.
     #[inline]
     pub(super) fn must_wait(&self, disk: u16, purpose: Purpose) -> bool {
         let disk = &self.disks[usize::from(disk)];
         (self.versions.quiescing
             || self.cuts.is_closed() && !planted::on(Bug::DoorLeaks)
             || disk.resealing
+            || disk.awaits_stamp
             || disk.held > 0)
-            && purpose != Purpose::Seal
+            && !matches!(purpose, Purpose::Seal | Purpose::Stamp)
     }
 
     /// Holds a request back.
@@ -100,7 +101,7 @@ impl Mirror {
             for (id, request) in std::mem::take(&mut self.versions.held) {
                 let disk = self.requests.named(id).disk;
                 let state = &mut self.disks[usize::from(disk)];
-                if self.versions.quiescing || self.cuts.is_closed() || state.resealing {
+                if self.versions.quiescing || self.cuts.is_closed() || state.resealing || state.awaits_stamp {
                     kept.push_back((id, request));
                     continue;
                 }

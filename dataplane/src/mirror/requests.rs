@@ -14,7 +14,9 @@ use super::types::RequestId;
 pub(super) enum Purpose {
     #[default]
     Nothing,
+    /// In this and the next, `incarnation` is the configuration of the stamp.
     Seal,
+    Stamp,
     Flush {
         covers: u64,
     },

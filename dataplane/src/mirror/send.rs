@@ -41,9 +41,10 @@ impl Mirror {
         state.out += 1;
         self.requests.named(id).at = self.now;
         let mut header = self.header();
-        let heard = &mut self.disks[usize::from(disk)].heard;
+        let d = usize::from(disk);
         match &request {
-            Request::Seal => (*heard, header.stable) = (Version::ZERO, Version(self.config.config.into())),
+            Request::Seal => (self.disks[d].heard, header.stable) = (Version::ZERO, self.stamp().pack()),
+            Request::Stamp => header.stable = self.stamp().pack(),
             Request::Read {
                 span,
                 view: View::Base(_),
@@ -53,7 +54,7 @@ impl Mirror {
                 (header.volume, header.generation) = (span.chunk.key.volume, Generation(0));
                 header.stable = Version(base.map_or(0, |base| base.config.into()));
             }
-            _ => *heard = header.stable,
+            _ => self.disks[d].heard = header.stable,
         }
         out.push(Effect::Send {
             disk: VolumeDisk(disk),
@@ -153,7 +154,11 @@ impl Mirror {
                 Some(Reply::Sealed(_)) if pending.generation != self.versions.generation() => {
                     self.seal(d, out)
                 }
-                Some(Reply::Sealed(sealed)) => self.sealed(d, &sealed),
+                Some(Reply::Sealed(sealed)) => {
+                    self.sealed(d, &sealed);
+                    self.disks[d].stamp = pending.incarnation;
+                    self.send_stamp(d, out);
+                }
                 Some(_) => {
                     self.counts.odd += 1;
                     // The disk cannot be sealed. Mark it lost, or its held requests would wait for ever.
@@ -161,6 +166,7 @@ impl Mirror {
                 }
                 None => {}
             },
+            Purpose::Stamp => self.stamp_reply(pending, reply),
             Purpose::Flush { covers } => {
                 self.disks[d].flushing = false;
                 match reply {

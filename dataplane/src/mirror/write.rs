@@ -103,7 +103,10 @@ impl Mirror {
             piece.need &= !lost;
         }
         if piece.need == 0 && required != 0 {
-            return self.written(p, out);
+            if !self.may_await_stamp || !self.write_awaits_stamp(p) {
+                self.written(p, out);
+            }
+            return;
         }
         if piece.sent & counts & !lost != 0 {
             return;

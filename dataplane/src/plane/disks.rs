@@ -7,7 +7,7 @@ use super::Plane;
 use crate::ids::{DiskIndex, Generation};
 use crate::messages::{Command, DiskService, DiskUp};
 use crate::replica::ChunkRef;
-use crate::store::Position;
+use crate::store::{Position, Store};
 
 impl Plane {
     /// Puts a disk into service and tells all volumes.
@@ -66,6 +66,13 @@ impl Plane {
     /// by a later `add_volume` or `decided`.
     pub fn tell_standing(&self, index: DiskIndex, replicas: Vec<(ChunkRef, u32)>) {
         self.send(self.owner(index.0), Command::TellStanding(index, replicas));
+    }
+
+    /// Calls `read` with the store of a disk, on its reactor. `None` if the disk is not in service.
+    pub fn inspect<T: Send + 'static>(&self, index: DiskIndex, read: fn(&Store) -> T) -> Option<T> {
+        self.ask(self.owner(index.0), |reply| {
+            Command::Inspect(index, Box::new(move |store| drop(reply.send(read(store)))))
+        })
     }
 
     /// The replicas on a disk and how many extents each takes; none if it is not in service.

@@ -103,6 +103,7 @@ mod tests {
             chunks: [vec![slot]].into_iter().collect(),
             history: Default::default(),
             code: Default::default(),
+            stamp: Default::default(),
         }
     }
 

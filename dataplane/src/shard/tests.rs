@@ -245,6 +245,7 @@ fn config(disk: &DiskUp) -> VolumeConfig {
         chunks: [vec![slot(disk, SlotState::InSync)]].into_iter().collect(),
         history: Default::default(),
         code: Default::default(),
+        stamp: Default::default(),
     }
 }
 

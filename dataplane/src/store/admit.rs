@@ -96,7 +96,7 @@ impl Store {
     fn judge(&mut self, header: &Header, request: &Request) -> Result<Claim, Status> {
         let volume = self.tables.volume(header.volume);
         let sealed = volume.map(|v| self.tables.volumes[v as usize].entry.sealed);
-        if let Request::Seal = request {
+        if let Request::Seal | Request::Stamp = request {
             let too_old = sealed.is_some_and(|s| header.generation.0 < s);
             return if too_old {
                 Err(Status::StaleGeneration)
@@ -163,7 +163,7 @@ impl Store {
             }
             Request::Map(chunk) | Request::Guard { chunk, .. } => (*chunk, 0, 0, false),
             Request::Flush | Request::Confirm | Request::Room => return Ok(Claim::NOTHING),
-            Request::Seal => unreachable!("handled above"),
+            Request::Seal | Request::Stamp => unreachable!("handled above"),
         };
         if chunk.key.volume != header.volume || extent >= 1024 {
             return Err(Status::Invalid);

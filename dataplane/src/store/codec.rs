@@ -10,6 +10,7 @@ use crate::ids::{
     BLOCK, BLOCKS_PER_EXTENT, BlockMask, ChunkKey, EXTENTS_PER_CHUNK, LayerId, Version, VolumeId,
 };
 use crate::replica::{ChunkRef, Crcs, ExtentImage};
+use crate::stamp::Stamp;
 
 /// The format of a new disk, and the version in checkpoints, journal blocks and marks.
 pub const FORMAT_VERSION: u32 = 1;
@@ -19,6 +20,8 @@ pub const FORMAT_EPOCHS: u32 = 2;
 pub const FORMAT_LOG: u32 = 3;
 /// The format of a disk that has a guarded replica or column.
 pub const FORMAT_STRIPES: u32 = 4;
+/// The format of a disk that has stamps.
+pub const FORMAT_STAMPS: u32 = 5;
 /// Bytes of an extent record.
 pub const RECORD: usize = 128;
 /// Records of a page.
@@ -184,7 +187,7 @@ impl Superblock {
         }
         let version = get_u32(b, 8);
         let intact = blake3::hash(&b[..BLOCK - 32]).as_bytes()[..] == b[BLOCK - 32..BLOCK];
-        if intact && version > FORMAT_STRIPES {
+        if intact && version > FORMAT_STAMPS {
             return Err(SuperError::Newer(version));
         }
         if !intact || version < FORMAT_VERSION {
@@ -450,6 +453,8 @@ pub struct VolumeEntry {
     pub volume: VolumeId,
     /// Requests of lower generations are refused.
     pub sealed: u32,
+    /// The latest stamp that an owner has sent.
+    pub stamp: Stamp,
 }
 
 impl VolumeEntry {
@@ -458,29 +463,34 @@ impl VolumeEntry {
         used: false,
         volume: VolumeId(0),
         sealed: 0,
+        stamp: Stamp { config: 0, digest: 0 },
     };
 
     /// Encodes the entry into 16 bytes.
     pub fn encode(&self, b: &mut [u8]) {
         b[..VOLUME_ENTRY].fill(0);
         if self.used {
-            put(b, 0, &1u32.to_le_bytes());
+            put(b, 0, &(self.stamp.digest | 1).to_le_bytes());
             put(b, 4, &self.volume.0.to_le_bytes());
             put(b, 8, &self.sealed.to_le_bytes());
+            put(b, 12, &self.stamp.config.to_le_bytes());
         }
     }
 
     /// Decodes an entry from 16 bytes. Returns `None` if they are invalid.
     pub fn decode(b: &[u8]) -> Option<Self> {
-        match get_u32(b, 0) {
-            0 => Some(VolumeEntry::FREE),
-            1 => Some(VolumeEntry {
-                used: true,
-                volume: VolumeId(get_u32(b, 4)),
-                sealed: get_u32(b, 8),
-            }),
-            _ => None,
-        }
+        let stamp = match (get_u32(b, 0), get_u32(b, 12)) {
+            (0, _) => return Some(VolumeEntry::FREE),
+            (1, 0) => Stamp::default(),
+            (digest, config @ 1..) if digest & 1 == 1 => Stamp { config, digest },
+            _ => return None,
+        };
+        Some(VolumeEntry {
+            used: true,
+            volume: VolumeId(get_u32(b, 4)),
+            sealed: get_u32(b, 8),
+            stamp,
+        })
     }
 }
 

@@ -201,9 +201,10 @@ pub(super) fn copy_is_intact(
 
 /// Whether each sector is that of the superblock in one of the formats, as a crash leaves it while the format is raised.
 fn is_half_raised(block: &[u8], superblock: Superblock) -> bool {
-    use super::codec::{FORMAT_EPOCHS, FORMAT_LOG, FORMAT_STRIPES, FORMAT_VERSION};
-    let all = [FORMAT_VERSION, FORMAT_EPOCHS, FORMAT_LOG, FORMAT_STRIPES]
-        .map(|format| Superblock { format, ..superblock }.encode());
+    use super::codec::{FORMAT_STAMPS, FORMAT_VERSION};
+    let all = Vec::from_iter(
+        (FORMAT_VERSION..=FORMAT_STAMPS).map(|format| Superblock { format, ..superblock }.encode()),
+    );
     (0..BLOCK)
         .step_by(512)
         .all(|at| all.iter().any(|whole| whole[at..at + 512] == block[at..at + 512]))

@@ -355,7 +355,7 @@ impl Store {
             Some(Request::Map(_)) => self.answer_map(i, out),
             Some(Request::Guard { chunk, config }) => self.begin_guard(i, &chunk, config, out),
             Some(Request::Room) => self.answer_room(i, out),
-            Some(Request::Seal) => self.begin_seal(i, out),
+            Some(Request::Seal | Request::Stamp) => self.begin_seal(i, out),
             Some(Request::CreateChunk(_) | Request::CreateInDoubt(_)) => self.begin_create(i, out),
             Some(Request::DropChunk(_)) => self.begin_drop(i, out),
         }

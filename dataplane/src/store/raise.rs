@@ -1,4 +1,4 @@
-//! Raises the disk's format before its first record above epoch zero, its first CRC-32U and its first guard. An older program would
+//! Raises the disk's format before its first record above epoch zero, CRC-32U, guard or stamp. An older program would
 //! misread such a record, so it has to refuse the disk.
 //!
 //! The copy of the superblock is written and flushed, then the superblock. A crash tears at most one of them. If the

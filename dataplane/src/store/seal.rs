@@ -2,19 +2,26 @@
 //!
 //! A seal is answered when it is durable and all operations of earlier owners have ended. The new owner therefore sees
 //! all their writes, and none can take effect later.
+//!
+//! A seal also stores the volume's stamp. The request `Stamp` is a seal that waits for no operation and lists no replica.
 
-use super::codec::ChunkState;
+use super::codec::{ChunkState, FORMAT_STAMPS};
 use super::entries::{ENTRY_MAX, Entry};
 use super::ops::Step;
 use super::{Effect, Store};
 use crate::ids::{Generation, Version, VolumeId};
-use crate::replica::{Held, Reply, Sealed, Status};
+use crate::replica::{Held, Reply, Request, Sealed, Status};
+use crate::stamp::Stamp;
 
 impl Store {
     pub(super) fn begin_seal(&mut self, i: u32, out: &mut Vec<Effect>) {
         let header = self.ops[i].header;
         if self.ops[i].step == Step::Under {
             return self.answer_seal(i, out);
+        }
+        let stamp = Stamp::unpack(header.stable);
+        if stamp.is_set() && !self.has_format(i, FORMAT_STAMPS, out) {
+            return;
         }
         // A replica's stale standing must be durable before the new owner's first request.
         if !self.journal_standings(out) || !self.make_room(ENTRY_MAX, out) {
@@ -23,17 +30,26 @@ impl Store {
         }
         let v = self.tables.volume_or_new(header.volume);
         let volume = &mut self.tables.volumes[v as usize];
-        if header.generation.0 < volume.entry.sealed {
+        // Under one generation an earlier stamp is a request that was sent again. A new owner has it from a restored control state.
+        let is_earlier = stamp.is_set() && stamp.config < volume.entry.stamp.config;
+        if header.generation.0 < volume.entry.sealed
+            || is_earlier && header.generation.0 > volume.entry.sealed
+        {
             self.refuse(i, Status::StaleGeneration, out);
             return;
         }
         volume.entry.sealed = header.generation.0;
+        if stamp.is_set() && !is_earlier {
+            volume.entry.stamp = stamp;
+        }
         let entry = volume.entry;
         self.tables.changed_volumes.note(v);
         let need = self
             .journal
             .append(&mut self.arena, &Entry::Volume { index: v, entry });
-        self.ops.begin_seal(i);
+        if let Some(Request::Seal) = self.ops[i].request {
+            self.ops.begin_seal(i);
+        }
         self.wait_flush(i, need, Step::LastFlush);
     }
 
@@ -56,12 +72,11 @@ impl Store {
             stable: place.map_or(Version::ZERO, |v| self.tables.volumes[v as usize].stable),
             chunks: Vec::new(),
         };
-        let config = u32::try_from(self.ops[i].header.stable.0)
-            .ok()
-            .filter(|&config| config > 0);
+        let config = Some(Stamp::unpack(self.ops[i].header.stable).config).filter(|&config| config > 0);
         for place in self.tables.chunks_of(volume) {
             let entry = &mut self.tables.chunks[place as usize].entry;
             // A guard is ahead of the owner only after the control state was restored. No clone would ever pass it.
+            // A clone that knows the configuration of the stamp knows all columns.
             entry.guard = entry.guard.min(config.unwrap_or(u32::MAX));
             if entry.state == ChunkState::Live && !crate::code::is_column(entry.chunk.key.layer) {
                 sealed.chunks.push(Held {
@@ -72,6 +87,14 @@ impl Store {
             }
         }
         self.end(i, Reply::Sealed(Box::new(sealed)), out);
+    }
+
+    /// The stamp of each volume that has one here.
+    pub fn stamps(&self) -> impl Iterator<Item = (VolumeId, Stamp)> {
+        let volumes = self.tables.volumes_in_use().iter().map(|volume| volume.entry);
+        volumes
+            .filter(|entry| entry.stamp.is_set())
+            .map(|entry| (entry.volume, entry.stamp))
     }
 
     /// The generation of the last owner of each volume that sealed this disk.

@@ -523,7 +523,7 @@ impl Tables {
             entry: VolumeEntry {
                 used: true,
                 volume,
-                sealed: 0,
+                ..VolumeEntry::FREE
             },
             stable: Version::ZERO,
             chunks: Vec::new(),

@@ -87,6 +87,8 @@ pub enum Kind {
     Guard = 14,
     /// [`Request::Room`](crate::replica::Request::Room)
     Room = 15,
+    /// [`Request::Stamp`](crate::replica::Request::Stamp)
+    Stamp = 16,
     /// [`Reply::Done`](crate::replica::Reply::Done)
     Done = 32,
     /// [`Reply::Sealed`](crate::replica::Reply::Sealed)
@@ -112,7 +114,7 @@ pub enum Kind {
 impl Kind {
     fn from_code(code: u8) -> Option<Self> {
         use Kind::*;
-        const ALL: [Kind; 25] = [
+        const ALL: [Kind; 26] = [
             Seal,
             CreateChunk,
             DropChunk,
@@ -136,6 +138,7 @@ impl Kind {
             Map,
             Guard,
             Room,
+            Stamp,
             MapReply,
             RoomReply,
         ];
@@ -385,7 +388,7 @@ impl Head {
             | Kind::Digest
             | Kind::Settle
             | Kind::GiveUp => layout(0, 0),
-            Kind::Map | Kind::Guard | Kind::Room | Kind::MapReply => layout(0, 0),
+            Kind::Map | Kind::Guard | Kind::Room | Kind::Stamp | Kind::MapReply => layout(0, 0),
             Kind::RoomReply => layout(20, 0),
             Kind::Done | Kind::Refused | Kind::Welcome | Kind::Credits => layout(0, 0),
         };

@@ -46,12 +46,13 @@ pub fn encode_request(
         Request::Map(_) => Kind::Map,
         Request::Guard { .. } => Kind::Guard,
         Request::Room => Kind::Room,
+        Request::Stamp => Kind::Stamp,
     };
     let mut head = Head::new(kind);
     (head.volume, head.generation, head.stable) = (header.volume, header.generation, header.stable);
     let (mut len, mut data) = (0, (Payload::NONE, 0));
     let chunk = match request {
-        Request::Seal | Request::Flush | Request::Confirm | Request::Room => None,
+        Request::Seal | Request::Flush | Request::Confirm | Request::Room | Request::Stamp => None,
         Request::Map(chunk) => {
             head.put_chunk(chunk);
             Some(chunk)
@@ -231,6 +232,7 @@ pub fn decode_request(head: &Head, meta: &[u8], data: Payload) -> Result<Request
             config: u32_at(&head.place, 12),
         },
         Kind::Room => Request::Room,
+        Kind::Stamp => Request::Stamp,
         Kind::Digest => Request::Digest {
             chunk,
             region: head.region()?,

@@ -116,6 +116,7 @@ impl Scene {
                 .collect(),
             history: Default::default(),
             code: Default::default(),
+            stamp: Default::default(),
         };
         let mut scene = Scene {
             mirror: Mirror::new(config.clone(), limits),

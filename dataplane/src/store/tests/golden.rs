@@ -129,6 +129,7 @@ fn the_bytes_of_each_structure_are_frozen() {
         used: true,
         volume: VolumeId(1),
         sealed: 2,
+        stamp: Default::default(),
     };
     let entries = [
         Entry::Record {

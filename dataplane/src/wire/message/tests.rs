@@ -60,6 +60,7 @@ fn request() -> impl Strategy<Value = Request> {
         Just(Request::Flush),
         Just(Request::Confirm),
         Just(Request::Room),
+        Just(Request::Stamp),
         chunk().prop_map(Request::Map),
         (chunk(), any::<u32>()).prop_map(|(chunk, config)| Request::Guard { chunk, config }),
         chunk().prop_map(Request::CreateChunk),

@@ -145,6 +145,7 @@ impl Cluster {
             cold_ms: base.cold_ms,
             ripen_ms: base.cold_ms,
             away_ms: 30_000,
+            stamps: base.is_stamped(),
             ..Limits::default()
         };
         let id = self.fresh();

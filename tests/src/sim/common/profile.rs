@@ -12,9 +12,12 @@ use super::random::Random;
 /// Seeds from this one on use disk format 3.
 pub const UPGRADED: u64 = 1_000_000;
 
-/// The seed with the newest disk format that corresponds to one.
+/// Seeds from this one on also use stamps.
+pub const STAMPED: u64 = 2 * UPGRADED;
+
+/// The seed with at least disk format 3 that corresponds to one.
 pub(crate) fn upgraded(seed: u64) -> u64 {
-    seed % UPGRADED + UPGRADED
+    seed.max(seed % UPGRADED + UPGRADED)
 }
 
 /// Which integrity faults a run has: damaged blocks, latent errors, lost and misdirected writes.
@@ -299,6 +302,11 @@ impl Profile {
     /// Whether the disks get format 3.
     pub(crate) fn is_upgraded(&self) -> bool {
         self.seed >= UPGRADED
+    }
+
+    /// Whether owners stamp the disks.
+    pub(crate) fn is_stamped(&self) -> bool {
+        self.seed >= STAMPED
     }
 
     /// Whether openings raise the disks to format 3. In one of five upgraded runs only the writes do, in the middle of the run.

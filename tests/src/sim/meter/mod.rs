@@ -162,6 +162,7 @@ impl Meter {
             chunks: new_chunks(places * spacing),
             history: Arc::default(),
             code: Default::default(),
+            stamp: Default::default(),
         };
         let mut meter = Meter {
             device,

@@ -64,6 +64,7 @@ impl World {
             cold_ms: self.profile.cold_ms,
             ripen_ms: self.profile.cold_ms,
             away_ms: 30_000,
+            stamps: self.profile.is_stamped(),
             ..Limits::default()
         };
         self.mirror = Some(Mirror::new(*config, limits));

@@ -1,0 +1,155 @@
+//! The rules for the [stamps](unibody_dataplane::stamp) of volumes. Since format 19.
+//!
+//! A stamp is renewed by each change after which the earlier record could misread or harm the disks: a replica stops being in
+//! sync, or the whole columns, the size, the snapshots, the clones or the branches change. A new owner is no such change, so
+//! the attachments of a restored state do not overtake the stamps on the disks.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use unibody_dataplane::columns::Columns;
+use unibody_dataplane::config::Outcome;
+use unibody_dataplane::stamp::Stamp;
+
+use super::{Applied, Disk, Point, Replica, ReplicaState, Retained, State, Tasks, Volume};
+
+pub(super) const MIB: u64 = 1 << 20;
+/// Limit on [`State::discarded`].
+const DISCARDED_MAX: usize = 256;
+
+/// What the records on the disks cannot tell of a volume. A stamp has its digest.
+#[derive(Clone, Debug)]
+pub(super) struct Shape<'a> {
+    /// The size, rounded up.
+    pub(super) mib: u64,
+    pub(super) is_kept: bool,
+    pub(super) branches: &'a [(u32, Point)],
+    /// The versions that have clones.
+    pub(super) cloned: BTreeSet<Point>,
+    /// The hash of the groups that may have stripes.
+    groups: blake3::Hash,
+}
+
+impl Shape<'_> {
+    /// Disks have this value, so it must never change.
+    pub(super) fn digest(&self) -> u32 {
+        let mut hasher = blake3::Hasher::new_keyed(self.groups.as_bytes());
+        let branches = self
+            .branches
+            .iter()
+            .flat_map(|&(start, from)| [start.into(), from.0]);
+        let words = [self.mib, self.is_kept.into(), self.branches.len() as u64].into_iter();
+        for word in words
+            .chain(branches)
+            .chain(self.cloned.iter().map(|version| version.0))
+        {
+            hasher.update(&word.to_le_bytes());
+        }
+        let [a, b, c, d, ..] = *hasher.finalize().as_bytes();
+        u32::from_le_bytes([a, b, c, d]) | 1
+    }
+}
+
+fn hash_groups(columns: &Columns<Disk>) -> blake3::Hash {
+    let groups = columns.groups().filter(|&group| !columns.is_new(group));
+    let words = groups.flat_map(|group| [group.first, group.scheme.layer().0]);
+    blake3::hash(&Vec::from_iter(words.flat_map(u32::to_le_bytes)))
+}
+
+impl Volume {
+    pub(super) fn shape(&self) -> Shape<'_> {
+        let cloned = self.past.retained.iter().filter(|retained| retained.clones > 0);
+        Shape {
+            mib: self.size.div_ceil(MIB),
+            is_kept: self.past.kept,
+            branches: &self.past.branches,
+            cloned: cloned.map(|retained| retained.version).collect(),
+            groups: hash_groups(&self.columns),
+        }
+    }
+
+    /// Renews the stamp. The configuration number was raised.
+    pub(super) fn renew_stamp(&mut self) {
+        self.stamp = Stamp {
+            config: self.config,
+            digest: self.shape().digest(),
+        };
+    }
+
+    /// Whether the record `before` could misread or harm the disks of this one.
+    fn outdates(&self, before: &Volume) -> bool {
+        let in_sync = |slot: &Replica| {
+            (slot.state == ReplicaState::InSync).then_some((slot.disk, slot.incarnation, slot.lost))
+        };
+        let has_dropped = |chunk: u32| {
+            let [old, new] =
+                [before, self].map(|volume| volume.chunks.get(chunk as usize).unwrap_or_default());
+            old.iter()
+                .filter_map(in_sync)
+                .any(|old| !new.iter().any(|new| in_sync(new) == Some(old)))
+        };
+        let view = |retained: &Retained| (retained.version, retained.clones > 0);
+        let (old, new) = (&before.past, &self.past);
+        (before.size, old.kept, &old.branches) != (self.size, new.kept, &new.branches)
+            || old.retained.iter().map(view).ne(new.retained.iter().map(view))
+            || self.chunks.differences(&before.chunks).any(has_dropped)
+            || (self.columns.differences(&before.columns))
+                .any(|column| self.columns.whole(column) != before.columns.whole(column))
+    }
+}
+
+impl State {
+    /// Renews the stamps that the present command has outdated. `tasks` are those before it.
+    pub(super) fn renew_stamps(&mut self, tasks: &Arc<Tasks>) {
+        if !Arc::ptr_eq(tasks, &self.tasks) {
+            self.follow_unfinished(tasks);
+        }
+        let outdated = self.volumes.pending().filter_map(|(name, before)| {
+            let now = self.volumes.get(name)?;
+            let before = before.filter(|before| before.id == now.id);
+            let is_due = !now.stamp.is_set() || before.is_none_or(|before| now.outdates(before));
+            is_due.then(|| (name.clone(), before.map_or(0, |before| before.config)))
+        });
+        for (name, before) in Vec::from_iter(outdated) {
+            if let Ok(volume) = self.volume_mut(&name) {
+                volume.config = volume.config.max(before + 1);
+                volume.renew_stamp();
+            }
+        }
+    }
+
+    /// A restored state deletes what its tasks had not finished. So the disks learn when a volume is finished, and the state
+    /// remembers the stamps of those that it has deleted.
+    fn follow_unfinished(&mut self, before: &Tasks) {
+        for (name, &id) in before.values().flat_map(|task| &task.volumes) {
+            let gone = self
+                .volumes
+                .pending()
+                .find(|(key, _)| *key == name && !self.volumes.contains_key(name));
+            if let Some((_, Some(volume))) = gone {
+                self.discarded.insert(volume.id, volume.stamp);
+            } else if self.task_making(name).is_none()
+                && let Ok(volume) = self.volume_mut(name)
+                && volume.id == id
+            {
+                volume.config += 1;
+                volume.renew_stamp();
+            }
+        }
+        while self.discarded.len() > DISCARDED_MAX {
+            self.discarded.pop_first();
+        }
+    }
+
+    /// Puts the renewed stamp into the answer to a command for this volume.
+    pub(super) fn stamp_answer(&self, name: &str, applied: &mut Applied) {
+        let config = match applied {
+            Applied::Volume(config) => &mut **config,
+            Applied::Outcome(Outcome::Committed(config)) => config,
+            _ => return,
+        };
+        if let Some(volume) = self.volumes.get(name) {
+            (config.config, config.stamp) = (volume.config, volume.stamp);
+        }
+    }
+}
