@@ -256,12 +256,14 @@ impl Agent {
         self.disks.reconcile(context, state);
         if self
             .disks
-            .catch_up(context, state, self.is_current, &self.notices)
+            .catch_up(context, &view.state, self.is_current, &self.notices)
         {
             self.volumes.compare_polled();
         }
         if !context.is_alone() {
-            self.disks.drop_orphans(context, state, |_| true);
+            let held = &state.volumes.counts().held;
+            self.disks
+                .drop_orphans(context, state, |volume| !held.contains_key(&volume.0));
         } else if cause != Cause::Volumes {
             // The replicas may be needed until then: a state that was restored from a backup may have outdated placements.
             let served = std::cell::LazyCell::new(|| self.volumes.fully_served(&context.plane.status()));

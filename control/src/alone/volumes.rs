@@ -34,6 +34,9 @@ impl Alone {
             return None;
         }
         Some(match self.agent.disks.holds_back(name) {
+            true if self.agent.disks.has_caught_up() => {
+                NodeError::Wrong(self.state().why_held(name).unwrap_or_default())
+            }
             true => self.why_behind(),
             false if self.store.trouble().is_some() => self.unwritten(),
             false => NodeError::Wrong(volumes.why_unattached(name)),

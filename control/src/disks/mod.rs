@@ -10,7 +10,6 @@
 
 pub(crate) mod class;
 mod close;
-mod contents;
 mod disk;
 mod error;
 mod faults;
@@ -25,7 +24,6 @@ mod signatures;
 mod write_cache;
 
 pub(crate) use close::close;
-pub(crate) use contents::DiskContents;
 pub(crate) use disk::{NodeDisk, Phase, absolute_path, file_path, same_path, wait_until_released};
 pub use error::DiskError;
 pub(crate) use error::OlderCopy;
@@ -36,3 +34,4 @@ pub use label::identify;
 pub(crate) use open::{NoLog, Opened, open, power};
 pub use open::{cache_for_all_records, check_disk};
 pub(crate) use owned::{last_copies, may_use};
+pub(crate) use unibody_state::DiskContents;

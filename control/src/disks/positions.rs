@@ -244,7 +244,7 @@ impl Positions {
     ) -> Option<&'a str> {
         let known = self.known_when_absent(state, disk);
         let has_diverged = |name: &str, volume: &Volume| {
-            let Some(recorded) = contents.last(volume) else {
+            let Some(recorded) = contents.last(volume).filter(|_| volume.held.is_none()) else {
                 return false;
             };
             let Some(known) = known else {

@@ -249,6 +249,8 @@ pub enum Command {
         /// What the disks in service hold of the volume.
         found: Vec<Found>,
     },
+    /// Holds volumes of a restored state back, or lets them go on. It replaces `Raise`. Since format 19.
+    Restored(super::RestoredCommand),
     /// Skips the numbers of the volumes that were created after the backup from which the state was restored. Since
     /// format 10.
     SkipVolumes {
@@ -584,6 +586,7 @@ impl Command {
             Command::Verify(..) | Command::SetMirror { .. } => super::FORMAT_WITH_VERIFICATION,
             Command::DiskTable { .. } => super::FORMAT_WITH_LOGS,
             Command::Drill(_) => super::FORMAT_WITH_DRILLS,
+            Command::Restored(_) => super::FORMAT_WITH_STAMPS,
             Command::SkipVolumes { .. } => 10,
             Command::Raise { found, .. } if found.iter().any(|found| !found.groups.is_empty()) => 10,
             Command::UseFormat { .. }

@@ -64,6 +64,8 @@ pub struct VolumeCounts {
     pub free: BTreeSet<String>,
     /// The volumes that have a class, or are or were coded.
     pub with_layout: BTreeSet<String>,
+    /// The volumes that are held back, by number.
+    pub held: BTreeMap<u32, String>,
     /// For each volume, the number of chunks that have too many or too few replicas, or one that is not in sync.
     /// Volumes without such chunks are not listed.
     pub unhealthy: BTreeMap<String, u32>,
@@ -169,6 +171,14 @@ impl Row for Arc<Volume> {
                 (None, false) => drop(counts.free.insert(name.clone())),
             }
         }
+        // A volume that is kept for its clones has its number under a new key.
+        if let Some(before) = before.filter(|before| counts.held.get(&before.id) == Some(name)) {
+            counts.held.remove(&before.id);
+        }
+        counts.held.extend(
+            now.filter(|now| now.held.is_some())
+                .map(|now| (now.id, name.clone())),
+        );
         match now.is_some_and(|volume| volume.is_coded || volume.layout.class.is_some()) {
             true => counts.with_layout.insert(name.clone()),
             false => counts.with_layout.remove(name),

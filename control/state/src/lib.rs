@@ -7,7 +7,7 @@
 //! * `command` has the commands, `refused` the reasons for refusing them, `ids` the JSON form of identities.
 //! * Each rule is listed in the module that enforces it: `volumes`, `owners`, `replicas`, `moves`, `copies`, `layout`, `columns`, `verification`, `nodes`, `disks`, `tables`,
 //!   `vms` (with `vm_rules`), `migration`, `nics`, `networks`, `ha` (when a VM may be taken from its node), `events`, `drill`, `snapshots` (with `past`), `older` (a disk was
-//!   replaced by an older copy), `restored` and `later_volumes` (the state itself was restored from a backup).
+//!   replaced by an older copy), `stamps` and `restored` (the state itself was restored from a backup).
 //! * `backups`: the repositories and schedules of backups; `access`: users, named tokens and certificates; `keys`; `alerts`; `tasks`.
 //! * `planner` chooses the disks of new replicas and the nodes of VMs, and plans how both move.
 //! * `rows` and `shared` implement the tables, `counts` the sums over their rows, `changed` the lists of changed rows.
@@ -32,7 +32,6 @@ pub mod fixtures;
 mod ha;
 mod ids;
 mod keys;
-mod later_volumes;
 mod layout;
 mod migration;
 mod moves;
@@ -97,7 +96,7 @@ pub use older::{AbsentDisk, FORMAT_WITH_POSITIONS, OlderDisk};
 pub use past::{Keep, Origin, Past, Period, Point, Retained, Schedule};
 pub use placement::Chunks;
 pub use refused::{Applied, Refused};
-pub use restored::Found;
+pub use restored::{DiskContents, Found, Held, Mismatch, Report, RestoredCommand, standing};
 #[cfg(any(test, feature = "fixtures"))]
 pub use rows::ROWS_VISITED;
 pub use rows::{Row, Rows};
@@ -277,6 +276,9 @@ impl State {
             && !matches!(command, Command::Batch(_))
         {
             self.renew_stamps(&tasks);
+            if self.judge_held() {
+                self.renew_stamps(&Arc::clone(&self.tasks));
+            }
             self.stamp_answer(command.volume().unwrap_or_default(), applied);
         }
         // The commands of a batch have each done this already.
@@ -353,6 +355,7 @@ impl State {
                 generation,
                 found,
             } => self.raise(name, *generation, found),
+            Command::Restored(command) => self.apply_restored(command),
             Command::SkipVolumes { next } => self.skip_volumes(*next),
             Command::Release {
                 name,

@@ -294,6 +294,9 @@ impl State {
     /// A volume that can get snapshots.
     pub(super) fn changeable(&self, named: &Named) -> Result<&Volume, Refused> {
         let volume = self.named(named)?;
+        if let Some(why) = self.why_held(&named.name) {
+            return Err(Refused::Conflict(format!("volume {}: {why}", named.name)));
+        }
         let what = match &*volume.past {
             Past { kept: true, .. } => "was deleted, and is only kept for its clones",
             Past { image: true, .. } => "is an image, which never changes",

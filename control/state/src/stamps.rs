@@ -27,7 +27,7 @@ pub(super) struct Shape<'a> {
     /// The versions that have clones.
     pub(super) cloned: BTreeSet<Point>,
     /// The hash of the groups that may have stripes.
-    groups: blake3::Hash,
+    pub(super) groups: blake3::Hash,
 }
 
 impl Shape<'_> {

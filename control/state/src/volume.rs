@@ -143,6 +143,9 @@ pub struct Volume {
     /// What its owner stores on the disks, see `stamps`.
     #[serde(default, skip_serializing_if = "super::is_default")]
     pub stamp: Stamp,
+    /// The disks know more of it than this record, see `restored`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub held: Option<Arc<super::Held>>,
 }
 
 impl Volume {

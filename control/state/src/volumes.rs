@@ -144,6 +144,7 @@ impl State {
             is_coded: false,
             columns: Default::default(),
             stamp: Default::default(),
+            held: None,
         };
         let config = Applied::Volume(Box::new(volume.to_config()));
         self.volumes.insert(name.clone(), Arc::new(volume));

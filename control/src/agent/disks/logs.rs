@@ -31,8 +31,12 @@ impl Disks {
         let view = context.store.view();
         let known = view.state.disks.get(&Disk(opened.uuid));
         let table = table_to_record(&view.state, known, opened.uuid, opened.replicas_max);
+        let hold = self.hold_for(&view.state, &opened);
         let up = self.entry(index).opened.insert(opened).up(index);
-        match table.or_else(|| self.get(index).class_to_record(&view.state)) {
+        match hold
+            .or(table)
+            .or_else(|| self.get(index).class_to_record(&view.state))
+        {
             Some(command) => self.record(context, index, Record::Place, command),
             None => self.record_boot(context, up),
         }

@@ -1,10 +1,7 @@
 //! Handles a control state that was restored from a backup, while the disks have newer data.
 //!
-//! The node detects this when a disk has accepted a later owner of a volume than the state knows, or a later
-//! configuration of the same owner: every owner and configuration is durable in the state before it is sent to any
-//! disk. The state then adopts what the disks hold, before the volume gets its next owner. To make this possible, disks
-//! record which of their replicas are in sync (`standing`). Volumes that were created after the backup are left as they
-//! are.
+//! The volumes of which a disk knows more than the state are held back, until the state has adopted what the disks hold
+//! (`held`). A node that shares its state with no other also does the following, before any volume gets an owner.
 //!
 //! A volume waits until its own disks are in service, and also for all other disks if one of them may have newer data.
 //! Until then it has no owner and its record stays as restored, so the next start waits too. Without that wait, newer
@@ -13,22 +10,18 @@
 //!
 //! If no disk in service knows more, a restored state looks like a current one, and volumes get their owners. The node
 //! first records what the absent disks can know, and refuses one that comes later and knows more.
-//!
-//! This is not done in a cluster of several nodes, because a single node cannot tell which of them has the newest
-//! state. There, a node that has lost a part of its state does not take part in Raft (`raft::restored`).
 
 use std::collections::BTreeSet;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::plane::{DiskIndex, DiskService};
 use unibody_dataplane::replica::ChunkRef;
-use unibody_state::{Changed, Command, Disk, FORMAT, State};
+use unibody_state::standing::{changed, missing};
+use unibody_state::{Changed, Command, Disk, FORMAT, FORMAT_WITH_STAMPS, Refused, State};
 
-use super::evidence::{
-    Updates, has_all, is_restored, lacks_columns, later_owner, later_volumes, skip_numbers,
-};
+use super::evidence::{awaits_reports, has_all, is_behind, is_restored, later_volumes};
 use super::standing;
 use crate::agent::context::Context;
 use crate::agent::disks::Disks;
@@ -43,8 +36,6 @@ const RETRY_PAUSE: Duration = Duration::from_secs(10);
 const OPENING_TIMEOUT: Duration = Duration::from_secs(10);
 /// The topic of the notices about a restored directory.
 const TOPIC: &str = "restored";
-/// The file by which an operator accepts that missing columns read as zeros. It counts for one start.
-const CONSENT_FILE: &str = "accept-missing-columns";
 
 /// How far the control state has been brought up to date from the disks.
 #[derive(Debug, Default)]
@@ -61,7 +52,11 @@ pub(in crate::agent::disks) struct CatchingUp {
     refusal: Option<String>,
     /// When updates may be proposed again.
     retry_at: Option<Instant>,
-    /// Number of volumes that needed an update.
+    /// The last updates. Others are proposed without a pause.
+    proposed: Vec<Command>,
+    /// The state when the node began to open its disks.
+    pub(super) at_start: Option<Arc<State>>,
+    /// Number of volumes that were held back and have gone on.
     updated: usize,
     /// The disks have volumes that are newer than the state.
     has_later_volumes: bool,
@@ -81,8 +76,7 @@ enum Step {
     Wait(Option<String>),
     /// These volumes go ahead, and the others wait for this reason.
     Release(Vec<String>, Option<String>),
-    /// Updates of volumes, or the command that skips the numbers of later ones, or both.
-    Propose(Updates, Option<Box<Command>>),
+    Propose(Vec<Command>),
     End,
 }
 
@@ -105,6 +99,11 @@ impl CatchingUp {
     /// because nothing is known yet and a large disk takes minutes to open.
     fn waits_for_opening(&mut self, is_any_up: bool, now: Instant) -> bool {
         !is_any_up || now.duration_since(*self.since.get_or_insert(now)) < OPENING_TIMEOUT
+    }
+
+    /// Whether these updates were just proposed in vain.
+    fn has_failed(&self, commands: &[Command], now: Instant) -> bool {
+        self.retry_at.is_some_and(|at| now < at) && (self.refusal.is_some() || commands == self.proposed)
     }
 
     /// Whether the outcomes of updates have not been collected yet.
@@ -141,7 +140,7 @@ impl Disks {
 
     /// Whether this volume must wait for its owner.
     pub(crate) fn holds_back(&self, name: &str) -> bool {
-        self.catching_up.holds_back && !self.catching_up.is_settled(name)
+        !self.catching_up.is_settled(name) || self.last_state.is_held(name)
     }
 
     /// Why volumes wait, if the operator has to act.
@@ -159,20 +158,27 @@ impl Disks {
     pub(in crate::agent) fn catch_up(
         &mut self,
         context: &Context,
-        state: &State,
+        state: &Arc<State>,
         is_current: bool,
         notices: &Notices,
     ) -> bool {
-        if self.catching_up.over {
+        let now = Instant::now();
+        if self.catching_up.collect_outcomes(now) || !is_current {
+            self.catching_up.holds_back = !self.catching_up.over && self.is_only_node(state);
             return false;
         }
-        let is_only_node = self.is_only_node(state);
-        if !is_only_node || !is_current {
-            (self.catching_up.over, self.catching_up.holds_back) = (is_current, is_only_node);
-            return false;
+        self.catching_up.at_start.get_or_insert_with(|| Arc::clone(state));
+        if self.catching_up.over || !self.is_only_node(state) {
+            let reports = self.reports(context, state);
+            if !reports.is_empty() && !self.catching_up.has_failed(&reports, now) {
+                self.propose_updates(context, reports);
+            }
+            notices.set(TOPIC, self.outcome_notice());
+            self.catching_up.holds_back = false;
+            return !std::mem::replace(&mut self.catching_up.over, true);
         }
         self.catching_up.holds_back = true;
-        let step = self.next_step(state, Instant::now());
+        let step = self.next_step(state, now, |disks| disks.reports(context, state));
         let is_new = match &step {
             Step::Wait(_) => false,
             Step::Release(ahead, _) => !ahead.is_empty(),
@@ -189,8 +195,8 @@ impl Disks {
         }
         let notice = match step {
             Step::Wait(None) => return false,
-            Step::Propose(updates, skip) => {
-                self.propose_updates(context, updates, skip);
+            Step::Propose(commands) => {
+                self.propose_updates(context, commands);
                 return false;
             }
             Step::Wait(why) => {
@@ -203,9 +209,8 @@ impl Disks {
                 None
             }
             Step::End => {
-                // Usually there is no such file.
-                self.positions.beside(CONSENT_FILE).map(std::fs::remove_file);
-                self.end_catching_up(context, state)
+                self.end_catching_up(context, state);
+                self.outcome_notice()
             }
         };
         // A node by itself gives the reason with each volume.
@@ -219,47 +224,56 @@ impl Disks {
         disks.filter(|disk| disk.up.is_some()).collect()
     }
 
-    fn next_step(&mut self, state: &State, now: Instant) -> Step {
+    fn next_step(
+        &mut self,
+        state: &State,
+        now: Instant,
+        reports: impl FnOnce(&mut Self) -> Vec<Command>,
+    ) -> Step {
         if state.disks.is_empty() {
             // The cluster is new, and other nodes may join at once.
             return Step::End;
         }
         self.catching_up.is_restored = self.catching_up.is_restored || is_restored(state, &self.up());
-        if self.catching_up.collect_outcomes(now) {
-            return Step::Wait(None);
-        }
         if self.waits_for_disks(now) {
             return Step::Wait(self.slow_opening(now).filter(|_| !self.is_alone()));
         }
-        let awaited = self.awaited(state).or_else(|| self.awaited_columns(state));
-        if awaited.is_some() && !self.is_alone() {
-            return Step::Wait(awaited);
-        }
-        let (up, mut updates, mut ahead) = (self.up(), Updates::default(), Vec::new());
-        for (name, volume) in state.volumes.iter().filter(|_| self.catching_up.is_restored) {
-            let is_known =
-                || awaited.is_none() || has_all(state, &up, volume) && !lacks_columns(state, &up, volume);
-            if !self.catching_up.is_settled(name) && is_known() && !updates.add(&up, name, volume) {
-                ahead.push(name.clone());
-            }
-        }
-        let skip = skip_numbers(state, &up).filter(|_| awaited.is_none());
-        if updates.commands.is_empty() && skip.is_none() {
-            self.catching_up.retry_at = None;
-            return awaited.map_or(Step::End, |why| Step::Release(ahead, Some(why)));
-        }
-        if self.catching_up.retry_at.is_some_and(|at| now < at) {
-            let refusal = self.catching_up.refusal.clone();
-            return match self.is_alone() {
-                true => Step::Release(ahead, refusal),
-                false => Step::Wait(refusal),
-            };
-        }
-        if state.format < FORMAT {
+        if self.catching_up.is_restored && state.format < FORMAT {
             // The leader, which is this node, is about to raise it. The updates need that.
             return Step::Wait(None);
         }
-        Step::Propose(updates, skip.map(Box::new))
+        let awaited = self.awaited(state);
+        let mut commands = Vec::from_iter(self.up().iter().find_map(|disk| disk.contents.hold(state, state)));
+        if commands.is_empty() {
+            commands = reports(self);
+        }
+        let up = self.up();
+        if commands.is_empty() && awaited.is_none() {
+            commands = self.consented(state);
+            commands.extend(up.iter().filter_map(|disk| disk.contents.skip_numbers(state)));
+        }
+        let why = match commands.is_empty() {
+            false if !self.catching_up.has_failed(&commands, now) => return Step::Propose(commands),
+            false => self.catching_up.refusal.clone(),
+            true if awaited.is_none() => return Step::End,
+            true => awaited.clone(),
+        };
+        if !self.is_alone() {
+            return Step::Wait(why);
+        }
+        let ahead = state.volumes.iter().filter(|(name, volume)| {
+            !self.catching_up.is_settled(name)
+                && !awaits_reports(volume)
+                && !is_behind(&up, volume)
+                && (awaited.is_none() || has_all(state, &up, volume))
+        });
+        // A clone waits for its bases.
+        let ahead = ahead.filter(|(_, volume)| {
+            state
+                .bases_of(volume)
+                .all(|(base, _)| !is_behind(&up, base) && (awaited.is_none() || has_all(state, &up, base)))
+        });
+        Step::Release(ahead.map(|(name, _)| name.clone()).collect(), why)
     }
 
     /// Whether volumes wait for disks that are on their way into service.
@@ -320,69 +334,45 @@ impl Disks {
         })
     }
 
-    /// The notice for the operator, if a volume needs columns that no disk in service has.
-    fn awaited_columns(&self, state: &State) -> Option<String> {
-        let (up, consent) = (self.up(), self.positions.beside(CONSENT_FILE)?);
-        let (name, _) = state
-            .volumes
-            .iter()
-            .find(|(_, volume)| lacks_columns(state, &up, volume))?;
-        (!consent.exists()).then(|| format!(
-"the node's directory was restored from a backup. Volume {name} was coded since, and no disk has its columns: restore a backup \
-                 that knows the newer disks. If its code was turned off again, or those disks are gone for good, create the file {} and restart the node",
-consent.display()))
-    }
-
-    fn propose_updates(&mut self, context: &Context, updates: Updates, skip: Option<Box<Command>>) {
-        self.positions.record_adopted(&updates.owners);
-        self.catching_up.updated = self.catching_up.updated.max(updates.names.len());
-        let subjects = updates.names.iter().map(|name| format!("volume {name}"));
-        let mut commands: Vec<_> = subjects.zip(updates.commands).collect();
-        commands.extend(skip.map(|skip| ("the list of volumes".into(), *skip)));
+    fn propose_updates(&mut self, context: &Context, commands: Vec<Command>) {
         let (sender, refusals) = mpsc::channel();
         (self.catching_up.refusals, self.catching_up.refusal) = (Some(refusals), None);
-        for (subject, command) in commands {
+        for command in commands.clone() {
             let sender = sender.clone();
-            let last_owner = match command {
-                Command::Raise { generation, .. } if self.is_alone() => Some(generation),
-                _ => None,
-            };
             context.propose(command, move |outcome| {
-                match (outcome, last_owner) {
-                    // Sending fails only if the agent has ended.
-                    (Err(refused), _) => drop(sender.send(format!(
-                        "the node's directory was restored from a backup, and {subject} cannot be updated from the \
+if let Err(refused) = outcome && !matches!(refused, Refused::Overtaken { .. }) {
+// Sending fails only if the agent has ended.
+drop(sender.send(format!(
+                        "the node's directory was restored from a backup, and its volumes cannot be updated from the \
                          disks: {refused}. No data was changed. Stop the node, and put back the newest copy of its \
                          directory"
-                    ))),
-                    (Ok(_), Some(generation)) => tracing::warn!(
-                        "{subject} was in use after this state was saved, until its generation {generation}: the state directory was \
-                         restored from a backup. It continues with the data on its disks; all copies are compared"
-                    ),
-                    (Ok(_), None) => {}
-                }
-                Input::Changed
-            });
+                    )));
+}
+Input::Changed
+});
         }
+        self.catching_up.proposed = commands;
     }
 
-    /// Records that the state is up to date, and tells the disks which of their replicas are in sync. Returns the notice
-    /// about it.
-    fn end_catching_up(&mut self, context: &Context, state: &State) -> Option<String> {
+    /// Records that the state is up to date, and tells the disks which of their replicas are in sync.
+    fn end_catching_up(&mut self, context: &Context, state: &State) {
         for entry in &mut self.entries {
             standing::tell_all(&context.plane, state, &mut entry.disk);
         }
-        let updated = self.catching_up.updated;
         self.catching_up = CatchingUp {
             over: true,
             has_later_volumes: self.catching_up.has_later_volumes,
+            updated: self.catching_up.updated,
             ..CatchingUp::default()
         };
-        (updated > 0).then(|| {
-            format!(
-                "the node's directory was restored from a backup: {updated} volumes continue with the data on the disks, and all copies are compared"
-            )
-        })
+    }
+
+    /// The notice about the updates of a restored state, if there were any.
+    fn outcome_notice(&self) -> Option<String> {
+        let CatchingUp { updated, refusal, .. } = &self.catching_up;
+        refusal.clone().or_else(|| (*updated > 0 && !self.is_alone()).then(|| {
+format!("the node's directory was restored from a backup: {updated} volumes continue with the data on the disks, and all copies are compared")
+}))
     }
 
     /// Tells a disk that is put into service what has changed for its replicas while it was out of service. While the
@@ -395,7 +385,7 @@ consent.display()))
                 .iter()
                 .filter_map(|name| Some(state.volumes.get(name)?.id))
                 .collect();
-            let missing = standing::missing(state, opened.uuid, &holds).into_iter();
+            let missing = missing(state, opened.uuid, &holds).into_iter();
             store.tell_standing(missing.filter(|(chunk, _)| *over || ahead.contains(&chunk.key.volume.0)));
         }
         if *over { DiskContents::default() } else { holds }
@@ -404,7 +394,7 @@ consent.display()))
     /// Tells the disks in service which replicas have changed since `last_state`. `changes`: what has changed in the
     /// state, or `None` if everything may have changed.
     pub(in crate::agent::disks) fn tell_changed(
-        &self,
+        &mut self,
         context: &Context,
         state: &State,
         changes: Option<&Changed>,
@@ -413,7 +403,7 @@ consent.display()))
             Some(changes) => Box::new(changes.volumes.iter()),
             None => Box::new(state.volumes.keys()),
         };
-        let up = self.up();
+        let (up, mut updated) = (self.up(), 0);
         for name in names.take_while(|_| !up.is_empty()) {
             let (Some(current), before) = (state.volumes.get(name), self.last_state.volumes.get(name)) else {
                 continue;
@@ -421,21 +411,30 @@ consent.display()))
             if before.is_some_and(|before| std::sync::Arc::ptr_eq(before, current)) {
                 continue;
             }
+            if before.is_some_and(|before| before.held.is_some()) && current.held.is_none() {
+                updated += 1;
+                tracing::warn!(
+                    volume = name,
+                    "volume {name} was in use after this state was saved: the state directory was restored from a backup. It continues with the data on its disks; all copies are compared"
+                );
+            }
             // Keep the records of the disks until the state has adopted them.
             let waits = self.is_alone() && self.catching_up.why.is_some();
-            if !self.catching_up.is_settled(name) && (waits || later_owner(&up, current).is_some()) {
+            if !self.catching_up.is_settled(name) && (waits || is_behind(&up, current)) {
                 continue;
             }
-            let chunks = standing::changed(before.map(|before| &**before), current);
+            let chunks = changed(before.map(|before| &**before), current);
             if !chunks.is_empty() {
                 standing::tell(&context.plane, up.iter().copied(), current, &chunks);
             }
         }
+        self.catching_up.updated += updated;
     }
 
     /// Whether the replicas on a disk belong to this state. A disk that was in service here may still have replicas
     /// that the state no longer has, because a cluster may forget a disk before all of them are deleted. Until the
-    /// state has caught up, a disk may also have volumes that were created after the backup.
+    /// state of an only node has caught up, and among several nodes, a disk may also
+    /// have volumes that were created after the backup.
     pub(crate) fn is_ours(
         &self,
         state: &State,
@@ -443,7 +442,10 @@ consent.display()))
         disk: DiskUuid,
         found: &[ChunkRef],
     ) -> bool {
-        let may_be_older = !self.catching_up.over && self.is_only_node(state);
+        let may_be_older = match self.is_only_node(state) {
+            true => !self.catching_up.over,
+            false => state.format >= FORMAT_WITH_STAMPS,
+        };
         let entry = &self.entries[usize::from(index.0)];
         let was_known = entry.was_in_service && entry.disk.uuid == Some(disk);
         let mut volumes = found.iter().map(|chunk| chunk.key.volume);
@@ -460,7 +462,9 @@ consent.display()))
         opened: &Opened,
     ) -> Result<(), NodeError> {
         let (disk, name) = (Disk(opened.uuid), &self.get(index).name);
-        if self.is_ours(state, index, opened.uuid, &opened.chunks) {
+        // An empty disk of another state would refuse the owners of this one.
+        let is_foreign = !state.disks.contains_key(&disk) && opened.contents.hold(state, state).is_some();
+        if !is_foreign && self.is_ours(state, index, opened.uuid, &opened.chunks) {
             // Among several nodes, the state of this one may lag behind a disk that was moved here.
             let is_settled = |volume: &str| self.is_only_node(state) && self.catching_up.is_settled(volume);
             let Some(volume) = self.positions.diverged(state, disk, &opened.contents, is_settled) else {
@@ -551,18 +555,21 @@ mod tests {
             .seals
             .insert(VolumeId(state.volumes["v"].id), Generation(5));
         let now = Instant::now();
-        assert!(matches!(disks.next_step(&state, now), Step::Propose(..)));
+        let next_step = |disks: &mut Disks, state: &State, now| disks.next_step(state, now, |_| Vec::new());
+        assert!(matches!(next_step(&mut disks, &state, now), Step::Propose(..)));
         let (sender, refusals) = mpsc::channel();
         disks.catching_up.refusals = Some(refusals);
-        assert!(matches!(disks.next_step(&state, now), Step::Wait(None)));
+        assert!(disks.catching_up.collect_outcomes(now));
         sender.send("too long".into()).unwrap();
         drop(sender);
-        assert!(matches!(disks.next_step(&state, now), Step::Wait(Some(why)) if why == "too long"));
-        let Step::Propose(updates, None) = disks.next_step(&state, now + RETRY_PAUSE) else {
+        assert!(!disks.catching_up.collect_outcomes(now));
+        assert!(matches!(next_step(&mut disks, &state, now), Step::Wait(Some(why)) if why == "too long"));
+        let Step::Propose(commands) = next_step(&mut disks, &state, now + RETRY_PAUSE) else {
             panic!("the update is not proposed again");
         };
-        state.apply(&updates.commands[0]).unwrap();
-        assert!(matches!(disks.next_step(&state, now), Step::End));
+        state.apply(&commands[0]).unwrap();
+        assert!(matches!(next_step(&mut disks, &state, now), Step::End));
+        assert!(state.is_held("v"));
     }
 
     #[test]
@@ -571,8 +578,11 @@ mod tests {
         let index = disks.add("mem:64M".parse().unwrap()).unwrap();
         disks.entry(index).disk.phase = Phase::Opening;
         let (state, now) = (state_with([DiskUuid(1)]), Instant::now());
-        assert!(matches!(disks.next_step(&state, now), Step::Wait(None)));
-        let step = disks.next_step(&state, now + OPENING_TIMEOUT);
+        assert!(matches!(
+            disks.next_step(&state, now, |_| Vec::new()),
+            Step::Wait(None)
+        ));
+        let step = disks.next_step(&state, now + OPENING_TIMEOUT, |_| Vec::new());
         assert!(
             matches!(&step, Step::Wait(Some(why)) if why.contains("still being opened")),
             "{step:?}"

@@ -18,8 +18,8 @@ use unibody_dataplane::columns::{Home, HomeState};
 use unibody_dataplane::ids::CHUNK;
 use unibody_dataplane::replica::ChunkRef;
 
-use super::owners::GENERATIONS_END;
-use super::{Applied, Chunks, Disk, Refused, Replica, ReplicaState, State, Volume};
+use crate::owners::GENERATIONS_END;
+use crate::{Applied, Chunks, Disk, Refused, Replica, ReplicaState, State, Volume};
 
 /// A boot and a power cycle that no disk has. They make the owner compare a replica with the others of its chunk before
 /// reading it.
@@ -44,7 +44,7 @@ pub struct Found {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub columns: Vec<(Scheme, u32, Vec<u32>)>,
     /// The last configuration in which a column was placed or built.
-    #[serde(default, skip_serializing_if = "super::is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub columns_config: u32,
 }
 
@@ -86,7 +86,7 @@ impl Found {
         self
     }
 
-    pub(super) fn built_columns(&self) -> impl Iterator<Item = (u32, Home<Disk>)> {
+    pub(crate) fn built_columns(&self) -> impl Iterator<Item = (u32, Home<Disk>)> {
         self.columns
             .iter()
             .flat_map(|&(scheme, incarnation, ref columns)| {
@@ -114,11 +114,12 @@ impl Found {
 
 /// A replica that was found on a disk.
 #[derive(Clone, Copy)]
-struct FoundReplica {
-    disk: Disk,
-    incarnation: u32,
-    sealed: bool,
-    in_sync: Option<u32>,
+pub(super) struct FoundReplica {
+    pub(super) disk: Disk,
+    pub(super) incarnation: u32,
+    /// Its disk has missed no owner or stamp that matters to the chunk.
+    pub(super) sealed: bool,
+    pub(super) in_sync: Option<u32>,
 }
 
 /// The last configuration in which any replica of a chunk is known to have been in sync. Replicas with a lower one
@@ -133,8 +134,16 @@ fn is_complete(replica: &FoundReplica, last: u32) -> bool {
     replica.sealed && last > 0 && replica.in_sync == Some(last)
 }
 
+fn columns_config(found: &[Found]) -> u32 {
+    found
+        .iter()
+        .map(|on_disk| on_disk.columns_config)
+        .max()
+        .unwrap_or(0)
+}
+
 /// The replicas that were found, by chunk. Disks that the state does not know are ignored.
-fn by_chunk(state: &State, found: &[Found]) -> BTreeMap<u32, Vec<FoundReplica>> {
+pub(super) fn by_chunk(state: &State, found: &[Found]) -> BTreeMap<u32, Vec<FoundReplica>> {
     let mut by_chunk: BTreeMap<u32, Vec<FoundReplica>> = BTreeMap::new();
     for on_disk in found
         .iter()
@@ -164,18 +173,7 @@ impl State {
         self.has_all_of(volume, found, &by_chunk(self, found))
     }
 
-    /// Whether one of these chunks has no column beneath it on any disk.
-    pub fn lacks_columns(
-        &self,
-        volume: &Volume,
-        found: &[Found],
-        mut chunks: impl Iterator<Item = u32>,
-    ) -> bool {
-        let columns = self.found_columns(volume, found);
-        chunks.any(|chunk| (chunk as usize) < volume.chunks.len() && columns.group(chunk).is_none())
-    }
-
-    fn has_all_of(
+    pub(super) fn has_all_of(
         &self,
         volume: &Volume,
         found: &[Found],
@@ -209,8 +207,8 @@ impl State {
     }
 
     /// Updates a volume to what the disks in service hold of it, as the module describes. Refused if they have nothing
-    /// newer than the state.
-    pub(super) fn raise(&mut self, name: &str, generation: u32, found: &[Found]) -> Result<Applied, Refused> {
+    /// newer than the state. Only logs from before format 19 have this command.
+    pub(crate) fn raise(&mut self, name: &str, generation: u32, found: &[Found]) -> Result<Applied, Refused> {
         let volume = self.volume(name)?;
         if generation < volume.generation {
             return Err(Refused::overtaken(name));
@@ -225,25 +223,37 @@ impl State {
         let is_later = |replicas: &Vec<FoundReplica>| {
             last_in_sync(replicas) > volume.config || replicas.iter().any(is_made_since)
         };
-        let columns_config = found
-            .iter()
-            .map(|on_disk| on_disk.columns_config)
-            .max()
-            .unwrap_or(0);
         if generation == volume.generation
             && !by_chunk.values().any(is_later)
-            && columns_config <= volume.config
+            && columns_config(found) <= volume.config
         {
             return Err(Refused::overtaken(name));
         }
+        let mut adopted = Volume {
+            generation,
+            ..self.adopted(volume, found, &by_chunk)
+        };
+        adopted.doubt_snapshots();
+        let config = Box::new(adopted.to_config());
+        *self.volume_mut(name)? = adopted;
+        Ok(Applied::Volume(config))
+    }
+
+    /// A volume with the replicas and columns that the disks hold.
+    pub(super) fn adopted(
+        &self,
+        volume: &Volume,
+        found: &[Found],
+        by_chunk: &BTreeMap<u32, Vec<FoundReplica>>,
+    ) -> Volume {
         let numbers = |replica: &FoundReplica| replica.incarnation.max(replica.in_sync.unwrap_or(0));
         let newest = by_chunk.values().flatten().map(numbers).max();
-        let config = volume.config.max(newest.unwrap_or(0)).max(columns_config) + 1;
+        let config = volume.config.max(newest.unwrap_or(0)).max(columns_config(found)) + 1;
         let is_here = |disk: &Disk| found.iter().any(|on_disk| on_disk.disk == *disk);
         let all_here = self.disks.keys().all(is_here);
         // Removed disks are not needed, unless the state has an in-sync replica there.
         let mut counted = self.disks.iter().filter(|(_, record)| !record.out);
-        let has_all = self.has_all_of(volume, found, &by_chunk);
+        let has_all = self.has_all_of(volume, found, by_chunk);
         let counted_here = counted.all(|(disk, _)| is_here(disk));
         let is_known = |slots: &[Replica]| {
             let mut in_sync = slots.iter().filter(|slot| slot.state == ReplicaState::InSync);
@@ -260,23 +270,22 @@ impl State {
         });
         let mut chunks: Vec<Vec<Replica>> = chunks.collect();
         if counted_here {
-            chunks.extend(self.added_chunks(volume, config, &by_chunk));
+            chunks.extend(self.added_chunks(volume, config, by_chunk));
         }
         let size = chunks.len() as u64 * CHUNK;
-        let format = self.format;
-        let volume = self.volume_mut(name)?;
+        let mut volume = Volume {
+            config,
+            ..volume.clone()
+        };
         if chunks.len() > volume.chunks.len() {
             volume.size = size;
         }
-        (volume.generation, volume.config) = (generation, config);
-        volume.doubt_snapshots();
-        volume.chunks = Chunks::new(chunks, format);
-        let columns = self.found_columns(self.volume(name)?, found);
+        volume.chunks = Chunks::new(chunks, self.format);
+        let columns = self.found_columns(&volume, found);
         let newest = columns
             .all_homes()
             .map(|(home, _)| *home)
             .max_by_key(|home| home.incarnation);
-        let volume = self.volume_mut(name)?;
         if let Some(home) = newest.filter(|home| {
             volume
                 .columns
@@ -288,7 +297,7 @@ impl State {
         }
         volume.is_coded |= !columns.is_empty();
         volume.columns = columns;
-        Ok(Applied::Volume(Box::new(volume.to_config())))
+        volume
     }
 
     /// The chunks by which a volume had been enlarged, in whole stripes up to the last one that was found. Empty if any

@@ -5,19 +5,19 @@
 
 use unibody_dataplane::ids::VolumeId;
 
-use super::{Applied, Refused, State};
+use crate::{Applied, Refused, State};
 
 /// Numbers of volumes stay below this, whatever a disk says, so that further ones can be assigned.
 const NUMBERS_END: u32 = 1 << 31;
-/// Limit on the ranges of skipped numbers. Each restore adds at most one.
-const RANGES_MAX: usize = 1024;
+/// Limit on the ranges of skipped numbers. A restore adds one, and one for each volume of a task.
+pub(super) const RANGES_MAX: usize = 1024;
 
 impl State {
     /// Skips the numbers below `next` that were not assigned yet.
-    pub(super) fn skip_volumes(&mut self, next: u32) -> Result<Applied, Refused> {
-        super::check_range("the number of the next volume", next, 1..=NUMBERS_END)?;
+    pub(crate) fn skip_volumes(&mut self, next: u32) -> Result<Applied, Refused> {
+        crate::check_range("the number of the next volume", next, 1..=NUMBERS_END)?;
         if next > self.next_volume {
-            super::check_limit(self.skipped.len(), RANGES_MAX, "restored backups")?;
+            crate::check_limit(self.skipped.len(), RANGES_MAX, "restored backups")?;
             self.skipped.push((self.next_volume, next));
             (self.next_volume, self.next_layer) = (next, self.next_layer.max(next));
         }
