@@ -8,6 +8,10 @@
 /// A protocol mistake, named by what it does wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Bug {
+    /// Restored state: a volume goes on although it does not match its stamp.
+    MismatchIgnored,
+    /// Restored state: the stamp is not renewed when a replica or column is dropped.
+    DropUnstamped,
     /// Coding: a stripe is written again although the mirror has only a part of one of its extents.
     SinkWithoutLift,
     /// Coding: a stripe is written before its records are durable.
@@ -313,6 +317,8 @@ impl Bug {
         Bug::OldCopyOpened,
         Bug::OldCopyCreeps,
     ];
+    /// The bugs in restored states.
+    pub const RESTORED: &'static [Bug] = &[Bug::MismatchIgnored, Bug::DropUnstamped];
     /// The bugs in erasure coding.
     pub const CODING: &'static [Bug] = &[
         Bug::SinkWithoutLift,

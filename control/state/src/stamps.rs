@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use unibody_dataplane::columns::Columns;
 use unibody_dataplane::config::Outcome;
+use unibody_dataplane::planted::{self, Bug};
 use unibody_dataplane::stamp::Stamp;
 
 use super::{Applied, Disk, Point, Replica, ReplicaState, Retained, State, Tasks, Volume};
@@ -88,13 +89,14 @@ impl Volume {
                 .filter_map(in_sync)
                 .any(|old| !new.iter().any(|new| in_sync(new) == Some(old)))
         };
+        let has_moved = |column| self.columns.whole(column) != before.columns.whole(column);
         let view = |retained: &Retained| (retained.version, retained.clones > 0);
         let (old, new) = (&before.past, &self.past);
         (before.size, old.kept, &old.branches) != (self.size, new.kept, &new.branches)
             || old.retained.iter().map(view).ne(new.retained.iter().map(view))
-            || self.chunks.differences(&before.chunks).any(has_dropped)
-            || (self.columns.differences(&before.columns))
-                .any(|column| self.columns.whole(column) != before.columns.whole(column))
+            || !planted::on(Bug::DropUnstamped)
+                && (self.chunks.differences(&before.chunks).any(has_dropped)
+                    || self.columns.differences(&before.columns).any(has_moved))
     }
 }
 

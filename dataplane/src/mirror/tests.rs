@@ -9,6 +9,7 @@ mod looks;
 mod loss;
 mod room;
 mod scene;
+mod stamps;
 
 use scene::Scene;
 

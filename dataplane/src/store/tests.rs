@@ -6,12 +6,14 @@ mod coded;
 mod crash;
 mod disk;
 mod epochs;
+mod fixture;
 mod golden;
 mod limits;
 mod log;
 mod loss_mark;
 mod older;
 mod rot;
+mod stamps;
 mod standing;
 mod thin;
 

@@ -15,4 +15,5 @@ mod node_coded;
 mod node_full;
 #[cfg(feature = "planted")]
 mod node_planted;
+mod node_restored;
 mod node_snapshots;

@@ -9,6 +9,7 @@ mod guest;
 mod load;
 pub(crate) mod moves;
 mod networks;
+mod restored;
 mod room;
 mod security;
 mod sick;

@@ -2,7 +2,8 @@
 
 use unibody_harness::{each, stamps};
 
-use super::common::Scene;
+use super::common::{Node, Scene, verify};
+use super::snapshots::when_unused;
 
 /// Copies a state directory.
 fn copy(scene: &Scene, from: &str, to: &str) {
@@ -39,49 +40,112 @@ fn stripes_that_were_made_since_the_backup_are_found() {
     assert_eq!(node.status()["volumes"][0]["layout"]["code"], "2+1");
 }
 
+/// Restores the backup, and checks that the volume is held back for this reason, also after a restart.
+fn is_held_back(scene: &Scene, node: Node, disks: &[usize], why: &str) {
+    assert_eq!(node.terminate(), Some(0));
+    copy(scene, "state", "newer");
+    copy(scene, "backup", "state");
+    for _ in 0..2 {
+        let node = scene.start(disks);
+        let volume = &node.status()["volumes"][0];
+        assert!(
+            volume["socket"].is_null() && volume["reason"].as_str().unwrap().contains(why),
+            "{volume}"
+        );
+        assert_eq!(node.terminate(), Some(0));
+    }
+}
+
 #[test]
-fn a_volume_waits_for_columns_on_disks_that_the_backup_does_not_know() {
-    let scene = backed_up(&[0, 1]);
-    let cold = ["x", "y", "z"].map(|name| scene.place.disk(name, "256M") + ",class=cold");
-    let flags: Vec<_> = cold.iter().flat_map(|disk| ["--disk", disk]).collect();
-    let waits_after_a_restore = |node: super::common::Node| {
-        assert_eq!(node.terminate(), Some(0));
-        copy(&scene, "state", "newer");
-        copy(&scene, "backup", "state");
-        let node = scene.start(&[0, 1]);
-        node.wait("v waits", |status| {
-            status["volumes"][0]["reason"]
-                .as_str()
-                .is_some_and(|why| why.contains("no disk has its columns"))
-        });
-        assert_eq!(node.terminate(), Some(0));
-    };
-    let node = scene.start_with(&[0, 1], &flags);
-    node.run(&[
-        "volume",
-        "set",
-        "v",
-        "--code=2+1",
-        "--cold-after=1",
-        "--cold-class=cold",
-    ]);
+fn a_volume_is_held_back_for_columns_on_disks_that_the_backup_does_not_know() {
+    let scene = backed_up(&[0, 1, 2]);
+    let node = scene.start(&[0, 1, 2]);
+    node.run(&["volume", "set", "v", "--code=2+1", "--cold-after=1"]);
     node.wait("v is coded", |status| unibody_harness::is_coded(status, "v", 16));
-    waits_after_a_restore(node);
+    copy(&scene, "state", "backup");
+    for name in ["x", "y", "z"] {
+        node.run(&["disk", "add", &(scene.place.disk(name, "256M") + ",class=cold")]);
+    }
+    node.run(&["volume", "set", "v", "--cold-class=cold"]);
+    node.wait("the stripes have moved", |status| {
+        unibody_harness::taken(status)[..3] == [0; 3]
+    });
+    is_held_back(&scene, node, &[0, 1, 2], "no disk has its columns");
 
     copy(&scene, "newer", "state");
-    let node = scene.start_with(&[0, 1], &flags);
+    let node = scene.start(&[0, 1, 2]);
     scene.verify("1");
+    assert_eq!(node.terminate(), Some(0));
+
+    copy(&scene, "backup", "state");
+    let consent = scene.place.path("state/accept-missing-columns");
+    std::fs::write(&consent, "").unwrap();
+    let node = scene.start(&[0, 1, 2]);
+    node.fails(&["volume", "export", "v", &scene.place.str("v.raw")]);
+    scene.fill("2");
+    scene.verify("2");
+    assert!(!consent.exists());
+}
+
+/// The owner is the one that the backup has.
+#[test]
+fn a_code_that_was_turned_off_since_the_backup_leaves_no_errors() {
+    let scene = backed_up(&[0, 1, 2]);
+    let node = scene.start(&[0, 1, 2]);
+    node.run(&["volume", "set", "v", "--code=2+1", "--cold-after=1"]);
+    node.wait("v is coded", |status| unibody_harness::is_coded(status, "v", 16));
+    copy(&scene, "state", "backup");
     node.run(&["volume", "set", "v", "--code=off"]);
     node.wait("v has no stripes", |status| {
         status["volumes"][0]["coded"].is_null()
     });
-    waits_after_a_restore(node);
-
-    let consent = scene.place.path("state/accept-missing-columns");
-    std::fs::write(&consent, "").unwrap();
-    let _node = scene.start(&[0, 1]);
+    assert_eq!(node.terminate(), Some(0));
+    copy(&scene, "backup", "state");
+    let node = scene.start(&[0, 1, 2]);
     scene.verify("1");
-    assert!(!consent.exists());
+    unibody_harness::bench(&scene.socket, "--rw randread --bs 1M --runtime 1 --ramp 0");
+    node.wait("v is coded", |status| unibody_harness::is_coded(status, "v", 16));
+}
+
+#[test]
+fn a_volume_that_was_restored_to_a_snapshot_since_the_backup_is_held_back() {
+    let scene = backed_up(&[0, 1]);
+    let node = scene.start(&[0, 1]);
+    node.run(&["snapshot", "take", "v", "good"]);
+    scene.fill("2");
+    when_unused(&node, &["snapshot", "restore", "v", "good"]);
+    scene.verify("1");
+    is_held_back(&scene, node, &[0, 1], "restored to a snapshot");
+    copy(&scene, "newer", "state");
+    let node = scene.start(&[0, 1]);
+    scene.verify("1");
+    when_unused(&node, &["snapshot", "restore", "v", "before-restore"]);
+    scene.verify("2");
+}
+
+#[test]
+fn the_base_of_a_later_clone_is_held_back_until_it_is_salvaged() {
+    let scene = backed_up(&[0, 1]);
+    let (node, clone) = (scene.start(&[0, 1]), scene.place.str("w.sock"));
+    node.run(&["volume", "clone", "v", "w", "--socket", &clone]);
+    is_held_back(&scene, node, &[0, 1], "unibody volume salvage v");
+    copy(&scene, "newer", "state");
+    let node = scene.start(&[0, 1]);
+    verify(&clone, "1");
+    assert_eq!(node.terminate(), Some(0));
+
+    copy(&scene, "backup", "state");
+    let node = scene.start(&[0, 1]);
+    node.run(&["volume", "salvage", "v", "--yes"]);
+    node.wait("v is served", |status| status["volumes"][0]["socket"].is_string());
+    scene.verify("1");
+    scene.fill("2");
+    assert_eq!(node.terminate(), Some(0));
+    copy(&scene, "newer", "state");
+    scene.start(&[0, 1]).refuses(
+        &["volume", "export", "w", &scene.place.str("w.raw")],
+        "its base v",
+    );
 }
 
 #[test]

@@ -51,7 +51,7 @@ fn check(place: &Place, node: &Node, volume: &[&str], model: &[u8]) {
 }
 
 /// Runs a command once the node has noticed that the last client is gone.
-fn when_unused(node: &Node, arguments: &[&str]) {
+pub(super) fn when_unused(node: &Node, arguments: &[&str]) {
     let is_unused = |volume: &Value| volume["counters"]["connected"].as_u64().unwrap_or(0) == 0;
     node.wait("no volume is in use", |status| {
         each(&status["volumes"]).all(is_unused)

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use unibody_dataplane::code::COLUMNS_MAX;
 use unibody_dataplane::columns::HomeState;
 use unibody_dataplane::ids::{CHUNK, Generation};
+use unibody_dataplane::planted::{self, Bug};
 use unibody_dataplane::stamp::Stamp;
 
 use super::adopt::{FoundReplica, by_chunk};
@@ -239,6 +240,7 @@ impl State {
                 .or((!has_chunks).then_some(Mismatch::Replicas))
                 .or((!has_groups).then_some(Mismatch::Columns));
         }
+        mismatch.take_if(|_| planted::on(Bug::MismatchIgnored));
         volume.renew_stamp();
         Some(Verdict {
             volume,

@@ -13,6 +13,8 @@ mod contents;
 mod judge;
 mod later_volumes;
 pub mod standing;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,6 +1,7 @@
 //! What coded volumes ask of a store: maps, room, guards, and shedding. `format-4.bin` has a disk that lost power with all of it.
 
 use super::disk::*;
+use super::fixture::{save, unpack};
 use crate::code::Scheme;
 use crate::history::{HEAD, History};
 use crate::ids::*;
@@ -345,9 +346,6 @@ fn the_bytes_that_format_4_adds_are_frozen() {
     );
 }
 
-/// The fixture has the pieces of the disk that are not zero, each after its number.
-const PIECE: usize = 128;
-
 #[test]
 #[ignore = "made the fixture, which must never change"]
 fn make_the_fixture() {
@@ -366,23 +364,12 @@ fn make_the_fixture() {
     ] {
         done(&mut rig, request);
     }
-    let pieces = (0u32..)
-        .zip(rig.disk.durable.chunks(PIECE))
-        .filter(|(_, piece)| **piece != [0; PIECE]);
-    let packed = Vec::from_iter(pieces.flat_map(|(n, piece)| [&n.to_le_bytes(), piece].concat()));
-    std::fs::write(
-        concat!(env!("CARGO_MANIFEST_DIR"), "/src/store/tests/format-4.bin"),
-        packed,
-    )
-    .unwrap();
+    save(&rig.disk, "format-4.bin");
 }
 
 #[test]
 fn a_disk_of_format_4_keeps_its_guards_and_columns() {
-    let mut bytes = vec![0; BYTES];
-    for piece in include_bytes!("format-4.bin").chunks(4 + PIECE) {
-        bytes[codec::get_u32(piece, 0) as usize * PIECE..][..PIECE].copy_from_slice(&piece[4..]);
-    }
+    let bytes = unpack(include_bytes!("format-4.bin"), BYTES);
     assert_eq!(bytes[8], 4);
     let (mut rig, report) = Rig::open(SimDisk::holding(&bytes), 3);
     assert!(!report.clean && report.damage.is_empty());

@@ -4,6 +4,7 @@
 //! * `process`: disks, process and power fail and return. `older`: disks that are replaced by older copies of themselves.
 //! * `snapshots`: an operator who takes, deletes, restores and clones snapshots. `views`: checks what these show.
 //! * `coded`: coded volumes.
+//! * `restored`: the control state is replaced by a backup.
 //! * `oracle`, `background`: the checks at the end. `script`: short scripts with a crash at every device write.
 
 mod background;
@@ -13,6 +14,7 @@ mod full;
 mod older;
 mod oracle;
 mod process;
+mod restored;
 pub mod script;
 mod snapshots;
 mod views;
@@ -90,6 +92,8 @@ struct World {
     hash: u64,
     trace: bool,
     control: State,
+    /// Set if the control state is restored from time to time.
+    backups: Option<restored::Backups>,
     nodes: Vec<Node>,
     /// The volume of the guest, and its owner. See also [`World::as_base`].
     name: String,
@@ -135,10 +139,15 @@ struct World {
 
 /// Runs a profile. If `trace` is true, prints the profile and every event.
 pub fn run(profile: Profile, trace: bool) -> Run {
+    run_with(profile, None, trace)
+}
+
+fn run_with(profile: Profile, backups: Option<restored::Backups>, trace: bool) -> Run {
     if trace {
         println!("{profile:?}");
     }
     let mut world = World::new(profile, trace);
+    world.backups = backups;
     let verdict = world.run();
     Run {
         verdict,
@@ -150,6 +159,11 @@ pub fn run(profile: Profile, trace: bool) -> Run {
 /// Runs a seed. A panic in the code under test counts as a violation.
 pub fn run_seed(seed: u64, trace: bool) -> Run {
     guarded(move || run(Profile::draw(seed), trace))
+}
+
+/// Runs a seed in which the control state is restored from backups.
+pub fn run_restored(seed: u64, trace: bool) -> Run {
+    guarded(move || run_with(restored::profile(seed), Some(Default::default()), trace))
 }
 
 /// Runs a seed with snapshots, restores and clones.

@@ -37,6 +37,7 @@ impl World {
             }
             self.open_disk(node)?;
         }
+        self.restore_state()?;
         self.for_owners(Self::start_owner)?;
         self.tell_bases(true)?;
         self.resubmit()

@@ -170,6 +170,12 @@ impl World {
         let outcome = self.control.apply(&Command::Snapshots(command.clone()));
         note!(self, "{command:x?}: {outcome:?}");
         self.control.check()?;
+        self.forget_views();
+        Ok(outcome.is_ok())
+    }
+
+    /// Forgets the views of versions that are not retained.
+    pub(super) fn forget_views(&mut self) {
         let is_retained = |&(id, version): &(u32, Version)| {
             let mut volumes = self.control.volumes.values();
             volumes.any(|volume| {
@@ -182,7 +188,6 @@ impl World {
             })
         };
         self.snapshots.views.retain(|key, _| is_retained(key));
-        Ok(outcome.is_ok())
     }
 
     pub(super) fn reconfigure(&mut self) -> Checked {

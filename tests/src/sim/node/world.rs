@@ -38,6 +38,7 @@ impl Timeline for World {
         let (time, event) = self.events.pop().ok_or("no event is left")?;
         self.now = time;
         self.stats.events += 1;
+        self.follow_state();
         match event.base() {
             Some(base) => self.as_base(base, |world| world.handle(event)),
             None => self.handle(event),
@@ -83,6 +84,7 @@ impl World {
             hash: 1,
             trace,
             control,
+            backups: None,
             nodes,
             name: NAME.into(),
             mirror: None,

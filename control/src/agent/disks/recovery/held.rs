@@ -23,8 +23,8 @@ impl Disks {
             state
                 .disks
                 .get(&disk)
-                .filter(|record| !record.out)
-                .map(|record| record.boot)
+                .filter(|record| !record.out && record.node == self.me)
+                .map(|record| (record.boot, record.position))
         };
         let at_start = self
             .catching_up

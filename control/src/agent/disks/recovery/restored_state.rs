@@ -462,6 +462,12 @@ format!("the node's directory was restored from a backup: {updated} volumes cont
         opened: &Opened,
     ) -> Result<(), NodeError> {
         let (disk, name) = (Disk(opened.uuid), &self.get(index).name);
+        if state.format < FORMAT_WITH_STAMPS
+            && !self.is_only_node(state)
+            && !opened.contents.stamps.is_empty()
+        {
+            return Err(NodeError::Wrong("it was used with a newer format of the control state: it is put into service once all nodes run this version".into()));
+        }
         // An empty disk of another state would refuse the owners of this one.
         let is_foreign = !state.disks.contains_key(&disk) && opened.contents.hold(state, state).is_some();
         if !is_foreign && self.is_ours(state, index, opened.uuid, &opened.chunks) {

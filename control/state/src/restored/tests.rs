@@ -1,0 +1,190 @@
+//! A backup of the state meets the disks of a later one.
+
+use unibody_dataplane::ids::{DiskUuid, Generation};
+
+use super::*;
+use crate::fixtures::{DISK, Fixture, add_disk, create_volume, named, task_order};
+use crate::{Attempt, Command, Keep, NodeId, ReplicaState, TaskOutcome, TaskStep};
+
+/// What a disk has recorded that has followed this state.
+fn contents(state: &State, disk: DiskUuid) -> (Disk, DiskContents) {
+    let mut contents = DiskContents::default();
+    contents
+        .seals
+        .extend((1..state.next_volume).map(|id| (VolumeId(id), Generation::LAST)));
+    for volume in state.volumes.values() {
+        contents
+            .seals
+            .insert(VolumeId(volume.id), Generation(volume.generation));
+        contents.stamps.insert(VolumeId(volume.id), volume.stamp);
+        let standings = standing::of_chunks(volume, &[0], disk).into_iter();
+        contents
+            .replicas
+            .extend(standings.map(|(chunk, standing)| (chunk, Some(standing))));
+    }
+    contents.replicas.sort();
+    (Disk(disk), contents)
+}
+
+fn meet(mut state: State, disks: &[(Disk, DiskContents)]) -> State {
+    for (_, contents) in disks {
+        state.apply_all(
+            contents
+                .hold(&state, &state)
+                .into_iter()
+                .chain(contents.skip_numbers(&state)),
+        );
+    }
+    for name in state.volumes.counts().held.clone().values() {
+        let reports = disks
+            .iter()
+            .map(|(disk, contents)| contents.report(*disk, &state.volumes[name]))
+            .collect();
+        state.apply_all([Command::Restored(RestoredCommand::Report(
+            named(&state, name),
+            reports,
+        ))]);
+    }
+    state.check().and(state.check_counts()).unwrap();
+    state
+}
+
+/// Plays the steps, and restores the state of the step `backup`.
+fn after(steps: &str) -> State {
+    let (mut fixture, mut backup) = (Fixture::new(), State::default());
+    for step in steps.split(' ') {
+        match step {
+            "backup" => backup = fixture.state.clone(),
+            "attach" => fixture.attach("v"),
+            "take" => fixture.take("v", "s").unwrap(),
+            "take-expiring" => fixture.take_for("v", "s", Keep::Until(9)).unwrap(),
+            "delete-snapshot" => fixture.delete("v", "s"),
+            "restore" => fixture.restore("v", "s", false).unwrap(),
+            "sweep" => fixture.sweep("v"),
+            "clone" => fixture.clone_of("v", "s", "w").unwrap(),
+            "delete-clone" => fixture.delete_volume("w").unwrap(),
+            "delete" => fixture.delete_volume("v").unwrap(),
+            "grow" => fixture.state.apply_all([Command::ResizeVolume {
+                name: "v".into(),
+                size: 33 << 20,
+                chunks: Vec::new(),
+            }]),
+            _ => panic!("{step}"),
+        }
+    }
+    meet(backup, &[contents(&fixture.state, DISK)])
+}
+
+fn mismatch(state: &State, name: &str) -> Option<Mismatch> {
+    state.volumes[name]
+        .held
+        .as_ref()
+        .map(|held| held.mismatch.unwrap())
+}
+
+#[test]
+fn a_volume_goes_on_only_if_the_backup_reads_its_records_right() {
+    use Mismatch::{Deleted, History};
+    for (steps, expected) in [
+        ("backup attach", None),
+        ("backup take clone delete-clone", None),
+        ("take backup delete-snapshot", None),
+        ("take backup clone", None),
+        ("take clone backup delete-snapshot delete-clone", None),
+        ("take restore backup delete-snapshot", None),
+        ("take backup restore sweep", None),
+        ("take backup restore", Some(History)),
+        ("take restore backup restore", Some(History)),
+        ("backup take clone", Some(History)),
+        ("take-expiring backup clone", Some(History)),
+        ("take backup clone delete", Some(Deleted)),
+        ("backup delete", Some(Deleted)),
+    ] {
+        assert_eq!(mismatch(&after(steps), "v"), expected, "{steps}");
+    }
+}
+
+#[test]
+fn what_the_stamp_proves_is_adopted() {
+    assert_eq!(after("backup grow").volumes["v"].size, 33 << 20);
+    // Later writes may lie in the epochs that the branch skips.
+    assert_eq!(after("take restore backup sweep").volumes["v"].past.branches, []);
+    let state = after("take clone backup delete");
+    assert!(state.volumes["#1"].past.kept && !state.is_held("w"));
+    let is_doubtful = |steps| after(steps).volumes["v"].past.retained[0].doubtful;
+    assert!(is_doubtful("take backup delete-snapshot") && !is_doubtful("take backup attach"));
+}
+
+#[test]
+fn a_clone_is_held_back_once_its_base_was_served_without_it() {
+    let mut fixture = Fixture::new();
+    let backup = fixture.state.clone();
+    fixture.take("v", "s").unwrap();
+    fixture.clone_of("v", "s", "w").unwrap();
+    let (disk, mut recorded) = contents(&fixture.state, DISK);
+    let mut restored = meet(backup, &[(disk, recorded.clone())]);
+    assert!(!meet(fixture.state.clone(), &[(disk, recorded.clone())]).is_held("w"));
+    restored.apply_all([Command::Restored(RestoredCommand::Accept(
+        named(&restored, "v"),
+        9,
+    ))]);
+    assert!(!restored.is_held("v") && restored.volumes["v"].instance != fixture.state.volumes["v"].instance);
+    recorded.stamps.insert(VolumeId(1), restored.volumes["v"].stamp);
+    let why = meet(fixture.state, &[(disk, recorded)]).why_held("w").unwrap();
+    assert!(
+        why.contains("its base v") && why.contains("volume salvage w"),
+        "{why}"
+    );
+}
+
+#[test]
+fn a_replica_that_has_missed_a_stamp_is_never_the_source() {
+    let [a, b, c] = [1, 2, 3].map(DiskUuid);
+    let mut fixture = Fixture::new();
+    fixture.state.apply_all([
+        add_disk(b, NodeId::LOCAL, "b"),
+        add_disk(c, NodeId::LOCAL, "c"),
+        create_volume("m", vec![vec![a, b]]),
+    ]);
+    fixture.attach("m");
+    let backup = fixture.state.clone();
+    fixture.state.miss_write("m", a, vec![0], false);
+    // The node of the second disk lags, and has recorded no new standing.
+    let mut disks = [
+        contents(&backup, a),
+        contents(&fixture.state, b),
+        contents(&fixture.state, c),
+    ];
+    disks[1].1.replicas = contents(&backup, b).1.replicas;
+    let state = meet(backup.clone(), &disks);
+    let slots = state.volumes["m"].chunks[0]
+        .iter()
+        .map(|slot| (slot.disk.0, slot.state));
+    assert_eq!(
+        Vec::from_iter(slots),
+        [(b, ReplicaState::InSync), (a, ReplicaState::Stale)]
+    );
+    // Its replica has moved to a disk that the backup does not know.
+    disks[1].1.replicas.clear();
+    assert_eq!(mismatch(&meet(backup, &disks), "m"), Some(Mismatch::Replicas));
+}
+
+#[test]
+fn a_restored_task_deletes_no_volume_that_it_has_finished_since() {
+    let attempt = |number| Attempt {
+        task: "t".into(),
+        number,
+    };
+    let mut state = Fixture::new().state;
+    state.apply_all([
+        attempt(0).step(0, TaskStep::Submit(task_order(0).into(), NodeId::LOCAL)),
+        attempt(0).step(0, TaskStep::Begin(NodeId::LOCAL)),
+        attempt(1).bind(0, create_volume("made", vec![vec![DISK]])),
+    ]);
+    let [mut lost, mut done] = [state.clone(), state.clone()];
+    lost.apply_all([attempt(1).step(0, TaskStep::Lose(NodeId::LOCAL))]);
+    done.apply_all([attempt(1).step(0, TaskStep::End(TaskOutcome::default()))]);
+    let is_kept =
+        |backup: &State, later| meet(backup.clone(), &[contents(later, DISK)]).is_later(VolumeId(2));
+    assert!(is_kept(&state, &done) && is_kept(&lost, &done) && !is_kept(&lost, &state));
+}

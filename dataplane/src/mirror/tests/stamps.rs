@@ -1,0 +1,63 @@
+//! Tests of what waits for a stamp.
+
+use std::sync::Arc;
+
+use super::*;
+use crate::stamp::Stamp;
+
+/// Commits a change with a new stamp. Returns the requests that carry it, which are not answered yet.
+fn renew(scene: &mut Scene, change: impl Fn(&mut VolumeConfig)) -> Vec<Effect> {
+    change(&mut scene.config);
+    scene.config.config += 1;
+    scene.config.stamp = Stamp {
+        config: scene.config.config,
+        digest: 7,
+    };
+    scene.mirror.reconfigured(scene.config.clone(), &mut scene.out);
+    let stamp = scene.config.stamp.pack();
+    let is_stamp = |effect: &mut Effect| matches!(effect, Effect::Send { request: Request::Stamp, header, .. } if header.stable == stamp);
+    scene.out.extract_if(.., is_stamp).collect()
+}
+
+#[test]
+fn a_disk_is_changed_only_after_its_stamp_unless_a_snapshot_was_taken() {
+    let arena = Arena::new(1).unwrap();
+    for is_deleted in [false, true] {
+        let mut scene = Scene::settled(&arena);
+        let before = scene.newest;
+        let stamps = renew(&mut scene, |config| match is_deleted {
+            true => Arc::make_mut(&mut config.history).unswept = Some(9),
+            false => Arc::make_mut(&mut config.history).retained.push(before[0]),
+        });
+        scene.submit_at(1, OpKind::Write, 9 << 20..(9 << 20) + BLOCK as u64, &arena);
+        scene.play();
+        assert_eq!((stamps.len(), scene.newest == before), (2, is_deleted));
+        (scene.out, scene.undecided) = (stamps, true);
+        scene.play();
+        assert_eq!(scene.done, [(OpId(1), Ok(()), true)]);
+    }
+}
+
+#[test]
+fn what_a_stale_replica_releases_is_acknowledged_only_after_the_stamp() {
+    let arena = Arena::new(1).unwrap();
+    for kind in [OpKind::Write, OpKind::Flush] {
+        let mut scene = Scene::of(Limits::default(), &[&[1, 2, 3]]);
+        scene.submit(0, OpKind::Write, &arena);
+        scene.play();
+        scene.done.clear();
+        scene.silent.push(VolumeDisk(2));
+        scene.submit(1, kind, &arena);
+        scene.play();
+        scene.undecided = true;
+        scene.mirror.disk_down(DiskUuid(3), &mut scene.out);
+        let stamps = renew(&mut scene, |config| {
+            config.chunks.edit(0)[2].state = SlotState::Stale
+        });
+        scene.play();
+        assert_eq!(scene.done, [], "{kind:?}");
+        scene.out = stamps;
+        scene.play();
+        assert_eq!(scene.done, [(OpId(1), Ok(()), true)]);
+    }
+}

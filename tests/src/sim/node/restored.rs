@@ -1,0 +1,204 @@
+//! Replaces the control state by a backup of any age while the data plane is down.
+//!
+//! If the backup takes all volumes over, the run goes on with it, and the guest must find all its data. If it holds one back, the
+//! operator puts the newer state back. The agent's part is a model of `control/src/agent/disks/recovery/`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use unibody_dataplane::ids::VolumeId;
+use unibody_state::{Command, Disk, DiskContents, Mismatch, Named, RestoredCommand, State, standing};
+
+use super::{Profile, World, coded, snapshots};
+use crate::sim::common::profile::{Damage, STAMPED, UPGRADED};
+use crate::sim::common::run::{Checked, note};
+
+/// The backups, and what the disks were told.
+#[derive(Default)]
+pub(super) struct Backups {
+    states: Vec<State>,
+    told: State,
+    /// The boot in which each disk was last told.
+    boots: BTreeMap<usize, u64>,
+}
+
+/// The profile of a seed: in turn with snapshots and with a code, and always with kills. Of the others' seeds, those with
+/// damage are passed over, since they do not allow for kills.
+pub(super) fn profile(seed: u64) -> Profile {
+    let draw = [snapshots::profile, coded::profile][seed as usize % 2];
+    let mut profiles = (0..).map(|n| draw(seed % UPGRADED / 2 + STAMPED + n * (UPGRADED + 7)));
+    let profile = profiles
+        .find(|profile| profile.damage == Damage::None)
+        .expect("there is no end of seeds");
+    Profile {
+        older: 0,
+        kill: if profile.kill == 0 { 1_000 } else { profile.kill },
+        ..profile
+    }
+}
+
+fn apply(state: &mut State, command: &Command) -> Checked {
+    state
+        .apply(command)
+        .map_err(|error| format!("{command:?}: {error}"))?;
+    state.check().and(state.check_counts())
+}
+
+impl World {
+    /// Tells the disks which replicas are in sync, and backs up every changed state.
+    pub(super) fn follow_state(&mut self) {
+        let Some(Backups { states, told, boots }) = &mut self.backups else {
+            return;
+        };
+        let changed = self
+            .control
+            .volumes
+            .iter()
+            .map(|(name, now)| (told.volumes.get(name), now));
+        let changed = Vec::from_iter(
+            changed.filter(|(before, now)| before.is_none_or(|before| !Arc::ptr_eq(before, now))),
+        );
+        for (n, node) in self.nodes.iter_mut().enumerate() {
+            let Some(store) = &mut node.store else { continue };
+            if boots.insert(n, node.boot) != Some(node.boot) {
+                store.tell_standing(standing::missing(
+                    &self.control,
+                    node.uuid,
+                    &DiskContents::read(store),
+                ));
+            }
+            for (before, now) in &changed {
+                let chunks = standing::changed(before.map(|before| &**before), now);
+                store.tell_standing(standing::of_chunks(now, &chunks, node.uuid));
+            }
+        }
+        if !changed.is_empty() {
+            *told = self.control.clone();
+            states.push(self.control.clone());
+        }
+    }
+
+    /// Restores a backup. The disks were just opened, and no volume has an owner yet.
+    pub(super) fn restore_state(&mut self) -> Checked {
+        let Some(backups) = self
+            .backups
+            .as_ref()
+            .filter(|backups| self.faulty && !backups.states.is_empty())
+        else {
+            return Ok(());
+        };
+        let mut state = backups.states[self.random.below(backups.states.len() as u64) as usize].clone();
+        let known = self
+            .nodes
+            .iter()
+            .filter(|node| state.disks.contains_key(&Disk(node.uuid)));
+        let (gone, there): (Vec<_>, Vec<_>) = known.partition(|node| node.gone);
+        let read = there
+            .iter()
+            .map(|node| Some((Disk(node.uuid), DiskContents::read(node.store.as_ref()?))));
+        // The volumes would wait for a disk that is away.
+        let Some(disks) = read.collect::<Option<Vec<_>>>() else {
+            return Ok(());
+        };
+        // A change that none of these disks has heard of is lost with the state, but the checker expects it.
+        let has_heard = |id, stamp| {
+            disks
+                .iter()
+                .any(|(_, contents)| contents.stamps.get(&VolumeId(id)) == Some(&stamp))
+        };
+        if !self
+            .control
+            .volumes
+            .values()
+            .all(|volume| has_heard(volume.id, volume.stamp))
+        {
+            return Ok(());
+        }
+        for (_, contents) in &disks {
+            for command in contents
+                .hold(&state, &state)
+                .into_iter()
+                .chain(contents.skip_numbers(&state))
+            {
+                apply(&mut state, &command)?;
+            }
+        }
+        for (id, name) in state.volumes.counts().held.clone() {
+            let reports = disks
+                .iter()
+                .map(|(disk, contents)| contents.report(*disk, &state.volumes[&name]))
+                .collect();
+            apply(
+                &mut state,
+                &Command::Restored(RestoredCommand::Report(Named { name, id }, reports)),
+            )?;
+        }
+        for node in gone {
+            apply(
+                &mut state,
+                &Command::DiskOut {
+                    disk: node.uuid,
+                    lost: false,
+                },
+            )?;
+        }
+        self.check_later_clones(&state)?;
+        if let Some(held) = state.volumes.values().find_map(|volume| volume.held.as_ref()) {
+            self.count(
+                match held
+                    .mismatch
+                    .ok_or("a volume waits although all disks have reported")?
+                {
+                    Mismatch::History | Mismatch::Deleted => "held back for its history",
+                    Mismatch::Replicas => "held back for replicas",
+                    Mismatch::Columns => "held back for columns",
+                },
+            );
+        } else if state.volumes.keys().eq(self.control.volumes.keys()) {
+            self.go_on_with(state)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that no volume would be served over a version that a clone reads.
+    fn check_later_clones(&self, restored: &State) -> Checked {
+        for (base, read) in self.control.bases_of(&self.control.volumes[&self.name]) {
+            let mut served = restored
+                .volumes
+                .values()
+                .filter(|volume| volume.id == base.id && volume.held.is_none());
+            if served.any(|volume| {
+                volume
+                    .past
+                    .retained
+                    .iter()
+                    .all(|retained| retained.version != read.version)
+            }) {
+                return Err(format!("volume {} would overwrite what its clone reads", base.id));
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes the restored state. The operator replaces the disks that it does not know, and deletes doubtful snapshots.
+    fn go_on_with(&mut self, state: State) -> Checked {
+        note!(self, "restored {:x?}", state.volumes);
+        self.count("state restored");
+        self.control = state;
+        for node in 0..self.nodes.len() {
+            if !self.nodes[node].gone && !self.control.disks.contains_key(&Disk(self.nodes[node].uuid)) {
+                self.drop_store(node, false)?;
+                self.nodes[node].gone = true;
+                let fresh = Self::fresh_node(&self.profile, &mut self.random, &mut self.control);
+                self.nodes.push(fresh);
+                self.open_disk(self.nodes.len() - 1)?;
+            }
+        }
+        self.forget_views();
+        self.for_owners(|world| {
+            let past = Arc::clone(&world.control.volumes[&world.name].past);
+            let mut doubtful = past.snapshots().filter(|(_, retained)| retained.doubtful);
+            doubtful.try_for_each(|(_, retained)| world.delete(retained.version))
+        })
+    }
+}

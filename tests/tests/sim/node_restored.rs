@@ -1,0 +1,37 @@
+//! Runs the simulator of one node with control states that are restored from backups.
+
+use unibody_tests::seeds::{Simulator, amount};
+use unibody_tests::sim::node;
+
+const NODE: Simulator = Simulator {
+    test: "node_restored",
+    run: node::run_restored,
+};
+
+#[test]
+fn seeds() {
+    NODE.all(
+        amount(0..64, 0..256),
+        20,
+        &[
+            "held back for columns",
+            "held back for its history",
+            "state restored",
+        ],
+    );
+}
+
+#[test]
+fn replay() {
+    NODE.replay();
+}
+
+#[cfg(feature = "planted")]
+#[test]
+fn each_planted_bug_is_found() {
+    use unibody_dataplane::planted::Bug;
+    NODE.finds(
+        &[(Bug::MismatchIgnored, 300, 0), (Bug::DropUnstamped, 300, 0)],
+        &[Bug::RESTORED],
+    );
+}
