@@ -185,6 +185,8 @@ impl World {
         note!(self, "restored {:x?}", state.volumes);
         self.count("state restored");
         self.control = state;
+        // The backup cannot know what the disks have been through, so the owner reports a loss of power.
+        self.power_was_lost = true;
         for node in 0..self.nodes.len() {
             if !self.nodes[node].gone && !self.control.disks.contains_key(&Disk(self.nodes[node].uuid)) {
                 self.drop_store(node, false)?;
