@@ -57,6 +57,9 @@ pub struct Retained {
     /// The number of clones that are based on it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub clones: u32,
+    /// One of these stands for clones that are newer than a restored state, until an operator deletes the snapshot or the volume.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub pinned: bool,
     /// The disks may not show it any more: the control state was restored from a backup, or an older copy of a disk was
     /// accepted.
     #[serde(default, skip_serializing_if = "is_default")]

@@ -197,6 +197,7 @@ impl Volume {
             keep,
             others,
             clones: 0,
+            pinned: false,
             doubtful: false,
         });
     }
@@ -233,7 +234,9 @@ impl State {
                 if past.at(*version).is_none_or(|retained| retained.name.is_none()) {
                     return Err(Refused::overtaken(&volume.name));
                 }
+                self.check_all_reported()?;
                 let volume = self.volume_mut(&volume.name)?;
+                volume.unpin(|pinned| pinned == *version);
                 volume.unname(|retained| retained.version == *version);
                 volume.forget_unused();
             }
@@ -575,7 +578,8 @@ impl State {
                 return fail("impossible snapshots or branches");
             }
             for retained in &past.retained {
-                let counted = clones.remove(&(name, retained.version)).unwrap_or(0);
+                let counted =
+                    clones.remove(&(name, retained.version)).unwrap_or(0) + u32::from(retained.pinned);
                 if counted != retained.clones || retained.name.is_none() && counted == 0 {
                     return fail("a retained version has another number of clones, or is not needed");
                 }

@@ -108,8 +108,11 @@ impl State {
         }
         let outdated = self.volumes.pending().filter_map(|(name, before)| {
             let now = self.volumes.get(name)?;
-            let before = before.filter(|before| before.id == now.id);
-            let is_due = !now.stamp.is_set() || before.is_none_or(|before| now.outdates(before));
+            // The first stamp takes no new configuration, which could hide what unstamped disks know.
+            let before = before.filter(|before| before.id == now.id && before.stamp.is_set());
+            let is_due = before.is_none_or(|before| {
+                now.stamp.config < now.config.max(before.config + 1) && now.outdates(before)
+            });
             is_due.then(|| (name.clone(), before.map_or(0, |before| before.config)))
         });
         for (name, before) in Vec::from_iter(outdated) {

@@ -112,6 +112,7 @@ impl State {
         if self.volumes.contains_key(name) {
             return Err(Refused::VolumeExists(name.clone()));
         }
+        self.check_all_reported()?;
         super::check_limit(self.volumes.len(), VOLUMES_MAX, "volumes")?;
         check_size(*size)?;
         if !(1..=MIRROR_MAX).contains(mirror) {
@@ -184,7 +185,9 @@ impl State {
     pub(super) fn delete_volume(&mut self, name: &str, with_snapshots: bool) -> Result<Applied, Refused> {
         let past = &self.volume(name)?.past;
         self.check_no_vm(name)?;
-        self.check_not_kept(name)?;
+        if !past.retained.iter().any(|retained| retained.pinned) {
+            self.check_not_kept(name)?;
+        }
         let snapshots = past.snapshots().count();
         if snapshots > 0 && !with_snapshots {
             return Err(Refused::Conflict(match past.image {
@@ -194,6 +197,7 @@ impl State {
                 }
             }));
         }
+        self.volume_mut(name)?.unpin(|_| true);
         self.remove_volume(name);
         Ok(Applied::Done)
     }

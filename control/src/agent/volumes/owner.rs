@@ -67,7 +67,7 @@ impl Volumes {
             // The volume has its new instance number since it was attached.
             return self.warn(
                 index,
-                "the machine lost power while it was in use: writes that were not flushed may be lost",
+                "the machine lost power while it was in use, or its state was restored: writes that were not flushed may be lost",
             );
         }
         let Some(attachment) = self

@@ -47,10 +47,12 @@ struct Evidence {
 
 impl Evidence {
     fn new(state: &State, volume: &Volume, held: &Held) -> Self {
-        let reports = held
-            .reports
-            .iter()
-            .filter(|report| state.disks.contains_key(&report.found.disk));
+        let reports = held.reports.iter().filter(|report| {
+            state
+                .disks
+                .get(&report.found.disk)
+                .is_some_and(|disk| !disk.out || report.seal < Generation::LAST.0)
+        });
         let seal = reports.clone().map(|report| report.seal).max().unwrap_or(0);
         let stamps = BTreeMap::from_iter(reports.clone().map(|report| (report.found.disk, report.stamp)));
         let newest = stamps.values().copied().max().unwrap_or_default();
@@ -206,6 +208,7 @@ impl State {
                 (chunk as usize) < volume.chunks.len() && volume.columns.group(chunk).is_none()
             });
         let (mut is_kept, mut mismatch) = (false, lacks_columns.then_some(Mismatch::Columns));
+        let mut digest = None;
         if newest.is_set() {
             let (has_chunks, has_groups) = (
                 evidence.check_chunks(&mut volume, held),
@@ -216,16 +219,23 @@ impl State {
                 .find(|shape| shape.digest() == newest.digest);
             if let Some(shape) = shape {
                 let (size, branches) = (shape.mib * MIB, shape.branches.to_vec());
-                is_kept = shape.is_kept;
+                let cloned = shape.cloned;
+                (is_kept, digest) = (shape.is_kept, Some(newest.digest));
                 volume.size = if size == backup.size.next_multiple_of(MIB) {
                     backup.size
                 } else {
                     size
                 };
-                Arc::make_mut(&mut volume.past).branches = branches;
-                let cannot_keep = is_kept
-                    && !backup.past.kept
-                    && (self.vm_using(name).is_some() || !backup.past.has_clones());
+                let past = Arc::make_mut(&mut volume.past);
+                past.branches = branches;
+                for retained in past
+                    .retained
+                    .iter_mut()
+                    .filter(|retained| retained.clones == 0 && cloned.contains(&retained.version))
+                {
+                    (retained.clones, retained.pinned) = (1, true);
+                }
+                let cannot_keep = is_kept && self.vm_using(name).is_some();
                 mismatch = cannot_keep.then_some(Mismatch::Deleted);
             } else {
                 // Their data must be an error, and never zeros.
@@ -242,6 +252,8 @@ impl State {
         }
         mismatch.take_if(|_| planted::on(Bug::MismatchIgnored));
         volume.renew_stamp();
+        // The record may still count deleted clones, which a newer state would not recognise.
+        volume.stamp.digest = digest.unwrap_or(volume.stamp.digest);
         Some(Verdict {
             volume,
             is_kept,
@@ -273,12 +285,12 @@ impl State {
             .filter(|origin| origin.volume == name);
         let needed = BTreeSet::from_iter(origins.map(|origin| origin.version));
         // Later clones are safe on a snapshot that only an operator deletes.
-        let lasting = past
-            .snapshots()
-            .rev()
-            .filter(|(_, retained)| retained.keep == Keep::Forever);
+        let lasting =
+            past.retained.iter().rev().filter(|retained| {
+                retained.pinned || retained.name.is_some() && retained.keep == Keep::Forever
+            });
         let open = lasting
-            .map(|(_, retained)| retained.version)
+            .map(|retained| retained.version)
             .filter(|version| !needed.contains(version));
         let open = Vec::from_iter(open.take(OPEN_VERSIONS_MAX));
         let mut shapes = Vec::new();

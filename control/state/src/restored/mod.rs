@@ -26,7 +26,7 @@ use unibody_dataplane::ids::VolumeId;
 use unibody_dataplane::stamp::Stamp;
 
 use crate::owners::GENERATIONS_END;
-use crate::{Applied, Disk, Named, Refused, State, Volume, hex_u128, is_default};
+use crate::{Applied, Disk, Named, Point, Refused, State, Volume, hex_u128, is_default};
 
 /// What a disk has of a volume that is held back.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,6 +91,17 @@ pub enum RestoredCommand {
 }
 
 impl Volume {
+    /// Gives up the later clones of some versions.
+    pub(crate) fn unpin(&mut self, which: impl Fn(Point) -> bool) {
+        for retained in Arc::make_mut(&mut self.past)
+            .retained
+            .iter_mut()
+            .filter(|retained| which(retained.version))
+        {
+            retained.clones -= u32::from(std::mem::take(&mut retained.pinned));
+        }
+    }
+
     /// Makes its owner detach. An owner takes the very next generation for a renewal of its own.
     fn end_generation(&mut self) {
         self.generation = (self.generation + 2).min(GENERATIONS_END - 1);
@@ -246,6 +257,25 @@ impl State {
             .iter()
             .filter(|(disk, record)| !record.out && !held.has_report(**disk));
         disks.map(|(disk, _)| *disk)
+    }
+
+    /// Refuses while a restored cluster waits for disks. A new volume could get a number that they know, and a deleted snapshot
+    /// could overtake their stamps.
+    pub(crate) fn check_all_reported(&self) -> Result<(), Refused> {
+        let counts = self.volumes.counts();
+        let mut held = counts
+            .held
+            .values()
+            .filter_map(|name| self.volumes.get(name)?.held.as_deref());
+        let awaited = held
+            .find(|held| held.mismatch.is_none())
+            .and_then(|held| self.unreported(held).next());
+        match awaited.filter(|_| self.nodes.len() > 1) {
+            Some(disk) => Err(Refused::Conflict(format!(
+                "the control state was restored from a backup, and disk {disk} may know more: put it into service, or remove it"
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// What [`RestoredCommand::Accept`] would accept, in the volume and its bases.

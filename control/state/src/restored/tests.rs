@@ -51,6 +51,11 @@ fn meet(mut state: State, disks: &[(Disk, DiskContents)]) -> State {
 
 /// Plays the steps, and restores the state of the step `backup`.
 fn after(steps: &str) -> State {
+    play(steps).0
+}
+
+/// The same, and the newest state.
+fn play(steps: &str) -> (State, State) {
     let (mut fixture, mut backup) = (Fixture::new(), State::default());
     for step in steps.split(' ') {
         match step {
@@ -72,7 +77,7 @@ fn after(steps: &str) -> State {
             _ => panic!("{step}"),
         }
     }
-    meet(backup, &[contents(&fixture.state, DISK)])
+    (meet(backup, &[contents(&fixture.state, DISK)]), fixture.state)
 }
 
 fn mismatch(state: &State, name: &str) -> Option<Mismatch> {
@@ -97,10 +102,18 @@ fn a_volume_goes_on_only_if_the_backup_reads_its_records_right() {
         ("take restore backup restore", Some(History)),
         ("backup take clone", Some(History)),
         ("take-expiring backup clone", Some(History)),
-        ("take backup clone delete", Some(Deleted)),
         ("backup delete", Some(Deleted)),
     ] {
-        assert_eq!(mismatch(&after(steps), "v"), expected, "{steps}");
+        let (restored, newest) = play(steps);
+        assert_eq!(mismatch(&restored, "v"), expected, "{steps}");
+        // The newest state is put back.
+        let mut disk = contents(&newest, DISK);
+        disk.1.stamps.extend(
+            expected
+                .is_none()
+                .then(|| (VolumeId(1), restored.volumes["v"].stamp)),
+        );
+        assert!(!meet(newest, &[disk]).is_held("v"), "{steps}");
     }
 }
 
@@ -187,4 +200,47 @@ fn a_restored_task_deletes_no_volume_that_it_has_finished_since() {
     let is_kept =
         |backup: &State, later| meet(backup.clone(), &[contents(later, DISK)]).is_later(VolumeId(2));
     assert!(is_kept(&state, &done) && is_kept(&lost, &done) && !is_kept(&lost, &state));
+}
+
+#[test]
+fn a_deleted_base_is_kept_for_later_clones_until_an_operator_deletes_it() {
+    let mut state = after("take backup clone delete");
+    assert_eq!(state.volumes["#1"].past.retained.len(), 1);
+    state.apply_all([Command::DeleteVolume { name: "#1".into() }]);
+    assert!(state.volumes.is_empty());
+}
+
+#[test]
+fn the_first_stamp_does_not_hide_what_unstamped_disks_know() {
+    let mut state = crate::fixtures::state_with([DISK]);
+    state.apply_all([Command::UseFormat { format: 18 }, Command::small_volume(DISK)]);
+    let (_, mut recorded) = contents(&state, DISK);
+    recorded.configs.insert(
+        (VolumeId(1), unibody_dataplane::ids::LayerId(1)),
+        state.volumes["v"].config + 1,
+    );
+    state.apply_all([Command::UseFormat { format: 19 }]);
+    assert!(state.volumes["v"].stamp.is_set() && recorded.is_ahead(&state.volumes["v"]));
+}
+
+#[test]
+fn a_restored_cluster_creates_nothing_until_all_disks_have_reported() {
+    let (mut state, late) = (Fixture::new().state, DiskUuid(2));
+    state.apply_all([add_disk(late, NodeId::LOCAL, "late")]);
+    let mut cluster = State::default();
+    cluster.apply_all([1, 2].map(|node| crate::fixtures::numbered_node(node, 0)));
+    state.nodes = cluster.nodes;
+    state.apply_all([Command::Restored(RestoredCommand::Hold(vec![(
+        1,
+        Stamp::default(),
+    )]))]);
+    let report = contents(&state, DISK).1.report(Disk(DISK), &state.volumes["v"]);
+    state.apply_all([Command::Restored(RestoredCommand::Report(
+        named(&state, "v"),
+        vec![report],
+    ))]);
+    let refused = state.apply(&create_volume("new", vec![vec![DISK]])).unwrap_err();
+    assert!(refused.to_string().contains("may know more") && state.is_held("v"));
+    state.apply_all([crate::fixtures::disk_out(late)]);
+    assert!(state.check_all_reported().is_ok() && !state.is_held("v"));
 }

@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use unibody_dataplane::ids::VolumeId;
+use unibody_dataplane::config::Slot;
+use unibody_dataplane::ids::{PowerId, VolumeId};
 use unibody_state::{Command, Disk, DiskContents, Mismatch, Named, RestoredCommand, State, standing};
 
 use super::{Profile, World, coded, snapshots};
@@ -160,6 +161,16 @@ impl World {
         Ok(())
     }
 
+    /// Whether a restore explains the owner's report of lost power: a backup cannot rule that out. The guest must lose nothing by it.
+    pub(super) fn only_suspects_power_loss(&self) -> bool {
+        let is_adopted = |slot: &Slot| slot.power == PowerId(1);
+        let mut slots = self
+            .mirror
+            .iter()
+            .flat_map(|mirror| mirror.config().chunks.iter().flatten());
+        self.backups.is_some() && !self.power_was_lost && slots.any(is_adopted)
+    }
+
     /// Checks that no volume would be served over a version that a clone reads.
     fn check_later_clones(&self, restored: &State) -> Checked {
         for (base, read) in self.control.bases_of(&self.control.volumes[&self.name]) {
@@ -185,8 +196,6 @@ impl World {
         note!(self, "restored {:x?}", state.volumes);
         self.count("state restored");
         self.control = state;
-        // The backup cannot know what the disks have been through, so the owner reports a loss of power.
-        self.power_was_lost = true;
         for node in 0..self.nodes.len() {
             if !self.nodes[node].gone && !self.control.disks.contains_key(&Disk(self.nodes[node].uuid)) {
                 self.drop_store(node, false)?;

@@ -549,7 +549,7 @@ impl World {
                     self.mark(&[5, self.now, u64::from(power_lost)]);
                     self.attached = true;
                     self.count("attached");
-                    if power_lost {
+                    if power_lost && !self.only_suspects_power_loss() {
                         self.report_lost_writes("at attach")?;
                     }
                 }
