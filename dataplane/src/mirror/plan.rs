@@ -7,12 +7,14 @@
 //! unchanged if no other replica depends on it.
 //!
 //! Equal checksums are not equal bytes. So a replica whose record is not the winner's gets all blocks. A stale one is a
-//! source only if it has the winner's record and is not in doubt, or to keep a block from being lost.
+//! source only if it has the winner's record and is not in doubt, or to keep a block with CRC-32U from being lost.
+//! Ordinary data can hold a CRC-32C constant, so such a block may be an overwritten one.
 //!
 //! In epoch zero, two records without data and without lost blocks are equal whatever their versions, since a store may
 //! forget the record of an empty extent at any time. In later epochs a zero hides older data, and differs from an absent
 //! block.
 
+use crate::checksum::Crc;
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, Version};
 use crate::planted::{self, Bug};
 use crate::replica::{ExtentDigest, ExtentImage, Sum};
@@ -187,7 +189,7 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
         }
         let wanted = (!unknown).then_some(base.image.sum(b));
         let choice = choose(views, order, b, wanted, terms).or_else(|| {
-            let crc = wanted.filter(|_| record_lost)?;
+            let crc = wanted.filter(|&(kind, _)| record_lost && kind == Crc::U)?;
             let source = with_checksum((0..).zip(views.iter().map(|view| view.digest)), b, crc)?;
             (plan.stale, plan.adopted, plan.changed) = (plan.stale | bit, plan.adopted | bit, true);
             Some(Choice::Data(source, crc))
@@ -476,19 +478,24 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_block_with_the_wanted_checksum_is_adopted_unless_it_is_known_to_be_current() {
-        let rotten = bad(digest(9, &[(0, 1)]), 0, Some(77));
-        planted::holds_without(Bug::RepairFromStale, || {
-            [(9, false, 0), (9, true, 1), (8, false, 1)]
-                .into_iter()
-                .all(|(version, in_doubt, adopted)| {
-                    let stale = digest(version, &[(0, 1)]);
-                    let views = [view(&rotten, true, false), view(&stale, false, in_doubt)];
-                    let plan = plan(&views, Terms::default()).unwrap();
-                    assert_eq!((plan.source[0], plan.lost), (Source::Good(1), 0));
-                    (plan.adopted, plan.given_up()) == (adopted, adopted)
-                })
-        });
+    fn a_stale_block_that_may_be_older_is_adopted_only_by_crc_32u() {
+        // The source of a rotten block, and whether it is adopted and lost.
+        let outcome = |kind, version, in_doubt| {
+            let [mut rotten, mut stale] =
+                [bad(digest(9, &[(0, 1)]), 0, Some(77)), digest(version, &[(0, 1)])];
+            rotten.image.set_sum(0, (kind, 1));
+            stale.image.set_sum(0, (kind, 1));
+            let views = [view(&rotten, true, false), view(&stale, false, in_doubt)];
+            let plan = plan(&views, Terms::default()).unwrap();
+            assert_eq!(plan.given_up(), plan.adopted | plan.image.lost);
+            (plan.source[0], plan.adopted, plan.image.lost)
+        };
+        for (kind, unsure) in [(Crc::U, (Source::Good(1), 1, 0)), (Crc::C, (Source::None, 0, 1))] {
+            assert_eq!(outcome(kind, 9, false), (Source::Good(1), 0, 0));
+            planted::holds_without(Bug::RepairFromStale, || {
+                [outcome(kind, 9, true), outcome(kind, 8, false)] == [unsure; 2]
+            });
+        }
     }
 
     #[test]

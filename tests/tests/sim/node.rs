@@ -58,6 +58,14 @@ const REGRESSIONS: &[(u64, &str)] = &[
         "a bug of the oracle: it did not expect a disk to be full after most of its slots were quarantined",
     ),
     (
+        18501,
+        "a stale block with the CRC-32C of a rotten one was adopted, though it had been overwritten",
+    ),
+    (
+        19347,
+        "a stale block with the CRC-32C of a rotten one was adopted, though it had been overwritten",
+    ),
+    (
         29501,
         "a bug of the oracle: it expected an unflushed write to survive a power loss although a second replica was being promoted",
     ),

@@ -15,6 +15,10 @@ const REGRESSIONS: &[(u64, &str)] = &[
         "a link named a record that no replica had, and the resync removed that record for ever",
     ),
     (
+        1_107,
+        "a stale block with the CRC-32C of a rotten one was adopted, though it had been overwritten",
+    ),
+    (
         5_774,
         "a disk without room for a lost record was recognised only if it refused in the last second",
     ),
