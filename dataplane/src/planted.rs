@@ -52,6 +52,10 @@ pub enum Bug {
     OldReaderServed,
     /// Coding: the read of a clone goes on after its base has changed.
     CloneGoesOn,
+    /// Coding: a column is read alone before it was compared with the others.
+    OlderColumnRead,
+    /// Coding: a stripe that only an outdated column still has is lifted.
+    OlderColumnLifted,
     /// Coding: a sweep ends before the stripes that no view shows are gone.
     SweptEarly,
     /// Coding: a row in doubt is settled without a comparison.
@@ -340,6 +344,8 @@ impl Bug {
         Bug::FilledIgnored,
         Bug::OldReaderServed,
         Bug::CloneGoesOn,
+        Bug::OlderColumnRead,
+        Bug::OlderColumnLifted,
         Bug::SweptEarly,
         Bug::SettleUnmended,
         Bug::BuiltBeforeFlush,

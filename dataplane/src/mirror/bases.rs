@@ -36,7 +36,15 @@ impl Mirror {
             .chain(&self.bases)
             .any(|base| !base.columns.is_empty())
             && !planted::on(Bug::CloneGoesOn);
-        self.bases = bases;
+        let old = std::mem::replace(&mut self.bases, bases);
+        let [old, new] = [&old, &self.bases].map(|bases| {
+            bases
+                .iter()
+                .map(|base| (base.id, base.epochs, base.shown, &base.columns))
+        });
+        if !old.eq(new) {
+            self.doubt_bases();
+        }
         for p in 0..self.pieces.len() {
             if self.pieces[p].base().is_some() {
                 self.pieces[p].tried = 0;

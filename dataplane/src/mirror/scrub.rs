@@ -64,6 +64,11 @@ impl Mirror {
         }
     }
 
+    /// Ends the scrub, so that the volume can come to rest. The regions that it has queued are still verified.
+    pub fn stop_scrub(&mut self) {
+        self.limits.scrub_ms = 0;
+    }
+
     /// Queues the regions that are due for verification.
     pub(super) fn scrub(&mut self) {
         let regions = self.regions();

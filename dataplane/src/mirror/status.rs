@@ -22,7 +22,7 @@ impl Mirror {
             rebuilding: tally.rebuilding as u32,
             unavailable: tally.unavailable as u32 + coding.unavailable,
             unready: tally.unready as u32,
-            degraded: tally.degraded > 0 || coding.away + coding.unbuilt > 0,
+            degraded: tally.degraded > 0 || coding.away + coding.unbuilt + coding.rows_to_build > 0,
             exposed: tally.exposed as u32 + coding.exposed,
             coding,
             hashes: self.hashing.as_ref().map(|hashing| super::HashPass {

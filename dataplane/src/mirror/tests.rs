@@ -7,6 +7,7 @@ mod cuts;
 mod late;
 mod looks;
 mod loss;
+mod outdated;
 mod room;
 mod scene;
 mod stamps;

@@ -1,4 +1,5 @@
-//! The reads that decode blocks whose column is away or bad. Each has memory of its own, so no disk that hangs holds a guest's.
+//! The reads that decode blocks whose column is away or bad, or cross-check one that may be outdated. Each has memory of its
+//! own, so no disk that hangs holds a guest's.
 
 use std::collections::VecDeque;
 
@@ -22,8 +23,36 @@ pub(super) enum Verdict {
     Open,
 }
 
+/// What the other columns say about the answer of one that may be outdated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Check {
+    /// All parity columns agree with it.
+    Confirmed,
+    /// k columns agree, or all that are left. Two of any k have a record of each stripe.
+    Unopposed,
+    /// One disagrees, or the column could not give the blocks.
+    Disputed,
+    /// The answers do not suffice.
+    Open,
+}
+
+/// Which columns a decoder asks first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Mode {
+    /// k others than that of the blocks.
+    #[default]
+    Decode,
+    /// All, because some may be outdated.
+    DecodeFromAll,
+    /// That of the blocks, and others only for their versions.
+    CrossCheck,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Decoder {
+    pub(super) mode: Mode,
+    /// A disk may have been opened again since it answered.
+    pub(super) is_overtaken: bool,
     /// The piece, and the group that it reads. `None` once the piece has its answer.
     pub(super) reader: Option<(u32, Group)>,
     pub(super) sheet: Sheet,
@@ -53,6 +82,35 @@ impl Decoder {
             .any(|&version| version != Version::ZERO && version != self.newest())
     }
 
+    /// Whether k columns have answered, or all `whole` ones.
+    fn has_enough(&self, group: Group, whole: ColumnMask) -> bool {
+        self.answered.count_ones() >= group.scheme.data() || whole & !self.answered == 0
+    }
+
+    /// Compares the answer of a column with the versions of the others.
+    pub(super) fn check(&self, group: Group, whole: ColumnMask, column: usize, blocks: BlockMask) -> Check {
+        let recorded = those(self.answered, |other| self.versions[other] != Version::ZERO);
+        let has_blocks = recorded >> column & 1 != 0 && blocks & !self.sheet.good[column] == 0;
+        let own = self.versions[column];
+        // A torn stripe does not concern an extent that is in neither of its versions.
+        let opposed = self.blank & stripe::stored(group.scheme, own)
+            | those(recorded, |other| match own {
+                Version::ZERO => stripe::filled(self.versions[other]) >> column & 1 != 0,
+                _ => self.versions[other] != own,
+            });
+        if self.out >> column & 1 != 0 {
+            Check::Open
+        } else if opposed != 0 || !has_blocks && self.blank >> column & 1 == 0 {
+            Check::Disputed
+        } else if group.scheme.parity_mask() & !(recorded | self.blank) == 0 {
+            Check::Confirmed
+        } else if self.has_enough(group, whole) {
+            Check::Unopposed
+        } else {
+            Check::Open
+        }
+    }
+
     /// Decodes blocks of a column, once k columns have answered, or all `whole` ones.
     pub(super) fn judge(
         &mut self,
@@ -62,7 +120,7 @@ impl Decoder {
         blocks: BlockMask,
     ) -> Verdict {
         let scheme = group.scheme;
-        let has_enough = self.answered.count_ones() >= scheme.data() || whole & !self.answered == 0;
+        let has_enough = self.has_enough(group, whole);
         let Some(version) = stripe::find(scheme, self.blank, self.newest()).filter(|_| has_enough) else {
             return Verdict::Open;
         };
@@ -78,6 +136,10 @@ impl Decoder {
         let from = those(self.answered, |other| {
             self.versions[other] == version || planted::on(Bug::DecodeMixedVersions)
         });
+        // One column against another: either the stripe was removed, or the other one has missed it.
+        if from == 1 << column && self.blank & stripe::stored(scheme, version) != 0 {
+            return Verdict::Open;
+        }
         self.sheet.good[SPARE] = 0;
         if self
             .sheet
@@ -98,7 +160,7 @@ pub(super) struct Decoders {
 }
 
 impl Decoders {
-    pub(super) fn take(&mut self, piece: u32, group: Group, now: u64) -> Option<usize> {
+    pub(super) fn take(&mut self, piece: u32, group: Group, mode: Mode, now: u64) -> Option<usize> {
         if self.all.iter().filter(|decoder| decoder.reader.is_some()).count() == DECODERS_MAX / 2 {
             return None;
         }
@@ -115,6 +177,7 @@ impl Decoders {
             *decoder = Decoder {
                 reader: Some((piece, group)),
                 sheet: std::mem::take(&mut decoder.sheet),
+                mode,
                 at: now,
                 ..Decoder::default()
             };

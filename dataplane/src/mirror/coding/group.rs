@@ -30,9 +30,13 @@ pub(super) enum Cause {
     /// It is in doubt, has a bad block, or is scrubbed. All its blocks are verified, at once.
     #[default]
     Repair,
+    /// It waits for its comparison, and is being read.
+    Read,
     /// A column is built, in a group that would not survive another loss.
     Rescue,
     Build,
+    /// It waits for its comparison, and one of its disks was found to lack stripes.
+    Outdated,
     /// It may have stripes that no view shows.
     Sweep,
     /// The hash pass encodes its stripes again.
@@ -42,10 +46,12 @@ pub(super) enum Cause {
 }
 
 impl Cause {
-    pub(super) const ALL: [Cause; 6] = [
+    pub(super) const ALL: [Cause; 8] = [
         Cause::Repair,
+        Cause::Read,
         Cause::Rescue,
         Cause::Build,
+        Cause::Outdated,
         Cause::Sweep,
         Cause::Prove,
         Cause::Compare,
@@ -54,9 +60,9 @@ impl Cause {
     /// The kind of allowance that it needs, if any.
     pub(super) fn backlog(self) -> Option<Backlog> {
         match self {
-            Cause::Repair | Cause::Compare => None,
+            Cause::Repair | Cause::Read | Cause::Compare => None,
             Cause::Rescue => Some(Backlog::OneCopy),
-            Cause::Build => Some(Backlog::Rebuild),
+            Cause::Build | Cause::Outdated => Some(Backlog::Rebuild),
             Cause::Sweep => Some(Backlog::Sweep),
             Cause::Prove => Some(Backlog::Hashing),
         }
@@ -88,6 +94,11 @@ pub(super) struct State {
     pub(super) sweep: u64,
     pub(super) prove: u64,
     pub(super) compare: u64,
+    /// The comparisons that are brought forward, see [`Cause::Read`] and [`Cause::Outdated`].
+    pub(super) read: u64,
+    pub(super) outdated: u64,
+    /// For each whole column, the rows in which it has agreed with the others since its disk was sealed.
+    pub(super) current: [u64; COLUMNS_MAX],
     /// The rows whose mend has failed within the last second.
     pub(super) paused: u64,
     /// Its part of [`Groups::tally`].

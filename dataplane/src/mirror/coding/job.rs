@@ -25,6 +25,8 @@ pub(super) struct Member {
     pub(super) is_suspect: bool,
     pub(super) is_given_up: bool,
     pub(super) is_changed: bool,
+    /// A mend has left it with another version of a stripe than the newest.
+    pub(super) is_behind: bool,
 }
 
 impl Member {
@@ -182,6 +184,18 @@ impl Job {
         } else {
             newest
         })
+    }
+
+    /// Forgets the records of stripes that k columns do not have. An outdated column has kept them, or the mirror hides them.
+    pub(super) fn forget_removed(&mut self) {
+        let all = self.stripes.clone();
+        for stripe in all.clone() {
+            self.stripes.start = stripe;
+            if self.blank().count_ones() >= self.group.scheme.data() {
+                self.parts[stripe].clear();
+            }
+        }
+        self.stripes = all;
     }
 
     /// Whether a crash may have interrupted the writing of the present stripe.

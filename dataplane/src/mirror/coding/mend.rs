@@ -26,6 +26,14 @@ fn lacks(job: &Job, member: usize) -> BlockMask {
     }
 }
 
+/// Whether a member lacks its record of the present stripe, or has one of another version.
+fn differs(job: &Job, member: usize) -> bool {
+    match stripe::stored(job.group.scheme, job.version) >> job.members[member].column & 1 {
+        0 => job.parts().iter().any(|part| part.member == member),
+        _ => job.part_of(member).is_none(),
+    }
+}
+
 /// Whether the checksums contradict the first parity. A CRC is affine, so those of a sum of zero add up to zero, or to that of zeros.
 fn has_wrong_sums(job: &Job) -> bool {
     let columns = stripe::filled(job.version) | 1 << job.group.scheme.data();
@@ -132,7 +140,16 @@ impl Mirror {
         if job.version != Version::ZERO && job.cause == Cause::Repair {
             self.coding.counts.stripes_wrong += u64::from(has_wrong_sums(job));
         }
-        let all = job.group.scheme.mask();
+        let (all, state) = (job.group.scheme.mask(), &self.coding.groups[job.group]);
+        let is_news = (state.compare & !state.outdated) >> job.row & 1 != 0;
+        if is_news && is_shown && !job.members.iter().any(|member| member.in_doubt) {
+            let is_outdated = |&n: &usize| job.members[n].is_whole && differs(job, n);
+            if let Some(n) = (0..job.members.len()).find(is_outdated) {
+                let disk = job.members[n].disk;
+                self.found_outdated(disk);
+            }
+        }
+        let job = &self.coding.jobs[j];
         if job.version != Version::ZERO && job.cause == Cause::Prove && self.has_sheet(j) {
             self.read_parts(j, all, out);
         }
@@ -196,6 +213,8 @@ impl Mirror {
                 lacks(job, n) & job.sheet.good[member.column],
                 lacks(job, n) & !job.sheet.good[member.column],
             );
+            let is_behind = !is_decoded && differs(job, n);
+            self.coding.jobs[j].members[n].is_behind |= is_behind;
             // A whole column that has its record loses nothing if the mend ends now.
             let may_gain = !member.is_whole || member.is_suspect && part.is_none();
             if stripe::stored(scheme, version) >> member.column & 1 == 0 {
@@ -238,6 +257,16 @@ impl Mirror {
             .remove(&(job.group.first, job.row, Trouble::Mending));
         let state = &mut groups[job.group];
         (state.build, state.compare) = (state.build & others, state.compare & others);
+        (state.read, state.outdated) = (state.read & others, state.outdated & others);
+        if !job
+            .members
+            .iter()
+            .any(|member| member.is_whole && member.is_behind)
+        {
+            for member in job.members.iter().filter(|member| member.is_whole) {
+                state.current[member.column] |= !others;
+            }
+        }
         match job.cause {
             Cause::Repair => {
                 state.repair &= others;
@@ -257,7 +286,7 @@ impl Mirror {
                     hashing.pass.stripes_differing += job.checked.1;
                 }
             }
-            Cause::Rescue | Cause::Build | Cause::Compare => {}
+            Cause::Read | Cause::Rescue | Cause::Build | Cause::Outdated | Cause::Compare => {}
         }
     }
 }

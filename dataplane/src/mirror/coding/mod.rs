@@ -8,11 +8,12 @@
 //! * `sheet`: memory for a stripe. `decoders`: reads that decode.
 //!
 //! The other files add methods to `Mirror`:
-//! * `writes`: notes and throttles writes. `reads`: reads of columns.
+//! * `writes`: notes and throttles writes. `reads`: reads of columns. `current`: which of them need a cross-check.
 //! * `pick`: the next visit. `visit`: lifts, sinks and sheds a region. `leave`: lifts bands whose scheme changes.
 //! * `tend`: creates, maps and promotes columns. `mend`: builds, repairs and proves a row. `run`: what visits and mends share.
 //! * `trim`: frees what is discarded.
 
+mod current;
 mod decoders;
 mod group;
 mod heat;
@@ -46,6 +47,7 @@ pub(super) struct Coding {
     groups: group::Groups,
     jobs: Vec<job::Job>,
     decoders: decoders::Decoders,
+    current: current::CurrentExtents,
     /// The chunks whose stripes are being lifted, each with the regions that are left, and those that were not begun. Only
     /// the last band has any.
     leaving: BTreeMap<u32, (u64, u64)>,

@@ -3,7 +3,7 @@
 //! The owner has the blocks locked, so their stripe is complete. The owner of a clone has no lock: if it fails, or learns that the
 //! base has changed, it asks the base's mirror again.
 
-use super::decoders::Verdict;
+use super::decoders::{Mode, Verdict};
 use super::sheet::SPARE;
 use crate::code::{ColumnMask, Group, members};
 use crate::columns::Columns;
@@ -15,11 +15,13 @@ use crate::mirror::{Effect, Mirror, OpError};
 use crate::replica::{Reply, Request, Span, View};
 
 /// A column is avoided if its disk has answered nothing for so long.
-const HEDGE_MS: u64 = 300;
+pub(super) const HEDGE_MS: u64 = 300;
 /// Decoders keep their memory for so long.
 const KEPT_MS: u64 = 10_000;
 /// In `Piece::refused`: the piece waits for the next tick.
-const WAITS: u8 = 2;
+pub(super) const WAITS: u8 = 2;
+/// In `Piece::tried`: its column has failed a cross-check.
+pub(super) const DISPUTED: u8 = 2;
 
 impl Mirror {
     /// Lets a read begin at the columns if its region has no records in the mirror.
@@ -34,7 +36,7 @@ impl Mirror {
     }
 
     /// The columns at a piece's level.
-    fn columns_of(&self, p: u32) -> &Columns {
+    pub(super) fn columns_of(&self, p: u32) -> &Columns {
         self.pieces[p]
             .base()
             .and_then(|base| self.bases.get(base))
@@ -54,14 +56,14 @@ impl Mirror {
     }
 
     /// Whether a disk is in use, and with `promptly` whether it answers.
-    fn serves(&self, disk: &DiskUuid, promptly: bool) -> bool {
+    pub(super) fn serves(&self, disk: &DiskUuid, promptly: bool) -> bool {
         let disk = &self.disks[usize::from(self.disks.known(*disk))];
         let is_slow = disk.avoided_until > self.now || disk.out > 0 && self.now - disk.progress > HEDGE_MS;
         disk.sealed && !(promptly && is_slow)
     }
 
     /// Whether a piece's blocks are better decoded than read from their column.
-    fn is_avoided(&self, p: u32, group: Group) -> bool {
+    pub(super) fn is_avoided(&self, p: u32, group: Group) -> bool {
         let (columns, (column, _)) = (
             self.columns_of(p),
             group.scheme.locate(self.pieces[p].chunk, self.pieces[p].extent),
@@ -89,12 +91,12 @@ impl Mirror {
                 .is_some_and(|group| self.is_avoided(p, group))
     }
 
-    /// Asks a whole column for the blocks that a piece lacks.
+    /// Asks a whole column for so many of the blocks that a piece lacks.
     fn ask_column(
         &mut self,
         p: u32,
         (group, column): (Group, usize),
-        data: Payload,
+        (count, data): (u8, Payload),
         purpose: Purpose,
         out: &mut Vec<Effect>,
     ) {
@@ -106,7 +108,7 @@ impl Mirror {
             .columns_of(p)
             .whole(number)
             .expect("only whole columns are read");
-        let ((_, extent), (_, first, count, _)) = (
+        let ((_, extent), (_, first, ..)) = (
             group.scheme.locate(piece.chunk, piece.extent),
             self.next_of_base(p),
         );
@@ -149,13 +151,14 @@ impl Mirror {
             return self.answer_run(p, true, out);
         };
         let (column, _) = group.scheme.locate(place.0, extent);
-        if !has_failed && !self.is_avoided(p, group) {
-            let (edge, _, _, data) = self.next_of_base(p);
+        let is_usable = !has_failed && !self.is_avoided(p, group);
+        if is_usable && self.is_current(p, (group, column)) {
+            let (edge, _, count, data) = self.next_of_base(p);
             self.pieces[p].out += 1;
             return self.ask_column(
                 p,
                 (group, column),
-                data,
+                (count, data),
                 Purpose::Base {
                     piece: p,
                     slot: 0,
@@ -167,21 +170,37 @@ impl Mirror {
         if has_failed && self.pieces[p].base().is_none() {
             self.repair_row(group, group.scheme.row(place.0, place.1));
         }
-        let Some(n) = self.coding.decoders.take(p, group, self.now) else {
+        let mode = match is_usable {
+            true => Mode::CrossCheck,
+            false if self.pieces[p].tried & DISPUTED != 0 => Mode::DecodeFromAll,
+            false => Mode::Decode,
+        };
+        if mode == Mode::CrossCheck {
+            self.compare_row(p, group);
+        }
+        let Some(n) = self.coding.decoders.take(p, group, mode, self.now) else {
             self.pieces[p].refused |= WAITS;
             return self.coding.decoders.waiting.push_back(p);
         };
         self.pieces[p].decoder = Some(n as u8);
         let others = self.columns_of(p).whole_on(group, |disk| self.serves(disk, true)) & !(1 << column);
-        let first = members(others)
-            .take(group.scheme.data() as usize)
-            .fold(0, |all, other| all | 1 << other);
+        let parity = group.scheme.parity_mask();
+        let first = match mode {
+            Mode::Decode => members(others)
+                .take(group.scheme.data() as usize)
+                .fold(0, |all, other| all | 1 << other),
+            Mode::DecodeFromAll => self
+                .columns_of(p)
+                .whole_on(group, |disk| self.serves(disk, false)),
+            Mode::CrossCheck if parity & !others == 0 => parity | 1 << column,
+            Mode::CrossCheck => others | 1 << column,
+        };
         self.ask_columns(n, (p, group), first, out);
         self.decode(n, out);
     }
 
     /// Ends the read of the blocks that a piece has asked for.
-    fn answer_run(&mut self, p: u32, is_absent: bool, out: &mut Vec<Effect>) {
+    pub(super) fn answer_run(&mut self, p: u32, is_absent: bool, out: &mut Vec<Effect>) {
         let (edge, ..) = self.next_of_base(p);
         (self.pieces[p].tried, self.pieces[p].refused) = (0, 0);
         let absent = if is_absent { u16::MAX } else { 0 };
@@ -191,14 +210,15 @@ impl Mirror {
         }
     }
 
-    fn ask_columns(
+    pub(super) fn ask_columns(
         &mut self,
         n: usize,
         (p, group): (u32, Group),
         columns: ColumnMask,
         out: &mut Vec<Effect>,
     ) {
-        let (_, first, ..) = self.next_of_base(p);
+        let (_, first, count, _) = self.next_of_base(p);
+        let (own, _) = group.scheme.locate(self.pieces[p].chunk, self.pieces[p].extent);
         for column in members(columns & !self.coding.decoders.all[n].asked) {
             let decoder = &mut self.coding.decoders.all[n];
             decoder.asked |= 1 << column;
@@ -210,7 +230,12 @@ impl Mirror {
                     column: column as u8,
                 },
             );
-            self.ask_column(p, (group, column), data, purpose, out);
+            let count = if decoder.mode == Mode::CrossCheck && column != own {
+                1
+            } else {
+                count
+            };
+            self.ask_column(p, (group, column), (count, data), purpose, out);
         }
     }
 
@@ -226,11 +251,19 @@ impl Mirror {
         if self.pieces[p].is_outdated || self.group_beneath(p) != Some(group) {
             return self.read_columns(p, out);
         }
+        if self.coding.decoders.all[n].mode == Mode::CrossCheck {
+            return self.cross_check(n, (p, group), out);
+        }
         let (_, first, count, to) = self.next_of_base(p);
         let (column, _) = group.scheme.locate(self.pieces[p].chunk, self.pieces[p].extent);
         let whole = self.columns_of(p).whole_on(group, |_| true);
         let decoder = &mut self.coding.decoders.all[n];
-        match decoder.judge(group, whole, column, block_mask(first, count)) {
+        let has_waited = decoder.out == 0 || self.now - decoder.at > HEDGE_MS;
+        let verdict = match decoder.mode {
+            Mode::DecodeFromAll if !has_waited => Verdict::Open,
+            _ => decoder.judge(group, whole, column, block_mask(first, count)),
+        };
+        match verdict {
             Verdict::Absent => return self.answer_run(p, true, out),
             Verdict::Decoded => {
                 out.push(Effect::Copy {
@@ -241,7 +274,7 @@ impl Mirror {
                 self.coding.counts.blocks_decoded += u64::from(count);
                 return self.answer_run(p, false, out);
             }
-            Verdict::Open if decoder.out == 0 || self.now - decoder.at > HEDGE_MS => {
+            Verdict::Open if has_waited => {
                 self.ask_columns(
                     n,
                     (p, group),

@@ -9,8 +9,9 @@ use crate::memory::Payload;
 use crate::mirror::requests::{JobStep, Pending, Purpose};
 use crate::mirror::task::Unreadable;
 use crate::mirror::{Effect, Mirror, Phase};
+use crate::planted::{self, Bug};
 use crate::replica::{ExtentImage, Reply, Request, Span, Status, View};
-use crate::stripe::{self, Record};
+use crate::stripe::{self, Record, Urge};
 
 /// A visit gives its region to a guest that waits, if a round takes so long.
 const YIELD_MS: u64 = 300;
@@ -38,6 +39,7 @@ impl Mirror {
             is_suspect: false,
             is_given_up: false,
             is_changed: false,
+            is_behind: false,
         });
         let job = Job {
             stage: Stage::Digesting,
@@ -382,7 +384,13 @@ impl Mirror {
                 (_, 0, _) => job.at = self.now,
                 _ => return,
             }
-            if job.visit.is_some() {
+            if let Some(visit) = &job.visit {
+                if job.stage == Stage::Digesting
+                    && visit.errand.urge == Urge::Leave
+                    && !planted::on(Bug::OlderColumnLifted)
+                {
+                    job.forget_removed();
+                }
                 self.advance_visit(j, out)
             } else {
                 self.advance_mend(j, out)

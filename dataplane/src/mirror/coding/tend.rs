@@ -56,6 +56,9 @@ impl Mirror {
         let state = &mut self.coding.groups[group];
         state.turn += 1;
         state.progress[column][usize::from(!is_whole)] = Progress::Unknown;
+        if is_whole {
+            state.current[column] = 0;
+        }
         self.fail_jobs(group);
         self.tend_later(group);
     }
@@ -160,6 +163,9 @@ impl Mirror {
     pub(in crate::mirror) fn column_disk_changed(&mut self, d: usize) {
         let (columns, uuid) = (self.config.code.columns.clone(), self.disks[d].uuid);
         self.coding.is_room_outdated = true;
+        if (self.bases.iter().flat_map(|base| base.columns.all_homes())).any(|(home, _)| home.disk == uuid) {
+            self.doubt_bases();
+        }
         // Until the volume is served, all groups are due.
         if self.phase == Phase::Attaching || columns.all_homes().all(|(home, _)| home.disk != uuid) {
             return;
@@ -171,6 +177,14 @@ impl Mirror {
                 self.reset_home(group, (column - group.first) as usize, home.is_whole());
             }
         }
+    }
+
+    /// Whether all columns were compared with the others since their disks were sealed.
+    pub fn are_columns_compared(&self) -> bool {
+        self.config.code.columns.groups().all(|group| {
+            let state = &self.coding.groups[group];
+            self.mapped(group) == group.scheme.width() && state.compare & state.rows() == 0
+        })
     }
 
     /// Microseconds for each row that is compared.
@@ -203,7 +217,7 @@ impl Mirror {
             };
             self.tend(self.group_at(first), out);
         }
-        self.sync_queue.tasks_due |= [Cause::Repair, Cause::Compare]
+        self.sync_queue.tasks_due |= [Cause::Repair, Cause::Read, Cause::Compare]
             .iter()
             .any(|&cause| self.coding.groups.next(cause).is_some());
     }
@@ -268,6 +282,8 @@ impl Mirror {
                 }
                 Cause::Sweep if all_answer => state.sweep,
                 Cause::Prove if all_answer && self.config.code.columns.is_settled(group) => state.prove,
+                Cause::Read => state.read & state.compare,
+                Cause::Outdated => state.outdated,
                 Cause::Compare => state.compare,
                 _ => 0,
             }
@@ -294,8 +310,12 @@ impl Mirror {
                 &mut state.sweep,
                 &mut state.prove,
                 &mut state.compare,
+                &mut state.outdated,
             ] {
                 *mask &= rows;
+            }
+            for (current, homes) in state.current.iter_mut().zip(state.progress) {
+                *current |= if homes[0] == Progress::Mapped { !rows } else { 0 };
             }
         }
         let (to_build, is_swept, is_proved) =
@@ -337,6 +357,7 @@ impl Mirror {
         let homeless = group
             .columns()
             .filter(|&column| self.config.code.columns.homes(column).is_empty());
+        let outdated = (groups[group].outdated & groups[group].rows()).count_ones() as u8;
         let has_stripes = groups[group].rows() != 0;
         let [is_exposed, is_unavailable] = [readable == group.scheme.data(), readable < group.scheme.data()]
             .map(|is| u8::from(is && has_stripes));
@@ -345,7 +366,7 @@ impl Mirror {
             [
                 is_exposed,
                 is_unavailable,
-                unbuilt.saturating_mul(to_build.count_ones() as u8),
+                unbuilt.saturating_mul(to_build.count_ones() as u8).max(outdated),
                 homeless.count() as u8,
             ],
         );

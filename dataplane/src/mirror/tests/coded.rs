@@ -22,7 +22,7 @@ fn holds(bug: Bug, rule: impl Fn() -> bool) {
 }
 
 /// A group of 2+1 whose parity has this state.
-fn columns(parity: HomeState) -> Columns {
+pub(super) fn columns(parity: HomeState) -> Columns {
     let home = |(state, disk)| {
         vec![Home {
             disk: DiskUuid(disk),
@@ -39,7 +39,7 @@ fn columns(parity: HomeState) -> Columns {
         .collect()
 }
 
-fn full() -> ExtentImage {
+pub(super) fn full() -> ExtentImage {
     ExtentImage {
         version: Version(0x13),
         valid: !0,
@@ -49,7 +49,7 @@ fn full() -> ExtentImage {
 
 impl Scene {
     /// A volume with one stripe, which is set to a scheme. Its proposals stay pending.
-    fn striped(scheme: Option<Scheme>, parity: HomeState) -> Self {
+    pub(super) fn striped(scheme: Option<Scheme>, parity: HomeState) -> Self {
         let (mut scene, columns) = (Scene::new(), columns(parity));
         let part = |n| {
             Some((
@@ -74,7 +74,7 @@ impl Scene {
         scene
     }
 
-    fn follow(&mut self) {
+    pub(super) fn follow(&mut self) {
         self.config.config += 1;
         self.mirror.reconfigured(self.config.clone(), &mut self.out);
     }

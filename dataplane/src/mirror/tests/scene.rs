@@ -69,6 +69,7 @@ pub(super) struct Scene {
     /// The unanswered requests, and the number of digest requests for the first region.
     pub(super) stuck: Vec<RequestId>,
     pub(super) digests: u32,
+    pub(super) column_reads: u32,
     /// Replicas that have lost records, as (disk, chunk).
     pub(super) suspect: Vec<(VolumeDisk, u32)>,
     /// The regions given up on each disk, in any chunk.
@@ -154,6 +155,7 @@ impl Scene {
             openings: [0; 3],
             stuck: Vec::new(),
             digests: 0,
+            column_reads: 0,
             suspect: Vec::new(),
             given_up: [0; 3],
             copied: [false; 3],
@@ -194,6 +196,9 @@ impl Scene {
                             _ => &Vec::new(),
                         };
                         self.digests += u32::from(matches!(request, Request::Digest { region: 0, .. }));
+                        self.column_reads += u32::from(
+                            matches!(request, Request::Read { span, .. } if crate::code::is_column(span.chunk.key.layer)),
+                        );
                         if lost.contains(&disk) {
                             self.stuck.push(id);
                             continue;
@@ -506,15 +511,22 @@ impl Records {
                     others,
                 }
             }
-            Request::Read { span, .. } => Reply::Read {
-                holes: 0,
-                bad: 0,
-                lost: 0,
-                crcs: [0; 16],
-                absent: 0,
-                crc_u: 0,
-                stripe: image(span.chunk.key, Version::ZERO, span.extent).version,
-            },
+            Request::Read { span, .. } => {
+                let exists = self
+                    .0
+                    .keys()
+                    .any(|at| (at.0, at.1, at.3) == (disk, span.chunk.key, span.extent));
+                let absent = if exists { 0 } else { span.mask() };
+                Reply::Read {
+                    holes: absent,
+                    bad: 0,
+                    lost: 0,
+                    crcs: [0; 16],
+                    absent,
+                    crc_u: 0,
+                    stripe: image(span.chunk.key, Version::ZERO, span.extent).version,
+                }
+            }
             Request::Install { .. } if is_full => Reply::Refused(Status::NoSpace),
             Request::Install {
                 chunk,
