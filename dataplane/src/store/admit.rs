@@ -108,6 +108,7 @@ impl Store {
             Some(v) if sealed == Some(header.generation.0) => {
                 let volume = &mut self.tables.volumes[v as usize];
                 volume.stable = volume.stable.max(header.stable);
+                volume.requests += 1;
             }
             _ if request.is_for_base() => {}
             _ => return Err(Status::StaleGeneration),

@@ -115,6 +115,7 @@ impl Store {
             chunk.cleaning = false;
             let unchanged = chunk.writes == writes && chunk.writers == 0 && chunk.entry.dirty != 0;
             if unchanged && self.make_room(ENTRY_MAX, out) {
+                self.keep_recent(place);
                 let chunk = &mut self.tables.chunks[place as usize];
                 chunk.entry.dirty = 0;
                 chunk.newest = Version::ZERO;

@@ -55,6 +55,7 @@ mod position;
 mod raise;
 mod read;
 mod read_view;
+mod recent;
 mod replay;
 mod reserve;
 mod retry;

@@ -332,6 +332,7 @@ impl Store {
                 // The replica was in sync then, and may have missed many writes since.
                 entry.standing = Some(0);
             }
+            chunk.recent = super::recent::Recent::at_opening(entry.standing);
             chunk.untorn = entry.in_doubt & !(may_be_torn | entry.suspect);
             if *entry != loaded.chunks[place as usize] {
                 scanned.tables.changed_chunks.note(place);

@@ -74,6 +74,7 @@ impl Store {
         };
         let config = Some(Stamp::unpack(self.ops[i].header.stable).config).filter(|&config| config > 0);
         for place in self.tables.chunks_of(volume) {
+            let recent = self.recent(place);
             let entry = &mut self.tables.chunks[place as usize].entry;
             // A guard is ahead of the owner only after the control state was restored. No clone would ever pass it.
             // A clone that knows the configuration of the stamp knows all columns.
@@ -81,7 +82,7 @@ impl Store {
             if entry.state == ChunkState::Live && !crate::code::is_column(entry.chunk.key.layer) {
                 sealed.chunks.push(Held {
                     chunk: entry.chunk,
-                    doubtful: entry.dirty | entry.in_doubt,
+                    doubtful: entry.dirty | entry.in_doubt | recent,
                     suspect: entry.suspect != 0,
                 });
             }

@@ -42,6 +42,7 @@ pub(super) struct Chunk {
     /// Regions that the opening put in doubt although no write to them was torn: they were dirty at an orderly close, or
     /// clean on an older copy that was accepted.
     pub(super) untorn: u64,
+    pub(super) recent: super::recent::Recent,
     /// Extents marked [`EMPTY`].
     pub(super) empties: u32,
     /// The last dirty mark is written once the journal is complete up to this sequence.
@@ -138,6 +139,8 @@ pub(super) struct Volume {
     pub(super) entry: VolumeEntry,
     /// The highest stable version that a request had.
     pub(super) stable: Version,
+    /// The number of requests from its owners in this boot, without seals.
+    pub(super) requests: u64,
     /// Table indexes of the volume's chunks, including those being dropped.
     chunks: Vec<u32>,
     /// The number of its last seal, counted over the whole disk.
@@ -151,6 +154,7 @@ impl Volume {
             stable: Version::ZERO,
             chunks: Vec::new(),
             turn: 0,
+            requests: 0,
         }
     }
 }
@@ -528,6 +532,7 @@ impl Tables {
             stable: Version::ZERO,
             chunks: Vec::new(),
             turn: self.turns,
+            requests: 0,
         };
         self.volume_index.insert(volume_hash(volume), v);
         // After a loss of the tables, chunks of this volume may already exist without a volume entry.

@@ -107,6 +107,23 @@ fn loss_of_the_last_flushed_journal_block_is_detected() {
     }
 }
 
+/// As a damaged disk it would serve its old blocks, whose checksums are valid.
+#[test]
+fn a_copy_since_the_last_checkpoint_is_refused() {
+    let (mut rig, _) = Rig::open(formatted(6 << 20, 64 << 10), 1);
+    rig.ask(header(1, 0), Request::Seal);
+    rig.ask(header(1, 0), Request::CreateChunk(chunk(0, 1)));
+    rig.ask(header(1, 0), Request::Flush);
+    let (image, found) = (rig.disk.live.clone(), rig.store.position());
+    let write = rig.stamped(0, span(chunk(0, 1), 0, 0, 1), 1);
+    rig.ask(header(1, 0), write);
+    rig.ask(header(1, 0), Request::Flush);
+    let recorded = rig.store.position();
+    assert_eq!(found.checkpoint, recorded.checkpoint);
+    let (_, opened) = open(&image, &known(recorded, None));
+    assert_eq!(opened.map(drop), Err(OpenError::Older { found, recorded }));
+}
+
 /// Accepting an older copy is final, wherever opening it is interrupted. All other copies are refused afterwards, even
 /// the newest one, whose position was never recorded.
 #[test]
@@ -248,5 +265,42 @@ fn an_accepted_copy_offers_a_bad_block_for_adoption_only_if_a_crash_may_have_tor
             extent.found[0], 0,
             "the owner has to see that the device returned the block"
         );
+    }
+}
+
+/// The regions of the only chunk that a new owner is told to compare.
+fn doubtful(rig: &mut Rig, generation: u32) -> u64 {
+    match rig.ask(header(generation, 0), Request::Seal) {
+        Reply::Sealed(sealed) => sealed.chunks[0].doubtful,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn marks_that_were_cleared_after_the_last_request_of_an_owner_are_told_to_the_next() {
+    let (mut rig, _) = Rig::open(formatted(6 << 20, 64 << 10), 1);
+    rig.ask(header(1, 0), Request::Seal);
+    rig.ask(header(1, 0), Request::CreateChunk(chunk(0, 1)));
+    let write = rig.stamped(0, span(chunk(0, 1), 16, 0, 1), 1);
+    rig.ask(header(1, 0), write);
+    rig.ask(header(1, u64::MAX), Request::Flush);
+    rig.tick(10_000);
+    rig.drain();
+    assert_eq!((rig.store.stats().dirty_regions, doubtful(&mut rig, 2)), (0, 2));
+    rig.ask(header(2, 0), Request::Confirm);
+    assert_eq!(doubtful(&mut rig, 3), 0);
+}
+
+#[test]
+fn a_copy_from_the_middle_of_a_rebuild_is_compared_everywhere() {
+    for (standing, regions) in [(0, u64::MAX), (7, 0)] {
+        let (mut rig, _) = Rig::open(formatted(6 << 20, 64 << 10), 1);
+        rig.ask(header(1, 0), Request::Seal);
+        rig.ask(header(1, 0), Request::CreateChunk(chunk(0, 1)));
+        rig.store.tell_standing([(chunk(0, 1), standing)]);
+        rig.close();
+        let (mut rig, _) = Rig::open(rig.disk, 2);
+        rig.store.tell_standing([(chunk(0, 1), 7)]);
+        assert_eq!(doubtful(&mut rig, 2), regions);
     }
 }
