@@ -2,8 +2,8 @@
 //! cycle. An older copy of a disk is detected because its position is lower.
 //!
 //! The control state records the position of a disk when it is opened. Later positions are saved in `positions.json` in
-//! the node's directory, every two seconds while they change and after an orderly shutdown. A saved position is a lower bound: without the
-//! file an older copy may go undetected, but nothing else is lost.
+//! the node's directory, every two seconds while they change and after an orderly shutdown. The agent then records them in the
+//! control state too. Each is a lower bound, so the higher one counts.
 //!
 //! If volumes get owners while some disks are absent, the file also records which owners those disks can know. If such
 //! a disk knows another one, it was used with a later version of the control state, which was then restored from a
@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -98,6 +99,8 @@ pub(crate) struct Positions {
     /// The file lacks a position, and no thread is writing it.
     is_behind: bool,
     next_save: Option<Instant>,
+    /// Shared with the proposal that records positions in the control state, until that is decided.
+    pub(crate) proposal: Arc<()>,
 }
 
 impl Positions {
@@ -157,9 +160,7 @@ impl Positions {
     /// repeated by the next call.
     fn save_in_background(&mut self, found: Vec<(DiskUuid, Position)>) {
         self.update(found);
-        if let Some(ended) = self.writing.take_if(|writing| writing.is_finished()) {
-            self.note(ended.join().unwrap_or(Ok(())));
-        }
+        self.join_if_ended();
         if self.is_behind
             && self.writing.is_none()
             && let Some(file) = self.file.clone()
@@ -169,6 +170,19 @@ impl Positions {
             self.writing = writing.spawn(move || write(&file, &bytes)).ok();
             self.is_behind = self.writing.is_none();
         }
+    }
+
+    fn join_if_ended(&mut self) {
+        if let Some(ended) = self.writing.take_if(|writing| writing.is_finished()) {
+            self.note(ended.join().unwrap_or(Ok(())));
+        }
+    }
+
+    /// The position of a disk in the file. `None` while the file lacks any position.
+    pub(crate) fn written(&mut self, disk: DiskUuid) -> Option<Position> {
+        self.join_if_ended();
+        let &(checkpoint, journal) = self.saved.disks.get(&Disk(disk))?;
+        (!self.is_behind && self.writing.is_none()).then_some(Position { checkpoint, journal })
     }
 
     /// Saves the positions of disks that were closed.

@@ -44,6 +44,32 @@ fn columns_are_balanced_drained_and_rebuilt() {
 }
 
 #[test]
+fn a_disk_that_goes_back_without_its_saved_position_while_all_nodes_are_down_serves_no_old_data() {
+    let mut cluster = Plan::with(&[]).start(3, 3);
+    cluster.run(1, &words("volume create m --size 8M --mirror 3"));
+    cluster.run(1, &words("volume create v --size 8M --code 2+1 --cold-after 1"));
+    let both = |cluster: &Cluster, mode, seed, size| {
+        for name in ["m", "v"] {
+            stamps(&cluster.attach(3, name), mode, seed, size);
+        }
+    };
+    both(&cluster, "--fill", "1", "4M");
+    cluster.stop(3);
+    std::fs::copy(cluster.disk(3), cluster.str("older.img")).unwrap();
+    cluster.resume(3);
+    both(&cluster, "--fill", "2", "8M");
+    wait_coded(&cluster, "v", 8);
+
+    (1..=3).for_each(|node| cluster.kill(node));
+    std::fs::rename(cluster.str("older.img"), cluster.disk(3)).unwrap();
+    std::fs::remove_file(cluster.str("n3/positions.json")).unwrap();
+    (1..=3).for_each(|node| cluster.launch(node));
+    cluster.wait_until_healthy();
+    both(&cluster, "--verify-only", "2", "8M");
+    wait_coded(&cluster, "v", 8);
+}
+
+#[test]
 fn a_guest_moves_above_stripes() {
     if !can_run(VmmKind::Qemu) {
         return;

@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use rustix::process::{Pid, Signal, kill_process};
+
 use super::common::{Node, Scene};
 
 /// Two disks with a mirrored volume, and an older copy of the first disk. The volume has the data of seed 1 in the
@@ -95,4 +97,26 @@ fn an_operator_can_accept_an_older_copy_and_newer_disks_follow_it() {
     node.run(&["disk", "fail", name]);
     scene.verify("3");
     assert_eq!(node.terminate(), Some(0));
+}
+
+#[test]
+fn a_copy_since_the_last_opening_is_detected_without_the_file_of_positions() {
+    let scene = Scene::new();
+    let (node, older) = (scene.begin(&[0, 1]), scene.place.path("older.img"));
+    scene.fill("1");
+    let pid = Pid::from_raw(node.pid() as i32).unwrap();
+    kill_process(pid, Signal::STOP).unwrap();
+    fs::copy(&scene.disks[0], &older).unwrap();
+    kill_process(pid, Signal::CONT).unwrap();
+    scene.fill("2");
+    assert_eq!(node.terminate(), Some(0));
+    fs::rename(older, &scene.disks[0]).unwrap();
+    fs::remove_file(scene.place.path("state/positions.json")).unwrap();
+
+    let node = scene.start(&[0]);
+    wait_for_older_copy(&node);
+    node.kill();
+    let node = scene.start(&[0, 1]);
+    scene.verify("2");
+    node.wait_until_healthy();
 }

@@ -7,7 +7,7 @@
 //!
 //! * `commands`: what an operator does to a disk; `orphans`: replicas that the state no longer has
 //! * `logs`: what disk format 3 brings; `keys`: the keys of encrypted disks
-//! * `places`, `seek`: where disks were, and the search for those that have moved
+//! * `places`, `seek`: where disks were, and the search for those that have moved; `progress`: their positions
 //! * `recovery`: a state or a disk that is older than it should be
 
 mod commands;
@@ -15,6 +15,7 @@ mod keys;
 mod logs;
 mod orphans;
 mod places;
+mod progress;
 mod recovery;
 mod seek;
 
@@ -645,6 +646,7 @@ impl Disks {
                 self.open(context, index);
             }
         }
+        self.record_positions(context, state);
         let disks = self.entries.iter().map(|entry| &entry.disk);
         self.positions
             .save_if_due(now, disks, || context.plane.status_without_volumes());
@@ -673,7 +675,9 @@ impl Disks {
     /// Flushes all disks and marks them clean. Returns the names of those for which this was not done by `end`.
     pub(super) fn close(&mut self, context: &Context, end: Instant) -> Vec<String> {
         let disks = self.entries.iter().map(|entry| &entry.disk);
-        disks::close(&context.plane, disks, &mut self.positions, end)
+        let unclean = disks::close(&context.plane, disks, &mut self.positions, end);
+        self.record_last_positions(context);
+        unclean
     }
 }
 
