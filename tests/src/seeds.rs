@@ -172,6 +172,24 @@ impl Simulator {
         });
     }
 
+    /// Checks that a planted bug makes a guest read wrong data at one of these seeds, which passes without the bug.
+    ///
+    /// # Panics
+    /// If there is no such seed.
+    #[cfg(feature = "planted")]
+    pub fn finds_wrong_read(&self, bug: Bug, mut seeds: impl Iterator<Item = u64>) {
+        planted::set(Some(bug));
+        let found = seeds.find(|&seed| {
+            (self.run)(seed, false)
+                .verdict
+                .is_err_and(|why| why.contains("a read from"))
+        });
+        planted::set(None);
+        let seed = found.unwrap_or_else(|| panic!("{bug:?} is not found"));
+        println!("{bug:?}: seed {seed}");
+        self.must_pass(seed, &(self.run)(seed, false));
+    }
+
     /// Checks that the simulator finds each planted bug of `within` at its known seed, which is the last number, and that this
     /// seed passes without the bug. A change of the code may outdate it: `UNIBODY_FULL` then searches among as many seeds as
     /// the first number says, and prints the one that finds the bug.

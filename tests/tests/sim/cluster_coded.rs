@@ -28,6 +28,10 @@ fn seeds() {
 fn regressions() {
     CLUSTER.regressions(&[
         (
+            1_000_774,
+            "a copy since the last checkpoint was opened as a damaged disk, and served old data",
+        ),
+        (
             1_008_488,
             "an older copy of a disk brought a column back, which the model of the agent did not drop",
         ),
@@ -44,6 +48,14 @@ fn regressions() {
             "a scrub that could not keep its period kept all paced work from beginning",
         ),
     ]);
+}
+
+/// These seeds have older copies of disks.
+#[cfg(feature = "planted")]
+#[test]
+fn the_read_of_an_outdated_column_is_found() {
+    use unibody_dataplane::planted::Bug;
+    CLUSTER.finds_wrong_read(Bug::OlderColumnRead, (1_002_374..).step_by(64).take(400));
 }
 
 #[test]

@@ -40,6 +40,14 @@ fn regressions() {
     ]);
 }
 
+/// These seeds have older copies of disks.
+#[cfg(feature = "planted")]
+#[test]
+fn the_read_of_an_outdated_column_is_found() {
+    use unibody_dataplane::planted::Bug;
+    NODE.finds_wrong_read(Bug::OlderColumnRead, (1_000_941..).step_by(16).take(400));
+}
+
 #[test]
 fn replay() {
     NODE.replay();

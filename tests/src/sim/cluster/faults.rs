@@ -41,6 +41,8 @@ impl Cluster {
         if entry.gone || entry.store.is_some() {
             return Ok(());
         }
+        self.return_as_image(drive);
+        let entry = &self.drives[drive];
         // If the cluster has no record of the disk, because it was taken out and forgotten, it is treated as a new disk.
         let record = self.raft.state.disks.get(&Disk(entry.uuid));
         let (recorded, accepted) =
@@ -69,7 +71,7 @@ impl Cluster {
             opened => opened.map_err(|e| format!("disk {drive} does not open: {e}"))?,
         };
         store.set_write_through(self.profile.base.is_write_through());
-        entry.opened = store.position();
+        (entry.opened, entry.newer) = (store.position(), None);
         entry.position = entry.position.max(entry.opened);
         if !report.damage.is_empty() && !entry.replaced {
             return Err(format!("disk {drive} was found damaged: {:?}", report.damage));

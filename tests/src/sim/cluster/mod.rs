@@ -195,13 +195,15 @@ struct Drive {
     jobs: BTreeMap<u64, Job>,
     last_in: u64,
     last_out: u64,
-    /// The latest position that the disk has surely reached, and its position at the last opening.
+    /// The latest position that the disk has surely reached, and the last one that its node has reported.
     position: Position,
     opened: Position,
-    /// An image of the disk, and its position at that time.
-    image: Option<(Image, Position)>,
+    /// An image of the disk.
+    image: Option<Image>,
     /// It was replaced by that image, and is not in sync yet.
     replaced: bool,
+    /// The content that the image has replaced, until the disk is opened.
+    newer: Option<Image>,
     /// The report of the older copy, if the disk was not opened because it is one.
     older: Option<OlderDisk>,
 }

@@ -55,9 +55,29 @@ impl Cluster {
         let added = chunks.sum::<u64>() - u64::from(self.profile.base.chunks());
         // With a code, each region of a new replica takes a flush, and columns are built too.
         let times = if self.profile.base.code.is_some() { 4 } else { 1 };
-        let until =
-            self.now + times * (HEAL_MS + self.profile.base.rebuild_ms() + added * ADDED_CHUNK_MS) * 1000;
-        let mut quiet = 0;
+        let heal_ms = times * (HEAL_MS + self.profile.base.rebuild_ms() + added * ADDED_CHUNK_MS);
+        self.await_healing(heal_ms)?;
+        (0..self.tenants.len()).try_for_each(|tenant| self.read_everything(tenant))?;
+        self.wait_for_scrub()?;
+        if self.profile.base.code.is_some() && self.profile.base.scrub_ms > 0 {
+            // A scrub repairs columns and rewrites stripes, and replicas differ while their records are shed.
+            self.pass(3_000 * self.profile.base.scrub_ms)?;
+            self.profile.base.scrub_ms = 0;
+            self.owners
+                .values_mut()
+                .for_each(|owner| owner.mirror.stop_scrub());
+            self.await_healing(heal_ms)?;
+            (0..self.tenants.len()).try_for_each(|tenant| self.read_everything(tenant))?;
+        }
+        for tenant in 0..self.tenants.len() {
+            self.compare(tenant)?;
+            self.check_snapshots(tenant)?;
+        }
+        self.close_and_check()
+    }
+
+    fn await_healing(&mut self, most_ms: u64) -> Checked {
+        let (until, mut quiet) = (self.now + most_ms * 1000, 0);
         while quiet < 2 {
             self.pass(1_000_000)?;
             quiet = if self.healed() { quiet + 1 } else { 0 };
@@ -65,16 +85,7 @@ impl Cluster {
                 return Err(self.unhealed());
             }
         }
-        if self.profile.base.code.is_some() {
-            // The next scrub rewrites stripes, and replicas differ while their records are shed.
-            self.pass(3_000 * self.profile.base.scrub_ms)?;
-        }
-        for tenant in 0..self.tenants.len() {
-            self.read_everything(tenant)?;
-            self.compare_after_scrub(tenant)?;
-            self.check_snapshots(tenant)?;
-        }
-        self.close_and_check()
+        Ok(())
     }
 
     fn healed(&self) -> bool {
@@ -205,23 +216,6 @@ impl Cluster {
         self.oracle_reply.take().ok_or(late)
     }
 
-    /// A scrub can make an owner shed records at any time, and the replicas drop them one after the other. So a comparison that
-    /// may have met a shed is repeated, once.
-    fn compare_after_scrub(&mut self, tenant: usize) -> Checked {
-        let shed = |cluster: &Self| {
-            let owner = cluster.serving(tenant)?;
-            Some(cluster.owners[&owner].mirror.status().coding.extents_shed)
-        };
-        let before = shed(self);
-        self.wait_for_scrub()?;
-        let compared = self.compare(tenant);
-        if compared.is_ok() || self.profile.base.scrub_ms == 0 || shed(self) == before {
-            return compared;
-        }
-        self.pass(1_000_000)?;
-        self.compare(tenant)
-    }
-
     /// Checks that the replicas are equal and have no bad blocks.
     fn compare(&mut self, tenant: usize) -> Checked {
         let config = self.record(tenant).to_config();
@@ -230,12 +224,10 @@ impl Cluster {
             let drive = self.drive(disk).ok_or("a replica on an unknown disk")?;
             self.ask_directly(tenant, drive, request)
         })?;
-        if self.profile.base.scrub_ms == 0 {
-            coded::check_stripes(&config, &touched, |disk, request| {
-                let drive = self.drive(disk).ok_or("a column on an unknown disk")?;
-                self.ask_directly(tenant, drive, request)
-            })?;
-        }
+        coded::check_stripes(&config, &touched, |disk, request| {
+            let drive = self.drive(disk).ok_or("a column on an unknown disk")?;
+            self.ask_directly(tenant, drive, request)
+        })?;
         let mut mirrors = self.owners.values().map(|owner| &owner.mirror);
         mirrors.try_for_each(has_no_divergence)?;
         compare_bytes(&config, &touched, |disk, request| {

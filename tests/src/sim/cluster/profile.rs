@@ -304,6 +304,11 @@ impl Profile {
         Profile {
             base: Base {
                 recode: base.recode * 2,
+                compare_ms: if self.older == 0 {
+                    base.compare_ms
+                } else {
+                    crate::sim::common::coded::SLOW_COMPARE_MS
+                },
                 ..base
             },
             nodes: scheme.width() as usize + usize::from(spare),

@@ -169,6 +169,7 @@ impl Cluster {
             opened: Position::default(),
             image: None,
             replaced: false,
+            newer: None,
             older: None,
         });
     }
@@ -345,6 +346,7 @@ impl Cluster {
             self.operate_snapshots(seat)?;
         }
         self.follow_moves(node)?;
+        self.report_positions(node);
         self.reconcile(node)
     }
 }

@@ -9,7 +9,7 @@ use unibody_dataplane::ids::{ChunkKey, DiskUuid, EXTENT, Version, VolumeId};
 use unibody_dataplane::mirror::{CodingStatus, Mirror};
 use unibody_dataplane::replica::{ChunkRef, Reply, Request, Span, View};
 use unibody_dataplane::store::Store;
-use unibody_state::{Command, Layout, LayoutCommand, Named, State, Volume};
+use unibody_state::{Command, Disk, Layout, LayoutCommand, Named, ReplicaState, State, Volume};
 
 use super::SECTOR;
 use super::buffer::Buffer;
@@ -36,7 +36,35 @@ pub(crate) fn profile(profile: Profile) -> (Profile, Scheme) {
         versions: profile.versions * 8,
         ..profile
     };
-    (coded, scheme)
+    if profile.older == 0 {
+        return (coded, scheme);
+    }
+    // An image passes only if it was made since the last opening, so disks return more often than the process.
+    let older = Profile {
+        compare_ms: SLOW_COMPARE_MS,
+        scrub_ms: 0,
+        kill: profile.kill * 4,
+        power: profile.power * 4,
+        restart: profile.restart * 8,
+        flush_error: 0,
+        disk_loss: 500,
+        spread: 6,
+        absent: 6,
+        ..coded
+    };
+    (older, scheme)
+}
+
+/// Where disks go back in time, the routine comparisons take so long. Guests then read the rows first.
+pub(crate) const SLOW_COMPARE_MS: u64 = 60_000;
+
+/// Whether only the columns on a disk count, because all its replicas are stale.
+pub(crate) fn has_only_columns(state: &State, disk: Disk) -> bool {
+    let mut slots = state
+        .volumes
+        .values()
+        .flat_map(|volume| volume.chunks.iter().flatten());
+    slots.all(|slot| slot.disk != disk || slot.state == ReplicaState::Stale)
 }
 
 /// The command that gives a volume a code, or none.
@@ -101,7 +129,8 @@ pub(crate) fn orphans(
 /// Whether an owner has no visit to make.
 pub(crate) fn is_at_rest(mirror: &Mirror) -> bool {
     let coding = mirror.status().coding;
-    !mirror.config().history.is_coded || coding.is_surveyed && coding.regions_waiting == 0
+    !mirror.config().history.is_coded
+        || coding.is_surveyed && coding.regions_waiting == 0 && mirror.are_columns_compared()
 }
 
 /// The counters of an owner, for the statistics.

@@ -18,10 +18,10 @@ use std::rc::Rc;
 
 use unibody_dataplane::checksum::Crc;
 use unibody_dataplane::disk::{BlockIo, Completion, Io, IoError, Token};
-use unibody_dataplane::ids::{BLOCK, DiskUuid};
+use unibody_dataplane::ids::{BLOCK, BootId, DiskUuid, PowerId};
 use unibody_dataplane::memory::Payload;
 use unibody_dataplane::store::layout::Layout;
-use unibody_dataplane::store::{FormatOptions, Store};
+use unibody_dataplane::store::{FormatOptions, OpenError, OpenOptions, Position, Store};
 
 use super::SECTOR;
 use super::blocks::{Blocks, Content};
@@ -72,6 +72,23 @@ struct Cached {
 /// The whole content of a disk at some time.
 #[derive(Clone, Debug)]
 pub struct Image(Blocks);
+
+impl Image {
+    /// Whether a store that is opened with this recorded position refuses the image as an older copy.
+    pub fn is_behind(&self, recorded: Position) -> bool {
+        let mut disk = VirtualDisk::new((self.0.len() * BLOCK) as u64, false);
+        disk.become_image(self);
+        let options = OpenOptions {
+            boot: BootId(1),
+            power: PowerId(1),
+            cache_bytes: 1 << 20,
+            recorded,
+            accepted: None,
+            upgrade: false,
+        };
+        matches!(Store::open(&mut disk, &options), Err(OpenError::Older { .. }))
+    }
+}
 
 /// One virtual disk.
 #[derive(Debug)]

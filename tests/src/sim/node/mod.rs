@@ -71,8 +71,8 @@ struct Node {
     failed: bool,
     /// The latest position that was recorded for the disk.
     position: Position,
-    /// An image of the disk, and its position at that time.
-    image: Option<(Image, Position)>,
+    /// An image of the disk.
+    image: Option<Image>,
     /// It was replaced by that image, and is not in sync yet.
     replaced: bool,
     /// The position of the older copy, if the disk was not opened because it is one.

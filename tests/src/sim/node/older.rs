@@ -1,13 +1,14 @@
-//! Replaces disks by older copies of themselves while the data plane is down, as when an old image is written back or
+//! Replaces disks by older copies of themselves, as when an old image is written back or
 //! attached by mistake. The agent's reaction is a model of `control/src/alone/upkeep.rs`.
 
 use unibody_dataplane::config::{Slot, SlotState};
 use unibody_dataplane::planted::{self, Bug};
-use unibody_dataplane::store::{Position, Store};
+use unibody_dataplane::store::Store;
 use unibody_state::{Command, Disk, OlderDisk, ReplicaState};
 
 use super::world::NAME;
 use super::{Node, World};
+use crate::sim::common::coded;
 use crate::sim::common::run::{Checked, note};
 
 /// An image is taken once in this many calls, or ten times as many if the copies should have any age.
@@ -19,27 +20,61 @@ impl World {
         let calls = IMAGES * if self.profile.record_ms == 0 { 1 } else { 10 };
         if self.random.one_in(calls) && !self.nodes[node].gone && !self.nodes[node].replaced {
             let entry = &mut self.nodes[node];
-            entry.image = Some((entry.disk.image(), entry.position));
+            // With a code, an image that would pass for its disk is kept, so that it comes to lack stripes.
+            let opened = self.control.disks[&Disk(entry.uuid)].position;
+            if self.profile.code.is_none() || entry.image.as_ref().is_none_or(|image| image.is_behind(opened))
+            {
+                entry.image = Some(entry.disk.image());
+            }
         }
     }
 
-    /// Replaces a disk by its image. The data plane must be down. This happens to one disk at a time, and only if every in-sync
-    /// replica on it has another one elsewhere: otherwise the older data could not be detected.
+    /// Sometimes replaces a disk by its image. The data plane must be down.
     pub(super) fn replace_by_image(&mut self) {
-        if !self.faulty || !self.random.one_in(self.profile.older) {
-            return;
+        if self.faulty && self.random.one_in(self.profile.older) {
+            let node = self.random.below(self.nodes.len() as u64) as usize;
+            self.set_back(node);
         }
-        let node = self.random.below(self.nodes.len() as u64) as usize;
+    }
+
+    /// The same for a disk with columns that returns to a running data plane.
+    pub(super) fn return_as_image(&mut self, node: usize) {
+        if self.faulty
+            && self.profile.older != 0
+            && self.profile.code.is_some()
+            && self.has_only_columns(node)
+        {
+            self.set_back(node);
+        }
+    }
+
+    fn has_only_columns(&self, node: usize) -> bool {
+        coded::has_only_columns(&self.control, Disk(self.nodes[node].uuid))
+    }
+
+    /// Replaces a disk by its image, of any age. This happens to one disk at a time, and only if the others have all its data.
+    ///
+    /// Columns and stale replicas need no detection, so a disk without others loses all positions since its last opening.
+    /// Replicas in sync do need it, except on the terms of `Profile::recent_copies`.
+    fn set_back(&mut self, node: usize) {
         if self.nodes.iter().any(|node| node.replaced) || self.nodes[node].gone || !self.is_spare(node) {
             return;
         }
-        // The header of one more checkpoint may have been in flight, so an image that is one checkpoint behind may be current.
-        let position = self.nodes[node].position;
-        let any_age = self.profile.record_ms != 0;
-        let is_older = |(_, image): &mut (_, Position)| any_age || image.checkpoint + 1 < position.checkpoint;
-        let Some((image, _)) = self.nodes[node].image.take_if(is_older) else {
+        let loses_position = self.has_only_columns(node);
+        let (may_pass, entry) = (
+            loses_position || self.profile.record_ms != 0,
+            &mut self.nodes[node],
+        );
+        let Some(image) = entry
+            .image
+            .take_if(|image| may_pass || image.is_behind(entry.position))
+        else {
             return;
         };
+        if loses_position {
+            entry.position = self.control.disks[&Disk(entry.uuid)].position;
+            self.count("older copy without a saved position");
+        }
         note!(self, "an older copy of disk {node}");
         self.count("disk replaced by an older copy");
         self.mark(&[10, self.now, node as u64]);
@@ -133,9 +168,13 @@ impl World {
         Ok(())
     }
 
-    /// Whether every replica on a disk is in sync.
+    /// Whether every replica on a disk is in sync, and all columns were compared.
     fn is_in_sync(&self, disk: Disk) -> bool {
         let mut slots = self.control.volumes[NAME].chunks.iter().flatten();
         slots.all(|slot| slot.disk != disk || slot.state == ReplicaState::InSync)
+            && self
+                .mirror
+                .as_ref()
+                .is_some_and(|mirror| mirror.are_columns_compared())
     }
 }

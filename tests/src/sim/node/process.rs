@@ -199,6 +199,7 @@ impl World {
             return Ok(());
         }
         self.drop_store(node, false)?;
+        self.return_as_image(node);
         self.open_disk(node)
     }
 
