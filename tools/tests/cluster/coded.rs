@@ -44,13 +44,13 @@ fn columns_are_balanced_drained_and_rebuilt() {
 }
 
 #[test]
-fn a_disk_that_goes_back_without_its_saved_position_while_all_nodes_are_down_serves_no_old_data() {
+fn a_disk_that_goes_back_and_joins_anew_is_detected_and_rebuilt() {
     let mut cluster = Plan::with(&[]).start(3, 3);
     cluster.run(1, &words("volume create m --size 8M --mirror 3"));
     cluster.run(1, &words("volume create v --size 8M --code 2+1 --cold-after 1"));
     let both = |cluster: &Cluster, mode, seed, size| {
         for name in ["m", "v"] {
-            stamps(&cluster.attach(3, name), mode, seed, size);
+            stamps(&cluster.attach(1, name), mode, seed, size);
         }
     };
     both(&cluster, "--fill", "1", "4M");
@@ -62,8 +62,19 @@ fn a_disk_that_goes_back_without_its_saved_position_while_all_nodes_are_down_ser
 
     (1..=3).for_each(|node| cluster.kill(node));
     std::fs::rename(cluster.str("older.img"), cluster.disk(3)).unwrap();
-    std::fs::remove_file(cluster.str("n3/positions.json")).unwrap();
-    (1..=3).for_each(|node| cluster.launch(node));
+    for file in ["n3/positions.json", "n3/cluster.redb"] {
+        std::fs::remove_file(cluster.str(file)).unwrap();
+    }
+    let config = std::fs::read_to_string(cluster.str("n3/node.json")).unwrap();
+    std::fs::write(
+        cluster.str("n3/node.json"),
+        config.replace(r#""n3""#, r#""anew""#),
+    )
+    .unwrap();
+    (1..=2).for_each(|node| cluster.launch(node));
+    wait_until("there is a leader", || cluster.leader(1).is_some());
+    cluster.launch(3);
+    wait_until("the copy is found", || cluster.log(3).contains("older copy"));
     cluster.wait_until_healthy();
     both(&cluster, "--verify-only", "2", "8M");
     wait_coded(&cluster, "v", 8);

@@ -128,6 +128,10 @@ impl Memory {
             health(disk) == Some(&NodeHealth::Out)
                 || since.is_some_and(|since| now.duration_since(*since) >= out_after)
         };
+        // A node that has joined anew finds the copy while the disk still belongs to its former self.
+        let is_away = |disk: Disk| report.missing.contains(&disk) || health(&disk) != Some(&NodeHealth::Up);
+        let mut older = report.older;
+        older.retain(|older| is_away(Disk(older.disk)));
         let online = report.online.into_iter();
         ObservedState {
             online: online
@@ -137,7 +141,7 @@ impl Memory {
             missing: report.missing,
             usage: report.usage,
             slow: report.slow,
-            older: report.older,
+            older,
             followers: report.followers,
             nodes,
         }

@@ -63,7 +63,7 @@ impl DiskReport {
         self.usage.complete = balance::complete(state);
         self.older = older_copies(state, reported);
         self.older
-            .retain(|older| self.missing.contains(&Disk(older.disk)));
+            .retain(|older| !self.online.contains(&Disk(older.disk)));
         let known = |disk: &Disk| state.disks.contains_key(disk);
         self.usage.full.retain(known);
         self.usage.crowded.retain(known);
