@@ -135,6 +135,8 @@ fn take(w: &mut World, step: &Step) {
     // A command may be refused, but not for ever while all is healthy and there is room.
     let mut attempt = |w: &mut World| {
         let outcome = steps::populate(w).and_then(|()| {
+            // A busy machine can make a replica stale at any time, which would turn one failure into two.
+            w.heal();
             w.start_guests();
             (step.run)(w)
         });

@@ -193,7 +193,7 @@ impl Site {
         self.note(format!("    {line}"));
         let out = self.run(&format!("{line} --json"));
         let out = out.inspect_err(|error| self.note(format!("      {error}")))?;
-        Ok(serde_json::from_str(&out).unwrap())
+        Ok(serde_json::from_str(&out).unwrap_or_default())
     }
 
     /// Repeats a command until it is accepted.
@@ -276,9 +276,14 @@ impl Site {
                 self.flags(name)
             };
             let (dir, address) = (self.path(name), free_address());
-            self.insist(&format!(
-                "node {how} --setup-only --dir {dir} --name {name} --listen {address} {flags}"
-            ));
+            let line =
+                format!("node {how} --setup-only --dir {dir} --name {name} --listen {address} {flags}");
+            let set_up = || match self.ask(&line) {
+                // An older disk is not in service yet.
+                Err(error) if error.contains("the node is set up, but") => Ok(()),
+                outcome => outcome.map(drop),
+            };
+            retry(TIMEOUT, Duration::from_secs(1), set_up).unwrap();
         }
         self.nodes.push(Node {
             name: name.into(),

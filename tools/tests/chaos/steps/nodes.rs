@@ -83,6 +83,7 @@ pub(super) fn freeze(w: &mut World) -> Outcome {
 pub(super) fn maintenance(w: &mut World) -> Outcome {
     let node = any_server(w);
     w.site.insist(&format!("node maintenance {node} --wait"));
+    w.heal();
     w.site.signal(&node, Signal::TERM);
     meanwhile(w);
     w.site.start(&node);

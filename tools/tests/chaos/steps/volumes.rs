@@ -116,7 +116,6 @@ fn create_with(w: &mut World, layout: fn(&mut World) -> String) -> Outcome {
 pub(in crate::chaos) fn populate(w: &mut World) -> Outcome {
     for layout in [mirrored, coded].into_iter().skip(w.volumes.len()) {
         create_with(w, layout)?;
-        w.heal();
     }
     Ok(())
 }
