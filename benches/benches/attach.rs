@@ -205,6 +205,7 @@ fn main() {
             boot: BootId::default(),
             power: PowerId::default(),
             lost: false,
+            past: Default::default(),
         };
         let lists = (0..chunks).map(|c| vec![slot(c), slot(c + 1 + c / disks % (disks - 1))]);
         let config = VolumeConfig {
@@ -218,6 +219,7 @@ fn main() {
             history: Default::default(),
             code: Default::default(),
             stamp: Default::default(),
+            salvage: None,
         };
         let mut config = Owner::run(config, disks, 1, "new");
         config.generation = Generation(2);

@@ -3,6 +3,7 @@
 //! The owner follows the last committed configuration that it knows and never changes it itself. It proposes a change
 //! and waits for the commit. The control state decides; its rules are in the `control` crate.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::code::Scheme;
@@ -43,6 +44,37 @@ pub struct Slot {
     /// No replica has the chunk's contents any more. The replica is created with all blocks marked lost; a write clears
     /// the mark of its blocks.
     pub lost: bool,
+    /// What has happened to it since it was last in sync.
+    pub past: SlotPast,
+}
+
+/// What the control state knows of a replica that is not in sync, or that its chunk has just fallen back to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct SlotPast {
+    /// It has all of its chunk, as of an earlier time.
+    pub is_old: bool,
+    /// A rebuild may have changed it.
+    pub is_begun: bool,
+}
+
+/// The chunks of a volume that have lost their newest data, and have older data.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Salvage {
+    /// Their replicas have the older data. All requests fail.
+    pub withheld: BTreeSet<u32>,
+    /// Their stripes have it, so their columns must stay.
+    pub buried: BTreeSet<u32>,
+    /// What their mirror has lost is read from their stripes, which are to be lifted.
+    pub uncovered: BTreeSet<u32>,
+}
+
+impl Salvage {
+    /// Whether requests to a chunk fail.
+    #[cold]
+    #[inline(never)]
+    pub fn withholds(&self, chunk: u32) -> bool {
+        self.withheld.contains(&chunk)
+    }
 }
 
 /// A volume as committed.
@@ -68,6 +100,8 @@ pub struct VolumeConfig {
     pub code: Code,
     /// What the owner stores on each disk before it acts on this configuration.
     pub stamp: Stamp,
+    /// Its chunks with older data, if it has any.
+    pub salvage: Option<Arc<Salvage>>,
 }
 
 /// The coded layer of a volume.
@@ -98,6 +132,8 @@ pub struct Base {
     pub columns: Columns,
     /// The replicas of each chunk.
     pub chunks: Placement<Slot>,
+    /// Its chunks with data that is older than that version, if it has any.
+    pub salvage: Option<Arc<Salvage>>,
 }
 
 /// A change the owner asks for. It is committed only if `generation` and `config` are still the present ones.
@@ -142,6 +178,8 @@ pub enum Change {
         /// The disk's power cycle.
         power: PowerId,
     },
+    /// The disk does not have these replicas, which count as [old copies](SlotPast::is_old).
+    Missing(DiskUuid, Vec<u32>),
     /// No in-sync replica has a record that no view shows.
     Swept {
         /// The value of [`History::unswept`] when the sweep began.

@@ -106,6 +106,7 @@ impl Cluster {
             boot: BootId::default(),
             power: PowerId::default(),
             lost: false,
+            past: Default::default(),
         };
         let config = VolumeConfig {
             id: VolumeId(1),
@@ -120,6 +121,7 @@ impl Cluster {
             history: Default::default(),
             code: Default::default(),
             stamp: Default::default(),
+            salvage: None,
         };
         Arc::new(Cluster {
             is_plain: false.into(),
@@ -147,7 +149,7 @@ impl Cluster {
             Change::MarkStale { disk, chunks, .. }
             | Change::StartRebuild { disk, chunks }
             | Change::MarkInSync { disk, chunks, .. } => (*disk, chunks.clone()),
-            Change::Swept { .. } | Change::Columns(_) | Change::Lifted(_) => {
+            Change::Swept { .. } | Change::Columns(_) | Change::Lifted(_) | Change::Missing(..) => {
                 unreachable!("the volume has no snapshots")
             }
         };
@@ -161,7 +163,11 @@ impl Cluster {
             };
             match proposal.change {
                 Change::MarkStale { .. } if others => slot.state = SlotState::Stale,
-                Change::MarkStale { .. } | Change::Swept { .. } | Change::Columns(_) | Change::Lifted(_) => {}
+                Change::MarkStale { .. }
+                | Change::Swept { .. }
+                | Change::Columns(_)
+                | Change::Lifted(_)
+                | Change::Missing(..) => {}
                 Change::StartRebuild { .. } => slot.state = SlotState::Rebuilding,
                 Change::MarkInSync { boot, power, .. } => {
                     (slot.state, slot.boot, slot.power) = (SlotState::InSync, boot, power);

@@ -156,7 +156,8 @@ impl Alone {
     /// Moves the replicas that are not in sync off a disk. With `full`, only those for which it had no space.
     fn move_from(&self, from: Disk, full: bool) {
         let state = self.state();
-        let mut placer = Placer::new(&state, self.excluded(&state, full));
+        let mut placer =
+            Placer::new(&state, self.excluded(&state, full)).with_offline(self.excluded(&state, false));
         // The record of a volume that waits for a disk stays as it was restored.
         let attached = state
             .volumes

@@ -136,6 +136,15 @@ pub(super) fn changes(
             .ok()
             .and_then(|later| Some(later.volumes.get(name)?.columns.clone()));
         let beneath = |chunk| {
+            // Its replicas do not know what they have missed.
+            if record
+                .salvage
+                .withheld
+                .get(&chunk)
+                .is_some_and(|age| age.latest < version)
+            {
+                return u64::MAX;
+            }
             later.as_ref().map_or(u64::MAX, |later| {
                 in_stripes(&record.columns, later, &columns, chunk)
             })

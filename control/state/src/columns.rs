@@ -68,6 +68,10 @@ impl Volume {
     /// Applies [`Change::Lifted`](unibody_dataplane::config::Change::Lifted).
     pub(super) fn drop_bands(&mut self, bands: &[u32]) {
         let end = self.bands();
+        bands
+            .iter()
+            .filter(|&&band| band < end)
+            .for_each(|&band| self.forget_stripes(band));
         self.clear_columns(
             bands
                 .iter()

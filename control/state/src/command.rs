@@ -514,6 +514,8 @@ pub enum Command {
     Backups(super::BackupCommand),
     /// Changes what is known about the equality of a volume's replicas. Since format 13.
     Verify(super::Named, super::VerifyCommand),
+    /// Decides about the older data of a volume. Since format 19.
+    Salvage(super::Named, super::SalvageCommand),
     /// Changes the number of copies of a volume. Since format 13.
     SetMirror {
         /// Name.
@@ -585,6 +587,8 @@ impl Command {
             }
             Command::Verify(..) | Command::SetMirror { .. } => super::FORMAT_WITH_VERIFICATION,
             Command::DiskTable { .. } => super::FORMAT_WITH_LOGS,
+            Command::Salvage(..) => super::FORMAT_WITH_STAMPS,
+            Command::Propose { proposal, .. } if matches!(proposal.change, Change::Missing(..)) => 19,
             Command::Drill(_) => super::FORMAT_WITH_DRILLS,
             Command::Restored(_) => super::FORMAT_WITH_STAMPS,
             Command::SkipVolumes { .. } => 10,

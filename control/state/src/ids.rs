@@ -243,6 +243,7 @@ pub(crate) mod proposal {
             no_space: bool,
         },
         StartRebuild {},
+        Missing {},
         /// The chunks are columns, each with its state here. It has no disk.
         Columns(Vec<unibody_dataplane::columns::HomeState>),
         /// The chunks are bands. It has no disk.
@@ -271,6 +272,7 @@ pub(crate) mod proposal {
                 &states.iter().map(|(column, _)| *column).collect(),
                 What::Columns(states.iter().map(|(_, state)| *state).collect()),
             ),
+            Change::Missing(disk, chunks) => (disk, chunks, What::Missing {}),
             Change::Lifted(bands) => (&DiskUuid(0), bands, What::Lifted {}),
             Change::Swept { number } => (&DiskUuid(0), &Vec::new(), What::Swept { number: *number }),
             Change::StartRebuild { disk, chunks } => (disk, chunks, What::StartRebuild {}),
@@ -308,6 +310,7 @@ pub(crate) mod proposal {
                 no_space,
             },
             What::Columns(states) => Change::Columns(chunks.into_iter().zip(states).collect()),
+            What::Missing {} => Change::Missing(disk, chunks),
             What::Lifted {} => Change::Lifted(chunks),
             What::Swept { number } => Change::Swept { number },
             What::StartRebuild {} => Change::StartRebuild { disk, chunks },

@@ -5,7 +5,7 @@
 //! cluster. A refused command changes nothing.
 //!
 //! * `command` has the commands, `refused` the reasons for refusing them, `ids` the JSON form of identities.
-//! * Each rule is listed in the module that enforces it: `volumes`, `owners`, `replicas`, `moves`, `copies`, `layout`, `columns`, `verification`, `nodes`, `disks`, `tables`,
+//! * Each rule is listed in the module that enforces it: `volumes`, `owners`, `replicas`, `salvage` (with `old_copies`), `moves`, `copies`, `layout`, `columns`, `verification`, `nodes`, `disks`, `tables`,
 //!   `vms` (with `vm_rules`), `migration`, `nics`, `networks`, `ha` (when a VM may be taken from its node), `events`, `drill`, `snapshots` (with `past`), `older` (a disk was
 //!   replaced by an older copy), `stamps` and `restored` (the state itself was restored from a backup).
 //! * `backups`: the repositories and schedules of backups; `access`: users, named tokens and certificates; `keys`; `alerts`; `tasks`.
@@ -38,6 +38,7 @@ mod moves;
 mod networks;
 mod nics;
 mod nodes;
+mod old_copies;
 mod older;
 mod owners;
 mod past;
@@ -47,6 +48,7 @@ mod refused;
 mod replicas;
 mod restored;
 mod rows;
+mod salvage;
 mod shared;
 mod snapshots;
 mod stamps;
@@ -92,6 +94,7 @@ pub use migration::{
 pub use networks::{DEFAULT_NETWORK, MTUS, NAT_MTU, NETWORKS_MAX, Network, NetworkKind, TUNNEL_PORT, VLANS};
 pub use nics::{Link, NICS_MAX, Nic, NicSpec, PUBLISH_MAX, Publish, VmOptions, legacy_nics};
 pub use nodes::{ADDRESSES_MAX, NODES_MAX, Node, check_domain};
+pub use old_copies::OldCopy;
 pub use older::{AbsentDisk, FORMAT_WITH_POSITIONS, OlderDisk};
 pub use past::{Keep, Origin, Past, Period, Point, Retained, Schedule};
 pub use placement::Chunks;
@@ -100,6 +103,7 @@ pub use restored::{DiskContents, Found, Held, Mismatch, Report, RestoredCommand,
 #[cfg(any(test, feature = "fixtures"))]
 pub use rows::ROWS_VISITED;
 pub use rows::{Row, Rows};
+pub use salvage::{Age, Salvage, SalvageCommand};
 use serde::{Deserialize, Serialize};
 pub use snapshots::{
     BASES_MAX, BEFORE_RESTORE, FORMAT_WITH_SNAPSHOTS, IMAGE_SNAPSHOT, Named, Part, Purpose, SCHEDULED_MAX,
@@ -437,6 +441,7 @@ impl State {
             Command::Snapshots(command) => self.apply_snapshots(command),
             Command::Backups(command) => self.apply_backups(command),
             Command::Verify(volume, command) => self.apply_verify(volume, command),
+            Command::Salvage(volume, command) => self.apply_salvage(volume, command),
             Command::SetMirror { name, mirror, chunks } => self.set_mirror(name, *mirror, chunks),
             Command::Migration(command) => self.apply_migration(command),
             Command::Layout(command) => self.apply_layout(command),

@@ -181,7 +181,10 @@ impl State {
                 if let Some(slot) = slots.iter_mut().find(|slot| slot.disk == from) {
                     *slot = match slot.state == ReplicaState::InSync {
                         true => Replica::lost(target, incarnation),
-                        false => Replica::stale(target, incarnation),
+                        false => Replica {
+                            old: slot.old.filter(|old| !slot.no_space || old.disk != from),
+                            ..Replica::stale(target, incarnation)
+                        },
                     };
                 }
             });
@@ -262,10 +265,11 @@ impl State {
                 return Err(refused(chunk, "no other replica is in sync"));
             }
         }
+        let moment = volume.next_moment(self.format);
         self.change(planned_for, |volume, _| {
             volume.chunks.change(chunks.iter().copied(), |_, slots| {
                 for slot in slots.iter_mut().filter(|slot| slot.disk == disk) {
-                    slot.state = ReplicaState::Stale;
+                    slot.fall_behind(moment);
                 }
             });
         })
@@ -279,6 +283,7 @@ impl State {
         let volume = self.volume_mut(planned_for.name)?;
         volume.config += 1;
         how(volume, volume.config);
+        volume.forget_remnants();
         Ok(Applied::Volume(Box::new(volume.to_config())))
     }
 }

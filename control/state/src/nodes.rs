@@ -276,6 +276,14 @@ impl State {
                 "its disk {disk} has replicas of volume {volume}: drain the node first"
             ));
         }
+        if let Some((disk, volume)) = disks
+            .iter()
+            .find_map(|&disk| Some((disk, self.old_copy_on(Disk(disk))?)))
+        {
+            return refuse(format!(
+                "its disk {disk} has an older copy of volume {volume}, which has not healed yet: wait for that, or run `unibody disk remove {disk}` first"
+            ));
+        }
         if let Some((volume, _)) = self.volumes.iter().find(|(_, volume)| volume.owner == Some(node)) {
             return refuse(format!("volume {volume} is attached there: detach it first"));
         }

@@ -89,7 +89,7 @@ impl State {
     }
 
     /// Refuses the command if the disk was opened since the proposer looked.
-    fn check_boot(&self, disk: DiskUuid, boot: u128) -> Result<(), Refused> {
+    pub(super) fn check_boot(&self, disk: DiskUuid, boot: u128) -> Result<(), Refused> {
         let record = self.disks.get(&Disk(disk)).ok_or(Refused::NoDisk(Disk(disk)))?;
         match record.boot == boot {
             true => Ok(()),
@@ -112,6 +112,7 @@ impl State {
         let record = self.disk_mut(older.disk)?;
         record.position = record.position.max(older.recorded);
         record.older = Some(older.found);
+        self.forget_copies(Disk(older.disk), false);
         Ok(())
     }
 
@@ -238,7 +239,7 @@ impl State {
                         slot.state = ReplicaState::InSync;
                     } else {
                         (slot.state, slot.lost) = (ReplicaState::Stale, false);
-                        slot.incarnation = config;
+                        (slot.incarnation, slot.old) = (config, None);
                     }
                 }
             });

@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 use super::{State, Volume, is_default};
 
 /// A version of a volume. JSON has it as 16 hexadecimal digits, since it may exceed 2^53.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Point(pub u64);
 
@@ -236,6 +236,7 @@ impl State {
                 config: config.config,
                 columns: config.code.columns,
                 chunks: config.chunks,
+                salvage: base.salvage.to_config(retained.version),
             }
         };
         self.bases_of(volume).map(config).collect()

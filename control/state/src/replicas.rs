@@ -1,7 +1,7 @@
 //! The rules for the state of replicas: the changes that an owner proposes, and the data that an operator gives up.
 //!
 //! * The last in-sync replica of a chunk never becomes stale, except when an operator gives up the data on its disk.
-//!   Then the chunk starts again, with all of its content lost.
+//!   Then the chunk falls back to an older copy (`salvage`), or starts again with all of its content lost.
 //! * While a volume is attached, only its present owner changes the state of its replicas, and only from the present
 //!   configuration. An operator who removes a disk changes them too, but only to stale, and the new configuration
 //!   number tells the owner.
@@ -38,6 +38,12 @@ impl State {
             }
             _ => false,
         };
+        let moment = volume.next_moment(self.format);
+        if let Change::Missing(disk, chunks) = &proposal.change {
+            let mut last = volume.chunks_without(|other| other.0 != *disk);
+            last.retain(|&chunk| chunks.contains(&chunk) && volume.old_copy(chunk, Disk(*disk)).is_some());
+            self.give_up_chunks(name, Disk(*disk), last);
+        }
         let volume = self.volume_mut(name)?;
         // Even a proposal that changes nothing raises the configuration number, which invalidates every other proposal
         // that was made from the old one.
@@ -52,51 +58,64 @@ impl State {
                 return Ok(Outcome::Committed(volume.to_config()));
             }
             Change::Swept { number } => {
-                volume.swept(*number);
+                volume.swept(*number, moment.is_some() && volume.has_remnants());
                 return Ok(Outcome::Committed(volume.to_config()));
             }
             Change::MarkStale { disk, chunks, .. }
+            | Change::Missing(disk, chunks)
             | Change::StartRebuild { disk, chunks }
             | Change::MarkInSync { disk, chunks, .. } => (Disk(*disk), chunks),
         };
         volume.chunks.change(chunks.iter().copied(), |_, slots| {
             let in_sync = count_in_sync(slots);
+            if matches!(proposal.change, Change::StartRebuild { .. }) {
+                // The new replica takes the place of an earlier one on its disk.
+                for slot in slots.iter_mut().filter(|slot| !slot.is_old()) {
+                    slot.old.take_if(|old| old.disk == disk);
+                }
+            }
             let Some(slot) = slots.iter_mut().find(|slot| slot.disk == disk) else {
                 return;
             };
             match &proposal.change {
                 Change::MarkStale { no_space, .. } => {
                     if slot.state != ReplicaState::InSync || in_sync > 1 {
-                        slot.state = ReplicaState::Stale;
+                        slot.fall_behind(moment);
                         slot.no_space |= no_space;
                     }
                 }
                 Change::Swept { .. } | Change::Columns(_) | Change::Lifted(_) => {}
+                Change::Missing(..) => _ = slot.old.take_if(|old| old.disk == disk),
                 Change::StartRebuild { .. } => {
                     if slot.state == ReplicaState::Stale {
-                        slot.state = ReplicaState::Rebuilding;
+                        (slot.state, slot.begun) = (ReplicaState::Rebuilding, moment.is_some());
                     }
                 }
                 Change::MarkInSync { boot, power, .. } => {
                     if slot.state != ReplicaState::Stale && !is_of_earlier_boot {
-                        slot.state = ReplicaState::InSync;
+                        // A partial copy is recorded before its regions are settled.
+                        slot.begun &= slot.lost && slot.state == ReplicaState::InSync;
+                        (slot.state, slot.old) = (ReplicaState::InSync, None);
                         (slot.no_space, slot.lost) = (false, false);
                         (slot.boot, slot.power) = (boot.0, power.0);
                     }
                 }
             }
         });
+        volume.forget_remnants();
         Ok(Outcome::Committed(volume.to_config()))
     }
 
     /// Marks the replicas on a disk stale, because an operator has removed the disk. If `lost` is true, chunks whose
-    /// only in-sync replica is there start again without their content; otherwise that replica stays in sync.
+    /// only in-sync replica is there give it up; otherwise that replica stays in sync.
     pub(super) fn mark_disk_stale(&mut self, disk: Disk, lost: bool) {
+        if lost && self.format >= super::FORMAT_WITH_STAMPS {
+            self.give_up_disk(disk);
+        }
         if lost {
             self.forget_columns(disk, |_, _| false);
         }
-        let out = self.disks.iter().filter(|(_, record)| record.out);
-        let out: BTreeSet<Disk> = out.map(|(disk, _)| *disk).collect();
+        let out = self.disks_out();
         let affected = |volume: &Arc<Volume>| {
             volume.has_replica(|slot| slot.disk == disk && slot.state != ReplicaState::Stale)
         };
@@ -118,13 +137,20 @@ impl State {
             });
             volume.config += u32::from(changed);
         });
+        self.forget_copies(disk, true);
+    }
+
+    /// The disks that are being removed.
+    pub(super) fn disks_out(&self) -> BTreeSet<Disk> {
+        let out = self.disks.iter().filter(|(_, record)| record.out);
+        out.map(|(disk, _)| *disk).collect()
     }
 }
 
 /// Gives up the last in-sync replica of a chunk, which is on `disk`. The replicas on disks that are not being removed
 /// take over, with all content lost. If there are none, the replica on `disk` is marked lost, so that it can be created
 /// on another disk.
-fn restart_without_content(
+pub(super) fn restart_without_content(
     slots: &mut Vec<Replica>,
     copies: usize,
     disk: Disk,

@@ -163,18 +163,26 @@ impl Volume {
     }
 
     /// Records that the owner has swept the volume. Ignored if a view has gone since the sweep began.
-    pub(super) fn swept(&mut self, number: u32) {
+    pub(super) fn swept(&mut self, number: u32, keeps_branches: bool) {
         if self.past.unswept == Some(number) {
-            let past = Arc::make_mut(&mut self.past);
-            let history = past.history();
-            let mut branches = history.branches.iter();
-            past.branches.retain(|_| {
-                branches
-                    .next()
-                    .is_some_and(|&branch| !history.skips_nothing(branch))
-            });
-            past.unswept = None;
+            match keeps_branches && !self.past.branches.is_empty() {
+                true => Arc::make_mut(&mut self.salvage).keeps_branches = true,
+                false => self.forget_branches(),
+            }
+            Arc::make_mut(&mut self.past).unswept = None;
         }
+    }
+
+    /// Forgets the branches that have nothing to skip in a volume that is swept.
+    pub(super) fn forget_branches(&mut self) {
+        let past = Arc::make_mut(&mut self.past);
+        let history = past.history();
+        let mut branches = history.branches.iter();
+        past.branches.retain(|_| {
+            branches
+                .next()
+                .is_some_and(|&branch| !history.skips_nothing(branch))
+        });
     }
 
     /// Notes that the disks may not show the snapshots any more. An image's snapshot goes only with its replicas.
@@ -368,7 +376,7 @@ impl State {
             format!("VM {vm} uses volume {volume}: stop it first, with `unibody vm stop {vm}`")
         } else if snapshot.doubtful {
             format!(
-                "snapshot {name} may have changed, because the control state was restored from a backup or an older disk was accepted: check a clone of it (`unibody volume clone {volume} NEW --snapshot {name}`), and use that"
+                "snapshot {name} may have changed, because the control state was restored from a backup or older data was accepted: check a clone of it (`unibody volume clone {volume} NEW --snapshot {name}`), and use that"
             )
         } else if record.past.history().path(snapshot.version.version()).count() >= GAPS_MAX {
             format!(

@@ -24,6 +24,8 @@ pub(super) struct Shape<'a> {
     /// The size, rounded up.
     pub(super) mib: u64,
     pub(super) is_kept: bool,
+    /// Replicas that count as in sync have old data, and wait for a salvage.
+    pub(super) withholds: bool,
     pub(super) branches: &'a [(u32, Point)],
     /// The versions that have clones.
     pub(super) cloned: BTreeSet<Point>,
@@ -39,7 +41,12 @@ impl Shape<'_> {
             .branches
             .iter()
             .flat_map(|&(start, from)| [start.into(), from.0]);
-        let words = [self.mib, self.is_kept.into(), self.branches.len() as u64].into_iter();
+        let words = [
+            self.mib,
+            u64::from(self.is_kept) | u64::from(self.withholds) << 1,
+            self.branches.len() as u64,
+        ]
+        .into_iter();
         for word in words
             .chain(branches)
             .chain(self.cloned.iter().map(|version| version.0))
@@ -63,6 +70,7 @@ impl Volume {
         Shape {
             mib: self.size.div_ceil(MIB),
             is_kept: self.past.kept,
+            withholds: !self.salvage.withheld.is_empty(),
             branches: &self.past.branches,
             cloned: cloned.map(|retained| retained.version).collect(),
             groups: hash_groups(&self.columns),
@@ -93,6 +101,7 @@ impl Volume {
         let view = |retained: &Retained| (retained.version, retained.clones > 0);
         let (old, new) = (&before.past, &self.past);
         (before.size, old.kept, &old.branches) != (self.size, new.kept, &new.branches)
+            || before.salvage.withheld.is_empty() != self.salvage.withheld.is_empty()
             || old.retained.iter().map(view).ne(new.retained.iter().map(view))
             || !planted::on(Bug::DropUnstamped)
                 && (self.chunks.differences(&before.chunks).any(has_dropped)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use unibody_dataplane::columns::{Columns, Home, HomeState};
-use unibody_dataplane::config::{Code, Slot, SlotState, VolumeConfig};
+use unibody_dataplane::config::{Code, Slot, SlotPast, SlotState, VolumeConfig};
 use unibody_dataplane::geometry::Geometry;
 use unibody_dataplane::history::History;
 use unibody_dataplane::ids::{BootId, ChunkKey, DiskUuid, Generation, LayerId, PowerId, VolumeId};
@@ -48,6 +48,12 @@ pub struct Replica {
     /// all content marked as lost until it is written again, and then clears this flag.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lost: bool,
+    /// The last complete copy of this slot, until the slot is recorded as in sync again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub old: Option<super::OldCopy>,
+    /// A rebuild has begun, and has not ended.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub begun: bool,
 }
 
 impl Replica {
@@ -61,6 +67,8 @@ impl Replica {
             power: 0,
             no_space: false,
             lost: false,
+            old: None,
+            begun: false,
         }
     }
 
@@ -82,7 +90,7 @@ impl Replica {
 
     /// Whether the replica can be assigned to another disk at once, because it is not in sync or has no content.
     pub(crate) fn is_free(&self) -> bool {
-        self.state != ReplicaState::InSync || self.lost
+        self.state != ReplicaState::InSync || self.lost && !self.begun
     }
 }
 
@@ -121,6 +129,9 @@ pub struct Volume {
     /// What is known about the equality of its replicas.
     #[serde(default, skip_serializing_if = "super::is_default")]
     pub verification: Arc<Verification>,
+    /// What it has lost, and what is left of that.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub salvage: Arc<super::Salvage>,
     /// The number of copies that it was created with, if that has been changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_mirror: Option<u32>,
@@ -168,6 +179,10 @@ impl Volume {
             boot: BootId(replica.boot),
             power: PowerId(replica.power),
             lost: replica.lost && replica.state == ReplicaState::InSync,
+            past: SlotPast {
+                is_old: replica.is_old(),
+                is_begun: replica.begun,
+            },
         };
         VolumeConfig {
             id: VolumeId(self.id),
@@ -182,6 +197,7 @@ impl Volume {
                 is_coded: self.is_coded,
                 ..self.past.history()
             }),
+            salvage: self.salvage.to_config(super::Point(u64::MAX)),
             code: Code {
                 scheme: self.layout.code,
                 cold_ms: 1_000
@@ -274,13 +290,27 @@ impl Volume {
         Some((self.chunk_ref(chunk, slot), slot.state == ReplicaState::InSync))
     }
 
-    /// Whether a replica of this volume that was found on a disk is assigned to that disk.
+    /// The old copy of a chunk that is kept on a disk.
+    pub fn old_copy(&self, chunk: u32, disk: Disk) -> Option<ChunkRef> {
+        self.chunks.get(chunk as usize)?.iter().find_map(|slot| {
+            let incarnation = slot.old.filter(|old| old.disk == disk)?.incarnation;
+            Some(ChunkRef {
+                incarnation,
+                ..self.chunk_ref(chunk, slot)
+            })
+        })
+    }
+
+    /// Whether a replica of this volume that was found on a disk is assigned to that disk, or kept there.
     pub fn holds(&self, disk: DiskUuid, found: &ChunkRef) -> bool {
         let is_its = |home: &Home<Disk>| {
             (home.disk.0, home.scheme.layer()) == (disk, found.key.layer)
                 && home.incarnation <= found.incarnation
         };
         if self.columns.homes(found.key.chunk).iter().any(is_its) {
+            return true;
+        }
+        if self.old_copy(found.key.chunk, Disk(disk)) == Some(*found) {
             return true;
         }
         let slots = self.chunks.get(found.key.chunk as usize);

@@ -139,6 +139,7 @@ impl State {
             chunks: Chunks::new(fresh_chunks(chunks, 1), self.format),
             past: Arc::default(),
             verification: Arc::default(),
+            salvage: Arc::default(),
             first_mirror: None,
             limit: Default::default(),
             layout: Arc::default(),

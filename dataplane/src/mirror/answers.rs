@@ -50,6 +50,9 @@ impl Mirror {
         }
         if let Purpose::Edge { edge, .. } = pending.purpose {
             return match reply {
+                Some(Reply::Read { lost: 1.., .. }) if self.seeks_in_stripes(p, edge.into()) => {
+                    self.edge_reply(p, edge, (false, true, false), out)
+                }
                 Some(Reply::Read {
                     holes, absent, bad, ..
                 }) => {

@@ -228,6 +228,7 @@ impl Mirror {
                 && !slot.pending
                 && slot.lost == ReplicaFault::No
                 && !slot.creating
+                && !self.lacks_old_copy(c, i)
                 && self.disks[usize::from(slot.disk)].sealed;
             if begin && self.may_change(c, i) {
                 self.agenda.blocked.insert(c);

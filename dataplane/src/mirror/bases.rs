@@ -94,7 +94,11 @@ impl Mirror {
         let list = &base.chunks[piece.chunk as usize];
         let all = (1 << list.len().min(SLOTS_MAX)) - 1;
         let in_sync = slots_where(all, |slot| list[usize::from(slot)].state == SlotState::InSync);
-        if in_sync & !piece.tried == 0 {
+        if in_sync & !piece.tried == 0
+            || self
+                .salvage_of(p)
+                .is_some_and(|salvage| salvage.withholds(piece.chunk))
+        {
             self.give_edges(p, out);
             return self.finish(p, Some(OpError::Io), out);
         }
@@ -194,8 +198,11 @@ impl Mirror {
         let lost = if piece.reads_columns() { 0 } else { lost };
         if edge == 0 {
             self.read_reply(p, (holes, absent, bad, lost), out);
+        } else if lost != 0 && self.seeks_in_stripes(p, edge.into()) {
+            self.pieces[p].tried = 0;
+            self.edge_reply(p, edge, (false, true, false), out);
         } else {
-            piece.tried &= if bad == 0 { 0 } else { u8::MAX };
+            self.pieces[p].tried &= if bad == 0 { 0 } else { u8::MAX };
             self.edge_reply(p, edge, (holes != 0, absent != 0, bad != 0), out);
         }
     }

@@ -3,7 +3,7 @@
 //! Each replica has a slot. `derive` computes masks of slots whenever a slot changes; bit `i` stands for slot
 //! `i`.
 
-use crate::config::{SLOTS_MAX, SlotState};
+use crate::config::{SLOTS_MAX, SlotPast, SlotState};
 use crate::ids::{BootId, PowerId};
 use crate::planted::{self, Bug};
 
@@ -17,6 +17,7 @@ pub(super) enum ChangeKind {
     },
     /// Record the boot of a newly created replica. An operation is waiting for the commit.
     First,
+    Missing,
     Promote,
     Rebuild,
     /// Like `First`, but no operation is waiting.
@@ -108,6 +109,7 @@ pub(super) struct Slot {
     pub(super) rotten: bool,
     /// The chunk's former content is lost, so the replica is usable only after all its regions are given up.
     pub(super) begins_lost: bool,
+    pub(super) past: SlotPast,
 }
 
 impl Default for Slot {
@@ -140,6 +142,7 @@ impl Default for Slot {
             last_repair: LastRepair::default(),
             rotten: false,
             begins_lost: false,
+            past: SlotPast::default(),
         }
     }
 }
@@ -150,6 +153,7 @@ impl Slot {
         Slot {
             used: true,
             begins_lost: committed.lost,
+            past: committed.past,
             disk,
             incarnation: committed.incarnation,
             state: committed.state,

@@ -13,6 +13,7 @@ use super::{Effect, Mirror};
 impl Mirror {
     pub(super) fn plan_region(&mut self, t: usize, out: &mut Vec<Effect>) {
         let c = self.tasks[t].chunk;
+        let has_torn_copies = self.may_have_torn_copies(c);
         let task = &mut self.tasks[t];
         let (epoch, history) = (task.epoch, &self.config.history);
         let is_upper = epoch != Version::ZERO;
@@ -36,6 +37,7 @@ impl Mirror {
         let terms = Terms {
             is_upper,
             adopt: !is_frozen
+                && !has_torn_copies
                 && task.suspect & task.in_sync == 0
                 && task.in_doubt & task.in_sync == task.in_sync,
             given_up: task.given_up != 0,

@@ -24,6 +24,7 @@ impl Mirror {
         let region = usize::from(place.extent) / EXTENTS_PER_REGION;
         let is_changing = chunk.pieces > 0 && self.conflicts.is_changing(place.chunk, place.extent);
         if u64::from(place.count) != blocks
+            || self.is_withheld(place.chunk)
             || (chunk.hold() | chunk.check) >> region & 1 != 0
             || is_changing && !planted::on(Bug::DirectReadIgnoresWrites)
         {

@@ -85,6 +85,10 @@ impl Mirror {
             return self.send_edges(p, out);
         }
         let absent = std::mem::take(&mut self.pieces[p].absent) as u8;
+        if self.has_sought_in_vain(p, absent.into()) {
+            self.give_edges(p, out);
+            return self.finish(p, Some(OpError::Io), out);
+        }
         if absent != 0 && self.descend(p) {
             self.pieces[p].edges_left = absent;
             return self.send_edges(p, out);

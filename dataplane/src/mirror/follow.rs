@@ -34,6 +34,9 @@ impl Mirror {
         let old = std::mem::replace(&mut self.config, config);
         self.add_chunks(there as usize);
         self.follow_history();
+        if old.salvage != self.config.salvage {
+            self.reconsider_bands();
+        }
         self.follow_code(&old.code, out);
         self.agenda.changed = true;
     }
@@ -126,7 +129,7 @@ impl Mirror {
         slot.state = new.state;
         // The replica exists: its boot is recorded only after all its regions were given up.
         slot.present |= slot.begins_lost && !new.lost;
-        slot.begins_lost = new.lost;
+        (slot.begins_lost, slot.past) = (new.lost, new.past);
         match (old, new.state) {
             (SlotState::Rebuilding, SlotState::InSync) => {
                 // The replica is either trusted, or was lost while its promotion was undecided.

@@ -83,6 +83,7 @@ mod replicas;
 mod requests;
 mod rest;
 mod room;
+mod salvage;
 mod schedule;
 mod scrub;
 mod send;

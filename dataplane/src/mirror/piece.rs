@@ -82,6 +82,8 @@ pub(super) struct Piece {
     pub(super) is_outdated: bool,
     /// The columns of a base could not give the blocks once, or no replica had a slot for a discard.
     pub(super) has_failed: bool,
+    /// The blocks or edges that a mirror has lost, and that are looked for in its stripes.
+    pub(super) sought: BlockMask,
     /// Its zeros have to hide a stripe.
     pub(super) covers: bool,
     /// The epoch that it was last sent with.
@@ -137,7 +139,7 @@ impl Piece {
     /// Lets it read from the top.
     pub(super) fn start_over(&mut self) {
         (self.level, self.absent, self.tried, self.refused) = (0, 0, 0, 0);
-        (self.decoder, self.is_outdated) = (None, false);
+        (self.decoder, self.is_outdated, self.sought) = (None, false, 0);
     }
 
     /// Whether the piece waits for data from a replica.
@@ -170,6 +172,7 @@ impl Default for Piece {
             decoder: None,
             is_outdated: false,
             has_failed: false,
+            sought: 0,
             covers: false,
             epoch: Version::ZERO,
             compared: false,

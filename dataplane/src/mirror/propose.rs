@@ -103,6 +103,7 @@ impl Mirror {
                 chunks,
                 no_space,
             },
+            ChangeKind::Missing => Change::Missing(uuid, chunks),
             ChangeKind::Rebuild => Change::StartRebuild { disk: uuid, chunks },
             ChangeKind::First | ChangeKind::Record | ChangeKind::Promote | ChangeKind::Renew => {
                 Change::MarkInSync {
@@ -137,6 +138,7 @@ impl Mirror {
         let trusted = chunk.readable();
         let no_space = slot.lost.elsewhere();
         match slot.state {
+            _ if self.lacks_old_copy(c, i) => Some(ChangeKind::Missing),
             SlotState::InSync if slot.lost != ReplicaFault::No => {
                 (trusted != 0 && !chunk.awaits(slot)).then_some(ChangeKind::Stale { no_space })
             }
@@ -207,6 +209,7 @@ impl Mirror {
         let (uuid, chunks) = match &proposal.change {
             Change::Swept { .. } | Change::Columns(_) | Change::Lifted(_) => return,
             Change::MarkStale { disk, chunks, .. }
+            | Change::Missing(disk, chunks)
             | Change::StartRebuild { disk, chunks }
             | Change::MarkInSync { disk, chunks, .. } => (*disk, chunks),
         };
@@ -228,6 +231,7 @@ impl Mirror {
                 slot.pending = false;
                 let happened = match &proposal.change {
                     Change::MarkStale { .. } => slot.state == SlotState::Stale,
+                    Change::Missing(..) => !slot.past.is_old,
                     Change::StartRebuild { .. } => slot.state != SlotState::Stale,
                     Change::Swept { .. } | Change::Columns(_) | Change::Lifted(_) => true,
                     Change::MarkInSync { boot, .. } => {

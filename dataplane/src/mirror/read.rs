@@ -143,10 +143,16 @@ impl Mirror {
             return self.send_read(p, out);
         }
         if lost != 0 {
-            return self.finish(p, Some(OpError::Io), out);
+            if !self.seeks_in_stripes(p, lost) {
+                return self.finish(p, Some(OpError::Io), out);
+            }
+            self.pieces[p].absent |= std::mem::take(&mut self.pieces[p].lost);
         }
         if self.pieces[p].absent != 0 {
             let absent = std::mem::take(&mut self.pieces[p].absent);
+            if self.has_sought_in_vain(p, absent) {
+                return self.finish(p, Some(OpError::Io), out);
+            }
             if self.descend(p) {
                 self.pieces[p].bad = absent;
                 return self.send_read(p, out);

@@ -172,6 +172,9 @@ impl Mirror {
             return self.finish(p, Some(OpError::Gone), out);
         }
         let (c, region) = self.pieces[p].place();
+        if self.is_withheld(c) {
+            return self.finish(p, Some(OpError::Io), out);
+        }
         if !self.chunks[c as usize].ready {
             // The replicas were lost and came back since the piece took its blocks.
             self.step_back(p);

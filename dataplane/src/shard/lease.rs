@@ -92,6 +92,7 @@ mod tests {
             boot: BootId(1),
             power: PowerId(1),
             lost: false,
+            past: Default::default(),
         };
         VolumeConfig {
             id: VolumeId(1),
@@ -104,6 +105,7 @@ mod tests {
             history: Default::default(),
             code: Default::default(),
             stamp: Default::default(),
+            salvage: None,
         }
     }
 

@@ -246,6 +246,7 @@ fn config(disk: &DiskUp) -> VolumeConfig {
         history: Default::default(),
         code: Default::default(),
         stamp: Default::default(),
+        salvage: None,
     }
 }
 
@@ -257,6 +258,7 @@ fn slot(disk: &DiskUp, state: SlotState) -> Slot {
         boot: BootId::default(),
         power: PowerId::default(),
         lost: false,
+        past: Default::default(),
     }
 }
 

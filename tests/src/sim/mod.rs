@@ -16,3 +16,4 @@ pub mod cluster;
 pub mod common;
 pub mod meter;
 pub mod node;
+pub mod salvage;

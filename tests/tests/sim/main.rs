@@ -17,3 +17,4 @@ mod node_full;
 mod node_planted;
 mod node_restored;
 mod node_snapshots;
+mod salvage;

@@ -37,6 +37,9 @@ impl Disks {
                     let placed = chunks
                         .iter()
                         .filter_map(|&chunk| Some(before.replica(chunk, Disk(uuid))?.0));
+                    let old = chunks
+                        .iter()
+                        .filter_map(|&chunk| before.old_copy(chunk, Disk(uuid)));
                     let homes = columns.iter().filter_map(|&column| {
                         let home = before
                             .columns
@@ -47,6 +50,7 @@ impl Disks {
                     });
                     entry.disk.found.extend(
                         placed
+                            .chain(old)
                             .chain(homes)
                             .filter(|chunk| current.is_none_or(|current| !current.holds(uuid, chunk))),
                     );

@@ -9,6 +9,7 @@ mod format_15;
 mod format_16;
 mod format_17;
 mod format_18;
+mod format_19;
 mod format_9;
 
 use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Membership};
@@ -553,6 +554,8 @@ fn the_largest_volume_fits_into_a_snapshot() {
         power: u128::MAX,
         no_space: false,
         lost: false,
+        old: None,
+        begun: false,
     };
     let bytes = serde_json::to_vec(&replica).unwrap().len() as u64 + 1;
     let replicas = 3 * VOLUME_BYTES_MAX / CHUNK;

@@ -45,7 +45,7 @@ pub fn plan(state: &State, observed: &ObservedState) -> Vec<Command> {
                 true => state.nodes[&record.node].drain || !observed.online.contains(&disk),
                 false => !record.out && observed.nodes.get(&record.node) == Some(&NodeHealth::Out),
             };
-            if !record.slow && !waits {
+            if !record.slow && !waits && state.old_copy_on(disk).is_none() {
                 commands.push(Command::ForgetDisk { disk: disk.0 });
             }
         } else {
@@ -270,7 +270,11 @@ fn superseded(state: &State, slots: &[Replica], online: &BTreeSet<Disk>) -> Opti
     let all_have_to_move = stale().count() > 1 && stale().all(|slot| state.leaves(slot.disk));
     // If several have the same key, `max_by_key` returns the last one, which is the newest.
     let found = stale().max_by_key(|slot| !online.contains(&slot.disk));
-    found.filter(|_| all_have_to_move).map(|slot| slot.disk)
+    let may_be_needed =
+        |slot: &Replica| (slot.begun || slot.old.is_some()) && sources(slots, online).next().is_none();
+    found
+        .filter(|slot| all_have_to_move && !may_be_needed(slot))
+        .map(|slot| slot.disk)
 }
 
 /// The number of failure domains in which a chunk has readable replicas in sync, not counting those on the disk

@@ -294,6 +294,8 @@ pub fn plan_chunks_near(
 pub struct Placer<'a> {
     state: &'a State,
     avoid: BTreeSet<Disk>,
+    /// The disks that cannot be read.
+    offline: BTreeSet<Disk>,
     /// The number of replicas that each disk may still get. Disks that are not listed have no limit.
     limits: BTreeMap<Disk, u64>,
     /// Built only when it is needed, because most calls find nothing that can move.
@@ -306,9 +308,15 @@ impl<'a> Placer<'a> {
         Placer {
             state,
             avoid,
+            offline: BTreeSet::new(),
             limits: BTreeMap::new(),
             table: None,
         }
+    }
+
+    /// Leaves the last readable data of a chunk where it is, while its in-sync replicas are on these disks.
+    pub fn with_offline(self, offline: BTreeSet<Disk>) -> Self {
+        Placer { offline, ..self }
     }
 
     /// Limits the number of replicas that each disk may get.
@@ -319,14 +327,16 @@ impl<'a> Placer<'a> {
     /// Chooses new disks for those replicas of a volume on `from` that are not in sync. If `full` is true, only for
     /// those for which `from` had no space. Chunks for which there is no disk are left out.
     pub fn plan_stale(&mut self, volume: &Volume, from: DiskUuid, full: bool) -> Vec<(u32, DiskUuid)> {
-        let (state, from) = (self.state, Disk(from));
+        let (state, from, offline) = (self.state, Disk(from), self.offline.clone());
+        let is_source = |slot: &Replica| slot.state == ReplicaState::InSync && !offline.contains(&slot.disk);
         self.plan(volume, from, false, |slots, old| {
             // In a cluster, a replica on a disk that is being removed gets a successor instead, unless its content is
             // lost.
             let gets_successor = !old.lost && !state.nodes.is_empty() && !volume.has_spare(slots);
             let has_to_wait =
                 || state.leaves(from) && (gets_successor || state.is_spare(volume, slots, from));
-            old.is_free() && (old.no_space || !full) && !has_to_wait()
+            let may_be_needed = (old.begun || old.is_old()) && !slots.iter().any(is_source);
+            old.is_free() && !may_be_needed && (old.no_space || !full) && !has_to_wait()
         })
     }
 

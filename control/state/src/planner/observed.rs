@@ -44,5 +44,8 @@ pub struct ObservedState {
 /// report decides how full a disk is, so that the leader and the status that users read come to the same result.
 pub fn placer<'a>(state: &'a State, online: &BTreeSet<Disk>, usage: &DiskUsage) -> Placer<'a> {
     let offline = state.disks.keys().filter(|disk| !online.contains(disk));
-    Placer::new(state, offline.copied().collect()).with_limits(usage.space_for_chunks(state))
+    let offline: BTreeSet<_> = offline.copied().collect();
+    Placer::new(state, offline.clone())
+        .with_offline(offline)
+        .with_limits(usage.space_for_chunks(state))
 }

@@ -354,6 +354,8 @@ impl State {
                 power: UNVERIFIED,
                 no_space: false,
                 lost: false,
+                old: None,
+                begun: false,
             })
             .collect();
         if complete.is_empty() {
@@ -363,6 +365,7 @@ impl State {
         let others = slots.iter().map(|slot| Replica {
             state: ReplicaState::Stale,
             lost: false,
+            old: None,
             ..slot.clone()
         });
         let (mut placed, mut domains) = (Vec::new(), BTreeSet::new());

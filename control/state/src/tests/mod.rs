@@ -4,5 +4,6 @@ mod coded;
 mod moves;
 mod moves_model;
 mod rules;
+mod salvage;
 mod snapshots;
 mod tasks;

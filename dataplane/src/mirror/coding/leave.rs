@@ -2,6 +2,8 @@
 //! then gives it new ones, unless the code is off. All other bands go on in the scheme that they have, so a change can be turned
 //! around at any time.
 
+use std::collections::BTreeSet;
+
 use crate::code::{BAND, Scheme};
 use crate::config::Change;
 use crate::mirror::Mirror;
@@ -15,12 +17,22 @@ const BANDS_MAX: u32 = 256;
 const LIFTED_MAX: usize = 4;
 
 impl Mirror {
+    /// Stripes that wait for a salvage stay, and those that were salvaged go back into their mirror.
     fn has_to_leave(&self, band: u32) -> bool {
-        self.config
-            .code
-            .columns
-            .scheme(band)
-            .is_some_and(|scheme| Some(scheme) != self.config.code.scheme)
+        let has = |chunks: &BTreeSet<u32>| chunks.range(band * BAND..(band + 1) * BAND).next().is_some();
+        let (code, salvage) = (&self.config.code, self.config.salvage.as_ref());
+        let (stays, goes) = salvage.map_or((false, false), |salvage| {
+            (has(&salvage.buried), has(&salvage.uncovered))
+        });
+        !stays
+            && code
+                .columns
+                .scheme(band)
+                .is_some_and(|scheme| goes || Some(scheme) != code.scheme)
+    }
+
+    pub(in crate::mirror) fn reconsider_bands(&mut self) {
+        self.coding.next_band = 0;
     }
 
     pub(super) fn follow_scheme(&mut self, old: Option<Scheme>) {

@@ -23,9 +23,11 @@ impl Mirror {
     pub(in crate::mirror) fn begin_visit(&mut self, t: usize, errand: Errand, out: &mut Vec<Effect>) -> bool {
         let task = &self.tasks[t];
         let place @ (c, region) = (task.chunk, task.region);
-        if task.given_up != 0 {
+        if task.given_up != 0 && !(errand.urge == Urge::Leave && self.is_uncovered(c)) {
             // What the mirror lacks here is lost, whatever lies beneath.
-            self.has_left(place);
+            if !self.is_uncovered(c) {
+                self.has_left(place);
+            }
             return false;
         }
         // A sink would keep one of several copies before anybody has chosen.

@@ -175,6 +175,7 @@ fn a_clone_asks_again_if_its_base_was_lifted_before_the_answer() {
         Arc::make_mut(&mut scene.config.history).has_base = true;
         scene.follow();
         let base = Base {
+            salvage: None,
             id: VolumeId(9),
             layer: LayerId(9),
             epochs: scene.config.history.epochs(Version(1)),

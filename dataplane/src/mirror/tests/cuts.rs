@@ -108,6 +108,7 @@ fn clone(arena: &Arena) -> Scene {
     });
     scene.mirror.reconfigured(scene.config.clone(), &mut scene.out);
     let base = crate::config::Base {
+        salvage: None,
         id: crate::ids::VolumeId(9),
         layer: scene.config.head,
         epochs: History::default().epochs(Version(1)),

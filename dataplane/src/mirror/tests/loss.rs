@@ -512,6 +512,7 @@ impl Scene {
             boot: BootId::default(),
             power: PowerId::default(),
             lost: true,
+            past: Default::default(),
         }));
         drop(slots);
         self.mirror.reconfigured(self.config.clone(), &mut self.out);

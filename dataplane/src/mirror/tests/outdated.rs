@@ -41,6 +41,7 @@ impl Scene {
             scene.config.code = Default::default();
             scene.follow();
             let base = Base {
+                salvage: None,
                 id: VolumeId(9),
                 layer: LayerId(9),
                 epochs: scene.config.history.epochs(Version(1)),

@@ -103,6 +103,7 @@ impl Scene {
             boot: BootId::default(),
             power: PowerId::default(),
             lost: false,
+            past: Default::default(),
         };
         let config = VolumeConfig {
             id: VolumeId(1),
@@ -118,6 +119,7 @@ impl Scene {
             history: Default::default(),
             code: Default::default(),
             stamp: Default::default(),
+            salvage: None,
         };
         let mut scene = Scene {
             mirror: Mirror::new(config.clone(), limits),
@@ -414,7 +416,8 @@ impl Scene {
                     Change::StartRebuild { .. }
                     | Change::Swept { .. }
                     | Change::Columns(_)
-                    | Change::Lifted(_) => {}
+                    | Change::Lifted(_)
+                    | Change::Missing(..) => {}
                     Change::MarkInSync { boot, power, .. } => {
                         (slot.state, slot.boot, slot.power) = (SlotState::InSync, boot, power);
                         slot.lost = false;

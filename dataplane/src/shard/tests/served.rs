@@ -135,7 +135,7 @@ fn commit_proposal(scene: &mut Scene, config: &mut VolumeConfig) {
         for slot in slots.iter_mut().filter(|slot| slot.disk == *disk) {
             match proposal.change {
                 Change::MarkStale { .. } => slot.state = SlotState::Stale,
-                Change::Swept { .. } | Change::Columns(_) | Change::Lifted(_) => {}
+                Change::Swept { .. } | Change::Columns(_) | Change::Lifted(_) | Change::Missing(..) => {}
                 Change::StartRebuild { .. } => slot.state = SlotState::Rebuilding,
                 Change::MarkInSync { boot, power, .. } => {
                     (slot.state, slot.boot, slot.power) = (SlotState::InSync, boot, power)

@@ -106,6 +106,7 @@ fn new_chunks(bytes: u64) -> Placement<Slot> {
         boot: BootId::default(),
         power: PowerId::default(),
         lost: false,
+        past: Default::default(),
     };
     (0..bytes.div_ceil(CHUNK)).map(|_| vec![slot]).collect()
 }
@@ -163,6 +164,7 @@ impl Meter {
             history: Arc::default(),
             code: Default::default(),
             stamp: Default::default(),
+            salvage: None,
         };
         let mut meter = Meter {
             device,
@@ -234,6 +236,7 @@ impl Meter {
         self.snapshot();
         let config = &mut self.config;
         let base = Base {
+            salvage: None,
             id: config.id,
             layer: config.head,
             epochs: Epochs::new(config.history.latest, []).expect("there is no branch"),

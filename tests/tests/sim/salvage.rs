@@ -1,0 +1,25 @@
+//! Runs the simulator of salvage.
+
+use unibody_tests::seeds::{Simulator, amount};
+
+const SALVAGE: Simulator = Simulator {
+    test: "salvage",
+    run: unibody_tests::sim::salvage::run,
+};
+
+#[test]
+fn seeds() {
+    let probes = [
+        "old copy served",
+        "partial copy served",
+        "stripes served",
+        "block went back",
+        "block lost",
+    ];
+    SALVAGE.all(amount(0..150, 0..1_000), 20, &probes);
+}
+
+#[test]
+fn replay() {
+    SALVAGE.replay();
+}
