@@ -28,6 +28,7 @@ mod layout;
 mod network;
 pub mod raft;
 mod random;
+mod salvage;
 mod signals;
 mod size;
 pub mod snapshots;

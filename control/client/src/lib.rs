@@ -25,6 +25,7 @@ pub mod local_request;
 pub mod moves;
 pub mod replicas;
 pub mod room;
+pub mod salvage;
 pub mod snapshots;
 pub mod socket;
 pub mod status;

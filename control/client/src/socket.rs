@@ -88,6 +88,14 @@ pub enum Request {
         /// The new rates.
         change: crate::replicas::LimitChange,
     },
+    /// Says what a salvage of a volume would do, and carries out a decision.
+    VolumeSalvage {
+        /// Its name.
+        name: String,
+        /// The decision, if there is one.
+        #[serde(default)]
+        request: Option<crate::salvage::SalvageRequest>,
+    },
     /// Change the code or the classes of a volume. The answer is the names of the volumes that have changed.
     VolumeLayout {
         /// The volume.

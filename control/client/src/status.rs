@@ -155,6 +155,12 @@ pub struct VolumeStatus {
     /// Why the volume is not served although it should be. The node keeps trying.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+    /// What the volume waits for, and the choices, if a part of it cannot be read. It may be in any `state` but a served one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unreadable: Option<String>,
+    /// What it has lost. Its `state` is only about the copies of the rest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub damage: Option<String>,
     /// Number of its replicas. While some are moved, it is larger than the number of chunks times the copies.
     pub replicas: u64,
     /// Number of replicas that are in sync.
@@ -250,6 +256,9 @@ pub struct NodeStatus {
     /// For a node by itself: what is not protected, and how to protect it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unprotected: Vec<String>,
+    /// Why a volume is held back after the control state was restored, by volume.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub held_back: std::collections::BTreeMap<String, String>,
     /// Problems of the node, and how to solve them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<String>,

@@ -291,6 +291,20 @@ impl Target {
         }
     }
 
+    /// Says what a salvage of a volume would do, and carries out a decision if there is one.
+    pub fn salvage(
+        &self,
+        name: &str,
+        request: Option<crate::salvage::SalvageRequest>,
+    ) -> Result<crate::salvage::SalvagePlan> {
+        let (path, name) = (path("volumes", name, "/salvage"), name.into());
+        match (self, request) {
+            (Target::Alone(control), request) => call(control, &Request::VolumeSalvage { name, request }),
+            (Target::Cluster(client), None) => client.get(&path),
+            (Target::Cluster(client), Some(request)) => client.post(&path, &request),
+        }
+    }
+
     /// Sends a request to a node by itself, or to the node `on` of a cluster.
     fn on_node(&self, on: Option<&str>, alone: &Request, in_cluster: &LocalRequest) -> Result<Value> {
         match self {

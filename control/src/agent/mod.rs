@@ -310,6 +310,20 @@ impl Agent {
         self.status_with(Vec::new(), &self.context.plane.status_without_volumes())
     }
 
+    /// The volumes that wait for an operator because the state was restored, each with the reason.
+    pub(crate) fn held_back(&self) -> std::collections::BTreeMap<String, String> {
+        let Some(why) = self.disks.why_held_back() else {
+            return Default::default();
+        };
+        let names = self
+            .view
+            .state
+            .volumes
+            .keys()
+            .filter(|name| self.disks.holds_back(name) && !self.view.state.is_held(name));
+        names.map(|name| (name.clone(), why.to_owned())).collect()
+    }
+
     fn status_with(&self, volumes: Vec<VolumeStatus>, shards: &[ShardStatus]) -> NodeStatus {
         let state = &self.view.state;
         let mut notices = self.notices.list();
@@ -321,6 +335,7 @@ impl Agent {
             volumes,
             reactors: shards.iter().map(status::reactor_status).collect(),
             notices,
+            held_back: self.held_back(),
             ..NodeStatus::default()
         }
     }

@@ -91,6 +91,7 @@ pub(crate) fn all(status: &ClusterStatus, state: &State, advice: Vec<String>, no
             .chain(degraded.into_iter().chain(headroom(status)).map(by_failure)),
     );
     all.extend(of_nodes(status).into_iter().map(by_node));
+    all.extend(of_losses(status));
     all.extend(of_vms(status));
     all.extend(of_backups(state, now).into_iter().chain(of_settings(state, now)));
     all.extend((!advice.is_empty()).then(|| {
@@ -192,13 +193,22 @@ fn of_volumes(status: &ClusterStatus) -> (Option<Condition>, Option<Condition>) 
         )
     };
     let is_silent = |owner: &String| status.nodes.iter().any(|node| node.name == *owner && !node.alive);
-    let lost = named(&|one| matches!(&*one.volume.state, "unavailable" | "failed"));
+    let lost = named(&|one| {
+        one.volume.unreadable.is_some() || matches!(&*one.volume.state, "unavailable" | "failed")
+    });
     let waiting = named(&|one| {
         one.volume.state == "degraded"
             || one.volume.reason.is_some()
             || one.owner.as_ref().is_some_and(is_silent)
     });
     let healing = named(&|one| one.volume.state == "healing");
+    let why = status.volumes.iter().find_map(|one| {
+        Some(format!(
+            "Volume {}: {}",
+            one.volume.name,
+            one.volume.unreadable.as_ref()?
+        ))
+    });
     let unavailable = (!lost.is_empty()).then(|| {
         condition(
             UNAVAILABLE,
@@ -206,7 +216,9 @@ fn of_volumes(status: &ClusterStatus) -> (Option<Condition>, Option<Condition>) 
             "",
             "Some data cannot be read".into(),
             format!(
-                "Bring back the disks and nodes that are missing. Volumes: {}",
+                "{}. Volumes: {}",
+                why.as_deref()
+                    .unwrap_or("Bring back the disks and nodes that are missing"),
                 some(&lost)
             ),
         )
@@ -232,6 +244,27 @@ fn of_volumes(status: &ClusterStatus) -> (Option<Condition>, Option<Condition>) 
         )),
     };
     (unavailable, degraded)
+}
+
+fn of_losses(status: &ClusterStatus) -> Option<Condition> {
+    let damaged = status
+        .volumes
+        .iter()
+        .filter_map(|one| Some((&*one.volume.name, one.volume.damage.as_ref()?)));
+    let (names, reasons): (Vec<_>, Vec<_>) = damaged.unzip();
+    let text = format!(
+        "Volume {}: {}. Volumes: {}",
+        names.first()?,
+        reasons[0],
+        some(&names)
+    );
+    Some(condition(
+        "data-lost",
+        Critical,
+        "",
+        "Some data is lost".into(),
+        text,
+    ))
 }
 
 fn headroom(status: &ClusterStatus) -> Option<Condition> {

@@ -316,13 +316,19 @@ impl Alone {
 
     /// Refuses to give up the last readable replicas, unless the operator insists.
     fn check_replaced(&self, replaced: Replaced) -> Result<(), NodeError> {
+        let needed = crate::salvage::why_needed(&self.state(), Disk(replaced.uuid), |disk| {
+            self.agent.disks.is_online(disk)
+        });
+        if let Some(why) = needed.filter(|_| !replaced.lost) {
+            return Err(NodeError::Wrong(why));
+        }
         let alone = self.alone_on(replaced.uuid);
         if replaced.lost || alone.is_empty() {
             return Ok(());
         }
         Err(NodeError::Wrong(format!(
             "no other copy of {} can be read now: put the disk or those with the other copies back into service first. If it is \
-             gone for good, --lost gives up what is on it",
+             gone for good, --lost gives up what is on it, and keeps older copies for `unibody volume salvage`",
             parts(&alone)
         )))
     }

@@ -54,6 +54,11 @@ impl Handle {
                 let summary = crate::verify::perform(self, &name, action.as_ref());
                 summary.map(|summary| json!(summary)).map_err(wrong)
             }
+            Request::VolumeSalvage { name, request } => {
+                let (state, outage) = self.call(|node| Ok((node.state(), node.outage())))?;
+                let plan = crate::salvage::perform(self, &state, &outage, &name, request.as_ref());
+                plan.map(|plan| json!(plan)).map_err(wrong)
+            }
             Request::Snapshots(request) => crate::snapshots::perform(self, &request).map_err(wrong),
             Request::Backups { request } => crate::backups::perform(self, request).map_err(wrong),
             Request::DiskAdd { spec } => self.open(move |node| Ok((node.add(&spec)?, None))),

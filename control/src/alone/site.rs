@@ -155,6 +155,7 @@ impl Alone {
                 self.check_mirrored(chunks)?;
                 self.check_attached(name)?;
             }
+            Command::Salvage(volume, _) => self.check_attached(&volume.name)?,
             Command::Layout(LayoutCommand::Set { volume, layout }) => {
                 self.check_coded(layout)?;
                 self.check_attached(&volume.name)?;

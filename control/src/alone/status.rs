@@ -6,8 +6,32 @@ use unibody_client::status::{NodeStatus, VolumeStatus, plain_among_encrypted};
 
 use super::Alone;
 use crate::agent::disks::Missing;
+use crate::disks::Phase;
+use crate::salvage::Outage;
 
 impl Alone {
+    pub(super) fn outage(&self) -> Outage {
+        let (disks, mut outage) = (
+            &self.agent.disks,
+            Outage {
+                held_back: self.agent.held_back(),
+                ..Outage::default()
+            },
+        );
+        for &disk in self.state().disks.keys().filter(|disk| !disks.is_online(**disk)) {
+            match disks
+                .iter()
+                .find(|own| own.phase == Phase::Opening && own.uuid.is_none_or(|uuid| uuid == disk.0))
+            {
+                Some(own) => outage
+                    .uncertain
+                    .insert(disk, format!("disk {} is being opened. Try again", own.name)),
+                None => outage.away.insert(disk, disks.name_of(disk)),
+            };
+        }
+        outage
+    }
+
     /// The status of the agent, and what the state has beyond it: missing disks, and volumes without an owner.
     pub(super) fn status(&self) -> NodeStatus {
         let (mut status, state) = (self.agent.status(), &self.agent.view.state);
@@ -47,6 +71,10 @@ impl Alone {
                 .get(&volume.name)
                 .into_iter()
                 .for_each(|record| crate::layout::describe(state, record, volume));
+        }
+        let outage = self.outage();
+        for volume in &mut status.volumes {
+            crate::salvage::describe(state, &outage, volume);
         }
         let ending = self.agent.volumes.ending();
         let hanging = ending

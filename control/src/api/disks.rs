@@ -25,6 +25,7 @@ use super::propose::check_format;
 use super::{Api, Done};
 use crate::cluster::older_copies;
 use crate::disks::last_copies;
+use crate::salvage::{Outage, why_needed};
 
 /// Sets the class of a disk. The data of volumes that name another class moves away.
 #[utoipa::path(post, path = "/v1/disks/{disk}/class", params(("disk" = String, Path, description = "its identity, or its name if no other node has one of that name")), request_body = DiskClass, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
@@ -64,9 +65,13 @@ pub(super) async fn remove_disk(State(api): State<Api>, Path(name): Path<String>
     if !only_copies.is_empty() {
         let why = format!(
             "disk {name} can not be read, and no other copy of {} can be read now: put it or the disks with the other \
-             copies back into service first. If it is gone for good, `unibody disk remove {name} --lost` gives up its data",
+             copies back into service first. If it is gone for good, `unibody disk remove {name} --lost` gives up its data, and keeps \
+             older copies for `unibody volume salvage`",
             parts(&only_copies)
         );
+        return Err(conflict(why));
+    }
+    if let Some(why) = why_needed(&found.state, found.disk, |disk| found.is_online(disk)) {
         return Err(conflict(why));
     }
     api.propose_no_content(Command::DiskOut { disk, lost: false })
@@ -75,7 +80,7 @@ pub(super) async fn remove_disk(State(api): State<Api>, Path(name): Path<String>
 
 /// Gives up the data on a disk that cannot be read. The answer lists the parts of volumes that have no other readable
 /// copy now. A part that has an in-sync copy on another disk becomes readable again when that disk returns. Any other
-/// part is lost until it is written again.
+/// part waits for a salvage if it has an older copy, and is otherwise lost until it is written again.
 #[utoipa::path(post, path = "/v1/disks/{disk}/give-up", params(("disk" = String, Path, description = "its identity, or its name if no other node has one of that name")), responses((status = 200, body = GivenUp), (status = "4XX", body = unibody_client::api::Problem)))]
 pub(super) async fn give_up_disk(
     State(api): State<Api>,
@@ -90,6 +95,11 @@ pub(super) async fn give_up_disk(
             "disk {name} is in service, so its data can be moved: remove it without --lost, or take it out of service with `unibody disk fail` first"
         );
         return Err(conflict(why));
+    }
+    if let Some(heir) = found.state.absent_heir(found.disk, |disk| found.is_online(disk)) {
+        return Err(conflict(format!(
+            "the best copy of some data of disk {name} is on disk {heir}, which is out of service too: bring that back, or give it up first with `unibody disk remove {heir} --lost`"
+        )));
     }
     let unreadable = found.only_copies();
     let disk = found.disk.0;
@@ -145,6 +155,27 @@ fn online(reported: &Reported) -> BTreeSet<String> {
     let disks = reported.values().flat_map(|node| &node.disks);
     let online = disks.filter(|disk| disk.state == "online");
     online.map(|disk| disk.uuid.clone()).collect()
+}
+
+/// The disks that are not in service, and the volumes that are held back.
+pub(super) fn outage(state: &Control, reported: &Reported) -> Outage {
+    let (online, mut outage) = (online(reported), Outage::default());
+    for (&disk, record) in state
+        .disks
+        .iter()
+        .filter(|(disk, _)| !online.contains(&disk.to_string()))
+    {
+        match why_uncertain(state, reported, disk) {
+            Some(why) => outage.uncertain.insert(disk, why),
+            None => outage
+                .away
+                .insert(disk, format!("{disk} of node {}", name_of(state, record.node))),
+        };
+    }
+    outage
+        .held_back
+        .extend(reported.values().flat_map(|node| node.held_back.clone()));
+    outage
 }
 
 /// The disk that a request names.

@@ -21,8 +21,8 @@ use super::roles::{self, Need};
 use super::tasks::data;
 use super::{
     activity, alerts, backups, balancer, certificates, devices, disks, drills, events, history, live,
-    metrics, moves, networks, nodes, relay, replicas, rotation, sessions, settings, snapshots, status, tasks,
-    usage, users, vm_process, vms, volumes, watch,
+    metrics, moves, networks, nodes, relay, replicas, rotation, salvage, sessions, settings, snapshots,
+    status, tasks, usage, users, vm_process, vms, volumes, watch,
 };
 
 #[derive(OpenApi)]
@@ -32,6 +32,7 @@ use super::{
         openapi, status::status, watch::watch, metrics::metrics,
         volumes::create_volume, volumes::resize_volume, volumes::delete_volume, volumes::attach_volume,
         replicas::set_mirror, replicas::set_limit, rotation::rotate, replicas::verification, replicas::verify_volume,
+        salvage::salvage_plan, salvage::salvage_volume,
         replicas::set_layout, settings::default_code, settings::set_default_code,
         vms::define_vm, vms::start_vm, vms::stop_vm, vms::delete_vm,
         networks::list_networks, networks::create_network, networks::edit_network, networks::delete_network,

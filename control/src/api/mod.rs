@@ -58,6 +58,7 @@ mod roles;
 mod room;
 mod rotation;
 mod routes;
+mod salvage;
 mod server;
 mod sessions;
 mod settings;
@@ -181,6 +182,7 @@ pub fn fuzz_body(bytes: &[u8]) {
     body::<unibody_state::Channel>(bytes);
     body::<unibody_client::access::Rotation>(bytes);
     body::<unibody_client::replicas::LimitChange>(bytes);
+    body::<unibody_client::salvage::SalvageRequest>(bytes);
     body::<LocalRequest>(bytes);
 }
 

@@ -23,7 +23,7 @@ const TABLE: [(Need, &str); 6] = [
     (Need::Role(Viewer), "GET /metrics /v1/openapi.json /v1/status /v1/watch /v1/live /v1/usage /v1/history /v1/events /v1/conditions
          GET /v1/settings /v1/settings/code /v1/settings/operators /v1/balance /v1/networks /v1/alerts /v1/certificate
          GET /v1/vms/{name} /v1/vms/{name}/move /v1/volumes/{name}/verify /v1/snapshots/{kind}/{name} /v1/drills/{name}
-         GET /v1/backups /v1/backups/list /v1/nodes/{node}/devices /v1/tasks /v1/tasks/{name} /v1/session
+         GET /v1/backups /v1/backups/list /v1/nodes/{node}/devices /v1/tasks /v1/tasks/{name} /v1/session /v1/volumes/{name}/salvage
          DELETE /v1/session"),
     (Need::Fresh(Viewer), "PUT /v1/session/password /v1/session/totp
          DELETE /v1/session/totp"),
@@ -43,7 +43,7 @@ const TABLE: [(Need, &str); 6] = [
          PUT /v1/backups/repositories /v1/backups/schedules /v1/alerts /v1/alerts/acknowledged /v1/alerts/receivers/{name}
          POST /v1/nodes/{node}/drain /v1/nodes/{node}/maintenance /v1/nodes/{node}/memory /v1/nodes/{node}/fail-over
          POST /v1/disks/{disk}/give-up /v1/disks/{disk}/accept-older /v1/disks/{disk}/class /v1/volumes/{name}/attach
-         POST /v1/networks /v1/networks/{name}/edit /v1/drills/{name}/renew /v1/alerts/receivers/{name}/test
+         POST /v1/volumes/{name}/salvage /v1/networks /v1/networks/{name}/edit /v1/drills/{name}/renew /v1/alerts/receivers/{name}/test
          DELETE /v1/nodes/{node} /v1/disks/{disk} /v1/networks/{name} /v1/drills/{name} /v1/backups/repositories/{name}
          DELETE /v1/alerts/receivers/{name}"),
     (Need::Fresh(Admin), "PUT /v1/users/{name} /v1/certificate

@@ -8,8 +8,8 @@ use axum::routing::{delete, get, post, put};
 use super::tasks::data;
 use super::{
     Api, activity, admit, alerts, backups, balancer, certificates, devices, disks, document, drills, events,
-    history, live, metrics, moves, networks, nodes, page, relay, replicas, rotation, sessions, settings,
-    snapshots, status, tasks, usage, users, vm_process, vms, volumes, watch,
+    history, live, metrics, moves, networks, nodes, page, relay, replicas, rotation, salvage, sessions,
+    settings, snapshots, status, tasks, usage, users, vm_process, vms, volumes, watch,
 };
 
 pub(super) fn router(api: Api) -> Router {
@@ -21,6 +21,10 @@ pub(super) fn router(api: Api) -> Router {
         .route("/v1/volumes/{name}/resize", post(volumes::resize_volume))
         .route("/v1/volumes/{name}/mirror", post(replicas::set_mirror))
         .route("/v1/volumes/{name}/limit", post(replicas::set_limit))
+        .route(
+            "/v1/volumes/{name}/salvage",
+            get(salvage::salvage_plan).post(salvage::salvage_volume),
+        )
         .route("/v1/rotate", post(rotation::rotate))
         .route("/v1/volumes/{name}/layout", post(replicas::set_layout))
         .route(

@@ -196,6 +196,7 @@ fn warning(disk: Disk, status: &DiskStatus) -> Option<String> {
 /// All volumes. The reports of the owners are moved out of `reported`, because copying them would cost more than all
 /// the rest of the status.
 fn volumes(state: &Control, reported: &mut Reported) -> Vec<VolumeSummary> {
+    let outage = super::disks::outage(state, reported);
     let volumes = reported.iter_mut().flat_map(|(node, status)| {
         let volumes = std::mem::take(&mut status.volumes).into_iter();
         volumes.map(|volume| (volume.name.clone(), (*node, volume)))
@@ -207,12 +208,14 @@ fn volumes(state: &Control, reported: &mut Reported) -> Vec<VolumeSummary> {
     let summary = |(name, record): (&String, &Arc<Volume>)| {
         let statuses = by_name.remove(name).into_iter().flatten();
         let mut owner_statuses = statuses.filter(|(node, _)| Some(*node) == record.owner);
-        volume(
+        let mut summary = volume(
             state,
             name,
             record,
             owner_statuses.next().map(|(_, status)| status),
-        )
+        );
+        crate::salvage::describe(state, &outage, &mut summary.volume);
+        summary
     };
     state.volumes.iter().map(summary).collect()
 }

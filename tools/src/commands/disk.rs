@@ -247,7 +247,12 @@ pub(crate) fn run(command: DiskCommand, out: Out) -> Result<ExitCode> {
             let target = node.target()?;
             target.replace_disk(&disk, spec.clone(), lost)?;
             warn_of_plain(&target);
-            out.done("", &json!({ "disk": disk, "replaced_by": spec }))?;
+            let lines = if lost {
+                super::salvage::after_loss(&target).collect()
+            } else {
+                Vec::new()
+            };
+            out.done(&lines.join("\n"), &json!({ "disk": disk, "replaced_by": spec }))?;
         }
         DiskCommand::Remove { disk, lost, node } if !lost => {
             node.cluster()?.remove_disk(&disk)?;
@@ -261,7 +266,12 @@ pub(crate) fn run(command: DiskCommand, out: Out) -> Result<ExitCode> {
             let line = |(volume, chunks): (&String, &u64)| {
                 format!("volume {volume}: {chunks} chunks have no copy that can be read now")
             };
-            let lines: Vec<_> = given_up.unreadable.iter().map(line).collect();
+            let lines: Vec<_> = given_up
+                .unreadable
+                .iter()
+                .map(line)
+                .chain(super::salvage::after_loss(&node.target()?))
+                .collect();
             let told = json!({ "disk": disk, "leaving": true, "unreadable": given_up.unreadable });
             out.done(&lines.join("\n"), &told)?;
         }

@@ -19,6 +19,7 @@ pub(crate) mod node;
 mod node_vms;
 mod replicas;
 mod rotate;
+mod salvage;
 pub(crate) mod setup;
 pub(crate) mod snapshot;
 pub(crate) mod task;

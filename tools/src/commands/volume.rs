@@ -66,6 +66,8 @@ pub(crate) enum VolumeCommand {
     },
     /// Compare every byte of all copies, and make them equal where they differ. Exits with 1 if any did.
     Verify(replicas::VerifyArgs),
+    /// Go on with older data where the newest is gone for good. Says what would go back, and asks.
+    Salvage(super::salvage::SalvageArgs),
     /// Make clones of a volume or an image. Nothing is copied, and each clone can be written at once.
     Clone {
         #[command(flatten)]
@@ -229,6 +231,7 @@ pub(crate) fn run(command: VolumeCommand, out: Out) -> Result<ExitCode> {
         VolumeCommand::Limit { limit, node } => super::limit::run(&node.target()?, limit, false, out)?,
         VolumeCommand::Set(args) => replicas::set(args, out)?,
         VolumeCommand::Verify(args) => return replicas::verify(args, out),
+        VolumeCommand::Salvage(args) => super::salvage::run(args, out)?,
         VolumeCommand::Export(args) => export(args, out)?,
         VolumeCommand::List { node } => output::volumes(&node, out)?,
         VolumeCommand::Attach {

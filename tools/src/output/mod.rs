@@ -5,7 +5,7 @@ mod events;
 pub(crate) mod progress;
 mod status;
 
-use std::io::{ErrorKind, Write};
+use std::io::{ErrorKind, IsTerminal, Write};
 
 use anyhow::Result;
 pub(crate) use status::{disks, moving, networks, nodes, status, table, vms, volumes};
@@ -25,6 +25,17 @@ pub(crate) fn say(text: std::fmt::Arguments<'_>) {
 /// Prints a line of progress. The command continues if nobody reads it.
 pub(crate) fn tell(text: impl std::fmt::Display) {
     writeln!(std::io::stdout(), "{text}").ok();
+}
+
+/// Asks a question on the terminal. Without a terminal the answer is no.
+pub(crate) fn confirm(question: &str) -> Result<bool> {
+    if !std::io::stdin().is_terminal() {
+        return Ok(false);
+    }
+    write!(std::io::stderr(), "{question} [y/N] ")?;
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer)?;
+    Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
 }
 
 /// Prints warnings.

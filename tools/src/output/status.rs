@@ -386,7 +386,11 @@ fn volume_row(v: &VolumeStatus) -> Vec<String> {
         size(v.size),
         v.mirror.to_string(),
         format!("{} x {}", v.stripe_width, size(v.stripe_unit)),
-        v.state.clone(),
+        match (&v.unreadable, &v.damage, &*v.state) {
+            (Some(_), ..) => "unavailable".into(),
+            (_, Some(_), "healthy") => "damaged".into(),
+            _ => v.state.clone(),
+        },
         format!("{}/{}", v.in_sync, v.replicas),
         healing,
     ]
@@ -394,17 +398,23 @@ fn volume_row(v: &VolumeStatus) -> Vec<String> {
 
 /// Why a volume is not served though it should be, or is listed though it was deleted.
 fn reason(volume: &VolumeStatus) -> Option<String> {
+    let mut troubles = Vec::from_iter(
+        [&volume.reason, &volume.unreadable, &volume.damage]
+            .into_iter()
+            .filter_map(Option::as_deref),
+    );
+    troubles.dedup();
     if let Some(past) = volume
         .past
         .as_ref()
-        .filter(|past| past.kept && volume.reason.is_none())
+        .filter(|past| past.kept && troubles.is_empty())
     {
         return Some(format!(
             "{}: deleted, and kept for its clones ({})",
             volume.name, past.clones
         ));
     }
-    Some(format!("{}: {}", volume.name, volume.reason.as_ref()?))
+    (!troubles.is_empty()).then(|| format!("{}: {}", volume.name, troubles.join(". Also, ")))
 }
 
 fn limit(volume: &VolumeStatus) -> Option<String> {

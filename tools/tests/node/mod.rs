@@ -23,6 +23,7 @@ mod released;
 mod replicas;
 mod restart;
 mod restored;
+mod salvage;
 mod service;
 mod setup;
 mod small;

@@ -12,6 +12,7 @@ mod machine;
 mod moves;
 mod operator;
 mod remote;
+mod salvage;
 mod snapshots;
 mod terminal;
 mod upgrade;

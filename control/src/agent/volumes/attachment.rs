@@ -2,17 +2,18 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use unibody_dataplane::frontend::{DeviceConfig, Export};
 use unibody_dataplane::ids::VolumeId;
 use unibody_dataplane::plane::{Rehearsal, VolumeIndex};
-use unibody_state::{Cut, Drill, NodeId, State, Volume};
+use unibody_state::{Command, Cut, Drill, Named, NodeId, SalvageCommand, State, Volume};
 
 use super::avoid::spare_disks;
 use super::exports::{self, Sessions};
 use crate::agent::context::Context;
 use crate::agent::disks::Served;
+use crate::agent::input::Input;
 use crate::error::NodeError;
 
 /// Cuts end by themselves after this time without a renewal, as when there is no leader to end a drill.
@@ -71,8 +72,11 @@ pub(super) struct Attachment {
     /// The generation under which the volume was attached. It may have been renewed since.
     pub(super) first_generation: u32,
     pub(super) config: u32,
+    /// The configuration whose old copies have got their time.
+    pub(super) dated: u32,
     pub(super) size: u64,
     pub(super) stage: Stage,
+    pub(super) began: Instant,
     /// Until then the node keeps the volume although it is being drained.
     pub(super) kept_until: Option<Instant>,
     pub(super) instance: Option<u128>,
@@ -175,6 +179,20 @@ impl Attachment {
         if self.bases != bases {
             self.bases = bases;
             context.plane.set_bases(self.index, state.base_configs(record));
+        }
+    }
+
+    /// Records when replicas went stale. The control state has no clock.
+    pub(super) fn date_copies(&mut self, context: &Context, record: &Volume) {
+        if std::mem::replace(&mut self.dated, record.config) != record.config && record.has_undated_copy() {
+            let volume = Named {
+                name: self.name.clone(),
+                id: record.id,
+            };
+            let time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+            context.propose(Command::Salvage(volume, SalvageCommand::Date(time)), |_| {
+                Input::Changed
+            });
         }
     }
 

@@ -363,6 +363,7 @@ impl Volumes {
             context.plane.reconfigured(attachment.index, record.to_config());
         }
         attachment.follow_cuts(context, state, record, &self.avoided);
+        attachment.date_copies(context, record);
         attachment.follow_bases(context, state, record);
         if std::mem::replace(&mut attachment.limit, record.limit) != record.limit {
             context.plane.set_limit(attachment.index, record.limit);
@@ -476,12 +477,14 @@ impl Volumes {
             generation: config.generation.0,
             first_generation: config.generation.0,
             config: config.config,
+            dated: 0,
             size: config.size,
             stage: if context.is_alone() {
                 Stage::Attached
             } else {
                 Stage::Attaching
             },
+            began: Instant::now(),
             kept_until,
             instance: None,
             renewal: Renewal::No,

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use unibody_client::status::VolumeStatus;
 use unibody_dataplane::frontend::Export;
@@ -13,6 +14,9 @@ use unibody_state::{Named, State};
 use super::attachment::Attachment;
 use super::{Volumes, is_in_use};
 use crate::agent::status;
+
+/// An attach that takes longer does not end by itself.
+const ATTACH_MAX: Duration = Duration::from_secs(15);
 
 impl Volumes {
     /// Whether any volume is attached to this node.
@@ -126,6 +130,9 @@ impl Volumes {
         let mut status = status::volume_status(name, record, export.as_ref(), mirror);
         status.socket = export.as_ref().and_then(|_| Some(self.served(name)?.socket));
         status.reason.clone_from(&attachment.failure);
+        if status.state == "attaching" && attachment.began.elapsed() > ATTACH_MAX {
+            status.unreadable = Some("its owner finds no replica that it can use: look at the disks, and at the links between nodes".into());
+        }
         Some(status)
     }
 }

@@ -216,11 +216,11 @@ export function diskActions(disk: Disk) {
       role,
       applies: !isOnline && !isLeftOver(disk),
       confirm: diskName(disk),
-      text: 'Only for a disk that is gone for good. Data that has no other copy is lost.',
+      text: 'Only for a disk that is gone for good. Data that has no other copy is lost. Older copies are kept for a salvage.',
       plan: () => call(['disk', 'remove', disk.uuid, '--lost'], 'POST', `${path}/give-up`),
       result: ({ unreadable }: Api['GivenUp']) =>
         Object.keys(unreadable).length
-          ? `Parts of these volumes cannot be read: ${Object.keys(unreadable).join(', ')}.`
+          ? `Parts of these volumes cannot be read: ${Object.keys(unreadable).join(', ')}. The page of each says what can be salvaged.`
           : 'All data has another copy.',
     },
   });

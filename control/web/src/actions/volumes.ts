@@ -62,6 +62,40 @@ export const storageActions = () =>
     },
   });
 
+/** The state in one word, with the trouble that `state` does not have. */
+export function stateOf({ state, unreadable, damage }: Volume) {
+  if (unreadable) return 'unavailable';
+  return damage && state === 'healthy' ? 'damaged' : state;
+}
+
+export function salvageActions({ name, damage }: Volume, plan: Api['SalvagePlan']) {
+  const hasData = plan.parts.some((part) => part.source !== 'nothing');
+  const decide = (action: Api['SalvageAction'], flags: string[]) => () =>
+    call<'SalvageRequest'>(['volume', 'salvage', name, flags], 'POST', url`/v1/volumes/${name}/salvage`, {
+      action,
+      plan: plan.id,
+    });
+  return table({
+    serve: {
+      label: 'Salvage',
+      title: `Salvage ${name}`,
+      role: 'admin',
+      applies: hasData,
+      confirm: name,
+      text: plan.lines.join(' '),
+      plan: decide('serve', ['--yes']),
+    },
+    acknowledge: {
+      label: 'Acknowledge the loss',
+      title: `Acknowledge the loss in ${name}`,
+      role: 'admin',
+      applies: !!damage && !hasData,
+      text: 'The notice ends. Lost blocks stay I/O errors until they are written.',
+      plan: decide('acknowledge', ['--acknowledge']),
+    },
+  });
+}
+
 export const codeOf = (volume: Volume) => (volume.layout?.code === 'off' ? undefined : volume.layout?.code);
 export const protectionOf = (volume: Volume) =>
   codeOf(volume) ? `Erasure code ${codeOf(volume)}` : count(volume.mirror, 'copy', 'copies');

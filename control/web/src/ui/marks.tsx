@@ -12,7 +12,7 @@ export type Tone = 'good' | 'warn' | 'bad' | 'busy' | 'plain';
 const STATES: Record<Tone, string> = {
   good: 'running healthy online done holds ready active',
   warn: 'degraded waiting paused maintenance draining unknown older not-judged',
-  bad: 'failed fails unavailable missing lost offline unreachable fenced',
+  bad: 'failed fails damaged unavailable missing lost offline unreachable fenced',
   busy: 'starting stopping healing moving attaching opening leaving uploading working cancelling invited',
   plain: '',
 };

@@ -1,9 +1,18 @@
 // Volumes and images: their lists, and one of them.
 
 import { useMemo } from 'preact/hooks';
-import { codeOf, limitOf, protectionOf, storageActions, volumeActions } from '../actions/volumes';
-import type { Task, Volume } from '../api/types';
-import { bytes, count, duration, figure, MIB, matcher, url } from '../format';
+import {
+  codeOf,
+  limitOf,
+  protectionOf,
+  salvageActions,
+  stateOf,
+  storageActions,
+  volumeActions,
+} from '../actions/volumes';
+import { useGet } from '../api/client';
+import type { Api, Task, Volume } from '../api/types';
+import { bytes, capital, count, duration, figure, MIB, matcher, url } from '../format';
 import { parameter } from '../router';
 import { allVolumes, images, loadOf, may, volumes } from '../state';
 import { Card, Empty, Facts, Filter, Missing, Page, UrlSwitch } from '../ui/layout';
@@ -20,7 +29,7 @@ const iops = (volume: Volume) => iopsOf(loadOf(`volume/${volume.name}`));
 
 const COMMON: Column<Volume>[] = [
   { title: 'Name', cell: (one) => <LinkTo list="volumes" name={one.name} />, sort: nameOf },
-  { title: 'State', width: 128, cell: (one) => <Badge state={one.state} />, sort: (one) => one.state ?? '' },
+  { title: 'State', width: 128, cell: (one) => <Badge state={stateOf(one)} />, sort: (one) => stateOf(one) ?? '' },
   { title: 'Size', width: 100, from: 420, kind: 'number', cell: (one) => bytes(one.size), sort: (one) => one.size },
   { title: 'Protection', width: 150, from: 720, cell: protectionOf, sort: (one) => codeOf(one) ?? String(one.mirror) },
 ];
@@ -58,7 +67,7 @@ export function VolumeList() {
     return volumes.value.filter(
       (one) =>
         (state !== 'unused' || !one.vm) &&
-        (state !== 'trouble' || one.state !== 'healthy') &&
+        (state !== 'trouble' || stateOf(one) !== 'healthy') &&
         matches(`${one.name} ${one.vm ?? ''} ${one.owner ?? ''}`),
     );
   }, [volumes.value, filter, state]);
@@ -121,6 +130,21 @@ export function ImageList() {
   );
 }
 
+function Salvage({ volume }: { volume: Volume }) {
+  const { data, error } = useGet<Api['SalvagePlan']>(url`/v1/volumes/${volume.name}/salvage`, 10);
+  const actions = data ? Object.values(salvageActions(volume, data)) : [];
+  return (
+    <Card
+      title="Data that cannot be read"
+      tools={actions.map((action) => <ActionButton key={action.label} action={action} />)}
+    >
+      <Notice tone="bad" text={capital(volume.unreadable ?? '')} />
+      <Notice tone="bad" text={capital(volume.damage ?? '')} />
+      <Notice tone="plain" text={data?.parts.length ? ['With a salvage:', ...data.lines].join('\n') : error} />
+    </Card>
+  );
+}
+
 export function VolumePage({ name }: { name: string }) {
   const volume = allVolumes.value.find((one) => one.name === name);
   const up: [string, string] = volume?.past?.image ? ['#/images', 'Images'] : ['#/volumes', 'Volumes'];
@@ -131,7 +155,7 @@ export function VolumePage({ name }: { name: string }) {
     <Page
       title={name}
       up={up}
-      badge={<Badge state={volume.state} />}
+      badge={<Badge state={stateOf(volume)} />}
       tools={
         may('operator') && (
           <>
@@ -142,7 +166,8 @@ export function VolumePage({ name }: { name: string }) {
         )
       }
     >
-      <Notice tone="bad" text={volume.reason} />
+      {(volume.unreadable || volume.damage) && <Salvage volume={volume} />}
+      <Notice tone="bad" text={volume.reason !== volume.unreadable ? volume.reason : undefined} />
       <Notice tone="plain" text={layout?.notes.join('\n')} />
       <OpenTasks where={(task) => task.subject === name} />
       <div class="columns">

@@ -1,6 +1,6 @@
 //! `vm define`, `vm edit`, `vm set` and `vm show`: the commands that read and replace the definition of a VM.
 
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -54,7 +54,7 @@ pub(super) fn define(client: &Client, file: &Path, vmm: Option<VmmKind>, force: 
                 "unibody: warning: {file} removes these volumes from VM {name}: {dropped}. Their data stays, and `unibody vm \
                  add-volume` gives them back"
             );
-        } else if !confirm(&format!("{loss}. Go on?"))? {
+        } else if !crate::output::confirm(&format!("{loss}. Go on?"))? {
             bail!("{loss}. Nothing was changed: add --force, or start from `unibody vm show {name} --toml`");
         }
     }
@@ -124,17 +124,6 @@ fn warn_of_local_variables(spec: &VmSpec) {
     }
 }
 
-/// Asks a question on the terminal. Without a terminal the answer is no.
-fn confirm(question: &str) -> Result<bool> {
-    if !std::io::stdin().is_terminal() {
-        return Ok(false);
-    }
-    write!(std::io::stderr(), "{question} [y/N] ")?;
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer)?;
-    Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
-}
-
 /// Opens the definition in an editor, and stores the result. A refused text is kept in a file.
 pub(super) fn edit(client: &Client, name: &str, out: Out) -> Result<()> {
     let (old, stored) = fetch(client, name)?;
@@ -164,7 +153,7 @@ pub(super) fn edit(client: &Client, name: &str, out: Out) -> Result<()> {
         run_editor(&file)?;
         match store() {
             Ok(changed) => break changed,
-            Err(error) if confirm(&format!("{error:#}\nEdit it again?"))? => {}
+            Err(error) if crate::output::confirm(&format!("{error:#}\nEdit it again?"))? => {}
             Err(error) => bail!("{error:#}\nYour text is kept in {}", file.keep()?.display()),
         }
     };

@@ -1,7 +1,7 @@
 // Is all well? One sentence, which is never green on old data or without a majority.
 
 import { computed } from '@preact/signals';
-import { codeOf } from '../../actions/volumes';
+import { codeOf, stateOf } from '../../actions/volumes';
 import { bytes, capital, count, duration, MIB, sum } from '../../format';
 import { allVolumes, conditions, disks, isOld, live, nodes, problems } from '../../state';
 import { Icon } from '../../ui/icon';
@@ -9,7 +9,7 @@ import type { Tone } from '../../ui/marks';
 
 const redundancy = computed(() => {
   const all = allVolumes.value;
-  const inState = (...states: string[]) => all.filter((volume) => states.includes(volume.state ?? ''));
+  const inState = (...states: string[]) => all.filter((volume) => states.includes(stateOf(volume) ?? ''));
   return {
     unreadable: inState('unavailable', 'failed').length,
     healing: inState('healing').length,

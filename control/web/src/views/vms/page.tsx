@@ -2,7 +2,7 @@
 
 import { useMemo, useRef } from 'preact/hooks';
 import { addVolumeAction, removeVolumeAction, vmActions } from '../../actions/vms';
-import { limitOf, protectionOf, volumeActions } from '../../actions/volumes';
+import { limitOf, protectionOf, stateOf, volumeActions } from '../../actions/volumes';
 import { useGet } from '../../api/client';
 import type { Api, Spec, Vm, VmDetail } from '../../api/types';
 import { bytes, figure, url } from '../../format';
@@ -70,7 +70,7 @@ function Drives({ vm, spec }: { vm: Vm; spec?: Spec }) {
             title={<LinkTo list="volumes" name={volume.name} />}
             text={`${isCdrom ? 'CD-ROM · ' : ''}${bytes(volume.size)} · ${protectionOf(volume)}${volume.limit ? ` · at most ${limitOf(volume)}` : ''}`}
           >
-            <Badge state={volume.state} />
+            <Badge state={stateOf(volume)} />
             {isCdrom ? (
               <ActionButton action={remove} />
             ) : (

@@ -1,0 +1,133 @@
+//! Says in the status of a volume what cannot be read. It goes by the control state and the disks, so it needs no owner.
+
+use std::collections::BTreeSet;
+
+use unibody_client::status::VolumeStatus;
+use unibody_client::text::size;
+use unibody_state::{Disk, ReplicaState, State, Volume};
+
+use super::Outage;
+use super::plan::{bytes_of, with_bases};
+
+/// The disks without which a part of a volume cannot be read.
+fn awaited(volume: &Volume, outage: &Outage, with_columns: bool) -> BTreeSet<Disk> {
+    let (mut disks, is_away) = (BTreeSet::new(), |disk: Disk| outage.away.contains_key(&disk));
+    if outage.away.is_empty() {
+        return disks;
+    }
+    for (slots, _) in volume.chunks.lists() {
+        let in_sync = slots
+            .iter()
+            .filter(|slot| slot.state == ReplicaState::InSync)
+            .map(|slot| slot.disk);
+        if in_sync.clone().all(is_away) {
+            disks.extend(in_sync);
+        }
+    }
+    if with_columns {
+        let homes = volume
+            .groups_at_risk(is_away, |_| true, 0)
+            .flat_map(|group| volume.columns.of_group(group));
+        disks.extend(homes.map(|(_, home)| home.disk).filter(|&disk| is_away(disk)));
+    }
+    disks
+}
+
+fn why_unreadable(state: &State, outage: &Outage, status: &VolumeStatus, is_served: bool) -> Option<String> {
+    let (name, mut version) = (&*status.name, None);
+    let give_up = if state.nodes.is_empty() {
+        "`unibody disk replace DISK NEW --lost`"
+    } else {
+        "`unibody disk remove DISK --lost`"
+    };
+    let names =
+        |disks: BTreeSet<Disk>| Vec::from_iter(disks.iter().map(|disk| &*outage.away[disk])).join(", ");
+    for (key, volume) in with_bases(state, name) {
+        let it = || {
+            if key == name {
+                "it".into()
+            } else {
+                format!("its base {key}")
+            }
+        };
+        // An owner knows which groups have stripes.
+        let disks = awaited(volume, outage, key != name || !is_served);
+        if !disks.is_empty() {
+            return Some(format!(
+                "{} waits for these disks: {}. Bring them back, and nothing is lost. If they are gone for good, `unibody volume salvage {name}` shows what older data is left, and {give_up} gives them up",
+                it(),
+                names(disks)
+            ));
+        }
+        if volume
+            .salvage
+            .withheld
+            .values()
+            .any(|age| version.is_none_or(|version| age.latest < version))
+        {
+            return Some(format!(
+                "{} has lost its newest data in some parts, which can be neither read nor written. An older copy is kept: `unibody volume salvage {name}` serves it",
+                it()
+            ));
+        }
+        version = volume.past.base.as_ref().map(|base| base.version);
+    }
+    // A replica that has lost power or records is not served without the others.
+    let in_sync = state
+        .volumes
+        .get(name)
+        .filter(|_| status.state == "unavailable" || status.unreadable.is_some())?
+        .chunks
+        .lists()
+        .flat_map(|(slots, _)| slots);
+    let disks = in_sync
+        .filter(|slot| slot.state == ReplicaState::InSync)
+        .map(|slot| slot.disk);
+    let disks = BTreeSet::from_iter(disks.filter(|disk| outage.away.contains_key(disk)));
+    (!disks.is_empty()).then(|| {
+        format!("it waits for these disks, which may have writes that the others lack: {}. Bring them back. If they are gone for good, {give_up} goes on without them", names(disks))
+    })
+}
+
+fn damage(state: &State, status: &VolumeStatus) -> Option<String> {
+    let of_state = with_bases(state, &status.name).find_map(|(key, volume)| {
+        let (chunks, then) = match (&volume.salvage.buried, &volume.salvage.lost) {
+            (buried, _) if !buried.is_empty() => (buried, format!("Older data is kept in stripes, which keep their code until then: `unibody volume salvage {}` serves it, and its --discard gives it up", status.name)),
+            (_, lost) if !lost.is_empty() => (lost, format!("Restore a backup, or check the guest. `unibody volume salvage '{key}' --acknowledge` ends this notice")),
+            _ => return None,
+        };
+        let it = if key == status.name { "it".into() } else { format!("its base {key}") };
+        let bytes = chunks.iter().map(|&chunk| bytes_of(volume, chunk)).sum();
+        Some(format!("{it} has lost up to {}, which are I/O errors until they are written. {then}", size(bytes)))
+    });
+    of_state.or_else(|| {
+        let blocks = status.counters.get("blocks_lost").filter(|&blocks| blocks > 0)?;
+        Some(format!("{blocks} blocks have been found without a valid copy since it was attached. They are I/O errors until they are written"))
+    })
+}
+
+/// Completes the status of a volume.
+pub(crate) fn describe(state: &State, outage: &Outage, status: &mut VolumeStatus) {
+    let is_served = matches!(&*status.state, "healthy" | "degraded" | "healing" | "moving");
+    // An owner waits for disks that are being opened, however long that takes.
+    let is_starting = |volume: &Volume| volume.is_on(|disk| outage.uncertain.contains_key(&disk));
+    status.unreadable.take_if(|_| {
+        state
+            .volumes
+            .get(&status.name)
+            .is_some_and(|volume| is_starting(volume))
+    });
+    let held_back = state
+        .why_held(&status.name)
+        .or_else(|| outage.held_back.get(&status.name).cloned());
+    status.unreadable = held_back
+        .or_else(|| why_unreadable(state, outage, status, is_served))
+        .or(status.unreadable.take());
+    status.damage = damage(state, status);
+    if status.unreadable.is_some() {
+        status.layout.iter_mut().for_each(|layout| layout.survives = 0);
+        if is_served {
+            status.state = "unavailable".into();
+        }
+    }
+}
