@@ -124,12 +124,12 @@ impl Space {
             .code
             .0
             .map_or((mirror, 1), |scheme| (scheme.width(), scheme.data()));
-        let parts = width.min(room.domains(own));
-        if parts == 0 {
+        let parts = |room: &Room, class: &str| width.min(room.domains(class)).max(1);
+        if room.domains(own) == 0 {
             return Ok(None);
         }
-        let raw = |bytes: u64| bytes.saturating_mul(parts.into()) / u64::from(of_data);
         let left = |room: &Room, class: &str, percent, bound: fn(&Amount) -> u64| {
+            let parts = parts(room, class);
             let promised = self
                 .promised
                 .iter()
@@ -183,6 +183,7 @@ impl Space {
                 size(amount.most)
             ));
         }
+        let raw = |bytes: u64| bytes.saturating_mul(parts(&room, class).into()) / u64::from(of_data);
         let promised = self.promised.entry(class.into()).or_default();
         promised.least += raw(amount.least);
         promised.most += raw(amount.most);

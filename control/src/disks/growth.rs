@@ -91,7 +91,7 @@ pub(crate) fn growth_advice(disk: &DiskStatus, node: Option<&str>) -> Option<Str
             "the device of disk {name} on node {node} has grown by {bytes}. To use that room, empty the disk with `unibody disk remove`, and when it has left the list, run {format} and `unibody disk add`"
         ),
         None => format!(
-            "the device of disk {name} has grown by {bytes}. To use that room, run `unibody disk fail`, {format}, and `unibody disk replace` with this disk as the old and the new one. Its data lacks a copy until it is rebuilt"
+            "the device of disk {name} has grown by {bytes}. To use that room, run `unibody disk fail`, {format}, and `unibody disk replace` with this disk as the old and the new one. Its data lacks a copy until it is rebuilt. If `disk fail` refuses, the disk has the only copy of some data, which formatting would destroy: add a disk and a copy first"
         ),
     })
 }

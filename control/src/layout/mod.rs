@@ -150,7 +150,14 @@ pub(crate) fn of_new(state: &State, new: &NewLayout, mirror: Option<u32>) -> Res
         return resolve(state, None, new, mirror);
     };
     let class = new.class.as_deref().filter(|class| *class != ANY_CLASS);
-    if domains(state, class.filter(|_| new.cold_class.is_none())) < scheme.width() as usize {
+    let of_stripes = new
+        .cold_class
+        .as_deref()
+        .or(class)
+        .filter(|class| *class != ANY_CLASS);
+    // A class without any disk is mistyped.
+    let of_stripes = of_stripes.filter(|class| domains(state, Some(class)) > 0);
+    if domains(state, of_stripes) < scheme.width() as usize {
         let mirrors = NewLayout {
             class: new.class.clone(),
             ..NewLayout::default()

@@ -331,7 +331,11 @@ fn clone_snapshot(site: &dyn Site, base: &Named, snapshot: &str, new: &NewClones
             .or_else(|| of_mirrors(&state, record, record.mirror));
         let chunks = match site.plan(&state, record.geometry().chunks(size), record.mirror, class) {
             // A snapshot must be readable when disks are full or few. Its temporary clone takes no space.
-            Err(failed) if new.seconds.is_some() => beside(&state, record, size).ok_or(failed),
+            Err(failed) if new.seconds.is_some() => site
+                .plan(&state, record.geometry().chunks(size), 1, None)
+                .ok()
+                .or_else(|| beside(&state, record, size))
+                .ok_or(failed),
             planned => planned,
         }?;
         site.commit(layout.around(Command::Snapshots(SnapshotCommand::Clone {
