@@ -121,10 +121,20 @@ impl Evidence {
             }
         }
         let config = volume.config;
-        volume.chunks.change(missing, |_, slots| {
-            slots
-                .iter_mut()
-                .for_each(|slot| *slot = Replica::lost(slot.disk.0, config))
+        volume.chunks.change(missing, |chunk, slots| {
+            // A stale replica keeps its data. Its owner marks only its holes as lost.
+            let mut found = self.by_chunk.get(&chunk).into_iter().flatten();
+            let left = found.find(|replica| slots.iter().any(|slot| slot.disk == replica.disk));
+            for slot in slots {
+                *slot = match left {
+                    Some(left) if left.disk == slot.disk => Replica {
+                        begun: true,
+                        ..Replica::lost(slot.disk.0, left.incarnation)
+                    },
+                    Some(_) => Replica::stale(slot.disk.0, config),
+                    None => Replica::lost(slot.disk.0, config),
+                };
+            }
         });
         has_all
     }

@@ -179,7 +179,16 @@ fn a_replica_that_has_missed_a_stamp_is_never_the_source() {
     );
     // Its replica has moved to a disk that the backup does not know.
     disks[1].1.replicas.clear();
-    assert_eq!(mismatch(&meet(backup, &disks), "m"), Some(Mismatch::Replicas));
+    assert_eq!(
+        mismatch(&meet(backup.clone(), &disks), "m"),
+        Some(Mismatch::Replicas)
+    );
+    // The first disk knows that it is stale. A salvage keeps its replica, which a new incarnation would replace.
+    disks[0] = contents(&fixture.state, a);
+    let mut state = meet(backup, &disks);
+    state.apply_all([Command::Restored(RestoredCommand::Accept(named(&state, "m"), 9))]);
+    let (replica, is_in_sync) = state.volumes["m"].replica(0, Disk(a)).unwrap();
+    assert_eq!((replica.incarnation, is_in_sync), (1, true));
 }
 
 #[test]

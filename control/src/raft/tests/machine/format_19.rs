@@ -1,4 +1,4 @@
-//! The golden files of salvage in format 19. Never change them: a new format gets files of its own.
+//! The golden files of format 19. Never change them: a new format gets files of its own.
 
 use unibody_dataplane::config::{Change, Proposal};
 use unibody_dataplane::ids::{BootId, DiskUuid, Generation, PowerId};
@@ -87,4 +87,38 @@ fn all_keys_of_a_salvage_are_unchanged() {
     let text = r#"{"keeps_branches":true,"withheld":{"1":{"latest":"0000010000000002"}},"buried":[2],"uncovered":[3]}"#;
     let salvage: unibody_state::Salvage = serde_json::from_str(text).unwrap();
     assert_eq!(serde_json::to_string(&salvage).unwrap(), text);
+}
+
+#[test]
+fn the_other_commands_and_keys_of_format_19_are_unchanged() {
+    let disk = format!("{:032x}", 0xa);
+    let (stamp, named) = (r#"{"config":4,"digest":7}"#, r#"{"name":"v","id":1}"#);
+    let report = format!(
+        r#"{{"found":{{"disk":"{disk}","sealed":false,"replicas":[]}},"seal":3,"stamp":{stamp},"guarded":[0]}}"#
+    );
+    let mut state = unibody_state::fixtures::Fixture::new().state;
+    state.apply_all([unibody_state::fixtures::add_disk(
+        DiskUuid(0xa),
+        NodeId::LOCAL,
+        "a",
+    )]);
+    for text in [
+        format!(r#"{{"restored":{{"accept":[{named},"{disk}"]}}}}"#),
+        format!(r#"{{"restored":{{"hold":[[1,{stamp}]]}}}}"#),
+        format!(r#"{{"restored":{{"report":[{named},[{report}]]}}}}"#),
+        format!(r#"{{"layout":{{"set-disk-class":{{"disk":"{disk}","class":"hdd"}}}}}}"#),
+    ] {
+        let command: Command = serde_json::from_str(&text).unwrap();
+        assert_eq!(
+            (serde_json::to_string(&command).unwrap(), command.format()),
+            (text, 19)
+        );
+        state.apply_all([command]);
+    }
+    let text = serde_json::to_string(&state).unwrap();
+    let held = format!(r#""held":{{"stamp":{stamp},"config":2,"reports":[{report}],"mismatch":null}}"#);
+    assert!(
+        text.contains(&held) && text.contains(r#""class_is_set":true"#),
+        "{text}"
+    );
 }
