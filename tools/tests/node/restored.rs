@@ -127,7 +127,8 @@ fn a_volume_that_was_restored_to_a_snapshot_since_the_backup_is_held_back() {
 fn the_base_of_a_later_clone_is_held_back_until_it_is_salvaged() {
     let scene = backed_up(&[0, 1]);
     let (node, clone) = (scene.start(&[0, 1]), scene.place.str("w.sock"));
-    node.run(&["volume", "clone", "v", "w", "--socket", &clone]);
+    node.run(&["volume", "clone", "v", "w"]);
+    node.run(&["volume", "attach", "w", "--socket", &clone]);
     is_held_back(&scene, node, &[0, 1], "unibody volume salvage v");
     copy(&scene, "newer", "state");
     let node = scene.start(&[0, 1]);
