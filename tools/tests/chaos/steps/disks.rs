@@ -120,17 +120,14 @@ pub(super) fn replace(w: &mut World, disk: &Disk, id: &str, flag: &str) {
         "ssd"
     };
     w.site.disks.retain(|other| other.path != disk.path);
-    let line = if w.site.shape.is_alone {
-        format!(
-            "disk replace {} {} {flag}",
-            disk.path,
-            w.site.format(&disk.node, class).spec
-        )
-    } else {
-        add(w, &disk.node, class);
-        format!("disk remove {id} {flag}")
-    };
-    w.order(&line, |status| {
+    if w.site.shape.is_alone {
+        let new = w.site.format(&disk.node, class);
+        return w
+            .site
+            .insist(&format!("disk replace {} {} {flag}", disk.path, new.spec));
+    }
+    add(w, &disk.node, class);
+    w.order(&format!("disk remove {id} {flag}"), |status| {
         each(&status["disks"]).all(|disk| disk["uuid"] != id)
     });
 }
