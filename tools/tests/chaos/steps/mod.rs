@@ -74,6 +74,7 @@ pub(super) const STEPS: &[Step] = steps! {
     nodes::replace_node, Healthy, several_nodes;
     recoveries::destroy_disk, Healthy, any;
     recoveries::destroy_two_disks, Healthy, any;
+    recoveries::salvage, Healthy, any;
     recoveries::destroy_node, Healthy, several_nodes;
     recoveries::older_image, Healthy, any;
     recoveries::older_machine, Healthy, any;

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use unibody_harness::{Signal, each};
 
-use super::disks::{any_disk, identity, replace, two_disks, until_forgotten};
+use super::disks::{any_disk, bring_back, identity, replace, take_out, two_disks, until_forgotten};
 use super::nodes::{any_server, end, remove};
 use super::volumes::{change, forget_doubtful, go_cold, overwrite, trim};
 use super::{linger, meanwhile};
 use crate::chaos::guest::Op;
+use crate::chaos::model::next_tag;
 use crate::chaos::site::{Disk, Outcome};
 use crate::chaos::world::{World, is_served, named};
 
@@ -43,6 +44,50 @@ pub(super) fn destroy_two_disks(w: &mut World) -> Outcome {
     check_served(w, &at_risk);
     at_risk.iter().for_each(|name| w.delete(name));
     disks.iter().for_each(|(id, disk)| until_forgotten(w, disk, id));
+    Ok(())
+}
+
+/// A disk is destroyed while another is out. A salvage may lose only the writes since that one left.
+pub(super) fn salvage(w: &mut World) -> Outcome {
+    let [stale, dead] = two_disks(w);
+    let id = identity(w, &dead);
+    w.stop_guests();
+    let left = next_tag();
+    take_out(w, &stale, "");
+    overwrite(w)?;
+    destroy(w, &dead);
+    bring_back(w, &stale);
+    let gives_up_first = w.random.one_in(2);
+    if gives_up_first {
+        replace(w, &dead, &id, "--lost");
+    }
+    w.until("only the destroyed disk is away", |w| {
+        let mut others = w.site.disks.iter().filter(|disk| disk.path != dead.path);
+        others.all(|disk| named(&w.status["disks"], &disk.path)["state"] == "online")
+    });
+    w.until("all volumes are salvaged", |w| {
+        let mut names = w.names();
+        names.retain(|name| {
+            let volume = named(&w.status["volumes"], name);
+            !is_served(volume) || !volume["unreadable"].is_null() || !volume["damage"].is_null()
+        });
+        for name in &names {
+            w.site.ask(&format!("volume salvage {name} --yes")).ok();
+        }
+        names.is_empty()
+    });
+    for name in w.names() {
+        if named(&w.status["volumes"], &name)["mirror"] == 2 {
+            let mut model = w.volume(&name).guest.model();
+            *model = model.since(left);
+        }
+    }
+    w.check();
+    if !gives_up_first {
+        replace(w, &dead, &id, "");
+    }
+    until_forgotten(w, &dead, &id);
+    forget_doubtful(w);
     Ok(())
 }
 
