@@ -40,6 +40,7 @@ impl Store {
             self.ops[i].in_doubt = self.in_doubt(place, first_extent);
             self.ops[i].next_epoch = Version::ZERO;
             self.counters.digests += 1;
+            self.tables.chunks[place as usize].recent.named &= !(1 << region);
         }
         let verify = verify || self.ops[i].in_doubt;
         while usize::from(self.ops[i].cursor) < EXTENTS_PER_REGION {

@@ -116,8 +116,8 @@ pub enum OpenError {
     Checkpoints,
     /// The disk was replaced by an older copy. Nothing was written.
     #[error(
-        "the disk is an older copy of itself: it is at checkpoint {}, and checkpoint {} had been written to it; nothing on it was changed",
-        .found.checkpoint, .recorded.checkpoint
+        "the disk is an older copy of itself: it is at journal block {}, and block {} had been written to it; nothing on it was changed",
+        .found.journal, .recorded.journal
     )]
     Older {
         /// The disk's current position.

@@ -5,7 +5,7 @@
 //! * Their nodes have outlived the crash, and cleared the marks while the volume had no owner.
 //! * The replica was being rebuilt, which leaves no mark on its source.
 //!
-//! Both are kept in memory, until an owner sends the next request.
+//! Both are kept in memory, until an owner sends the next request. Once a seal has named a region, it stays until its digest.
 
 use super::Store;
 
@@ -15,6 +15,8 @@ pub(super) struct Recent {
     regions: u64,
     /// The count of its volume's requests for which they hold.
     requests: u64,
+    /// Those that a seal has named, and no owner has compared.
+    pub(super) named: u64,
 }
 
 impl Recent {
@@ -22,7 +24,7 @@ impl Recent {
     pub(super) fn at_opening(standing: Option<u32>) -> Self {
         Recent {
             regions: if standing == Some(0) { u64::MAX } else { 0 },
-            requests: 0,
+            ..Recent::default()
         }
     }
 }
@@ -40,15 +42,17 @@ impl Store {
         chunk.recent = Recent {
             regions: chunk.entry.dirty,
             requests,
+            ..chunk.recent
         };
     }
 
-    pub(super) fn recent(&self, place: u32) -> u64 {
-        let Recent { regions, requests } = self.tables.chunks[place as usize].recent;
-        if requests == self.requests_of(place) {
-            regions
-        } else {
-            0
+    /// The regions of a chunk for the answer to a seal.
+    pub(super) fn name_recent(&mut self, place: u32) -> u64 {
+        let requests = self.requests_of(place);
+        let recent = &mut self.tables.chunks[place as usize].recent;
+        if recent.requests == requests {
+            recent.named |= recent.regions;
         }
+        recent.named
     }
 }

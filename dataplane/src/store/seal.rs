@@ -74,7 +74,7 @@ impl Store {
         };
         let config = Some(Stamp::unpack(self.ops[i].header.stable).config).filter(|&config| config > 0);
         for place in self.tables.chunks_of(volume) {
-            let recent = self.recent(place);
+            let recent = self.name_recent(place);
             let entry = &mut self.tables.chunks[place as usize].entry;
             // A guard is ahead of the owner only after the control state was restored. No clone would ever pass it.
             // A clone that knows the configuration of the stamp knows all columns.

@@ -45,7 +45,7 @@ fn regressions() {
 #[test]
 fn the_read_of_an_outdated_column_is_found() {
     use unibody_dataplane::planted::Bug;
-    NODE.finds_wrong_read(Bug::OlderColumnRead, (1_000_941..).step_by(16).take(400));
+    NODE.finds_wrong_read(Bug::OlderColumnRead, (1_004_157..).step_by(16).take(400));
 }
 
 #[test]

@@ -82,11 +82,6 @@ impl Decoder {
             .any(|&version| version != Version::ZERO && version != self.newest())
     }
 
-    /// Whether k columns have answered, or all `whole` ones.
-    fn has_enough(&self, group: Group, whole: ColumnMask) -> bool {
-        self.answered.count_ones() >= group.scheme.data() || whole & !self.answered == 0
-    }
-
     /// Compares the answer of a column with the versions of the others.
     pub(super) fn check(&self, group: Group, whole: ColumnMask, column: usize, blocks: BlockMask) -> Check {
         let recorded = those(self.answered, |other| self.versions[other] != Version::ZERO);
@@ -104,7 +99,7 @@ impl Decoder {
             Check::Disputed
         } else if group.scheme.parity_mask() & !(recorded | self.blank) == 0 {
             Check::Confirmed
-        } else if self.has_enough(group, whole) {
+        } else if (recorded | self.blank).count_ones() >= group.scheme.data() || whole & !self.answered == 0 {
             Check::Unopposed
         } else {
             Check::Open
@@ -120,7 +115,7 @@ impl Decoder {
         blocks: BlockMask,
     ) -> Verdict {
         let scheme = group.scheme;
-        let has_enough = self.has_enough(group, whole);
+        let has_enough = self.answered.count_ones() >= scheme.data() || whole & !self.answered == 0;
         let Some(version) = stripe::find(scheme, self.blank, self.newest()).filter(|_| has_enough) else {
             return Verdict::Open;
         };
@@ -203,6 +198,19 @@ impl Decoders {
 mod tests {
     use super::*;
     use crate::code::Scheme;
+
+    #[test]
+    fn a_parity_that_may_have_lost_its_record_confirms_nothing() {
+        let check = |blank| {
+            let decoder = Decoder {
+                answered: 0b101,
+                blank,
+                ..Decoder::default()
+            };
+            decoder.check(Scheme::TwoOne.group(0), 0b111, 0, 1)
+        };
+        assert_eq!([0b101, 0b001].map(check), [Check::Confirmed, Check::Open]);
+    }
 
     /// Only a clone meets this, when its base rewrites the stripe between two answers.
     #[test]

@@ -187,12 +187,18 @@ impl Job {
     }
 
     /// Forgets the records of stripes that k columns do not have. An outdated column has kept them, or the mirror hides them.
-    pub(super) fn forget_removed(&mut self) {
+    /// Fails the job if one column stands against others, and one of the `whole` ones that could decide is away.
+    pub(super) fn forget_removed(&mut self, whole: ColumnMask) {
+        let is_any_away =
+            self.members.iter().filter(|member| member.is_whole).count() < whole.count_ones() as usize;
         let all = self.stripes.clone();
         for stripe in all.clone() {
             self.stripes.start = stripe;
             if self.blank().count_ones() >= self.group.scheme.data() {
                 self.parts[stripe].clear();
+            } else if let [only] = *self.parts() {
+                let opposed = self.blank() & stripe::stored(self.group.scheme, only.record.image.version);
+                self.failed |= is_any_away && opposed != 0;
             }
         }
         self.stripes = all;

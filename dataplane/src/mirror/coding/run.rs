@@ -389,7 +389,10 @@ impl Mirror {
                     && visit.errand.urge == Urge::Leave
                     && !planted::on(Bug::OlderColumnLifted)
                 {
-                    job.forget_removed();
+                    job.forget_removed(self.config.code.columns.whole_on(job.group, |_| true));
+                    if job.failed {
+                        continue;
+                    }
                 }
                 self.advance_visit(j, out)
             } else {
@@ -411,12 +414,18 @@ impl Mirror {
         self.sync_queue.tasks_due = true;
         let (group, row, failed) = (job.group, job.row, job.failed);
         let needs_repair = job.surprised && job.cause != Cause::Repair;
+        let has_sunk = job.visit.is_some() && !failed && job.members.iter().any(|member| member.is_changed);
         match job.visit.take() {
             Some(visit) => self.end_coding_visit(&visit, group, failed),
             None => self.end_mend(j),
         }
         if self.has_group(group) {
-            self.coding.groups[group].repair |= u64::from(needs_repair) << row;
+            let state = &mut self.coding.groups[group];
+            state.repair |= u64::from(needs_repair) << row;
+            // A torn stripe may have kept the row from becoming current.
+            for column in members(group.scheme.mask()) {
+                state.compare |= u64::from(has_sunk) << row & !state.current[column];
+            }
             self.tend(group, out);
         }
     }

@@ -149,3 +149,15 @@ fn a_removed_stripe_is_not_lifted_from_an_outdated_column() {
         scene.records.unwrap().0.keys().all(|at| is_column(at.1.layer)) && !scene.proposed.is_empty()
     });
 }
+
+#[test]
+fn a_lift_waits_for_the_third_column_if_two_disagree() {
+    holds_without(Bug::OlderColumnLifted, || {
+        let mut scene = Scene::striped(None, HomeState::Whole);
+        scene.mirror.limits.compare_ms = 1 << 40;
+        scene.records.as_mut().unwrap().0.retain(|at, _| at.0 == 0);
+        scene.disk_goes(3);
+        scene.wait();
+        scene.records.unwrap().0.keys().all(|at| is_column(at.1.layer)) && scene.proposed.is_empty()
+    });
+}

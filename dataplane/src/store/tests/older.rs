@@ -288,7 +288,15 @@ fn marks_that_were_cleared_after_the_last_request_of_an_owner_are_told_to_the_ne
     rig.drain();
     assert_eq!((rig.store.stats().dirty_regions, doubtful(&mut rig, 2)), (0, 2));
     rig.ask(header(2, 0), Request::Confirm);
-    assert_eq!(doubtful(&mut rig, 3), 0);
+    assert_eq!(doubtful(&mut rig, 3), 2);
+    let digest = Request::Digest {
+        chunk: chunk(0, 1),
+        region: 1,
+        verify: false,
+        epoch: Version::ZERO,
+    };
+    rig.ask(header(3, 0), digest);
+    assert_eq!(doubtful(&mut rig, 4), 0);
 }
 
 #[test]

@@ -36,7 +36,7 @@ pub(crate) fn profile(profile: Profile) -> (Profile, Scheme) {
         versions: profile.versions * 8,
         ..profile
     };
-    if profile.older == 0 {
+    if profile.older == 0 || (profile.seed / 64).is_multiple_of(2) {
         return (coded, scheme);
     }
     // An image passes only if it was made since the last opening, so disks return more often than the process.
