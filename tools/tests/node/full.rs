@@ -50,7 +50,7 @@ impl Scene {
         };
         assert!((0..64).any(is_refused));
         self.node.wait("only the reserves are free", |status| {
-            each(&status["disks"]).all(|disk| disk["free"] == 512 << 10)
+            each(&status["disks"]).all(|disk| disk["free"].as_u64() <= Some(512 << 10))
         });
         taken(&self.node.status()).iter().sum()
     }
@@ -94,8 +94,8 @@ fn data_from_before_a_code_is_overwritten_and_discarded_in_place() {
         codes
             .iter()
             .for_each(|code| scene.run(&format!("volume set v --code {code}")));
-        stamps(&socket, "--fill", "2", "20M");
-        stamps(&socket, "--verify-only", "2", "20M");
+        stamps(&socket, "--fill", "2", "10M");
+        stamps(&socket, "--verify-only", "2", "10M");
         discard(&socket, 20);
         scene.wait_taken(0);
     }

@@ -504,7 +504,10 @@ impl Mirror {
         }
         let left = visit.records.iter().map(Vec::len).sum::<usize>() - visit.sheds.len();
         let heat = &mut self.coding.heat;
-        heat.visited_at = self.now;
+        // Writes do not wait for visits that only find the disks full.
+        if !visit.lacks_room || visit.goes_on || visit.ripens || !visit.sheds.is_empty() {
+            heat.visited_at = self.now;
+        }
         if failed || visit.is_postponed && errand.urge == Urge::Leave {
             self.retry_visit(place, errand);
         } else if visit.goes_on {

@@ -53,9 +53,7 @@ impl Cluster {
             .values()
             .map(|volume| volume.chunks.len() as u64);
         let added = chunks.sum::<u64>() - u64::from(self.profile.base.chunks());
-        // With a code, each region of a new replica takes a flush, and columns are built too.
-        let times = if self.profile.base.code.is_some() { 4 } else { 1 };
-        let heal_ms = times * (HEAL_MS + self.profile.base.rebuild_ms() + added * ADDED_CHUNK_MS);
+        let heal_ms = HEAL_MS + self.profile.base.rebuild_ms() + added * ADDED_CHUNK_MS;
         self.await_healing(heal_ms)?;
         (0..self.tenants.len()).try_for_each(|tenant| self.read_everything(tenant))?;
         self.wait_for_scrub()?;
