@@ -38,6 +38,13 @@ impl Store {
         let is_coded = || entry.guard != 0 || self.records.contains_key(&entry.chunk.key.volume);
         let kept = match &self.ops[i].request {
             Some(Request::Install { image, .. }) if image.valid == 0 && image.lost != 0 => 0,
+            // After a crash, only one replica may have the zeros of a trim.
+            Some(Request::Install {
+                epoch: Version(1),
+                ordered: true,
+                image,
+                ..
+            }) if image.zero == u16::MAX && is_coded() => reserve.by_trims,
             Some(Request::Zero {
                 span,
                 epoch: Version(1),

@@ -69,7 +69,8 @@ impl Mirror {
         };
         let (window, heat) = (self.window(), &mut self.coding.heat);
         let is_behind = if is_zero {
-            trim == Trim::Paced && heat.errands() > window
+            // Without room for a window, the reserve sets the pace.
+            (trim == Trim::Paced || trim == Trim::Now && window > 1) && heat.errands() > window
         } else {
             heat.fill >= FULL && heat.queued() > window
         };
@@ -179,10 +180,12 @@ impl Mirror {
             self.disks[d].room.records != records || self.disks[d].room.trimmed > 0;
         let (old, reserve) = (self.disks[d].room, Reserve::of(slots.into()));
         let free = u64::from(free).saturating_sub(old.trimmed);
+        let spare = free.saturating_sub(reserve.by_trims);
         self.disks[d].room = Room {
             free: free.saturating_sub(reserve.by_data),
             slots: u64::from(slots).saturating_sub(reserve.by_data).max(1),
-            for_trims: free.saturating_sub(reserve.by_trims),
+            // Other volumes may trim at the same time.
+            for_trims: spare.min((spare / 8).max(EXTENTS_PER_REGION as u64)),
             trimmed: 0,
             known_until: self.now + ROOM_MS,
             records,
