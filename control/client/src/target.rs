@@ -214,8 +214,11 @@ impl Target {
                 let volume = self
                     .volume(name)?
                     .with_context(|| format!("there is no volume {name}"))?;
-                volume.socket.with_context(|| {
-                    format!("{name} is not served: `unibody volume attach {name} --socket PATH` does that")
+                volume.socket.with_context(|| match volume.reason {
+                    Some(why) => format!("{name} is not served: {why}"),
+                    None => format!(
+                        "{name} is not served: `unibody volume attach {name} --socket PATH` does that"
+                    ),
                 })?
             }
             Target::Cluster(client) => client.attach(name, Some(client.status()?.node))?.socket,

@@ -7,7 +7,6 @@
 //!   These need all whole columns, since one that is away would bring its part of a stripe back.
 
 use super::group::Progress;
-use super::writes::STALL_MS;
 use crate::code::{Group, members};
 use crate::config::Change;
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, EXTENT, REGIONS_PER_CHUNK, Version};
@@ -21,6 +20,8 @@ use crate::stripe::Urge;
 
 /// A discard does not rely on the room that a disk has told longer ago.
 pub(super) const ROOM_MS: u64 = 300;
+/// No write waits if no visit has ended for so long. It is longer than a stripe takes to ripen.
+pub(super) const STALL_MS: u64 = 7_000;
 /// No further chunk is queued for freeing while so many regions are.
 const QUEUED_MAX: u64 = 1024;
 

@@ -3,7 +3,7 @@
 //! Data arrives as m+1 copies, and a stripe needs free slots before it frees any. So the owner keeps asking its disks for their room.
 //! A write that meets a full disk would cost a replica, and a chunk that lacks one cannot be coded.
 
-use super::trim::{ROOM_MS, Trim};
+use super::trim::{ROOM_MS, STALL_MS, Trim};
 use crate::code::Group;
 use crate::ids::{BLOCKS_PER_EXTENT, EXTENTS_PER_REGION};
 use crate::mirror::disk::Room;
@@ -19,8 +19,6 @@ use crate::stripe::Urge;
 /// A throttled write to another region waits for so many visits, but at most for so long.
 const VISITS_PER_WRITE: u32 = 4;
 const THROTTLE_MS: u64 = 20_000;
-/// No write waits if no visit has ended for so long. It is longer than a stripe takes to ripen.
-pub(super) const STALL_MS: u64 = 7_000;
 /// The disks are asked for their room at each tick, and after so many writes to extents.
 const WRITES_PER_ASK: u64 = 256;
 /// Most regions that are queued for a visit before anybody waits for them.
