@@ -54,6 +54,12 @@ impl World {
         self.check_repairs()?;
         if self.may_be_full() {
             self.compare()?;
+            if self.profile.code.is_none() && self.profile.damage == Damage::None {
+                // The disks are also checked while they have their data. A torn stripe may have to wait for room.
+                self.close_and_check()?;
+                self.crash(false, false)?;
+                self.await_healing()?;
+            }
             self.make_room_and_heal()?;
             self.check_code()?;
         }
