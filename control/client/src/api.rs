@@ -155,6 +155,9 @@ pub struct VolumeSummary {
     pub owner: Option<String>,
     /// Number of the current term of ownership. It grows whenever a node becomes the owner or renews its ownership.
     pub generation: u32,
+    /// Number of its configuration. It grows with each committed change of the volume. Older nodes give 0.
+    #[serde(default)]
+    pub configuration: u32,
     /// The VM that uses the volume.
     pub vm: Option<String>,
     /// Whether writes are refused.

@@ -112,7 +112,7 @@ fn starting_with_many_volumes_needs_few_writes() {
     std::fs::write(state.join("changes.jsonl"), "").unwrap();
     let node = start();
     let appended = std::fs::read_to_string(state.join("changes.jsonl")).unwrap();
-    assert_eq!(appended.matches("\"raise\"").count(), VOLUMES);
+    assert_eq!(appended.matches("\"report\"").count(), VOLUMES);
     assert!(appended.lines().count() <= WRITES_MAX);
     end(node);
 }

@@ -233,6 +233,7 @@ pub(super) fn volume(
     VolumeSummary {
         owner: volume.owner.map(|owner| name_of(state, owner)),
         generation: volume.generation,
+        configuration: volume.config,
         vm: state.vm_using(name).map(str::to_owned),
         read_only: volume.read_only,
         volume: status,

@@ -30,12 +30,12 @@ fn drill(cluster: Arc<Mutex<Cluster>>, rule: &str, cause: &str) {
         let events = all().run(healthy, &["events"]);
         is_named(&status.to_string()) && events.lines().any(is_named)
     });
-    // An owner that tries the sick node again makes its replicas stale again, and that takes entries of the log.
-    let applied = || Some(all().try_status(healthy)?["applied"].as_u64().unwrap());
+    // An owner that tries the sick node again makes its replicas stale again, and that takes new configurations.
+    let configuration = || Some(volume()?["configuration"].as_u64().unwrap());
     wait_until("the owner leaves the sick node alone", || {
-        let before = applied();
+        let before = configuration();
         pause(7.0);
-        before.is_some() && applied() == before
+        before.is_some() && configuration() == before
     });
     let status = all().status(healthy);
     assert!(!each(&status["nodes"]).any(|node| node["role"] == "leader" && node["name"] == *name));

@@ -223,7 +223,7 @@ fn all_data_of_the_first_release_can_be_read() {
             "--seed",
             "9",
         ]);
-        assert_eq!(formats(), [3, 3]);
+        assert_eq!(formats(), [5, 5]);
         let changed = read(&place, "v");
         assert!(changed != volumes[0] && changed[16 << 10..] == volumes[0][16 << 10..]);
         node.kill();

@@ -98,13 +98,13 @@ fn a_snapshot_keeps_its_content_over_writes_a_crash_and_a_rebuild_and_its_deleti
     assert_eq!(used(&node.status()), 8 << 20, "nothing is copied");
     assert_eq!(
         disk_format(&scene.disks[0]),
-        3,
+        5,
         "a node by itself raises the format at its start"
     );
     let one = model.clone();
     paint(&scene.socket, &mut model, 512, MIB - 1024, 2);
     paint(&scene.socket, &mut model, 2 * MIB + 4096, 4096, 0);
-    assert_eq!(disk_format(&scene.disks[0]), 3);
+    assert_eq!(disk_format(&scene.disks[0]), 5);
     node.run(&["snapshot", "take", "v", "two"]);
     let two = model.clone();
     paint(&scene.socket, &mut model, 4096, 4096, 3);
@@ -397,7 +397,7 @@ fn the_first_disks_with_snapshots_are_read() {
         ]);
         check(&place, &node, &[volume], &model(&[0, 3]));
     }
-    // The disks now have format 3. A write in it and a crash leave everything else as it was.
+    // The disks now have the newest format. A write in it and a crash leave everything else as it was.
     let fill = |mode| unibody_harness::stamps(&place.str("v.sock"), mode, "9", "64K");
     fill("--fill");
     let written = place.str("written.raw");

@@ -116,6 +116,7 @@ fn least_role(method: &str, path: &str) -> usize {
             ],
         ) => 2,
         ("GET", _) => 1,
+        (_, ["volumes", _, "salvage"]) => 3,
         (_, ["vms" | "volumes" | "snapshots" | "schedules" | "tasks", ..]) => 2,
         _ => 3,
     }

@@ -41,6 +41,7 @@ function subjects({ vms, volumes, tasks, status }, repository) {
       volumes.find((one) => one.past?.image),
       { name: 'coded', size: 1 << 30, layout: { code: '2+1' } },
     ),
+    salvageActions: [[{ name: 'echo' }, { parts: [], lines: [], id: 'a' }]],
     nodeActions: each(status.nodes[0]),
     addDiskAction: each(status.nodes[0]),
     diskActions: each(status.disks[0]),

@@ -41,13 +41,13 @@ fn a_disk_is_changed_only_after_its_stamp_unless_a_snapshot_was_taken() {
 #[test]
 fn what_a_stale_replica_releases_is_acknowledged_only_after_the_stamp() {
     let arena = Arena::new(1).unwrap();
-    for kind in [OpKind::Write, OpKind::Flush] {
+    for (kind, len) in [(OpKind::Write, BLOCK as u64), (OpKind::Flush, 0)] {
         let mut scene = Scene::of(Limits::default(), &[&[1, 2, 3]]);
         scene.submit(0, OpKind::Write, &arena);
         scene.play();
         scene.done.clear();
         scene.silent.push(VolumeDisk(2));
-        scene.submit(1, kind, &arena);
+        scene.submit_at(1, kind, 0..len, &arena);
         scene.play();
         scene.undecided = true;
         scene.mirror.disk_down(DiskUuid(3), &mut scene.out);

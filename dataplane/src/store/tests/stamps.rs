@@ -43,7 +43,7 @@ fn a_stamp_is_durable_when_it_is_answered_and_never_goes_back() {
         let reply = rig.ask(stamped(generation, config), request);
         assert_eq!(reply == Reply::Refused(Status::StaleGeneration), is_refused);
         rig.disk.forget();
-        rig = Rig::open(rig.disk, 2).0;
+        rig = Rig::open(rig.disk, (10 * generation + config).into()).0;
         assert_eq!(
             (rig.disk.durable[8], Vec::from_iter(rig.store.stamps())),
             (5, vec![(VOLUME, stamp(kept))])
