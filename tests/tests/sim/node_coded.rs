@@ -59,16 +59,16 @@ fn replay() {
 fn each_planted_bug_is_found() {
     use unibody_dataplane::planted::Bug;
     const FOUND: &[(Bug, u64, u64)] = &[
-        (Bug::SinkWhileBuilding, 1_000, 9),
-        (Bug::ShedUnproved, 1_000, 49),
+        (Bug::SinkWhileBuilding, 1_000, 37),
+        (Bug::ShedUnproved, 1_000, 19),
         (Bug::ZerosSwept, 1_000, 0),
         (Bug::ZeroIgnoresStripe, 1_000, 3),
-        (Bug::WriteLeavesMask, 1_000, 0),
-        (Bug::FilledIgnored, 1_000, 152),
-        (Bug::OldReaderServed, 1_000, 380),
-        (Bug::SweptEarly, 1_000, 28),
-        (Bug::SettleUnmended, 1_000, 34),
-        (Bug::ColumnDroppedEarly, 1_000, 47),
+        (Bug::WriteLeavesMask, 1_000, 3),
+        (Bug::FilledIgnored, 1_000, 24),
+        (Bug::OldReaderServed, 1_000, 31),
+        (Bug::SweptEarly, 1_000, 19),
+        (Bug::SettleUnmended, 1_000, 62),
+        (Bug::ColumnDroppedEarly, 1_000, 30),
     ];
     NODE.finds(FOUND, &[Bug::CODING]);
 }

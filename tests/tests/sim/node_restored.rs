@@ -31,7 +31,7 @@ fn replay() {
 fn each_planted_bug_is_found() {
     use unibody_dataplane::planted::Bug;
     NODE.finds(
-        &[(Bug::MismatchIgnored, 300, 0), (Bug::DropUnstamped, 300, 0)],
+        &[(Bug::MismatchIgnored, 300, 2), (Bug::DropUnstamped, 300, 3)],
         &[Bug::RESTORED],
     );
 }
