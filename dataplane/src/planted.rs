@@ -400,6 +400,14 @@ mod choice {
         CHOSEN.set(bug);
     }
 
+    /// Calls `work` with no bug planted.
+    pub fn without<T>(work: impl FnOnce() -> T) -> T {
+        let bug = CHOSEN.take();
+        let result = work();
+        set(bug);
+        result
+    }
+
     /// Whether the bug is planted on this thread.
     #[inline]
     pub fn on(bug: Bug) -> bool {
@@ -408,7 +416,13 @@ mod choice {
 }
 
 #[cfg(feature = "planted")]
-pub use choice::{on, set};
+pub use choice::{on, set, without};
+
+/// Calls `work`: no bug is planted without the feature `planted`.
+#[cfg(not(feature = "planted"))]
+pub fn without<T>(work: impl FnOnce() -> T) -> T {
+    work()
+}
 
 /// Whether the bug is planted: never, without the feature `planted`.
 #[cfg(not(feature = "planted"))]

@@ -20,6 +20,7 @@ use unibody_dataplane::checksum::Crc;
 use unibody_dataplane::disk::{BlockIo, Completion, Io, IoError, Token};
 use unibody_dataplane::ids::{BLOCK, BootId, DiskUuid, PowerId};
 use unibody_dataplane::memory::Payload;
+use unibody_dataplane::planted;
 use unibody_dataplane::store::layout::Layout;
 use unibody_dataplane::store::{FormatOptions, OpenError, OpenOptions, Position, Store};
 
@@ -86,7 +87,9 @@ impl Image {
             accepted: None,
             upgrade: false,
         };
-        matches!(Store::open(&mut disk, &options), Err(OpenError::Older { .. }))
+        // A bug in this very check would otherwise keep the simulator from using the images that expose it.
+        let opened = planted::without(|| Store::open(&mut disk, &options));
+        matches!(opened, Err(OpenError::Older { .. }))
     }
 }
 
