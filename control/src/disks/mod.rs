@@ -1,7 +1,7 @@
 //! One disk of a node, apart from the agent that uses it.
 //!
 //! * `format`, `signatures`: format a disk, unless something else is on the device
-//! * `open`, `error`: open or check a disk; `contents`: what it has recorded; `close`: close all disks in order
+//! * `open`, `error`: open or check a disk; `close`: close all disks in order
 //! * `label`: what makes a disk an encrypted one; `growth`: notices that its device has grown
 //! * `disk`: the state of one disk; `faults`: inject faults, for drills
 //! * `positions`: the last known position of each disk, so that an older copy of it is detected

@@ -43,7 +43,10 @@ pub(crate) fn perform(
     if state.format < FORMAT_WITH_STAMPS {
         return refuse("a salvage needs this version on all nodes: upgrade them first".into());
     }
-    if let Some(why) = plan::with_bases(state, name).find_map(|(name, _)| outage.held_back.get(name)) {
+    if let Some(why) = state
+        .with_bases(name)
+        .find_map(|(name, _)| outage.held_back.get(name))
+    {
         return refuse(format!(
             "volume {name} is held back, which a salvage does not change: {why}"
         ));
@@ -57,7 +60,9 @@ pub(crate) fn perform(
     if matches!(action, None | Some(SalvageAction::Serve))
         && let Some((disk, why)) = outage.uncertain.iter().find(|(disk, _)| {
             state.old_copy_on(**disk).is_some()
-                || plan::with_bases(state, name).any(|(_, volume)| volume.is_on(|other| other == **disk))
+                || state
+                    .with_bases(name)
+                    .any(|(_, volume)| volume.is_on(|other| other == **disk))
         })
     {
         return refuse(format!(

@@ -7,14 +7,6 @@ use unibody_client::text::size;
 use unibody_dataplane::ids::CHUNK;
 use unibody_state::{Disk, Point, State, Volume};
 
-/// A volume and its bases, nearest first.
-pub(super) fn with_bases<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = (&'a str, &'a Volume)> {
-    let find = |name: &'a str| Some((name, &**state.volumes.get(name)?));
-    std::iter::successors(find(name), move |(_, volume)| {
-        find(&volume.past.base.as_ref()?.volume)
-    })
-}
-
 /// The bytes of a volume that lie in a chunk.
 pub(super) fn bytes_of(volume: &Volume, chunk: u32) -> u64 {
     let geometry = volume.geometry();
@@ -114,7 +106,7 @@ pub(super) fn of<'a>(
 ) -> (SalvagePlan, Vec<&'a str>) {
     let (mut plan, mut open, mut changed) = (SalvagePlan::default(), Vec::new(), BTreeMap::new());
     let mut next = None;
-    for (name, volume) in with_bases(state, name) {
+    for (name, volume) in state.with_bases(name) {
         let version = std::mem::replace(&mut next, volume.past.base.as_ref().map(|base| base.version));
         if version.is_some()
             && version <= volume.salvage.exact_until()
@@ -180,7 +172,7 @@ fn id(lines: &[String]) -> String {
 /// The plan for a volume that is held back after the control state was restored.
 pub(super) fn of_held(state: &State, name: &str) -> SalvagePlan {
     let mut plan = SalvagePlan::default();
-    for (name, volume) in with_bases(state, name).filter(|(_, volume)| volume.held.is_some()) {
+    for (name, volume) in state.with_bases(name).filter(|(_, volume)| volume.held.is_some()) {
         plan.parts.push(SalvagePart {
             volume: name.to_owned(),
             source: SalvageSource::Disks,

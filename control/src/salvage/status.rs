@@ -7,7 +7,7 @@ use unibody_client::text::size;
 use unibody_state::{Disk, ReplicaState, State, Volume};
 
 use super::Outage;
-use super::plan::{bytes_of, with_bases};
+use super::plan::bytes_of;
 
 /// The disks without which a part of a volume cannot be read.
 fn awaited(volume: &Volume, outage: &Outage, with_columns: bool) -> BTreeSet<Disk> {
@@ -42,7 +42,7 @@ fn why_unreadable(state: &State, outage: &Outage, status: &VolumeStatus, is_serv
     };
     let names =
         |disks: BTreeSet<Disk>| Vec::from_iter(disks.iter().map(|disk| &*outage.away[disk])).join(", ");
-    for (key, volume) in with_bases(state, name) {
+    for (key, volume) in state.with_bases(name) {
         let it = || {
             if key == name {
                 "it".into()
@@ -90,7 +90,7 @@ fn why_unreadable(state: &State, outage: &Outage, status: &VolumeStatus, is_serv
 }
 
 fn damage(state: &State, status: &VolumeStatus) -> Option<String> {
-    let of_state = with_bases(state, &status.name).find_map(|(key, volume)| {
+    let of_state = state.with_bases(&status.name).find_map(|(key, volume)| {
         let (chunks, then) = match (&volume.salvage.buried, &volume.salvage.lost) {
             (buried, _) if !buried.is_empty() => (buried, format!("Older data is kept in stripes, which keep their code until then: `unibody volume salvage {}` serves it, and its --discard gives it up", status.name)),
             (_, lost) if !lost.is_empty() => (lost, format!("Restore a backup, or check the guest. `unibody volume salvage '{key}' --acknowledge` ends this notice")),

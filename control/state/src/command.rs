@@ -588,7 +588,9 @@ impl Command {
             Command::Verify(..) | Command::SetMirror { .. } => super::FORMAT_WITH_VERIFICATION,
             Command::DiskTable { .. } => super::FORMAT_WITH_LOGS,
             Command::Salvage(..) => super::FORMAT_WITH_STAMPS,
-            Command::Propose { proposal, .. } if matches!(proposal.change, Change::Missing(..)) => 19,
+            Command::Propose { proposal, .. } if matches!(proposal.change, Change::Missing(..)) => {
+                super::FORMAT_WITH_STAMPS
+            }
             Command::Drill(_) => super::FORMAT_WITH_DRILLS,
             Command::Restored(_) => super::FORMAT_WITH_STAMPS,
             Command::SkipVolumes { .. } => 10,

@@ -6,10 +6,17 @@
 //!
 //! Leases are not checked here: the proposer of `Revoke` has waited until the owner's lease was over.
 
-use super::{Applied, NodeId, Refused, State};
+use super::{Applied, NodeId, Refused, State, Volume};
 
 /// Generations must be less than this, because the data plane's version numbers have 24 bits for them.
 pub(super) const GENERATIONS_END: u32 = 1 << 24;
+
+impl Volume {
+    /// Makes its owner detach. It skips one generation, because an owner treats the next one as its own renewal.
+    pub(super) fn end_generation(&mut self) {
+        self.generation = (self.generation + 2).min(GENERATIONS_END - 1);
+    }
+}
 
 impl State {
     /// Makes a node the owner of a volume that has none, or again of a volume that it owns, after its process has

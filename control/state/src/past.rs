@@ -224,6 +224,14 @@ impl State {
         std::iter::successors(base(volume), move |(volume, _)| base(volume))
     }
 
+    /// A volume and its bases, nearest first, each with its name.
+    pub fn with_bases<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a str, &'a Volume)> {
+        let find = |name: &'a str| Some((name, &**self.volumes.get(name)?));
+        std::iter::successors(find(name), move |(_, volume)| {
+            find(&volume.past.base.as_ref()?.volume)
+        })
+    }
+
     /// The bases of a volume, as its owner needs them.
     pub fn base_configs(&self, volume: &Volume) -> Vec<Base> {
         let config = |(base, retained): (&Volume, &Retained)| {

@@ -14,14 +14,11 @@ use unibody_dataplane::code::BAND;
 use unibody_dataplane::config;
 
 use super::ids::hex_u128;
-use super::owners::GENERATIONS_END;
 use super::replicas::restart_without_content;
+use super::volume::UNVERIFIED;
 use super::{
     AbsentDisk, Applied, Disk, Named, Point, Refused, Replica, ReplicaState, State, Volume, is_default,
 };
-
-/// A boot and power cycle that no disk has. The owner then takes nothing for granted about the replica.
-const UNKNOWN_BOOT: u128 = 1;
 
 /// How old the data of a chunk is that has fallen back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -157,11 +154,6 @@ impl Volume {
         let retained = Arc::make_mut(&mut self.past).retained.iter_mut();
         retained.for_each(|retained| retained.doubtful |= retained.version > version);
     }
-
-    /// Ends the generation. An owner takes the very next one for a renewal of its own.
-    fn end_owner(&mut self) {
-        self.generation = (self.generation + 2).min(GENERATIONS_END - 1);
-    }
 }
 
 impl State {
@@ -198,8 +190,8 @@ impl State {
         let old = behind().filter_map(|slot| {
             let old = slot.old?;
             let heir = Replica {
-                boot: UNKNOWN_BOOT,
-                power: UNKNOWN_BOOT,
+                boot: UNVERIFIED,
+                power: UNVERIFIED,
                 old: Some(old),
                 begun: slot.begun,
                 ..Replica::fresh(old.disk.0, old.incarnation)
@@ -281,7 +273,7 @@ impl State {
             .filter_map(|(_, age)| Some(age.as_ref()?.latest))
             .min()
         {
-            volume.end_owner();
+            volume.end_generation();
             volume.doubt_after(latest);
             if volume.past.latest != Point::default() {
                 Arc::make_mut(&mut volume.past).unswept = Some(volume.config);
@@ -429,7 +421,7 @@ impl State {
             let volume = self.volume_mut(&name)?;
             volume.config += 1;
             volume.instance = salt ^ u128::from(volume.id);
-            volume.end_owner();
+            volume.end_generation();
             volume.doubt_after(exact);
             Arc::make_mut(&mut volume.verification).distrusted = volume.past.latest;
             let vm = self

@@ -14,6 +14,10 @@ use unibody_dataplane::stamp::Stamp;
 use super::ids::hex_u128;
 use super::{Chunks, Disk, NodeId, Past, Verification};
 
+/// A boot and a power cycle that no disk has. They make the owner compare a replica with the others of its chunk before
+/// reading it.
+pub(super) const UNVERIFIED: u128 = 1;
+
 /// The state of a replica, as in the data plane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

@@ -366,9 +366,7 @@ fn add(args: AddArgs, out: Out) -> Result<()> {
 fn warn_of_plain(target: &Target) {
     // The disk was added, so the command does not fail for this.
     let (disks, _) = target.disks_and_volumes().unwrap_or_default();
-    if let Some(warning) = plain_among_encrypted(&disks) {
-        eprintln!("unibody: {warning}");
-    }
+    output::warn(plain_among_encrypted(&disks));
 }
 
 fn check(path: &std::path::Path, out: Out) -> Result<ExitCode> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use unibody_dataplane::frontend::{DeviceConfig, Export};
 use unibody_dataplane::ids::VolumeId;
@@ -189,7 +189,7 @@ impl Attachment {
                 name: self.name.clone(),
                 id: record.id,
             };
-            let time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+            let time = crate::snapshots::now();
             context.propose(Command::Salvage(volume, SalvageCommand::Date(time)), |_| {
                 Input::Changed
             });

@@ -19,11 +19,8 @@ use unibody_dataplane::ids::CHUNK;
 use unibody_dataplane::replica::ChunkRef;
 
 use crate::owners::GENERATIONS_END;
+use crate::volume::UNVERIFIED;
 use crate::{Applied, Chunks, Disk, Refused, Replica, ReplicaState, State, Volume};
-
-/// A boot and a power cycle that no disk has. They make the owner compare a replica with the others of its chunk before
-/// reading it.
-const UNVERIFIED: u128 = 1;
 
 /// What a disk in service holds of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

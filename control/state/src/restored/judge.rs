@@ -200,6 +200,7 @@ impl State {
         (volume.held, volume.generation) = (None, backup.generation.max(*seal));
         volume.config =
             volume.config.max(newest.config) + if found.len() < self.disks.len() { LEAP } else { 0 };
+        volume.config += 1;
         volume.end_generation();
         if [held.stamp, backup.stamp] == [*newest; 2] {
             // Only owners have come and gone.

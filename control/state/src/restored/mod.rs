@@ -25,7 +25,6 @@ use serde::{Deserialize, Serialize};
 use unibody_dataplane::ids::VolumeId;
 use unibody_dataplane::stamp::Stamp;
 
-use crate::owners::GENERATIONS_END;
 use crate::{Applied, Disk, Named, Point, Refused, State, Volume, hex_u128, is_default};
 
 /// What a disk has of a volume that is held back.
@@ -101,12 +100,6 @@ impl Volume {
             retained.clones -= u32::from(std::mem::take(&mut retained.pinned));
         }
     }
-
-    /// Makes its owner detach. An owner takes the very next generation for a renewal of its own.
-    fn end_generation(&mut self) {
-        self.generation = (self.generation + 2).min(GENERATIONS_END - 1);
-        self.config += 1;
-    }
 }
 
 impl State {
@@ -155,6 +148,7 @@ impl State {
                     mismatch: None,
                 }));
             }
+            volume.config += 1;
             volume.end_generation();
         }
         // What a task had not finished in the backup, or was deleted before the disk was opened, is kept like a later volume.
@@ -200,11 +194,8 @@ impl State {
 
     /// The volume and those of its bases that are held back.
     fn held_in<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a str, &'a Volume, &'a Held)> {
-        let base = |name: &&str| Some(&*self.volumes.get(*name)?.past.base.as_ref()?.volume);
-        std::iter::successors(Some(name), base).filter_map(|name| {
-            let volume = &**self.volumes.get(name)?;
-            Some((name, volume, volume.held.as_deref()?))
-        })
+        self.with_bases(name)
+            .filter_map(|(name, volume)| Some((name, volume, volume.held.as_deref()?)))
     }
 
     /// Whether a volume must have no owner, because it or a base is held back.

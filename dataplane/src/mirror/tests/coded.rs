@@ -8,21 +8,11 @@ use crate::code::{Scheme, is_column};
 use crate::columns::{Columns, Home, HomeState};
 use crate::config::{Base, Change};
 use crate::ids::{ChunkKey, LayerId, VolumeId};
-use crate::planted::Bug;
+use crate::planted::{Bug, holds_without};
 use crate::replica::{ExtentImage, Reply};
 
-/// Checks a rule, and that the check notices its breach.
-fn holds(bug: Bug, rule: impl Fn() -> bool) {
-    assert!(rule(), "{bug:?}");
-    #[cfg(feature = "planted")]
-    {
-        crate::planted::set(Some(bug));
-        assert!(!rule(), "{bug:?} is not noticed");
-    }
-}
-
 /// A group of 2+1 whose parity has this state.
-pub(super) fn columns(parity: HomeState) -> Columns {
+fn columns(parity: HomeState) -> Columns {
     let home = |(state, disk)| {
         vec![Home {
             disk: DiskUuid(disk),
@@ -74,7 +64,25 @@ impl Scene {
         scene
     }
 
-    pub(super) fn follow(&mut self) {
+    /// Makes the volume a clone of volume 9, which is in 2+1.
+    pub(super) fn add_coded_base(&mut self) -> Base {
+        Arc::make_mut(&mut self.config.history).has_base = true;
+        self.follow();
+        let base = Base {
+            salvage: None,
+            id: VolumeId(9),
+            layer: LayerId(9),
+            epochs: self.config.history.epochs(Version(1)),
+            shown: 1,
+            config: 1,
+            columns: columns(HomeState::Whole),
+            chunks: self.config.chunks.clone(),
+        };
+        self.mirror.set_bases(vec![base.clone()], &mut self.out);
+        base
+    }
+
+    fn follow(&mut self) {
         self.config.config += 1;
         self.mirror.reconfigured(self.config.clone(), &mut self.out);
     }
@@ -91,14 +99,14 @@ impl Scene {
 fn columns_are_dropped_when_what_was_lifted_is_durable() {
     let proposes = |slow| Scene::striped(None, HomeState::Whole).proposes(slow);
     assert_eq!(proposes(None), Some(Change::Lifted(vec![0])));
-    holds(Bug::LiftedBeforeFlush, || proposes(Some(1)).is_none());
+    holds_without(Bug::LiftedBeforeFlush, || proposes(Some(1)).is_none());
 }
 
 #[test]
 fn a_column_is_whole_when_it_is_durable() {
     let proposes = |slow| Scene::striped(Some(Scheme::TwoOne), HomeState::Unbuilt).proposes(slow);
     assert_eq!(proposes(None), Some(Change::Columns(vec![(2, HomeState::Whole)])));
-    holds(Bug::BuiltBeforeFlush, || proposes(Some(2)).is_none());
+    holds_without(Bug::BuiltBeforeFlush, || proposes(Some(2)).is_none());
 }
 
 #[test]
@@ -121,7 +129,7 @@ fn a_column_without_a_home_counts_as_away() {
 
 #[test]
 fn a_lift_that_one_replica_refuses_unsettles_its_region() {
-    holds(Bug::ShedLeavesUnequal, || {
+    holds_without(Bug::ShedLeavesUnequal, || {
         let mut scene = Scene::striped(None, HomeState::Whole);
         scene.no_room.push(VolumeDisk(1));
         scene.pass(100, 1_000);
@@ -170,21 +178,9 @@ fn a_chunk_that_is_added_to_a_leaving_band_does_not_sink() {
 
 #[test]
 fn a_clone_asks_again_if_its_base_was_lifted_before_the_answer() {
-    holds(Bug::CloneGoesOn, || {
+    holds_without(Bug::CloneGoesOn, || {
         let (mut scene, arena) = (Scene::new(), Arena::new(1).unwrap());
-        Arc::make_mut(&mut scene.config.history).has_base = true;
-        scene.follow();
-        let base = Base {
-            salvage: None,
-            id: VolumeId(9),
-            layer: LayerId(9),
-            epochs: scene.config.history.epochs(Version(1)),
-            shown: 1,
-            config: 1,
-            columns: columns(HomeState::Whole),
-            chunks: scene.config.chunks.clone(),
-        };
-        scene.mirror.set_bases(vec![base.clone()], &mut scene.out);
+        let base = scene.add_coded_base();
         scene.base_reads_lost = vec![VolumeDisk(0), VolumeDisk(1)];
         scene.read(0, &arena);
         scene.mirror.set_bases(

@@ -1,13 +1,10 @@
 //! A disk with a column goes back in time, and nothing but the other columns tells.
 
-use std::sync::Arc;
-
-use super::coded::{columns, full};
+use super::coded::full;
 use super::*;
 use crate::code::{Scheme, is_column};
 use crate::columns::HomeState;
-use crate::config::Base;
-use crate::ids::{ChunkKey, LayerId, VolumeId};
+use crate::ids::{ChunkKey, VolumeId};
 use crate::planted::{Bug, holds_without};
 use crate::replica::ExtentImage;
 
@@ -37,20 +34,8 @@ impl Scene {
         // Its mirror stays on the second disk while the first one is away.
         scene.undecided = false;
         if volume == 9 {
-            Arc::make_mut(&mut scene.config.history).has_base = true;
             scene.config.code = Default::default();
-            scene.follow();
-            let base = Base {
-                salvage: None,
-                id: VolumeId(9),
-                layer: LayerId(9),
-                epochs: scene.config.history.epochs(Version(1)),
-                shown: 1,
-                config: 1,
-                columns: columns(HomeState::Whole),
-                chunks: scene.config.chunks.clone(),
-            };
-            scene.mirror.set_bases(vec![base], &mut scene.out);
+            scene.add_coded_base();
         }
         scene.reboot_with(volume, [NEW; 3]);
         scene
