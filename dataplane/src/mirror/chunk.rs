@@ -178,6 +178,8 @@ pub(super) struct Chunk {
     pub(super) served: bool,
     /// Regions that need a resync before their next use.
     pub(super) unsettled: u64,
+    /// Regions in which only the interrupted writes of this owner can be torn.
+    pub(super) intact: u64,
     /// Regions locked by a resync task.
     pub(super) locked: u64,
     /// Regions whose resync has found no room on the last replica since the last retry.

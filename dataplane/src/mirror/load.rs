@@ -51,6 +51,7 @@ impl Mirror {
         let mut chunk = Chunk {
             ready: !unprepared,
             served: !unprepared,
+            intact: if unprepared { 0 } else { !0 },
             compare: if !unprepared && self.compares.chunks.contains(c) {
                 !0
             } else {

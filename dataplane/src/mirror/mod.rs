@@ -26,7 +26,7 @@
 //! * Disks: `disks`, `send`, `flush`, `replicas`, `stamps`.
 //! * Chunks: `attach`, `load`, `attend` (checked by `audit`), `trust`, `create`. `propose` and `follow`: the
 //!   control state. `renew`: the next generation.
-//! * Resync: `regions`, `sync`, `compare`, `bytes`, `copy`, `repair`, and `scrub`, `hash` and `verify` for the background.
+//! * Resync: `regions`, `sync`, `compare`, `bytes`, `copy`, `repair`, `torn`, and `scrub`, `hash` and `verify` for the background.
 //! * Snapshots: `cut` takes one, `sweep` frees what deleted ones held, `room` makes writes wait for that, and `bases` reads
 //!   what a clone never wrote.
 //! * `coding`: the stripes beneath a coded volume.
@@ -101,6 +101,7 @@ mod task;
 #[cfg(test)]
 mod tests;
 mod timeouts;
+mod torn;
 mod trust;
 mod types;
 mod verify;
@@ -171,6 +172,8 @@ pub struct Mirror {
     sync_queue: SyncQueue,
     /// Regions that cannot be copied, because no in-sync replica can read a block at the moment.
     unreadable: BTreeMap<(u32, u8), Unreadable>,
+    /// The blocks of interrupted writes, for each extent of their unsettled regions.
+    interrupted: BTreeMap<(u32, u8), [crate::ids::BlockMask; crate::ids::EXTENTS_PER_REGION]>,
     compares: Compares,
     scrub: Scrub,
     hashing: Option<hash::Hashing>,
@@ -241,6 +244,7 @@ impl Mirror {
             tasks: Vec::new(),
             sync_queue: SyncQueue::new(limits.sync),
             unreadable: BTreeMap::new(),
+            interrupted: BTreeMap::new(),
             compares: Compares::new(limits.compare_ms != 0),
             scrub: Scrub::default(),
             hashing: None,

@@ -83,8 +83,9 @@ impl Mirror {
         let mut from = 0;
         while let Some(c) = self.next_loaded_on(d, from) {
             from = c + 1;
-            let slots = self.chunks[c as usize].slots.iter_mut();
-            for slot in slots.filter(|slot| slot.used && slot.disk == d) {
+            let chunk = &mut self.chunks[c as usize];
+            chunk.intact &= !chunk.locked;
+            for slot in chunk.slots.iter_mut().filter(|slot| slot.used && slot.disk == d) {
                 slot.creating = false;
                 slot.lost_unflushed |= slot.last_write > flushed_to;
                 (slot.active, slot.flush_want) = (false, None);

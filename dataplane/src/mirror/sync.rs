@@ -199,9 +199,12 @@ impl Mirror {
                     given_up,
                     suspect,
                     others,
-                    extents,
+                    mut extents,
                 }),
             ) => {
+                if in_doubt && self.tasks[t].in_sync >> slot & 1 != 0 {
+                    self.exclude_rot((self.tasks[t].chunk, self.tasks[t].region), &mut extents);
+                }
                 let task = &mut self.tasks[t];
                 task.in_doubt |= u8::from(in_doubt) << slot;
                 task.given_up |= u8::from(given_up) << slot;
@@ -399,6 +402,8 @@ impl Mirror {
         chunk.given_up = chunk.given_up & !bit | u64::from(given_up) << region;
         self.unsettled -= u64::from(chunk.unsettled & bit != 0);
         chunk.unsettled &= !bit;
+        chunk.intact |= bit;
+        self.interrupted.remove(&(c, region));
         // A verification may have been asked for since the region was picked.
         chunk.check &= !(u64::from(verified) << region);
         chunk.compare &= !bit;

@@ -168,6 +168,9 @@ impl Mirror {
             return self.end(Phase::Failed, out);
         }
         self.power_lost |= power_lost;
+        if power_lost {
+            chunk.intact = 0;
+        }
         if served && same {
             return;
         }
@@ -228,6 +231,7 @@ impl Mirror {
         if planted::on(Bug::SkipReconcile) {
             (chunk.compare, regions) = (0, 0);
         }
+        chunk.intact |= !(chunk.unsettled | regions);
         let waiting = chunk.pieces > 0;
         if self.tally.unready == 1 && self.versions.used() > 0 {
             // Writes that were answered meanwhile can become stable now.

@@ -122,7 +122,7 @@ impl Mirror {
             // needs a resync, because some replicas may have the write and the retry may fail.
             (piece.again, piece.need, piece.acked, piece.no_space) = (false, 0, 0, 0);
             if piece.since != Version::ZERO {
-                self.unsettle(c, region);
+                self.interrupt_write(p);
             }
             self.writes.remove(&mut self.pieces, p);
             self.step_back(p);

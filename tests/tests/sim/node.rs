@@ -35,6 +35,10 @@ const REGRESSIONS: &[(u64, &str)] = &[
         18,
         "a bad block of the second replica replaced the good data of the first one in a read",
     ),
+    (
+        547,
+        "rot was adopted as a torn write after a damaged record page had stopped the disk",
+    ),
     (31, "the rebuild of a suspect replica never ended"),
     (55, "a flush waited forever for a disk that had nothing to flush"),
     (
