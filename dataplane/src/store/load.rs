@@ -74,6 +74,8 @@ pub(super) struct Loaded {
     pub(super) is_log_damaged: bool,
     /// The journal has lost blocks that were flushed.
     pub(super) is_journal_cut: bool,
+    /// The block behind the replayed ones is unreadable, or a damaged one with the next sequence.
+    pub(super) is_end_damaged: bool,
     /// Windows that slots may have been taken from: their free slots may hold anything.
     pub(super) windows: BTreeSet<u32>,
     /// Blocks replayed.
@@ -127,6 +129,7 @@ pub(super) fn load_checkpoint(io: &mut dyn BlockIo, findings: &mut Findings) -> 
             carried: VecDeque::new(),
             is_log_damaged: false,
             is_journal_cut: false,
+            is_end_damaged: false,
             windows: header.windows.into_iter().collect(),
             replayed: 0,
             next_sequence: header.tail + 1,

@@ -73,8 +73,8 @@ impl Loaded {
             Age::Accepted
         } else if !self.rot
             && self.both_headers
-            // Within one checkpoint, a single missing block is more likely to have rotted.
-            && found.journal + u64::from(found.checkpoint == recorded.checkpoint) < recorded.journal
+            // Within one checkpoint, a single missing block has rotted if its remains are there.
+            && found.journal + u64::from(found.checkpoint == recorded.checkpoint && self.is_end_damaged) < recorded.journal
         {
             Age::Older
         } else {

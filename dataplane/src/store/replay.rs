@@ -236,10 +236,14 @@ fn replay_journal(
     let (mut nonsense, mut lacks_data) = (false, false);
     while sequence < header.tail.saturating_add(ring) {
         let Some(bytes) = reader.block(io, sequence)? else {
+            loaded.is_end_damaged = true;
             break;
         };
         block.copy_from_slice(bytes);
         let Some((head, own)) = BlockHeader::open(&loaded.seed, &block) else {
+            let claimed = BlockHeader::claimed_sequence(&block);
+            // The flipped bit may be one of the sequence.
+            loaded.is_end_damaged = claimed != 0 && (claimed ^ sequence).count_ones() <= 1;
             break;
         };
         if head.sequence != sequence || head.boot != header.boot || head.previous != hash {

@@ -120,8 +120,11 @@ fn a_copy_since_the_last_checkpoint_is_refused() {
     rig.ask(header(1, 0), Request::Flush);
     let recorded = rig.store.position();
     assert_eq!(found.checkpoint, recorded.checkpoint);
-    let (_, opened) = open(&image, &known(recorded, None));
-    assert_eq!(opened.map(drop), Err(OpenError::Older { found, recorded }));
+    for journal in [found.journal + 1, recorded.journal] {
+        let recorded = Position { journal, ..recorded };
+        let (_, opened) = open(&image, &known(recorded, None));
+        assert_eq!(opened.map(drop), Err(OpenError::Older { found, recorded }));
+    }
 }
 
 /// Accepting an older copy is final, wherever opening it is interrupted. All other copies are refused afterwards, even
