@@ -53,6 +53,8 @@ pub struct Slot {
 pub struct SlotPast {
     /// It has all of its chunk, as of an earlier time.
     pub is_old: bool,
+    /// Its old copy is kept on another disk.
+    pub has_left_old: bool,
     /// A rebuild may have changed it.
     pub is_begun: bool,
 }

@@ -160,6 +160,12 @@ impl Core {
             // Nodes that cannot read the command would stop if it were in the log.
             return Written::Busy(Refused::too_new().to_string());
         }
+        if let Command::DiskOut { disk, lost: true } = request.command
+            && !self.protect_old_copies(unibody_state::Disk(disk)).await
+        {
+            let why = "some nodes run an older version of the program, which would erase the older copies of this disk's data: upgrade and start all nodes that still work first";
+            return Written::Busy(why.into());
+        }
         let Ok(_permit) = self.proposals.try_acquire() else {
             return Written::Busy("the leader is handling too many proposals".into());
         };

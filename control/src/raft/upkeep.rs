@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use openraft::ChangeMembers;
-use unibody_state::{Command, FORMAT_OLDEST, Node, NodeId};
+use unibody_state::{Command, Disk, FORMAT_OLDEST, Node, NodeId};
 
 use super::Contact;
 use super::core::Core;
@@ -41,11 +41,32 @@ impl Core {
     /// Raises the format of the control state to the newest one that the programs of all nodes support, as far as the
     /// leader knows.
     pub(super) async fn raise_format(&self) {
+        self.raise_format_without(None).await;
+    }
+
+    /// Prepares for giving up a disk. Returns false if that would still erase older copies. A silent node of the disk does not hold
+    /// the format down, since it cannot be removed before its disks are given up.
+    pub(super) async fn protect_old_copies(&self, disk: Disk) -> bool {
+        let state = Arc::clone(&self.view().state);
+        if !state.would_erase_copy(disk) {
+            return true;
+        }
+        let is_silent = |node: &NodeId| {
+            self.peers
+                .last_answer(*node)
+                .is_none_or(|at| at.elapsed() >= self.options.timing.dead_after / 3)
+        };
+        let node = state.disks.get(&disk).map(|record| record.node);
+        Box::pin(self.raise_format_without(node.filter(is_silent))).await;
+        !self.view().state.would_erase_copy(disk)
+    }
+
+    async fn raise_format_without(&self, gone: Option<NodeId>) {
         let state = Arc::clone(&self.view().state);
         let format = {
             let formats = self.formats();
             let known = |(node, record): (&NodeId, &Node)| match formats.get(node) {
-                _ if *node == self.identity.node => self.options.knows,
+                _ if *node == self.identity.node || Some(*node) == gone => self.options.knows,
                 // This entry counts only for the process that reported it: a new process may run another program.
                 Some((incarnation, format)) if *incarnation == record.incarnation => *format,
                 _ => FORMAT_OLDEST,

@@ -17,6 +17,7 @@ use std::collections::BTreeSet;
 
 use unibody_dataplane::ids::DiskUuid;
 
+use super::old_copies::resume_old_copy;
 use super::{Applied, Disk, Refused, Replica, ReplicaState, State, Volume};
 
 /// The volume for which a change was planned, with its numbers at that time. The change is refused if they have
@@ -187,6 +188,7 @@ impl State {
                         },
                     };
                 }
+                resume_old_copy(slots, Disk(target));
             });
         })
     }
@@ -212,7 +214,8 @@ impl State {
         }
         self.change(planned_for, |volume, incarnation| {
             volume.change_to(to, |slots, target| {
-                slots.push(Replica::stale(target, incarnation))
+                slots.push(Replica::stale(target, incarnation));
+                resume_old_copy(slots, Disk(target));
             });
         })
     }

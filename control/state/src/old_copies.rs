@@ -59,6 +59,22 @@ impl Replica {
     }
 }
 
+/// Makes the old copy on a disk, if there is one, the replica that was just assigned to that disk. A new one would erase it.
+pub(super) fn resume_old_copy(slots: &mut [Replica], disk: Disk) {
+    let kept = slots
+        .iter()
+        .enumerate()
+        .find_map(|(at, slot)| Some((at, slot.old.filter(|old| old.disk == disk)?)));
+    let new = slots
+        .iter()
+        .position(|slot| slot.disk == disk && slot.state == ReplicaState::Stale);
+    if let (Some((keeper, old)), Some(new)) = (kept, new) {
+        slots[keeper].old = slots[new].old;
+        let slot = &mut slots[new];
+        (slot.incarnation, slot.old, slot.begun) = (old.incarnation, Some(old), true);
+    }
+}
+
 impl Volume {
     pub(super) fn next_moment(&self, format: u32) -> Moment {
         (format >= super::FORMAT_WITH_STAMPS).then_some((self.config + 1, self.past.latest))
@@ -104,6 +120,18 @@ impl State {
     pub fn old_copy_on(&self, disk: Disk) -> Option<String> {
         let has_one = |name: &&String| self.volumes[*name].old_copies().any(|old| old.disk == disk);
         self.volumes.counts().unhealthy.keys().find(has_one).cloned()
+    }
+
+    /// Whether giving up a disk would erase the best remaining copy of a chunk, as it does in formats without old copies.
+    pub fn would_erase_copy(&self, disk: Disk) -> bool {
+        let is_last = |slots: &[Replica]| {
+            slots
+                .iter()
+                .all(|slot| slot.state != ReplicaState::InSync || slot.disk == disk)
+        };
+        let mut lists = self.volumes.values().flat_map(|volume| volume.chunks.lists());
+        self.format < super::FORMAT_WITH_STAMPS
+            && lists.any(|(slots, _)| is_last(slots) && slots.iter().any(Replica::is_remnant))
     }
 
     /// Stops counting on the old copies on a disk. If it `is_gone`, its replicas do not count as partial either.

@@ -185,6 +185,7 @@ impl Volume {
             lost: replica.lost && replica.state == ReplicaState::InSync,
             past: SlotPast {
                 is_old: replica.is_old(),
+                has_left_old: replica.old.is_some() && !replica.is_old(),
                 is_begun: replica.begun,
             },
         };

@@ -81,7 +81,9 @@ impl Mirror {
                 if had_to_move && (self.chunks[c_].unsettled != 0 || self.is_making_room()) {
                     not_before = self.now + SETTLING_MS;
                 }
-                if there.present && self.disks[usize::from(there.disk)].sealed {
+                // The disk's node frees a copy that the control state keeps, once its successor is in sync.
+                let is_kept = slots.iter().any(|slot| slot.past.has_left_old);
+                if there.present && !is_kept && self.disks[usize::from(there.disk)].sealed {
                     let request = Request::DropChunk(self.chunk_ref(c, i as u8));
                     self.send_slot(c, i as u8, Purpose::Drop, request, out);
                 }

@@ -9,6 +9,7 @@ mod looks;
 mod loss;
 mod outdated;
 mod room;
+mod salvage;
 mod scene;
 mod stamps;
 

@@ -81,9 +81,29 @@ fn a_reassigned_replica_and_its_node_stay_until_the_successor_is_in_sync() {
 }
 
 #[test]
+fn a_replica_that_moves_back_goes_on_with_its_old_copy() {
+    let mut state = degraded(FORMAT, false);
+    plan(&mut state, &[A, C], &[B]);
+    plan(&mut state, &[A, B], &[C]);
+    state.owner_proposes(
+        "v",
+        Change::StartRebuild {
+            disk: B,
+            chunks: vec![0],
+        },
+    );
+    assert!(state.has_replicas(B) && keeps_b(&state));
+    state.check().unwrap();
+}
+
+#[test]
 fn logs_of_older_formats_give_a_chunk_up_as_before() {
     for (format, keeps) in [(18, false), (19, true)] {
         let mut state = degraded(format, false);
+        assert_eq!(
+            [A, B].map(|disk| state.would_erase_copy(Disk(disk))),
+            [!keeps, false]
+        );
         state.apply_all([Command::DiskOut { disk: A, lost: true }]);
         assert_eq!(keeps_b(&state), keeps);
     }

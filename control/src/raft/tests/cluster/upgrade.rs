@@ -59,3 +59,70 @@ fn a_program_that_lacks_the_clusters_format_is_not_admitted() {
     });
     assert_eq!(members[0].state().nodes.len(), 1);
 }
+
+#[test]
+fn a_disk_that_is_given_up_during_an_upgrade_leaves_its_older_copy() {
+    use unibody_dataplane::config::{Change, Proposal};
+    use unibody_dataplane::ids::{BootId, DiskUuid, Generation, PowerId};
+    use unibody_state::fixtures;
+
+    let mut members = cluster_with(18, 3, &Cuts::default());
+    wait_until("format 18 is in use", || {
+        renew_leases(&members);
+        members[0].state().format == 18
+    });
+    let (disk, dead) = (DiskUuid(1), DiskUuid(2));
+    let node = |number: usize| members[number].up().identity().node;
+    for command in [
+        fixtures::add_disk(disk, node(0), "a"),
+        fixtures::add_disk(dead, node(2), "b"),
+        fixtures::create_volume("v", vec![vec![disk, dead]]),
+        fixtures::attach("v", node(0), 0),
+    ] {
+        propose(&members[0], &command);
+    }
+    for change in [
+        Change::MarkInSync {
+            disk,
+            chunks: vec![0],
+            boot: BootId(5),
+            power: PowerId(5),
+        },
+        Change::MarkStale {
+            disk,
+            chunks: vec![0],
+            no_space: false,
+        },
+    ] {
+        let volume = members[0].state().volumes["v"].clone();
+        let proposal = Proposal {
+            generation: Generation(volume.generation),
+            config: volume.config,
+            change,
+        };
+        propose(
+            &members[0],
+            &Command::Propose {
+                name: "v".into(),
+                proposal,
+            },
+        );
+    }
+    let copy = members[0].state().volumes["v"].replicas_on(disk).collect();
+    members[2].cluster = None;
+    (0..2).for_each(|number| restart(&mut members, number, FORMAT));
+    wait_until("the disk is given up", || {
+        renew_leases(&members[..2]);
+        members[0]
+            .up()
+            .propose(
+                members[0].up().request(),
+                &Command::DiskOut {
+                    disk: dead,
+                    lost: true,
+                },
+            )
+            .is_ok()
+    });
+    assert_eq!(members[0].state().orphans(disk, copy), [].into());
+}
