@@ -12,6 +12,8 @@ pub enum Bug {
     MismatchIgnored,
     /// Restored state: the stamp is not renewed when a replica or column is dropped.
     DropUnstamped,
+    /// Salvage: an old copy is served before an operator has agreed.
+    WithheldServed,
     /// Coding: a stripe is written again although the mirror has only a part of one of its extents.
     SinkWithoutLift,
     /// Coding: a stripe is written before its records are durable.
@@ -323,6 +325,8 @@ impl Bug {
     ];
     /// The bugs in restored states.
     pub const RESTORED: &'static [Bug] = &[Bug::MismatchIgnored, Bug::DropUnstamped];
+    /// The bugs in salvage.
+    pub const SALVAGE: &'static [Bug] = &[Bug::WithheldServed];
     /// The bugs in erasure coding.
     pub const CODING: &'static [Bug] = &[
         Bug::SinkWithoutLift,

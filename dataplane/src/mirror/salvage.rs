@@ -2,6 +2,7 @@
 
 use crate::config::Salvage;
 use crate::ids::BlockMask;
+use crate::planted::{self, Bug};
 
 use super::Mirror;
 use super::chunk::slots;
@@ -13,7 +14,7 @@ impl Mirror {
         self.config
             .salvage
             .as_ref()
-            .is_some_and(|salvage| salvage.withholds(c))
+            .is_some_and(|salvage| salvage.withholds(c) && !planted::on(Bug::WithheldServed))
     }
 
     pub(super) fn is_uncovered(&self, c: u32) -> bool {

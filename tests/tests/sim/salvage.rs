@@ -23,3 +23,10 @@ fn seeds() {
 fn replay() {
     SALVAGE.replay();
 }
+
+#[cfg(feature = "planted")]
+#[test]
+fn each_planted_bug_is_found() {
+    use unibody_dataplane::planted::Bug;
+    SALVAGE.finds(&[(Bug::WithheldServed, 100, 0)], &[Bug::SALVAGE]);
+}

@@ -46,7 +46,6 @@ pub(crate) fn profile(profile: Profile) -> (Profile, Scheme) {
         kill: profile.kill * 4,
         power: profile.power * 4,
         restart: profile.restart * 8,
-        flush_error: 0,
         disk_loss: 500,
         spread: 6,
         absent: 6,
