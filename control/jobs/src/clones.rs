@@ -11,6 +11,7 @@ use unibody_vmm_adapter::spec::{NAME_BYTES_MAX, VmSpec};
 
 use crate::caller::Caller;
 use crate::host::spec_of;
+use crate::snapshot_reader::doubt;
 
 /// Most names that one command makes.
 const NAMES_MAX: u64 = 10_000;
@@ -93,9 +94,11 @@ fn with_snapshot(
     target: &Target,
     kind: Kind,
     args: &Clones,
+    caller: &Caller,
     work: impl FnOnce(&str) -> Result<()>,
 ) -> Result<()> {
     if let Some(snapshot) = &args.snapshot {
+        caller.warn_if(doubt(target, kind, &args.name, snapshot)?);
         return work(snapshot);
     }
     let name = format!("clone-{}", unique());
@@ -135,7 +138,9 @@ fn volume(target: &Target, args: &Clones, caller: &Caller) -> Result<Vec<String>
         .any(|volume| volume.name == args.name && volume.is_image())
     {
         true => make(args.snapshot.as_deref())?,
-        false => with_snapshot(target, Kind::Volume, args, |snapshot| make(Some(snapshot)))?,
+        false => with_snapshot(target, Kind::Volume, args, caller, |snapshot| {
+            make(Some(snapshot))
+        })?,
     }
     caller.end_stage();
     Ok(names)
@@ -202,7 +207,7 @@ fn vm(target: &Target, args: &Clones, caller: &Caller) -> Result<Vec<String>> {
         ));
     }
     caller.needs_cleanup();
-    with_snapshot(target, Kind::Vm, args, |snapshot| {
+    with_snapshot(target, Kind::Vm, args, caller, |snapshot| {
         let list = target.snapshots(Kind::Vm, &args.name)?;
         let found = list.snapshots.iter().find(|found| found.name == snapshot);
         let found = found.with_context(|| {

@@ -3,12 +3,20 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
+use unibody_client::snapshots::Kind;
 use unibody_client::{Serving, Target};
 
 use crate::caller::Caller;
 
 /// If this program is killed, its clone is deleted after so many seconds. One that is in use stays.
 const SECONDS: u32 = 600;
+
+/// The warning for a user who reads a snapshot, if it is doubtful.
+pub(crate) fn doubt(target: &Target, kind: Kind, name: &str, snapshot: &str) -> Result<Option<String>> {
+    let list = target.snapshots(kind, name)?.snapshots;
+    let is_doubtful = list.iter().any(|found| found.name == snapshot && found.doubtful);
+    Ok(is_doubtful.then(|| format!("snapshot {snapshot} of {name} is doubtful: a recovery may have changed its content, so check the data before you rely on it")))
+}
 
 /// The clone. It is deleted when this is dropped, which must follow the end of all connections to its socket.
 pub(crate) struct Reader<'a> {
@@ -29,6 +37,7 @@ impl<'a> Reader<'a> {
         seconds: u32,
         caller: &'a Caller,
     ) -> Result<Self> {
+        caller.warn_if(doubt(target, Kind::Volume, volume, snapshot)?);
         let name = format!("{volume:.40}.read-{:x}", crate::now().as_nanos() as u64);
         target.clone_volume(volume, vec![name.clone()], Some(snapshot), Some(seconds))?;
         Ok(Reader {

@@ -66,6 +66,13 @@ impl Node {
         runs(&[arguments, &self.address.each_ref().map(String::as_str)].concat())
     }
 
+    /// Runs a command for this node, which has to succeed. Returns its warnings.
+    pub fn warnings(&self, arguments: &[&str]) -> String {
+        let output = program().args(arguments).args(&self.address).output().unwrap();
+        assert!(output.status.success(), "{arguments:?}: {output:?}");
+        String::from_utf8_lossy(&output.stderr).into_owned()
+    }
+
     /// Runs a command for this node, which has to fail. Returns its error.
     pub fn fails(&self, arguments: &[&str]) -> String {
         fails(&[arguments, &self.address.each_ref().map(String::as_str)].concat())

@@ -76,6 +76,15 @@ fn a_stale_replica_outlasts_the_replacement_of_both_disks() {
     verify(&late, "1");
     node.wait_until_healthy();
     node.refuses(&words("snapshot restore v late"), "may have changed");
+    for (snapshot, warns) in [("early", false), ("late", true)] {
+        for (verb, to) in [
+            ("clone", format!("{snapshot}2")),
+            ("export", scene.place.str(&format!("{snapshot}.raw"))),
+        ] {
+            let said = node.warnings(&["volume", verb, "v", &to, "--snapshot", snapshot]);
+            assert_eq!(said.contains("is doubtful"), warns, "{verb} {snapshot}: {said}");
+        }
+    }
     scene.fill("3");
     node.run(&words("snapshot restore v early"));
     scene.verify("1");
