@@ -78,10 +78,12 @@ impl Watch {
                 .count()
     }
 
-    /// Why a disk is not in service, if one is not.
+    /// Why a disk is not in service, if one is not. An older copy does not count: the running node rebuilds it.
     pub(crate) fn unusable_disk(&self) -> Option<String> {
         let disks = self.status(LocalRequest::Disks)?.disks;
-        let mut others = disks.into_iter().filter(|disk| disk.state != "online");
+        let mut others = disks
+            .into_iter()
+            .filter(|disk| !matches!(&*disk.state, "online" | "older"));
         others.find_map(|disk| Some(format!("disk {} is not in service: {}", disk.name, disk.reason?)))
     }
 

@@ -177,7 +177,8 @@ fn end(w: &mut World) {
     });
     w.check();
     let is_empty = |w: &mut World| w.taken() == 0 && w.has_all_disks();
-    steps::discard_until(w, &w.names(), is_empty);
+    w.names().iter().for_each(|name| w.io(name, guest::Op::Discard));
+    w.until("one discard frees all space", is_empty);
     w.check();
     for name in w.names() {
         w.io(&name, guest::Op::Write);

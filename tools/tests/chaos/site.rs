@@ -193,7 +193,8 @@ impl Site {
         self.note(format!("    {line}"));
         let out = self.run(&format!("{line} --json"));
         let out = out.inspect_err(|error| self.note(format!("      {error}")))?;
-        Ok(serde_json::from_str(&out).unwrap_or_default())
+        Ok(serde_json::from_str(&out)
+            .unwrap_or_else(|error| panic!("`{line}` has printed no JSON ({error}): {out}")))
     }
 
     /// Repeats a command until it is accepted.
@@ -278,12 +279,7 @@ impl Site {
             let (dir, address) = (self.path(name), free_address());
             let line =
                 format!("node {how} --setup-only --dir {dir} --name {name} --listen {address} {flags}");
-            let set_up = || match self.ask(&line) {
-                // An older disk is not in service yet.
-                Err(error) if error.contains("the node is set up, but") => Ok(()),
-                outcome => outcome.map(drop),
-            };
-            retry(TIMEOUT, Duration::from_secs(1), set_up).unwrap();
+            retry(TIMEOUT, Duration::from_secs(1), || self.ask(&line)).unwrap();
         }
         self.nodes.push(Node {
             name: name.into(),

@@ -6,7 +6,7 @@ mod recoveries;
 mod volumes;
 
 use unibody_harness::each;
-pub(super) use volumes::{discard_until, populate};
+pub(super) use volumes::populate;
 
 use super::site::{Outcome, Shape};
 use super::world::{World, is_served};

@@ -398,7 +398,7 @@ pub(super) fn fill_disks(w: &mut World) -> Outcome {
 }
 
 /// Discards whole volumes. A trim may leave coded data while a copy is away, and the manual says to repeat it.
-pub(in crate::chaos) fn discard_until(w: &mut World, names: &[String], is_free: impl Fn(&mut World) -> bool) {
+fn discard_until(w: &mut World, names: &[String], is_free: impl Fn(&mut World) -> bool) {
     w.until("discards free the space", |w| {
         w.site.note(format!(
             "    discard {names:?}, with {} KiB taken",
