@@ -35,3 +35,11 @@ fn each_planted_bug_is_found() {
         &[Bug::RESTORED],
     );
 }
+
+#[test]
+fn regressions() {
+    NODE.regressions(&[(
+        509,
+        "a stale replica had an earlier incarnation than its disk, which refused each rebuild",
+    )]);
+}

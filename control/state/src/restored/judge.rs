@@ -104,6 +104,33 @@ impl Evidence {
         replica.in_sync.filter(|&standing| standing > 0)
     }
 
+    /// Lets each replica that is not in sync go on from a later one on its disk. The disk would refuse the earlier incarnation.
+    fn follow_incarnations(&self, volume: &mut Volume) {
+        let later = |chunk: u32, slot: &Replica| {
+            let found = self
+                .by_chunk
+                .get(&chunk)?
+                .iter()
+                .filter(|found| found.disk == slot.disk);
+            let latest = found.map(|found| found.incarnation).max()?;
+            (slot.state != ReplicaState::InSync && latest > slot.incarnation).then_some(latest)
+        };
+        let chunks = (0..)
+            .zip(&volume.chunks)
+            .filter(|(chunk, slots)| slots.iter().any(|slot| later(*chunk, slot).is_some()));
+        let chunks = Vec::from_iter(chunks.map(|(chunk, _)| chunk));
+        volume.chunks.change(chunks, |chunk, slots| {
+            for slot in slots {
+                if let Some(incarnation) = later(chunk, slot) {
+                    *slot = Replica {
+                        begun: true,
+                        ..Replica::stale(slot.disk.0, incarnation)
+                    };
+                }
+            }
+        });
+    }
+
     /// Whether each chunk has a replica that is known to be current. A chunk without any usable one is marked as lost.
     fn check_chunks(&self, volume: &mut Volume, held: &Held) -> bool {
         let (mut has_all, mut missing) = (true, Vec::new());
@@ -197,6 +224,7 @@ impl State {
             return None;
         }
         let mut volume = self.adopted(backup, found, by_chunk);
+        evidence.follow_incarnations(&mut volume);
         (volume.held, volume.generation) = (None, backup.generation.max(*seal));
         volume.config =
             volume.config.max(newest.config) + if found.len() < self.disks.len() { LEAP } else { 0 };

@@ -72,6 +72,9 @@ impl World {
                 world.taken().all(|slots| slots == 0)
             })
             .map_err(|why| format!("{why}: {:?}, {}", Vec::from_iter(self.taken()), self.unhealed()))?;
+            if self.profile.snapshots != 0 {
+                self.check_swept()?;
+            }
             self.count("full disks emptied");
         }
         self.read_everything()
@@ -100,7 +103,12 @@ impl World {
                 .iter()
                 .all(|node| node.gone || node.up && !node.cut && !node.failed)
         })?;
-        for disk in Vec::from_iter(self.nodes.iter().filter(|node| node.gone).map(|node| node.uuid)) {
+        // A restored state does not know the disks that were added after its backup.
+        let gone = self
+            .nodes
+            .iter()
+            .filter(|node| node.gone && self.control.disks.contains_key(&Disk(node.uuid)));
+        for disk in Vec::from_iter(gone.map(|node| node.uuid)) {
             self.change_code(&Command::DiskOut { disk, lost: true })?;
         }
         self.for_owners(Self::reconfigure)?;

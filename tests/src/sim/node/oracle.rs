@@ -250,7 +250,10 @@ impl World {
 
     /// Detaches the volume, closes all disks, and checks each of them offline.
     fn close_and_check(&mut self) -> Checked {
-        self.drop_orphaned_columns();
+        self.for_owners(|world| {
+            world.drop_orphaned_columns();
+            Ok(())
+        })?;
         self.mirrors(|mirror, out| mirror.detach(out))?;
         let until = self.now + 60_000_000;
         while self

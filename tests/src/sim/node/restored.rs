@@ -191,11 +191,30 @@ impl World {
         Ok(())
     }
 
+    /// Checks that no disk has a later replica than the one that it is assigned. It would refuse each rebuild.
+    fn check_incarnations(&self) -> Checked {
+        for node in &self.nodes {
+            for (found, _) in node.store.iter().flat_map(|store| store.replicas()) {
+                let volumes = self.control.volumes.values();
+                let mut assigned =
+                    volumes.filter_map(|volume| volume.replica(found.key.chunk, Disk(node.uuid)));
+                if assigned.any(|(chunk, _)| chunk.key == found.key && chunk.incarnation < found.incarnation)
+                {
+                    return Err(format!(
+                        "the restored state has an earlier incarnation than {found:?}"
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Takes the restored state. The operator replaces the disks that it does not know, and deletes doubtful snapshots.
     fn go_on_with(&mut self, state: State) -> Checked {
         note!(self, "restored {:x?}", state.volumes);
         self.count("state restored");
         self.control = state;
+        self.check_incarnations()?;
         for node in 0..self.nodes.len() {
             if !self.nodes[node].gone && !self.control.disks.contains_key(&Disk(self.nodes[node].uuid)) {
                 self.drop_store(node, false)?;

@@ -1,7 +1,7 @@
 //! Checks what snapshots show, by reading single replicas as the owner of a clone does: at random moments, and completely at
 //! the end. Then checks that deleting all snapshots leaves one record for each extent.
 
-use unibody_dataplane::config::{SlotState, VolumeConfig};
+use unibody_dataplane::config::{Slot, SlotState, VolumeConfig};
 use unibody_dataplane::ids::{BLOCK, BlockMask, ChunkKey, DiskUuid, Generation, Version};
 use unibody_dataplane::mirror::RequestId;
 use unibody_dataplane::replica::{self, ChunkRef, Header, Reply, Request, Span};
@@ -322,13 +322,22 @@ impl World {
                 .values()
                 .all(|volume| volume.past.unswept.is_none()))
         })?;
+        self.check_swept()
+    }
+
+    /// Checks that no record of a deleted snapshot is left. A replica that is not in sync keeps its records, and their branches.
+    pub(super) fn check_swept(&mut self) -> Checked {
         let config = self.config();
+        let is_in_sync = |slot: &Slot| slot.state == SlotState::InSync;
+        let has_branches =
+            !config.history.branches.is_empty() && config.chunks.iter().flatten().all(is_in_sync);
         let mut usage = EpochUsage::new();
         for node in self.nodes.iter().filter(|node| {
-            config
-                .chunks
-                .iter()
-                .all(|slots| slots.iter().any(|slot| slot.disk == node.uuid))
+            config.chunks.iter().all(|slots| {
+                slots
+                    .iter()
+                    .any(|slot| slot.disk == node.uuid && is_in_sync(slot))
+            })
         }) {
             node.store.iter().for_each(|store| {
                 _ = store.count_epochs(
@@ -342,9 +351,7 @@ impl World {
             });
         }
         let is_sound = self.profile.damage == Damage::None && !self.profile.has_io_errors();
-        if is_sound
-            && (usage.keys().any(|(_, above)| *above != Version::ZERO) || !config.history.branches.is_empty())
-        {
+        if is_sound && (usage.keys().any(|(_, above)| *above != Version::ZERO) || has_branches) {
             return Err(format!(
                 "records are left after the last snapshot was swept: {usage:x?}, {:x?}",
                 config.history
