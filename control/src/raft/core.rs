@@ -62,6 +62,8 @@ pub(super) struct Core {
     pub(super) resigns: watch::Sender<bool>,
     /// By node, as learnt from its requests for a lease: its process, and the newest format that its program supports.
     formats: Mutex<BTreeMap<NodeId, (u128, u32)>>,
+    /// The nodes that this leader has not heard from for `Timing::dead_after`.
+    dead_nodes: Mutex<std::collections::BTreeSet<NodeId>>,
     /// Why this node cannot become or stay a member, once that is final.
     pub(super) refused: watch::Sender<Option<Arc<ClusterError>>>,
     pub(super) join_progress: watch::Sender<JoinProgress>,
@@ -140,6 +142,7 @@ impl Core {
             views,
             leases: Mutex::default(),
             formats: Mutex::default(),
+            dead_nodes: Mutex::default(),
             refused: watch::Sender::new(None),
             join_progress: watch::Sender::default(),
             edited: watch::Sender::default(),
@@ -262,6 +265,10 @@ impl Core {
     pub(super) fn formats(&self) -> MutexGuard<'_, BTreeMap<NodeId, (u128, u32)>> {
         // Each entry is changed as a whole, so a panic leaves the map usable.
         self.formats.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn dead_nodes(&self) -> MutexGuard<'_, std::collections::BTreeSet<NodeId>> {
+        self.dead_nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn notices(&self) -> Vec<String> {

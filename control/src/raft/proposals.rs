@@ -163,7 +163,7 @@ impl Core {
         if let Command::DiskOut { disk, lost: true } = request.command
             && !self.protect_old_copies(unibody_state::Disk(disk)).await
         {
-            let why = "some nodes run an older version of the program, which would erase the older copies of this disk's data: upgrade and start all nodes that still work first";
+            let why = "some nodes run an older version of the program, which would erase the older copies of this disk's data: upgrade and start all nodes that still work, and try again after a minute";
             return Written::Busy(why.into());
         }
         let Ok(_permit) = self.proposals.try_acquire() else {

@@ -25,10 +25,17 @@ impl Core {
             let term = self.term_led();
             if leading.map(|(term, _)| term) != term {
                 leading = term.map(|term| (term, Instant::now()));
+                self.dead_nodes().clear();
             }
             let Some((_, since)) = leading else { continue };
             self.raise_format().await;
             let view = self.membership_view(since);
+            *self.dead_nodes() = view
+                .nodes
+                .iter()
+                .filter(|(_, health)| health.is_dead)
+                .map(|(node, _)| *node)
+                .collect();
             // A change can fail because leadership was lost or another change is in progress. A later round then makes
             // it if it is still wanted. Without the timeout a node that no longer leads could wait for ever.
             if let Some(change) = membership::next(&view) {
@@ -41,32 +48,27 @@ impl Core {
     /// Raises the format of the control state to the newest one that the programs of all nodes support, as far as the
     /// leader knows.
     pub(super) async fn raise_format(&self) {
-        self.raise_format_without(None).await;
+        self.raise_format_without(&BTreeSet::new()).await;
     }
 
-    /// Prepares for giving up a disk. Returns false if that would still erase older copies. A silent node of the disk does not hold
-    /// the format down, since it cannot be removed before its disks are given up.
+    /// Prepares for giving up a disk. Returns false if that would still erase older copies. Dead nodes do not hold
+    /// the format down, since they cannot be removed before their disks are given up.
     pub(super) async fn protect_old_copies(&self, disk: Disk) -> bool {
         let state = Arc::clone(&self.view().state);
         if !state.would_erase_copy(disk) {
             return true;
         }
-        let is_silent = |node: &NodeId| {
-            self.peers
-                .last_answer(*node)
-                .is_none_or(|at| at.elapsed() >= self.options.timing.dead_after / 3)
-        };
-        let node = state.disks.get(&disk).map(|record| record.node);
-        Box::pin(self.raise_format_without(node.filter(is_silent))).await;
+        let dead = self.dead_nodes().clone();
+        Box::pin(self.raise_format_without(&dead)).await;
         !self.view().state.would_erase_copy(disk)
     }
 
-    async fn raise_format_without(&self, gone: Option<NodeId>) {
+    async fn raise_format_without(&self, gone: &BTreeSet<NodeId>) {
         let state = Arc::clone(&self.view().state);
         let format = {
             let formats = self.formats();
             let known = |(node, record): (&NodeId, &Node)| match formats.get(node) {
-                _ if *node == self.identity.node || Some(*node) == gone => self.options.knows,
+                _ if *node == self.identity.node || gone.contains(node) => self.options.knows,
                 // This entry counts only for the process that reported it: a new process may run another program.
                 Some((incarnation, format)) if *incarnation == record.incarnation => *format,
                 _ => FORMAT_OLDEST,

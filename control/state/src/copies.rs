@@ -48,6 +48,7 @@ impl State {
             for &disk in disks {
                 if slots.iter().all(|slot| slot.disk != Disk(disk)) {
                     slots.push(Replica::stale(disk, incarnation));
+                    super::old_copies::resume_old_copy(slots, Disk(disk));
                 }
             }
         });

@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 
 use unibody_dataplane::ids::DiskUuid;
 
-use super::old_copies::resume_old_copy;
+use super::old_copies::{remove_slot, resume_old_copy};
 use super::{Applied, Disk, Refused, Replica, ReplicaState, State, Volume};
 
 /// The volume for which a change was planned, with its numbers at that time. The change is refused if they have
@@ -183,7 +183,7 @@ impl State {
                     *slot = match slot.state == ReplicaState::InSync {
                         true => Replica::lost(target, incarnation),
                         false => Replica {
-                            old: slot.old.filter(|old| !slot.no_space || old.disk != from),
+                            old: slot.left_behind(),
                             ..Replica::stale(target, incarnation)
                         },
                     };
@@ -247,9 +247,7 @@ impl State {
         }
         self.change(planned_for, |volume, _| {
             let chunks = chunks.iter().copied();
-            volume
-                .chunks
-                .change(chunks, |_, slots| slots.retain(|slot| slot.disk != disk));
+            volume.chunks.change(chunks, |_, slots| remove_slot(slots, disk));
         })
     }
 

@@ -24,6 +24,9 @@ pub struct OldCopy {
     /// It has the snapshots up to this version.
     #[serde(default, skip_serializing_if = "is_default")]
     pub latest: Point,
+    /// A resync had begun on it when its slot moved away, so it may have torn blocks.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub begun: bool,
 }
 
 /// The configuration that a command makes, and the newest snapshot. `None` in formats without old copies.
@@ -42,6 +45,7 @@ impl Replica {
                 incarnation,
                 config,
                 latest,
+                begun: false,
             });
         }
         self.state = ReplicaState::Stale;
@@ -53,9 +57,18 @@ impl Replica {
             .is_some_and(|old| (old.disk, old.incarnation) == (self.disk, self.incarnation))
     }
 
+    /// The old copy that stays on its disk when this replica loses its slot.
+    pub(super) fn left_behind(&self) -> Option<OldCopy> {
+        let old = self.old.filter(|old| !self.no_space || old.disk != self.disk)?;
+        Some(OldCopy {
+            begun: old.begun || self.begun && self.is_old(),
+            ..old
+        })
+    }
+
     /// Whether the replica is not in sync, and may have data.
     pub(crate) fn is_remnant(&self) -> bool {
-        self.state != ReplicaState::InSync && (self.begun || self.boot != 0)
+        self.state != ReplicaState::InSync && (self.begun || self.boot != 0 || self.is_old())
     }
 }
 
@@ -71,7 +84,19 @@ pub(super) fn resume_old_copy(slots: &mut [Replica], disk: Disk) {
     if let (Some((keeper, old)), Some(new)) = (kept, new) {
         slots[keeper].old = slots[new].old;
         let slot = &mut slots[new];
-        (slot.incarnation, slot.old, slot.begun) = (old.incarnation, Some(old), true);
+        (slot.incarnation, slot.old, slot.begun) = (old.incarnation, Some(old), old.begun);
+    }
+}
+
+/// Removes the replica on a disk. An old copy that it has left elsewhere passes to another replica that is not in sync.
+pub(super) fn remove_slot(slots: &mut Vec<Replica>, disk: Disk) {
+    let removed = slots.extract_if(.., |slot| slot.disk == disk).last();
+    let old = removed.and_then(|slot| slot.old).filter(|old| old.disk != disk);
+    if let Some(heir) = slots
+        .iter_mut()
+        .find(|slot| slot.state != ReplicaState::InSync && slot.old.is_none())
+    {
+        heir.old = old;
     }
 }
 

@@ -193,7 +193,7 @@ impl State {
                 boot: UNVERIFIED,
                 power: UNVERIFIED,
                 old: Some(old),
-                begun: slot.begun,
+                begun: slot.begun || old.begun,
                 ..Replica::fresh(old.disk.0, old.incarnation)
             };
             let time = volume.salvage.dates.get(&old.config).copied();

@@ -13,6 +13,7 @@ use super::{Effect, Mirror};
 impl Mirror {
     pub(super) fn plan_region(&mut self, t: usize, out: &mut Vec<Effect>) {
         let c = self.tasks[t].chunk;
+        self.defer_leftovers(t);
         let has_torn_copies = self.may_have_torn_copies(c);
         let task = &mut self.tasks[t];
         let (epoch, history) = (task.epoch, &self.config.history);

@@ -3,7 +3,7 @@
 //! A disk is *up* when the driver reports it reachable, and *sealed* once it has answered `Seal`. No other request is
 //! sent to it before that.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
 
 use super::chunk::Slot;
@@ -110,6 +110,8 @@ pub(super) struct Disk {
     pub(super) stable: Version,
     /// The disk was lost while it had acknowledged, unflushed writes.
     pub(super) lost_unflushed: bool,
+    /// Chunk and incarnation of its replicas that may be old copies without a slot. They may get one again.
+    pub(super) unassigned: BTreeSet<(u32, u32)>,
     pub(super) room: Room,
 }
 
@@ -148,6 +150,7 @@ impl Disk {
             heard: Version::ZERO,
             stable: Version::ZERO,
             lost_unflushed: false,
+            unassigned: Default::default(),
             room: Room::default(),
         }
     }

@@ -83,7 +83,11 @@ impl Mirror {
                 }
                 // The disk's node frees a copy that the control state keeps, once its successor is in sync.
                 let is_kept = slots.iter().any(|slot| slot.past.has_left_old);
-                if there.present && !is_kept && self.disks[usize::from(there.disk)].sealed {
+                if there.present && is_kept {
+                    self.disks[usize::from(there.disk)]
+                        .unassigned
+                        .insert((c, there.incarnation));
+                } else if there.present && self.disks[usize::from(there.disk)].sealed {
                     let request = Request::DropChunk(self.chunk_ref(c, i as u8));
                     self.send_slot(c, i as u8, Purpose::Drop, request, out);
                 }
@@ -118,6 +122,10 @@ impl Mirror {
             self.disks[usize::from(disk)].replicas.insert(c);
             self.chunks[c_].slots[i] = Slot {
                 not_before,
+                present: self.disks[usize::from(disk)]
+                    .unassigned
+                    .remove(&(c, slot.incarnation))
+                    && slot.past.is_old,
                 ..Slot::of(slot, disk)
             };
         }

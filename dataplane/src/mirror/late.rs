@@ -173,7 +173,6 @@ impl Mirror {
             if !self.pieces.is_used(p) || self.pieces[p].op != id {
                 continue;
             }
-            let (c, region) = self.pieces[p].place();
             match self.pieces[p].stage {
                 Stage::Ended => {}
                 Stage::Waiting => {
@@ -196,7 +195,7 @@ impl Mirror {
                 }
                 Stage::Sent => {
                     if self.pieces[p].version != Version::ZERO {
-                        self.unsettle(c, region);
+                        self.interrupt_write(p);
                     }
                     self.finish(p, Some(error), out);
                 }

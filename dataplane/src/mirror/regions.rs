@@ -34,7 +34,6 @@ impl Mirror {
     /// Blocks I/O to a region until a resync, because its replicas may differ.
     pub(super) fn unsettle(&mut self, c: u32, region: u8) {
         self.load(c);
-        self.chunks[c as usize].intact &= !(1 << region);
         self.add_unsettled(c, 1 << region);
         self.queue_work(c);
     }

@@ -38,12 +38,21 @@ impl Mirror {
             from = c + 1;
         }
         let mut found = Found::new(seq);
+        self.disks[usize::from(d)].unassigned.clear();
         for held in &sealed.chunks {
             let there = held.chunk;
             let c = there.key.chunk;
             let ours = there.key.volume == self.config.id && there.key.layer == self.config.head;
             if !ours || c as usize >= self.chunks.len() {
                 continue;
+            }
+            if self.config.chunks[c as usize]
+                .iter()
+                .any(|slot| slot.past.has_left_old)
+            {
+                self.disks[usize::from(d)]
+                    .unassigned
+                    .insert((c, there.incarnation));
             }
             if !self.chunks.is_loaded(c) {
                 let mut list = self.config.chunks[c as usize].iter();

@@ -1,11 +1,15 @@
 //! Chunks that have lost their newest data, see [`Salvage`].
 
 use crate::config::Salvage;
-use crate::ids::BlockMask;
+use crate::ids::{BlockMask, EXTENTS_PER_REGION, Version};
+use crate::memory::Payload;
 use crate::planted::{self, Bug};
+use crate::replica::{ExtentDigest, ExtentImage, Request};
 
-use super::Mirror;
 use super::chunk::slots;
+use super::requests::Step;
+use super::task::Stage;
+use super::{Effect, Mirror};
 
 impl Mirror {
     /// Whether a chunk has old data that nobody has agreed to.
@@ -55,6 +59,55 @@ impl Mirror {
     pub(super) fn lacks_old_copy(&self, c: u32, i: usize) -> bool {
         let slot = &self.chunks[c as usize].slots[i];
         slot.past.is_old && !slot.present && self.disks[usize::from(slot.disk)].sealed
+    }
+
+    /// Hides from a task's plans the records above epoch zero that only an old copy has. They are removed last and oldest first, or a
+    /// salvage after an interrupted resync would show the data beneath them.
+    pub(super) fn defer_leftovers(&mut self, t: usize) {
+        let task = &mut self.tasks[t];
+        if task.epoch == Version::ZERO {
+            return;
+        }
+        let chunk = &self.chunks[task.chunk as usize];
+        let behind = slots(task.members & !task.in_sync & !chunk.equal(task.region));
+        for slot in behind.filter(|&slot| chunk.slots[usize::from(slot)].past.is_old) {
+            for e in 0..EXTENTS_PER_REGION {
+                let mut in_sync = slots(task.in_sync).flat_map(|other| &task.digests[usize::from(other)]);
+                if in_sync.all(|digest| digest[e] == ExtentDigest::default())
+                    && let Some(digest) = &mut task.digests[usize::from(slot)]
+                    && digest[e].image.version != Version::ZERO
+                {
+                    digest[e] = ExtentDigest::default();
+                    let leftover = (task.epoch, slot, e as u8);
+                    if !task.leftovers.contains(&leftover) {
+                        task.leftovers.push(leftover);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Starts to remove the leftovers of the oldest epoch. Returns false if there are none.
+    pub(super) fn remove_leftovers(&mut self, t: usize, out: &mut Vec<Effect>) -> bool {
+        let Some(&(oldest, ..)) = self.tasks[t].leftovers.last() else {
+            return false;
+        };
+        self.tasks[t].stage = Stage::Clearing;
+        while let Some((epoch, slot, e)) = self.tasks[t].leftovers.pop_if(|(epoch, ..)| *epoch == oldest) {
+            let task = &self.tasks[t];
+            let request = Request::Install {
+                chunk: self.chunk_ref(task.chunk, slot),
+                extent: task.extent(e.into()),
+                epoch,
+                ordered: true,
+                bad: 0,
+                image: ExtentImage::default(),
+                write: 0,
+                data: Payload::NONE,
+            };
+            self.send_step(t, Step::Install { slot }, slot, request, out);
+        }
+        true
     }
 
     /// Whether a torn block of a chunk may be a torn copy. That has zeros where no guest has written any, so it is not adopted.

@@ -295,6 +295,7 @@ impl Mirror {
             Stage::Hashing => self.hash_next_member(t, out),
             Stage::Merging => self.next_epoch(t, out),
             Stage::GivingUp => self.begin_digests(t, out),
+            Stage::Clearing => self.finish_region(t, out),
             Stage::Replacing => self.give_up(t),
             Stage::Copying => {
                 if self.tasks[t].surprised {
@@ -368,6 +369,9 @@ impl Mirror {
 
     /// Completes a region whose epochs are all equal, after a flush if one is needed.
     fn finish_region(&mut self, t: usize, out: &mut Vec<Effect>) {
+        if self.remove_leftovers(t, out) {
+            return;
+        }
         self.sweep_zeros(t);
         let task = &self.tasks[t];
         if !task.removals.is_empty() && planted::on(Bug::RemoveBeforeFlush) {

@@ -32,6 +32,8 @@ pub(super) enum Stage {
     GivingUp,
     /// See `missing`. The region is begun again afterwards.
     Replacing,
+    /// Removes the leftovers of one epoch.
+    Clearing,
     Copying,
     Merging,
     Flushing,
@@ -157,6 +159,8 @@ pub(super) struct Task {
     pub(super) merges: [Option<(usize, BlockMask)>; EXTENTS_PER_REGION],
     /// The records to remove at the end, by extent and epoch.
     pub(super) removals: Vec<(u8, Version)>,
+    /// Epoch, slot and extent of the records that only an old copy has, newest first.
+    pub(super) leftovers: Vec<(Version, u8, u8)>,
     /// A record stays with a bad block, as when a crash has interrupted its removal.
     pub(super) is_flawed: bool,
     /// The region needs another visit, and that has to verify it.

@@ -16,8 +16,7 @@ impl Mirror {
         let place @ (c, region) = piece.place();
         self.interrupted.entry(place).or_default()[usize::from(piece.extent) % EXTENTS_PER_REGION] |=
             block_mask(piece.first, piece.count);
-        self.add_unsettled(c, 1 << region);
-        self.queue_work(c);
+        self.unsettle(c, region);
     }
 
     /// Withdraws the rotten blocks of an in-sync replica from adoption.

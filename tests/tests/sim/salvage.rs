@@ -30,3 +30,11 @@ fn each_planted_bug_is_found() {
     use unibody_dataplane::planted::Bug;
     SALVAGE.finds(&[(Bug::WithheldServed, 100, 0)], &[Bug::SALVAGE]);
 }
+
+#[test]
+fn regressions() {
+    SALVAGE.regressions(&[(
+        984,
+        "an interrupted resync had removed a record of zeros, and not yet the data beneath it",
+    )]);
+}

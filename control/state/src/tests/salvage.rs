@@ -92,8 +92,25 @@ fn a_replica_that_moves_back_goes_on_with_its_old_copy() {
             chunks: vec![0],
         },
     );
-    assert!(state.has_replicas(B) && keeps_b(&state));
+    assert!(state.volumes["v"].chunks[0][1].is_old() && keeps_b(&state));
     state.check().unwrap();
+}
+
+/// Otherwise its owner would adopt a block that the resync has torn.
+#[test]
+fn an_old_copy_counts_as_begun_after_its_slot_has_moved() {
+    let mut state = degraded(FORMAT, false);
+    state.owner_proposes(
+        "v",
+        Change::StartRebuild {
+            disk: B,
+            chunks: vec![0],
+        },
+    );
+    plan(&mut state, &[A, C], &[B]);
+    assert!(!state.has_replicas(B));
+    state.apply_all([Command::DiskOut { disk: A, lost: true }]);
+    assert!(state.volumes["v"].has_replica(|slot| slot.disk.0 == B && slot.begun));
 }
 
 #[test]

@@ -501,6 +501,7 @@ impl Mirror {
         } = *visit;
         if visit.unconfirmed > 0 && !planted::on(Bug::ShedLeavesUnequal) {
             self.unsettle(c, region);
+            self.chunks[c as usize].intact &= !(1 << region);
         }
         let left = visit.records.iter().map(Vec::len).sum::<usize>() - visit.sheds.len();
         let heat = &mut self.coding.heat;

@@ -22,5 +22,11 @@ fn a_reassigned_replica_is_erased_unless_the_control_state_keeps_it() {
             )
         };
         assert_eq!(scene.out.iter().any(erases), !is_kept);
+        // The slot moves back.
+        (slot.disk, slot.past.is_old, slot.past.has_left_old) = (DiskUuid(2), true, false);
+        scene.config.chunks.edit(0)[1] = slot;
+        scene.config.config += 1;
+        scene.mirror.reconfigured(scene.config.clone(), &mut scene.out);
+        assert_eq!(scene.mirror.lacks_old_copy(0, 1), !is_kept);
     }
 }
