@@ -33,8 +33,16 @@ fn each_planted_bug_is_found() {
 
 #[test]
 fn regressions() {
-    SALVAGE.regressions(&[(
-        984,
-        "an interrupted resync had removed a record of zeros, and not yet the data beneath it",
-    )]);
+    SALVAGE.regressions(&[
+        (
+            3255,
+            "a block that the mirror had lost was served from its stripe, and not lifted",
+        ),
+        (3621, "the same in a snapshot"),
+        (2_002_555, "the same above a snapshot"),
+        (
+            984,
+            "an interrupted resync had removed a record of zeros, and not yet the data beneath it",
+        ),
+    ]);
 }

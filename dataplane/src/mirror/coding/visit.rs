@@ -151,14 +151,58 @@ impl Mirror {
             };
         }
         let has_base = self.has_base_at(visit.place.0);
-        Stripe {
+        let mut plan = Stripe {
             scheme,
             parts: &parts,
             records: &visit.records[first..],
             views: &views,
             has_base,
         }
-        .plan(visit.errand.urge)
+        .plan(visit.errand.urge);
+        if is_leaving && plan.step == Step::Stay {
+            let damaged = crate::code::those(stripe::filled(plan.version), |extent| {
+                !self.salvageable(j, &plan, extent).is_empty()
+            });
+            plan.step = if damaged == 0 {
+                Step::Stay
+            } else {
+                Step::Lift(damaged)
+            };
+        }
+        plan
+    }
+
+    /// The records of an extent that have lost blocks, if a salvage serves those from the present stripe.
+    fn salvageable(&self, j: usize, plan: &Plan, extent: usize) -> Vec<Record> {
+        let visit = self.coding.jobs[j]
+            .visit
+            .iter()
+            .filter(|visit| self.is_uncovered(visit.place.0));
+        let e = usize::from(self.extent_above(j, extent)) % EXTENTS_PER_REGION;
+        let lies_above = |epoch| {
+            let views = self.views();
+            let mut showing = views.iter().filter(|view| view.shows(epoch)).peekable();
+            showing.peek().is_some() && showing.all(|view| view.shows(plan.epoch))
+        };
+        let records = visit.flat_map(|visit| &visit.records[e]).copied();
+        records
+            .filter(|record| record.image.lost != 0 && lies_above(record.epoch))
+            .collect()
+    }
+
+    /// Fills the lost blocks of one record from the stripe, so that they stay readable when that is dropped.
+    fn refill(&mut self, j: usize, plan: &Plan, extent: usize, out: &mut Vec<Effect>) {
+        let good = self.coding.jobs[j].sheet.good[extent];
+        let mut records = self.salvageable(j, plan, extent).into_iter();
+        let Some(mut record) = records.find(|record| record.image.lost & good != 0) else {
+            return;
+        };
+        record.image.version = self.next_version(out);
+        let (job, write) = (&mut self.coding.jobs[j], record.image.lost & good);
+        job.sheet.describe(extent, write, &mut record.image);
+        job.visit().goes_on = true;
+        let data = job.sheet.payload(extent, 0);
+        self.put_record(j, self.extent_above(j, extent), record, (write, data), out);
     }
 
     /// Plans the present stripe, and reads what its step needs.
@@ -335,6 +379,10 @@ impl Mirror {
     fn lift(&mut self, j: usize, plan: &Plan, extents: ColumnMask, out: &mut Vec<Effect>) {
         for extent in members(extents) {
             let (mut record, missing) = plan.lifted(extent);
+            if record.image.known() == BlockMask::MAX && plan.twins[extent] == Some(record) {
+                self.refill(j, plan, extent, out);
+                continue;
+            }
             let job = &mut self.coding.jobs[j];
             let beneath = if stripe::filled(plan.version) >> extent & 1 != 0 {
                 missing

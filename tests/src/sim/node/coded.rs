@@ -215,7 +215,7 @@ impl World {
                 since = self.now;
             }
             if self.now - since > 1_000 * (1_000 + self.profile.scrub_ms)
-                && (self.profile.scrub_ms > 0 || owners().all(coded::is_at_rest))
+                && (self.profile.scrub_ms > 0 || self.may_be_full() || owners().all(coded::is_at_rest))
             {
                 return Ok(());
             }

@@ -112,7 +112,11 @@ impl World {
             self.change_code(&Command::DiskOut { disk, lost: true })?;
         }
         self.for_owners(Self::reconfigure)?;
-        self.pass(1_000_000)
+        self.pass(1_000_000)?;
+        // A disk that has hung is reopened only after its timeout.
+        self.step_until(WAIT_US, "a column stays away", |world| {
+            world.mirror.iter().all(|mirror| mirror.status().coding.away == 0)
+        })
     }
 
     /// Adds large disks, and moves everything to them.

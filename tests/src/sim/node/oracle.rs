@@ -53,6 +53,9 @@ impl World {
         self.check_snapshots()?;
         self.check_repairs()?;
         if self.may_be_full() {
+            if self.profile.code.is_some() {
+                self.await_rest()?;
+            }
             self.compare()?;
             if self.profile.code.is_none() && self.profile.damage == Damage::None {
                 // The disks are also checked while they have their data. A torn stripe may have to wait for room.

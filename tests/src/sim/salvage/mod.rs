@@ -410,7 +410,15 @@ impl Story {
         });
         self.rig.replace_owners();
         for (place, content) in self.read_all() {
-            assert_eq!(content, seen[&place], "healing has changed {place:?}");
+            // A torn copy is an error until it is recorded as lost. Then its stripe takes its place.
+            let is_regained = self.is_coded
+                && seen[&place].is_none()
+                && content.is_some_and(|content| self.views[&place.0][&place.1].contains(&content));
+            assert!(
+                content == seen[&place] || is_regained,
+                "healing has changed {place:?} from {:?} to {content:?}",
+                seen[&place]
+            );
         }
         self.fill();
         self.views.retain(|name, _| name == NAME);
