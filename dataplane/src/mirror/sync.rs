@@ -262,6 +262,7 @@ impl Mirror {
                 if status == Status::NoSpace && self.chunks[c as usize].in_sync == 1 << slot {
                     // The last replica stays, and its other regions go on: they may be about to make room.
                     self.chunks[c as usize].starved |= 1 << self.tasks[t].region;
+                    self.agenda.put_off.insert(c);
                 } else {
                     self.slot_refused(c, slot, pending.incarnation, status, out);
                 }

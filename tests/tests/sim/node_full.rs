@@ -46,3 +46,22 @@ fn each_planted_bug_is_found() {
     ];
     NODE.finds(FOUND, &[Bug::CODING, Bug::MIRROR]);
 }
+
+#[test]
+fn regressions() {
+    NODE.regressions(&[
+        (
+            1782,
+            "the reserve went to parts of several stripes, so none could be freed",
+        ),
+        (
+            1_002_122,
+            "a column on a full disk could not be repaired, and so its successor was never built",
+        ),
+        (2_001_238, "a region without room was not queued for a retry"),
+        (
+            2_001_907,
+            "a torn stripe was written again and again to a full disk",
+        ),
+    ]);
+}

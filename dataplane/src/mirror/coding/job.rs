@@ -27,6 +27,8 @@ pub(super) struct Member {
     pub(super) is_changed: bool,
     /// A mend has left it with another version of a stripe than the newest.
     pub(super) is_behind: bool,
+    /// Its disk had no room for a repair.
+    pub(super) is_full: bool,
 }
 
 impl Member {

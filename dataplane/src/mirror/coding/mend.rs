@@ -109,11 +109,12 @@ impl Mirror {
                         is_whole,
                         in_doubt,
                         is_changed,
+                        is_full,
                         ..
                     },
                 ) in job.members.clone().into_iter().enumerate()
                 {
-                    if settles && in_doubt && !is_partial {
+                    if settles && in_doubt && !is_partial && !is_full {
                         self.ask_member(j, n, JobStep::Column, Request::Settle { chunk, region }, out);
                     } else if !settles && is_changed && (is_whole || in_doubt) {
                         self.ask_member(j, n, JobStep::Column, Request::Flush, out);
@@ -247,7 +248,11 @@ impl Mirror {
             return;
         }
         let (groups, others) = (&mut self.coding.groups, !(1 << job.row));
-        if job.failed || job.is_partial {
+        if job.failed || job.is_partial || job.members.iter().any(|member| member.is_full) {
+            if !job.failed && !job.is_partial {
+                groups[job.group].build &= others;
+                groups[job.group].repair |= !others;
+            }
             groups[job.group].paused |= !others;
             groups.paused.insert(job.group.first);
             return;

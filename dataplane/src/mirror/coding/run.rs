@@ -40,6 +40,7 @@ impl Mirror {
             is_given_up: false,
             is_changed: false,
             is_behind: false,
+            is_full: false,
         });
         let job = Job {
             stage: Stage::Digesting,
@@ -351,6 +352,18 @@ impl Mirror {
             (JobStep::Mirror { place, valid }, Some(Reply::Read { holes, bad, .. })) => {
                 job.sheet.fill_with_zeros(place.into(), holes);
                 job.sheet.good[usize::from(place)] = !(bad | holes & valid);
+            }
+            // A whole column that cannot be repaired does not hold up those that are being built. One may be its successor.
+            (JobStep::Column, Some(Reply::Refused(Status::NoSpace)))
+                if job.visit.is_none()
+                    && job
+                        .members
+                        .iter()
+                        .all(|member| member.is_whole || member.disk != pending.disk) =>
+            {
+                job.members
+                    .iter_mut()
+                    .for_each(|member| member.is_full |= member.disk == pending.disk);
             }
             (
                 JobStep::Digest { .. } | JobStep::Read { .. } | JobStep::Column,

@@ -11,7 +11,7 @@ use crate::code::{Group, members};
 use crate::config::Change;
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, EXTENT, REGIONS_PER_CHUNK, Version};
 use crate::mirror::chunk::slots;
-use crate::mirror::piece::PieceKind;
+use crate::mirror::piece::{PieceKind, Stage};
 use crate::mirror::requests::{Pending, Purpose};
 use crate::mirror::task::Work;
 use crate::mirror::{Effect, Mirror, OpKind};
@@ -22,6 +22,8 @@ use crate::stripe::Urge;
 pub(super) const ROOM_MS: u64 = 300;
 /// No write waits if no visit has ended for so long. It is longer than a stripe takes to ripen.
 pub(super) const STALL_MS: u64 = 7_000;
+/// So few slots for trims hide only two stripes.
+const SCARCE: u64 = 2 * crate::code::DATA_MAX as u64;
 /// No further chunk is queued for freeing while so many regions are.
 const QUEUED_MAX: u64 = 1024;
 
@@ -95,6 +97,10 @@ impl Mirror {
             _ if self.epoch != Version(1) || !self.discards_stripe(p, group) => Trim::Skip,
             // The zeros keep their slots until the column is back.
             None if rooms().any(|room| room.is_short()) => Trim::Skip,
+            // The last slots go to one stripe after the other, since one that is half hidden returns none.
+            _ if rooms().any(|room| room.for_trims <= SCARCE) && self.has_earlier_stripe(p, group) => {
+                Trim::AwaitRoom
+            }
             _ if rooms().all(|room| room.for_trims > 0) => Trim::Now,
             _ if self.now < self.coding.frees_until => Trim::AwaitRoom,
             _ => Trim::Skip,
@@ -122,6 +128,19 @@ impl Mirror {
         }
         self.disks.iter_mut().for_each(|disk| disk.room.known_until = 0);
         self.wait_for_coding(p);
+    }
+
+    /// Whether the operation of a piece has yet to send one for an earlier stripe of its chunk.
+    fn has_earlier_stripe(&self, p: u32, group: Group) -> bool {
+        let (piece, k) = (&self.pieces[p], group.scheme.data() as u16);
+        let mut others = (0..self.pieces.len())
+            .filter(|&n| self.pieces.is_used(n))
+            .map(|n| &self.pieces[n]);
+        others.any(|other| {
+            (other.op, other.chunk) == (piece.op, piece.chunk)
+                && other.extent / k < piece.extent / k
+                && matches!(other.stage, Stage::Waiting | Stage::Ready)
+        })
     }
 
     /// Whether the operation of a piece has all extents of its stripe.

@@ -214,6 +214,15 @@ impl Mirror {
             Step::Sink(filled) if filled & !stripe::filled(plan.version) != 0 => {
                 self.columns_have_room(group)
             }
+            // A torn stripe lacks records, which need slots.
+            Step::Sink(filled) if filled != 0 => {
+                let (job, stored) = (&self.coding.jobs[j], filled | group.scheme.parity_mask());
+                job.members.iter().enumerate().all(|(n, member)| {
+                    stored >> member.column & 1 == 0
+                        || job.parts().iter().any(|part| part.member == n)
+                        || self.disks[usize::from(member.disk)].room.free > 0
+                })
+            }
             _ => true,
         };
         let (job, turn) = (&mut self.coding.jobs[j], self.coding.groups[group].turn);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use unibody_dataplane::config::SlotState;
+use unibody_dataplane::config::{SlotState, VolumeConfig};
 use unibody_dataplane::ids::{ChunkKey, DiskUuid, EXTENTS_PER_REGION, Version};
 use unibody_dataplane::mirror::{OpKind, Phase};
 use unibody_dataplane::replica::{ChunkRef, Header, Reply, Request};
@@ -196,7 +196,10 @@ impl World {
 
     /// Asks a store directly.
     pub(super) fn ask(&mut self, node: usize, request: Request) -> Result<Reply, String> {
-        let config = self.config();
+        self.ask_for(&self.config(), node, request)
+    }
+
+    fn ask_for(&mut self, config: &VolumeConfig, node: usize, request: Request) -> Result<Reply, String> {
         let header = Header {
             volume: config.id,
             generation: config.generation,
@@ -236,16 +239,15 @@ impl World {
         self.ask(self.node(disk).ok_or("a slot on an unknown disk")?, request)
     }
 
-    /// Drops the volume's orphaned columns, as the agent does.
-    fn drop_orphaned_columns(&mut self) {
-        let id = self.config().id;
+    /// Drops a volume's orphaned columns, as the agent does.
+    fn drop_orphaned_columns(&mut self, config: &VolumeConfig) {
         for node in 0..self.nodes.len() {
             let there = &self.nodes[node];
             let store = there.store.as_ref().filter(|_| !there.failed);
-            for column in coded::orphans(&self.control, id, there.uuid, store) {
+            for column in coded::orphans(&self.control, config.id, there.uuid, store) {
                 // If the disk is away, the column stays for the offline check.
-                self.ask(node, Request::Seal)
-                    .and_then(|_| self.ask(node, Request::DropChunk(column)))
+                self.ask_for(config, node, Request::Seal)
+                    .and_then(|_| self.ask_for(config, node, Request::DropChunk(column)))
                     .ok();
             }
         }
@@ -253,10 +255,9 @@ impl World {
 
     /// Detaches the volume, closes all disks, and checks each of them offline.
     fn close_and_check(&mut self) -> Checked {
-        self.for_owners(|world| {
-            world.drop_orphaned_columns();
-            Ok(())
-        })?;
+        self.configs()
+            .iter()
+            .for_each(|config| self.drop_orphaned_columns(config));
         self.mirrors(|mirror, out| mirror.detach(out))?;
         let until = self.now + 60_000_000;
         while self
