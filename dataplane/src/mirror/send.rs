@@ -158,6 +158,7 @@ impl Mirror {
                     self.sealed(d, &sealed);
                     self.disks[d].stamp = pending.incarnation;
                     self.send_stamp(d, out);
+                    self.drop_replaced_columns(d as u16, &sealed, out);
                 }
                 Some(_) => {
                     self.counts.odd += 1;

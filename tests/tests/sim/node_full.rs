@@ -51,6 +51,14 @@ fn each_planted_bug_is_found() {
 fn regressions() {
     NODE.regressions(&[
         (
+            3765,
+            "a branch that was kept for a stale replica kept discards from freeing the room for its resync",
+        ),
+        (
+            1_003_691,
+            "a discard left the stripes because visits had lacked room",
+        ),
+        (
             1782,
             "the reserve went to parts of several stripes, so none could be freed",
         ),

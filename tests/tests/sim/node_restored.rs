@@ -38,8 +38,11 @@ fn each_planted_bug_is_found() {
 
 #[test]
 fn regressions() {
-    NODE.regressions(&[(
-        509,
-        "a stale replica had an earlier incarnation than its disk, which refused each rebuild",
-    )]);
+    NODE.regressions(&[
+        (1_001_483, "a column that had been replaced counted as current"),
+        (
+            509,
+            "a stale replica had an earlier incarnation than its disk, which refused each rebuild",
+        ),
+    ]);
 }

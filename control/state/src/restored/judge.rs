@@ -124,6 +124,7 @@ impl Evidence {
                 if let Some(incarnation) = later(chunk, slot) {
                     *slot = Replica {
                         begun: true,
+                        old: slot.old.filter(|old| old.disk != slot.disk),
                         ..Replica::stale(slot.disk.0, incarnation)
                     };
                 }

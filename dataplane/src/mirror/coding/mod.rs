@@ -58,6 +58,7 @@ pub(super) struct Coding {
     /// Extents that were written since the disks were asked for their room.
     written: u32,
     is_room_outdated: bool,
+    next_poll: u64,
     /// Until then a discard that finds no slot waits for one.
     frees_until: u64,
     counts: CodingStatus,

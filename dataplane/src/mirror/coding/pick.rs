@@ -13,6 +13,8 @@ use crate::stripe::Urge;
 /// Chunks that are mapped at a tick, and chunks that are searched for due regions.
 const MAPS: usize = 64;
 const SCANS: usize = 256;
+/// Disks with ample room are asked for it so often, unless the volume has changed it.
+const POLL_MS: u64 = 1_000;
 /// Most regions that are looked at to find one that can begin.
 const LOOKS_MAX: usize = 32;
 
@@ -119,12 +121,11 @@ impl Mirror {
             .heat
             .age(self.now, self.config.code.cold_ms.min(self.limits.cold_ms));
         let is_leaving = self.coding.next_band < self.config.code.columns.bands();
-        if is_new_period
-            || is_leaving
-            || self.coding.is_room_outdated
-            || self.coding.heat.queued() > 0
-            || !self.coding.jobs.is_empty()
-        {
+        let needs_room =
+            is_new_period || is_leaving || self.coding.heat.queued() > 0 || !self.coding.jobs.is_empty();
+        let may_poll = self.coding.heat.is_tight() || self.now >= self.coding.next_poll;
+        if self.coding.is_room_outdated || needs_room && may_poll {
+            self.coding.next_poll = self.now + POLL_MS;
             self.ask_for_room(out);
         }
         self.sync_queue.tasks_due |= self.is_making_room();

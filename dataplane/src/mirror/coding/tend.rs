@@ -20,6 +20,37 @@ const ASKING_MAX: u32 = 192;
 const CHANGED_MAX: usize = 512;
 
 impl Mirror {
+    /// Drops the columns on a sealed disk that have a whole successor. The disk has the newest stamp now, so a restored control state
+    /// would take them for current.
+    pub(in crate::mirror) fn drop_replaced_columns(
+        &mut self,
+        d: u16,
+        sealed: &crate::replica::Sealed,
+        out: &mut Vec<Effect>,
+    ) {
+        for found in sealed.chunks.iter().map(|held| held.chunk) {
+            let (config, column) = (&self.config, found.key.chunk);
+            let replaces = |home: &Home| {
+                home.is_whole()
+                    && home.incarnation > found.incarnation
+                    && home.chunk_ref(config.id, column).key == found.key
+            };
+            if self.disks[usize::from(d)].sealed
+                && config.stamp.is_set()
+                && (column as usize) < config.code.columns.len()
+                && config.code.columns.homes(column).iter().any(replaces)
+            {
+                self.send(
+                    d,
+                    found.incarnation,
+                    Purpose::Drop,
+                    Request::DropChunk(found),
+                    out,
+                );
+            }
+        }
+    }
+
     pub(super) fn has_group(&self, group: Group) -> bool {
         self.config.code.columns.group(group.chunks().start) == Some(group)
     }

@@ -140,6 +140,8 @@ impl Mirror {
             (other.op, other.chunk) == (piece.op, piece.chunk)
                 && other.extent / k < piece.extent / k
                 && matches!(other.stage, Stage::Waiting | Stage::Ready)
+// A region that waits for a resync may need the room that later stripes return.
+&& self.chunks[other.chunk as usize].unsettled >> other.place().1 & 1 == 0
         })
     }
 

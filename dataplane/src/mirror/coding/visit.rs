@@ -193,8 +193,15 @@ impl Mirror {
     /// Fills the lost blocks of one record from the stripe, so that they stay readable when that is dropped.
     fn refill(&mut self, j: usize, plan: &Plan, extent: usize, out: &mut Vec<Effect>) {
         let good = self.coding.jobs[j].sheet.good[extent];
-        let mut records = self.salvageable(j, plan, extent).into_iter();
-        let Some(mut record) = records.find(|record| record.image.lost & good != 0) else {
+        let records = self.salvageable(j, plan, extent);
+        let Some(mut record) = records
+            .iter()
+            .copied()
+            .find(|record| record.image.lost & good != 0)
+        else {
+            if !records.is_empty() && !self.is_hopeless(j, Trouble::Leaving) {
+                self.await_repair(j);
+            }
             return;
         };
         record.image.version = self.next_version(out);

@@ -76,8 +76,8 @@ impl Mirror {
             heat.visited_at = self.now;
         }
         if self.now > heat.visited_at + STALL_MS {
-            // More urgent work has the allowance, so waiting would free nothing.
-            covers &= !(is_discard && is_behind);
+            // More urgent work has the allowance, so waiting would free nothing. If it is room that visits lack, a discard makes some.
+            covers &= !(is_discard && is_behind) || self.coding.counts.lacks_room;
         } else if heat.is_choked() && may_wait && !is_discard {
             self.wait_for_coding(p);
             return false;

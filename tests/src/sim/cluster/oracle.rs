@@ -53,13 +53,7 @@ impl Cluster {
             .values()
             .map(|volume| volume.chunks.len() as u64);
         let added = chunks.sum::<u64>() - u64::from(self.profile.base.chunks());
-        // Coded volumes on one node share its pace for their rebuilds and their coding.
-        let shares = if self.profile.base.code.is_some() {
-            self.profile.volumes as u64
-        } else {
-            1
-        };
-        let heal_ms = shares.max(1) * HEAL_MS + self.profile.base.rebuild_ms() + added * ADDED_CHUNK_MS;
+        let heal_ms = HEAL_MS + self.profile.base.rebuild_ms() + added * ADDED_CHUNK_MS;
         self.await_healing(heal_ms)?;
         (0..self.tenants.len()).try_for_each(|tenant| self.read_everything(tenant))?;
         self.wait_for_scrub()?;

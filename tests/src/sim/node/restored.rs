@@ -69,14 +69,6 @@ impl World {
                 ));
             }
             for (before, now) in &changed {
-                // The agent drops a column that was replaced. Here it stays, but no longer counts as built.
-                let orphans = crate::sim::common::coded::orphans(
-                    &self.control,
-                    VolumeId(now.id),
-                    node.uuid,
-                    Some(store),
-                );
-                store.tell_standing(orphans.into_iter().map(|column| (column, 0)));
                 let chunks = standing::changed(before.map(|before| &**before), now);
                 store.tell_standing(standing::of_chunks(now, &chunks, node.uuid));
             }
