@@ -195,7 +195,7 @@ impl Simulator {
     /// the first number says, and prints the one that finds the bug.
     ///
     /// `UNIBODY_BUG_SEEDS=300` tries up to 300 seeds for each bug of `all` instead, and prints the first that finds each.
-    /// `UNIBODY_BUGS=FlushEarly,SkipSeal` restricts this to some bugs.
+    /// `UNIBODY_BUGS=FlushEarly,SkipSeal` restricts this to some bugs, and `UNIBODY_SEEDS` names other seeds.
     ///
     /// # Panics
     /// If a bug is not found, unless `UNIBODY_BUG_SEEDS` is set.
@@ -219,9 +219,12 @@ impl Simulator {
         let find = |&(bug, seeds, first): &(Bug, u64, u64)| {
             // This plants the bug for the current thread only.
             planted::set(Some(bug));
-            let mut order = (first..seeds)
-                .take(1)
-                .chain((0..seeds).filter(|&seed| searches && seed != first));
+            let mut order = (first..seeds).take(1).chain(
+                further
+                    .and(selected_seeds())
+                    .unwrap_or(0..seeds)
+                    .filter(|&seed| searches && seed != first),
+            );
             let base = if Bug::FORMAT_3.contains(&bug) || Bug::CODING.contains(&bug) {
                 UPGRADED
             } else {

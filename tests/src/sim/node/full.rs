@@ -13,8 +13,8 @@ use crate::sim::common::events::Timeline;
 use crate::sim::common::profile::{Damage, upgraded};
 use crate::sim::common::run::{Checked, note};
 
-/// The size of the disks that the operator adds.
-const ADDED_BYTES: u64 = 128 << 20;
+/// The size of the disks that the operator adds. Each has room for the whole volume, since lost rows take slots too.
+const ADDED_BYTES: u64 = 320 << 20;
 /// Virtual time for each step.
 const WAIT_US: u64 = 300_000_000;
 

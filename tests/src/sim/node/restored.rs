@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use unibody_dataplane::config::Slot;
+use unibody_dataplane::config::{Slot, SlotState};
 use unibody_dataplane::ids::{PowerId, VolumeId};
 use unibody_state::{Command, Disk, DiskContents, Mismatch, Named, RestoredCommand, State, standing};
 
@@ -215,6 +215,11 @@ impl World {
         self.count("state restored");
         self.control = state;
         self.check_incarnations()?;
+        // A backup from before a chunk's first use knows no power cycle. The manual has the guest restarted, so it relies only on flushes.
+        let is_new = |slot: &Slot| slot.state == SlotState::InSync && slot.power == PowerId::default();
+        if self.power_was_lost && self.config().chunks.iter().flatten().any(is_new) {
+            self.report_lost_writes("at a restore")?;
+        }
         for node in 0..self.nodes.len() {
             if !self.nodes[node].gone && !self.control.disks.contains_key(&Disk(self.nodes[node].uuid)) {
                 self.drop_store(node, false)?;

@@ -584,7 +584,7 @@ impl World {
     }
 
     /// Handles the mirror's report that acknowledged writes may be lost. That is a violation unless a disk has lost power.
-    fn report_lost_writes(&mut self, when: &str) -> Checked {
+    pub(super) fn report_lost_writes(&mut self, when: &str) -> Checked {
         if !self.power_was_lost {
             return Err(format!(
                 "acknowledged writes were reported lost {when}, although no disk lost power"
