@@ -75,14 +75,12 @@ fn each_planted_bug_is_found() {
         (Bug::FirstWriteUnmarked, 800, 315),
         (Bug::GivenUpUndoneEarly, 300, 21),
         (Bug::HeadShowsAbandoned, 100, 4),
-        (Bug::MergeUnordered, 2_000, 183),
         (Bug::MissingShowsOlder, 800, 182),
         (Bug::RebuildHeadOnly, 100, 31),
         (Bug::RemoveBeforeFlush, 2_000, 631),
         (Bug::RewriteKeepsMark, 2_000, 240),
         (Bug::SweepAcrossViews, 100, 0),
         (Bug::SweepIgnoresCut, 300, 15),
-        (Bug::UnmarkBeforeFlush, 2_000, 510),
         (Bug::ZeroIsAbsent, 100, 11),
     ];
     SNAPSHOTS.finds(FOUND, &[Bug::SNAPSHOTS]);

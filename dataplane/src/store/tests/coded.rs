@@ -305,6 +305,26 @@ fn zeros_of_epoch_zero_hide_no_stripe() {
     ));
 }
 
+/// Merges and lifts rely on this: a record without its data would hide the good data beneath.
+#[test]
+fn an_ordered_install_writes_its_blocks_before_its_record() {
+    let prepare = |rig: &mut Rig| {
+        let mut request = install(0, write(rig, replica(), 0, 0));
+        done(rig, Request::Flush);
+        if let Request::Install { write, data, .. } = &mut request {
+            (*write, *data) = (3, rig.memory.payload(0));
+        }
+        request
+    };
+    let holds = |rig: &mut Rig, _| {
+        matches!(
+            read(rig, replica(), 0, None),
+            Reply::Read { bad: 0, holes: 0, .. }
+        )
+    };
+    holds_without(Bug::MergeUnordered, || survives_crashes(prepare, holds));
+}
+
 /// A shed keeps no block, and a resync may keep some.
 #[test]
 fn uncovered_blocks_leave_their_record_before_they_are_zeroed() {
