@@ -139,7 +139,20 @@ impl World {
             let entry = &self.nodes[node];
             let uuid = Disk(entry.uuid);
             let is_sound = |store: &Store| store.stats().suspect_chunks == 0;
-            if entry.replaced && entry.store.as_ref().is_some_and(is_sound) && self.is_in_sync(uuid) {
+            // A copy that has passed for its disk lacks writes until the regions in doubt are compared.
+            let has_caught_up = || {
+                self.profile.record_ms == 0
+                    || self
+                        .mirror
+                        .iter()
+                        .map(|mirror| mirror.status())
+                        .any(|status| status.unready == 0 && status.regions_unsettled == 0)
+            };
+            if entry.replaced
+                && entry.store.as_ref().is_some_and(is_sound)
+                && self.is_in_sync(uuid)
+                && has_caught_up()
+            {
                 self.nodes[node].replaced = false;
                 continue;
             }
