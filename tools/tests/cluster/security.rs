@@ -106,18 +106,21 @@ fn a_marker_is_neither_on_the_network_nor_on_an_encrypted_disk() {
 
 #[test]
 fn a_rotation_under_load_locks_out_a_lost_machine_and_lets_an_absent_one_return() {
-    let Some(mut cluster) = super::begin(4, 2) else {
-        return;
-    };
+    let Some(net) = Net::new(5) else { return };
+    // The fourth joins late, so that it has no vote. Of nodes that join together any may get one.
+    let mut cluster = Plan::on(net).start(3, 2);
+    cluster.join(4, false);
+    cluster.run(1, &words("volume create v --size 256M --mirror 2"));
+    cluster.wait_until_healthy();
     let tokens = [
         cluster.token(&["--api"]),
         cluster.run(1, &words("token add ci --role admin")),
     ];
     let join = cluster.token(&[]);
     cluster.attach(1, "v");
-    let voter = (3..=4)
-        .find(|node| super::fake_guest::entry(&cluster, 1, "nodes", &format!("n{node}"))["role"] == "voter");
-    assert_eq!(voter, Some(3));
+    wait_until("n4 is a learner", || {
+        super::fake_guest::entry(&cluster, 1, "nodes", "n4")["role"] == "learner"
+    });
     (3..=4).for_each(|node| cluster.kill(node));
     let shared = Arc::new(Mutex::new(cluster));
     let load = Load::start(&shared);
