@@ -186,7 +186,12 @@ impl Volume {
     }
 
     /// Notes that the disks may not show the snapshots any more. An image's snapshot goes only with its replicas.
+    ///
+    /// A stale replica may be in sync now, with the records of branches that the others have swept. Writes must not go into those.
     pub(super) fn doubt_snapshots(&mut self) {
+        if self.salvage.keeps_branches {
+            Arc::make_mut(&mut self.past).unswept = Some(self.config);
+        }
         if !self.past.retained.is_empty() && !self.past.image {
             let retained = &mut Arc::make_mut(&mut self.past).retained;
             retained.iter_mut().for_each(|retained| retained.doubtful = true);

@@ -129,6 +129,21 @@ fn what_the_stamp_proves_is_adopted() {
 }
 
 #[test]
+fn branches_that_were_kept_for_stale_replicas_are_swept_again() {
+    let (_, mut backup) = play("backup take restore delete-snapshot");
+    let volume = backup.volume_mut("v").unwrap();
+    volume.swept(volume.past.unswept.unwrap(), true);
+    assert!(volume.salvage.keeps_branches && volume.past.unswept.is_none());
+    let (_, newest) = play("backup take restore delete-snapshot grow");
+    assert!(
+        meet(backup, &[contents(&newest, DISK)]).volumes["v"]
+            .past
+            .unswept
+            .is_some()
+    );
+}
+
+#[test]
 fn a_clone_is_held_back_once_its_base_was_served_without_it() {
     let mut fixture = Fixture::new();
     let backup = fixture.state.clone();
