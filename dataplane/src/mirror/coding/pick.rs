@@ -13,7 +13,7 @@ use crate::stripe::Urge;
 /// Chunks that are mapped at a tick, and chunks that are searched for due regions.
 const MAPS: usize = 64;
 const SCANS: usize = 256;
-/// Disks with ample room are asked for it so often, unless the volume has changed it.
+/// The interval for polling the free space of disks that have plenty. A write or a shed causes an earlier poll.
 const POLL_MS: u64 = 1_000;
 /// Most regions that are looked at to find one that can begin.
 const LOOKS_MAX: usize = 32;

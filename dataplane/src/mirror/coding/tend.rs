@@ -28,6 +28,9 @@ impl Mirror {
         sealed: &crate::replica::Sealed,
         out: &mut Vec<Effect>,
     ) {
+        if !self.disks[usize::from(d)].sealed || !self.config.stamp.is_set() {
+            return;
+        }
         for found in sealed.chunks.iter().map(|held| held.chunk) {
             let (config, column) = (&self.config, found.key.chunk);
             let replaces = |home: &Home| {
@@ -35,9 +38,7 @@ impl Mirror {
                     && home.incarnation > found.incarnation
                     && home.chunk_ref(config.id, column).key == found.key
             };
-            if self.disks[usize::from(d)].sealed
-                && config.stamp.is_set()
-                && (column as usize) < config.code.columns.len()
+            if (column as usize) < config.code.columns.len()
                 && config.code.columns.homes(column).iter().any(replaces)
             {
                 self.send(

@@ -22,7 +22,7 @@ use crate::stripe::Urge;
 pub(super) const ROOM_MS: u64 = 300;
 /// No write waits if no visit has ended for so long. It is longer than a stripe takes to ripen.
 pub(super) const STALL_MS: u64 = 7_000;
-/// So few slots for trims hide only two stripes.
+/// With at most this many slots left for trims, stripes are discarded in order. It is enough for two stripes.
 const SCARCE: u64 = 2 * crate::code::DATA_MAX as u64;
 /// No further chunk is queued for freeing while so many regions are.
 const QUEUED_MAX: u64 = 1024;
@@ -130,7 +130,8 @@ impl Mirror {
         self.wait_for_coding(p);
     }
 
-    /// Whether the operation of a piece has yet to send one for an earlier stripe of its chunk.
+    /// Whether the same operation has an unsent piece for an earlier stripe of this chunk. Pieces in unsettled regions do not count:
+    /// their resync may need the room that later stripes free.
     fn has_earlier_stripe(&self, p: u32, group: Group) -> bool {
         let (piece, k) = (&self.pieces[p], group.scheme.data() as u16);
         let mut others = (0..self.pieces.len())
@@ -140,8 +141,7 @@ impl Mirror {
             (other.op, other.chunk) == (piece.op, piece.chunk)
                 && other.extent / k < piece.extent / k
                 && matches!(other.stage, Stage::Waiting | Stage::Ready)
-// A region that waits for a resync may need the room that later stripes return.
-&& self.chunks[other.chunk as usize].unsettled >> other.place().1 & 1 == 0
+                && self.chunks[other.chunk as usize].unsettled >> other.place().1 & 1 == 0
         })
     }
 

@@ -163,11 +163,9 @@ impl Mirror {
             let damaged = crate::code::those(stripe::filled(plan.version), |extent| {
                 !self.salvageable(j, &plan, extent).is_empty()
             });
-            plan.step = if damaged == 0 {
-                Step::Stay
-            } else {
-                Step::Lift(damaged)
-            };
+            if damaged != 0 {
+                plan.step = Step::Lift(damaged);
+            }
         }
         plan
     }
