@@ -40,6 +40,31 @@ fn stripes_that_were_made_since_the_backup_are_found() {
     assert_eq!(node.status()["volumes"][0]["layout"]["code"], "2+1");
 }
 
+/// That happens when a file system with the state directory and one disk's file is rolled back.
+#[test]
+fn a_disk_that_went_back_together_with_the_state_is_resynced() {
+    let scene = backed_up(&[0, 1]);
+    // The second start records the standings, which would tell the disks apart.
+    let node = scene.start(&[0, 1]);
+    scene.verify("1");
+    assert_eq!(node.terminate(), Some(0));
+    copy(&scene, "state", "backup");
+    let together = [scene.disks[0].clone(), scene.place.str("state/positions.json")];
+    let saved = together.each_ref().map(|path| std::fs::read(path).unwrap());
+    let node = scene.start(&[0, 1]);
+    scene.fill("2");
+    assert_eq!(node.terminate(), Some(0));
+    copy(&scene, "backup", "state");
+    for (path, bytes) in together.iter().zip(saved) {
+        std::fs::write(path, bytes).unwrap();
+    }
+    let node = scene.start(&[0, 1]);
+    scene.verify("2");
+    node.wait_until_healthy();
+    node.run(&["disk", "fail", &scene.disks[1]]);
+    scene.verify("2");
+}
+
 /// Restores the backup, and checks that the volume is held back for this reason, also after a restart.
 fn is_held_back(scene: &Scene, node: Node, disks: &[usize], why: &str) {
     assert_eq!(node.terminate(), Some(0));

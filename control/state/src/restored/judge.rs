@@ -53,7 +53,8 @@ impl Evidence {
                 .get(&report.found.disk)
                 .is_some_and(|disk| !disk.out || report.seal < Generation::LAST.0)
         });
-        let seal = reports.clone().map(|report| report.seal).max().unwrap_or(0);
+        let seals = BTreeMap::from_iter(reports.clone().map(|report| (report.found.disk, report.seal)));
+        let seal = seals.values().copied().max().unwrap_or(0);
         let stamps = BTreeMap::from_iter(reports.clone().map(|report| (report.found.disk, report.stamp)));
         let newest = stamps.values().copied().max().unwrap_or_default();
         let found = Vec::from_iter(reports.map(|report: &Report| Found {
@@ -72,7 +73,8 @@ impl Evidence {
                 replica.in_sync = Some(is_in_sync.into());
             }
             // Standings come from the disk's own node, which may lag. Stamps come from the owner.
-            let rank = |replica: &FoundReplica| (stamps[&replica.disk], replica.in_sync);
+            let rank =
+                |replica: &FoundReplica| (stamps[&replica.disk], replica.in_sync, seals[&replica.disk]);
             let best = replicas
                 .iter()
                 .filter(|replica| replica.in_sync != Some(0))
@@ -80,7 +82,10 @@ impl Evidence {
                 .max()
                 .unwrap_or_default();
             for replica in replicas {
-                replica.sealed = stamps[&replica.disk] == best.0 || replica.in_sync > best.1;
+                let (stamp, standing, seal) = rank(replica);
+                // A disk that went back in time together with the state may differ from the others only by its last owner.
+                let has_missed_owner = stamp == newest && seal < best.2;
+                replica.sealed = stamp == best.0 && !has_missed_owner || standing > best.1;
             }
         }
         Evidence {

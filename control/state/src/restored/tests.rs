@@ -166,6 +166,30 @@ fn a_clone_is_held_back_once_its_base_was_served_without_it() {
 }
 
 #[test]
+fn a_replica_that_went_back_with_the_state_is_stale_if_it_has_missed_an_owner() {
+    let [a, b] = [1, 2].map(DiskUuid);
+    let mut fixture = Fixture::new();
+    fixture.state.apply_all([
+        add_disk(b, NodeId::LOCAL, "b"),
+        create_volume("m", vec![vec![a, b]]),
+    ]);
+    fixture.attach("m");
+    let backup = fixture.state.clone();
+    fixture.attach("m");
+    let mut disks = [contents(&backup, a), contents(&fixture.state, b)];
+    // A new owner changes no standing.
+    disks[1].1.replicas = contents(&backup, b).1.replicas;
+    let state = meet(backup, &disks);
+    let slots = state.volumes["m"].chunks[0]
+        .iter()
+        .map(|slot| (slot.disk.0, slot.state));
+    assert_eq!(
+        Vec::from_iter(slots),
+        [(b, ReplicaState::InSync), (a, ReplicaState::Stale)]
+    );
+}
+
+#[test]
 fn a_replica_that_has_missed_a_stamp_is_never_the_source() {
     let [a, b, c] = [1, 2, 3].map(DiskUuid);
     let mut fixture = Fixture::new();
