@@ -172,8 +172,8 @@ pub struct Mirror {
     sync_queue: SyncQueue,
     /// Regions that cannot be copied, because no in-sync replica can read a block at the moment.
     unreadable: BTreeMap<(u32, u8), Unreadable>,
-    /// The blocks of interrupted writes, for each extent of their unsettled regions.
-    interrupted: BTreeMap<(u32, u8), [crate::ids::BlockMask; crate::ids::EXTENTS_PER_REGION]>,
+    /// The interrupted writes of unsettled regions.
+    interrupted: Vec<torn::Interrupted>,
     compares: Compares,
     scrub: Scrub,
     hashing: Option<hash::Hashing>,
@@ -244,7 +244,7 @@ impl Mirror {
             tasks: Vec::new(),
             sync_queue: SyncQueue::new(limits.sync),
             unreadable: BTreeMap::new(),
-            interrupted: BTreeMap::new(),
+            interrupted: Vec::new(),
             compares: Compares::new(limits.compare_ms != 0),
             scrub: Scrub::default(),
             hashing: None,

@@ -408,7 +408,7 @@ impl Mirror {
         self.unsettled -= u64::from(chunk.unsettled & bit != 0);
         chunk.unsettled &= !bit;
         chunk.intact |= bit;
-        self.interrupted.remove(&(c, region));
+        self.interrupted.retain(|write| write.place != (c, region));
         // A verification may have been asked for since the region was picked.
         chunk.check &= !(u64::from(verified) << region);
         chunk.compare &= !bit;

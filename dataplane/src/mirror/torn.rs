@@ -8,14 +8,27 @@ use crate::replica::ExtentDigest;
 
 use super::Mirror;
 
+/// A write that was sent and not acknowledged.
+#[derive(Debug)]
+pub(super) struct Interrupted {
+    /// Its chunk and region.
+    pub(super) place: (u32, u8),
+    /// The index of its extent in the region.
+    extent: usize,
+    blocks: BlockMask,
+}
+
 impl Mirror {
     /// Blocks I/O to the region of a write that was sent and not acknowledged, until a resync.
     #[cold]
     pub(super) fn interrupt_write(&mut self, p: u32) {
         let piece = &self.pieces[p];
         let place @ (c, region) = piece.place();
-        self.interrupted.entry(place).or_default()[usize::from(piece.extent) % EXTENTS_PER_REGION] |=
-            block_mask(piece.first, piece.count);
+        self.interrupted.push(Interrupted {
+            place,
+            extent: usize::from(piece.extent) % EXTENTS_PER_REGION,
+            blocks: block_mask(piece.first, piece.count),
+        });
         self.unsettle(c, region);
     }
 
@@ -28,7 +41,10 @@ impl Mirror {
         if self.chunks[c as usize].intact >> region & 1 == 0 {
             return;
         }
-        let torn: [BlockMask; EXTENTS_PER_REGION] = self.interrupted.get(&place).copied().unwrap_or_default();
+        let mut torn: [BlockMask; EXTENTS_PER_REGION] = Default::default();
+        for write in self.interrupted.iter().filter(|write| write.place == place) {
+            torn[write.extent] |= write.blocks;
+        }
         for (extent, torn) in extents.iter_mut().zip(torn) {
             extent.unreadable |= extent.bad & !torn;
         }
