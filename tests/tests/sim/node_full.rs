@@ -50,6 +50,7 @@ fn each_planted_bug_is_found() {
 #[test]
 fn regressions() {
     NODE.regressions(&[
+        (954, "the oracle compared replicas while an extent was being shed"),
         (
             3765,
             "a branch that was kept for a stale replica kept discards from freeing the room for its resync",

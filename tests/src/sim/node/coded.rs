@@ -196,6 +196,19 @@ impl World {
         }
     }
 
+    /// Compares the replicas on full disks. Coding may resume there at any time, and change an extent between the reads of two
+    /// replicas. A comparison that finds a difference meanwhile is repeated once.
+    pub(super) fn compare_while_full(&mut self, may_repeat: bool) -> Checked {
+        self.await_rest()?;
+        let before = self.coding_work();
+        match self.compare() {
+            Err(why) if may_repeat && why.contains(" differ") && self.coding_work() != before => {
+                self.compare_while_full(false)
+            }
+            checked => checked,
+        }
+    }
+
     /// The counters of all owners.
     fn coding_work(&self) -> Vec<(&'static str, u64)> {
         let owners = self.mirror.iter().chain(self.snapshots.owners());

@@ -54,9 +54,10 @@ impl World {
         self.check_repairs()?;
         if self.may_be_full() {
             if self.profile.code.is_some() {
-                self.await_rest()?;
+                self.compare_while_full(true)?;
+            } else {
+                self.compare()?;
             }
-            self.compare()?;
             if self.profile.code.is_none() && self.profile.damage == Damage::None {
                 // The disks are also checked while they have their data. A torn stripe may have to wait for room.
                 self.close_and_check()?;
@@ -218,7 +219,7 @@ impl World {
     }
 
     /// Checks that in-sync replicas are equal and have no bad blocks.
-    fn compare(&mut self) -> Checked {
+    pub(super) fn compare(&mut self) -> Checked {
         let verify = self.profile.damage == Damage::None;
         compare_records(
             &self.config(),
