@@ -127,6 +127,7 @@ pub(super) fn scan(
                 continue;
             };
             let chunk = &mut s.tables.chunks[place as usize];
+            chunk.last_writer = chunk.last_writer.max(record.image.version.generation().0);
             if record.epoch != Version::ZERO {
                 let (epoch, extent, known) = (record.epoch, record.extent, record.image.known());
                 chunk.uppers.collect(Upper {

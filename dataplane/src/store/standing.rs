@@ -78,6 +78,14 @@ impl Store {
             .map(|entry| (entry.chunk.key, entry.guard))
     }
 
+    /// The live replicas and columns, each with the generation of the last owner whose writes it had when the disk was opened.
+    pub fn last_writers(&self) -> impl Iterator<Item = (ChunkKey, u32)> {
+        let chunks = self.tables.in_use().iter();
+        chunks
+            .filter(|chunk| chunk.entry.state == ChunkState::Live)
+            .map(|chunk| (chunk.entry.chunk.key, chunk.last_writer))
+    }
+
     /// The live replicas, each with its last known standing. That of a column is its guard: zero until it is built.
     pub fn replicas(&self) -> impl Iterator<Item = (ChunkRef, Option<u32>)> {
         let live = |entry: &&ChunkEntry| entry.state == ChunkState::Live;

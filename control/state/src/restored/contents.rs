@@ -16,6 +16,8 @@ use crate::{Command, Disk, FORMAT_WITH_STAMPS, State, Volume};
 pub struct DiskContents {
     /// For each volume, the generation of the last owner that the disk has accepted.
     pub seals: BTreeMap<VolumeId, Generation>,
+    /// For each volume, the generation of the last owner whose writes the disk had when it was opened.
+    pub writers: BTreeMap<VolumeId, u32>,
     /// The stamps of volumes.
     pub stamps: BTreeMap<VolumeId, Stamp>,
     /// For each replica, the last configuration in which the control state had it in sync. Sorted by key.
@@ -35,6 +37,10 @@ impl DiskContents {
             replicas: store.replicas().collect(),
             ..DiskContents::default()
         };
+        for (key, generation) in store.last_writers() {
+            let last = contents.writers.entry(key.volume).or_default();
+            *last = generation.max(*last);
+        }
         for (key, config) in store.guarded() {
             contents
                 .guarded
@@ -135,6 +141,7 @@ impl DiskContents {
         Report {
             found: Found::new(disk, false, replicas).with_columns(self.columns_of(volume)),
             seal: self.seal(volume),
+            writer: self.writers.get(&VolumeId(volume.id)).copied().unwrap_or(0),
             stamp: self.stamp(volume.id),
             guarded: self.guarded_after(volume, config).collect(),
         }

@@ -53,10 +53,14 @@ impl Evidence {
                 .get(&report.found.disk)
                 .is_some_and(|disk| !disk.out || report.seal < Generation::LAST.0)
         });
-        let seals = BTreeMap::from_iter(reports.clone().map(|report| (report.found.disk, report.seal)));
-        let seal = seals.values().copied().max().unwrap_or(0);
+        let seal = reports.clone().map(|report| report.seal).max().unwrap_or(0);
         let stamps = BTreeMap::from_iter(reports.clone().map(|report| (report.found.disk, report.stamp)));
         let newest = stamps.values().copied().max().unwrap_or_default();
+        // A seal only shows that an owner began to attach. A write shows that it served.
+        let current = reports.clone().filter(|report| report.stamp == newest);
+        let writer = current.clone().map(|report| report.writer).max().unwrap_or(0);
+        let knows_writer =
+            BTreeMap::from_iter(current.map(|report| (report.found.disk, report.seal >= writer)));
         let found = Vec::from_iter(reports.map(|report: &Report| Found {
             sealed: report.seal == seal,
             ..report.found.clone()
@@ -65,16 +69,29 @@ impl Evidence {
         for (&chunk, replicas) in by_chunk.iter_mut().filter(|_| newest.is_set()) {
             let is_new = chunk as usize >= volume.chunks.len()
                 && replicas.iter().all(|replica| replica.in_sync.is_none());
+            let was_in_sync = |replica: &FoundReplica| {
+                let known = volume.replica(chunk, replica.disk);
+                known.is_some_and(|(known, is)| is && known.incarnation == replica.incarnation)
+            };
             for replica in replicas.iter_mut().filter(|replica| replica.in_sync.is_none()) {
                 // Without a standing, a replica is in sync only if it was created so.
-                let known = volume.replica(chunk, replica.disk);
-                let is_in_sync =
-                    is_new || known.is_some_and(|(known, is)| is && known.incarnation == replica.incarnation);
-                replica.in_sync = Some(is_in_sync.into());
+                replica.in_sync = Some((is_new || was_in_sync(replica)).into());
+            }
+            // A replica that has missed an owner, and was not dropped for that, went back in time together with the state.
+            let knows = |replica: &FoundReplica| knows_writer.get(&replica.disk).copied();
+            let is_newer = |replica: &FoundReplica| {
+                knows(replica) == Some(true) && replica.in_sync != Some(0) && was_in_sync(replica)
+            };
+            if newest == held.stamp && replicas.iter().any(is_newer) {
+                for replica in replicas
+                    .iter_mut()
+                    .filter(|replica| knows(replica) == Some(false))
+                {
+                    replica.in_sync = Some(0);
+                }
             }
             // Standings come from the disk's own node, which may lag. Stamps come from the owner.
-            let rank =
-                |replica: &FoundReplica| (stamps[&replica.disk], replica.in_sync, seals[&replica.disk]);
+            let rank = |replica: &FoundReplica| (stamps[&replica.disk], replica.in_sync);
             let best = replicas
                 .iter()
                 .filter(|replica| replica.in_sync != Some(0))
@@ -82,10 +99,7 @@ impl Evidence {
                 .max()
                 .unwrap_or_default();
             for replica in replicas {
-                let (stamp, standing, seal) = rank(replica);
-                // A disk that went back in time together with the state may differ from the others only by its last owner.
-                let has_missed_owner = stamp == newest && seal < best.2;
-                replica.sealed = stamp == best.0 && !has_missed_owner || standing > best.1;
+                replica.sealed = stamps[&replica.disk] == best.0 || replica.in_sync > best.1;
             }
         }
         Evidence {

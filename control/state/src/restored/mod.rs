@@ -35,6 +35,9 @@ pub struct Report {
     pub found: Found,
     /// The generation of the last owner that it has accepted.
     pub seal: u32,
+    /// The generation of the last owner whose writes it has.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub writer: u32,
     /// Its stamp.
     pub stamp: Stamp,
     /// The chunks that were guarded after the backup, and so may have data in stripes.

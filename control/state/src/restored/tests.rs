@@ -166,7 +166,7 @@ fn a_clone_is_held_back_once_its_base_was_served_without_it() {
 }
 
 #[test]
-fn a_replica_that_went_back_with_the_state_is_stale_if_it_has_missed_an_owner() {
+fn a_replica_that_went_back_with_the_state_is_stale_if_it_has_missed_an_owner_that_wrote() {
     let [a, b] = [1, 2].map(DiskUuid);
     let mut fixture = Fixture::new();
     fixture.state.apply_all([
@@ -179,14 +179,26 @@ fn a_replica_that_went_back_with_the_state_is_stale_if_it_has_missed_an_owner() 
     let mut disks = [contents(&backup, a), contents(&fixture.state, b)];
     // A new owner changes no standing.
     disks[1].1.replicas = contents(&backup, b).1.replicas;
-    let state = meet(backup, &disks);
-    let slots = state.volumes["m"].chunks[0]
-        .iter()
-        .map(|slot| (slot.disk.0, slot.state));
+    let in_sync = |disks: &[_]| {
+        let state = meet(backup.clone(), disks);
+        let slots = state.volumes["m"].chunks[0].iter();
+        Vec::from_iter(
+            slots
+                .filter(|slot| slot.state == ReplicaState::InSync)
+                .map(|slot| slot.disk.0),
+        )
+    };
     assert_eq!(
-        Vec::from_iter(slots),
-        [(b, ReplicaState::InSync), (a, ReplicaState::Stale)]
+        in_sync(&disks),
+        [a, b],
+        "the owner may only have waited for the first disk"
     );
+    let volume = &fixture.state.volumes["m"];
+    disks[1].1.writers.insert(VolumeId(volume.id), volume.generation);
+    assert_eq!(in_sync(&disks), [b]);
+    // Equal replicas can have different standings.
+    disks[1].1.replicas[0].1 = None;
+    assert_eq!(in_sync(&disks), [b]);
 }
 
 #[test]
