@@ -45,7 +45,11 @@ fn columns_are_balanced_drained_and_rebuilt() {
 
 #[test]
 fn a_disk_that_goes_back_and_joins_anew_is_detected_and_rebuilt() {
-    let mut cluster = Plan::with(&[]).start(3, 3);
+    let mut cluster = Plan {
+        disk: "256M",
+        ..Plan::with(&[])
+    }
+    .start(3, 3);
     cluster.run(1, &words("volume create m --size 8M --mirror 3"));
     cluster.run(1, &words("volume create v --size 8M --code 2+1 --cold-after 1"));
     let both = |cluster: &Cluster, mode, seed, size| {
@@ -55,6 +59,8 @@ fn a_disk_that_goes_back_and_joins_anew_is_detected_and_rebuilt() {
     };
     both(&cluster, "--fill", "1", "4M");
     cluster.stop(3);
+    // The kernel completes the writes that the node has submitted.
+    std::thread::sleep(std::time::Duration::from_millis(200));
     std::fs::copy(cluster.disk(3), cluster.str("older.img")).unwrap();
     cluster.resume(3);
     both(&cluster, "--fill", "2", "8M");

@@ -152,6 +152,9 @@ fn work_goes_on_while_the_default_code_or_class_is_impossible() {
         "in another class",
     );
     stamps(&cluster.attach(1, "away"), "--fill", "1", "1M");
+    cluster.wait(1, "the client is gone", |status| {
+        status["volumes"][0]["counters"]["connected"] == 0
+    });
     cluster.run(1, &words("volume delete away"));
     for disk in ["d0", "d1", "d2", "d3"] {
         cluster.run(1, &["disk", "remove", &cluster.str(disk)]);

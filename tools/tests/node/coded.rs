@@ -78,12 +78,11 @@ fn each_scheme_takes_its_space_and_survives_its_failures() {
         scene.run(&format!("volume set v --code {code} --cold-after 1"));
         scene.wait_coded("v", 16);
         scene.wait_taken(0..6, mib);
-        let status = scene.node.status();
-        let volume = &status["volumes"][0];
-        assert!(
-            volume["layout"]["survives"] == failures && volume["coded"]["on_disks"] == mib << 20,
-            "{volume}"
-        );
+        // The owner polls the disks for these figures.
+        scene.node.wait("the volume shows its space", |status| {
+            let volume = &status["volumes"][0];
+            volume["layout"]["survives"] == failures && volume["coded"]["on_disks"] == mib << 20
+        });
         assert!(scene.run("volume verify v").contains("no parity is wrong"));
         assert!(scene.run("volume list").contains(code));
         for disks in scene.disks.chunks(failures) {
@@ -121,7 +120,7 @@ fn a_read_is_one_device_read_and_trims_and_deletions_free_stripes() {
     drop(client);
     scene.wait_taken(0..3, 12);
     stamps(&socket, "--verify-only", "1", "8M");
-    scene.run("volume delete v");
+    super::snapshots::when_unused(&scene.node, &words("volume delete v"));
     scene.wait_taken(0..3, 0);
     scene.end();
 }

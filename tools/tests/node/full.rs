@@ -49,6 +49,10 @@ impl Scene {
             client.finish(1).is_err()
         };
         assert!((0..64).any(is_refused));
+        drop(client);
+        self.node.wait("no volume is in use", |status| {
+            each(&status["volumes"]).all(|volume| volume["counters"]["connected"] == 0)
+        });
         self.node.wait("only the reserves are free", |status| {
             each(&status["disks"]).all(|disk| disk["free"].as_u64() <= Some(512 << 10))
         });

@@ -106,6 +106,8 @@ fn a_copy_since_the_last_opening_is_detected_without_the_file_of_positions() {
     scene.fill("1");
     let pid = Pid::from_raw(node.pid() as i32).unwrap();
     kill_process(pid, Signal::STOP).unwrap();
+    // The kernel completes the writes that the node has submitted.
+    std::thread::sleep(std::time::Duration::from_millis(200));
     fs::copy(&scene.disks[0], &older).unwrap();
     kill_process(pid, Signal::CONT).unwrap();
     scene.fill("2");

@@ -1,6 +1,6 @@
 //! One of two servers dies for good while the other is away.
 
-use unibody_harness::{stamps, words};
+use unibody_harness::{each, stamps, words};
 use unibody_vmm_adapter::VmmKind;
 
 use super::common::{Cluster, can_run, volume, wait};
@@ -37,6 +37,9 @@ fn the_survivors_copy_is_reported_kept_and_served() {
     assert!(volume(&status, "data")["unreadable"].is_null());
     cluster.kill(2);
     cluster.run(1, &["disk", "return", &cluster.disk(1)]);
+    cluster.wait(1, "the disk is back", |status| {
+        each(&status["disks"]).any(|disk| disk["node"] == "n1" && disk["state"] == "online")
+    });
     wait("a condition names the disk and the way out", || {
         let list = cluster.try_run(1, &words("alert list --json")).ok()?;
         ["critical", &second, "volume salvage data"]
