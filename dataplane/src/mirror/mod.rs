@@ -194,6 +194,7 @@ pub struct Mirror {
     coding: coding::Coding,
     // Control.
     proposed: Option<Proposal>,
+    proposed_at: u64,
     /// The configuration of the stamp that a disk needs for further requests, and whether any disk may lack it.
     stamp_needed: u32,
     may_await_stamp: bool,
@@ -259,6 +260,7 @@ impl Mirror {
             throttled_until: 0,
             coding: coding::Coding::default(),
             proposed: None,
+            proposed_at: 0,
             stamp_needed: 0,
             may_await_stamp: false,
             retry_at: 0,

@@ -123,7 +123,7 @@ impl Mirror {
             config: self.config.config,
             change,
         };
-        self.proposed = Some(proposal.clone());
+        (self.proposed, self.proposed_at) = (Some(proposal.clone()), self.now);
         out.push(Effect::Propose(proposal));
     }
 

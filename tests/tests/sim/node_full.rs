@@ -50,6 +50,14 @@ fn each_planted_bug_is_found() {
 #[test]
 fn regressions() {
     NODE.regressions(&[
+        (
+            1_001_483,
+            "builds of a column without room kept the rows paused, so their sweep never ran",
+        ),
+        (
+            1842,
+            "a discard left the stripes while a change of columns was being committed",
+        ),
         (954, "the oracle compared replicas while an extent was being shed"),
         (
             3765,

@@ -95,6 +95,15 @@ impl Mirror {
         self.tend_later(group);
     }
 
+    /// Lets a group's mends go on at once without a home that had no room. Its successor may have none either, and until then a sweep
+    /// can make some.
+    fn resume_mends(&mut self, group: Group) {
+        self.coding.groups[group].paused = 0;
+        for job in &mut self.coding.jobs {
+            job.has_lost_member |= job.group == group;
+        }
+    }
+
     pub(super) fn follow_columns(&mut self, old: &Columns, out: &mut Vec<Effect>) {
         let new = self.config.code.columns.clone();
 
@@ -139,6 +148,9 @@ impl Mirror {
                     [before, now].map(|homes| homes.iter().find(|home| home.is_whole() == is_whole));
                 if before != now {
                     self.reset_home(group, (column - group.first) as usize, is_whole);
+                    if now.is_some_and(|home| home.state == HomeState::Refused) {
+                        self.resume_mends(group);
+                    }
                 }
             }
         }

@@ -22,6 +22,8 @@ use crate::stripe::Urge;
 pub(super) const ROOM_MS: u64 = 300;
 /// No write waits if no visit has ended for so long. It is longer than a stripe takes to ripen.
 pub(super) const STALL_MS: u64 = 7_000;
+/// Discards wait for a commit until it has taken so long.
+const COMMIT_MS: u64 = 2_000;
 /// With at most this many slots left for trims, stripes are discarded in order. It is enough for two stripes.
 const SCARCE: u64 = 2 * crate::code::DATA_MAX as u64;
 /// No further chunk is queued for freeing while so many regions are.
@@ -38,7 +40,7 @@ pub(super) enum Trim {
     Now,
     /// The discard waits until visits have returned slots.
     AwaitRoom,
-    /// It waits for answers of the disks.
+    /// It waits for answers of the disks, or for a commit that changes the columns.
     AwaitDisks,
 }
 
@@ -95,8 +97,11 @@ impl Mirror {
         }
         match self.freeable(c) {
             _ if self.epoch != Version(1) || !self.discards_stripe(p, group) => Trim::Skip,
-            // The zeros keep their slots until the column is back.
-            None if rooms().any(|room| room.is_short()) => Trim::Skip,
+            None if rooms().any(|room| room.is_short()) => match self.is_freeable_soon(group) {
+                true => Trim::AwaitDisks,
+                // The zeros would keep their slots until the column is back.
+                false => Trim::Skip,
+            },
             // The last slots go to one stripe after the other, since one that is half hidden returns none.
             _ if rooms().any(|room| room.for_trims <= SCARCE) && self.has_earlier_stripe(p, group) => {
                 Trim::AwaitRoom
@@ -181,6 +186,13 @@ impl Mirror {
         let whole = self.config.code.columns.whole_on(group, |_| true);
         whole.count_ones() >= group.scheme.data()
             && members(whole).all(|n| self.coding.groups[group].progress[n][0] == Progress::Mapped)
+    }
+
+    /// Whether only a commit keeps the stripes of a group from being removed, and that is not overdue.
+    fn is_freeable_soon(&self, group: Group) -> bool {
+        self.has_all_columns(group)
+            && !self.config.history.has_clones
+            && self.now < self.proposed_at + COMMIT_MS
     }
 
     /// The group of a chunk, if its discarded stripes can be removed.

@@ -197,12 +197,14 @@ impl World {
     }
 
     /// Compares the replicas on full disks. Coding may resume there at any time, and change an extent between the reads of two
-    /// replicas. A comparison that finds a difference meanwhile is repeated once.
+    /// replicas, or use up the owner's generation. A comparison that fails for either reason is repeated once.
     pub(super) fn compare_while_full(&mut self, may_repeat: bool) -> Checked {
         self.await_rest()?;
-        let before = self.coding_work();
+        let progress = |world: &World| (world.coding_work(), world.config().generation);
+        let before = progress(self);
+        let may_be_race = |why: &str| why.contains(" differ") || why.contains("StaleGeneration");
         match self.compare() {
-            Err(why) if may_repeat && why.contains(" differ") && self.coding_work() != before => {
+            Err(why) if may_repeat && may_be_race(&why) && progress(self) != before => {
                 self.compare_while_full(false)
             }
             checked => checked,
