@@ -202,6 +202,8 @@ pub enum Cover {
     Base,
     /// Not for older data: the request is a discard, and leaves absent blocks absent.
     Nothing,
+    /// Always, but none of the reserve: the zeros hide a stripe, which may stay. Since control format 19.
+    Stripe,
 }
 
 /// A request. The sender keeps the `Payload` memory until the reply arrives.

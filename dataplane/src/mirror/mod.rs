@@ -191,6 +191,8 @@ pub struct Mirror {
     crowded_until: u64,
     /// Until when writes count as waiting for the coding.
     throttled_until: u64,
+    /// Until then sweeps come before rebuilds.
+    sweeps_first_until: u64,
     coding: coding::Coding,
     // Control.
     proposed: Option<Proposal>,
@@ -258,6 +260,7 @@ impl Mirror {
             crowded: Vec::new(),
             crowded_until: 0,
             throttled_until: 0,
+            sweeps_first_until: 0,
             coding: coding::Coding::default(),
             proposed: None,
             proposed_at: 0,

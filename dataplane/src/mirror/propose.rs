@@ -118,6 +118,9 @@ impl Mirror {
     }
 
     fn submit_proposal(&mut self, change: Change, out: &mut Vec<Effect>) {
+        if matches!(change, Change::MarkStale { no_space: true, .. }) {
+            self.prefer_sweeps();
+        }
         let proposal = Proposal {
             generation: self.config.generation,
             config: self.config.config,

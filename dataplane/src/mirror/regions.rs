@@ -194,7 +194,10 @@ impl Mirror {
         }
         if self.sync_queue.is_allowed()
             && let Some(picked) = self
-                .pick_rebuild()
+                .prefers_sweeps()
+                .then(|| self.pick_to_sweep())
+                .flatten()
+                .or_else(|| self.pick_rebuild())
                 .or_else(|| self.pick_to_sweep())
                 .or_else(|| self.pick_to_code())
                 .or_else(|| self.pick_to_hash())

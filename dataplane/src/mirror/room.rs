@@ -5,7 +5,19 @@
 
 use super::Mirror;
 
+/// For so long after a replica has found no room, sweeps come before rebuilds.
+const SWEEPS_FIRST_MS: u64 = 10_000;
+
 impl Mirror {
+    /// Notes that a replica has found no room. Rebuilds that fail again and again must not starve the sweep that lets them fit.
+    pub(super) fn prefer_sweeps(&mut self) {
+        self.sweeps_first_until = self.now + SWEEPS_FIRST_MS;
+    }
+
+    pub(super) fn prefers_sweeps(&self) -> bool {
+        self.now < self.sweeps_first_until
+    }
+
     /// Whether room may become free without an operator.
     pub(super) fn expects_room(&self) -> bool {
         self.config.history.has_expiring || self.sweeps.has_work() || self.is_ripening()

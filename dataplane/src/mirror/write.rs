@@ -59,6 +59,7 @@ impl Mirror {
                     },
                     cover: match self.ops[piece.op as usize].kind {
                         _ if piece.epoch == Version::ZERO => Cover::Data,
+                        OpKind::Zero { .. } if piece.covers && self.config.stamp.is_set() => Cover::Stripe,
                         _ if piece.covers => Cover::Base,
                         OpKind::Discard => Cover::Nothing,
                         _ if self.config.history.has_base && !planted::on(Bug::ZeroIsAbsent) => Cover::Base,

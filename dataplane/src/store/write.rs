@@ -116,7 +116,7 @@ impl Store {
         let create = match cover {
             _ if epoch == Version::ZERO => unknown,
             Cover::Data => unknown || has_data(),
-            Cover::Base => true,
+            Cover::Base | Cover::Stripe => true,
             Cover::Nothing => false,
         };
         self.ops[i].epoch = epoch;

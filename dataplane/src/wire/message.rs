@@ -95,6 +95,7 @@ pub fn encode_request(
                 Cover::Data => 0,
                 Cover::Base => 1,
                 Cover::Nothing => 2,
+                Cover::Stripe => 3,
             };
             len = 8 + put_epoch(&mut head, &mut meta[8..], *epoch);
             Some(&span.chunk)
@@ -210,7 +211,7 @@ pub fn decode_request(head: &Head, meta: &[u8], data: Payload) -> Result<Request
             span: head.span()?,
             version: Version(u64_at(meta, 0)),
             epoch: epoch_at(8)?,
-            cover: *[Cover::Data, Cover::Base, Cover::Nothing]
+            cover: *[Cover::Data, Cover::Base, Cover::Nothing, Cover::Stripe]
                 .get(usize::from(flags))
                 .ok_or(FrameError::Value)?,
         },

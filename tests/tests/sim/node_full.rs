@@ -51,6 +51,10 @@ fn each_planted_bug_is_found() {
 fn regressions() {
     NODE.regressions(&[
         (
+            4911,
+            "write-zeroes took the reserve for parts of stripes, so no discard could free any",
+        ),
+        (
             1_001_483,
             "builds of a column without room kept the rows paused, so their sweep never ran",
         ),

@@ -39,6 +39,7 @@ fn each_planted_bug_is_found() {
 #[test]
 fn regressions() {
     NODE.regressions(&[
+        (2_003_389, "rebuilds that found no room starved the sweep"),
         (1_001_483, "a column that had been replaced counted as current"),
         (
             509,

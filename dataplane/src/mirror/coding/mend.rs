@@ -74,6 +74,7 @@ impl Mirror {
 
     fn may_mend(&self, cause: Cause) -> bool {
         match cause.backlog() {
+            _ if cause == Cause::Sweep && self.prefers_sweeps() => self.sync_queue.is_allowed(),
             Some(backlog) => {
                 self.sync_queue.is_allowed()
                     && self.sync_queue.backlog().is_none_or(|mirrors| backlog <= mirrors)

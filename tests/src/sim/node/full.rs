@@ -95,8 +95,21 @@ impl World {
         Ok(())
     }
 
+    /// Whether a damaged stripe may wait for a column on a destroyed disk, because its successor has no room.
+    pub(super) fn may_need_destroyed_column(&self) -> bool {
+        let is_gone = |disk| self.nodes.iter().any(|node| node.gone && Disk(node.uuid) == disk);
+        let mut homes = self
+            .control
+            .volumes
+            .values()
+            .flat_map(|volume| volume.columns.all_homes());
+        self.may_be_full()
+            && self.profile.damage != Damage::None
+            && homes.any(|(home, _)| home.is_whole() && is_gone(home.disk))
+    }
+
     /// Tells the control state which disks will not return, and waits for the others. No stripe is freed while a column may return.
-    fn give_up_destroyed(&mut self) -> Checked {
+    pub(super) fn give_up_destroyed(&mut self) -> Checked {
         self.step_until(WAIT_US, "a disk does not return", |world| {
             world
                 .nodes

@@ -145,11 +145,25 @@ impl World {
 
     /// Reads every block that was ever used. The checker compares the data with the block's history.
     pub(super) fn read_everything(&mut self) -> Checked {
+        const LATE: &str = "a read after healing was not answered";
         for (first, end) in reads_of(&self.checker.touched()) {
             self.begin(0, OpKind::Read, first, end)?;
-            self.step_until(60_000_000, "a read after healing was not answered", |world| {
-                !world.guest.ops.contains_key(&0)
-            })?;
+            let await_answer = |world: &mut World| {
+                world.step_until(60_000_000, LATE, |world| !world.guest.ops.contains_key(&0))
+            };
+            match await_answer(self) {
+                Err(why) if why == LATE && self.may_need_destroyed_column() => {
+                    let errors =
+                        |world: &World| world.mirror.as_ref().map(|mirror| mirror.status().errors_io);
+                    let before = errors(self);
+                    self.give_up_destroyed()?;
+                    await_answer(self)?;
+                    if errors(self) == before {
+                        return Err("a read has waited for a column that it did not need".into());
+                    }
+                }
+                answered => answered?,
+            }
         }
         Ok(())
     }

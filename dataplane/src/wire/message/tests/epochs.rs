@@ -47,7 +47,12 @@ fn requests_with_epochs_are_frozen() {
         crc: Default::default(),
     };
     assert_eq!(encoded(write, 12), (8, vec![2, 1]));
-    for (cover, flags) in [(Cover::Data, 8), (Cover::Base, 9), (Cover::Nothing, 10)] {
+    for (cover, flags) in [
+        (Cover::Data, 8),
+        (Cover::Base, 9),
+        (Cover::Nothing, 10),
+        (Cover::Stripe, 11),
+    ] {
         assert_eq!(
             encoded(
                 Request::Zero {
