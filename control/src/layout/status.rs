@@ -48,7 +48,7 @@ pub(crate) fn describe(state: &State, volume: &Volume, status: &mut VolumeStatus
     }
     let (coded, name, mut notes) = (
         status.coded.as_deref().copied().unwrap_or_default(),
-        &status.name,
+        unibody_state::shell_word(&status.name),
         Vec::new(),
     );
     let most = homes

@@ -136,6 +136,6 @@ pub(crate) fn perform(
 /// Why a disk that is out of service must not be removed without `--lost`, although it has no in-sync replica that is needed.
 pub(crate) fn why_needed(state: &State, disk: Disk, can_be_read: impl Fn(Disk) -> bool) -> Option<String> {
     state.best_copy_on(disk, can_be_read).map(|name| {
-        format!("volume {name} cannot be read, and this disk has its best remaining copy: put the disk back into service, and see `unibody volume salvage {name}`. If it is gone for good, add --lost")
+        format!("volume {name} cannot be read, and this disk has its best remaining copy: put the disk back into service, and see `unibody volume salvage {}`. If it is gone for good, add --lost", unibody_state::shell_word(name))
     })
 }

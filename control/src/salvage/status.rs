@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use unibody_client::status::VolumeStatus;
 use unibody_client::text::size;
-use unibody_state::{Disk, ReplicaState, State, Volume};
+use unibody_state::{Disk, ReplicaState, State, Volume, shell_word};
 
 use super::Outage;
 use super::plan::bytes_of;
@@ -35,6 +35,7 @@ fn awaited(volume: &Volume, outage: &Outage, with_columns: bool) -> BTreeSet<Dis
 
 fn why_unreadable(state: &State, outage: &Outage, status: &VolumeStatus, is_served: bool) -> Option<String> {
     let (name, mut version) = (&*status.name, None);
+    let word = shell_word(name);
     let give_up = if state.nodes.is_empty() {
         "`unibody disk replace DISK NEW --lost`"
     } else {
@@ -54,7 +55,7 @@ fn why_unreadable(state: &State, outage: &Outage, status: &VolumeStatus, is_serv
         let disks = awaited(volume, outage, key != name || !is_served);
         if !disks.is_empty() {
             return Some(format!(
-                "{} waits for these disks: {}. Bring them back, and nothing is lost. If they are gone for good, `unibody volume salvage {name}` shows what older data is left, and {give_up} gives them up",
+                "{} waits for these disks: {}. Bring them back, and nothing is lost. If they are gone for good, `unibody volume salvage {word}` shows what older data is left, and {give_up} gives them up",
                 it(),
                 names(disks)
             ));
@@ -66,7 +67,7 @@ fn why_unreadable(state: &State, outage: &Outage, status: &VolumeStatus, is_serv
             .any(|age| version.is_none_or(|version| age.latest < version))
         {
             return Some(format!(
-                "{} has lost its newest data in some parts, which can be neither read nor written. An older copy is kept: `unibody volume salvage {name}` serves it",
+                "{} has lost its newest data in some parts, which can be neither read nor written. An older copy is kept: `unibody volume salvage {word}` serves it",
                 it()
             ));
         }
@@ -92,7 +93,7 @@ fn why_unreadable(state: &State, outage: &Outage, status: &VolumeStatus, is_serv
 fn damage(state: &State, status: &VolumeStatus) -> Option<String> {
     let of_state = state.with_bases(&status.name).find_map(|(key, volume)| {
         let (chunks, then) = match (&volume.salvage.buried, &volume.salvage.lost) {
-            (buried, _) if !buried.is_empty() => (buried, format!("Older data is kept in stripes, which keep their code until then: `unibody volume salvage {}` serves it, and its --discard gives it up", status.name)),
+            (buried, _) if !buried.is_empty() => (buried, format!("Older data is kept in stripes, which keep their code until then: `unibody volume salvage {}` serves it, and its --discard gives it up", shell_word(&status.name))),
             (_, lost) if !lost.is_empty() => (lost, format!("Restore a backup, or check the guest. `unibody volume salvage '{key}' --acknowledge` ends this notice")),
             _ => return None,
         };

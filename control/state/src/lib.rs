@@ -122,7 +122,7 @@ pub use vm_rules::VmRules;
 pub use vm_spec::{DefineVm, Replaces, VmSpec};
 pub use vms::{DEFINITION_MAX, VM_VOLUMES_MAX, VMS_MAX, Vm};
 pub use volume::{Replica, ReplicaState, Volume};
-pub use volumes::{MIRROR_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX};
+pub use volumes::{MIRROR_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX, shell_word};
 
 /// The newest format. A format covers the JSON form of states and commands, and the rules of [`State::apply`]. Raise it
 /// for a new field, and for every change by which an equal command has another effect on an equal state.

@@ -146,6 +146,17 @@ impl Volume {
         }
     }
 
+    /// Serves the old copies of a kept base that have all that its clones read. Nobody reads its later data, so nothing goes back.
+    pub(super) fn release_unchanged(&mut self) {
+        if let Some(newest) = self.past.retained.last()
+            && self.past.kept
+            && !self.salvage.withheld.is_empty()
+        {
+            let withheld = &mut Arc::make_mut(&mut self.salvage).withheld;
+            withheld.retain(|_, age| age.partial || age.latest < newest.version);
+        }
+    }
+
     /// The snapshot of an image is all that there is of it, so it stays usable.
     fn doubt_after(&mut self, version: Point) {
         if self.past.image {
@@ -288,11 +299,12 @@ impl State {
             return;
         }
         let (volume, out) = (&*self.volumes[name], self.disks_out());
-        let volume = self.fallen_back(volume, chunks, &|other| other != disk, |_, slots| {
+        let mut volume = self.fallen_back(volume, chunks, &|other| other != disk, |_, slots| {
             let mut slots = slots.to_vec();
             restart_without_content(&mut slots, volume.mirror as usize, disk, &out, volume.config + 1);
             Some(slots)
         });
+        volume.release_unchanged();
         self.volumes.insert(name.to_owned(), Arc::new(volume));
     }
 

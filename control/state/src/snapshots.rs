@@ -160,6 +160,7 @@ impl Volume {
         let mut branches = history.branches.iter();
         past.branches
             .retain(|_| branches.next().is_some_and(|&branch| !history.is_unused(branch)));
+        self.release_unchanged();
     }
 
     /// Records that the owner has swept the volume. Ignored if a view has gone since the sweep began.

@@ -27,6 +27,14 @@ pub const VOLUMES_MAX: usize = 1 << 16;
 const IOPS_MIN: u64 = 100;
 const BANDWIDTH_MIN: u64 = 1 << 20;
 
+/// The name of a volume as it is typed in a command. That of a kept base begins with `#`, which a shell takes for a comment.
+pub fn shell_word(name: &str) -> String {
+    match name.starts_with('#') {
+        true => format!("'{name}'"),
+        false => name.into(),
+    }
+}
+
 impl State {
     pub(super) fn set_limit(&mut self, name: &str, limit: super::Limit) -> Result<Applied, Refused> {
         if (1..IOPS_MIN).contains(&limit.iops) || (1..BANDWIDTH_MIN).contains(&limit.bandwidth) {

@@ -216,7 +216,10 @@ impl State {
         } else {
             format!("its base {key}")
         };
-        let salvage = format!("`unibody volume salvage {name}` serves what the disks have");
+        let salvage = format!(
+            "`unibody volume salvage {}` serves what the disks have",
+            crate::shell_word(name)
+        );
         let (what, otherwise) = match held.mismatch {
             None => {
                 let disk = self.unreported(held).next()?;

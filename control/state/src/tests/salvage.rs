@@ -3,9 +3,9 @@
 use unibody_dataplane::config::Change;
 use unibody_dataplane::ids::{BootId, DiskUuid, PowerId};
 
-use crate::fixtures::{add_disk, attach, create_volume, disk_up, named, numbered_node};
+use crate::fixtures::{Fixture, add_disk, attach, create_volume, disk_up, named, numbered_node};
 use crate::planner::{ObservedState, evacuate};
-use crate::{AbsentDisk, Command, Disk, FORMAT, NodeId, Refused, SalvageCommand, State};
+use crate::{AbsentDisk, Command, Disk, FORMAT, NodeId, Refused, SalvageCommand, SnapshotCommand, State};
 
 const A: DiskUuid = DiskUuid(1);
 const B: DiskUuid = DiskUuid(2);
@@ -159,4 +159,64 @@ fn a_dead_disk_that_would_displace_its_successor_is_named() {
     );
     assert_eq!(state.absent_heir(Disk(A), |disk| disk.0 == C), Some(Disk(B)));
     assert_eq!(state.absent_heir(Disk(A), |disk| disk.0 != A), None);
+}
+
+#[test]
+fn a_kept_base_waits_for_a_salvage_only_while_a_clone_would_go_back() {
+    for (steps, is_withheld) in [
+        ("early stale lose", true),
+        ("early stale delete lose", false),
+        ("early stale lose delete", false),
+        ("early stale late delete lose", true),
+        ("early stale late delete lose delete-late", false),
+    ] {
+        let mut fixture = Fixture::new();
+        fixture.state.apply_all([
+            add_disk(B, NodeId::LOCAL, "b"),
+            add_disk(C, NodeId::LOCAL, "c"),
+            create_volume("m", vec![vec![B, C]]),
+        ]);
+        fixture.attach("m");
+        let (boot, power) = (BootId(5), PowerId(5));
+        fixture.state.owner_proposes(
+            "m",
+            Change::MarkInSync {
+                disk: B,
+                chunks: vec![0],
+                boot,
+                power,
+            },
+        );
+        for step in steps.split(' ') {
+            match step {
+                "stale" => _ = fixture.state.miss_write("m", B, vec![0], false),
+                "lose" => fixture.run(&Command::DiskOut { disk: C, lost: true }).unwrap(),
+                "delete" => fixture.delete_volume("m").unwrap(),
+                "delete-late" => fixture.delete_volume("late").unwrap(),
+                name => {
+                    fixture.take("m", name).unwrap();
+                    let clone = SnapshotCommand::Clone {
+                        name: name.into(),
+                        base: named(&fixture.state, "m"),
+                        version: fixture.version("m", name),
+                        until: None,
+                        instance: 3,
+                        chunks: vec![vec![A, B]],
+                    };
+                    fixture.apply(clone).unwrap();
+                }
+            }
+        }
+        let mut volumes = fixture.state.volumes.values();
+        assert_eq!(
+            volumes.any(|volume| volume.salvage.is_open()),
+            is_withheld,
+            "{steps}"
+        );
+    }
+}
+
+#[test]
+fn the_name_of_a_kept_base_is_quoted_for_a_shell() {
+    assert_eq!(["#2", "web"].map(crate::shell_word), ["'#2'", "web"]);
 }
