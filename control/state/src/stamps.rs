@@ -12,7 +12,7 @@ use unibody_dataplane::config::Outcome;
 use unibody_dataplane::planted::{self, Bug};
 use unibody_dataplane::stamp::Stamp;
 
-use super::{Applied, Disk, Point, Replica, ReplicaState, Retained, State, Tasks, Volume};
+use super::{Applied, Disk, Origin, Point, Replica, ReplicaState, Retained, State, Tasks, Volume};
 
 pub(super) const MIB: u64 = 1 << 20;
 /// Limit on [`State::discarded`].
@@ -79,9 +79,25 @@ impl Volume {
 
     /// Renews the stamp. The configuration number was raised.
     pub(super) fn renew_stamp(&mut self) {
+        self.renew_stamp_without(&[]);
+    }
+
+    /// The same, without one clone for each of these versions. A newer state, which lacks those clones, must recognise the digest.
+    fn renew_stamp_without(&mut self, deleted: &[Point]) {
+        let mut shape = self.shape();
+        for retained in &self.past.retained {
+            if deleted
+                .iter()
+                .filter(|&&version| version == retained.version)
+                .count()
+                == retained.clones as usize
+            {
+                shape.cloned.remove(&retained.version);
+            }
+        }
         self.stamp = Stamp {
             config: self.config,
-            digest: self.shape().digest(),
+            digest: shape.digest(),
         };
     }
 
@@ -124,12 +140,28 @@ impl State {
             });
             is_due.then(|| (name.clone(), before.map_or(0, |before| before.config)))
         });
-        for (name, before) in Vec::from_iter(outdated) {
+        let outdated = Vec::from_iter(outdated);
+        let has_base = outdated
+            .iter()
+            .any(|(name, _)| self.volumes[name].past.has_clones());
+        let origins = has_base.then(|| self.origins_of_deleted_clones());
+        for (name, before) in outdated {
+            let own = origins.iter().flatten().filter(|origin| origin.volume == name);
+            let deleted = Vec::from_iter(own.map(|origin| origin.version));
             if let Ok(volume) = self.volume_mut(&name) {
                 volume.config = volume.config.max(before + 1);
-                volume.renew_stamp();
+                volume.renew_stamp_without(&deleted);
             }
         }
+    }
+
+    /// The origin of each clone that a restored state has, and that was deleted since.
+    fn origins_of_deleted_clones(&self) -> Vec<Origin> {
+        let counts = self.volumes.counts();
+        let held = counts.held.values().filter_map(|name| self.volumes.get(name));
+        held.filter(|volume| volume.was_deleted())
+            .filter_map(|volume| volume.past.base.clone())
+            .collect()
     }
 
     /// A restored state deletes what its tasks had not finished. So the disks learn when a volume is finished, and the state

@@ -328,17 +328,11 @@ impl State {
         adopted: &'a Volume,
     ) -> impl Iterator<Item = Shape<'a>> {
         let (shape, past) = (adopted.shape(), &adopted.past);
-        let is_deleted = |volume: &Volume| {
-            volume
-                .held
-                .as_ref()
-                .is_some_and(|held| held.mismatch == Some(Mismatch::Deleted))
-        };
         let clones = self
             .volumes
             .values()
             .take_while(|_| past.has_clones())
-            .filter(|volume| !is_deleted(volume));
+            .filter(|volume| !volume.was_deleted());
         let origins = clones
             .filter_map(|volume| volume.past.base.as_ref())
             .filter(|origin| origin.volume == name);

@@ -93,6 +93,13 @@ pub enum RestoredCommand {
 }
 
 impl Volume {
+    /// Whether it is held back because it was deleted after the backup.
+    pub(crate) fn was_deleted(&self) -> bool {
+        self.held
+            .as_ref()
+            .is_some_and(|held| held.mismatch == Some(Mismatch::Deleted))
+    }
+
     /// Gives up the later clones of some versions.
     pub(crate) fn unpin(&mut self, which: impl Fn(Point) -> bool) {
         for retained in Arc::make_mut(&mut self.past)

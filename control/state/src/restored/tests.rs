@@ -118,6 +118,19 @@ fn a_volume_goes_on_only_if_the_backup_reads_its_records_right() {
 }
 
 #[test]
+fn later_stamps_of_a_restored_state_leave_out_deleted_clones() {
+    let (mut restored, newest) = play("take clone backup delete-snapshot delete-clone");
+    restored.apply_all([Command::ResizeVolume {
+        name: "v".into(),
+        size: 33 << 20,
+        chunks: Vec::new(),
+    }]);
+    let mut disk = contents(&newest, DISK);
+    disk.1.stamps.insert(VolumeId(1), restored.volumes["v"].stamp);
+    assert!(!meet(newest, &[disk]).is_held("v"));
+}
+
+#[test]
 fn what_the_stamp_proves_is_adopted() {
     assert_eq!(after("backup grow").volumes["v"].size, 33 << 20);
     // Later writes may lie in the epochs that the branch skips.
