@@ -38,6 +38,8 @@ pub struct Limits {
     pub versions: u64,
     /// The time between the flush of a stripe and the shedding of its records. It outlasts the recording of a disk's position.
     pub ripen_ms: u64,
+    /// The same between a discard and the removal of its record, in the epoch of a deleted snapshot.
+    pub keep_zeros_ms: u64,
     /// Blocks that cannot be decoded wait so long for a column that is away and being replaced.
     pub away_ms: u64,
     /// A region is cold after this time at the latest, whatever its volume asks for.
@@ -61,6 +63,7 @@ impl Default for Limits {
             compare_ms: 0,
             prepare: 1_024,
             ripen_ms: 5_000,
+            keep_zeros_ms: 5_000,
             away_ms: 600_000,
             cold_ms: u64::MAX,
             stamps: true,

@@ -109,6 +109,7 @@ mod versions;
 mod walk;
 mod write;
 mod write_order;
+mod young_zeros;
 
 use std::collections::BTreeMap;
 
@@ -186,6 +187,7 @@ pub struct Mirror {
     /// The bases of a clone, nearest first; empty until the driver supplies them.
     bases: Vec<Base>,
     sweeps: SweepQueue,
+    young_zeros: young_zeros::YoungZeros,
     /// Regions in which writes wait for room, and until when that counts as a lack of space.
     crowded: Vec<(u32, u8)>,
     crowded_until: u64,
@@ -257,6 +259,7 @@ impl Mirror {
             view: View::All,
             bases: Vec::new(),
             sweeps: SweepQueue::default(),
+            young_zeros: young_zeros::YoungZeros::default(),
             crowded: Vec::new(),
             crowded_until: 0,
             throttled_until: 0,
@@ -368,6 +371,7 @@ impl Mirror {
         self.tick_coding(out);
         self.retry_bases(out);
         self.retry_crowded();
+        self.sweep_aged_zeros();
         if self.now >= self.retry_at {
             self.retry_at = self.now + 1_000;
             self.retry();

@@ -44,6 +44,7 @@ impl Mirror {
         let due = again
             .min(self.scrub_due())
             .min(self.compare_due())
+            .min(self.young_zeros.due().unwrap_or(u64::MAX))
             .min(self.coding_due());
         Some(due.min(self.agenda.next_time()))
     }

@@ -20,7 +20,10 @@ impl Mirror {
 
     /// Whether room may become free without an operator.
     pub(super) fn expects_room(&self) -> bool {
-        self.config.history.has_expiring || self.sweeps.has_work() || self.is_ripening()
+        self.config.history.has_expiring
+            || self.sweeps.has_work()
+            || self.is_ripening()
+            || self.young_zeros.due().is_some()
     }
 
     /// Whether a write has found no room within the last second.

@@ -250,17 +250,22 @@ impl Mirror {
         if !task.sweeps() || self.has_columns(task.chunk) && !is_bare() {
             return;
         }
-        let (history, task) = (&self.config.history, &mut self.tasks[t]);
+        let (history, task) = (&self.config.history, &self.tasks[t]);
         // A clone may read a stale replica, on which the older records are still there.
         if history.has_base || history.has_clones || task.given_up | task.in_doubt != 0 {
             return;
         }
         for e in 0..EXTENTS_PER_REGION {
+            let task = &self.tasks[t];
             let is_empty = |kept: &&Record| kept.image.valid | kept.image.lost == 0;
             let mut empty = task.kept[e].iter().rev().take_while(is_empty);
-            let Some(lowest) = empty.find(|kept| kept.epoch != Version::ZERO) else {
+            let Some(&lowest) = empty.find(|kept| kept.epoch != Version::ZERO) else {
                 continue;
             };
+            if self.keeps_zeros((task.chunk, task.region), lowest) {
+                continue;
+            }
+            let task = &mut self.tasks[t];
             // What it covers must be gone first.
             if task.removals.iter().all(|&(other, _)| usize::from(other) != e) {
                 task.removals.push((e as u8, lowest.epoch));

@@ -104,12 +104,7 @@ fn a_copy_since_the_last_opening_is_detected_without_the_file_of_positions() {
     let scene = Scene::new();
     let (node, older) = (scene.begin(&[0, 1]), scene.place.path("older.img"));
     scene.fill("1");
-    let pid = Pid::from_raw(node.pid() as i32).unwrap();
-    kill_process(pid, Signal::STOP).unwrap();
-    // The kernel completes the writes that the node has submitted.
-    std::thread::sleep(std::time::Duration::from_millis(200));
-    fs::copy(&scene.disks[0], &older).unwrap();
-    kill_process(pid, Signal::CONT).unwrap();
+    copy_while_running(&node, &scene.disks[0], &older);
     scene.fill("2");
     assert_eq!(node.terminate(), Some(0));
     fs::rename(older, &scene.disks[0]).unwrap();
@@ -121,4 +116,37 @@ fn a_copy_since_the_last_opening_is_detected_without_the_file_of_positions() {
     let node = scene.start(&[0, 1]);
     scene.verify("2");
     node.wait_until_healthy();
+}
+
+/// The copy passes for the disk unless a position is recorded before the kill. The data must be right either way.
+#[test]
+fn a_recent_copy_does_not_hide_what_was_written_after_a_discard() {
+    let scene = Scene::new();
+    let (node, older) = (scene.begin(&[0, 1]), scene.place.path("older.img"));
+    node.run(&["snapshot", "take", "v", "s"]);
+    scene.fill("1");
+    node.run(&["snapshot", "delete", "v", "s"]);
+    assert_eq!(node.terminate(), Some(0));
+    let node = scene.start(&[0, 1]);
+    scene.verify("1");
+    copy_while_running(&node, &scene.disks[0], &older);
+    let mut client = crate::client::Client::connect(scene.socket.as_ref(), 1, 4096).unwrap();
+    client.discard(0, 16 << 20, 0);
+    client.finish(1).unwrap();
+    drop(client);
+    scene.fill("2");
+    node.kill();
+    fs::rename(older, &scene.disks[0]).unwrap();
+    let _node = scene.start(&[0, 1]);
+    scene.verify("2");
+}
+
+/// Copies a disk of a running node, as a snapshot of its device does.
+fn copy_while_running(node: &Node, disk: &str, to: &std::path::Path) {
+    let pid = Pid::from_raw(node.pid() as i32).unwrap();
+    kill_process(pid, Signal::STOP).unwrap();
+    // The kernel completes the writes that the node has submitted.
+    std::thread::sleep(std::time::Duration::from_millis(200));
+    fs::copy(disk, to).unwrap();
+    kill_process(pid, Signal::CONT).unwrap();
 }
