@@ -189,7 +189,7 @@ fn a_kept_base_waits_for_a_salvage_only_while_a_clone_would_go_back() {
         );
         for step in steps.split(' ') {
             match step {
-                "stale" => _ = fixture.state.miss_write("m", B, vec![0], false),
+                "stale" => fixture.state.miss_write("m", B, vec![0], false),
                 "lose" => fixture.run(&Command::DiskOut { disk: C, lost: true }).unwrap(),
                 "delete" => fixture.delete_volume("m").unwrap(),
                 "delete-late" => fixture.delete_volume("late").unwrap(),
