@@ -401,6 +401,11 @@ impl Cluster {
         self.nodes[node - 1].as_ref().expect("the node should be running")
     }
 
+    /// Whether a node's process runs.
+    pub fn is_alive(&mut self, node: usize) -> bool {
+        self.nodes[node - 1].as_mut().is_some_and(Owned::is_alive)
+    }
+
     /// Kills a node. Its VMs still run.
     pub fn kill(&mut self, node: usize) {
         self.nodes[node - 1] = None;

@@ -1,9 +1,9 @@
 //! The two sides of the `exec` in a restart in place.
 
-use std::ffi::OsString;
-use std::os::unix::process::CommandExt;
+use std::convert::Infallible;
+use std::ffi::{CString, OsString};
+use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::{Pid, WaitOptions, waitpid};
@@ -23,17 +23,33 @@ pub(super) fn exec(
     out: Out,
 ) -> anyhow::Error {
     tracing::info!("the node restarts in place with {}", program.display());
-    let mut command = Command::new(program);
-    command.args(["node", "run", "--in-place", "--dir"]).arg(dir);
-    command.args(["--shutdown-timeout", &shutdown_seconds.to_string()]);
-    command
-        .args(out.json.then_some("--json"))
-        .args(log_flag(std::env::args_os()));
-    let error = match handover.pack() {
-        Ok(socket) => command.stdin(socket).exec(),
-        Err(error) => error,
-    };
-    anyhow::Error::new(error).context("the restart in place has failed")
+    let mut arguments = vec![OsString::from(program)];
+    let seconds = shutdown_seconds.to_string();
+    arguments.extend(
+        [
+            "node",
+            "run",
+            "--in-place",
+            "--shutdown-timeout",
+            &seconds,
+            "--dir",
+        ]
+        .map(OsString::from),
+    );
+    arguments.push(dir.into());
+    arguments.extend(out.json.then(|| "--json".into()));
+    arguments.extend(log_flag(std::env::args_os()));
+    let Err(error) = replace_program(arguments, handover);
+    error.context("the restart in place has failed")
+}
+
+/// The standard library's `exec` stops ignoring SIGPIPE first. Another thread that writes to a closed connection would then
+/// kill the node.
+fn replace_program(arguments: Vec<OsString>, handover: Handover) -> anyhow::Result<Infallible> {
+    let arguments = arguments.into_iter().map(|word| CString::new(word.into_vec()));
+    let arguments = arguments.collect::<Result<Vec<_>, _>>()?;
+    nix::unistd::dup2_stdin(handover.pack()?)?;
+    Ok(nix::unistd::execv(&arguments[0], &arguments)?)
 }
 
 /// `--log` with its value, if the arguments have it.

@@ -1,6 +1,7 @@
 //! Restarts in place. The verifying load cannot connect again, so it ends if its connection does.
 
 use std::fs;
+use std::time::Duration;
 
 use unibody_harness::{Owned, Plan, install, program, stamps};
 use unibody_vmm_adapter::{VmmKind, guest};
@@ -104,6 +105,19 @@ fn three_nodes_are_upgraded_while_their_guests_stay_connected() {
 #[test]
 fn one_node_is_upgraded_while_its_guests_stay_connected() {
     upgrade_under_load(1);
+}
+
+/// Each write to a closed connection raises that signal.
+#[test]
+fn sigpipe_does_not_end_a_node_in_a_restart_in_place() {
+    let mut cluster = Plan::with(&[]).start(1, 1);
+    let mut upgrade = Owned::new(cluster.begin(1, &["node", "upgrade"]));
+    while upgrade.is_alive() {
+        assert!(cluster.is_alive(1));
+        cluster.process(1).signal(rustix::process::Signal::PIPE);
+        std::thread::sleep(Duration::from_micros(100));
+    }
+    assert!(upgrade.wait(Duration::ZERO).unwrap().success());
 }
 
 #[test]
