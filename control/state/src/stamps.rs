@@ -141,10 +141,10 @@ impl State {
             is_due.then(|| (name.clone(), before.map_or(0, |before| before.config)))
         });
         let outdated = Vec::from_iter(outdated);
-        let has_base = outdated
+        let has_clones = outdated
             .iter()
             .any(|(name, _)| self.volumes[name].past.has_clones());
-        let origins = has_base.then(|| self.origins_of_deleted_clones());
+        let origins = has_clones.then(|| self.origins_of_deleted_clones());
         for (name, before) in outdated {
             let own = origins.iter().flatten().filter(|origin| origin.volume == name);
             let deleted = Vec::from_iter(own.map(|origin| origin.version));
@@ -159,7 +159,7 @@ impl State {
     fn origins_of_deleted_clones(&self) -> Vec<Origin> {
         let counts = self.volumes.counts();
         let held = counts.held.values().filter_map(|name| self.volumes.get(name));
-        held.filter(|volume| volume.was_deleted())
+        held.filter(|volume| self.was_deleted(volume))
             .filter_map(|volume| volume.past.base.clone())
             .collect()
     }

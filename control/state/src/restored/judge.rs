@@ -332,7 +332,7 @@ impl State {
             .volumes
             .values()
             .take_while(|_| past.has_clones())
-            .filter(|volume| !volume.was_deleted());
+            .filter(|volume| !self.was_deleted(volume));
         let origins = clones
             .filter_map(|volume| volume.past.base.as_ref())
             .filter(|origin| origin.volume == name);

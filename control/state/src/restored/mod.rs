@@ -22,7 +22,7 @@ use std::sync::Arc;
 pub use adopt::Found;
 pub use contents::DiskContents;
 use serde::{Deserialize, Serialize};
-use unibody_dataplane::ids::VolumeId;
+use unibody_dataplane::ids::{Generation, VolumeId};
 use unibody_dataplane::stamp::Stamp;
 
 use crate::{Applied, Disk, Named, Point, Refused, State, Volume, hex_u128, is_default};
@@ -93,13 +93,6 @@ pub enum RestoredCommand {
 }
 
 impl Volume {
-    /// Whether it is held back because it was deleted after the backup.
-    pub(crate) fn was_deleted(&self) -> bool {
-        self.held
-            .as_ref()
-            .is_some_and(|held| held.mismatch == Some(Mismatch::Deleted))
-    }
-
     /// Gives up the later clones of some versions.
     pub(crate) fn unpin(&mut self, which: impl Fn(Point) -> bool) {
         for retained in Arc::make_mut(&mut self.past)
@@ -113,6 +106,18 @@ impl Volume {
 }
 
 impl State {
+    /// Whether a volume is held back because it was deleted after the backup, and was not kept for clones of its own.
+    pub(crate) fn was_deleted(&self, volume: &Volume) -> bool {
+        let held = volume
+            .held
+            .iter()
+            .filter(|held| held.mismatch == Some(Mismatch::Deleted));
+        held.flat_map(|held| &held.reports).any(|report| {
+            report.seal >= Generation::LAST.0
+                && self.disks.get(&report.found.disk).is_some_and(|disk| !disk.out)
+        })
+    }
+
     pub(crate) fn apply_restored(&mut self, command: &RestoredCommand) -> Result<Applied, Refused> {
         match command {
             RestoredCommand::Hold(volumes) => self.hold(volumes)?,

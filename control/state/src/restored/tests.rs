@@ -3,7 +3,7 @@
 use unibody_dataplane::ids::{DiskUuid, Generation};
 
 use super::*;
-use crate::fixtures::{DISK, Fixture, add_disk, create_volume, named, task_order};
+use crate::fixtures::{DISK, Fixture, add_disk, create_vm, create_volume, named, task_order};
 use crate::{Attempt, Command, Keep, NodeId, ReplicaState, TaskOutcome, TaskStep};
 
 /// What a disk has recorded that has followed this state.
@@ -67,6 +67,15 @@ fn play(steps: &str) -> (State, State) {
             "restore" => fixture.restore("v", "s", false).unwrap(),
             "sweep" => fixture.sweep("v"),
             "clone" => fixture.clone_of("v", "s", "w").unwrap(),
+            "clone-again" => {
+                fixture.attach("w");
+                fixture
+                    .take("w", "t")
+                    .and_then(|()| fixture.clone_of("w", "t", "x"))
+                    .unwrap();
+            }
+            "use-clone" => fixture.state.apply_all([create_vm("vm", "{}", 1, &["w"])]),
+            "delete-vm" => fixture.state.apply_all([Command::DeleteVm { name: "vm".into() }]),
             "delete-clone" => fixture.delete_volume("w").unwrap(),
             "delete" => fixture.delete_volume("v").unwrap(),
             "grow" => fixture.state.apply_all([Command::ResizeVolume {
@@ -119,7 +128,16 @@ fn a_volume_goes_on_only_if_the_backup_reads_its_records_right() {
 
 #[test]
 fn later_stamps_of_a_restored_state_leave_out_deleted_clones() {
-    let (mut restored, newest) = play("take clone backup delete-snapshot delete-clone");
+    assert_newest_state_knows_later_stamp("take clone backup delete-snapshot delete-clone");
+}
+
+#[test]
+fn later_stamps_of_a_restored_state_count_clones_that_are_kept_as_bases() {
+    assert_newest_state_knows_later_stamp("take clone clone-again use-clone backup delete-vm delete-clone");
+}
+
+fn assert_newest_state_knows_later_stamp(steps: &str) {
+    let (mut restored, newest) = play(steps);
     restored.apply_all([Command::ResizeVolume {
         name: "v".into(),
         size: 33 << 20,
