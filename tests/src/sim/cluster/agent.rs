@@ -146,8 +146,7 @@ impl Cluster {
             ripen_ms: base.cold_ms,
             away_ms: 30_000,
             stamps: base.is_stamped(),
-            // The oracles expect no records of zeros once a sweep has ended.
-            keep_zeros_ms: 0,
+            keep_zeros_ms: base.keep_zeros_ms,
             ..Limits::default()
         };
         let id = self.fresh();

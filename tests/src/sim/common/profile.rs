@@ -140,6 +140,8 @@ pub struct Profile {
     pub recode: u64,
     /// The time after which a region is cold, and a stripe ripe, milliseconds.
     pub cold_ms: u64,
+    /// How long the record of a discard stays after its snapshot is deleted, milliseconds.
+    pub keep_zeros_ms: u64,
 }
 
 impl Profile {
@@ -295,6 +297,7 @@ impl Profile {
             code: None,
             recode: 0,
             cold_ms: 0,
+            keep_zeros_ms: 0,
             compare_ms: r.pick(&[0, 0, 4_000]),
         }
     }

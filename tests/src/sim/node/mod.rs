@@ -171,6 +171,14 @@ pub fn run_with_snapshots(seed: u64, trace: bool) -> Run {
     guarded(move || run(snapshots::profile(seed), trace))
 }
 
+/// The same with many discards, whose records stay for a while, as in the product.
+pub fn run_with_discards(seed: u64, trace: bool) -> Run {
+    let mut profile = snapshots::profile(seed);
+    profile.keep_zeros_ms = [20, 200, 1_000, 5_000][seed as usize % 4];
+    profile.mix = (30, 10, 30);
+    guarded(move || run(profile, trace))
+}
+
 /// Runs a seed with coded volumes. Their disks always have the newest format.
 pub fn run_coded(seed: u64, trace: bool) -> Run {
     guarded(move || run(coded::profile(super::common::profile::upgraded(seed)), trace))

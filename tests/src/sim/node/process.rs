@@ -66,8 +66,7 @@ impl World {
             ripen_ms: self.profile.cold_ms,
             away_ms: 30_000,
             stamps: self.profile.is_stamped(),
-            // The oracles expect no records of zeros once a sweep has ended.
-            keep_zeros_ms: 0,
+            keep_zeros_ms: self.profile.keep_zeros_ms,
             ..Limits::default()
         };
         self.mirror = Some(Mirror::new(*config, limits));

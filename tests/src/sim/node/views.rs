@@ -322,6 +322,11 @@ impl World {
                 .values()
                 .all(|volume| volume.past.unswept.is_none()))
         })?;
+        if self.profile.keep_zeros_ms > 0 {
+            // They stay for up to twice their time, and are then swept.
+            let until = self.now + 2_000 * self.profile.keep_zeros_ms + 10_000_000;
+            self.run_until("the sweep of discards", |world| Ok(world.now > until))?;
+        }
         self.check_swept()
     }
 
