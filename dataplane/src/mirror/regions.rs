@@ -98,17 +98,19 @@ impl Mirror {
     /// The most urgent work that waits for an allowance.
     #[inline]
     pub fn backlog(&self) -> Option<Backlog> {
-        let hashes = || self.hashing.as_ref()?.walk.next().map(|_| Backlog::Hashing);
-        let mirrors = self
-            .sync_queue
-            .backlog()
-            .or(self.sweeps.backlog())
-            .or_else(hashes)
-            .or_else(|| self.next_to_verify().map(|_| Backlog::Verifying));
+        let hashes = self.hashing.as_ref().and_then(|hashing| hashing.walk.next());
+        let checks =
+            (hashes.map(|_| Backlog::Hashing)).or_else(|| self.next_to_verify().map(|_| Backlog::Verifying));
+        let mirrors = self.sync_queue.backlog().or(self.sweeps.backlog()).or(checks);
         let all = if self.coding.is_on {
             mirrors.into_iter().chain(self.coding_backlog()).min()
         } else {
             mirrors
+        };
+        // A guest's discards can queue regions faster than a sweep at its low pace takes them.
+        let all = match (all, checks) {
+            (Some(Backlog::Sweep), Some(_)) => Some(Backlog::OverdueSweep),
+            _ => all,
         };
         all.filter(|_| self.is_active())
     }

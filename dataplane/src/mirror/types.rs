@@ -156,7 +156,7 @@ pub enum Backlog {
     OneCopy,
     /// Another rebuild.
     Rebuild,
-    /// A sweep that does not keep up with the deletion of snapshots.
+    /// A sweep that does not keep up with the deletion of snapshots, or that a hashing or comparison waits for.
     OverdueSweep,
     /// The freeing of records that no view shows, and the coding of cold regions.
     Sweep,

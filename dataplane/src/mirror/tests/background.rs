@@ -23,6 +23,22 @@ impl Scene {
 }
 
 #[test]
+fn a_sweep_is_urgent_while_a_comparison_or_hashing_waits_for_it() {
+    for hashes in [false, true] {
+        let mut scene = Scene::of(Limits::default(), &[&[1, 2]]);
+        scene.pass(0, 2_000);
+        scene.allow(Allowance::default());
+        scene.mirror.sweep_region(0, 0);
+        assert_eq!(scene.mirror.backlog(), Some(Backlog::Sweep));
+        match hashes {
+            true => _ = scene.hash(1),
+            false => scene.mirror.verify(1, 0, &mut scene.out),
+        }
+        assert_eq!(scene.mirror.backlog(), Some(Backlog::OverdueSweep));
+    }
+}
+
+#[test]
 fn rebuilds_wait_for_an_allowance_and_finish_chunks_with_one_copy_first() {
     let mut scene = Scene::of(Limits::default(), &[&[1, 2, 3], &[1, 2], &[1, 2]]);
     scene.pass(0, 2_000);
