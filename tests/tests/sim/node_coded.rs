@@ -37,6 +37,10 @@ fn regressions() {
             1_013_046,
             "a sweep and a repair took turns in waiting for an undecodable stripe",
         ),
+        (
+            2_003_797,
+            "the simulated operator never replaced a dead disk with a new column",
+        ),
     ]);
 }
 

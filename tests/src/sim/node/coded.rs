@@ -134,13 +134,13 @@ impl World {
     /// Whether every group would keep k columns on other disks than this one.
     pub(super) fn has_enough_columns(&self, disk: Disk, can_be_read: impl Fn(Disk) -> bool) -> bool {
         (self.control.volumes.values()).all(|volume| {
-            // A new group may be in use before the planner has replaced its columns.
+            // A new group may be in use before the planner has replaced its columns. Without further faults it can lack one.
             let is_short = |group| {
                 volume.columns.is_new(group)
                     && volume
                         .columns
                         .of_group(group)
-                        .any(|(_, home)| !can_be_read(home.disk))
+                        .any(|(_, home)| !can_be_read(home.disk) && (self.faulty || home.disk != disk))
             };
             !volume.columns.groups().any(is_short)
                 && volume

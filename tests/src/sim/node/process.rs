@@ -188,7 +188,13 @@ impl World {
             Err(error) => {
                 if self.profile.damage == Damage::Within && node == self.victim {
                     self.count("disk beyond opening");
-                    return self.replace(node);
+                    self.replace(node)?;
+                    if !self.nodes[node].gone {
+                        // The operator waits for a safe moment.
+                        let boot = self.nodes[node].boot;
+                        self.after(30_000_000, Event::Open { node, boot });
+                    }
+                    return Ok(());
                 }
                 Err(format!("disk {node} does not open: {error}"))
             }
