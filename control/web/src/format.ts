@@ -1,6 +1,6 @@
 // Numbers, sizes and times as people read them.
 
-import type { Api } from './api/types';
+import type { Api } from './types';
 
 const numbers = new Intl.NumberFormat('en', { maximumFractionDigits: 1 });
 const dates = new Intl.DateTimeFormat('en-GB', { dateStyle: 'medium', timeStyle: 'short' });

@@ -1,8 +1,8 @@
 // What the page knows about the cluster. A list changes its identity only when one of its members has changed.
 
 import { batch, computed, signal } from '@preact/signals';
-import type { Api, Disk, Role, Task, Vm, Volume } from './api/types';
 import { bytes, compareNames } from './format';
+import type { Api, Disk, Role, Task, Vm, Volume } from './types';
 
 export const me = signal<Api['UserSummary'] | undefined>(undefined);
 export const live = signal<Api['Live'] | undefined>(undefined);

@@ -2,10 +2,10 @@
 
 import { base } from '../api/client';
 import { setSession } from '../api/session';
-import type { Api, Role } from '../api/types';
 import { date, now, url, words } from '../format';
 import { me } from '../state';
-import { Copyable } from '../ui/marks';
+import type { Api, Role } from '../types';
+import { Copyable } from '../ui/copyable';
 import { QrCode } from '../ui/qr';
 import { type Action, call, type Field, flag, table, type Values } from './action';
 import { NAME } from './parts';

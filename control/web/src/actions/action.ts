@@ -1,10 +1,10 @@
 // An action is a form whose values make both the requests and the commands that do the same.
 
 import type { ComponentChildren } from 'preact';
-import type { Api, Role } from '../api/types';
 import type { Picked } from '../api/uploads';
 import { parseSize } from '../format';
 import { may } from '../state';
+import type { Api, Role } from '../types';
 
 /** A checkbox is `on` or empty, and a size is as on the command line. Fields that are not shown are empty. */
 export type Values = Record<string, string>;

@@ -1,8 +1,8 @@
 // What can be done with nodes, disks and networks.
 
-import type { Api, Disk, Host } from '../api/types';
 import { bytes, sizeText, url, words } from '../format';
 import { diskName, isLeftOver } from '../state';
+import type { Api, Disk, Host } from '../types';
 import { type Action, type Choice, call, type Field, flag, job, numberOf, sizeOf, table, type Values } from './action';
 import { NAME } from './parts';
 

@@ -1,8 +1,8 @@
 // Snapshots, clones and backups of VMs and volumes.
 
-import type { Api, Backup, Subject } from '../api/types';
 import { capital, date, scheduleText, url, words } from '../format';
 import { vms, volumes } from '../state';
+import type { Api, Backup, Subject } from '../types';
 import { type Action, call, type Field, flag, job, numberOf, table, type Values } from './action';
 import { layoutFields, layoutOf, NAME, repositoryField } from './parts';
 

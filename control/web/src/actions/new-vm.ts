@@ -1,9 +1,9 @@
 // Creates a VM, with the definition that `unibody vm create` would make.
 
 import { stringify } from 'smol-toml';
-import type { Spec } from '../api/types';
 import { randomId, url, words } from '../format';
 import { images, may, networks } from '../state';
+import type { Spec } from '../types';
 import { type Action, type Choice, type Field, type Files, flag, job, sizeOf, type Values } from './action';
 import { layoutFields, layoutOf, NAME, namesOf, sourceFields, sourceOf } from './parts';
 

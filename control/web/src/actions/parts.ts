@@ -1,8 +1,8 @@
 // Fields that several actions have, and what they add to requests and commands.
 
-import type { Api } from '../api/types';
 import { bytes } from '../format';
 import { disks, images, repositories, servers } from '../state';
+import type { Api } from '../types';
 import { type Choice, type Field, type Files, flag, type Values } from './action';
 
 export const NAME: Field = { key: 'name', label: 'Name', type: 'name' };

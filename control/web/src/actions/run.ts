@@ -1,10 +1,10 @@
 // Carries out the steps of an action. A change is sent once: only the state of a task is asked for again.
 
 import { get, hasStatus, request, revision, sleep } from '../api/client';
-import type { Task } from '../api/types';
 import { sendFiles } from '../api/uploads';
 import { messageOf, randomId, url } from '../format';
 import { isOpen } from '../state';
+import type { Task } from '../types';
 import { commandsOf, type Step } from './action';
 
 export class Cancelled extends Error {}

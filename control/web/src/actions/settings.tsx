@@ -1,7 +1,7 @@
 // Alerts, and the settings of the cluster.
 
-import type { Api } from '../api/types';
 import { url } from '../format';
+import type { Api } from '../types';
 import { Notice } from '../ui/marks';
 import { type Action, call, type Field, flag, type Step, table, type Values, type Word } from './action';
 import { CODES, NAME } from './parts';

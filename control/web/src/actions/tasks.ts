@@ -1,8 +1,8 @@
 // Begins a drill, and cancels tasks.
 
-import type { Api, Task } from '../api/types';
 import { url } from '../format';
 import { diskName, disks, isOpen, networks, openTasks, servers } from '../state';
+import type { Api, Task } from '../types';
 import { type Action, type Choice, call, flag, job, numberOf, sizeOf, type Values } from './action';
 import { CODES, namesOf } from './parts';
 

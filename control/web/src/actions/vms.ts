@@ -1,8 +1,8 @@
 // What can be done with a VM, or with several.
 
-import type { Api, Vm } from '../api/types';
 import { count, parseSize, some, url } from '../format';
 import { volumes } from '../state';
+import type { Api, Vm } from '../types';
 import { type Action, call, type Field, flag, job, type Step, table, type Values } from './action';
 import { backupStep, cloneAction, historyActions, snapshotName, snapshotStep } from './history';
 import { NAME, namesOf, nodeField, repositoryField } from './parts';

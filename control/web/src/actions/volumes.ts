@@ -1,7 +1,7 @@
 // What can be done with volumes and images.
 
-import type { Api, Subject, Volume } from '../api/types';
 import { bytes, count, figure, MIB, parseSize, rate, sizeText, url } from '../format';
+import type { Api, Subject, Volume } from '../types';
 import { type Action, type Choice, call, flag, job, table } from './action';
 import { cloneAction } from './history';
 import { layoutFields, layoutOf, NAME, sourceFields, sourceOf } from './parts';

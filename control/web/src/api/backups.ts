@@ -4,8 +4,8 @@ import { computed, signal } from '@preact/signals';
 import { useEffect } from 'preact/hooks';
 import { messageOf, url } from '../format';
 import { backupSettings, live, repositories, tasks } from '../state';
+import type { Api, Backup } from '../types';
 import { base, get, useGet } from './client';
-import type { Api, Backup } from './types';
 
 const FRESH_SECONDS = 300;
 /** The newest first. */

@@ -3,9 +3,9 @@
 import { batch, signal } from '@preact/signals';
 import { messageOf, url } from '../format';
 import { applyUpdate, isOld, live, me, nodes } from '../state';
+import type { Api, Host } from '../types';
 import { base, get, hasStatus, revision, sleep, token } from './client';
 import { farewell, setSession } from './session';
-import type { Api, Host } from './types';
 
 const SILENCE_MS = 5000;
 /** Without a majority, a node's first answer takes up to 9 s. */

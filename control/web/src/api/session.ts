@@ -2,8 +2,8 @@
 
 import { effect, signal } from '@preact/signals';
 import { replaceUrl, route } from '../router';
+import type { Api } from '../types';
 import { request, token } from './client';
-import type { Api } from './types';
 
 const KEY = 'unibody.session';
 /** Why the login is shown. */

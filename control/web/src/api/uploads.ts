@@ -2,8 +2,8 @@
 
 import { signal } from '@preact/signals';
 import { bytes, hex, url } from '../format';
+import type { Api, Task } from '../types';
 import { get, hasStatus, request, sleep } from './client';
-import type { Api, Task } from './types';
 
 const PIECE = 8 << 20;
 const MARKS: [number, string, string][] = [

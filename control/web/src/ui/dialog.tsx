@@ -3,9 +3,7 @@
 import { signal } from '@preact/signals';
 import type { ComponentChildren } from 'preact';
 import { useEffect, useLayoutEffect, useRef } from 'preact/hooks';
-import type { Action } from '../actions/action';
 import { randomId } from '../format';
-import { ActionForm } from './form';
 import { Icon } from './icon';
 
 interface Content {
@@ -21,8 +19,6 @@ export function closeDialog() {
 export function openDialog(title: string, body: ComponentChildren) {
   current.value = { id: randomId(), title, body };
 }
-export const openAction = (action: Action) =>
-  openDialog(action.title, <ActionForm action={action} onClose={closeDialog} />);
 
 function Modal({ id, title, body }: Content) {
   const element = useRef<HTMLDialogElement>(null);

@@ -1,11 +1,9 @@
 // Small pieces that show a state, a text or an amount. No state is told by colour alone.
 
 import type { ComponentChildren } from 'preact';
-import { useState } from 'preact/hooks';
 import { ago, capital, date, url, words } from '../format';
 import { live } from '../state';
 import { Icon } from './icon';
-import { complain } from './toasts';
 
 export type Tone = 'good' | 'warn' | 'bad' | 'busy' | 'plain';
 
@@ -77,37 +75,6 @@ export const LinkTo = ({ list, name }: { list: string; name?: string | null }) =
   ) : (
     <Dash />
   );
-
-export function Copyable({ label, text }: { label: string; text: string }) {
-  const [copied, setCopied] = useState('');
-  const copy = () => navigator.clipboard.writeText(text).then(() => setCopied(text), complain);
-  return (
-    <div class="copyable">
-      <div class="grow">
-        <small>{label}</small>
-        <pre>
-          {text.split(/(?<= )(--[a-z-]+)/).map((part, index) =>
-            index % 2 ? (
-              <span key={index} class="flag">
-                {part}
-              </span>
-            ) : (
-              part
-            ),
-          )}
-        </pre>
-      </div>
-      <button
-        type="button"
-        class="quiet square"
-        aria-label={copied === text ? 'Copied' : `Copy: ${label}`}
-        onClick={copy}
-      >
-        <Icon name={copied === text ? 'check' : 'copy'} />
-      </button>
-    </div>
-  );
-}
 
 /** Saves a text as a file. Its type keeps the browser from showing it in the page's origin. */
 export function download(name: string, text: string) {

@@ -2,12 +2,10 @@
 
 import type { ComponentChildren } from 'preact';
 import { useLayoutEffect, useMemo, useRef, useState } from 'preact/hooks';
-import type { Action } from '../actions/action';
 import { compareNames } from '../format';
-import { live, may } from '../state';
+import { live } from '../state';
 import { Empty } from './layout';
 import { Dash } from './marks';
-import { Menu } from './menu';
 
 const ROW_PX = 44;
 /** Rows beyond the edges, so that the Tab key always finds a next one. */
@@ -24,14 +22,6 @@ export interface Column<T> {
   from?: number;
   kind?: 'number' | 'control';
 }
-
-export const menuColumn = <T,>(name: (row: T) => string, actions: (row: T) => Record<string, Action>): Column<T> => ({
-  title: 'Actions',
-  head: <span class="unseen">Actions</span>,
-  width: 48,
-  kind: 'control',
-  cell: (row) => may('operator') && <Menu of={name(row)} actions={() => actions(row)} />,
-});
 
 function sorted<T>(rows: T[], key: Column<T>['sort'], sign: number) {
   if (!key) return rows;

@@ -3,15 +3,17 @@
 import type { ComponentChildren } from 'preact';
 import { cancelAction } from '../actions/tasks';
 import { useGet } from '../api/client';
-import type { Api, Task } from '../api/types';
 import { capital, date, duration, matcher, shortDate } from '../format';
+import { ActionButton } from '../forms/menu';
+import { OpenTasks } from '../forms/open-tasks';
 import { parameter, setParameter } from '../router';
 import { isOpen, lastEvent, tasks } from '../state';
+import type { Api, Task } from '../types';
+import { Copyable } from '../ui/copyable';
 import { openDialog } from '../ui/dialog';
 import { Card, Empty, Facts, Filter, Loading, Page, Tabs } from '../ui/layout';
-import { Badge, Copyable, Notice, Prose, type Tone, When } from '../ui/marks';
-import { ActionButton } from '../ui/menu';
-import { OpenTasks, TaskBadge, TaskProgress } from '../ui/progress';
+import { Badge, Notice, Prose, type Tone, When } from '../ui/marks';
+import { TaskBadge, TaskProgress } from '../ui/progress';
 import { type Column, Table } from '../ui/table';
 import { readable } from './readable';
 

@@ -3,14 +3,14 @@
 import { useEffect, useMemo, useState } from 'preact/hooks';
 import { cancelAction, drillAction } from '../actions/tasks';
 import { useGet } from '../api/client';
-import type { DrillResult, Task } from '../api/types';
 import { bytes, capital, date, figure, latency, MIB, url } from '../format';
+import { ActionButton } from '../forms/menu';
 import { allVolumes, isOpen, live, loadOf, tasks } from '../state';
+import type { DrillResult, Task } from '../types';
 import { Charts, type Curve } from '../ui/chart';
 import { Icon } from '../ui/icon';
 import { Card, Empty, Item, Loading, Missing, Page } from '../ui/layout';
 import { Badge, download, Notice, type Tone } from '../ui/marks';
-import { ActionButton } from '../ui/menu';
 import { TaskBadge } from '../ui/progress';
 import { readable } from './readable';
 import { iopsOf } from './vms/list';

@@ -1,9 +1,9 @@
 // The load of the cluster, a node or a VM over time.
 
 import { useGet } from '../api/client';
-import type { Api } from '../api/types';
 import { bytes, cores, figure, latency, rate, some, url } from '../format';
 import { parameter } from '../router';
+import type { Api } from '../types';
 import { Charts, type Curve } from '../ui/chart';
 import { Card, Loading, UrlSwitch } from '../ui/layout';
 

@@ -7,8 +7,8 @@ import type { Values } from '../actions/action';
 import { hasStatus } from '../api/client';
 import { farewell, logIn } from '../api/session';
 import { messageOf } from '../format';
+import { Credentials, credentialsOf, Fields } from '../forms/fields';
 import { replaceUrl } from '../router';
-import { Credentials, credentialsOf, Fields } from '../ui/fields';
 import { Brand } from '../ui/icon';
 import { Notice, Prose } from '../ui/marks';
 

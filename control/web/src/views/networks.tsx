@@ -1,12 +1,12 @@
 // The networks of VMs.
 
 import { networkActions, newNetworkAction } from '../actions/hardware';
-import type { Api } from '../api/types';
 import { some } from '../format';
+import { ActionButton, Menu } from '../forms/menu';
 import { may, networks } from '../state';
+import type { Api } from '../types';
 import { Card, Empty, Facts, Page } from '../ui/layout';
 import { Notice } from '../ui/marks';
-import { ActionButton, Menu } from '../ui/menu';
 
 function Network({ network }: { network: Api['NetworkSummary'] }) {
   const { name, kind, exceptions, lacks } = network;

@@ -10,9 +10,10 @@ import { drillAction } from '../actions/tasks';
 import { vmActions } from '../actions/vms';
 import { storageActions, volumeActions } from '../actions/volumes';
 import { capital, matcher, sum, url, words } from '../format';
+import { openAction } from '../forms/form';
 import { go } from '../router';
 import { images, may, networks, nodes, vms, volumes } from '../state';
-import { closeDialog, openAction, openDialog } from '../ui/dialog';
+import { closeDialog, openDialog } from '../ui/dialog';
 import { PLACES } from './places';
 import { settingsTabs } from './settings/page';
 

@@ -11,14 +11,14 @@ import {
 } from '../actions/history';
 import { useBackups } from '../api/backups';
 import { useGet } from '../api/client';
-import type { Api, Subject } from '../api/types';
 import { bytes, capital, date, duration, now, scheduleText, shortDate } from '../format';
+import { ActionButton, menuColumn } from '../forms/menu';
 import { backupSettings } from '../state';
+import type { Api, Subject } from '../types';
 import { Icon } from '../ui/icon';
 import { Card, Empty, Item, Loading } from '../ui/layout';
 import { Notice } from '../ui/marks';
-import { ActionButton } from '../ui/menu';
-import { type Column, menuColumn, Table } from '../ui/table';
+import { type Column, Table } from '../ui/table';
 
 interface Moment {
   id: string;

@@ -11,15 +11,15 @@ import {
   volumeActions,
 } from '../actions/volumes';
 import { useGet } from '../api/client';
-import type { Api, Task, Volume } from '../api/types';
 import { bytes, capital, count, duration, figure, MIB, matcher, url } from '../format';
+import { ActionButton, Menu, menuColumn } from '../forms/menu';
+import { OpenTasks } from '../forms/open-tasks';
 import { parameter } from '../router';
 import { allVolumes, images, loadOf, may, volumes } from '../state';
+import type { Api, Task, Volume } from '../types';
 import { Card, Empty, Facts, Filter, Missing, Page, UrlSwitch } from '../ui/layout';
 import { Badge, LinkTo, Notice } from '../ui/marks';
-import { ActionButton, Menu } from '../ui/menu';
-import { OpenTasks } from '../ui/progress';
-import { type Column, menuColumn, Table } from '../ui/table';
+import { type Column, Table } from '../ui/table';
 import { Timeline } from './timeline';
 import { iopsOf } from './vms/list';
 

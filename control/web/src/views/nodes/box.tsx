@@ -2,12 +2,12 @@
 
 import { addDiskAction, diskActions, nodeActions } from '../../actions/hardware';
 import { useGet } from '../../api/client';
-import type { Api, Disk, Host } from '../../api/types';
 import { bytes, capital, compareNames, cores, count, figure, rate, url } from '../../format';
+import { Menu } from '../../forms/menu';
 import { diskName, disks, healRates, isLeftOver, loadOf, may, usedOf, vms } from '../../state';
+import type { Api, Disk, Host } from '../../types';
 import { Icon } from '../../ui/icon';
 import { Badge, LinkTo, Meter, Notice } from '../../ui/marks';
-import { Menu } from '../../ui/menu';
 import { iopsOf } from '../vms/list';
 
 const VMS_SHOWN = 12;

@@ -2,17 +2,17 @@
 
 import { Fragment } from 'preact';
 import { addDiskAction, nodeActions } from '../../actions/hardware';
-import type { Host } from '../../api/types';
 import { bytes } from '../../format';
+import { ActionButton } from '../../forms/menu';
+import { OpenTasks } from '../../forms/open-tasks';
 import { live, may, nodes } from '../../state';
+import type { Host } from '../../types';
+import { Copyable } from '../../ui/copyable';
 import { openDialog } from '../../ui/dialog';
 import { Card, Facts, Missing, Page } from '../../ui/layout';
-import { Copyable } from '../../ui/marks';
-import { ActionButton } from '../../ui/menu';
-import { OpenTasks } from '../../ui/progress';
 import { StepItem } from '../../ui/steps';
 import { LoadCard } from '../load';
-import { Verdict } from '../overview/verdict';
+import { Verdict } from '../verdict';
 import { NodeBox, useDevices } from './box';
 
 const UP: [string, string] = ['#/nodes', 'Nodes'];

@@ -1,12 +1,12 @@
 // Replaces a disk, step by step. The steps follow the cluster's state, so the view can be left and opened again.
 
 import { addDiskAction, diskActions } from '../../actions/hardware';
-import type { Api, Disk } from '../../api/types';
 import { count, url } from '../../format';
+import { ActionButton } from '../../forms/menu';
 import { diskName, disks, isLeftOver, nodes } from '../../state';
+import type { Api, Disk } from '../../types';
 import { Card, Missing, Page } from '../../ui/layout';
 import { Notice } from '../../ui/marks';
-import { ActionButton } from '../../ui/menu';
 import { ProgressBar } from '../../ui/progress';
 import { StepItem } from '../../ui/steps';
 import { DiskRow, disksOf, useDevices } from './box';

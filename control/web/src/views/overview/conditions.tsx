@@ -3,12 +3,12 @@
 import { useState } from 'preact/hooks';
 import { isOffered } from '../../actions/action';
 import { acknowledgeAction } from '../../actions/settings';
-import type { Api } from '../../api/types';
 import { capital, some, url } from '../../format';
+import { Menu } from '../../forms/menu';
 import { conditions, disks, isLeftOver, may } from '../../state';
+import type { Api } from '../../types';
 import { Card, Item } from '../../ui/layout';
 import { Badge, Prose } from '../../ui/marks';
-import { Menu } from '../../ui/menu';
 import { readable } from '../readable';
 
 const TONES = { critical: 'bad', warning: 'warn', notice: 'plain' } as const;

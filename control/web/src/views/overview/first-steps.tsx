@@ -2,8 +2,8 @@
 
 import { useState } from 'preact/hooks';
 import { useGet } from '../../api/client';
-import type { Api } from '../../api/types';
 import { vms } from '../../state';
+import type { Api } from '../../types';
 import { Card } from '../../ui/layout';
 import { StepItem } from '../../ui/steps';
 

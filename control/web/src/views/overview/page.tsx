@@ -1,18 +1,18 @@
 // The overview: is all well, what to do, what if a node dies, and how much is left.
 
 import type { ComponentChildren } from 'preact';
-import type { Host } from '../../api/types';
 import { bytes, count, figure, latency, rate, sum } from '../../format';
 import { disks, loadOf, may, nodes, servers, unprotected, usedOf, vms } from '../../state';
+import type { Host } from '../../types';
 import { Card, Item, Page } from '../../ui/layout';
 import { LinkTo, Meter } from '../../ui/marks';
 import { LoadCard } from '../load';
 import { disksOf, NodeBadge, vmsOn } from '../nodes/box';
+import { Verdict } from '../verdict';
 import { NewVmLink } from '../vms/list';
 import { Conditions } from './conditions';
 import { FirstSteps } from './first-steps';
 import { Outlook } from './outlook';
-import { Verdict } from './verdict';
 
 const Tile = ({
   label,

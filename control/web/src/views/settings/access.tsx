@@ -2,12 +2,12 @@
 
 import { accessActions, accountActions, revokeAction, rightsAction, userActions } from '../../actions/access';
 import { base, useGet } from '../../api/client';
-import type { Api } from '../../api/types';
 import { date, now } from '../../format';
+import { ActionButton, Menu } from '../../forms/menu';
 import { me } from '../../state';
+import type { Api } from '../../types';
 import { Card, Empty, Facts, Item, Loading, Switch } from '../../ui/layout';
 import { Badge } from '../../ui/marks';
-import { ActionButton, Menu } from '../../ui/menu';
 import { theme } from '../../ui/theme';
 
 export function Account() {

@@ -3,12 +3,12 @@
 import { certificateActions } from '../../actions/access';
 import { BALANCING, newReceiverAction, receiverActions, settingActions } from '../../actions/settings';
 import { useGet } from '../../api/client';
-import type { Api } from '../../api/types';
 import { ago, capital, count, date } from '../../format';
+import { ActionButton } from '../../forms/menu';
 import { unprotected } from '../../state';
+import type { Api } from '../../types';
 import { Card, Empty, Facts, Item, Loading } from '../../ui/layout';
 import { download, Prose } from '../../ui/marks';
-import { ActionButton } from '../../ui/menu';
 
 export function Alerts() {
   const { data, error } = useGet<Api['AlertSettings']>('/v1/alerts', 10);

@@ -1,8 +1,8 @@
 // The tabs of the settings, and who sees each.
 
 import type { ComponentChildren } from 'preact';
-import type { Role } from '../../api/types';
 import { may } from '../../state';
+import type { Role } from '../../types';
 import { Page, Tabs } from '../../ui/layout';
 import { Notice } from '../../ui/marks';
 import { Repositories } from '../backups';

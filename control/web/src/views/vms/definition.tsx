@@ -5,16 +5,18 @@ import { parse, stringify } from 'smol-toml';
 import { type Field, numberOf, type Values, valuesOf } from '../../actions/action';
 import { namesOf } from '../../actions/parts';
 import { defineAction } from '../../actions/vms';
-import type { Spec, Vm, VmDetail } from '../../api/types';
 import { messageOf, parseSize, sizeText, some, words } from '../../format';
+import { Fields } from '../../forms/fields';
+import { openAction } from '../../forms/form';
 import { parameter } from '../../router';
 import { may, networks } from '../../state';
-import { openAction } from '../../ui/dialog';
-import { Fields } from '../../ui/fields';
+import type { Spec, Vm, VmDetail } from '../../types';
+import { Copyable } from '../../ui/copyable';
 import { Card, UrlSwitch } from '../../ui/layout';
-import { Copyable, Notice } from '../../ui/marks';
+import { Notice } from '../../ui/marks';
 import { Diff } from './diff';
-import { VMMS } from './page';
+
+export const VMMS: Record<string, string> = { qemu: 'QEMU', 'cloud-hypervisor': 'Cloud Hypervisor' };
 
 type Stored = VmDetail['definition'];
 /** The form's values lie over the text. */

@@ -3,15 +3,15 @@
 import { useMemo, useState } from 'preact/hooks';
 import { selectionActions, vmActions } from '../../actions/vms';
 import { useBackups } from '../../api/backups';
-import type { Api, Vm } from '../../api/types';
 import { bytes, cores, count, figure, matcher } from '../../format';
+import { ActionButton, menuColumn } from '../../forms/menu';
+import { OpenTasks } from '../../forms/open-tasks';
 import { parameter } from '../../router';
 import { loadOf, may, vms } from '../../state';
+import type { Api, Vm } from '../../types';
 import { Card, Empty, Filter, Page, UrlSwitch } from '../../ui/layout';
 import { Badge, LinkTo, When } from '../../ui/marks';
-import { ActionButton } from '../../ui/menu';
-import { OpenTasks } from '../../ui/progress';
-import { type Column, menuColumn, Table } from '../../ui/table';
+import { type Column, Table } from '../../ui/table';
 
 export const NewVmLink = () =>
   may('operator') ? (

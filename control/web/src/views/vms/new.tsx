@@ -3,15 +3,15 @@
 import { type Action, isOffered } from '../../actions/action';
 import { newVmAction } from '../../actions/new-vm';
 import { namesOf } from '../../actions/parts';
-import type { Host } from '../../api/types';
 import { sending } from '../../api/uploads';
 import { bytes, parseSize, sum } from '../../format';
+import { ActionForm } from '../../forms/form';
+import { OpenTasks } from '../../forms/open-tasks';
 import { parameter } from '../../router';
 import { live, nodes, servers, vms } from '../../state';
-import { ActionForm } from '../../ui/form';
+import type { Host } from '../../types';
 import { Page } from '../../ui/layout';
 import { Notice } from '../../ui/marks';
-import { OpenTasks } from '../../ui/progress';
 
 function Headroom({ memory, ha }: { memory: number; ha: boolean }) {
   const risks = live.value?.status.risks;

@@ -4,22 +4,22 @@ import { useMemo, useRef } from 'preact/hooks';
 import { addVolumeAction, removeVolumeAction, vmActions } from '../../actions/vms';
 import { limitOf, protectionOf, stateOf, volumeActions } from '../../actions/volumes';
 import { useGet } from '../../api/client';
-import type { Api, Spec, Vm, VmDetail } from '../../api/types';
 import { bytes, figure, url } from '../../format';
+import { ActionButton, Menu } from '../../forms/menu';
+import { OpenTasks } from '../../forms/open-tasks';
 import { allVolumes, may, vms } from '../../state';
+import type { Api, Spec, Vm, VmDetail } from '../../types';
 import { Card, Empty, Facts, Item, Loading, Missing, Page, Tabs } from '../../ui/layout';
 import { Badge, LinkTo, Notice } from '../../ui/marks';
-import { ActionButton, Menu } from '../../ui/menu';
-import { OpenTasks, ProgressBar } from '../../ui/progress';
+import { ProgressBar } from '../../ui/progress';
 import { Events } from '../activity';
 import { LoadCard } from '../load';
 import { Timeline } from '../timeline';
-import { Definition } from './definition';
+import { Definition, VMMS } from './definition';
 import { VmBadge } from './list';
 import { Remote } from './remote';
 
 const UP: [string, string] = ['#/vms', 'VMs'];
-export const VMMS: Record<string, string> = { qemu: 'QEMU', 'cloud-hypervisor': 'Cloud Hypervisor' };
 
 /** A move can end between two updates, so the last one is asked for. Its outcome is shown if it is new. */
 function Move({ vm }: { vm: Vm }) {

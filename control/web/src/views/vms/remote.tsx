@@ -4,14 +4,14 @@ import { useEffect, useRef, useState } from 'preact/hooks';
 import { vmActions } from '../../actions/vms';
 import { base, openSocket } from '../../api/client';
 import { pageOrigin } from '../../api/follow';
-import type { Vm } from '../../api/types';
 import { url } from '../../format';
+import { ActionButton } from '../../forms/menu';
 import { go, route } from '../../router';
 import { may, vms } from '../../state';
+import type { Vm } from '../../types';
 import { closeDialog, openDialog } from '../../ui/dialog';
 import { Card, Empty } from '../../ui/layout';
 import { Badge, Notice } from '../../ui/marks';
-import { ActionButton } from '../../ui/menu';
 import { complain } from '../../ui/toasts';
 import { type Device, screenIn, terminalIn } from './devices';
 

@@ -10,11 +10,12 @@ import type { Picked } from '../api/uploads';
 import { messageOf } from '../format';
 import { go } from '../router';
 import { me, tasks } from '../state';
-import { closeDialog, openDialog } from './dialog';
+import { Copyable } from '../ui/copyable';
+import { closeDialog, openDialog } from '../ui/dialog';
+import { Notice, Prose } from '../ui/marks';
+import { TaskProgress } from '../ui/progress';
+import { toast } from '../ui/toasts';
 import { Credentials, credentialsOf, Fields } from './fields';
-import { Copyable, Notice, Prose } from './marks';
-import { TaskProgress } from './progress';
-import { toast } from './toasts';
 
 interface Props {
   action: Action;
@@ -145,3 +146,6 @@ export function ActionForm(props: Props) {
     </form>
   );
 }
+
+export const openAction = (action: Action) =>
+  openDialog(action.title, <ActionForm action={action} onClose={closeDialog} />);

@@ -2,8 +2,10 @@
 
 import { useLayoutEffect, useRef, useState } from 'preact/hooks';
 import { type Action, isOffered } from '../actions/action';
-import { openAction } from './dialog';
-import { Icon } from './icon';
+import { may } from '../state';
+import { Icon } from '../ui/icon';
+import type { Column } from '../ui/table';
+import { openAction } from './form';
 
 export const ActionButton = ({ action, primary }: { action: Action; primary?: boolean }) =>
   isOffered(action) ? (
@@ -90,3 +92,11 @@ export function Menu({ of, actions }: { of: string; actions: () => Record<string
     </span>
   );
 }
+
+export const menuColumn = <T,>(name: (row: T) => string, actions: (row: T) => Record<string, Action>): Column<T> => ({
+  title: 'Actions',
+  head: <span class="unseen">Actions</span>,
+  width: 48,
+  kind: 'control',
+  cell: (row) => may('operator') && <Menu of={name(row)} actions={() => actions(row)} />,
+});

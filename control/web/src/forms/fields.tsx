@@ -6,7 +6,7 @@ import { type Field, isShown, pairOf, type Values } from '../actions/action';
 import { examine, type Picked } from '../api/uploads';
 import { bytes, messageOf } from '../format';
 import { me } from '../state';
-import { Prose } from './marks';
+import { Prose } from '../ui/marks';
 
 type OnChange = (key: string, value: string, picked?: Picked) => void;
 interface Props {

@@ -1,6 +1,6 @@
 // The API's types. `npm run check` generates them from the OpenAPI document; what that leaves open is written here.
 
-import type { components } from '../../generated/api';
+import type { components } from '../generated/api';
 
 export type Api = components['schemas'];
 export type Vm = Api['VmSummary'];

@@ -1,11 +1,11 @@
 // Is all well? One sentence, which is never green on old data or without a majority.
 
 import { computed } from '@preact/signals';
-import { codeOf, stateOf } from '../../actions/volumes';
-import { bytes, capital, count, duration, MIB, sum } from '../../format';
-import { allVolumes, conditions, disks, isOld, live, nodes, problems } from '../../state';
-import { Icon } from '../../ui/icon';
-import type { Tone } from '../../ui/marks';
+import { codeOf, stateOf } from '../actions/volumes';
+import { bytes, capital, count, duration, MIB, sum } from '../format';
+import { allVolumes, conditions, disks, isOld, live, nodes, problems } from '../state';
+import { Icon } from '../ui/icon';
+import type { Tone } from '../ui/marks';
 
 const redundancy = computed(() => {
   const all = allVolumes.value;
