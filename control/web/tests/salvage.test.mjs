@@ -20,9 +20,11 @@ test('a volume is salvaged', { skip: !IS_FULL }, async (t) => {
   const disk = (node, ...words) => on(node, 'disk', ...words, `${cluster.dir}/${node}-disk-a`);
   await cluster.api('POST', '/v1/volumes', { name: 'db', size: 4 << 20, mirror: 3 });
   await run(PROGRAM, ['bench', (await on('n1', 'volume', 'attach', 'db', '--on', 'n1')).stdout.trim(), '--fill']);
+  await cluster.settled();
   await disk('n1', 'fail');
   await until('it is degraded', async () => (await cluster.status()).volumes[0].state === 'degraded');
   for (const node of ['n2', 'n3']) await disk(node, 'fail', '--force');
+  await cluster.reports('all disks have failed', ({ disks }) => disks.every((one) => one.state === 'failed'));
   await disk('n1', 'return');
   await admin.go('');
   await admin.sees('Data of 1 volume cannot be read');

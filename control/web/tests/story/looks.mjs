@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { DESKTOP, PHONE } from '../support/browser.mjs';
-import { IS_FULL, until } from '../support/cluster.mjs';
+import { IS_FULL } from '../support/cluster.mjs';
 import { echoes } from './vms.mjs';
 
 export const SCREENS = [
@@ -55,13 +55,14 @@ export async function keyboard({ admin }) {
     ['console', 'textarea'],
   ]) {
     await find(`${view} echo`);
-    // The canvas is replaced if the page connects again.
-    await until(`the ${view} gives the keyboard back`, async () => {
-      await page.locator(`.glass ${input}`).focus();
-      await page.locator(`.glass ${input}:focus`).waitFor({ timeout: 3000 });
-      await keys('Shift+Escape');
-      return page.locator('.toolbar :focus').count();
-    });
+    const device = page.locator(`.glass ${input}`).last();
+    await admin.dialog.waitFor({ state: 'detached' });
+    await device.waitFor({ state: 'attached' });
+    await admin.sees('Connected');
+    await device.focus();
+    await page.locator(`.glass ${input}:focus`).waitFor({ state: 'attached' });
+    await keys('Shift+Escape');
+    await page.locator('.toolbar :focus').waitFor();
   }
   await keys('Control+k');
   await admin.audit();

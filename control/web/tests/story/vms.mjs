@@ -2,7 +2,8 @@
 
 import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
-import { PASSWORD, PROGRAM, run, until } from '../support/cluster.mjs';
+import { errors } from 'playwright-core';
+import { PASSWORD, PATIENCE_MS, PROGRAM, run, until } from '../support/cluster.mjs';
 import { writeImage } from '../support/guest.mjs';
 
 export async function upload({ admin, cluster }) {
@@ -29,13 +30,18 @@ export async function upload({ admin, cluster }) {
   assert.ok(readFileSync(copy).equals(image));
 }
 
-/** What is typed before the guest has booted, or while the console connects, is lost. */
+/** Probes the guest until it answers. No status tells when it has booted, and what is typed before that is lost. */
 export const echoes = ({ page }, text) =>
   until(`the guest echoes ${text}`, async () => {
     await page.locator('.xterm textarea').focus();
     await page.keyboard.type(`${text} `);
-    await page.locator('.xterm-rows').getByText(text).first().waitFor({ timeout: 3000 });
-    return true;
+    try {
+      await page.locator('.xterm-rows').getByText(text).first().waitFor({ timeout: 3000 });
+      return true;
+    } catch (error) {
+      if (error instanceof errors.TimeoutError) return false;
+      throw error;
+    }
   });
 
 export async function create({ admin }) {
@@ -56,15 +62,18 @@ export async function create({ admin }) {
 
   const [own] = await Promise.all([admin.page.context().waitForEvent('page'), admin.press('Own window')]);
   await admin.go('vms/echo/screen');
+  await admin.sees('Connected');
+  // The canvas of an earlier connection stays until its socket has closed.
+  const screen = admin.page.locator('.glass canvas').last();
   await until('the screen shows the text of the BIOS', () =>
-    admin.page.locator('.glass canvas').evaluate((canvas) =>
+    screen.evaluate((canvas) =>
       canvas
         .getContext('2d')
         .getImageData(0, 0, 300, 100)
         .data.some((value) => value > 100 && value < 255),
     ),
   );
-  const old = await admin.page.locator('.glass canvas').elementHandle();
+  const old = await screen.elementHandle();
   await old.focus();
   await admin.button('Reconnect').dispatchEvent('click');
   await old.waitForElementState('hidden');
@@ -83,17 +92,26 @@ export async function move({ admin, cluster }) {
   const to = (await cluster.vm('echo')).node === 'n2' ? 'n3' : 'n2';
   await admin.go('vms/echo/console');
   await admin.sees('Connected');
-  // On a busy machine the guest may pause for too long, which ends a move.
-  await until('the VM has moved', async () => {
-    await Promise.all([
-      admin.page.waitForResponse((answer) => answer.request().method() === 'POST'),
-      admin.act('Move', { Node: to }),
-    ]);
-    await until('the move has ended', async () => !(await cluster.vm('echo')).moving);
-    return (await cluster.vm('echo')).node === to;
+  // On a busy machine the guest may pause for longer than the default limit, for which the form has no field.
+  const pattern = '**/v1/vms/echo/move';
+  await admin.page.route(pattern, (route, request) =>
+    route.continue(
+      request.method() === 'POST'
+        ? { postData: JSON.stringify({ ...request.postDataJSON(), pause_max_ms: PATIENCE_MS }) }
+        : {},
+    ),
+  );
+  await cluster.settled();
+  const path = await admin.begin('Move', { Node: to });
+  const { state, error } = await until('the migration has finished', async () => {
+    const last = await cluster.api('GET', path);
+    return last.state !== 'moving' && last;
   });
+  assert.equal(state, 'moved', error);
+  assert.equal((await cluster.vm('echo')).node, to);
   await admin.sees('It has moved');
   await echoes(admin, 'moved');
+  await admin.page.unroute(pattern);
 }
 
 export async function define({ admin, cluster }) {
@@ -117,13 +135,16 @@ export async function define({ admin, cluster }) {
   assert.deepEqual((await cluster.vm('echo')).definition, { ...before, spec: { ...before.spec, memory: '96M' } });
 }
 
-export async function snapshot({ admin }) {
+export async function snapshot({ admin, cluster }) {
   await admin.go('vms/echo/history');
   await admin.act('Take snapshot', { Name: 'first' });
   await admin.act('Schedule snapshots', { 'Daily ones to keep': '7' });
   await admin.sees('Keeps 7 daily');
   await admin.choose('echo', 'Power off');
   await admin.seesState('Stopped');
+  await cluster.reports('the VMM has disconnected', ({ volumes }) =>
+    volumes.some((one) => one.name === 'echo' && !one.counters?.connected),
+  );
   await admin.choose('first', 'Restore');
   await admin.sees('before-restore');
   await admin.choose('first', 'Clone', { 'Name of the clone': 'copy' });
@@ -137,7 +158,9 @@ export async function backup({ admin, cluster }) {
   await admin.sees('No backups yet');
   await admin.go('vms');
   await admin.fill({ 'Select copy': true });
-  await admin.act('Back up');
+  // A backup is listed before its task has cleaned up.
+  const { state, error } = await cluster.finished(await admin.begin('Back up'));
+  assert.equal(state, 'done', error);
   await admin.sees(/just now|ago/, admin.main.getByRole('row', { name: 'copy' }));
   await admin.menu('copy', 'Delete');
   assert.ok(await admin.button('Delete', admin.dialog).isDisabled());
@@ -148,10 +171,11 @@ export async function backup({ admin, cluster }) {
   assert.deepEqual((await cluster.vm('copy')).volumes, ['copy']);
 }
 
-export async function volumes({ admin }) {
+export async function volumes({ admin, cluster }) {
   await admin.go('volumes');
   await admin.act('Create volume', { Name: 'data', Size: '64', 'Unit of Size': 'M' });
   await admin.choose('data', 'Grow', { 'New size': '128' });
+  await cluster.settled();
   await admin.choose('data', 'Change protection', { Protection: '3' });
   await admin.main.getByRole('row', { name: /data.*128 MiB 3 copies/ }).waitFor();
   await admin.go('vms/copy');

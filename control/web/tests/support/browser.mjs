@@ -5,7 +5,7 @@ import { basename } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 import axe from 'axe-core';
 import { chromium } from 'playwright-core';
-import { PASSWORD, PATIENCE_MS, until } from './cluster.mjs';
+import { PASSWORD, PATIENCE_MS, refusal, repeatIfLate, until } from './cluster.mjs';
 
 export const DESKTOP = { width: 1360, height: 900 };
 export const PHONE = { width: 360, height: 740 };
@@ -38,12 +38,18 @@ export async function visit(browser, address) {
   return new Person(page);
 }
 
+const isChange = (request) => ['POST', 'PUT', 'DELETE'].includes(request.method());
+
 class Person {
+  /** The changes that the page has requested since a form was last sent. */
+  #changes = [];
+
   constructor(page) {
     this.page = page;
     page.on('response', (answer) => {
       if (answer.url().endsWith('/v1/session') && answer.request().method() === 'POST') this.loggedIn = Date.now();
     });
+    page.on('request', (request) => isChange(request) && this.#changes.push(request));
     this.dialog = page.locator('dialog');
     this.main = page.locator('main');
   }
@@ -100,6 +106,13 @@ class Person {
   async submit(values = {}) {
     const form = this.page.locator('form.action');
     await this.fill(values, form);
+    const asks = await repeatIfLate(() => this.#send(form));
+    if (asks) await this.submit({ 'Your password': PASSWORD });
+  }
+
+  /** Returns whether the form asks for the password. */
+  async #send(form) {
+    this.#changes = [];
     await form.locator('[type=submit]').click();
     const { error, asks } = await until('the form is done', () =>
       this.page.evaluate(() => {
@@ -108,13 +121,25 @@ class Person {
         return (!find('') || (!find('[aria-disabled=true]') && (state.error || state.asks))) && state;
       }),
     );
-    if (error) throw new Error(error);
-    if (asks) await this.submit({ 'Your password': PASSWORD });
+    if (!error) return asks;
+    // A form sends all its requests again, so the code counts only if nothing but a login came before the refusal.
+    const isFirst = this.#changes.slice(0, -1).every((request) => request.url().endsWith('/v1/session'));
+    const answer = isFirst && (await this.#changes.at(-1)?.response());
+    throw refusal(error, answer && !answer.ok() ? await answer.text() : undefined);
   }
 
-  /** Sends the form until it is accepted. A change to a disk is refused while any node is late with its report. */
-  insist() {
-    return until('the change is accepted', () => this.submit().then(() => true));
+  /** Begins an action whose form closes before the API answers. Returns the path of its request. */
+  begin(button, values) {
+    return repeatIfLate(async () => {
+      const [answer] = await Promise.all([
+        this.page.waitForResponse((one) => isChange(one.request())),
+        this.act(button, values),
+      ]);
+      if (answer.ok()) return new URL(answer.url()).pathname;
+      const body = await answer.text();
+      await this.press('Dismiss', this.page.locator('.toasts').getByRole('alert'));
+      throw refusal(`${button}: ${answer.status()} ${body}`, body);
+    });
   }
 
   async act(button, values) {

@@ -1,5 +1,6 @@
-// Three real nodes on loopback. They and their guests end with this process, however it ends but by SIGKILL.
+// Three real nodes on loopback. They exit with this process. So do their guests, unless it gets SIGKILL.
 
+import assert from 'node:assert/strict';
 import { execFile, spawn } from 'node:child_process';
 import { once } from 'node:events';
 import { mkdtempSync, openSync, readdirSync, readFileSync, readlinkSync, rmSync } from 'node:fs';
@@ -19,18 +20,29 @@ export const run = promisify(execFile);
 
 for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP']) process.on(signal, () => process.exit(1));
 
-/** Waits for a truthy result. Errors count as "not yet". */
+/** Polls until the result is truthy. An error fails the wait. */
 export async function until(what, check, patience = PATIENCE_MS) {
-  let cause;
   for (const end = Date.now() + patience; Date.now() < end; await sleep(200)) {
+    const value = await check();
+    if (value) return value;
+  }
+  throw new Error(`timed out waiting until ${what}`);
+}
+
+/** An error with the `code` in the body of the API's answer, if that has one. */
+export const refusal = (message, body) =>
+  Object.assign(new Error(message), { code: body?.startsWith('{') ? JSON.parse(body).code : undefined });
+
+/** Repeats a step only while the API answers that nodes were late and nothing was changed. */
+export async function repeatIfLate(step) {
+  for (const end = Date.now() + PATIENCE_MS; ; await sleep(500)) {
     try {
-      const value = await check();
-      if (value) return value;
+      return await step();
     } catch (error) {
-      cause = error;
+      if (!['node-late', 'no-majority'].includes(error.code) || Date.now() > end) throw error;
+      console.error(`repeating after ${error.code}: ${error.message}`);
     }
   }
-  throw new Error(`waited in vain until ${what}`, { cause });
 }
 
 /** It is below the ports that the kernel hands out, so that no connection takes it before the node does. */
@@ -38,7 +50,12 @@ const freePort = () =>
   until('a port is free', async () => {
     const port = 12_000 + Math.floor(Math.random() * 8000);
     const server = createServer().listen(port, '127.0.0.1');
-    await once(server, 'listening');
+    try {
+      await once(server, 'listening');
+    } catch (error) {
+      if (error.code === 'EADDRINUSE') return false;
+      throw error;
+    }
     await once(server.close(), 'close');
     return port;
   });
@@ -53,6 +70,17 @@ function killUsersOf(dir) {
       // It has ended.
     }
   }
+}
+
+/**
+ * Starts a node in its own session: with autogroups Linux shares the CPU by session, and each VMM has one.
+ * Both wrappers exec in place, so the child is the node. With `detached`, setsid would fork.
+ */
+function spawnNode(words, logFile) {
+  const log = openSync(logFile, 'a');
+  return spawn('setpriv', ['--pdeathsig', 'KILL', 'setsid', PROGRAM, 'node', ...words], {
+    stdio: ['ignore', log, log],
+  });
 }
 
 export class Cluster {
@@ -80,13 +108,15 @@ export class Cluster {
       })
         .concat(files.map((file) => ['disk', file]))
         .map(([key, value]) => `--${key}=${value}`);
-      const log = openSync(`${this.dir}/${name}.log`, 'a');
-      this.nodes.push({
-        name,
-        origin: `https://${address}`,
-        child: spawn(PROGRAM, ['node', ...how, ...flags], { stdio: ['ignore', log, log] }),
+      const log = `${this.dir}/${name}.log`;
+      const child = spawnNode([...how, ...flags], log);
+      this.nodes.push({ name, origin: `https://${address}`, child });
+      await until(`${name} is ready`, () => {
+        const output = readFileSync(log, 'utf8');
+        assert.equal(child.exitCode ?? child.signalCode, null, `${name} has exited:\n${output}`);
+        return /^ready$/m.test(output);
       });
-      this.token ??= await until('there is a token', () => tokenOf('--api'));
+      this.token ??= await tokenOf('--api');
       await until(`${name} has joined`, async () =>
         (await this.status()).nodes.some((node) => node.name === name && node.alive),
       );
@@ -107,7 +137,11 @@ export class Cluster {
     return this.nodes.find((node) => !node.child.killed).origin;
   }
 
-  async api(method, path, body) {
+  api(method, path, body) {
+    return repeatIfLate(() => this.#send(method, path, body));
+  }
+
+  async #send(method, path, body) {
     const headers = { authorization: `Bearer ${this.token}`, ...(body && { 'content-type': 'application/json' }) };
     const sent = request(this.origin + path, {
       method,
@@ -118,7 +152,7 @@ export class Cluster {
     });
     const [answer] = await once(sent.end(JSON.stringify(body)), 'response');
     const content = await text(answer);
-    if (answer.statusCode >= 300) throw new Error(`${method} ${path}: ${answer.statusCode} ${content}`);
+    if (answer.statusCode >= 300) throw refusal(`${method} ${path}: ${answer.statusCode} ${content}`, content);
     return content && JSON.parse(content);
   }
 
@@ -132,6 +166,35 @@ export class Cluster {
     return until('all volumes are healthy', async () =>
       (await this.status()).volumes.every((one) => one.state === 'healthy'),
     );
+  }
+
+  /** Waits for a status that a majority has confirmed, that has every node's report, and that passes `check`. */
+  reports(what, check) {
+    return until(what, async () => {
+      const status = await this.status();
+      return status.confirmed && status.nodes.every((node) => node.alive) && check(status);
+    });
+  }
+
+  /** The precondition of drills, migrations, and changes to disks or to the number of replicas. */
+  settled() {
+    return this.reports(
+      'the cluster is healthy, and nothing is moving',
+      ({ disks, volumes, vms, balance }) =>
+        disks.every((one) => one.state === 'online') &&
+        volumes.every((one) => one.state === 'healthy') &&
+        !vms.some((one) => one.moving) &&
+        !balance.moving,
+    );
+  }
+
+  /** Waits for the end of the task at `path`, and returns the task. */
+  finished(path, patience) {
+    const check = async () => {
+      const task = await this.api('GET', path);
+      return !['waiting', 'running'].includes(task.state) && task;
+    };
+    return until(`${path} has finished`, check, patience);
   }
 
   /** Defines a VM with the built-in guest, and starts it if a node is named. */
