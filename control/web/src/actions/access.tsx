@@ -24,7 +24,7 @@ const roleField = (value: Role): Field => ({
 });
 const invitation = (answer: Api['Invitation']) => (
   <>
-    <p>Pass this link on. It sets a password, once, until {date(answer.until)}.</p>
+    <p>Send this link to the user. It sets a password once, and expires on {date(answer.until)}.</p>
     <Copyable label="Invitation" text={`${base.value || location.origin}/${url`#/invitation/${answer.invitation}`}`} />
   </>
 );
@@ -45,7 +45,7 @@ export function accountActions({ name, totp }: Api['UserSummary']) {
       label: 'Change password',
       title: 'Change your password',
       role: 'viewer',
-      text: 'Your other sessions end.',
+      text: 'Your other sessions are logged out.',
       fields: NEW_PASSWORD,
       problem: passwordsDiffer,
       plan: (v) => call<'NewPassword'>([], 'PUT', '/v1/session/password', { password: v.password }),
@@ -72,7 +72,7 @@ export function accountActions({ name, totp }: Api['UserSummary']) {
       role: 'viewer',
       applies: totp,
       danger: true,
-      text: 'Your password alone will then log in.',
+      text: 'You then log in with only your password.',
       plan: () => call([], 'DELETE', '/v1/session/totp'),
     },
   });
@@ -99,7 +99,7 @@ export const accessActions = () =>
       fields: [
         NAME,
         roleField('viewer'),
-        { key: 'days', label: 'Days until it ends', type: 'number', min: 1, optional: true },
+        { key: 'days', label: 'Days until it expires', type: 'number', min: 1, optional: true },
       ],
       plan: (v) =>
         call<'TokenSummary'>(
@@ -135,7 +135,7 @@ export function userActions(user: Api['UserSummary']) {
       role,
       applies: name !== me.value?.name,
       danger: true,
-      text: 'Their password, one-time codes and sessions end. You get a new invitation for them.',
+      text: 'Their password, one-time codes and sessions are revoked. You get a new invitation for them.',
       result: invitation,
       plan: () => call(['user', 'reset', name], 'POST', `${path}/reset`),
     },
@@ -144,7 +144,7 @@ export function userActions(user: Api['UserSummary']) {
       title: `Remove ${name}`,
       role,
       confirm: name,
-      text: 'Their sessions end, and their tasks are cancelled.',
+      text: 'They are logged out, and their tasks are cancelled.',
       plan: () => call(['user', 'remove', name], 'DELETE', path),
     },
   });
@@ -169,7 +169,7 @@ export const rightsAction = (rights: Api['OperatorRights']): Action => ({
       label: 'Internal hosts for downloads',
       optional: true,
       value: rights.import_hosts.join(', '),
-      hint: 'Each as `HOST` or `HOST:PORT`, with commas between.',
+      hint: 'Each as `HOST` or `HOST:PORT`, separated by commas.',
     },
     { key: 'networks', label: 'Bridged networks', optional: true, value: rights.networks.join(', ') },
   ],
@@ -209,15 +209,15 @@ export const certificateActions = () =>
       title: 'Remove your own certificate',
       role,
       danger: true,
-      text: 'The nodes then serve that of the cluster’s authority.',
+      text: 'The nodes then serve the certificate from the cluster’s certificate authority.',
       plan: () => call(['certificate', 'remove'], 'DELETE', '/v1/certificate'),
     },
     renew: {
       label: 'Renew',
-      title: 'Make a new authority',
+      title: 'Create a new certificate authority',
       role,
       danger: true,
-      text: 'It covers all present nodes. Everybody has to install it again, and to reload this page.',
+      text: 'It covers all current nodes. Everybody has to install it again, and to reload this page.',
       plan: () => call(['certificate', 'renew'], 'POST', '/v1/certificate/renew'),
     },
   });

@@ -17,7 +17,7 @@ export function nodeActions(node: Host) {
       label: 'Never shut a VM down',
       type: 'check',
       value: 'on',
-      hint: 'VMs that cannot move while they run then stay here.',
+      hint: 'VMs that cannot be live-migrated then stay here.',
     },
   ];
   const vacate = (verb: string, on: boolean) => (v: Values) =>
@@ -71,7 +71,7 @@ export function nodeActions(node: Host) {
           type: 'size',
           optional: true,
           value: sizeText(node.memory),
-          hint: 'Without a value, that of its configuration applies.',
+          hint: 'If empty, the value in the node’s configuration applies.',
         },
       ],
       plan: (v) =>
@@ -85,7 +85,7 @@ export function nodeActions(node: Host) {
       role,
       applies: !node.alive,
       confirm: name,
-      text: 'First make sure that the machine is switched off. Otherwise its guests would be in the network twice.',
+      text: 'First make sure that the machine is switched off. Otherwise its guests would run twice on the network.',
       plan: () => call<'FailOver'>(['node', 'fail-over', name], 'POST', `${path}/fail-over`, {}),
     },
     remove: {
@@ -181,7 +181,7 @@ export function diskActions(disk: Disk) {
       title: `Return ${what} to service`,
       role,
       applies: !isOnline || disk.leaving,
-      text: 'It gets the data that it has missed.',
+      text: 'The writes that it has missed are resynced.',
       plan: local('return'),
     },
     fail: {
@@ -207,7 +207,7 @@ export function diskActions(disk: Disk) {
       title: `Forget ${what}`,
       role,
       applies: isLeftOver(disk),
-      text: 'The cluster has no data on it. Its node stops listing it, and the warning ends.',
+      text: 'The cluster has no data on it. Its node stops listing it, and the warning is cleared.',
       plan: () => call(['disk', 'remove', id], 'DELETE', path),
     },
     giveUp: {
@@ -216,7 +216,7 @@ export function diskActions(disk: Disk) {
       role,
       applies: !isOnline && !isLeftOver(disk),
       confirm: diskName(disk),
-      text: 'Only for a disk that is gone for good. Data that has no other copy is lost. Older copies are kept for a salvage.',
+      text: 'Only for a disk that is permanently lost. Data that has no other copy is lost. Older copies are kept for a salvage.',
       plan: () => call(['disk', 'remove', disk.uuid, '--lost'], 'POST', `${path}/give-up`),
       result: ({ unreadable }: Api['GivenUp']) =>
         Object.keys(unreadable).length
@@ -263,7 +263,7 @@ export const newNetworkAction = (): Action => ({
       label: 'Kind',
       type: 'cards',
       choices: [
-        ['nat', 'Private (NAT)\nThe cluster gives out addresses'],
+        ['nat', 'Private (NAT)\nThe cluster assigns addresses by DHCP'],
         ['bridge', 'Bridged\nGuests are in your own network'],
       ],
     },
@@ -287,7 +287,7 @@ export const networkActions = ({ name, kind, strict }: Api['NetworkSummary']) =>
       label: 'Change',
       title: `Change the network ${name}`,
       role,
-      text: `What you leave empty stays.${kind === 'nat' ? ' None of its VMs may run. A new subnet gives them new addresses.' : ''}`,
+      text: `Empty fields keep their values.${kind === 'nat' ? ' None of its VMs may run. A new subnet gives them new addresses.' : ''}`,
       fields: [...natFields(() => kind === 'nat'), exceptionField(() => kind !== 'nat')],
       problem: (v) => (Object.values(v).some(Boolean) ? badException(v) : 'Enter what to change.'),
       plan: (v) =>

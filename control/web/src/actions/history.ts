@@ -35,7 +35,8 @@ const keepFields = (keep: Api['Schedule']) =>
   );
 const keepOf = (v: Values) => ({ hourly: Number(v.hourly), daily: Number(v.daily), weekly: Number(v.weekly) });
 const keepFlags = (v: Values) => (scheduleText(keepOf(v)) ? PERIODS.map((period) => flag(period, v[period])) : '--off');
-const KEEPING = 'One is taken in each period that keeps any, and older ones are deleted. All zeros end the schedule.';
+const KEEPING =
+  'One is taken in each period that keeps any, and older ones are deleted. Set all to zero to remove the schedule.';
 
 export const historyActions = (of: Subject, schedule: Api['Schedule'] = {}) =>
   table({
@@ -43,7 +44,7 @@ export const historyActions = (of: Subject, schedule: Api['Schedule'] = {}) =>
       label: 'Take snapshot',
       title: `Take a snapshot of ${of.name}`,
       role,
-      text: 'It is of one instant, and takes no space until data changes.',
+      text: 'It captures one point in time, and takes no space until data changes.',
       fields: [snapshotName()],
       plan: (v) => snapshotStep(of, v),
     },
@@ -111,7 +112,7 @@ export function snapshotActions(of: Subject, snapshot: string) {
       title: `Restore ${of.name} to ${snapshot}`,
       role,
       danger: true,
-      text: `${of.kind === 'vm' ? 'The VM has to be stopped' : 'The volume must not be in use'}. The present state becomes the snapshot before-restore, so you can undo this.`,
+      text: `${of.kind === 'vm' ? 'The VM has to be stopped' : 'The volume must not be in use'}. The current state becomes the snapshot before-restore, so you can undo this.`,
       plan: () =>
         call<'Restore'>(['snapshot', 'restore', of.name, snapshot, ofVolume(of)], 'POST', `${path}/restore`, {}),
     },
@@ -156,7 +157,7 @@ export function backupActions({ name, id, vm, repository, time }: Backup) {
       title: `Delete a backup of ${name}`,
       role: 'admin',
       confirm: name,
-      text: `The backup of ${date(time)} is deleted for good.`,
+      text: `The backup of ${date(time)} is deleted permanently.`,
       plan: () => job(command('forget'), { 'forget-backup': choice }),
     },
   });

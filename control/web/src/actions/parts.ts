@@ -42,7 +42,7 @@ export function layoutFields(unset: string, more = false): Field[] {
       optional: true,
       choices: [['', unset], ['2', '2 copies'], ['3', '3 copies'], ...CODES, ['1', '1 copy (lost with its disk)']],
     },
-    { key: 'class', label: 'Class of disks', ...ofClass },
+    { key: 'class', label: 'Disk class', ...ofClass },
     { key: 'cold', label: 'Class for cold data', ...ofClass, when: (v) => v.protection.includes('+') },
   ];
 }

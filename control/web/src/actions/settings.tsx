@@ -46,7 +46,7 @@ export const newReceiverAction = (): Action => ({
       choices: [
         ['mail', 'Mail\nBy your mail server'],
         ['webhook', 'Webhook\nFor a chat or a pager'],
-        ['heartbeat', 'Heartbeat\nCalled each minute while the cluster lives'],
+        ['heartbeat', 'Heartbeat\nCalled each minute while the cluster is up'],
       ],
     },
     { key: 'to', label: 'To', type: 'email', half: true, when: isMail },
@@ -55,7 +55,7 @@ export const newReceiverAction = (): Action => ({
     { key: 'user', label: 'User', optional: true, half: true, when: isMail },
     { key: 'password', label: 'Password', type: 'password', optional: true, half: true, when: isMail },
     { key: 'url', label: 'URL', type: 'url', when: (v) => !isMail(v) },
-    { key: 'secret', label: 'Key for signatures', type: 'password', optional: true, when: (v) => v.kind === 'webhook' },
+    { key: 'secret', label: 'Signing key', type: 'password', optional: true, when: (v) => v.kind === 'webhook' },
   ],
   plan(v) {
     const [flags, channel] = channelOf(v);

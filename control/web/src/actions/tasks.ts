@@ -12,7 +12,7 @@ export const cancelAction = (task: Task): Action => ({
   role: ['drill', 'add-disk', 'forget-backup', 'connect-repository'].includes(task.kind) ? 'admin' : 'operator',
   applies: isOpen(task) && !task.cancelled,
   danger: true,
-  text: 'What it has not finished is removed.',
+  text: 'Its partial results are removed.',
   plan: () => call(['task', 'cancel', task.id], 'DELETE', url`/v1/tasks/${task.id}`),
 });
 
@@ -26,7 +26,7 @@ export const drillAction = (): Action => ({
   background: true,
   applies: !openTasks.value.some((task) => task.kind === 'drill'),
   next: () => '#/drills',
-  text: 'The failure is only for a volume or VM that the drill makes. Your data keeps all its copies, but guests may feel the load.',
+  text: 'The failure affects only a volume or VM that the drill creates. Your data keeps all its copies, but guests may feel the load.',
   fields: [
     {
       key: 'kind',

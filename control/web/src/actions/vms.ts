@@ -43,7 +43,7 @@ export function vmActions(vm: Vm) {
       title: `Restart ${name}`,
       role,
       applies: runs,
-      text: `${SHUTDOWN} It then starts with its present definition.`,
+      text: `${SHUTDOWN} It then starts with its current definition.`,
       background: true,
       plan: () => power(name, 'reboot'),
     },
@@ -52,7 +52,7 @@ export function vmActions(vm: Vm) {
       title: `Pause ${name}`,
       role,
       applies: runs,
-      text: 'Its CPUs stand still. It keeps its memory.',
+      text: 'Its CPUs are paused. It keeps its memory.',
       plan: () => power(name, 'pause'),
     },
     resume: {
@@ -68,7 +68,7 @@ export function vmActions(vm: Vm) {
       role,
       applies: runs && !vm.moving,
       background: true,
-      text: `The guest keeps running, and pauses for a moment at the end. If the move fails, it stays on ${vm.node}.`,
+      text: `The VM is live-migrated, with a short pause at the end. If the migration fails, it stays on ${vm.node}.`,
       fields: [nodeField(vm.node)],
       plan: (v) =>
         call<'NewMove'>(['vm', 'move', name, flag('to', v.node)], 'POST', `${path}/move`, { to: v.node || undefined }),
@@ -144,7 +144,7 @@ export const addVolumeAction = ({ name, volumes: present }: Vm): Action => ({
   label: 'Add volume',
   title: `Add a volume to ${name}`,
   role,
-  text: 'A running guest gets it at once.',
+  text: 'It is hot-plugged if the VM is running.',
   inOrder: true,
   fields: [
     {

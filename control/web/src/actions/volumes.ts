@@ -90,7 +90,7 @@ export function salvageActions({ name, damage }: Volume, plan: Api['SalvagePlan'
       title: `Acknowledge the loss in ${name}`,
       role: 'admin',
       applies: !!damage && !hasData,
-      text: 'The notice ends. Lost blocks stay I/O errors until they are written.',
+      text: 'The notice is cleared. Lost blocks stay I/O errors until they are written.',
       plan: decide('acknowledge', ['--acknowledge']),
     },
   });
@@ -156,7 +156,7 @@ export function volumeActions(volume: Volume) {
       label: 'Change protection',
       title: `Change the protection of ${name}`,
       role,
-      text: `At present: ${protectionOf(volume).toLowerCase()}. The data is rearranged while it is in use.`,
+      text: `Currently: ${protectionOf(volume).toLowerCase()}. The data is rearranged while it is in use.`,
       fields: layoutFields('As it is'),
       problem: (v) => !v.protection && !v.class && 'Choose what to change.',
       plan(v) {
@@ -180,7 +180,7 @@ export function volumeActions(volume: Volume) {
       role,
       applies: !volume.vm,
       confirm: name,
-      text: 'Its data and its snapshots are deleted for good. Clones and backups stay.',
+      text: 'Its data and its snapshots are deleted permanently. Clones and backups stay.',
       next: () => (isImage ? '#/images' : '#/volumes'),
       plan: () =>
         call(

@@ -39,7 +39,7 @@ export async function logOut() {
     await request('DELETE', '/v1/session', undefined, { seconds: 15 });
   } catch {
     farewell.value =
-      'This browser has forgotten the session, but the cluster could not end it. It ends by itself within 12 hours.';
+      'This browser has forgotten the session, but the cluster could not revoke it. It expires within 12 hours.';
   }
   setSession('');
 }

@@ -23,7 +23,7 @@ export function TaskProgress({ task }: { task: Task }) {
     );
   }
   const { what, done, total } = task.progress ?? {
-    what: task.state === 'waiting' ? 'waiting for its turn' : 'working',
+    what: task.state === 'waiting' ? 'queued' : 'working',
     done: 0,
     total: 0,
   };

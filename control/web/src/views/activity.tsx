@@ -183,7 +183,7 @@ function Tasks() {
           <Empty
             icon="activity"
             title="No tasks yet"
-            text="Imports, backups and other long work appear here. They go on when you close the page."
+            text="Imports, backups and other long work appear here. They continue when you close the page."
           />
         )}
       </Card>

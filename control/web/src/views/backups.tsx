@@ -74,7 +74,7 @@ export function Repositories() {
       {!repositories.value.length && (
         <Empty
           icon="backup"
-          title="No place for backups yet"
+          title="No backup repository yet"
           text="Copies protect against failed disks, not against fire or mistakes. Connect S3, SFTP or a mounted share."
         />
       )}

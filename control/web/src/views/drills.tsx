@@ -89,17 +89,17 @@ function Certificate({ task }: { task: Task }) {
         tone={task.error ? 'bad' : 'plain'}
         text={
           task.error ??
-          (task.state === 'done' ? 'Only the last five certificates are kept.' : 'This drill was ended early.')
+          (task.state === 'done' ? 'Only the last five certificates are kept.' : 'This drill was interrupted.')
         }
       />
     );
   const { certificate, html, status } = data.result;
   const [tone, verdict]: [Tone, string] =
     status === 0
-      ? ['good', 'Everything holds']
+      ? ['good', 'All checks passed']
       : status === 1
-        ? ['bad', 'Something does not hold']
-        : ['warn', 'Not everything could be judged'];
+        ? ['bad', 'A check failed']
+        : ['warn', 'Some checks were inconclusive'];
   return (
     <>
       <section class={`verdict ${tone}`}>
@@ -150,7 +150,7 @@ export function Drills({ id }: { id: string }) {
         <Card flush>
           <Empty
             icon="drill"
-            title="See it survive, before it has to"
+            title="Test a failure before it happens"
             text="A drill fails a disk or a node for a volume of its own, checks every write, and gives you a certificate."
           >
             {start}

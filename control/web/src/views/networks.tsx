@@ -20,7 +20,9 @@ function Network({ network }: { network: Api['NetworkSummary'] }) {
           MTU: network.mtu,
           Strict:
             kind === 'nat' &&
-            (network.strict ? 'On: guests send only from their own addresses' : 'Off: guests can pose as each other'),
+            (network.strict
+              ? 'On: guests send only from their own addresses'
+              : 'Off: guests can spoof each other’s addresses'),
           Interface: network.interface,
           VLAN: network.vlan,
           Except: Object.entries(exceptions)
@@ -54,7 +56,7 @@ export function NetworkList() {
           <Empty
             icon="network"
             title="No networks yet"
-            text="A private network gives guests addresses by itself. A bridged one puts guests into your own network."
+            text="A private network assigns addresses by DHCP. A bridged one puts guests into your own network."
           >
             {create}
           </Empty>

@@ -80,7 +80,7 @@ function Connection() {
         }
       />
     );
-  const old = `This data is old: it is from ${new Date(time_ms ?? 0).toLocaleTimeString('en-GB')}.`;
+  const old = `This data is stale: it is from ${new Date(time_ms ?? 0).toLocaleTimeString('en-GB')}.`;
   if (!unreachable.value) return <Notice tone="warn" text={`${old} Looking for a node that answers…`} />;
   return (
     <Notice
@@ -141,7 +141,7 @@ function Navigation() {
         <div class="grow">
           <strong>{me.value?.name}</strong>
           <small>
-            {capital(me.value?.role ?? '')} · by way of {live.value?.status.node}
+            {capital(me.value?.role ?? '')} · via {live.value?.status.node}
           </small>
         </div>
         <button type="button" class="quiet square" aria-label="Log out" title="Log out" onClick={logOut}>

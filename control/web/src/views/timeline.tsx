@@ -112,7 +112,7 @@ export function Timeline({ of }: { of: Subject }) {
         ...one,
         id: one.name,
         kind: 'snapshot',
-        name: one.name + (one.mixed ? ' (not of one instant)' : '') + (one.doubtful ? ' (doubtful)' : ''),
+        name: one.name + (one.mixed ? ' (not crash-consistent)' : '') + (one.doubtful ? ' (doubtful)' : ''),
         kept: keptText(one.keep),
         actions: () => snapshotActions(of, one.name),
       }),
@@ -169,7 +169,7 @@ export function Timeline({ of }: { of: Subject }) {
         ) : (data || error) && backups ? (
           <Empty
             icon="snapshot"
-            title="Nothing to go back to yet"
+            title="No snapshots or backups yet"
             text="A snapshot undoes a mistake in a moment. A backup survives the loss of the whole cluster."
           />
         ) : (

@@ -32,7 +32,7 @@ function protection() {
 function judge(): [Tone, string] {
   const { unreadable, healing, degraded, toHeal, seconds, single } = redundancy.value;
   const worst = conditions.value.at(0);
-  if (isOld.value) return ['warn', 'The present state is not known'];
+  if (isOld.value) return ['warn', 'The current state is not known'];
   if (!live.value?.status.confirmed) return ['bad', 'No majority of the nodes answers'];
   if (unreadable) return ['bad', `Data of ${count(unreadable, 'volume')} cannot be read`];
   if (worst?.severity === 'critical') return ['bad', capital(worst.title)];
@@ -43,7 +43,7 @@ function judge(): [Tone, string] {
     ];
   if (degraded) return ['warn', `${count(degraded, 'volume lacks', 'volumes lack')} a copy`];
   const open = problems.value.length;
-  if (open) return ['warn', `${protection()}, but ${count(open, 'problem needs', 'problems need')} you`];
+  if (open) return ['warn', `${protection()}, but ${count(open, 'problem needs', 'problems need')} attention`];
   return [single ? 'plain' : 'good', protection()];
 }
 
@@ -59,8 +59,8 @@ export function Verdict() {
         <p>
           {alive} of {count(nodes.value.length, 'node')} and {online} of {count(disks.value.length, 'disk')}{' '}
           {isOld.value ? 'were' : 'are'} in service.
-          {!!live.value?.status.balance?.moving && ' Data is moving to even out the disks.'}
-          {tone === 'good' && ' Nothing needs you.'}
+          {!!live.value?.status.balance?.moving && ' Data is being rebalanced.'}
+          {tone === 'good' && ' Nothing needs attention.'}
         </p>
       </div>
     </section>

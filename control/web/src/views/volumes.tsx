@@ -98,7 +98,7 @@ export function VolumeList() {
           <Empty
             icon="volume"
             title="No volumes yet"
-            text="A volume is a virtual disk. Each new VM gets one by itself."
+            text="A volume is a virtual disk. Each new VM gets one automatically."
           >
             {create}
           </Empty>
@@ -193,7 +193,7 @@ export function VolumePage({ name }: { name: string }) {
               'Left to heal':
                 regions_to_heal &&
                 bytes(regions_to_heal * MIB) + (heal_seconds ? `, about ${duration(heal_seconds)}` : ''),
-              'Class of disks': layout?.class ?? 'Any',
+              'Disk class': layout?.class ?? 'Any',
               'For cold data': layout?.cold_class,
               Coded:
                 coded &&

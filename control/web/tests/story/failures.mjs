@@ -67,7 +67,7 @@ export async function node({ admin, cluster }) {
   await admin.go('volumes');
   await assert.rejects(admin.act('Create volume', { Name: 'unsure' }), /not known whether/);
   await admin.press('Cancel');
-  await admin.sees(new RegExp(`by way of (?!${asked[0]})`), page);
+  await admin.sees(new RegExp(`· via (?!${asked[0]})`), page);
   await admin.go('');
   await admin.sees('2 of 3 nodes');
   await until('the survivors have a majority, and run the VM', async () => {
@@ -81,6 +81,6 @@ export async function node({ admin, cluster }) {
   await admin.go('');
   for (const { name } of cluster.nodes) cluster.kill(name);
   await admin.sees('No node can be reached');
-  await admin.sees('The present state is not known');
+  await admin.sees('The current state is not known');
   assert.equal(await admin.main.getByRole('link', { name: /^Open n/ }).count(), 2);
 }

@@ -54,7 +54,7 @@ export async function backups({ admin, cluster }) {
   await admin.sees('Keeps 7 daily, 4 weekly');
   await admin.go('settings/repositories');
   await admin.choose(`${cluster.dir}/backups`, 'Disconnect', { 'Type “disconnect” to confirm': 'disconnect' });
-  await admin.sees('No place for backups yet');
+  await admin.sees('No backup repository yet');
 }
 
 export async function upkeep({ admin, cluster }) {

@@ -109,7 +109,7 @@ export async function move({ admin, cluster }) {
   });
   assert.equal(state, 'moved', error);
   assert.equal((await cluster.vm('echo')).node, to);
-  await admin.sees('It has moved');
+  await admin.sees('It was live-migrated');
   await echoes(admin, 'moved');
   await admin.page.unroute(pattern);
 }

@@ -33,7 +33,7 @@ const Joining = () => (
     >
       <Copyable label="On the new machine" text="unibody setup" />
     </StepItem>
-    <StepItem number={3} title="Watch it arrive" text="It appears here, and data spreads to its disks." />
+    <StepItem number={3} title="Wait for it to join" text="It appears here, and data spreads to its disks." />
   </ol>
 );
 
@@ -48,7 +48,7 @@ function Space() {
         of={{
           'All disks': text(space),
           ...Object.fromEntries((space.classes ?? []).map((one) => [`Class ${one.class}`, text(one)])),
-          Promised: `${bytes(space.promised)} of disks, if all volumes were full`,
+          Provisioned: `${bytes(space.promised)} of disks, if all volumes were full`,
         }}
       />
     </Card>

@@ -13,10 +13,15 @@ export function FirstSteps() {
   const [isHidden, setHidden] = useState(!!localStorage.getItem(KEY));
   const alerts = useGet<Api['AlertSettings']>(isHidden ? undefined : '/v1/alerts').data;
   const steps = [
-    ['Trust the certificate', 'Then this page goes on at another node if one dies.', '#/settings/certificate', false],
+    [
+      'Trust the certificate',
+      'Then this page fails over to another node if one dies.',
+      '#/settings/certificate',
+      false,
+    ],
     [
       'Test an alert',
-      'Get a mail or a webhook when something needs you.',
+      'Get a mail or a webhook when something needs attention.',
       '#/settings/alerts',
       !!alerts?.receivers.length,
     ],

@@ -93,7 +93,7 @@ export function Tokens() {
           key={name}
           icon="key"
           title={name}
-          text={until ? `${until < now() ? 'Ended' : 'Ends'} ${date(until)}` : 'Never ends'}
+          text={until ? `${until < now() ? 'Expired' : 'Expires'} ${date(until)}` : 'Never expires'}
         >
           <Badge state={role} />
           <ActionButton action={revokeAction(name)} />

@@ -32,8 +32,8 @@ export function Alerts() {
         {!data.receivers.length && (
           <Empty
             icon="bell"
-            title="Nobody hears of a failed disk"
-            text="Add a mail address or a webhook. It gets one message when something needs a person."
+            title="No alert receivers yet"
+            text="Add a mail address or a webhook. It gets one message when something needs attention."
           />
         )}
       </Card>
@@ -70,7 +70,7 @@ export function Certificates() {
           }
         >
           <p class="muted">
-            <Prose text="Install it as trusted: the browser’s warnings end, and this page can go on at another node. It can vouch only for the nodes’ names and networks. First compare its fingerprint with `unibody certificate show` on a node." />
+            <Prose text="Install it as trusted: the browser stops warning, and this page can fail over to another node. It is valid only for the nodes’ names and networks. First compare its fingerprint with `unibody certificate show` on a node." />
           </p>
           {facts(authority)}
           <details>
@@ -128,7 +128,7 @@ export function ClusterSettings() {
       <Card flush title="Cluster">
         <Item
           title="Failover"
-          text={`The VMs of a silent node start elsewhere after about ${count(timeout, 'second')}.`}
+          text={`The VMs of an unreachable node restart on other nodes after about ${count(timeout, 'second')}.`}
         >
           <ActionButton action={actions.timeout} />
         </Item>

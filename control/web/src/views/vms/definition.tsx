@@ -53,7 +53,7 @@ const fieldsOf = (spec: Spec): Field[] => [
     label: 'Published ports',
     optional: true,
     value: spec.publish?.join(', '),
-    hint: 'With `2222:22`, port 2222 of every node leads to port 22 of the guest.',
+    hint: 'With `2222:22`, port 2222 of every node is forwarded to port 22 of the guest.',
     when: () => may('admin'),
   },
   {
@@ -72,16 +72,16 @@ const fieldsOf = (spec: Spec): Field[] => [
     optional: true,
     half: true,
     value: spec.apart,
-    hint: 'VMs with the same word run in different failure domains.',
+    hint: 'Anti-affinity: VMs with the same value run in different failure domains.',
   },
   {
     key: 'order',
-    label: 'Order of starts',
+    label: 'Start order',
     type: 'number',
     optional: true,
     half: true,
     value: spec.order?.toString(),
-    hint: 'Lower numbers get room first.',
+    hint: 'Lower numbers are placed first.',
   },
   {
     key: 'ha',

@@ -22,7 +22,10 @@ function Headroom({ memory, ha }: { memory: number; ha: boolean }) {
     );
   if (!risks || Object.keys(risks).length)
     return (
-      <Notice tone="warn" text="It fits, but even now the cluster cannot lose just any node. The overview says why." />
+      <Notice
+        tone="warn"
+        text="It fits, but the cluster already cannot tolerate the failure of some nodes. The overview says why."
+      />
     );
   const survives = ({ domain }: Host) => {
     const lost = namesOf(nodes.value.filter((node) => node.domain === domain));

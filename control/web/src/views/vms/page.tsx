@@ -33,7 +33,7 @@ function Move({ vm }: { vm: Vm }) {
       <Card flush>
         <Item
           tone="busy"
-          title={`Moving from ${from} to ${to}`}
+          title={`Live-migrating from ${from} to ${to}`}
           text={<ProgressBar label={`${bytes(sent)} sent, ${bytes(left)} left`} done={sent} total={sent + left} />}
         >
           <ActionButton action={vmActions(vm).cancelMove} />
@@ -46,10 +46,10 @@ function Move({ vm }: { vm: Vm }) {
   return data.state === 'moved' ? (
     <Notice
       tone="good"
-      text={`It has moved from ${data.from} to ${data.to}.${pause ? ` The guest paused for ${figure(pause)} ms.` : ''}`}
+      text={`It was live-migrated from ${data.from} to ${data.to}.${pause ? ` The guest paused for ${figure(pause)} ms.` : ''}`}
     />
   ) : (
-    <Notice tone="warn" text={`It has not moved to ${data.to}: ${data.error}`} />
+    <Notice tone="warn" text={`The live migration to ${data.to} failed: ${data.error}`} />
   );
 }
 
@@ -180,7 +180,7 @@ export function VmPage({ name, tab }: { name: string; tab: string }) {
       <Notice tone="warn" text={lacks.length > 0 && ['It waits, because it fits on no node.', ...lacks].join('\n')} />
       <Notice
         tone="warn"
-        text={vm.needs_operator && 'Its node is silent. It stays there until an admin asks for a failover.'}
+        text={vm.needs_operator && 'Its node is unreachable. It stays there until an admin asks for a failover.'}
       >
         <a class="button" href={url`#/nodes/${vm.node ?? ''}`}>
           Show node

@@ -106,7 +106,7 @@ function Connected({ vm, kind }: { vm: Vm; kind: string }) {
         <span role="status">
           <Badge tone={isUp ? 'good' : 'busy'} state={isUp ? 'connected' : 'connecting'} />
         </span>
-        <small class="grow">Shift+Esc gives the keyboard back</small>
+        <small class="grow">Shift+Esc releases the keyboard</small>
         {device?.ctrlAltDel && (
           <button type="button" disabled={!isUp} onClick={device.ctrlAltDel}>
             Ctrl+Alt+Del
